@@ -143,6 +143,12 @@ class JobContext:
     # ------------------------------------------------------------------ retries
 
     @property
+    def is_restart(self) -> bool:
+        """Whether a handler may have started this job before. Below level 4, only a failure shows that."""
+        job = self.delivery.message
+        return "redelivered" in job or "retryOf" in job or job["attempt"] > 1
+
+    @property
     def retry_fields(self) -> dict[str, Any]:
         """The request fields with which a retry passes on to another job."""
         return drop_none(retriedAt=self.delivery.message.get("retriedAt"))

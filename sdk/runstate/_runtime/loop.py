@@ -26,7 +26,7 @@ from functools import partial
 from typing import Any, Generic, TypeVar
 
 from runstate import _native
-from runstate._runtime import clock, holds
+from runstate._runtime import clock, holds, worker_loop
 from runstate._runtime.wakeups import Inbox, Outbox
 from runstate.errors import UnavailableError
 from runstate.signals import call_in
@@ -356,7 +356,11 @@ def run_sync(call: Call[T], undelivered: Callable[[T], None] | None = None, *, s
     pending = _CrossThreadCall(call, undelivered, shield, done.open, None)
     try:
         pending.begin()
-        done.wait()
+        if not done.wait(worker_loop.PATIENCE_SECONDS if worker_loop.would_warn() else None):
+            worker_loop.warn_if_blocking(
+                "a synchronous call that waits for the cluster", "the call's async form, or `asyncio.to_thread`"
+            )
+            done.wait()
         return pending.result()
     except BaseException:
         pending.abandon()

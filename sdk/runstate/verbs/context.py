@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 
 from runstate._operations.call_tracking import call_variable
+from runstate._operations.consuming.verdicts import classify
 from runstate._runtime import tracing
 from runstate.signals import Signal
 
@@ -80,8 +81,11 @@ def context() -> RunContext | None:
 
 
 @contextmanager
-def use_context(context: RunContext, span_name: str = "") -> Iterator[None]:
-    """Make `context` the current context for a block, and trace the block as a span, by default named after its key."""
+def use_context(context: RunContext, span_name: str | None = "") -> Iterator[None]:
+    """Make `context` the current context for a block.
+
+    If it has a key, the block is traced as a span, by default named after that key. With a name of None, it is not.
+    """
     parent = _current_frame()
     if parent is not None and context is parent.context:
         yield
@@ -89,10 +93,22 @@ def use_context(context: RunContext, span_name: str = "") -> Iterator[None]:
     work = _Frame(context, parent)
     token = _innermost.set(work)
     try:
-        with tracing.work_span(context.key or "", context.run.id, context.attempt, span_name):
+        with _span(context, span_name):
             yield
     finally:
         try:
             _innermost.reset(token)
         except ValueError:  # exited in another context, such as the task that closes a dropped generator
             work.exited_elsewhere = True
+
+
+def _span(context: RunContext, name: str | None) -> tracing.Span:
+    if name is None or not context.key:
+        return nullcontext()
+    return tracing.work_span(
+        name or context.key.partition(":")[0],
+        context.key,
+        context.run.id,
+        context.attempt,
+        lambda error: classify(error).is_failure,
+    )

@@ -9,8 +9,12 @@ from opentelemetry.sdk.trace import ReadableSpan, TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
-from runstate import LeaseLostError
-from runstate.testing import Server
+import runstate
+from chaos.harness.waiting import eventually
+from runstate import LeaseLostError, NonRetryableError, RetryLater, TaskFailedError
+from runstate._runtime import tracing
+from runstate.testing import Server, server
+from tests.sdk.support.workers import serving
 
 
 @pytest.fixture(scope="module")
@@ -71,3 +75,89 @@ def test_background_renewals_create_no_spans(memory_server: Server, exporter: In
     with pytest.raises(LeaseLostError):
         lease.raise_if_lost()
     assert [span.name for span in exporter.get_finished_spans()] == ["POST /claims", "program"]
+
+
+def attempts(exporter):
+    return [span for span in exporter.get_finished_spans() if span.kind is trace.SpanKind.CONSUMER]
+
+
+def test_trace_follows_a_job_through_a_wait_a_failure_and_a_retry(memory_server, exporter):
+    exporter.clear()
+    client, raised = memory_server.client(run="traced"), [RetryLater(0), NonRetryableError("bad deploy")]
+    steps = client.queue("steps", len)
+
+    @client.once
+    async def approve():
+        if raised:
+            raise raised.pop(0)
+
+    @client.queue("requests")
+    async def request(topics):
+        await approve()
+        return await steps.agather(topics, name="steps")
+
+    with trace.get_tracer("web").start_as_current_span("PUT /requests") as web:
+        job = request.send(["tides", "winds"])
+    with trace.get_tracer("web").start_as_current_span("the same request again"):
+        assert request.send(["tides", "winds"]).id == job.id
+    with serving(client):
+        with pytest.raises(TaskFailedError):
+            job.result(10)
+        assert job.retry().result(10) == [5, 5]
+
+    spans = {span.context.span_id: span for span in exporter.get_finished_spans()}
+    seen = sorted((span.name, spans[span.parent.span_id].name) for span in attempts(exporter))
+    assert seen == [("process requests", "send requests")] * 3 + [("process steps", "send steps")] * 2
+    for span in attempts(exporter):
+        assert span.context.trace_id == web.get_span_context().trace_id
+        assert [link.context.span_id for link in span.links] == [span.parent.span_id]
+    first = attempts(exporter)[0]
+    assert spans[first.parent.span_id].kind is trace.SpanKind.PRODUCER
+    assert first.attributes["messaging.message.id"] == spans[first.parent.span_id].attributes["messaging.message.id"]
+    assert (first.attributes["messaging.destination.name"], first.attributes["runstate.attempt"]) == ("requests", 1)
+    failed = [span.attributes["error.type"] for span in spans.values() if not span.status.is_ok]
+    assert failed == ["NonRetryableError", "OnceFailedError"]  # the `once` function and its attempt
+
+
+def test_durable_wait_is_no_error_but_a_timeout_is(memory_server, exporter):
+    exporter.clear()
+    client = memory_server.client(run="waits")
+
+    @client.queue("waits", durable=True, timeout="5s", attempts=1)
+    async def waits(_):
+        return await runstate.areceive("approval")
+
+    @client.queue("hangs", timeout="50ms", attempts=1)
+    async def hangs(_):
+        await asyncio.Event().wait()
+
+    with serving(client):
+        job = waits.send(1)
+        eventually(lambda: attempts(exporter), within_seconds=10, what="the wait")
+        job.send("approval", "yes")
+        assert job.result(10) == "yes"
+        with pytest.raises(TaskFailedError):
+            hangs.send(1).result(10)
+    outcomes = sorted((span.name, span.status.is_ok) for span in attempts(exporter))
+    assert outcomes == [("process hangs", False), ("process waits", True), ("process waits", True)]
+
+
+def test_job_without_a_context_starts_its_own_trace(exporter):
+    exporter.clear()
+    with server(feature_level=3) as older, trace.get_tracer("program").start_as_current_span("main"):
+        client = older.client()
+        count = client.queue("count", len)
+
+        async def serve_one():
+            worker = asyncio.create_task(client.aserve())
+            await count.acall("tides")
+            worker.cancel()
+            await asyncio.wait([worker])
+
+        asyncio.run(serve_one())
+    assert [span.parent for span in attempts(exporter)] == [None]
+
+
+def test_handler_without_a_span_passes_on_the_context_of_its_job():
+    job = {"taskId": "tsk_1", "traceparent": f"00-{'a' * 32}-{'b' * 16}-01", "tracestate": "vendor=1"}
+    assert tracing.context_fields(job) == {"traceparent": job["traceparent"], "tracestate": "vendor=1"}

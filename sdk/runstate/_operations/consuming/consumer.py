@@ -25,6 +25,7 @@ from runstate._runtime.loop import private_loop, run_async, running_loop
 from runstate._runtime.reporting import report
 from runstate._runtime.shutdown import Event, forward_event
 from runstate._runtime.threads import ReusedThreads
+from runstate._runtime.worker_loop import WORKER_LOOP, WorkerLoop
 from runstate.errors import RunstateError, StoppedError
 from runstate.signals import Flag, call_in
 from runstate.units import Duration, check_count, parse_duration
@@ -98,6 +99,7 @@ class Consumer:
             raise self._fatal
 
     async def _take(self) -> None:
+        WORKER_LOOP.set(WorkerLoop(self._name))  # the task of each delivery inherits it
         while not self._stopping():
             await self._backoff.wait()
             try:

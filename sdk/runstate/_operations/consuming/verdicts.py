@@ -35,6 +35,11 @@ class Verdict:
     blamed: BaseException
     cause: dict[str, Any] | None = None
 
+    @property
+    def is_failure(self) -> bool:
+        """Whether the work failed, rather than has to wait."""
+        return self.job in ("retry", "fail")
+
 
 def classify(
     error: BaseException,

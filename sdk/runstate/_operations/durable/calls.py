@@ -16,7 +16,7 @@ from runstate._operations.call_tracking import setting
 from runstate._operations.consuming.delays import RetryLater
 from runstate._operations.durable.rules import STARTS, Kind, Match, Record
 from runstate._operations.durable.scopes import SCOPE, Scope
-from runstate._runtime import clock
+from runstate._runtime import clock, worker_loop
 from runstate._runtime.loop import run_async, run_sync
 from runstate._runtime.reporting import report
 from runstate._runtime.sync_bridge import in_a_loop
@@ -63,6 +63,8 @@ class Call:
         """Wait for a signal, but no longer than the attempt lasts."""
         either = AnyOf([signal, self.execution.job.signal])
         if self.blocking:
+            if not either.is_set():
+                worker_loop.warn_if_blocking("a synchronous step or wait", "its async form, or `asyncio.to_thread`")
             wait_blocking(either, seconds)
         else:
             await wait_async(either, seconds)

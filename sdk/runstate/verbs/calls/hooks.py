@@ -57,6 +57,7 @@ class CallHooks:
         begun: Whether `progress` is set and the work of `begin` is done, so that the call skips it.
         has_ending: False if `end`, `fail` and `abandon` do nothing, so that they may be skipped.
         serves_others: Whether other callers get the result, so that the work is no part of a durable job's history.
+        span_name: As for `use_context`.
     """
 
     context: RunContext
@@ -67,6 +68,7 @@ class CallHooks:
     begun = False
     has_ending = True
     serves_others = False
+    span_name: str | None = ""
 
     async def begin(self) -> StoredResult | None:
         """Acquire what the call needs. Return a `StoredResult` to skip the function."""
@@ -225,7 +227,11 @@ async def _guard_async(hooks: CallHooks, scheduler: Scheduler) -> AsyncIterator[
     """Run user code in the hooks' context, and report an exception or a lost lease to them."""
     block = None if hooks.lease is None else LeaseGuard(hooks.lease)
     try:
-        with use_context(hooks.context), deadlocks.holding(hooks.lease), outside_history(hooks.serves_others):
+        with (
+            use_context(hooks.context, hooks.span_name),
+            deadlocks.holding(hooks.lease),
+            outside_history(hooks.serves_others),
+        ):
             yield
     except BaseException as error:
         if block is not None and block.leave(type(error)):
@@ -294,7 +300,11 @@ def _guard(hooks: CallHooks, scheduler: Scheduler) -> Iterator[None]:
     if held is not None:
         held.add(hooks)
     try:
-        with use_context(hooks.context), deadlocks.holding(hooks.lease), outside_history(hooks.serves_others):
+        with (
+            use_context(hooks.context, hooks.span_name),
+            deadlocks.holding(hooks.lease),
+            outside_history(hooks.serves_others),
+        ):
             yield
     except BaseException as error:
         _finish(hooks, stop(hooks, error), scheduler)

@@ -28,7 +28,7 @@ from runstate._operations.durable.flows import run_handler
 from runstate._operations.durable.scopes import Execution
 from runstate._operations.job_context import JobContext
 from runstate._operations.lease_guard import is_async
-from runstate._runtime import clock
+from runstate._runtime import clock, tracing
 from runstate._runtime.loop import private_loop, run_async
 from runstate._runtime.reporting import report
 from runstate._runtime.threads import ReusedThreads, start_in_thread
@@ -51,6 +51,7 @@ class Attempt(CallHooks):
     """Runs a queue's handler on one delivery, then charges its budgets and records the outcome."""
 
     lease: Lease
+    span_name = None  # `run` traces the whole attempt
 
     def __init__(
         self,
@@ -95,6 +96,10 @@ class Attempt(CallHooks):
 
     async def run(self, ending: Signal, threads: ReusedThreads | None) -> None:
         """Run the attempt from the worker's loop. A failure is reported, and a refusal is raised to the consumer."""
+        with tracing.process_span(self._queue.name, self._received.message, self._address.run.id) as span:
+            await self._run_in(span, ending, threads)
+
+    async def _run_in(self, span: Any, ending: Signal, threads: ReusedThreads | None) -> None:
         try:
             if is_async(self._handler):
                 await call_with_hooks_async(self._run, self, self._call_async)
@@ -105,9 +110,10 @@ class Attempt(CallHooks):
             if not isinstance(error, Exception):
                 raise
             verdict = self._classify(error)
-            # The renewer logs lost leases, and `_time_out` a timeout.
-            if verdict.job in ("retry", "fail") and not self.lease.is_lost:
-                self._report(error)
+            if verdict.is_failure:
+                tracing.record_failure(span, error)
+                if not self.lease.is_lost:  # the renewer logs lost leases, and `_time_out` a timeout
+                    self._report(error)
             _drop_tracebacks(error)
             if verdict.job == "return":
                 raise verdict.blamed from verdict.blamed.__cause__
@@ -252,8 +258,9 @@ class Attempt(CallHooks):
             logger.info("job %s of queue %r was cancelled with its run", job["taskId"], self._queue.name)
             return
         outcome = {"PENDING": " and will be retried", "FAILED": " and will not be retried"}
+        label = self._queue.settings.options.name_in_log(job)
         report(
-            f"job {job['taskId']} ({job.get('label') or job['taskKey']}) of queue {self._queue.name!r} failed on "
+            f"job {job['taskId']} ({label}) of queue {self._queue.name!r} failed on "
             f"attempt {self.context.attempt}{outcome.get(state or '', '')}: {format_error(error)}",
             error,
             brief=state == "PENDING",

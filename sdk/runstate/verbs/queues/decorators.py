@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Iterable, Mapping
-from contextlib import nullcontext
+from contextlib import ExitStack, nullcontext
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
 
 from runstate._operations.lookup import Key
@@ -14,8 +14,9 @@ from runstate.errors import ConfigError
 from runstate.signals import Flag
 from runstate.units import Duration, check_count, parse_duration
 from runstate.verbs.once.decorator import check_attempts, lease_seconds, parse_ttl_ms
-from runstate.verbs.queues.partitions import Partitioning
+from runstate.verbs.queues.options import JobOptions
 from runstate.verbs.queues.queue import AsyncQueue, BlockingQueue, OpenQueue, Queue, Settings, with_handler
+from runstate.verbs.queues.redefinitions import ServedQueue
 from runstate.verbs.queues.retries import Backoff, ErrorTypes, RetryPolicy
 from runstate.verbs.queues.worker import serve
 from runstate.verbs.requirements import JobRequirements, Resource
@@ -24,7 +25,6 @@ from runstate.verbs.runs import Verbs
 I = TypeVar("I")  # noqa: E741
 R = TypeVar("R")
 
-ATTEMPTS = 5
 REPLAY_SECONDS = 30
 
 if TYPE_CHECKING:
@@ -100,7 +100,7 @@ class QueueVerbs(Verbs):
             budget: The existing budget that each job is charged to, as `{"name": ..., "reserve": ..., "cost": ...}`.
                 The keys work as in `budget`, and `cost` is optional. Under `per="run"` or `by`, the job's run selects
                 the total. The job fails without an attempt if that run lacks the tag or has spent its own total.
-            attempts: The number of failed attempts after which a job fails, from 1 to 100. Defaults to 5.
+            attempts: The number of failed attempts after which a job fails, from 1 to 100. A new queue has 5.
             lease: How long a job stays with a worker that has died. Defaults to 30 seconds, and is clamped to between 5
                 and 600 seconds.
             concurrency: The number of jobs that each worker process runs at once. Defaults to 1.
@@ -133,17 +133,13 @@ class QueueVerbs(Verbs):
             @runstate.queue("review", slots="gpu", concurrency=4)
             def review(document: str) -> dict: ...
         """
-        tries = ATTEMPTS if attempts is None else check_attempts(attempts)
         settings = Settings(
             JobRequirements.from_arguments(slots, limit, budget),
-            None if handler is None and attempts is None else tries,
+            None if attempts is None else check_attempts(attempts),
             lease_seconds(lease),
             check_count(1 if concurrency is None else concurrency, "concurrency"),
-            key,
-            label,
             RetryPolicy.from_arguments(backoff, timeout, non_retryable),
-            parse_ttl_ms(ttl),
-            Partitioning.from_arguments(partition, per_partition),
+            JobOptions(key, label, parse_ttl_ms(ttl), partition, per_partition),
             _replay_seconds(durable, replay_timeout),
         )
         queue = OpenQueue(self._run, name, settings)
@@ -174,7 +170,8 @@ class QueueVerbs(Verbs):
 
         Args:
             concurrency: The number of jobs to run at once for each queue. Overrides the queues' own settings.
-            queues: The queues to serve. Defaults to all that were defined with a handler through this client.
+            queues: The queues to serve. Defaults to all that were defined with a handler through this client. The
+                worker then also adopts a handler that replaces one of theirs, as in a notebook.
             signal: An `asyncio.Event` or `threading.Event` that stops the worker.
             shutdown_timeout: How long to wait for running jobs when stopping. They then return to the queue without
                 using an attempt. By default, there is no limit.
@@ -229,8 +226,10 @@ class QueueVerbs(Verbs):
             queue.codecs.check()
             await payloads.acheck_store(queue.run.space.session.config.payload_store)
             queue.run.current().raise_if_stopped()
-        async with forward_event(signal, stop):
-            await serve(chosen, concurrency, stop, shutdown_timeout, reuse_threads)
+        with ExitStack() as stack:
+            served = [stack.enter_context(ServedQueue(queue, follows=queues is None)) for queue in chosen]
+            async with forward_event(signal, stop):
+                await serve(served, concurrency, stop, shutdown_timeout, reuse_threads)
 
 
 def _replay_seconds(durable: bool, timeout: Duration | None) -> float | None:

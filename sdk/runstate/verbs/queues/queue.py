@@ -14,37 +14,39 @@ Example:
 from __future__ import annotations
 
 import functools
-import json
 import secrets
 import sys
 import warnings
 from collections.abc import Callable, Coroutine, Iterable
 from dataclasses import dataclass
+from datetime import tzinfo
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, overload
 
 from runstate._operations.consuming.delays import parse_delay
 from runstate._operations.durable.scopes import SCOPE
-from runstate._operations.job_context import raise_if_attempt_ended
+from runstate._operations.job_context import job_in, raise_if_attempt_ended
 from runstate._operations.lease_guard import is_async
 from runstate._operations.lookup import OMITTED, Omitted
+from runstate._runtime import tracing, worker_loop
 from runstate._runtime.definitions import define
 from runstate._runtime.loop import run_async, run_sync
+from runstate._runtime.reporting import report_once
 from runstate._runtime.sync_bridge import in_a_loop, run_coroutine
 from runstate._runtime.threads import bind_to_caller
 from runstate._transport.retrying import drop_none
 from runstate._values import payloads
 from runstate._values.codec import input_codec, result_codec
 from runstate.errors import ConfigError, StoppedError, TaskFailedError
-from runstate.keys import check_name, work_key
+from runstate.keys import check_name
 from runstate.units import Duration, check_count
 from runstate.verbs.declarations import declare
 from runstate.verbs.implicit_steps import Sending
-from runstate.verbs.jobs import Address, Job, JobCodecs, Locate, ajob_error
+from runstate.verbs.jobs import Address, Job, JobCodecs, Locate, ajob_error, trace_fields
 from runstate.verbs.queues import failed_jobs, schedules
 from runstate.verbs.queues.gather import GatherCall
 from runstate.verbs.queues.gather_group import Group
 from runstate.verbs.queues.gather_step import gather_as_step
-from runstate.verbs.queues.partitions import Partitioning
+from runstate.verbs.queues.options import JobOptions
 from runstate.verbs.queues.retries import RetryPolicy, delay_fields
 from runstate.verbs.queues.tally import Need, Progress, Tally
 from runstate.verbs.requirements import JobRequirements
@@ -55,7 +57,8 @@ I = TypeVar("I")  # noqa: E741  the input of a job
 R = TypeVar("R")
 
 PRIORITY_MAX = 1_000_000
-LABEL_CHARACTERS = 120
+
+ON_DEFINITION: set[Callable[[Queue[Any, Any]], None]] = set()  # of this process's running workers
 
 if TYPE_CHECKING:
     from typing_extensions import TypedDict, Unpack
@@ -79,12 +82,9 @@ class Settings:
     attempts: int | None
     lease_seconds: int
     concurrency: int
-    key: Callable[[Any], str] | None
-    label: Callable[[Any], str] | None
     retries: RetryPolicy
-    ttl_ms: int | None = None
-    partitioning: Partitioning | None = None
-    replay_seconds: float | None = None
+    options: JobOptions
+    replay_seconds: float | None
 
 
 class Queue(Generic[I, R]):
@@ -146,14 +146,14 @@ class Queue(Generic[I, R]):
             StoppedError: The run has ended.
         """
         order, task = _parse_order(priority, delay), self.task(input)
-        with (run := self.run.current()).monitor():
+        with (run := self._sender()).monitor():
             job_id, queue_id = self._sending(run, task, order).send()
         return Job(run.space, job_id, queue_id, self.codecs)
 
     async def asend(self, input: I, *, priority: int = 0, delay: Duration | None = None) -> Job[R]:
         """Async version of `send`."""
         order, task = _parse_order(priority, delay), await self._atask(input)
-        with (run := self.run.current()).monitor():
+        with (run := self._sender()).monitor():
             job_id, queue_id = await self._sending(run, task, order).asend()
         return Job(run.space, job_id, queue_id, self.codecs)
 
@@ -173,7 +173,7 @@ class Queue(Generic[I, R]):
         *,
         cron: str | None = None,
         every: Duration | None = None,
-        time_zone: str | None = None,
+        time_zone: str | tzinfo | None = None,
         input: I | Omitted = OMITTED,
     ) -> None:
         """Make the cluster send a job at recurring times, until the run ends. Requires feature level 3.
@@ -183,9 +183,9 @@ class Queue(Generic[I, R]):
 
         Args:
             name: The schedule's name, unique for this queue in the run.
-            cron: A five-field cron expression, such as `"0 3 * * *"`.
+            cron: A five-field cron expression, such as `"0 3 * * *"`, or a shorthand such as `"@daily"`.
             every: An interval in whole seconds, such as `"10m"`, instead of `cron`. The first job follows one interval.
-            time_zone: The time zone for `cron`, such as `"Europe/Berlin"`. Defaults to UTC.
+            time_zone: The time zone for `cron`, as a name such as `"Europe/Berlin"` or a `ZoneInfo`. Defaults to UTC.
             input: The handler's argument. By default, it is the scheduled time: an RFC 3339 string, or a `datetime` if
                 the handler is annotated with that. A queue with partitions then uses `name` as the partition.
 
@@ -205,7 +205,7 @@ class Queue(Generic[I, R]):
         *,
         cron: str | None = None,
         every: Duration | None = None,
-        time_zone: str | None = None,
+        time_zone: str | tzinfo | None = None,
         input: I | Omitted = OMITTED,
     ) -> None:
         """Async version of `schedule`."""
@@ -309,8 +309,9 @@ class Queue(Generic[I, R]):
             ConfigError: `need` is neither `"all"` nor an integer from 1 to the number of inputs.
             ConflictError: The run has used `name` with other inputs, another `need` or another queue.
         """
+        worker_loop.warn_if_blocking("`gather`", "`await queue.agather(inputs)`")
         call = self.agather(
-            list(inputs),
+            self._listed(inputs),
             need=need,
             accept=bind_to_caller(accept),
             timeout=timeout,
@@ -342,21 +343,28 @@ class Queue(Generic[I, R]):
         name: str | None = None,
     ) -> list[Any]:
         """Async version of `gather`."""
-        given = list(inputs)
+        given = self._listed(inputs)
         if not given:
             return []
         tasks = [await self._atask(input) for input in given]
-        tally, run = Tally(len(given), need, progress, aligned=return_exceptions), self.run.current()
+        tally, run = Tally(len(given), need, progress, aligned=return_exceptions), self._sender()
         name = None if name is None else check_name(name, "name")
 
         async def collect(default_name: str | None = None) -> list[Any]:
             locate = functools.partial(self._destination, run)
             incremental = need != "all" or accept is not None or bool(progress)
-            group = Group(run.space, locate, name or default_name, self.settings.ttl_ms, incremental=incremental)
+            group = Group(
+                run.space, locate, self.name, name or default_name, self.settings.options.ttl, incremental=incremental
+            )
             return await GatherCall(group, tally, self.codecs, given, accept, run.signal).results_within(tasks, timeout)
 
         with run.monitor():
             if (scope := SCOPE.get()) is None:
+                if name is None and (job := job_in(run.space)) is not None and job.is_restart:
+                    report_once(
+                        f"queue {self.name!r}: a restarted handler calls gather without name=, so it runs and pays "
+                        "again for the jobs of any earlier attempt. Pass name=, or make the handler's queue durable."
+                    )
                 return await collect()
             identity = [[task["taskKey"] for task in tasks], need, return_exceptions, name]
             return await gather_as_step(scope, self.name, identity, collect, given, self.codecs, self.job)
@@ -367,6 +375,14 @@ class Queue(Generic[I, R]):
     def _store(self) -> str | None:
         return self.run.space.session.config.payload_store
 
+    def _listed(self, inputs: Iterable[I]) -> list[I]:
+        if isinstance(inputs, (str, bytes)):
+            report_once(
+                f"queue {self.name!r}: gather got one string, and sends a job for each of its characters. Pass a "
+                "list: `[text]` for one job, or `text.splitlines()` for one per line."
+            )
+        return list(inputs)
+
     def _encode(self, input: I) -> tuple[str, Any]:
         """Return a job's key and its input as JSON. Raises ConfigError."""
         self.codecs.check()
@@ -374,7 +390,7 @@ class Queue(Generic[I, R]):
         if self.handler is not None and served.handler is not self.handler:
             _warn_if_different(self.name, self.handler, served.handler)
         data = self.codecs.input.encode(input)
-        return work_key(self.name, [data if self.settings.key is None else input], self.settings.key), data
+        return self.settings.options.key_of(self.name, input, data), data
 
     def task(self, input: I) -> dict[str, Any]:
         """Return a job's key and input as request fields. A large input is written to the payload store."""
@@ -386,20 +402,11 @@ class Queue(Generic[I, R]):
         return self._fields(input, key, data, await payloads.apack(self._store, data, "the input"))
 
     def _fields(self, input: I, key: str, data: Any, packed: Any) -> dict[str, Any]:
-        """Return a job's request fields. Without a label, the cluster derives one from the input that it receives."""
-        label = None
-        if self.settings.label is not None:
-            label = self.settings.label(input)
-            if not isinstance(label, str) or not label:
-                raise ConfigError(f"label: must return a non-empty string, not {label!r:.80}")
-        elif payloads.is_reference(packed):
-            label = json.dumps(data)
-        if label is not None and len(label) > LABEL_CHARACTERS:
-            label = f"{label[: LABEL_CHARACTERS - 3]}..."
-        fields = {"taskKey": key, "input": packed, **drop_none(label=label)}
-        if (partitioning := self.settings.partitioning) is not None:
-            fields |= partitioning.fields(partitioning.name_of(input))
-        return fields
+        return {"taskKey": key, "input": packed, **self.settings.options.fields_of(input, data, packed)}
+
+    def _sender(self) -> Run:
+        """Return the run of the jobs that the caller sends now."""
+        return self.run.current().check_thread(f"queue {self.name!r}")
 
     async def address(self, run: Run | None = None, *, may_have_ended: bool = False) -> Address:
         """Join the run and declare the queue. Runs on the private loop. `may_have_ended` applies to a run with a key.
@@ -425,10 +432,7 @@ class Queue(Generic[I, R]):
         """Like `address`, for sending jobs. Raises ConfigError if the cluster lacks a feature that they need."""
         if self.run.is_replaced:
             await run.space.require_feature_level(3, f"sending a job to queue {self.name!r} under `use`")
-        if self.settings.ttl_ms is not None:
-            await run.space.require_feature_level(3, f"ttl= of queue {self.name!r}")
-        if self.settings.partitioning is not None:
-            await run.space.require_feature_level(3, f"partition= of queue {self.name!r}")
+        await self.settings.options.require_level(run.space, self.name)
         return await self.address(run, may_have_ended=may_have_ended)
 
     def _sending(self, run: Run, task: dict[str, Any], order: tuple[int, float]) -> Sending[list[str]]:
@@ -452,10 +456,13 @@ class Queue(Generic[I, R]):
             body["priority"] = priority
         if delay_seconds:
             body |= await delay_fields(space, delay_seconds)
-        if self.settings.ttl_ms is not None:
-            body |= {"ttlMs": self.settings.ttl_ms, "submissionId": submission_id or secrets.token_hex(16)}
+        if (ttl_ms := self.settings.options.ttl) is not None:
+            body |= {"ttlMs": ttl_ms, "submissionId": submission_id or secrets.token_hex(16)}
         try:
-            submitted = (await space.request_with_backoff("POST", "/tasks", body)).body
+            with tracing.send_span(self.name) as span:
+                submitted = (await space.request_with_backoff("POST", "/tasks", body | await trace_fields(space))).body
+                if span is not None:
+                    span.set_attribute(tracing.JOB_ID, submitted["taskId"])
         except StoppedError:
             if address.run.key is not None:
                 run.raise_if_stopped()
@@ -466,9 +473,9 @@ class Queue(Generic[I, R]):
         if task is not None:
             fields |= task
             del fields["taskKey"]  # each firing gets its own
-        elif self.settings.partitioning is not None:
-            fields |= self.settings.partitioning.fields(fields["name"])
-        fields |= drop_none(ttlMs=self.settings.ttl_ms)
+        elif self.settings.options.partition is not None:
+            fields |= self.settings.options.partition_fields(fields["name"])
+        fields |= drop_none(ttlMs=self.settings.options.ttl)
         await schedules.declare(run.space, functools.partial(self.address, run), fields)
 
     def __reduce__(self) -> str | tuple[Any, ...]:
@@ -526,6 +533,8 @@ def with_handler(queue: Queue[Any, Any], handler: Callable[[Any], Any]) -> Queue
     kind: type[Queue[Any, Any]] = AsyncQueue if is_async(handler) else BlockingQueue
     created = kind(queue.run, queue.name, queue.settings, handler)
     queue.run.space.session.served[queue.run, queue.name] = created
+    for notify in list(ON_DEFINITION):
+        notify(created)
     return created
 
 

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from typing import Any
 from weakref import WeakValueDictionary
@@ -21,6 +22,7 @@ from runstate.units import Duration
 from runstate.verbs.jobs import Address
 from runstate.verbs.queues.attempt import Attempt
 from runstate.verbs.queues.queue import Queue
+from runstate.verbs.queues.redefinitions import ServedQueue
 from runstate.verbs.runs import USE, Run, Use, run_info
 
 WAIT_MS = 25_000  # duration of each long poll for a job
@@ -30,7 +32,7 @@ Entered = WeakValueDictionary[tuple[Space, str], Run]
 
 
 async def serve(
-    queues: Sequence[Queue[Any, Any]],
+    queues: Sequence[ServedQueue],
     concurrency: int | None,
     stop: Flag,
     shutdown_timeout: Duration | None,
@@ -66,7 +68,7 @@ class _QueueConsumer(Consumer):
 
     def __init__(
         self,
-        queue: Queue[Any, Any],
+        definition: ServedQueue,
         concurrency: int | None,
         stop: Signal,
         served: set[str],
@@ -74,6 +76,7 @@ class _QueueConsumer(Consumer):
         reuse_threads: bool,
     ) -> None:
         """The consumer adds its queue's ID to `served`."""
+        queue, self._definition = definition.queue, definition
         super().__init__(
             queue.name,
             queue.settings.concurrency if concurrency is None else concurrency,
@@ -83,7 +86,7 @@ class _QueueConsumer(Consumer):
         self._queue, self._run, self._ending, self._add_served = queue, queue.run.current(), stop, served.add
         self._use = USE.get() if queue.run.follows_use else None  # for jobs without a run of their own
         self._entered = entered
-        self._warned = False
+        self._warned: set[str] = set()
 
     async def locate(self) -> Source:
         address = self._address = await self._queue.address(self._run)
@@ -96,26 +99,28 @@ class _QueueConsumer(Consumer):
         return replace(source, history_format=store.FORMAT)
 
     async def process(self, received: LeasedMessage, job: JobContext) -> None:
-        self._warn_if_unpartitioned(received)
-        run, address, use = self._run, self._address, self._use
+        queue, run, address = self._definition.queue, self._run, self._address
+        self._warn_of_missing_options(queue, received.message)
+        use: AbstractContextManager[None] = nullcontext()
         if "run" in received.message:
             info = run_info(received.message["run"])
             key = run.space, info.id
             run = self._entered.get(key) or self._entered.setdefault(key, Run.entered(run.space, info))
             address, use = replace(address, run=info), Use(run, None)
-        USE.set(use)  # each job has its own task, and so its own context
+        USE.set(self._use)  # each job has its own task, and so its own context
         job.own_runs = frozenset({self._address.run.id, address.run.id, received.message["scopeId"]})
-        attempt = Attempt(self._queue, received, job, address, run, self._run.signal, self._ending)
-        await attempt.run(AnyOf([self._ending, self._run.signal]), self._threads)
+        attempt = Attempt(queue, received, job, address, run, self._run.signal, self._ending)
+        with use:
+            await attempt.run(AnyOf([self._ending, self._run.signal]), self._threads)
 
-    def _warn_if_unpartitioned(self, received: LeasedMessage) -> None:
-        partitioning = self._queue.settings.partitioning
-        if partitioning is not None and not self._warned and (option := partitioning.missing_from(received.message)):
-            self._warned = True
-            report(
-                f"job {received.message['taskId']} of queue {self._queue.name!r} was sent without {option}, so this "
-                "worker's setting does not apply to it. Declare the same partition options in every producer."
-            )
+    def _warn_of_missing_options(self, queue: Queue[Any, Any], job: Mapping[str, Any]) -> None:
+        for name, option in queue.settings.options.declared().items():
+            if name not in self._warned and option.is_missing(job):
+                self._warned.add(name)
+                report(
+                    f"job {job['taskId']} of queue {queue.name!r} was sent without {name}=, so {option.effect}. "
+                    f"Producers apply this option: declare the same {name}= in each of them."
+                )
 
     def has_ended(self, error: RunstateError) -> bool:
         if isinstance(error, StoppedError):

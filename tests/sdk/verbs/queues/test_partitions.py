@@ -56,11 +56,3 @@ def test_rejects_invalid_partitions(client, name):
         client.queue(name, partition="customer")
     with pytest.raises(ConfigError, match="1 to 1000000"):
         client.queue(name, partition=customer, per_partition=0)
-
-
-@pytest.mark.parametrize(("declared", "missing"), [({}, "partition="), ({"partition": customer}, "per_partition=")])
-def test_worker_warns_once_if_a_producer_lacks_its_options(client, name, caplog, declared, missing):
-    client.queue(name, len, partition=customer, per_partition=1)
-    with serving(client):
-        assert client.queue(name, **declared).gather(["a", "ab"], timeout=10) == [1, 2]
-    assert caplog.text.count(f"was sent without {missing}") == 1

@@ -1,11 +1,13 @@
 """Tests for `Queue.schedule` and `Queue.unschedule`."""
 
 import asyncio
-from datetime import datetime, timedelta
+from datetime import datetime, timedelta, timezone
+from zoneinfo import ZoneInfo
 
 import pytest
 
 from runstate import ConfigError, context, use
+from runstate.verbs.queues import schedules
 from tests.sdk.support.workers import serving
 
 
@@ -57,8 +59,25 @@ def test_updated_schedule_sends_its_input_with_the_options_of_the_queue(client, 
         ({"every": "1500ms"}, "whole number of seconds"),
         ({"every": 0}, "1 or more"),
         ({"every": "1d", "time_zone": "Europe/Berlin"}, "only to cron="),
+        ({"cron": "0 3 * * *", "time_zone": timezone(timedelta(hours=2))}, "or a ZoneInfo"),
     ],
 )
 def test_rejects_invalid_recurrence(client, options, message):
     with pytest.raises(ConfigError, match=message):
         client.queue("digest").schedule("nightly", **options)
+
+
+@pytest.mark.parametrize(
+    ("cron", "warns"),
+    [("*/90 * * * *", True), ("0 */36 * * *", True), ("*/60 */24 * * *", False), ("*/45 * * * *", False)],
+)
+def test_warns_of_a_step_beyond_its_field(client, name, caplog, cron, warns):
+    queue = client.queue(name)
+    queue.schedule("sync", cron=cron)
+    assert queue.unschedule("sync")
+    assert ("pass every=" in caplog.text) == warns
+
+
+@pytest.mark.parametrize(("zone", "text"), [(ZoneInfo("Asia/Tokyo"), "Asia/Tokyo"), (timezone(timedelta(0)), "UTC")])
+def test_time_zone_can_be_an_object(zone, text):
+    assert schedules.parse("nightly", "0 3 * * *", None, zone)["timeZone"] == text

@@ -1,0 +1,124 @@
+"""The options of a queue that its producers apply. They travel with each job, so the cluster's queue lacks them."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from enum import Enum
+from typing import Any
+from uuid import UUID
+
+from runstate._operations.lookup import Key
+from runstate._session.session import Space
+from runstate._transport.retrying import drop_none
+from runstate._values import payloads
+from runstate.errors import ConfigError
+from runstate.keys import NAME_CHARACTERS, work_key
+from runstate.units import check_count
+
+LABEL_CHARACTERS = 120
+PER_PARTITION_MAX = 1_000_000
+
+Job = Mapping[str, Any]  # as the cluster admits it
+
+
+@dataclass(frozen=True)
+class Option:
+    """One option.
+
+    Attributes:
+        level: The feature level that a producer needs for it.
+        is_missing: Returns whether the producer of a job omitted it.
+        effect: What that means for the job.
+    """
+
+    level: int
+    is_missing: Callable[[Job], bool]
+    effect: str
+
+
+def _has_default_key(job: Job) -> bool:
+    found = re.fullmatch(r"(.*):[0-9a-f]{32}", job["taskKey"])
+    return found is not None and work_key(found[1], [job["payload"]]) == job["taskKey"]
+
+
+OPTIONS = {
+    "key": Option(1, _has_default_key, "its whole input decides whether it is a duplicate"),
+    "label": Option(1, lambda job: "label" in job.get("omitted", ()), "events and the console show its input"),
+    "ttl": Option(3, lambda job: "ttl" in job.get("omitted", ()), "the same input never runs again in its run"),
+    "partition": Option(3, lambda job: "partition" not in job, "it belongs to no partition"),
+    "per_partition": Option(
+        3, lambda job: "partition" in job and "perPartition" not in job, "its partition's limit does not hold it back"
+    ),
+}
+
+
+@dataclass(frozen=True)
+class JobOptions:
+    """The values of `OPTIONS` in one definition of a queue. `ttl` is in milliseconds."""
+
+    key: Callable[[Any], str] | None
+    label: Callable[[Any], str] | None
+    ttl: int | None
+    partition: Callable[[Any], Key] | None
+    per_partition: int | None
+
+    def __post_init__(self) -> None:
+        if self.partition is not None and not callable(self.partition):
+            raise ConfigError(f"partition: must be a function of the job's input, not {self.partition!r:.80}")
+        if self.per_partition is not None:
+            if self.partition is None:
+                raise ConfigError("per_partition: needs partition=, a function that returns the partition of an input")
+            check_count(self.per_partition, "per_partition", 1, PER_PARTITION_MAX)
+
+    def declared(self) -> dict[str, Option]:
+        """Return the options that have a value."""
+        return {name: option for name, option in OPTIONS.items() if getattr(self, name) is not None}
+
+    async def require_level(self, space: Space, queue_name: str) -> None:
+        """Raise ConfigError if the cluster does not support one of the options."""
+        for name, option in self.declared().items():
+            if option.level > 1:
+                await space.require_feature_level(option.level, f"{name}= of queue {queue_name!r}")
+
+    def key_of(self, queue_name: str, input: Any, data: Any) -> str:
+        """Return the key of an input, whose JSON form is `data`. Raises ConfigError."""
+        return work_key(queue_name, [data if self.key is None else input], self.key)
+
+    def fields_of(self, input: Any, data: Any, packed: Any) -> dict[str, Any]:
+        """Return the request fields that depend on a job's input, apart from its key. Raises ConfigError."""
+        fields = drop_none(label=self._label_of(input, data, packed))
+        return fields if self.partition is None else fields | self.partition_fields(self.partition(input))
+
+    def _label_of(self, input: Any, data: Any, packed: Any) -> str | None:
+        """Return None if the cluster can derive the label from the input that it receives."""
+        if self.label is not None:
+            label = self.label(input)
+            if not isinstance(label, str) or not label:
+                raise ConfigError(f"label: must return a non-empty string, not {label!r:.80}")
+        elif payloads.is_reference(packed):
+            label = json.dumps(data)
+        else:
+            return None
+        return label if len(label) <= LABEL_CHARACTERS else f"{label[: LABEL_CHARACTERS - 3]}..."
+
+    def partition_fields(self, name: object) -> dict[str, Any]:
+        """Return the request fields of a job in this partition. Raises ConfigError."""
+        name = name.value if isinstance(name, Enum) else name
+        if isinstance(name, (int, UUID)) and not isinstance(name, bool):
+            name = str(name)
+        if not isinstance(name, str) or not 1 <= len(name) <= NAME_CHARACTERS:
+            raise ConfigError(
+                f"partition: must return an integer, a UUID or a string of 1 to {NAME_CHARACTERS} characters, "
+                f"not {name!r:.80}"
+            )
+        return drop_none(partition=name, perPartition=self.per_partition)
+
+    def name_in_log(self, job: Job) -> str:
+        """Return a job's label, or its key if the label may be a preview of an input that `label` should hide."""
+        may_be_preview = (
+            "originId" not in job or OPTIONS["label"].is_missing(job) or payloads.is_reference(job["payload"])
+        )
+        return str(job["taskKey"] if self.label is not None and may_be_preview else job.get("label", job["taskKey"]))
