@@ -106,10 +106,11 @@ class _Tools:
         return await self._call(agent, tasks.add, title, details, priority)
 
     async def task_next(self, wait_seconds: Wait = 0, agent: Label = "") -> Result:
-        """Take the pending task with the highest priority. `task` is null if there is none.
+        """Take the pending task with the highest priority. `task` is null if none is ready.
 
         No other agent gets the task while you have it. End it with task_done or task_fail: until then, this tool
-        returns the same task. If `attempt` is above 1, another agent may have done part of the work.
+        returns the same task. If `attempt` is above 1, another agent may have done part of the work, and
+        `previous_error` says why it stopped.
         """
         return await self._call(agent, tasks.take_next, wait_seconds)
 
@@ -129,13 +130,27 @@ class _Tools:
         retry: Annotated[bool, Field(description="False if another attempt cannot succeed.")] = True,
         agent: Label = "",
     ) -> Result:
-        """Give up your task. It becomes `pending` again, or `failed` without `retry` or after its last attempt."""
+        """Give up your task, also if it must wait for other work. The next agent to take it sees your `error`.
+
+        It becomes `pending` with a delay of some minutes, or `failed` without `retry` or after its last attempt.
+        """
         return await self._call(agent, tasks.fail, task_id, error, retry)
+
+    async def task_retry(
+        self,
+        task_id: Annotated[str, Field(description="The `task_id` of a failed or delayed task.")],
+        agent: Label = "",
+    ) -> Result:
+        """Make a failed or delayed task ready for task_next at once. Call it only after the cause has been fixed.
+
+        A failed task gets a new `task_id` and new attempts.
+        """
+        return await self._call(agent, tasks.retry, task_id)
 
     async def tasks(
         self,
         state: Literal["all", "pending", "running", "succeeded", "failed"] = "all",
-        task_id: Annotated[str, Field(description="Return only this task, with its complete result.")] = "",
+        task_id: Annotated[str, Field(description="Return only this task, with its details or complete result.")] = "",
         cursor: Cursor = "",
         agent: Label = "",
     ) -> Result:
@@ -166,7 +181,10 @@ class _Tools:
         text: str,
         agent: Label = "",
     ) -> Result:
-        """Send a message to one agent. It is kept until that agent calls inbox, even if it has not started yet."""
+        """Send a message to one agent. It is kept until that agent calls inbox, even if it has not started yet.
+
+        Replies go to your name. A generated name changes when your server restarts.
+        """
         return await self._call(agent, messages.send, to, text)
 
     async def inbox(

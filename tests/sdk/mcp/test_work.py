@@ -2,6 +2,8 @@
 
 import asyncio
 
+import pytest
+
 from runstate import testing
 from runstate.mcp.settings import Settings
 from tests.sdk.mcp.support import in_loop, serving, two_agents
@@ -30,15 +32,75 @@ async def test_tasks_start_by_priority_and_record_their_results(settings):
 
 
 @in_loop
-async def test_a_failed_task_is_retried_unless_the_agent_says_otherwise(settings):
+async def test_a_returned_task_is_delayed_while_the_agent_gets_other_work(settings):
     async with two_agents(settings) as (ann, bob):
-        task_id = (await ann.task_add(title="fix"))["task_id"]
+        task_id = (await ann.task_add(title="api"))["task_id"]
+        await ann.task_add(title="docs")
         await ann.task_next()
+        await ann.task_fail(task_id=task_id, error="no schema")
+        assert (await ann.task_next())["task"]["title"] == "docs"
+
+        idle, about_a_minute = await bob.task_next(), pytest.approx(50, abs=12)
+        assert (idle["task"], "not finished" in idle["hint"]) == (None, True)
+        assert idle["delayed"] == [{"task_id": task_id, "title": "api", "ready_in_seconds": about_a_minute}]
+        (listed,) = (await bob.tasks(state="pending"))["tasks"]
+        assert (listed["ready_in_seconds"], listed["error"]) == (about_a_minute, "no schema")
+
         waiting = asyncio.create_task(bob.task_next(wait_seconds=25))
-        assert (await ann.task_fail(task_id=task_id, error="flaky"))["state"] == "pending"
-        assert (await waiting)["task"]["attempt"] == 2
+        assert (await ann.task_retry(task_id=task_id))["state"] == "pending"
+        task = (await waiting)["task"]
+        assert (task["task_id"], task["attempt"], task["previous_error"]) == (task_id, 2, "no schema")
+        assert "nothing was changed" in (await ann.task_retry(task_id=task_id))["hint"]
         assert (await bob.task_fail(task_id=task_id, error="impossible", retry=False))["state"] == "failed"
         assert (await ann.tasks())["tasks"][0]["error"] == "impossible"
+
+
+@in_loop
+async def test_the_delay_doubles_and_a_task_that_has_used_its_attempts_can_be_retried(settings, memory_server):
+    async with serving(settings) as agent:
+        task_id = (await agent.task_add(title="api", details="Follow the schema."))["task_id"]
+        for delay in (60, 120, 240, 480):
+            await agent.task_next()
+            assert (await agent.task_fail(task_id=task_id, error="no schema"))["ready_in_seconds"] == delay
+            await asyncio.to_thread(memory_server.advance, delay - 20)
+            assert (await agent.task_next())["delayed"][0]["ready_in_seconds"] <= 22
+            await asyncio.to_thread(memory_server.advance, 20)
+        await agent.task_next()
+        failed = await agent.task_fail(task_id=task_id, error="still no schema")
+        for result in (failed, await agent.task_add(title="api")):
+            assert (result["state"], "task_retry" in result["hint"]) == ("failed", True)
+
+        retried = await agent.task_retry(task_id=task_id)
+        assert await agent.task_retry(task_id=task_id) == retried
+        task = (await agent.task_next())["task"]
+        assert (task["attempt"], task["details"], task["previous_error"]) == (
+            1,
+            "Follow the schema.",
+            "still no schema",
+        )
+        await agent.task_done(task_id=retried["task_id"])
+        listed = [(one["state"], one.get("retried_as")) for one in (await agent.tasks())["tasks"]]
+        assert listed == [("failed", retried["task_id"]), ("succeeded", None)]
+
+
+@in_loop
+async def test_the_details_of_a_task_can_be_read_until_it_succeeds(settings):
+    async with two_agents(settings) as (ann, bob):
+
+        async def read():
+            (task,) = (await ann.tasks(task_id=task_id))["tasks"]
+            return task["state"], task.get("details")
+
+        task_id = (await ann.task_add(title="page 7", details="tide tables"))["task_id"]
+        assert await read() == ("pending", "tide tables")
+        await bob.task_next()
+        assert await read() == ("running", "tide tables")
+        await bob.task_fail(task_id=task_id, error="no data", retry=False)
+        assert await read() == ("failed", "tide tables")
+        task_id = (await bob.task_retry(task_id=task_id))["task_id"]
+        await bob.task_next()
+        await bob.task_done(task_id=task_id)
+        assert await read() == ("succeeded", None)
 
 
 @in_loop
@@ -141,7 +203,10 @@ def test_an_exit_returns_everything_without_using_an_attempt_at_feature_level_1(
             await first.once_begin(key="report")
             await first.lock(resources=["db"])
         async with serving(Settings()) as second:
-            assert (await second.task_next())["task"]["attempt"] == 1
+            task = (await second.task_next())["task"]
+            assert task["attempt"] == 1
+            assert (await second.task_fail(task_id=task["task_id"], error="flaky"))["ready_in_seconds"] == 60
+            assert "needs feature level 3" in await second.error("task_retry", task_id=task["task_id"])
             assert (await second.once_begin(key="report"))["state"] == "yours"
             assert (await second.lock(resources=["db"]))["acquired"]
 
