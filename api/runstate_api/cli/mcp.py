@@ -34,6 +34,9 @@ def register(commands: "Commands") -> None:
             name = "mcp_" + flag[2:].replace("-", "_")
             command.add_argument(flag, dest=name, metavar=metavar, default=argparse.SUPPRESS, help=text)
     serve.add_argument(
+        "--per-repository", action="store_true", help="share tasks, results and messages only within this repository"
+    )
+    serve.add_argument(
         "--lease", metavar="DURATION", default="30s", help="how long a killed server keeps its locks (default: 30s)"
     )
     serve.add_argument(

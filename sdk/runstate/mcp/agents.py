@@ -1,4 +1,4 @@
-"""The agents of one server process: their connections, their run, their leases, and the life cycle of a tool call."""
+"""The agents of one server process: their connections, their runs, their leases, and the life cycle of a tool call."""
 
 from __future__ import annotations
 
@@ -72,6 +72,14 @@ class HeldDelivery(Held):
         return cls(kind, key, view, received.lease, lambda: run_async(received.finish("take-back")), received)
 
 
+@dataclass(frozen=True)
+class Runs:
+    """The run for an agent's locks, and the run for everything else. They differ only with `--per-repository`."""
+
+    locks: ScopeHandle
+    work: ScopeHandle
+
+
 class Agent:
     """One named agent. It has a session of its own, so the cluster keeps the subagents of a process apart."""
 
@@ -83,32 +91,34 @@ class Agent:
         self.space = Space(self.session)
         self.calls = 0  # in progress
         self.active_at = 0.0
-        self._run: ScopeHandle | None = None
+        self._runs: dict[str, ScopeHandle] = {}  # by name
         self._held: dict[tuple[str, str], Held] = {}
         self._acquiring: WeakValueDictionary[tuple[str, str], asyncio.Lock] = WeakValueDictionary()
         self._lost: list[Result] = []
         self._background: set[asyncio.Task[Any]] = set()
 
-    async def join(self) -> ScopeHandle:
-        """Return the agent's run. If it has ended, raise StoppedError once, and join its successor the next time."""
+    async def join(self) -> Runs:
+        """Return the agent's runs. If one has ended, raise StoppedError once, and join its successor the next time."""
         options = self.settings.client_options(self.name)
         if options != self.session.options:
             self.session.restore(options)
-        run = self._run
-        if run is None:
-            run = self._run = await ScopesAPI(self.space).join(self.session.config.run)
-            return run
-        try:
-            state = (await run.status())["effective"]
-        except NotFoundError:
-            state = "DELETED"
-        if state != "ACTIVE":
-            raise StoppedError(f"it is {state.lower()}")
-        return run
+        runs = self._runs
+        for name, run in runs.items():
+            try:
+                state = (await run.status())["effective"]
+            except NotFoundError:
+                state = "DELETED"
+            if state != "ACTIVE":
+                raise StoppedError(f"it is {state.lower()}", details={"run": name})
+        if not runs:
+            names = self.settings.run_names(self.session.config.run)
+            runs = self._runs = {name: await ScopesAPI(self.space).join(name) for name in names}
+        handles = list(runs.values())
+        return Runs(locks=handles[0], work=handles[-1])
 
-    async def leave_run(self) -> None:
-        """Give up everything in a run that has ended."""
-        self._run = None
+    async def leave_runs(self) -> None:
+        """Give up everything after a run has ended."""
+        self._runs = {}
         await self.release_all("the run ended")
 
     @asynccontextmanager
@@ -235,7 +245,7 @@ class Agents:
         self._closed = False
 
     async def call(self, label: str, tool: Callable[..., Awaitable[Result]], *arguments: Any) -> Result:
-        """Return `tool(agent, run, *arguments)` and the leases lost since the last call. Raises CallFailed."""
+        """Return `tool(agent, runs, *arguments)` and the leases lost since the last call. Raises CallFailed."""
         if self._closed:
             raise CallFailed("The runstate server is shutting down. Reconnect it, then retry.")
         try:
@@ -298,15 +308,17 @@ async def _run_tool(agent: Agent, tool: Callable[..., Awaitable[Result]], argume
     try:
         return await tool(agent, await agent.join(), *arguments)
     except StoppedError:
-        await agent.leave_run()
+        await agent.leave_runs()
         raise
 
 
 def _explain(agent: Agent, error: RunstateError) -> str:
     if isinstance(error, StoppedError):
+        names = [error.details["run"]] if "run" in error.details else agent.settings.run_names(agent.session.config.run)
         return (
-            f"The run {agent.session.config.run!r} has ended ({error}). Its locks, tasks, results and messages are "
-            "gone. Stop the work that depended on them and tell the user. Your next call joins a new run of that name."
+            f"The run {' or '.join(map(repr, names))} has ended ({error}). Any locks, tasks, results and messages in "
+            "it are gone. Stop the work that depended on them and tell the user. Your next call joins a new run of "
+            "that name."
         )
     if isinstance(error, UnavailableError):
         return (

@@ -13,6 +13,7 @@ from typing import NoReturn
 
 from runstate.errors import ConfigError, RunstateError
 from runstate.mcp.check import find_conflicts
+from runstate.mcp.paths import repository_name
 from runstate.mcp.settings import Settings, check_name
 from runstate.units import parse_duration
 
@@ -40,6 +41,9 @@ def parser() -> argparse.ArgumentParser:
         ):
             name = "mcp_" + flag[2:].replace("-", "_")
             command.add_argument(flag, dest=name, metavar=metavar, default=argparse.SUPPRESS, help=text)
+    serve.add_argument(
+        "--per-repository", action="store_true", help="share tasks, results and messages only within this repository"
+    )
     serve.add_argument(
         "--lease", metavar="DURATION", default="30s", help="how long a killed server keeps its locks (default: 30s)"
     )
@@ -115,6 +119,7 @@ def _settings(arguments: argparse.Namespace) -> Settings:
         root=root,
         lease_seconds=round(lease),
         idle_seconds=idle,
+        repository=repository_name(root or Path.cwd()) if arguments.per_repository else None,
     )
 
 

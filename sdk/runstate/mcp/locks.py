@@ -14,7 +14,7 @@ from runstate._transport.retrying import drop_none
 from runstate.errors import ConflictError, TimeoutError, ValidationError
 from runstate.handles.scopes import ScopeHandle
 from runstate.mcp import pages
-from runstate.mcp.agents import Agent, Held, Result
+from runstate.mcp.agents import Agent, Held, Result, Runs
 from runstate.mcp.paths import FILE, Resolver, overlaps, split_key
 from runstate.mcp.settings import check_name
 
@@ -27,14 +27,12 @@ Targets = dict[str, dict[str, str]]  # for each claim key, the path or resource 
 Claim = Mapping[str, Any]
 
 
-async def lock(
-    agent: Agent, run: ScopeHandle, paths: Sequence[str], resources: Sequence[str], wait_seconds: float
-) -> Result:
+async def lock(agent: Agent, runs: Runs, paths: Sequence[str], resources: Sequence[str], wait_seconds: float) -> Result:
     """Acquire all targets or none. While it waits for one, the call holds no other, so it cannot deadlock."""
     targets = await _resolve(agent, paths, resources)
     deadline = asyncio.get_running_loop().time() + wait_seconds
     async with agent.acquiring("lock", targets):
-        return await _lock(agent, run, targets, deadline)
+        return await _lock(agent, runs.locks, targets, deadline)
 
 
 async def _lock(agent: Agent, run: ScopeHandle, targets: Targets, deadline: float) -> Result:
@@ -93,9 +91,7 @@ async def _acquire(agent: Agent, run: ScopeHandle, key: str, view: dict[str, str
     return Held("lock", key, view, lease, lease.release)
 
 
-async def unlock(
-    agent: Agent, run: ScopeHandle, paths: Sequence[str], resources: Sequence[str], everything: bool
-) -> Result:
+async def unlock(agent: Agent, runs: Runs, paths: Sequence[str], resources: Sequence[str], everything: bool) -> Result:
     released = list(agent.holding("lock").values())
     not_held = []
     if not everything:
@@ -113,7 +109,7 @@ async def unlock(
     return result | pages.abridge("not_held", not_held, "Pass fewer items to see them.", pages.SIDE_LIST_BYTES)
 
 
-async def locks(agent: Agent, run: ScopeHandle, cursor: str) -> Result:
+async def locks(agent: Agent, runs: Runs, cursor: str) -> Result:
     def describe(page: Mapping[str, Any]) -> list[Result]:
         owned = agent.holding("lock")
         return [
@@ -122,7 +118,7 @@ async def locks(agent: Agent, run: ScopeHandle, cursor: str) -> Result:
             if claim["state"] == "HELD"
         ]
 
-    query = drop_none(scopeId=run.id, limit=PAGE_LOCKS, cursor=cursor or None)
+    query = drop_none(scopeId=runs.locks.id, limit=PAGE_LOCKS, cursor=cursor or None)
     found, more = await pages.fetch(agent.space, "/claims", query, describe)
     return {**more, "locks": found}
 

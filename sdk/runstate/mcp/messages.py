@@ -11,9 +11,8 @@ from contextlib import suppress
 from runstate._operations.consuming.deliveries import LeasedMessage, mailbox_id
 from runstate._runtime.loop import run_async
 from runstate.errors import LeaseLostError, NotFoundError
-from runstate.handles.scopes import ScopeHandle
 from runstate.mcp import pages
-from runstate.mcp.agents import Agent, HeldDelivery, Result, check_text
+from runstate.mcp.agents import Agent, HeldDelivery, Result, Runs, check_text
 from runstate.mcp.settings import check_name
 
 QUEUE_PREFIX = "mcp-inbox:"
@@ -21,13 +20,13 @@ ATTEMPTS = 1000  # the most that the cluster accepts; each recipient that is kil
 PAGE_MESSAGES = 20
 
 
-async def send(agent: Agent, run: ScopeHandle, to: str, text: str) -> Result:
+async def send(agent: Agent, runs: Runs, to: str, text: str) -> Result:
     to, message = check_name(to, "to"), {"from": agent.name, "text": check_text(text, "text")}
-    sent = await run.mailbox_by_id(await agent.queue_id(QUEUE_PREFIX + to, max_attempts=ATTEMPTS)).send(message)
+    sent = await runs.work.mailbox_by_id(await agent.queue_id(QUEUE_PREFIX + to, max_attempts=ATTEMPTS)).send(message)
     return {"id": sent["messageId"], "from": agent.name, "to": to}
 
 
-async def inbox(agent: Agent, run: ScopeHandle, ack: Sequence[str], wait_seconds: float) -> Result:
+async def inbox(agent: Agent, runs: Runs, ack: Sequence[str], wait_seconds: float) -> Result:
     queue = QUEUE_PREFIX + agent.name
     try:
         queue_id = await run_async(mailbox_id(agent.space, queue))
@@ -43,7 +42,7 @@ async def inbox(agent: Agent, run: ScopeHandle, ack: Sequence[str], wait_seconds
         messages = [held.view for held in agent.holding("message").values()]
         count = pages.count_fitting(messages)
         full = count < len(messages) or count >= PAGE_MESSAGES
-        received = None if full else await agent.receive(run, queue_id, 0 if count else wait_seconds)
+        received = None if full else await agent.receive(runs.work, queue_id, 0 if count else wait_seconds)
         if received is None:
             break
         agent.hold(_hold(received))

@@ -72,9 +72,17 @@ class Resolver:
             repository, inside = socket.gethostname(), path.as_posix()
         else:
             if worktree not in self._repositories:
-                self._repositories[worktree] = re.sub("/+", "/", _identify(worktree)).rstrip("/")
+                self._repositories[worktree] = repository_name(worktree)
             repository, inside = self._repositories[worktree], "/".join(path.relative_to(worktree).parts)
         return unicodedata.normalize("NFC", f"{FILE}{repository}//{inside}")
+
+
+def repository_name(directory: Path) -> str:
+    """Return the name of the repository that contains a directory. Outside a repository, name the directory itself."""
+    directory = Path(os.path.realpath(directory))
+    worktree = _worktree(directory)
+    name = f"{socket.gethostname()}:{directory}" if worktree is None else _identify(worktree)
+    return re.sub("/+", "/", name).rstrip("/")
 
 
 def split_key(key: str) -> tuple[str, str]:

@@ -17,7 +17,7 @@ from runstate._transport.retrying import drop_none
 from runstate.errors import AuthError, ValidationError
 from runstate.handles.diagnostics import DiagnosticsAPI
 from runstate.handles.scopes import ScopeHandle
-from runstate.mcp.agents import Agent, Held, Result, check_text
+from runstate.mcp.agents import Agent, Held, Result, Runs, check_text
 from runstate.mcp.settings import check_name
 
 PREFIX = "mcp:"
@@ -30,10 +30,10 @@ class _HeldKey(Held):
     once_key: once.HeldKey
 
 
-async def begin(agent: Agent, run: ScopeHandle, key: str, wait_seconds: float) -> Result:
+async def begin(agent: Agent, runs: Runs, key: str, wait_seconds: float) -> Result:
     key, deadline = check_name(key, "key"), asyncio.get_running_loop().time() + wait_seconds
     async with agent.acquiring("once", [key]):
-        return await _begin(agent, run, key, deadline)
+        return await _begin(agent, runs.work, key, deadline)
 
 
 async def _begin(agent: Agent, run: ScopeHandle, key: str, deadline: float) -> Result:
@@ -64,7 +64,7 @@ async def _begin(agent: Agent, run: ScopeHandle, key: str, deadline: float) -> R
     return yours
 
 
-async def finish(agent: Agent, run: ScopeHandle, key: str, result: str, error: str) -> Result:
+async def finish(agent: Agent, runs: Runs, key: str, result: str, error: str) -> Result:
     key = check_name(key, "key")
     if bool(result) == bool(error):
         raise ValidationError("pass either `result`, to share it, or `error`, to let another agent try")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import os
 from dataclasses import dataclass
 from pathlib import Path
@@ -13,6 +14,7 @@ from runstate.errors import ConfigError, ValidationError
 DEFAULT_RUN = "mcp"  # not the SDK's `default`, which any script that calls `runstate.finish()` would end
 REQUEST_SECONDS = 10.0  # outlasts a leader election, and leaves time to report an outage before the client gives up
 NAME_CHARACTERS = 200
+RUN_CHARACTERS = 256  # the cluster's limit
 
 
 @dataclass(frozen=True)
@@ -26,6 +28,7 @@ class Settings:
         root: The directory that relative paths start from, or None for the working directory.
         lease_seconds: How long a killed server's leases last.
         idle_seconds: The time without activity after which an agent's leases are released.
+        repository: The repository that has its own run for everything but locks, or None to use one run.
     """
 
     env_file: Path | None = None
@@ -34,6 +37,16 @@ class Settings:
     root: Path | None = None
     lease_seconds: int = 30
     idle_seconds: float = 1800.0
+    repository: str | None = None
+
+    def run_names(self, shared: str) -> list[str]:
+        """Return the name of the run for locks, followed by that of the repository's run if it has one."""
+        if self.repository is None:
+            return [shared]
+        name = f"{shared}:{self.repository}"
+        if len(name) > RUN_CHARACTERS:
+            name = f"{name[: RUN_CHARACTERS - 17]}-{hashlib.sha256(name.encode()).hexdigest()[:16]}"
+        return [shared, name]
 
     def client_options(self, holder: str) -> Options:
         """Read the connection settings as they are now, since the cluster may start later. Raises ConfigError."""

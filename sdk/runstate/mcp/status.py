@@ -7,16 +7,15 @@ from typing import Any
 
 from runstate.errors import NotFoundError, TimeoutError
 from runstate.handles.diagnostics import DiagnosticsAPI
-from runstate.handles.scopes import ScopeHandle
 from runstate.mcp import pages
-from runstate.mcp.agents import Agent, Result
+from runstate.mcp.agents import Agent, Result, Runs
 from runstate.mcp.locks import describe_key
 from runstate.mcp.results import PREFIX
 from runstate.mcp.settings import check_name
 
 
-async def take(agent: Agent, run: ScopeHandle, name: str, units: int, wait_seconds: float) -> Result:
-    quota = run.quota(check_name(name, "quota"))
+async def take(agent: Agent, runs: Runs, name: str, units: int, wait_seconds: float) -> Result:
+    quota = runs.work.quota(check_name(name, "quota"))
     try:
         taken = await quota.take(units=units, wait=wait_seconds > 0, timeout_ms=wait_seconds * 1000)
     except NotFoundError:
@@ -37,16 +36,19 @@ async def take(agent: Agent, run: ScopeHandle, name: str, units: int, wait_secon
     return {"granted": True, "remaining": taken["remaining"]}
 
 
-async def status(agent: Agent, run: ScopeHandle, cursor: str) -> Result:
-    details = await DiagnosticsAPI(agent.space).run(run.id)
+async def status(agent: Agent, runs: Runs, cursor: str) -> Result:
+    details = await DiagnosticsAPI(agent.space).run(runs.work.id)
+    locks = details if runs.locks is runs.work else await DiagnosticsAPI(agent.space).run(runs.locks.id)
     # The cursor is the key of the last row shown, so no row is skipped when earlier ones disappear.
     rows = {
         f"held {worker['holder']} {held['kind']} {held['id']} {held['scopeId']}": (worker["holder"], _describe(held))
-        for worker in details["workers"]
+        for source, is_lock in ((locks, True), (details, False))
+        for worker in source["workers"]
         for held in worker["holds"]
+        if (held["kind"] == "claim") == is_lock
     }
     for waiter, view in (
-        *((waiter, describe_key(waiter["key"])) for waiter in details["waitingClaims"]),
+        *((waiter, describe_key(waiter["key"])) for waiter in locks["waitingClaims"]),
         *((waiter, {"quota": waiter["allowance"]}) for waiter in details["waitingAllowances"]),
         *((waiter, {"pool": waiter["permit"]}) for waiter in details["waiting"]),
         *((waiter, {"budget": waiter["budget"]}) for waiter in details["waitingBudgets"]),
@@ -65,7 +67,7 @@ async def status(agent: Agent, run: ScopeHandle, cursor: str) -> Result:
     return {
         "agent": agent.name,
         "run": details["run"]["name"],
-        "run_id": run.id,
+        "run_id": runs.work.id,
         "tasks": {state.lower(): number for state, number in details["tasks"].items()},
         **pages.continuation(keys[count - 1] if count < len(keys) else None),
         "holders": [{"agent": holder, "holds": views} for holder, views in holds.items()],

@@ -15,7 +15,7 @@ from runstate._transport.retrying import drop_none
 from runstate.errors import NotFoundError, ValidationError
 from runstate.handles.scopes import ScopeHandle
 from runstate.mcp import pages
-from runstate.mcp.agents import Agent, Held, HeldDelivery, Result, check_text
+from runstate.mcp.agents import Agent, Held, HeldDelivery, Result, Runs, check_text
 from runstate.mcp.settings import check_name
 
 QUEUE = "mcp-tasks"
@@ -28,9 +28,9 @@ DELAY_SECONDS_MAX = 3600
 Task = Mapping[str, Any]
 
 
-async def add(agent: Agent, run: ScopeHandle, title: str, details: str, priority: int) -> Result:
+async def add(agent: Agent, runs: Runs, title: str, details: str, priority: int) -> Result:
     title = check_name(title, "title")
-    body = {"scopeId": run.id, "taskKey": title, "input": check_text(details, "details"), "priority": priority}
+    body = {"scopeId": runs.work.id, "taskKey": title, "input": check_text(details, "details"), "priority": priority}
     body["mailboxId"] = await agent.queue_id(QUEUE)
     task = (await run_async(agent.space.request("POST", "/tasks", body))).body  # `submit` does not report `created`
     result = {"task_id": task["taskId"], "created": task["created"], "state": task["state"].lower()}
@@ -41,23 +41,23 @@ async def add(agent: Agent, run: ScopeHandle, title: str, details: str, priority
     return result
 
 
-async def take_next(agent: Agent, run: ScopeHandle, wait_seconds: float) -> Result:
+async def take_next(agent: Agent, runs: Runs, wait_seconds: float) -> Result:
     """Lease a task. An agent that has one gets it again, so a result that never reached the model strands nothing."""
     if not agent.holding("task"):
-        received = await agent.receive(run, await agent.queue_id(QUEUE), wait_seconds)
+        received = await agent.receive(runs.work, await agent.queue_id(QUEUE), wait_seconds)
         if received is not None:
             held = _hold(received)
             if not agent.holding("task"):
                 agent.hold(held)
-                return {"task": await _assignment(run, held)}
+                return {"task": await _assignment(runs.work, held)}
             await agent.release([held])  # a parallel call got one first
     for current in agent.holding("task").values():
         return {
             "hint": "You already have this task. Call task_done or task_fail before you take another. Subagents that "
             "work in parallel must each pass their own `agent`.",
-            "task": await _assignment(run, current),
+            "task": await _assignment(runs.work, current),
         }
-    return {"task": None, **await _explain_no_task(agent, run)}
+    return {"task": None, **await _explain_no_task(agent, runs.work)}
 
 
 async def _explain_no_task(agent: Agent, run: ScopeHandle) -> Result:
@@ -100,13 +100,13 @@ async def _previous_error(run: ScopeHandle, task_id: str) -> str | None:
     return task.get("lastError")
 
 
-async def done(agent: Agent, run: ScopeHandle, task_id: str, result: str) -> Result:
+async def done(agent: Agent, runs: Runs, task_id: str, result: str) -> Result:
     payload = check_text(result, "result")
-    return await _finish(agent, await _require_held(agent, run, task_id), "complete", result={"payload": payload})
+    return await _finish(agent, await _require_held(agent, runs.work, task_id), "complete", result={"payload": payload})
 
 
-async def fail(agent: Agent, run: ScopeHandle, task_id: str, error: str, retry: bool) -> Result:
-    held = await _require_held(agent, run, task_id)
+async def fail(agent: Agent, runs: Runs, task_id: str, error: str, retry: bool) -> Result:
+    held = await _require_held(agent, runs.work, task_id)
     delay = min(FIRST_DELAY_SECONDS * 2 ** (held.received.message["attempt"] - 1), DELAY_SECONDS_MAX)
     result = await _finish(agent, held, "nack", retry=retry, error=format_error(error), delaySeconds=delay)
     if result["state"] == "pending":
@@ -134,29 +134,29 @@ async def _finish(agent: Agent, held: HeldDelivery, how: str, **fields: Any) -> 
     return {**held.view, "state": str(held.received.task_state).lower()}
 
 
-async def retry(agent: Agent, run: ScopeHandle, task_id: str) -> Result:
+async def retry(agent: Agent, runs: Runs, task_id: str) -> Result:
     """Make a failed or delayed task ready. The cluster replaces a failed task with a new one."""
-    task = await _find(run, task_id)
+    task = await _find(runs.work, task_id)
     while "retriedAs" in task:
-        task = await _find(run, task["retriedAs"])
+        task = await _find(runs.work, task["retriedAs"])
     if task["state"] == "FAILED":
         await run_async(agent.space.require_feature_level(2, "retrying a failed task"))
         successor = (await run_async(agent.space.request("POST", f"/tasks/{task['id']}/retry"))).body
-        task = await _find(run, successor["taskId"])
+        task = await _find(runs.work, successor["taskId"])
     elif "delayedUntil" in task:
-        task = await run.task(task["id"]).wake()
+        task = await runs.work.task(task["id"]).wake()
     result = {"task_id": task["id"], "title": task["taskKey"], "state": task["state"].lower()}
     if task["state"] != "PENDING":
         result["hint"] = "It is neither failed nor delayed, so nothing was changed."
     return result
 
 
-async def tasks(agent: Agent, run: ScopeHandle, state: str, task_id: str, cursor: str) -> Result:
+async def tasks(agent: Agent, runs: Runs, state: str, task_id: str, cursor: str) -> Result:
     if task_id:
-        task = await _find(run, task_id)
+        task = await _find(runs.work, task_id)
         details = drop_none(details=await _fetch_details(agent, task))
         return {"tasks": [_describe(task, await _now(agent), None) | details]}
-    found, result = await _list(agent, run, state, cursor)
+    found, result = await _list(agent, runs.work, state, cursor)
     if any("truncated" in task for task in found):
         result["hint"] = "For the whole text of a `truncated` task, pass its `task_id`."
     return {**result, "tasks": found}

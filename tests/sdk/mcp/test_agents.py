@@ -81,6 +81,26 @@ async def test_agents_report_an_ended_run_and_join_the_next(settings, memory_ser
 
 
 @in_loop
+async def test_repositories_share_locks_but_not_messages_and_end_separately(settings, memory_server):
+    shop, blog = (replace(settings, agent="ann", repository=name) for name in ("example.com/shop", "deep/" * 60))
+    async with serving(shop) as first, serving(blog) as second, serving(settings) as without_flag:
+        await first.task_add(title="fix")
+        await first.task_next()
+        await first.send(to="ann", text="for the shop")
+        await first.lock(paths=["x"])
+        assert (await second.inbox())["messages"] == []
+        assert [(await other.lock(paths=["x"]))["acquired"] for other in (second, without_flag)] == [False, False]
+        status = await first.status()
+        assert status["run"] == f"{settings.run}:example.com/shop"
+        assert [held["kind"] for held in status["holders"][0]["holds"]] == ["lock", "task"]
+
+        await memory_server.async_client().scope(status["run_id"]).cancel()
+        assert f"The run {status['run']!r} has ended" in await first.error("tasks")
+        assert (await second.lock(paths=["x"]))["acquired"]
+        assert (await first.tasks())["tasks"] == []
+
+
+@in_loop
 async def test_the_server_works_once_the_cluster_has_started_and_after_an_outage(
     settings, memory_server, tmp_path, monkeypatch
 ):

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from runstate import ConfigError, ValidationError
-from runstate.mcp.paths import Resolver, overlaps, split_key
+from runstate.mcp.paths import Resolver, overlaps, repository_name, split_key
 from tests.sdk.mcp.support import git, repository
 
 
@@ -43,6 +43,10 @@ def test_directories_and_patterns_are_refused(tmp_path, path):
 def test_rejects_text_that_is_not_a_path(tmp_path, path):
     with pytest.raises(ValidationError, match="not a file path"):
         key(tmp_path, path)
+
+
+def test_directories_outside_a_repository_have_their_own_names(tmp_path):
+    assert repository_name(tmp_path / "shop") != repository_name(tmp_path / "blog")
 
 
 def test_brackets_can_be_part_of_a_new_file_name(tmp_path):

@@ -128,7 +128,7 @@ async def test_the_documented_hook_stops_a_commit_unless_it_is_the_holders(proje
         (project / "src/x.py").write_text(text)
         git(project, "commit", "-am", text)
 
-    async with started(project, *MODULE) as first:
+    async with started(project, *MODULE, "--per-repository") as first:
         await hold_a_lock_and_a_task(first)
         commit("this process is the holder's client")
         async with started(project, *MODULE):
@@ -144,15 +144,28 @@ def documented():
 
 
 @in_loop
-async def test_documented_configurations_join_the_same_run(project, tmp_path):
-    paths = {"/path/to/runstate": Path(sys.executable).with_name("runstate"), "/path/to/project": project}
-    paths["/path/to/.runstate/env"] = project / ".runstate/env"
-    blocks = [(language, text) for language, text in documented() if re.search("mcpServers|mcp_servers", text)]
-    runs = []
-    for language, text in blocks:
+async def test_documented_configurations_share_work_within_a_repository_only(project, tmp_path):
+    worktree, clone, other = tmp_path / "worktree", tmp_path / "clone", repository(tmp_path / "other")
+    git(project, "worktree", "add", worktree)
+    git(project, "clone", project, clone)
+
+    def configured(block, directory):
+        language, text = block
         (servers,) = (json.loads(text) if language == "json" else tomllib.loads(text)).values()
+        paths = {"/path/to/runstate": Path(sys.executable).with_name("runstate"), "/path/to/project": directory}
+        paths["/path/to/.runstate/env"] = project / ".runstate/env"
         command = [paths.get(word, word) for word in (servers["runstate"]["command"], *servers["runstate"]["args"])]
-        async with started(tmp_path if "--root" in command else project, *map(str, command)) as agent:
-            assert (await agent.lock(paths=["src/x.py"]))["acquired"]
-            runs.append((await agent.status())["run_id"])
-    assert (len(runs), len(set(runs))) == (3, 1)
+        return started(tmp_path if "--root" in command else directory, *map(str, command))
+
+    claude_code, codex, desktop = [block for block in documented() if re.search("mcpServers|mcp_servers", block[1])]
+    async with configured(claude_code, project) as first:
+        await first.task_add(title="Fix the failing tests")
+        await first.once_begin(key="test-report")
+        await first.once_finish(key="test-report", result="3 failed")
+        for block, directory in ((codex, worktree / "src"), (desktop, clone)):
+            async with configured(block, directory) as agent:
+                assert (await agent.task_next())["task"]["title"] == "Fix the failing tests"
+                assert (await agent.once_begin(key="test-report"))["state"] == "done"
+        async with configured(codex, other) as agent:
+            assert (await agent.task_next())["task"] is None
+            assert (await agent.once_begin(key="test-report"))["state"] == "yours"
