@@ -11,11 +11,9 @@ ROOT = Path(__file__).resolve().parent.parent
 # A lock file also lists the versions of the dependencies.
 _NPM_VERSION = r'"name": "runstate-cluster-sdk",\s+"version": "'
 
-# For each file, a pattern for the text before the version. The SDK's `testing` extra pins the server to the same
-# release, because both distributions install the `runstate` package.
+# For each file, a pattern for the text before the version.
 PLACES = {
     "ops/helm/Chart.yaml": r"^(?:version|appVersion): ",
-    "sdk/pyproject.toml": r"\"runstate-cluster==",
     "sdk/typescript/package.json": _NPM_VERSION,
     "sdk/typescript/package-lock.json": _NPM_VERSION,
     "sdk/typescript/src/version.ts": r"^export const VERSION = '",

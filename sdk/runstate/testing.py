@@ -19,9 +19,9 @@
 Inside the `with` block, this server is the default for the functions of `runstate`, for clients created without
 settings, and for child processes. The code under test needs no changes.
 
-The test server needs the `runstate-cluster` distribution, with Python 3.11 or newer. That distribution includes the
-SDK, so install it instead of `runstate-cluster-sdk`, never alongside it: run `pip install .` in a clone. It runs on
-Linux, and should run on macOS, which is tested only by simulation. On Windows, run the tests in WSL.
+The test server needs the `runstate-cluster` distribution, with Python 3.11 or newer. Install it from a clone of the
+repository, with `pip install /path/to/clone` or `uv add --dev /path/to/clone`. It runs on Linux, and should run on
+macOS, which is tested only by simulation. On Windows, run the tests in WSL.
 
 Servers run in one subprocess, which keeps their modules and threads apart from the tests. The first server takes about
 half a second to start, and later ones a few milliseconds each.
@@ -35,8 +35,10 @@ import os
 import subprocess
 import sys
 import threading
+import warnings
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
+from importlib import metadata
 from itertools import count
 from typing import Any
 
@@ -177,12 +179,25 @@ def _set_environ(values: Mapping[str, str | None]) -> None:
         session.restore(session.options)
 
 
+def _warn_if_files_are_shared() -> None:
+    """Warn about an older server distribution, which installed its copy of the SDK over the SDK's own files."""
+    with suppress(metadata.PackageNotFoundError):
+        metadata.distribution("runstate-cluster-sdk")
+        if "\nrunstate/__init__.py," in "\n" + (metadata.distribution("runstate-cluster").read_text("RECORD") or ""):
+            warnings.warn(
+                "this version of runstate-cluster shares its files with runstate-cluster-sdk, so removing it, as "
+                "`uv sync --no-dev` does, deletes the SDK. Upgrade runstate-cluster, then reinstall the SDK.",
+                stacklevel=1,
+            )
+
+
 class _ServerProcess:
     """The subprocess that hosts all test servers. `runstate_api.testing.server` defines its protocol."""
 
     def __init__(self) -> None:
         if sys.platform == "win32":
             raise ConfigError("the test server does not run on Windows; run the tests in WSL (`wsl --install`)")
+        _warn_if_files_are_shared()
         self.owner = os.getpid()
         self._lock = threading.Lock()
         self._numbers = count(1)
@@ -207,8 +222,8 @@ class _ServerProcess:
                     return response
         raise ConfigError(
             f"the test server exited with status {process.wait()}; see stderr for the cause. runstate.testing needs "
-            "the runstate-cluster distribution, with Python 3.11 or newer. If you have only the SDK, run "
-            "`pip uninstall runstate-cluster-sdk`, then `pip install .` in a clone of the repository."
+            "the runstate-cluster distribution, with Python 3.11 or newer. It is not on PyPI, so install it from a "
+            "clone of the repository: `pip install /path/to/clone` or `uv add --dev /path/to/clone`."
         )
 
     @property

@@ -7,6 +7,7 @@ import sys
 import tarfile
 import zipfile
 from collections.abc import Sequence
+from importlib.metadata import distributions
 from pathlib import Path
 
 import pytest
@@ -68,7 +69,7 @@ def source(tmp_path_factory: pytest.TempPathFactory) -> Path:
     for package, folder in PACKAGES.items():
         target = source / folder.relative_to(ROOT) / package
         shutil.copytree(folder / package, target, ignore=shutil.ignore_patterns("__pycache__"))
-    for name in ("pyproject.toml", "README.md", "LICENSE"):
+    for name in ("pyproject.toml", "README.md", "LICENSE", "api/runstate_bundled.pth"):
         shutil.copy(ROOT / name, source / name)
     return source
 
@@ -78,6 +79,15 @@ def wheel(source: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     built = tmp_path_factory.mktemp("built")
     pip(["wheel", "--no-deps", "--wheel-dir", built, source], built)
     (wheel,) = built.glob("runstate_cluster-*.whl")
+    return wheel
+
+
+@pytest.fixture(scope="module")
+def sdk_wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    built = tmp_path_factory.mktemp("sdk")
+    shutil.copytree(ROOT / "sdk", built / "sdk", ignore=shutil.ignore_patterns("__pycache__", "typescript"))
+    pip(["wheel", "--no-deps", "--wheel-dir", built, built / "sdk"], built)
+    (wheel,) = built.glob("runstate_cluster_sdk-*.whl")
     return wheel
 
 
@@ -94,12 +104,24 @@ def install(wheel: Path | str, folder: Path) -> Path:
     return folder / "venv" / "bin"
 
 
-def test_the_wheel_has_every_file_and_nothing_else(wheel: Path) -> None:
+def files(wheel: Path) -> set[str]:
     with zipfile.ZipFile(wheel) as archive:
-        names = {name for name in archive.namelist() if ".dist-info/" not in name}
-    expected = set().union(*(shipped(folder / package) for package, folder in PACKAGES.items()))
-    assert names == expected
-    assert {f"{package}/py.typed" for package in PACKAGES} <= names
+        return {name for name in archive.namelist() if ".dist-info/" not in name}
+
+
+def test_the_wheels_have_every_file_and_none_in_common(wheel: Path, sdk_wheel: Path) -> None:
+    everything = set().union(*(shipped(folder / package) for package, folder in PACKAGES.items()))
+    assert {f"{package}/py.typed" for package in PACKAGES} <= everything
+    sdk = shipped(ROOT / "sdk" / "runstate")
+    assert files(sdk_wheel) == sdk
+    assert files(wheel) == (everything - sdk) | {f"runstate_bundled/{name}" for name in sdk} | {"runstate_bundled.pth"}
+
+
+def test_no_dependency_or_extra_asks_an_index_for_one_of_our_names(wheel: Path, sdk_wheel: Path) -> None:
+    for one in (wheel, sdk_wheel):
+        (distribution,) = distributions(path=[str(one)])
+        assert distribution.requires
+        assert [needed for needed in distribution.requires if needed.startswith("runstate")] == []
 
 
 def test_the_installed_command_runs_outside_the_tree(binaries: Path, tmp_path: Path) -> None:
@@ -182,11 +204,35 @@ def test_a_source_distribution_has_the_python_sdk_but_not_the_typescript_one(
     assert [name for name in names if name.startswith(f"{sdk}typescript/")] == []
 
 
-def test_sdk_wheel_installs_without_the_server(tmp_path: Path) -> None:
-    source, built = tmp_path / "sdk", tmp_path / "built"
-    shutil.copytree(ROOT / "sdk", source, ignore=shutil.ignore_patterns("__pycache__", "typescript"))
-    pip(["wheel", "--no-deps", "--wheel-dir", built, source], tmp_path)
-    (wheel,) = built.glob("runstate_cluster_sdk-*.whl")
-    with zipfile.ZipFile(wheel) as archive:
-        assert {name for name in archive.namelist() if ".dist-info/" not in name} == shipped(ROOT / "sdk" / "runstate")
-    run([install(wheel, tmp_path) / "python", "-P", "-W", "error", "-c", "import runstate"], tmp_path)
+def test_pip_adds_and_removes_the_server_beside_the_sdk(wheel: Path, sdk_wheel: Path, tmp_path: Path) -> None:
+    python = [install(f"{sdk_wheel}[testing]", tmp_path) / "python", "-P", "-W", "error", "-c"]
+    run([*python, "import runstate"], tmp_path)
+
+    pip(["--python", "venv", "install", "--no-compile", wheel], tmp_path)
+    program = "import runstate.testing\nwith runstate.testing.server(): print(runstate.__file__)"
+    assert "site-packages/runstate/" in run([*python, program], tmp_path)
+    program = "import runstate_api, runstate; print(runstate.__file__)"
+    assert "site-packages/runstate_bundled/" in run([*python, program], tmp_path)
+
+    run([sys.executable, "-m", "pip", "--python", "venv", "uninstall", "--yes", "runstate-cluster"], tmp_path)
+    run([*python, "import runstate.testing"], tmp_path)
+
+
+def test_uv_keeps_the_sdk_when_it_removes_development_dependencies(
+    wheel: Path, sdk_wheel: Path, tmp_path: Path
+) -> None:
+    # Without the dependencies of the wheels, uv needs no index.
+    (tmp_path / "pyproject.toml").write_text("""
+        [project]
+        name = "app"
+        version = "1"
+        requires-python = ">=3.11"
+        [tool.uv]
+        dependency-metadata = [{ name = "runstate-cluster" }, { name = "runstate-cluster-sdk" }]
+    """)
+    uv = [sys.executable, "-m", "uv", "--offline", "--no-cache"]
+    for arguments in (["add", sdk_wheel], ["add", "--dev", wheel], ["sync", "--no-dev"]):
+        run([*uv, *arguments, "--python", sys.executable], tmp_path)
+    (installed,) = tmp_path.glob(".venv/lib/*/site-packages")
+    assert shipped(installed / "runstate") == files(sdk_wheel)
+    assert not (installed / "runstate_api").exists()

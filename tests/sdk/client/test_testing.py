@@ -6,6 +6,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
@@ -132,4 +133,16 @@ def test_missing_server_package_gets_an_installation_hint(monkeypatch: pytest.Mo
     monkeypatch.setattr(sys, "executable", "/bin/true")
     monkeypatch.setattr(runstate.testing, "_started", None)
     with pytest.raises(ConfigError, match="needs the runstate-cluster distribution"), runstate.testing.server():
+        pass
+
+
+def test_a_server_distribution_that_owns_the_files_of_the_sdk_is_reported(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    for name in ("runstate_cluster", "runstate_cluster_sdk"):
+        (tmp_path / f"{name}-0.1.0.dist-info").mkdir()
+        (tmp_path / f"{name}-0.1.0.dist-info/RECORD").write_text("runstate/__init__.py,,\n")
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setattr(runstate.testing, "_started", None)
+    with pytest.warns(UserWarning, match="then reinstall the SDK"), runstate.testing.server():
         pass
