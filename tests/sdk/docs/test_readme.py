@@ -18,6 +18,7 @@ from tests.sdk.support.pythons import SDK
 
 README = SDK / "README.md"
 SECTIONS = {title: blocks for title, blocks in sections(README.read_text()) if blocks}
+TESTING = ("Testing your code", "Testing a job")
 
 
 def programs(title: str) -> list[Block]:
@@ -25,19 +26,19 @@ def programs(title: str) -> list[Block]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("title", [title for title in SECTIONS if title != "Testing your code"])
+@pytest.mark.parametrize("title", [title for title in SECTIONS if title not in TESTING])
 def test_guide_programs_print_the_documented_output(memory_server: Server, tmp_path: Path, title: str) -> None:
     run(programs(title), reader({**memory_server.environ(), "PYTHONPATH": str(SDK)}, title), tmp_path)
 
 
 @pytest.mark.slow
 def test_guide_tests_pass(tmp_path: Path) -> None:
-    for block in programs("Testing your code"):
+    for block in (block for title in TESTING for block in programs(title)):
         (tmp_path / block.file).write_text(block.text)
     environ = {name: value for name, value in os.environ.items() if not name.startswith(("RUNSTATE", "PYTEST"))}
     command = [sys.executable, "-m", "pytest", "-q", "-W", "error", "-p", "no:cacheprovider"]
     done = subprocess.run(command, env=environ, cwd=tmp_path, capture_output=True, text=True, check=False)
-    assert "2 passed" in done.stdout, done.stdout + done.stderr
+    assert "3 passed" in done.stdout, done.stdout + done.stderr
 
 
 def test_the_reference_has_every_name() -> None:
