@@ -179,16 +179,25 @@ def _set_environ(values: Mapping[str, str | None]) -> None:
         session.restore(session.options)
 
 
-def _warn_if_files_are_shared() -> None:
-    """Warn about an older server distribution, which installed its copy of the SDK over the SDK's own files."""
+def _warn_if_sdk_is_overwritten() -> None:
+    """Older server distributions own the same files as the SDK's. Upgrading such a server deletes those files."""
+    installed = _find_installed_sdk("runstate-cluster-sdk")
+    if installed is not None and (not os.path.exists(installed) or _find_installed_sdk("runstate-cluster")):
+        warnings.warn(
+            "an older runstate-cluster overwrote the files of runstate-cluster-sdk, so removing the server, as "
+            "`uv sync --no-dev` does, would leave no SDK. Upgrade runstate-cluster, and then reinstall the SDK with "
+            "`pip install --force-reinstall /path/to/clone/sdk` or `uv sync --reinstall`.",
+            stacklevel=1,
+        )
+
+
+def _find_installed_sdk(name: str) -> str | None:
+    """Return the path at which a distribution installed `runstate/__init__.py`, or None if it did not."""
     with suppress(metadata.PackageNotFoundError):
-        metadata.distribution("runstate-cluster-sdk")
-        if "\nrunstate/__init__.py," in "\n" + (metadata.distribution("runstate-cluster").read_text("RECORD") or ""):
-            warnings.warn(
-                "this version of runstate-cluster shares its files with runstate-cluster-sdk, so removing it, as "
-                "`uv sync --no-dev` does, deletes the SDK. Upgrade runstate-cluster, then reinstall the SDK.",
-                stacklevel=1,
-            )
+        distribution, file = metadata.distribution(name), "runstate/__init__.py"
+        if f"\n{file}," in f"\n{distribution.read_text('RECORD')}":  # `files` omits deleted files
+            return str(distribution.locate_file(file))
+    return None
 
 
 class _ServerProcess:
@@ -197,7 +206,7 @@ class _ServerProcess:
     def __init__(self) -> None:
         if sys.platform == "win32":
             raise ConfigError("the test server does not run on Windows; run the tests in WSL (`wsl --install`)")
-        _warn_if_files_are_shared()
+        _warn_if_sdk_is_overwritten()
         self.owner = os.getpid()
         self._lock = threading.Lock()
         self._numbers = count(1)

@@ -136,12 +136,17 @@ def test_missing_server_package_gets_an_installation_hint(monkeypatch: pytest.Mo
         pass
 
 
-def test_a_server_distribution_that_owns_the_files_of_the_sdk_is_reported(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+@pytest.mark.parametrize("server_is_upgraded", [False, True])
+def test_an_sdk_that_an_older_server_overwrote_is_reported(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, server_is_upgraded: bool
 ) -> None:
-    for name in ("runstate_cluster", "runstate_cluster_sdk"):
+    file = "runstate/__init__.py"
+    servers_file = f"runstate_bundled/{file}" if server_is_upgraded else file
+    for name, owned in (("runstate_cluster_sdk", file), ("runstate_cluster", servers_file)):
         (tmp_path / f"{name}-0.1.0.dist-info").mkdir()
-        (tmp_path / f"{name}-0.1.0.dist-info/RECORD").write_text("runstate/__init__.py,,\n")
+        (tmp_path / f"{name}-0.1.0.dist-info/RECORD").write_text(f"{owned},,\n")
+    (tmp_path / servers_file).parent.mkdir(parents=True)
+    (tmp_path / servers_file).touch()
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.setattr(runstate.testing, "_started", None)
     with pytest.warns(UserWarning, match="then reinstall the SDK"), runstate.testing.server():
