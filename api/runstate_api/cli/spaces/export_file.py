@@ -17,6 +17,7 @@ import msgspec
 
 from runstate_api.cli.core.errors import CommandError
 from runstate_statemachine.primitives.tasks import options
+from runstate_statemachine.primitives.tasks.submission import JSON_NAMES
 
 FORMATS = (1, 2, 3, 4)
 LINE_CHARACTERS_MAX = 1 << 20
@@ -28,7 +29,7 @@ LIMIT_FIELDS = {"quota": "unitsLimit", "pool": "units", "mailboxSettings": "back
 OWN_RUN = "import-of-a-space"
 # These are passed through as raw JSON, because parsing numbers can lose digits.
 PAYLOADS = ("payload", "result", "outcome", "messages")
-OPTION_LEVELS = {options.json_name(name): level for name, level in options.LEVELS.items()}  # of tasks and schedules
+OPTION_LEVELS = {JSON_NAMES[name]: level for name, level in options.LEVELS.items()}  # of tasks and schedules
 LEVEL_2_FIELDS = {"spent", "fingerprint", "label", "traceback", "paused", "earlier"}
 LEVEL_3_FIELDS = {  # by type
     "run": {"key", "tags"},

@@ -10,6 +10,7 @@ import msgspec
 from runstate_api.cli.spaces.export_file import Line
 from runstate_statemachine.core.context import View
 from runstate_statemachine.primitives.tasks import options
+from runstate_statemachine.primitives.tasks.submission import JSON_NAMES
 from runstate_statemachine.schema.types import time_text
 from runstate_statemachine.store.tables import Table
 
@@ -29,7 +30,7 @@ def without_none(**fields: Any) -> Line:
 
 def option_fields(task: object) -> Line:
     """Return the options of a task, or of the task that a schedule submits."""
-    return {options.json_name(name): value for name, value in options.given(task).items()}
+    return {JSON_NAMES[name]: value for name, value in options.given(task).items()}
 
 
 def optional_time(ms: int | None) -> str | None:

@@ -41,9 +41,3 @@ def given(source: object) -> dict[str, Any]:
         for name in LEVELS
         if (value := getattr(source, name, None)) is not None and value is not UNSET and value is not False
     }
-
-
-def json_name(name: str) -> str:
-    """Return the name that an attribute has in requests and exports."""
-    first, *others = name.split("_")
-    return first + "".join(map(str.capitalize, others))

@@ -91,11 +91,14 @@ class NewRunTask(NewTask, frozen=True, kw_only=True):
     submission_id: Id | None = None
 
 
+JSON_NAMES = dict(zip(NewRunTask.__struct_fields__, NewRunTask.__struct_encode_fields__, strict=True))
+
+
 def later_fields(new: type[NewTask], *, bulk: bool = False) -> dict[str, int]:
     """Return the `later_fields` of an operation that takes one such task or, with `bulk`, a list named `tasks`."""
     own = {name: level for name, level in _FIELD_LEVELS.items() if name in new.__struct_fields__}
     if bulk:  # these operations exist from level 2
-        return {f"tasks.{options.json_name(name)}": level for name, level in own.items() if level > 2}
+        return {f"tasks.{JSON_NAMES[name]}": level for name, level in own.items() if level > 2}
     return LATER_FIELDS | own
 
 

@@ -12,6 +12,7 @@ from runstate_api.cli.spaces.exporter import export
 from runstate_api.cli.spaces.importer import Importer
 from runstate_cluster.backup.create import back_up_machine
 from runstate_statemachine.primitives.tasks import options
+from runstate_statemachine.primitives.tasks.submission import JSON_NAMES
 from tests.api.cli.spaces.promised import Promised
 from tests.api.cli.spaces.test_exporter import HOLDER, Interrupted
 from tests.api.support.server import OPERATOR_KEY, served
@@ -79,7 +80,7 @@ async def tasks(api):
 
 @served
 async def test_jobs_and_schedules_keep_every_option(api, move):
-    where, sent = await locate(api), {options.json_name(name): value for name, value in EVERY_OPTION.items()}
+    where, sent = await locate(api), {JSON_NAMES[name]: value for name, value in EVERY_OPTION.items()}
     sent["ttlMs"] = HOUR_MS
     await post(api, "/tasks", where | sent, taskKey="failed", input=1)
     await end(api, await admit(api, where), "nack", retry=False)
