@@ -4,13 +4,14 @@ The test shortens the rules' delays. With `UNCHANGED_RULES=1` it uses the shippe
 """
 
 import os
-from contextlib import closing
+from contextlib import ExitStack, closing
 
 import pytest
 
+from chaos.harness.local_cluster import local_cluster
 from chaos.harness.ports import PortBlock
 from chaos.harness.waiting import eventually
-from chaos.testbed.service import ResearchProvider, service
+from chaos.testbed.service import ResearchProvider, Service
 from ops.grafana.dashboards import WORK
 from tests.integration.support.prometheus import EVERY_SECOND, Prometheus, needs_prometheus
 from tests.ops.test_service import Customers, command, with_bugs
@@ -23,7 +24,8 @@ PANELS = {panel.title: panel for row in WORK.rows.values() for panel in row}
 @needs_prometheus
 @pytest.mark.timeout(900)
 def test_no_worker_a_failing_step_and_a_customer_at_its_cap_each_have_an_alert_and_a_panel(tmp_path):
-    with PortBlock() as block, service(ResearchProvider(), block.ports[0]) as (cluster, running):
+    with PortBlock() as block, ResearchProvider() as provider, local_cluster(1) as cluster, ExitStack() as cleanup:
+        running = Service(cluster.environment, tmp_path, provider, block.ports[0], cleanup)
         prometheus = Prometheus(tmp_path / "prometheus", [node.url for node in cluster.nodes], block.ports[1], **EDITS)
         customers = Customers(running.url)
 
