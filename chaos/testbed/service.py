@@ -57,11 +57,12 @@ class Service:
         """`environment` connects an SDK to the cluster. The example and its SDK come from `tree`."""
         self.environment = environment
         self.directory = directory
+        self.logs: set[Path] = set()
         self._examples = tree / "sdk/examples"
         self.url = f"http://{HOST}:{port}"
         self._port = port
         self._cleanup = cleanup
-        self._environ = {
+        self.environ = {
             **tree_environ(),
             **{name: value for name, value in environment.items() if name != "RUNSTATE_OPERATOR_KEY"},
             "PYTHONPATH": os.pathsep.join([str(tree / "sdk"), str(tree)]),
@@ -87,8 +88,9 @@ class Service:
 
     def _start(self, name: str, *arguments: str, examples: Path | None = None) -> Program:
         command, log = [sys.executable, "-m", *self.wrapper, *arguments], self.directory / f"{name}.log"
-        program = Program(name, command, log, environ=self._environ, directory=examples or self._examples, group=True)
+        program = Program(name, command, log, environ=self.environ, directory=examples or self._examples, group=True)
         self._cleanup.callback(program.close)
+        self.logs.add(log)
         return program
 
 

@@ -14,6 +14,7 @@ from ops.docgen.pages import DOCS
 from runstate.llm import Meter
 from runstate.testing import server
 from tests.integration.support.doc_examples import sections
+from tests.quiet import MOCK_HOST, assert_quiet
 
 BLOCKS = {
     title: blocks
@@ -51,7 +52,15 @@ def loop(provider):
 
 
 @pytest.fixture
-def load(loop, monkeypatch):
+def warns(caplog):
+    """The patterns of the warnings that the test's recipe may log in this process. A test can add to them."""
+    yield (expected := [MOCK_HOST])
+    records = [record for phase in ("setup", "call") for record in caplog.get_records(phase)]
+    assert_quiet("".join(f"{record.name}: {record.getMessage()}\n" for record in records), *expected)
+
+
+@pytest.fixture
+def load(loop, monkeypatch, warns):
     """Return a function that runs the blocks of some sections as one module. Its HTTP clients are closed afterwards."""
     clients = []
 

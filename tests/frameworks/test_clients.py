@@ -130,9 +130,10 @@ def test_google_genais_interactions_are_metered_on_both_apis(load, cloud, loop, 
     )
 
 
-def test_anthropics_clients_are_metered_on_both_clouds(load, cloud, loop, google_credentials):
+def test_anthropics_clients_are_metered_on_both_clouds(load, cloud, loop, google_credentials, warns):
     import anthropic
 
+    warns.append("'region=us-east5' .* has no known price")
     recipe = load("Claude on Bedrock and Vertex")
 
     async def streamed(kind, request):

@@ -1,8 +1,10 @@
 """Run the Django and FastAPI recipes of `ops/docs/workers.md` as processes, and stop them as a deploy does."""
 
+import os
 import signal
 import subprocess
 import sys
+import tempfile
 from contextlib import contextmanager
 
 import httpx
@@ -13,6 +15,7 @@ from chaos.harness.ports import PortBlock
 from chaos.harness.waiting import eventually
 from ops.docgen.pages import DOCS
 from tests.integration.support.doc_examples import sections
+from tests.quiet import assert_quiet, showing_warnings
 
 BLOCKS = dict(sections((DOCS / "workers.md").read_text(encoding="utf-8")))
 SETTINGS = """
@@ -88,12 +91,17 @@ def project(tmp_path, monkeypatch):
 
 
 @contextmanager
-def python(*arguments):
-    with subprocess.Popen([sys.executable, *arguments], stdout=subprocess.PIPE, text=True) as process:
-        try:
-            yield process
-        finally:
-            process.kill()
+def python(*arguments, warns=()):
+    command, environ = [sys.executable, *arguments], showing_warnings(os.environ)
+    with tempfile.TemporaryFile("w+") as log:
+        with subprocess.Popen(command, env=environ, stdout=subprocess.PIPE, stderr=log, text=True) as process:
+            try:
+                yield process
+            finally:
+                process.kill()
+                log.seek(0)
+                print(logged := log.read(), file=sys.stderr)
+        assert_quiet(logged, *warns)
 
 
 def output(process):

@@ -20,7 +20,8 @@ from chaos.harness.ports import PortBlock
 from chaos.harness.processes import Program
 from chaos.harness.waiting import eventually
 from ops.docgen import pages
-from tests.integration.support.doc_examples import blocks, can_follow, reader, run
+from tests.integration.support.doc_examples import PAGE_WARNINGS, blocks, can_follow, reader, run
+from tests.quiet import assert_quiet, showing_warnings
 from tests.sdk.support.pythons import SDK
 
 NOT_RUN_MAX = 3  # blocks that cannot run in a test, across all pages
@@ -50,7 +51,7 @@ needs_curl = pytest.mark.skipif(not can_follow(), reason="needs jq, and curl 7.8
 def test_examples_print_the_documented_output(shared_cluster: Cluster, tmp_path: Path, page: str) -> None:
     """Each page gets its own space, so that it cannot depend on what another page declared."""
     environ = reader({**shared_cluster.space(page, DEFAULT_PERMISSIONS).environ(), "PYTHONPATH": str(SDK)}, "default")
-    run(TO_RUN[page], environ, tmp_path, BEGIN)
+    run(TO_RUN[page], environ, tmp_path, BEGIN, PAGE_WARNINGS.get(page, ()))
 
 
 @pytest.mark.timeout(600)
@@ -61,6 +62,7 @@ def test_quickstart_works_as_written(tmp_path: Path) -> None:
     shutil.copytree(SDK, tmp_path / "sdk", ignore=shutil.ignore_patterns("__pycache__", "typescript"))
     (tmp_path / research.file).write_text(research.text)
     clean = {name: value for name, value in os.environ.items() if not name.startswith(("PYTHON", "RUNSTATE"))}
+    clean = showing_warnings(clean)
     no_operator_key = 'test -z "$RUNSTATE_OPERATOR_KEY"\n'
     with PortBlock() as block:
         command = [sys.executable, "-m", "runstate_api.cli", "up", "--port", str(block.ports[0])]
@@ -74,6 +76,7 @@ def test_quickstart_works_as_written(tmp_path: Path) -> None:
                 assert done.returncode == 0, done.stderr
         finally:
             cluster.close()
+    assert_quiet(done.stderr)
     # The page calls the process that does the work 4211 and the other one 4212. Either can print first.
     (worker,) = re.findall(r"process (\d+) is doing the work", done.stdout)
     output = re.sub(r"\d+", lambda pid: "4211" if pid[0] == worker else "4212", done.stdout)

@@ -28,12 +28,15 @@ from chaos.testbed.llm_provider import Provider
 from chaos.testbed.service import ResearchProvider, Service, service
 from runstate_statemachine.schema.log_entry import FEATURE_LEVEL
 from tests.integration.operations.test_upgrade import THIS, baseline, give, supported_levels
-from tests.integration.support.doc_examples import MOCK_HOST_WARNING, Block, blocks, reader, run
+from tests.integration.support.doc_examples import Block, blocks, reader, run
+from tests.quiet import FAILOVER, MOCK_HOST, assert_quiet, showing_warnings
 
 PER_PARTITION = 4  # of the queue "steps"
 REQUEST_CAP = Decimal("0.50")
 CUSTOMER_CAP = Decimal("0.05")  # less than two reports
 RESERVATION_MAX = Decimal("0.01")
+AT_CAP = r"failed on attempt .*BudgetExceededError"
+MOVED = "once: .* in another directory"  # the bad deploy is an edited copy of the example
 BAD_DEPLOY_REQUESTS = int(os.environ.get("BAD_DEPLOY_REQUESTS", "10"))  # 200 take minutes at the example's rate limits
 # For each function of jobs.py, when it fails in the bad deploy. Of a request's six steps, three fail or are cancelled.
 BUGS = {
@@ -119,6 +122,16 @@ def wait(condition, what):
     return eventually(condition, within_seconds=120, what=what)
 
 
+@contextmanager
+def quiet(running, *expected):
+    """Fail if a process of the service logs another warning during the block."""
+    running.environ = showing_warnings(running.environ)
+    before = {log: log.stat().st_size for log in running.logs}
+    yield
+    for log in running.logs:
+        assert_quiet(log.read_bytes()[before.get(log, 0) :].decode(errors="replace"), *expected)
+
+
 def command(running, *arguments):
     line = [sys.executable, "-m", "runstate_api.cli", *arguments, "--json"]
     done = subprocess.run(line, env=tree_environ() | running.environment, capture_output=True, check=False)
@@ -141,11 +154,12 @@ def test_three_customers_through_a_worker_kill_a_redeploy_and_a_leader_kill():
     provider = RecordingProvider()
     large = [f"large/{number}" for number in range(12)]
     capped = [f"capped/{number}" for number in range(3)]
+    expected = (AT_CAP, FAILOVER, "returning task .* to queue")
 
     def count(task):
         return sum(prompt.startswith(task) for prompt in list(provider.answered))
 
-    with PortBlock() as block, service(provider, block.ports[0]) as (cluster, running):
+    with PortBlock() as block, service(provider, block.ports[0]) as (cluster, running), quiet(running, *expected):
         worker, web = running.start_worker("first"), running.start_web()
         customers = Customers(running.url)
         with customers.http:
@@ -260,19 +274,21 @@ def deployment():
     """A cluster and a front end without workers. Each test has its own customers, and leaves no failed job."""
     provider = RecordingProvider()
     with PortBlock() as block, service(provider, block.ports[0]) as (_, running):
-        running.start_web()
+        with quiet(running):
+            running.start_web()
         customers = Customers(running.url)
         with customers.http:
             yield provider, running, customers
 
 
 @contextmanager
-def serving(running, name, examples=None):
-    program = running.start_worker(name, examples)
-    try:
-        yield
-    finally:
-        program.terminate()
+def serving(running, name, examples=None, warns=()):
+    with quiet(running, *warns):
+        program = running.start_worker(name, examples)
+        try:
+            yield
+        finally:
+            program.terminate()
 
 
 def with_bugs(directory):
@@ -338,7 +354,7 @@ def test_one_retry_finishes_every_request_that_a_bad_deploy_failed(deployment, r
     watched, seconds = questions[::5], 120 + 3 * len(questions)
 
     with remedy(running, customers.path(watched[0])) as retry:
-        with serving(running, "bad deploy", with_bugs(tmp_path)):
+        with serving(running, "bad deploy", with_bugs(tmp_path), warns=["KeyError: 'secret'", MOVED]):
             for question in questions:
                 customers.send("PUT", question, json={"text": question})
                 if "write_report" in question:
@@ -347,7 +363,7 @@ def test_one_retry_finishes_every_request_that_a_bad_deploy_failed(deployment, r
                 assert outcome == {"failure": "Something went wrong."}
             eventually(lambda: failed_requests(running) == {*questions}, within_seconds=seconds, what="all have failed")
 
-        with serving(running, "fix"):
+        with serving(running, "fix", warns=[MOVED]):
             still_open = [customers.threads.submit(customers.follow, one, past_failures=True) for one in watched]
             retry()
             # The service has stored only the ID of each request's first job.
@@ -376,7 +392,7 @@ def test_a_top_up_and_a_retry_finish_only_that_customers_requests(deployment):
     def set_limit(name, limit):
         command(running, "limits", "set", "per-customer", "--key", name, "--limit", limit)
 
-    with serving(running, "top-up"):
+    with serving(running, "top-up", warns=[AT_CAP]):
         customers.ask("initech/1")  # the first call creates the budget
         wait(lambda: customers.progress.get("initech/1") == "Waiting for approval", "the notes are taken")
         for name, limit in limits.items():
@@ -420,7 +436,7 @@ asyncio.run(main())
             [Block("python", f"import asyncio\n{shown.text}{main}", "['notes', 'notes']\n" * 2)],
             environ,
             tmp_path,
-            warns=MOCK_HOST_WARNING,
+            warns=[MOCK_HOST],
         )
     assert len(provider.requests) == 2
 

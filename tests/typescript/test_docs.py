@@ -7,7 +7,7 @@ import pytest
 import runstate.testing
 from chaos.harness.node_sdk import PACKAGE
 from ops.docgen import pages
-from tests.integration.support.doc_examples import Block, compile_typescript, reader, run, sections
+from tests.integration.support.doc_examples import PAGE_WARNINGS, Block, compile_typescript, reader, run, sections
 
 pytestmark = pytest.mark.slow
 
@@ -41,7 +41,7 @@ def project(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.mark.parametrize("name", EXAMPLES)
 def test_examples_print_the_documented_output(project: Path, name: str) -> None:
     with runstate.testing.server() as server:
-        run(EXAMPLES[name], reader(server.environ(), "default"), project / name)
+        run(EXAMPLES[name], reader(server.environ(), "default"), project / name, warns=PAGE_WARNINGS.get(name, ()))
 
 
 @pytest.mark.parametrize("guide", ["runs", "once", "claims", "jobs", "quotas", "budgets", "events", "llm"])

@@ -10,7 +10,8 @@ import runstate.testing
 from chaos.harness.node_sdk import PACKAGE
 from chaos.testbed.llm_provider import Provider
 from ops.docgen.pages import DOCS
-from tests.integration.support.doc_examples import MOCK_HOST_WARNING, blocks, compile_typescript, reader, run
+from tests.integration.support.doc_examples import blocks, compile_typescript, reader, run
+from tests.quiet import MOCK_HOST
 
 pytestmark = pytest.mark.slow
 
@@ -46,7 +47,7 @@ def test_examples_print_the_answer_and_are_charged_the_bill(tmp_path: Path) -> N
     with runstate.testing.server() as server, Provider() as provider:
         provider.configure(text=ANSWER)
         mock = {"OPENAI_BASE_URL": f"{provider.url}/v1", "OPENAI_API_KEY": "test"}
-        run(examples, reader({**server.environ(), **mock}, "default"), tmp_path / "examples", warns=MOCK_HOST_WARNING)
+        run(examples, reader({**server.environ(), **mock}, "default"), tmp_path / "examples", warns=[MOCK_HOST])
         rs = server.client()
         assert Decimal(rs.scope(rs.run_id()).budget("openai").status()["spent"]) == provider.bill > 0
 
@@ -65,7 +66,7 @@ def test_ai_sdk_recipe_passes_retry_later_on_in_a_job_that_is_not_durable(tmp_pa
     compile_typescript({"examples": [block]}, tmp_path)
     with runstate.testing.server() as server, Provider() as provider:
         mock = {"OPENAI_BASE_URL": f"{provider.url}/v1", "OPENAI_API_KEY": "test"}
-        run([block], reader({**server.environ(), **mock}, "default"), tmp_path / "examples", warns=MOCK_HOST_WARNING)
+        run([block], reader({**server.environ(), **mock}, "default"), tmp_path / "examples", warns=[MOCK_HOST])
         assert len(provider.requests) == 3
 
 
@@ -79,7 +80,7 @@ def test_endpoint_example_meters_a_subprocess(tmp_path):
         compile_typescript({"examples": [block]}, tmp_path)
         block.printed, environ = ANSWER, reader(server.environ(), "default")
         environ["PATH"] = f"{tmp_path}{os.pathsep}{environ['PATH']}"
-        run([block], environ, tmp_path / "examples", warns=MOCK_HOST_WARNING)
+        run([block], environ, tmp_path / "examples", warns=[MOCK_HOST])
         assert Decimal(server.client().budgets.spending("anthropic")["total"]) == provider.bill > 0
 
 

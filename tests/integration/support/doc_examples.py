@@ -25,14 +25,18 @@ from pathlib import Path
 from chaos.harness import node_sdk
 from chaos.harness.builds import NO_PUBLIC_CAS
 from chaos.harness.processes import Program
+from tests.quiet import assert_quiet, showing_warnings
 
 _PARTS = re.compile(
     r"^(?:#+ (?P<title>[^\n]+)"
     r"|(?:<!-- (?P<note>(?:not run|runs): [^\n]+) -->\n)?```(?P<language>[^\n]*)\n(?P<text>.*?)^```)$",
     re.MULTILINE | re.DOTALL,
 )
-# What an example prints whose provider is a mock, because the price list does not know that host.
-MOCK_HOST_WARNING = r"runstate: meter '\w+': 'host=127\.0\.0\.1' .*\n"
+# The warnings that a page's examples are meant to cause, in either language. Any other fails the page's test.
+PAGE_WARNINGS = {
+    "jobs": ["not an HTTPS URL"],
+    "reference/quotas": ["limit 'search' was updated to max=120"],
+}
 
 
 @dataclass
@@ -112,11 +116,14 @@ def compile_typescript(folders: Mapping[str, Sequence[Block]], project: Path) ->
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-def run(blocks: Sequence[Block], environ: Mapping[str, str], folder: Path, begin: str = "", warns: str = "") -> None:
+def run(
+    blocks: Sequence[Block], environ: Mapping[str, str], folder: Path, begin: str = "", warns: Sequence[str] = ()
+) -> None:
     """Run the blocks in order, in one directory. `begin` gives setup commands that all others depend on.
 
-    For `ts` blocks, `folder` must come from `compile_typescript`. Each block's stderr must match the pattern `warns`.
+    For `ts` blocks, `folder` must come from `compile_typescript`. `warns` has a pattern for each expected warning.
     """
+    environ = showing_warnings(environ)
     serving: list[Program] = []
     try:
         for block in blocks:
@@ -131,13 +138,14 @@ def run(blocks: Sequence[Block], environ: Mapping[str, str], folder: Path, begin
                 serving.append(Program(block.file, command, folder / "log", environ=environ, directory=folder))
                 continue
             done = subprocess.run(command, env=environ, cwd=folder, capture_output=True, text=True, check=False)
-            succeeded = done.returncode == 0 and re.fullmatch(warns, done.stderr)
+            succeeded = done.returncode == 0 and (not done.stderr or assert_quiet(done.stderr, *warns))
             assert succeeded, f"{block.text}\n{done.stdout}{done.stderr}"
             if block.printed is not None:
                 pattern = re.escape(block.printed.strip()).replace("…", ".+")
                 assert re.fullmatch(pattern, done.stdout.strip()), f"{block.text}\nprints\n{done.stdout}"
         for program in serving:
             assert program.wait(30) == 0, program.log_tail()
+            assert_quiet(program.output(), *warns)
     except BaseException as error:  # including pytest's timeout: a producer waits forever if its worker has crashed
         for program in serving:
             error.add_note(program.log_tail())

@@ -4,7 +4,7 @@ import re
 import sqlite3
 import sys
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing
 from pathlib import Path
 
@@ -14,6 +14,7 @@ from chaos.harness.builds import tree_environ
 from chaos.harness.cluster import Space
 from chaos.harness.processes import Program
 from chaos.harness.waiting import eventually
+from tests.quiet import assert_quiet, showing_warnings
 from tests.sdk.support.pythons import SDK
 
 pytestmark = pytest.mark.slow
@@ -39,7 +40,7 @@ def start(shared_space: Space, tmp_path: Path, request: pytest.FixtureRequest) -
             "TMPDIR": str(tmp_path),
         }
         name = f"{example}-{len(started)}"
-        started.append(Program(name, command, tmp_path / name, environ=environ))
+        started.append(Program(name, command, tmp_path / name, environ=showing_warnings(environ)))
         return started[-1]
 
     yield begin
@@ -47,10 +48,11 @@ def start(shared_space: Space, tmp_path: Path, request: pytest.FixtureRequest) -
         program.close()
 
 
-def said(*programs: Program) -> str:
-    """Wait for the programs to exit successfully, and return their combined output."""
+def said(*programs: Program, warns: Sequence[str] = ()) -> str:
+    """Wait for the programs to exit successfully with no other warnings, and return their combined output."""
     for program in programs:
         assert program.wait(END_SECONDS) == 0, program.log_tail()
+        assert_quiet(program.output(), *warns)
     return "".join(program.output() for program in programs)
 
 
@@ -88,7 +90,7 @@ def test_a_fleet_reviews_everything(start: Start) -> None:
     for worker in workers:
         eventually(lambda worker=worker: "started in run" in worker.output(), within_seconds=30, what=worker.log_tail)
     assert "30 documents reviewed" in said(start("worker_fleet", "send"))
-    assert len(set(re.findall(r"(report-\d+).pdf: reviewed", said(*workers)))) == 30
+    assert len(set(re.findall(r"(report-\d+).pdf: reviewed", said(*workers, warns=["simulated failure"])))) == 30
 
 
 def test_fan_out_accepts_three_drafts(start: Start) -> None:
@@ -119,7 +121,7 @@ def test_paused_leader_is_fenced_out(start: Start, tmp_path: Path) -> None:
     other = start("leader")
     eventually(lambda: "is the leader, term" in other.output(), within_seconds=30, what=other.log_tail)
     sleeper.resume()
-    assert re.search(r"lost leadership: term \d+ is over", said(sleeper, other))
+    assert re.search(r"lost leadership: term \d+ is over", said(sleeper, other, warns=["claim 'leader' was lost"]))
     with sqlite3.connect(path) as ledger:
         terms = [fence for (fence,) in ledger.execute("SELECT fence FROM lines ORDER BY number")]
     assert len(terms) >= 24

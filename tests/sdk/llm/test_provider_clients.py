@@ -12,7 +12,7 @@ from operator import attrgetter
 import pytest
 
 import runstate
-from tests.integration.support.doc_examples import MOCK_HOST_WARNING
+from tests.quiet import MOCK_HOST
 
 pytestmark = pytest.mark.slow
 
@@ -181,7 +181,7 @@ def test_the_example_of_the_manual(cluster, provider):
     provider.configure(text="The Nile.")
     printed, warned = run_program(MANUAL, provider)
     assert printed == "The Nile.\n"
-    assert re.fullmatch(MOCK_HOST_WARNING, warned)
+    assert re.fullmatch(f"runstate: {MOCK_HOST}.*\n", warned)
     assert cluster.money("openai") == (provider.bill, 0)
 
 
