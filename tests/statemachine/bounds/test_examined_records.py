@@ -24,9 +24,10 @@ INVALID = ("VALIDATION_FAILED", "NOT_FOUND", "FORBIDDEN", "STALE_CLAIM")  # such
 BOUNDS = {
     "core.events": "TRIM",
     "diagnostics.alert_rules": "NOTABLE_EVENTS_MAX ACTIVITY_EVENTS_MAX STUCK_MAX",
-    "diagnostics.explain": "LANES_MAX SCAN_MAX",
+    "diagnostics.explain": "LANES_MAX RUNNING_MAX SCAN_MAX",
     "diagnostics.failure_alerts": "RUNS_MAX",
     "diagnostics.key_alerts": "WAITERS_MAX",
+    "diagnostics.queue_stats": "LANES_MAX",
     "diagnostics.storage": "COMPARED_MAX",
     "diagnostics.watch": "EXAMINED_MAX",
     "idempotency.state": "PURGED_AT_ONCE",
