@@ -5,6 +5,9 @@ import { formatAmount, parseAmount } from '../money.js';
 import { HANDLER } from '../operations/durable/rules.js';
 import { scopes } from '../operations/durable/scopes.js';
 import { currentJob } from '../operations/job-context.js';
+import { getByName } from '../operations/lookup.js';
+import { now } from '../runtime/clock.js';
+import type { Space } from '../session/space.js';
 import { currentRun } from '../verbs/current-run.js';
 import { holdDeclared } from '../verbs/holds.js';
 import type { Run } from '../verbs/run.js';
@@ -15,6 +18,7 @@ import { Ticket } from './ticket.js';
 import type { Demand } from './usage.js';
 
 const MODEL_CHARACTERS = 256;
+const FIRST_LOOKUP_INTERVAL_MS = 60_000;
 const FREE: Bill = { amount: 0n, unpriced: [] };
 
 export interface Admission {
@@ -37,6 +41,7 @@ export class Accountant {
   readonly #prices: Prices;
   readonly #policy: Policy;
   readonly #estimators = new Map<string, Estimator>();
+  #lookup = { dueAt: -Infinity, intervalMs: FIRST_LOOKUP_INTERVAL_MS };
 
   constructor(
     readonly label: string,
@@ -90,6 +95,7 @@ export class Accountant {
       const { id: scopeId } = await run.join(signal);
       const space = run.space.pin();
       const resources = await this.#limits.resolve(space, demand.model, label, signal);
+      this.#warnIfBudgetIsBypassed(space);
       const quotas = resources.quotas.map((quota) => ({ ...quota, units: unitsOf(quota, expected) }));
       const model = [...demand.model].slice(0, MODEL_CHARACTERS).join('') || undefined;
       const featureLevel = await space.featureLevel(signal);
@@ -121,6 +127,21 @@ export class Accountant {
         }
       };
       return acquire(price(estimator), true);
+    });
+  }
+
+  /** Looks for a budget of the meter's name that it does not charge. The meter that declares one may start later. */
+  #warnIfBudgetIsBypassed(space: Space): void {
+    const [name, { dueAt, intervalMs }] = [this.#limits.unchargedName, this.#lookup];
+    if (name === undefined || now() < dueAt) return;
+    this.#lookup = { dueAt: now() + intervalMs, intervalMs: 2 * intervalMs };
+    space.session.background.spawn(async () => {
+      await getByName(space, 'budgets', name); // usually throws NotFoundError
+      this.#lookup.dueAt = Infinity;
+      this.warnOnce(
+        `the budget '${name}' exists, but this meter has no budget option, so its calls are neither limited by nor ` +
+          'charged to it. Pass the same budget, or give the meter another name.',
+      );
     });
   }
 }

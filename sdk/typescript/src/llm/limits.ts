@@ -91,6 +91,11 @@ export class Limits {
     return this.#declared(model).budgets.length > 0;
   }
 
+  /** The meter's name, unless its calls are charged to the budget of that name. */
+  get unchargedName(): string | undefined {
+    return this.#shared.budgets.some(({ name }) => name === this.#name) ? undefined : this.#name;
+  }
+
   /** Returns the resources that a call of this model acquires. Throws `ConfigError` if the cluster cannot provide them. */
   async resolve(space: Space, model: string, label: string, signal: AbortSignal | undefined): Promise<Resources> {
     const resources = this.#declared(model);

@@ -4,6 +4,7 @@ import assert from 'node:assert/strict';
 import { createRequire } from 'node:module';
 import { describe, it } from 'node:test';
 import { Meter, refusalOf, use } from 'runstate-cluster-sdk';
+import { operations } from '../support/proxy.js';
 import { aborted, deferred, eventually } from '../support/server.js';
 import { startClient } from '../support/verbs.js';
 
@@ -357,5 +358,35 @@ describe('meter.call', { concurrency: true }, () => {
     const { rs } = await startClient(t, { featureLevel: 1 });
     const call = new Meter('llm', { rpm: 5, runstate: rs }).call('small', assert.fail, size);
     await assert.rejects(call, /ConfigError: meter 'llm' needs feature level 2/);
+  });
+});
+
+// These move the process's clock, so they do not run concurrently.
+describe('a meter without a budget', () => {
+  const lookups = (proxy) => operations(proxy).filter((route) => route === 'PUT /budgets/by-name/llm').length;
+  const warnings = ({ warnings }) => warnings.filter((each) => each.includes('neither limited by nor charged to'));
+
+  it('warns once if a budget has its name, which it looks up at doubling intervals', async (t) => {
+    const { rs, server, proxy, post } = await start(t, { budget: undefined });
+    const { bigint } = process.hrtime;
+    let skipped = 0n;
+    t.mock.method(process.hrtime, 'bigint', () => bigint() + skipped * 1_000_000_000n);
+    const callAfter = async (seconds) => {
+      skipped += seconds;
+      await (await post()).json();
+    };
+    for (const seconds of [0n, 0n, 61n, 61n]) await callAfter(seconds);
+    assert.deepEqual([lookups(proxy), warnings(server)], [2, []]);
+    await rs.setup({ budgets: { llm: 50 } });
+    await callAfter(61n);
+    await eventually(() => warnings(server).length === 1);
+    await callAfter(3600n);
+    assert.deepEqual([lookups(proxy), warnings(server).length], [3, 1]);
+  });
+
+  it('makes no lookup if it charges that budget through budgets', async (t) => {
+    const { server, proxy, post } = await start(t, { budget: undefined, budgets: { llm: 50 } });
+    await (await post()).json();
+    assert.deepEqual([lookups(proxy), warnings(server)], [1, []]); // its declaration
   });
 });
