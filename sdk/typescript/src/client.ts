@@ -27,6 +27,7 @@ import { receive, type ReceiveMessageOptions, step, type StepOptions, type StepR
 import { emit, runEvents, type RunEvents } from './verbs/events.js';
 import { once, type OnceFunction, type OnceOptions } from './verbs/once.js';
 import { queue, type Queue, type QueueOptions } from './verbs/queues/queues.js';
+import { register } from './verbs/queues/registry.js';
 import { Run, usedRun } from './verbs/run.js';
 import { childOrigin, type ChildOptions, runOrigin, type RunOptions } from './verbs/run-origins.js';
 import { serve, type ServeOptions } from './verbs/queues/serve.js';
@@ -169,7 +170,9 @@ export class Runstate implements AsyncDisposable {
   /** Defines a queue that only sends jobs, for example to Python workers. */
   queue<I = unknown, R = unknown>(name: string, options?: QueueOptions<I, R>): Queue<I, Stored<R>>;
   queue(name: string, handler?: AnyFunction | QueueOptions<never, never>, options?: QueueOptions<never, never>): Queue {
-    if (!isPlainObject(handler)) return queue(this.#run, name, handler as AnyFunction | undefined, options ?? {});
+    if (!isPlainObject(handler)) {
+      return register(queue(this.#run, name, handler as AnyFunction | undefined, options ?? {}));
+    }
     if (options !== undefined)
       throw new ConfigError('queue: the options must come last: queue(name, handler, options)');
     return queue(this.#run, name, undefined, handler);

@@ -10,11 +10,31 @@ import { ENV_FILE, readEnvFile } from './env-file.js';
 import { ConfigError } from './errors.js';
 import { chooseProxies, type Proxy, proxySetting } from './proxy.js';
 
-/** Receives the SDK's warnings, such as a failed job or a lost lease. */
+/** Receives the SDK's warnings, such as a failed attempt or a lost lease. */
 export interface Logger {
   warn(message: string): unknown;
   /** Receives the reason why a worker stops. */
   info?(message: string): unknown;
+}
+
+/** A logger that also receives each job's final failure as an error. Any other gets a warning. */
+export interface ErrorLogger extends Logger {
+  error(failure: JobFailure): unknown;
+}
+
+/**
+ * The final failure of a job. Its `cause` is what the handler threw, except after a timeout or a budget's refusal.
+ *
+ * It is one `Error`, because loggers disagree on whether a message precedes or follows its fields.
+ */
+export interface JobFailure extends Error {
+  jobId: string;
+  queue: string;
+  /** The run that the handler worked in. */
+  runId: string;
+  /** The tags of that run. */
+  tags: Readonly<Record<string, string>>;
+  attempt: number;
 }
 
 /** The options of a client. An omitted option comes from the environment or has its default. */
@@ -57,7 +77,7 @@ export interface RunstateOptions {
   /** How long the event loop may stay blocked before the client stops renewing leases. Defaults to 10 minutes. */
   maxBlocked?: Duration | undefined;
   /** By default, messages go to stderr. */
-  logger?: Logger | undefined;
+  logger?: Logger | ErrorLogger | undefined;
 }
 
 /** The settings that requests need. They are plain data, because the renewal thread gets a copy. */

@@ -41,7 +41,7 @@ export { RetryLater } from './operations/queues/retry-later.js';
 export { type Amount, decimalToMinor, minorToDecimal } from './money.js';
 export { VERSION } from './version.js';
 export type { Abortable, Moment } from './arguments.js';
-export type { Logger, RunstateOptions } from './config.js';
+export type { ErrorLogger, JobFailure, Logger, RunstateOptions } from './config.js';
 export type { Duration, Per } from './durations.js';
 export type { Keyed, LimitKey } from './operations/limit-keys.js';
 export type { NotStorable, Stored } from './operations/payloads.js';

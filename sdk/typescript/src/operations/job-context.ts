@@ -52,6 +52,7 @@ export class JobContext {
   readonly #onSlotChange: () => void;
   readonly #controller = new LinkedController();
   #running = true;
+  #takenBack = false;
   #finishing: Promise<unknown> | undefined;
 
   constructor(
@@ -71,6 +72,11 @@ export class JobContext {
   /** Aborts with a `LeaseLostError` when the attempt is interrupted: cancelled, timed out, replaced or returned. */
   get signal(): AbortSignal {
     return this.#controller.signal;
+  }
+
+  /** Whether the attempt was interrupted because its lease expired, as opposed to being cancelled or returned. */
+  get wasReplaced(): boolean {
+    return !this.#takenBack && (this.signal.reason as Error | undefined)?.message.startsWith(REPLACED) === true;
   }
 
   /** Throws the reason of `signal`. Unlike that, it also works in code that blocks. */
@@ -110,6 +116,7 @@ export class JobContext {
 
   /** Returns the job without using an attempt. Never throws. */
   takeBack(): Promise<void> {
+    this.#takenBack = true;
     return this.#giveUp(() => this.delivery.takeBack());
   }
 

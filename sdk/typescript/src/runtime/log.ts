@@ -37,13 +37,29 @@ export function errorReport(error: unknown): string {
   return tryReading(() => (isError(error) ? inspect(error) : undefined)) ?? describeError(error);
 }
 
+/** Returns an error for a logger, with the stack of its cause. Some loggers see only enumerable properties. */
+export function errorRecord(name: string, message: string, cause: unknown): Error {
+  const stack = [`${name}: ${message}`, ...(tryReading(() => isError(cause) && framesOf(cause)) || [])].join('\n');
+  const property = (value: string): PropertyDescriptor => ({
+    value,
+    enumerable: true,
+    writable: true,
+    configurable: true,
+  });
+  const record = new Error(message, cause === undefined ? {} : { cause });
+  return Object.defineProperties(record, { name: property(name), message: property(message), stack: property(stack) });
+}
+
+function framesOf(error: Error): string[] {
+  return String(error.stack).match(/^ +at .*/gm) ?? [];
+}
+
 /** Returns the stacks of an error and its causes. Other properties are omitted, because they can hold credentials. */
 export function stackTrace(error: unknown): string | undefined {
   const stacks: string[] = [];
   tryReading(() => {
     for (let each = error; isError(each) && stacks.length <= TRACE_CAUSES; each = each.cause) {
-      const frames = String(each.stack).match(/^ +at .*/gm) ?? [];
-      stacks.push([describeError(each), ...frames].join('\n'));
+      stacks.push([describeError(each), ...framesOf(each)].join('\n'));
     }
   });
   return Buffer.from(stacks.join('\nCaused by: ')).toString('utf8', 0, TRACE_BYTES) || undefined;

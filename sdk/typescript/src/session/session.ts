@@ -1,12 +1,12 @@
 /** The state that one client's handles and verbs share: settings, identity, connections and leases. */
 
 import { randomBytes } from 'node:crypto';
-import { type Config, mergeOptions, resolveConfig, type RunstateOptions } from '../config.js';
+import { type Config, type JobFailure, mergeOptions, resolveConfig, type RunstateOptions } from '../config.js';
 import { UnavailableError } from '../errors.js';
 import { Leases } from '../leases/leases.js';
 import { Background } from '../runtime/background.js';
 import { attach } from '../runtime/detached.js';
-import { debug } from '../runtime/log.js';
+import { debug, describeError, errorRecord, errorReport } from '../runtime/log.js';
 import { SingleFlightCache } from '../runtime/single-flight.js';
 import { Transport } from '../transport/transport.js';
 
@@ -60,6 +60,17 @@ export class Session {
     this.#log(() => (this.#options.logger ?? console).warn(`runstate: ${message}`));
   }
 
+  /** Logs a job's final failure. A `brief` one has no stack. */
+  error(summary: string, cause: unknown, fields: Omit<JobFailure, keyof Error>, brief: boolean): void {
+    const { logger } = this.#options;
+    const text = (): string => `${summary}: ${(brief ? describeError : errorReport)(cause)}`;
+    if (logger === undefined) return void this.#log(() => console.error(`runstate: ${text()}`));
+    const message = `runstate: ${summary}: ${describeError(cause)}`;
+    const failure = Object.assign(errorRecord('JobFailure', message, brief ? undefined : cause), fields);
+    // An `error` method that takes only strings may throw.
+    if (!('error' in logger && this.#log(() => logger.error(failure)))) this.warn(text());
+  }
+
   /** Logs a routine event. Without a logger, it goes to stderr unless the program `requested` the event itself. */
   info(message: string, requested: boolean): void {
     const { logger } = this.#options;
@@ -67,11 +78,14 @@ export class Session {
     else if (!requested) this.warn(message);
   }
 
-  #log(write: () => unknown): void {
+  /** Returns whether `write` succeeded. */
+  #log(write: () => unknown): boolean {
     try {
       attach(write);
+      return true;
     } catch (error) {
       debug('the logger failed: %s', error); // it must not interrupt a release or a charge
+      return false;
     }
   }
 

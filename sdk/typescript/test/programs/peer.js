@@ -34,6 +34,20 @@ const actions = {
     return rs.serve();
   },
 
+  /** Serves one request, which gathers from a Python queue. Returns its spans, if it records any. */
+  async relay({ traced }) {
+    const spans = traced ? (await import('../support/tracing.js')).recordSpans() : () => [];
+    const stop = new AbortController();
+    rs.queue('research', (topic) =>
+      rs
+        .queue('steps')
+        .gather([topic])
+        .finally(() => stop.abort()),
+    );
+    await rs.serve({ signal: stop.signal });
+    return spans().map((span) => [span.name, span.parentSpanContext.spanId, span.spanContext().spanId]);
+  },
+
   setup: (options) => rs.setup(options),
 
   limit: ({ options }) => rs.limit('search', () => 'admitted', options)(),

@@ -244,12 +244,16 @@ describe('a queue definition', { concurrency: true }, () => {
     });
   });
 
-  it('replaces an earlier one of the same name, with a warning', async (t) => {
-    const { rs, serve, warned } = await start(t);
-    const first = rs.queue('reviews', () => 'first');
-    rs.queue('reviews', () => 'second');
+  it('declares no attempts unless it has the option', async (t) => {
+    const { rs, server, serve } = await start(t);
+    await rs.setup({ queues: { reviews: { attempts: 3 } } });
+    const queues = ['reviews', 'drafts'].map((name) => rs.queue(name, String));
     serve();
-    assert.equal(await first('a.ts'), 'second');
-    assert.equal(warned('was defined again'), 1);
+    for (const queue of queues) assert.equal(await queue(1), '1');
+    const { mailboxes } = await server.http('GET', '/mailboxes');
+    assert.deepEqual(mailboxes.map(({ name, maxAttempts }) => `${name} ${maxAttempts}`).sort(), [
+      'drafts 5',
+      'reviews 3',
+    ]);
   });
 });

@@ -28,8 +28,8 @@ describe('partitions', { concurrency: true }, () => {
     assert.deepEqual([seen, peak], [{ a: [0, 1, 2, 3], b: [0, 1, 2, 3] }, 2]);
   });
 
-  it('are strings or integers, and a worker warns once about jobs without one', async (t) => {
-    const { rs, server, serve, warned } = await start(t);
+  it('are strings or integers', async (t) => {
+    const { rs, server, serve } = await start(t);
     const queue = rs.queue('steps', () => 'done', { partition: ({ id }) => id, perPartition: 2 });
     serve();
     await queue.gather([{ id: 0 }, { id: 2n ** 63n - 1n }]);
@@ -39,8 +39,6 @@ describe('partitions', { concurrency: true }, () => {
       await assert.rejects(queue({ id }), /ConfigError: partition: must return/);
     }
     assert.throws(() => rs.queue('steps', { perPartition: 1 }), /ConfigError: perPartition: needs/);
-    await rs.queue('steps').gather([1, 2]);
-    assert.equal(warned("queue 'steps' declares partition"), 1);
   });
 });
 
@@ -72,6 +70,22 @@ describe('schedules', { concurrency: true }, () => {
     assert.deepEqual([partition, label, ttlMs, requirements.pools.length], ['null', 'for null', 86_400_000, 1]);
     serve();
     assert.deepEqual(await digest.job(id).result(), [null, 'acme']);
+  });
+
+  it('follow their time zone, also with a shorthand', async (t) => {
+    const { rs, server } = await start(t);
+    await rs.queue('digest').schedule('nightly', { cron: '@daily', timeZone: 'Asia/Tokyo' });
+    const [{ nextFireAt }] = (await server.http('GET', '/schedules')).schedules;
+    assert.match(nextFireAt, /T15:00:00/);
+  });
+
+  it("warn once about a step that exceeds its field's range", async (t) => {
+    const { rs, server } = await start(t);
+    const digest = rs.queue('digest');
+    for (const cron of ['*/60 * * * *', '*/45 */24 */31 */12 */7']) await digest.schedule('poll', { cron });
+    for (const cron of ['*/90 * * * *', '*/90 * * * *', '0 0,1-23/36 * * *']) await digest.schedule('poll', { cron });
+    const fields = server.warnings.map((warning) => /step in the (\w+) field .* pass every/.exec(warning)?.[1]);
+    assert.deepEqual(fields, ['minute', 'hour']);
   });
 
   it('of a named timer change with update', async (t) => {

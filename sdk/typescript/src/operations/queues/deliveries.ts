@@ -28,6 +28,10 @@ export type Message = Wire<'ReceivedMessage'> &
       | 'perPartition'
       | 'originId'
       | 'retriedAt'
+      | 'redelivered'
+      | 'omitted'
+      | 'traceparent'
+      | 'tracestate'
     >
   >;
 
@@ -37,6 +41,8 @@ export type Nack = Omit<Wire<'MessagesNackRequest'>, 'token'>;
 export class LeasedMessage {
   /** A task's state after the outcome that was reported. */
   state: string | undefined;
+  /** What `description` calls the job. Without it, the key does. */
+  label: string | undefined;
   readonly #params: { messageId: string };
   readonly #token: string;
   readonly #slice: TimeSlice;
@@ -51,6 +57,7 @@ export class LeasedMessage {
     token: string,
     slice: TimeSlice,
   ) {
+    this.label = message.label;
     this.#params = { messageId: message.id };
     this.#token = token;
     this.#slice = slice;
@@ -58,8 +65,8 @@ export class LeasedMessage {
 
   /** Names the job or message in the log. */
   get description(): string {
-    const { id, taskId, label, taskKey } = this.message;
-    return taskId === undefined ? `message ${id}` : `job ${taskId} (${label ?? taskKey})`;
+    const { id, taskId, taskKey } = this.message;
+    return taskId === undefined ? `message ${id}` : `job ${taskId} (${this.label ?? taskKey})`;
   }
 
   /** Starts automatic renewal as the work begins. Throws `LeaseLostError` if the lease is already lost. */

@@ -17,11 +17,12 @@ import { classify } from '../../operations/failures.js';
 import type { JobContext } from '../../operations/job-context.js';
 import type { LeasedMessage } from '../../operations/queues/deliveries.js';
 import { handlerError } from '../../operations/queues/retry-later.js';
+import { type JobSpan, traceAttempt } from '../../operations/queues/tracing.js';
 import { getByName, withBudget } from '../../operations/lookup.js';
 import { copyPayload, pack, unpack } from '../../operations/payloads.js';
 import { startTimer } from '../../runtime/clock.js';
 import { describeError, errorReport } from '../../runtime/log.js';
-import { abortable, LinkedController } from '../../runtime/signals.js';
+import { abortable, LinkedController, onAbort } from '../../runtime/signals.js';
 import type { Wire } from '../../transport/routes.js';
 import type { Address } from './jobs.js';
 import type { QueueDefinition } from './queues.js';
@@ -41,6 +42,7 @@ export class Attempt {
   readonly #received: LeasedMessage;
   readonly #call: Call;
   #bills: Bill[] = [];
+  #span!: JobSpan;
 
   constructor(queue: QueueDefinition, run: Run, address: Address, job: JobContext, call: Call) {
     this.#queue = queue;
@@ -53,7 +55,21 @@ export class Attempt {
   }
 
   /** Runs the handler and reports the outcome. After a timeout it does not wait for the handler. Throws only a refusal. */
-  async run(isStopping: () => boolean): Promise<void> {
+  run(isStopping: () => boolean): Promise<void> {
+    const { lease, message } = this.#received;
+    return traceAttempt(this.#queue.name, message, (span) => {
+      this.#span = span;
+      span.set({ 'runstate.run': this.#run.knownId });
+      // The handler may never return.
+      onAbort(lease.signal, () => {
+        if (this.#job.wasReplaced) span.fail(this.#job.signal.reason);
+        span.end();
+      });
+      return this.#handle(isStopping);
+    });
+  }
+
+  async #handle(isStopping: () => boolean): Promise<void> {
     const [{ handler, retries, replayMs }, { message }, call] = [this.#queue, this.#received, this.#call];
     const isListed = (error: unknown): boolean => this.#isListed(error);
     const durable =
@@ -89,7 +105,6 @@ export class Attempt {
   async #begin(durable: Execution | undefined): Promise<Hold> {
     const { lease, message } = this.#received;
     this.#received.startRenewing();
-    this.#warnIfUnpartitioned();
     if (durable) await durable.store.load();
     const bills = (this.#bills = await openBills(this.#queue, this.#run, this.#address, this.#received, this.#call));
     return {
@@ -109,17 +124,6 @@ export class Attempt {
     };
   }
 
-  #warnIfUnpartitioned(): void {
-    const [{ name, partitioning }, { space, message }] = [this.#queue, this.#received];
-    const option = partitioning?.missingFrom(message);
-    if (option === undefined) return;
-    space.session.warnOnce(
-      `queue '${name}' declares ${option}, but ${this.#received.description} was sent without it, so it does not ` +
-        "apply. Declare it in each producer's definition of the queue too.",
-      `unpartitioned ${name}`,
-    );
-  }
-
   async #record(value: unknown): Promise<void> {
     try {
       await this.#job.complete({ payload: pack(copyPayload(value, 'result'), 'result') });
@@ -134,7 +138,8 @@ export class Attempt {
     const received = this.#received;
     const { space, lease, message } = received;
     const { started, unstorable } = this.#call;
-    const verdict = classify(error, { unstarted: !started, unstorable, listed: (each) => this.#isListed(each) }).job;
+    const listed = (each: unknown): boolean => this.#isListed(each);
+    const { job: verdict, refusal } = classify(error, { unstarted: !started, unstorable, listed });
     if (verdict === 'return') throw error;
     if (verdict === 'postpone') return this.#job.fail(error);
     const wasLost = lease.isLost; // the lease has reported that itself
@@ -143,12 +148,29 @@ export class Attempt {
     const retry = verdict === 'retry';
     const ms = retry ? this.#queue.retries.delayMs(message.attempt, this.#address.hasRetryDelay) : undefined;
     const failing = this.#job.fail(error, { retry, ...(ms !== undefined && (await delayField(space, ms))) });
-    if (timedOut) lease.lose(error as TimeoutError); // the handler may still be running
+    if (timedOut) {
+      this.#span.fail(error);
+      lease.lose(error as TimeoutError); // the handler may still be running
+    }
     await failing;
-    const job = `${received.description} of queue '${this.#queue.name}'`;
     if (wasLost || this.#endedWithRequest(error)) return;
-    const cause = received.state === 'PENDING' || timedOut ? describeError(error) : errorReport(error);
-    space.session.warn(`${job} failed in attempt ${message.attempt}${OUTCOMES[received.state ?? ''] ?? ''}: ${cause}`);
+    this.#span.fail(error);
+    await this.#report(refusal ?? error, timedOut || refusal !== undefined);
+  }
+
+  /** Logs a failed attempt. Only the last has a stack, and not for a routine error: a timeout or a budget's refusal. */
+  async #report(error: unknown, isRoutine: boolean): Promise<void> {
+    const [{ space, message, description, state = '' }, queue] = [this.#received, this.#queue.name];
+    const { taskId: jobId = '', attempt } = message;
+    const summary = `${description} of queue '${queue}' failed in attempt ${attempt}${OUTCOMES[state] ?? ''}`;
+    // An outcome that could not be reported may be final.
+    if (state !== 'FAILED' && state !== '') {
+      return space.session.warn(
+        `${summary}: ${(isRoutine || state === 'PENDING' ? describeError : errorReport)(error)}`,
+      );
+    }
+    const { id: runId, tags } = await this.#run.info();
+    space.session.error(summary, error, { jobId, queue, runId, tags, attempt }, isRoutine);
   }
 
   /** The end of a request is routine. A handler that finishes the run and then throws its own error has still failed. */

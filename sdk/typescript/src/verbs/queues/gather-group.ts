@@ -14,11 +14,13 @@ import type { WaitTarget } from '../../operations/deadlocks/holder.js';
 import { callingJob, currentJob } from '../../operations/job-context.js';
 import { HOLD_MS, retryTransient } from '../../operations/long-poll.js';
 import { isUnfinished, type Task } from '../../operations/queues/tasks.js';
+import type { TraceFields } from '../../operations/queues/tracing.js';
 import { debug } from '../../runtime/log.js';
 import type { Space } from '../../session/space.js';
 import { operation, type RequestParts, type ResponseOf, type Route, type Wire } from '../../transport/routes.js';
 import type { Reply, SendOptions } from '../../transport/transport.js';
-import { type Address, jobFields, type JobRequest } from './jobs.js';
+import type { JobRequest } from './job-options.js';
+import { type Address, jobFields } from './jobs.js';
 import { byEnd, joinNamedGroup } from './named-groups.js';
 import { isOldFailure, reopen } from './reopening.js';
 
@@ -79,7 +81,7 @@ export class GatherGroup {
   }
 
   /** Creates or rejoins the group, and submits all jobs, because an earlier caller may have died halfway. */
-  async submit(address: Address): Promise<void> {
+  async submit(address: Address, trace: TraceFields): Promise<void> {
     const [space, signal, { members, name, threshold, ttlMs, incremental }] = [this.#space, this.#signal, this.#plan];
     if (name !== undefined) await space.requireLevel(3, 'gather with name', signal);
     [this.#level, this.#parentId] = [await space.featureLevel(signal), address.scopeId];
@@ -101,7 +103,7 @@ export class GatherGroup {
     [this.#id, this.#scopeId, this.#finalized] = [created.groupId, created.scopeId, created.state === 'FINALIZED'];
     if (incremental && !this.#finalized) await this.#watch(); // get a cursor before any job can end
     const submitted = await this.#submitTasks(
-      requests.map((job) => jobFields(job, address, this.#level, this.#retriedAt)),
+      requests.map((job) => jobFields(job, address, this.#level, this.#retriedAt, trace)),
     );
     submitted.forEach(({ taskId, created }, index) => {
       this.#pending.set(taskId, members[index]!);

@@ -5,15 +5,18 @@ import { type Duration, timeoutMs } from '../../durations.js';
 import { ConfigError, TimeoutError } from '../../errors.js';
 import type { WaitTarget } from '../../operations/deadlocks/holder.js';
 import { waiting } from '../../operations/deadlocks/tracking.js';
-import { currentJob, waitingForQueue } from '../../operations/job-context.js';
+import { regions } from '../../operations/durable/regions.js';
+import { currentJob, type JobContext, waitingForQueue } from '../../operations/job-context.js';
 import type { Task } from '../../operations/queues/tasks.js';
+import { traceSend } from '../../operations/queues/tracing.js';
 import { now, startTimer } from '../../runtime/clock.js';
 import { abortable, type LinkedController, withController } from '../../runtime/signals.js';
 import type { Space } from '../../session/space.js';
 import { isOwnSignal } from '../context.js';
 import { gatherAsStep } from '../durable/gather-step.js';
 import { GatherGroup, type Member, type Outcome } from './gather-group.js';
-import { type Address, jobResult, type JobRequest, taskFailed, TaskFailedError } from './jobs.js';
+import type { JobSettings } from './job-options.js';
+import { type Address, jobResult, taskFailed, TaskFailedError } from './jobs.js';
 import type { Run } from '../run.js';
 
 export interface GatherOptions<I = unknown, R = unknown> extends Abortable {
@@ -39,8 +42,7 @@ export interface GatherOptions<I = unknown, R = unknown> extends Abortable {
 interface Source {
   run: Run;
   name: string;
-  request(input: unknown): JobRequest;
-  ttlMs: number | undefined;
+  jobs: JobSettings;
   submitting<T>(signal: AbortSignal, submit: (address: Address) => Promise<T>): Promise<T>;
 }
 
@@ -60,7 +62,7 @@ export async function gather(queue: Source, given: Iterable<unknown>, options: G
 
   const byKey = new Map<string, Member>();
   const keys = inputs.map((input, index) => {
-    const request = queue.request(input);
+    const request = queue.jobs.request(input);
     if (!byKey.has(request.taskKey)) byKey.set(request.taskKey, { request, indexes: [] });
     byKey.get(request.taskKey)!.indexes.push(index);
     return request.taskKey;
@@ -73,14 +75,18 @@ export async function gather(queue: Source, given: Iterable<unknown>, options: G
     if (!options.signal?.aborted) caller?.throwIfEnded();
     const [{ signal }, until] = [controller, now() + ms];
     const cancelTimer = startTimer(ms, () => controller.abort(timeoutError(ms, name)));
-    const group = new GatherGroup(space, { members, name, threshold, ttlMs: queue.ttlMs, incremental }, signal);
+    const group = new GatherGroup(space, { members, name, threshold, ttlMs: queue.jobs.ttlMs, incremental }, signal);
     const tally = new Tally(space, group, inputs, need, options, signal);
     const target = (): WaitTarget => group.waitTarget(tally.unusableJobs);
     const wait = { target, until, signal, abortable: isOwnSignal(options.signal) };
     try {
       return await queue.submitting(signal, (address) =>
         waitingForQueue(address.mailboxId, async () => {
-          await group.submit(address);
+          if (name === undefined && caller) warnIfRepeated(queue.name, caller);
+          await traceSend(queue.name, (trace, span) => {
+            span.set({ 'messaging.batch.message_count': members.length, 'runstate.run': address.scopeId });
+            return group.submit(address, trace);
+          });
           return waiting(space, wait, (ending) => abortable(tally.collect(), ending));
         }),
       );
@@ -95,6 +101,18 @@ export async function gather(queue: Source, given: Iterable<unknown>, options: G
   const identity = [keys, wanted, options.returnExceptions ?? false, name ?? null];
   return gatherAsStep(space, queue.name, identity, (defaultName) =>
     withController([options.signal, caller?.signal], (controller) => collect(controller, name ?? defaultName)),
+  );
+}
+
+/** Warns about an unnamed call in a handler that may have made it before, and that has no history to resume from. */
+function warnIfRepeated(queue: string, { space, delivery }: JobContext): void {
+  if (regions.getStore() !== undefined) return;
+  const { redelivered, attempt, retryOf } = delivery.message;
+  if (!(redelivered ?? (attempt > 1 || retryOf !== undefined))) return;
+  space.session.warnOnce(
+    `gather of queue '${queue}' has no name, and the handler of ${delivery.description} has started again, so it ` +
+      "sends and pays for its jobs again. Pass name to rejoin them, or give the handler's queue durable: true.",
+    `unnamed gather ${queue}`,
   );
 }
 

@@ -22,6 +22,7 @@ import { retryTransient, type Wait } from '../../operations/long-poll.js';
 import type { ResourceRef } from '../../operations/lookup.js';
 import { copyPayload, isReference, unpack } from '../../operations/payloads.js';
 import { isUnfinished, type Task, waitForTask } from '../../operations/queues/tasks.js';
+import type { TraceFields } from '../../operations/queues/tracing.js';
 import { now } from '../../runtime/clock.js';
 import type { Space } from '../../session/space.js';
 import type { BodyOf, Wire } from '../../transport/routes.js';
@@ -30,8 +31,8 @@ import { sendAsStep } from '../durable/implicit-steps.js';
 import { type JobStep, readSteps } from '../durable/job-steps.js';
 import { checkAfter, type EventsOptions, type RunEvent } from '../events.js';
 import { nextJobPage, positionAfter } from './job-events.js';
+import type { JobRequest } from './job-options.js';
 import { failureText, jobStatus, type JobStatus } from './job-status.js';
-import type { PartitionFields } from './partitions.js';
 import { isOldFailure, reopen } from './reopening.js';
 
 /** The destination of a queue's jobs, and the resources that each requires. */
@@ -47,24 +48,16 @@ export interface Address {
   useRun: true | undefined;
 }
 
-/** The input, label and partition of a job. */
-export interface JobContent extends PartitionFields {
-  input: unknown;
-  label: string | undefined;
-}
-
-export interface JobRequest extends JobContent {
-  taskKey: string;
-}
-
-/** Returns the request fields of a job. Feature level 1 has no labels. */
+/** Returns the request fields of a job, without the label or trace context if the cluster cannot store it. */
 export function jobFields(
   job: JobRequest,
   { requirements, useRun }: Address,
   featureLevel: number,
   retriedAt: string | undefined,
+  trace: TraceFields,
 ): BodyOf<'POST /task-groups/{groupId}/tasks'> {
-  return { ...job, label: featureLevel >= 2 ? job.label : undefined, requirements, useRun, retriedAt };
+  const label = featureLevel >= 2 ? job.label : undefined;
+  return { ...job, label, requirements, useRun, retriedAt, ...(featureLevel >= 4 && trace) };
 }
 
 export interface ResultOptions extends Abortable {

@@ -6,7 +6,7 @@ import { callingJob } from '../../operations/job-context.js';
 import type { Task } from '../../operations/queues/tasks.js';
 import type { Space } from '../../session/space.js';
 import type { BodyOf, Wire } from '../../transport/routes.js';
-import type { JobRequest } from './jobs.js';
+import type { JobRequest } from './job-options.js';
 
 const DIFFERENCES: Record<string, string> = {
   mailboxId: 'another queue',

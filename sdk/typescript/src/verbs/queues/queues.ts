@@ -6,32 +6,21 @@
  */
 
 import { randomUUID } from 'node:crypto';
-import { type Abortable, checkCallback, checkCount, checkName, checkOptions, show } from '../../arguments.js';
+import { type Abortable, checkCount, checkName, checkOptions, show } from '../../arguments.js';
 import { delayMs, type Duration, durationMs, timeoutMs } from '../../durations.js';
 import { ConfigError, StoppedError } from '../../errors.js';
-import { wellFormed } from '../../json.js';
-import { checkKey, hashArguments } from '../../keys.js';
 import { retryWhileBusy } from '../../operations/batch.js';
 import type { AnyFunction } from '../../operations/call.js';
 import { interruptible } from '../../operations/durable/regions.js';
 import { callingJob, duringAttempt } from '../../operations/job-context.js';
-import { copyPayload, pack } from '../../operations/payloads.js';
-import type { Session } from '../../session/session.js';
+import { traceSend } from '../../operations/queues/tracing.js';
 import { currentRun, followsUse } from '../current-run.js';
-import { checkAttempts, declare, leaseSeconds, ttlMs } from '../declarations.js';
+import { checkAttempts, declare, leaseSeconds } from '../declarations.js';
 import { sendAsStep } from '../durable/implicit-steps.js';
 import { type FailedOptions, listFailed, retryFailed } from './failed-jobs.js';
 import { gather, type GatherOptions } from './gather.js';
-import {
-  type Address,
-  Job,
-  type JobContent,
-  jobFields,
-  type JobRequest,
-  type ResultOptions,
-  type TaskFailedError,
-} from './jobs.js';
-import { Partitioning, type PartitionOptions } from './partitions.js';
+import { JOB_OPTIONS, type JobOptions, JobSettings } from './job-options.js';
+import { type Address, Job, jobFields, type ResultOptions, type TaskFailedError } from './jobs.js';
 import { type RequirementOptions, Requirements } from './requirements.js';
 import { delayField, type RetryOptions, RetryPolicy } from './retries.js';
 import { schedule, type ScheduleOptions, unschedule } from './schedules.js';
@@ -39,26 +28,15 @@ import type { Run } from '../run.js';
 import { checkFunction } from '../wrapper.js';
 
 const PRIORITY_MAX = 1_000_000;
-const LABEL_CHARACTERS = 120;
 const REPLAY_SECONDS = 30;
 
-export interface QueueOptions<I = unknown, R = unknown>
-  extends RequirementOptions<R>, RetryOptions, PartitionOptions<I> {
-  /** The number of failed attempts after which a job fails, from 1 to 100. Defaults to 5. */
+export interface QueueOptions<I = unknown, R = unknown> extends RequirementOptions<R>, RetryOptions, JobOptions<I> {
+  /** The number of failed attempts after which a job fails, from 1 to 100. A new queue gets 5 by default. */
   attempts?: number | undefined;
   /** The number of jobs that each worker process runs at once. Defaults to 1. */
   concurrency?: number | undefined;
   /** How long a job stays with a worker that has died, from 5 seconds to 10 minutes. Defaults to 30 seconds. */
   lease?: Duration | undefined;
-  /** Computes a job's deduplication key from its input. By default, the whole input is the key. */
-  key?: ((input: I) => string) | undefined;
-  /** Names a job in logs, events, the CLI and the console. The default previews the input, and may show its secrets. */
-  label?: ((input: I) => string) | undefined;
-  /**
-   * How long after a job has ended its input still gives that job, up to 365 days. With 0, only unfinished jobs are
-   * shared. Producers apply it, and it needs feature level 3.
-   */
-  ttl?: Duration | undefined;
   /**
    * Gives each job a history of its model responses, `step` results and messages, from which the handler resumes after
    * a restart. The cluster stores that content. Only workers need this option, and it needs feature level 4.
@@ -131,15 +109,12 @@ export interface Queue<I = unknown, R = unknown> {
 export class QueueDefinition {
   readonly requirements: Requirements;
   readonly retries: RetryPolicy;
-  readonly partitioning: Partitioning | undefined;
+  readonly jobs: JobSettings;
   readonly concurrency: number;
   readonly leaseSeconds: number;
-  readonly ttlMs: number | undefined;
   /** `undefined` unless the queue is durable. */
   readonly replayMs: number | undefined;
   readonly #attempts: number | undefined;
-  readonly #key: AnyFunction | undefined;
-  readonly #label: AnyFunction | undefined;
 
   constructor(
     readonly run: Run,
@@ -155,11 +130,7 @@ export class QueueDefinition {
         'attempts',
         'concurrency',
         'lease',
-        'key',
-        'label',
-        'ttl',
-        'partition',
-        'perPartition',
+        ...JOB_OPTIONS,
         'backoff',
         'timeout',
         'nonRetryable',
@@ -171,18 +142,12 @@ export class QueueDefinition {
       ],
       'queue',
     );
-    checkCallback(options.key, 'key');
-    checkCallback(options.label, 'label');
-    const attempts = options.attempts ?? (handler && 5);
-    this.#attempts = attempts === undefined ? undefined : checkAttempts(attempts);
-    this.#key = options.key;
-    this.#label = options.label;
+    this.#attempts = options.attempts == null ? undefined : checkAttempts(options.attempts);
     this.requirements = new Requirements(options);
     this.retries = new RetryPolicy(options);
-    this.partitioning = Partitioning.parse(options);
+    this.jobs = new JobSettings(name, options);
     this.concurrency = checkCount(options.concurrency ?? 1, 'concurrency');
     this.leaseSeconds = leaseSeconds(options.lease);
-    this.ttlMs = ttlMs(options.ttl);
     this.replayMs = replayMs(options);
     if (options.durable && handler && 'forget' in handler) {
       throw new ConfigError(
@@ -192,20 +157,10 @@ export class QueueDefinition {
     }
   }
 
-  /** Returns a job's key and a copy of its input, which later changes to the input do not affect. */
-  request(given: unknown): JobRequest {
-    const input = copyPayload(given, 'input');
-    const id = this.#key ? checkKey(this.#key.call(undefined, given)) : hashArguments([input]);
-    return { taskKey: `${this.name}:${id}`, ...this.content(given, input) };
-  }
-
-  /** Returns the fields that depend on a job's input, except its key. `copy` is the result of `copyPayload`. */
-  content(given: unknown, copy: unknown): JobContent {
-    return {
-      ...this.partitioning?.forInput(given),
-      input: pack(copy, 'input'),
-      label: this.#label && checkLabel(this.#label.call(undefined, given)),
-    };
+  /** The options that a worker applies when it polls, as opposed to during an attempt. */
+  get pollSettings(): Record<string, unknown> {
+    const { concurrency, leaseSeconds: lease, replayMs, requirements } = this;
+    return { concurrency, lease, durable: replayMs !== undefined, attempts: this.#attempts, ...requirements.byOption };
   }
 
   /** Joins the run and declares the queue. Only a definition with a handler declares the default requirements. */
@@ -231,8 +186,7 @@ export class QueueDefinition {
     const [run, useRun] = [currentRun(this.run), followsUse(this.run) || undefined];
     return run.monitor(async () => {
       if (useRun) await run.space.requireLevel(3, 'sending a job under use()', signal);
-      if (this.ttlMs !== undefined) await run.space.requireLevel(3, `queue '${this.name}' with ttl`, signal);
-      if (this.partitioning) await run.space.requireLevel(3, `queue '${this.name}' with partition`, signal);
+      await this.jobs.requireLevels(run.space, signal);
       const address = await this.address(run, signal);
       try {
         return await submit({ ...address, useRun });
@@ -244,21 +198,37 @@ export class QueueDefinition {
   }
 
   async send(input: unknown, { priority, delay, signal }: SendOptions): Promise<Job> {
-    const [request, space] = [this.request(input), this.run.space.pin()];
+    const [request, space] = [this.jobs.request(input), this.run.space.pin()];
     if (priority !== undefined) checkCount(priority, 'priority', -PRIORITY_MAX, PRIORITY_MAX);
     const ms = delay === undefined ? 0 : delayMs(delay, 'delay');
-    const submit = async (address: Address, submissionId: string): Promise<[string, string]> => {
-      const expiry = this.ttlMs !== undefined && { ttlMs: this.ttlMs, submissionId };
-      const { scopeId, mailboxId } = address;
-      const fields = jobFields(request, address, await space.featureLevel(signal), callingJob(space)?.retriedAt);
-      const body = { ...fields, ...expiry, scopeId, mailboxId, priority, ...(ms > 0 && (await delayField(space, ms))) };
-      const { taskId } = await retryWhileBusy(
-        space,
-        (options) => space.call('POST /tasks', { body, ...options }),
-        signal,
-      );
-      return [taskId, mailboxId];
-    };
+    const submit = (address: Address, submissionId: string): Promise<[string, string]> =>
+      traceSend(this.name, async (trace, span) => {
+        const [{ scopeId, mailboxId }, { ttlMs }] = [address, this.jobs];
+        span.set({ 'runstate.key': request.taskKey, 'runstate.run': scopeId });
+        const fields = jobFields(
+          request,
+          address,
+          await space.featureLevel(signal),
+          callingJob(space)?.retriedAt,
+          trace,
+        );
+        const expiry = ttlMs !== undefined && { ttlMs, submissionId };
+        const body = {
+          ...fields,
+          ...expiry,
+          scopeId,
+          mailboxId,
+          priority,
+          ...(ms > 0 && (await delayField(space, ms))),
+        };
+        const { taskId } = await retryWhileBusy(
+          space,
+          (options) => space.call('POST /tasks', { body, ...options }),
+          signal,
+        );
+        span.set({ 'messaging.message.id': taskId });
+        return [taskId, mailboxId];
+      });
     // If an import has not moved the job, its handle throws `NotFoundError`.
     const find = async ({ scopeId, mailboxId }: Address): Promise<[string, string]> => {
       const { tasks } = await space.call('GET /tasks', {
@@ -287,35 +257,11 @@ function replayMs({ durable = false, replayTimeout }: QueueOptions<never, never>
   return durable ? ms : undefined;
 }
 
-function checkLabel(label: unknown): string {
-  if (typeof label !== 'string' || label === '') {
-    throw new ConfigError(`label: must return a non-empty string, not ${show(label)}`);
-  }
-  return wellFormed(label.length > LABEL_CHARACTERS ? `${label.slice(0, LABEL_CHARACTERS - 3)}...` : label);
-}
-
 const definitions = new WeakMap<object, QueueDefinition>();
-const withHandlers = new WeakMap<Session, QueueDefinition[]>();
 
 /** Returns the definition behind a `Queue`. */
 export function definitionOf(queue: object): QueueDefinition | undefined {
   return definitions.get(queue);
-}
-
-/** Returns the queues that were defined with a handler through a client and its views. */
-export function servedQueues(session: Session): QueueDefinition[] {
-  return withHandlers.get(session) ?? [];
-}
-
-function register(definition: QueueDefinition): void {
-  const { run, name, handler } = definition;
-  const { session } = run.space;
-  const replaced = servedQueues(session).find((other) => other.run === run && other.name === name);
-  if (replaced !== undefined && replaced.handler !== handler) {
-    const warning = `queue '${name}' was defined again, and the new handler serves all its jobs. Give each its own name.`;
-    session.warnOnce(warning);
-  }
-  withHandlers.set(session, [...servedQueues(session).filter((other) => other !== replaced), definition]);
 }
 
 export function queue(
@@ -350,6 +296,5 @@ export function queue(
     retryFailed: (given: FailedOptions = {}) => retryFailed(definition, given),
   });
   definitions.set(created, definition);
-  if (handler !== undefined) register(definition);
   return created;
 }

@@ -43,6 +43,12 @@ export class Requirements {
     this.budget = { name: checkName(name, 'budget'), reserve: parseReserve(reserve), cost, reserveMinor };
   }
 
+  /** What each option requires, for comparison with another definition. */
+  get byOption(): Record<keyof RequirementOptions<never>, unknown> {
+    const { name, reserve } = this.budget ?? {};
+    return { slots: this.#pools, limit: this.#quotas, budget: [name, reserve] };
+  }
+
   /** Returns the `requirements` request field. Throws `NotFoundError` if the budget does not exist. */
   async toWire(space: Space, signal: AbortSignal | undefined): Promise<Wire<'Requirements'> | undefined> {
     const [pools, quotas, budget] = [this.#pools, this.#quotas, this.budget];

@@ -5,6 +5,7 @@ import { type Duration, timeoutMs } from '../../durations.js';
 import { ConfigError, StoppedError } from '../../errors.js';
 import { Consumer, type ConsumerSettings, StopRequest } from '../../operations/queues/consumer.js';
 import { receive } from '../../operations/queues/receive.js';
+import { loadTracing } from '../../operations/queues/tracing.js';
 import { FORMAT } from '../../operations/durable/store.js';
 import { HOLD_MS } from '../../operations/long-poll.js';
 import { LinkedController, withController } from '../../runtime/signals.js';
@@ -14,10 +15,14 @@ import type { Run } from '../run.js';
 import { Attempt } from './attempt.js';
 import { JobRuns } from './job-runs.js';
 import type { Address } from './jobs.js';
-import { definitionOf, type Queue, type QueueDefinition, servedQueues } from './queues.js';
+import { definitionOf, type Queue, type QueueDefinition } from './queues.js';
+import { registered, ServedQueue } from './registry.js';
 
 export interface ServeOptions {
-  /** The queues to serve. Defaults to all that were defined with a handler through this client. */
+  /**
+   * The queues to serve. Defaults to all that were defined with a handler through this client. Without this option, a
+   * later definition of one of them replaces its handler.
+   */
   queues?: Iterable<Pick<Queue<never>, 'send'>> | undefined;
   /** The number of jobs to run at once for each queue. Overrides the queues' own settings. */
   concurrency?: number | undefined;
@@ -31,7 +36,7 @@ export interface ServeOptions {
 
 export async function serve(session: Session, options: ServeOptions): Promise<void> {
   checkOptions(options, ['queues', 'concurrency', 'signal', 'shutdownTimeout', 'handleSignals'], 'serve');
-  const queues = options.queues === undefined ? servedQueues(session) : servable(options.queues);
+  const queues = options.queues === undefined ? registered(session) : servable(options.queues);
   if (queues.length === 0)
     throw new ConfigError("serve: no queue has a handler; define one with queue('name', handler)");
   const served = queues.map((queue) => ({ queue, run: currentRun(queue.run), isUsed: followsUse(queue.run) }));
@@ -45,16 +50,20 @@ export async function serve(session: Session, options: ServeOptions): Promise<vo
     const shutdown = { shutdownMs, force: force.signal, served: new Set<string>() };
     // An error that keeps one queue from being served stops all of them.
     const outcomes = await Promise.allSettled(
-      served.map(({ queue, run, isUsed }) =>
-        serveQueue(queue, run, new JobRuns(run, isUsed), {
+      served.map(({ queue, run, isUsed }) => {
+        const worker = new ServedQueue(queue, options.queues === undefined, concurrency);
+        const settings = {
           ...shutdown,
           stop: [stop.signal, run.signal],
           concurrency: concurrency ?? queue.concurrency,
-        }).catch((error: unknown) => {
-          stop.abort(new StopRequest(`queue '${queue.name}' cannot be served`));
-          throw error;
-        }),
-      ),
+        };
+        return worker
+          .during(() => serveQueue(worker, run, new JobRuns(run, isUsed), settings))
+          .catch((error: unknown) => {
+            stop.abort(new StopRequest(`queue '${queue.name}' cannot be served`));
+            throw error;
+          });
+      }),
     );
     removeHandlers?.();
     // Handlers cannot be cancelled and would keep the process alive, so the signal now gets its default effect.
@@ -90,15 +99,18 @@ function handleSignals(stop: LinkedController, force: LinkedController): () => v
 }
 
 function serveQueue(
-  queue: QueueDefinition,
+  worker: ServedQueue,
   run: Run,
   runs: JobRuns,
   settings: Omit<ConsumerSettings, 'label' | 'receive' | 'work'>,
 ): Promise<void> {
+  const queue = worker.first;
   const { leaseSeconds } = queue;
   const historyFormat = queue.replayMs === undefined ? undefined : FORMAT;
   const isStopping = (): boolean => settings.stop.some((signal) => signal?.aborted);
-  let address: Address; // as of the last poll
+  // These are as of the last poll.
+  let address: Address;
+  let featureLevel: number;
   return new Consumer(run.space, {
     ...settings,
     label: `queue '${queue.name}'`,
@@ -106,7 +118,10 @@ function serveQueue(
     async receive(max, signal) {
       try {
         if (historyFormat) await run.space.requireLevel(4, `queue '${queue.name}' with durable`, signal);
+        await loadTracing();
         address = await queue.address(run, signal);
+        featureLevel = await run.space.featureLevel(signal);
+        worker.notePoll(address);
         const { scopeId, mailboxId } = address;
         settings.served?.add(mailboxId);
         const poll = { scopeId, mailboxId, leaseSeconds, waitMs: HOLD_MS, admission: true, includeDescendants: true };
@@ -117,7 +132,10 @@ function serveQueue(
         throw error;
       }
     },
-    work: (job, call) =>
-      runs.enter(job.delivery, (jobRun) => new Attempt(queue, jobRun, address, job, call).run(isStopping)),
+    work(job, call) {
+      const { current } = worker;
+      current.jobs.checkAdmitted(job.delivery, featureLevel);
+      return runs.enter(job.delivery, (jobRun) => new Attempt(current, jobRun, address, job, call).run(isStopping));
+    },
   }).run();
 }

@@ -1,0 +1,144 @@
+// What a worker logs: failed jobs, options that a producer omitted, and work that is paid for twice.
+
+import assert from 'node:assert/strict';
+import { describe, it } from 'node:test';
+import { inspect } from 'node:util';
+import { context, RetryLater } from 'runstate-cluster-sdk';
+import { eventually } from '../support/server.js';
+import { forever, start } from './helpers.js';
+
+function crash() {
+  throw new RangeError('no such page');
+}
+
+describe("a job's final failure", { concurrency: true }, () => {
+  async function startLogging(t) {
+    const [started, warnings, errors] = [await start(t), [], []];
+    const logger = { warn: (message) => warnings.push(message), error: (failure) => errors.push(failure) };
+    return { ...started, rs: started.server.client({ logger }), warnings, errors };
+  }
+
+  it('is an error with the exception and its fields, and earlier attempts are warnings', async (t) => {
+    const { rs, serve, warnings, errors } = await startLogging(t);
+    const crawl = rs.queue('crawl', crash, { attempts: 2, backoff: 0 });
+    const request = rs.child('request', { tags: { customer: 'acme' } });
+    const job = await rs.use(request, () => crawl.send('a'));
+    serve({}, rs);
+    const failure = await eventually(() => errors[0]);
+    const { stack, ...fields } = failure;
+    assert.deepEqual(fields, {
+      name: 'JobFailure',
+      message: `runstate: job ${job.id} (a) of queue 'crawl' failed in attempt 2 and will not be retried: RangeError: no such page`,
+      jobId: job.id,
+      queue: 'crawl',
+      runId: await request.runId(),
+      tags: { customer: 'acme' },
+      attempt: 2,
+    });
+    assert.ok(failure instanceof Error && failure.cause instanceof RangeError);
+    assert.match(stack, /no such page\n +at crash /);
+    assert.match(warnings.join('\n'), /^.* attempt 1 and will be retried: RangeError: no such page$/);
+  });
+
+  it('is the only error of a job that times out', async (t) => {
+    const { rs, serve, warnings, errors } = await startLogging(t);
+    await rs.queue('crawl', forever, { attempts: 2, backoff: 0, timeout: '20ms' }).send('a');
+    serve({}, rs);
+    await eventually(() => errors.some(({ attempt }) => attempt === 2));
+    assert.deepEqual([errors.length, warnings.filter((each) => each.includes('will be retried')).length], [1, 1]);
+  });
+
+  it('is a warning if the error method takes only strings', async (t) => {
+    const { server, serve } = await start(t);
+    const lines = [];
+    const write = (line) => lines.push(line.trim());
+    const rs = server.client({ logger: { warn: write, error: write } });
+    await rs.queue('crawl', crash, { attempts: 1 }).send('a');
+    serve({}, rs);
+    assert.match(await eventually(() => lines[0]), /will not be retried: RangeError: no such page\n +at crash /);
+  });
+
+  it('has no stack if its cap is spent', async (t) => {
+    const { rs, server, serve, errors } = await startLogging(t);
+    for (const client of [rs, server.client()]) {
+      const ask = client.budget('llm', String, { limit: 1, per: 'run', reserve: 2 });
+      const crawl = client.queue('crawl', (page) => ask(page));
+      const { stop } = serve({}, client);
+      await assert.rejects(crawl(client === rs), { name: 'TaskFailedError' });
+      await stop();
+    }
+    assert.match(server.warnings.join('\n'), /^.* will not be retried: BudgetExceededError: .*$/);
+    assert.doesNotMatch(inspect(errors[0]), /\n +at /);
+  });
+});
+
+describe('a worker with options that only producers apply', { concurrency: true }, () => {
+  const options = {
+    key: ({ user }) => user,
+    label: ({ user }) => `for ${user}`,
+    ttl: 0,
+    partition: ({ user }) => user,
+  };
+  const login = (user) => ({ user, password: 'hunter2' });
+  const omitted = (warnings) => warnings.flatMap((each) => /declares (\w+), but/.exec(each)?.[1] ?? []);
+
+  it('warns once about each that a producer omitted', async (t) => {
+    const { rs, server, serve } = await start(t);
+    rs.queue('logins', () => 'done', { ...options, perPartition: 1 });
+    serve();
+    for (const user of ['ann', 'bob']) await rs.queue('logins')(login(user));
+    assert.deepEqual(omitted(server.warnings), ['key', 'label', 'ttl', 'partition']);
+    await rs.queue('logins', options)(login('eve'));
+    assert.deepEqual(omitted(server.warnings).slice(4), ['perPartition']);
+  });
+
+  it('is quiet about sent, gathered, scheduled and retried jobs that have them', async (t) => {
+    const { rs, server, serve } = await start(t);
+    let calls = 0;
+    const logins = rs.queue('logins', () => calls++ || crash(), { ...options, perPartition: 1, attempts: 1 });
+    serve();
+    const job = await logins.send(login('ann'));
+    await assert.rejects(job.result(), { name: 'TaskFailedError' });
+    await (await job.retry()).result();
+    await logins.gather([login('bob')]);
+    await logins.gather([login('bob')], { name: 'named' });
+    await logins.schedule('with input', { every: '1h', input: login('eve') });
+    await logins.schedule('without', { every: '1h' });
+    await server.advance(3601);
+    await eventually(() => calls === 6);
+    assert.deepEqual(omitted(server.warnings), []);
+  });
+
+  for (const featureLevel of [3, 'highest']) {
+    it(`logs its own label, or else the key, but never the input, at feature level ${featureLevel}`, async (t) => {
+      const { rs, server, serve, warned } = await start(t, { featureLevel });
+      rs.queue('logins', crash, { label: ({ user }) => user.toUpperCase(), attempts: 1 });
+      for (const user of ['ann', null]) await rs.queue('logins').send(login(user));
+      serve();
+      await eventually(() => warned('will not be retried') === 2);
+      assert.deepEqual([warned('(ANN) of queue'), warned('(logins:'), warned('hunter2')], [1, 1, 0], server.warnings);
+    });
+  }
+});
+
+describe('a gather in a handler that starts again', { concurrency: true }, () => {
+  for (const [what, count, { featureLevel, error = new Error('flaky'), name, durable }] of [
+    ['after a postponement warns once', 1, { error: new RetryLater(0) }],
+    ['after a failure warns once below feature level 4', 1, { featureLevel: 3 }],
+    ['is quiet with a name', 0, { name: 'steps' }],
+    ['is quiet in a durable job', 0, { durable: true }],
+  ]) {
+    it(what, async (t) => {
+      const { rs, serve, warned } = await start(t, { featureLevel });
+      const [steps, counts] = [rs.queue('steps', String), []];
+      const research = async () => {
+        await steps.gather([context().key], { name });
+        if (counts.push(warned("gather of queue 'steps' has no name")) < 3) throw error;
+      };
+      const queue = rs.queue('research', research, { backoff: 0, durable });
+      serve();
+      await queue('tides');
+      assert.deepEqual(counts, [0, count, count]);
+    });
+  }
+});
