@@ -139,8 +139,8 @@ export class Accountant {
       await getByName(space, 'budgets', name); // usually throws NotFoundError
       this.#lookup.dueAt = Infinity;
       this.warnOnce(
-        `the budget '${name}' exists, but this meter has no budget option, so its calls are neither limited by nor ` +
-          'charged to it. Pass the same budget, or give the meter another name.',
+        `budget '${name}' exists, but this meter has no budget option, so its calls are neither limited by it nor ` +
+          'charged to it. Pass the same budget as the other meters of this name, or give this one another name.',
       );
     });
   }

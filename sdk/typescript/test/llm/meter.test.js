@@ -364,7 +364,8 @@ describe('meter.call', { concurrency: true }, () => {
 // These move the process's clock, so they do not run concurrently.
 describe('a meter without a budget', () => {
   const lookups = (proxy) => operations(proxy).filter((route) => route === 'PUT /budgets/by-name/llm').length;
-  const warnings = ({ warnings }) => warnings.filter((each) => each.includes('neither limited by nor charged to'));
+  const warnings = ({ warnings }) =>
+    warnings.filter((each) => each.includes('neither limited by it nor charged to it'));
 
   it('warns once if a budget has its name, which it looks up at doubling intervals', async (t) => {
     const { rs, server, proxy, post } = await start(t, { budget: undefined });

@@ -84,8 +84,8 @@ describe('schedules', { concurrency: true }, () => {
     const digest = rs.queue('digest');
     for (const cron of ['*/60 * * * *', '*/45 */24 */31 */12 */7']) await digest.schedule('poll', { cron });
     for (const cron of ['*/90 * * * *', '*/90 * * * *', '0 0,1-23/36 * * *']) await digest.schedule('poll', { cron });
-    const fields = server.warnings.map((warning) => /step in the (\w+) field .* pass every/.exec(warning)?.[1]);
-    assert.deepEqual(fields, ['minute', 'hour']);
+    const fields = server.warnings.map((warning) => /only up to (\d+ \w+) .* pass every/.exec(warning)?.[1]);
+    assert.deepEqual(fields, ['60 minutes', '24 hours']);
   });
 
   it('of a named timer change with update', async (t) => {

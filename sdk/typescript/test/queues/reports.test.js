@@ -80,7 +80,7 @@ describe('a worker with options that only producers apply', { concurrency: true 
     partition: ({ user }) => user,
   };
   const login = (user) => ({ user, password: 'hunter2' });
-  const omitted = (warnings) => warnings.flatMap((each) => /declares (\w+), but/.exec(each)?.[1] ?? []);
+  const omitted = (warnings) => warnings.flatMap((each) => /was sent without (\w+), so/.exec(each)?.[1] ?? []);
 
   it('warns once about each that a producer omitted', async (t) => {
     const { rs, server, serve } = await start(t);
@@ -109,14 +109,17 @@ describe('a worker with options that only producers apply', { concurrency: true 
     assert.deepEqual(omitted(server.warnings), []);
   });
 
-  for (const featureLevel of [3, 'highest']) {
-    it(`logs its own label, or else the key, but never the input, at feature level ${featureLevel}`, async (t) => {
-      const { rs, server, serve, warned } = await start(t, { featureLevel });
-      rs.queue('logins', crash, { label: ({ user }) => user.toUpperCase(), attempts: 1 });
-      for (const user of ['ann', null]) await rs.queue('logins').send(login(user));
+  for (const [featureLevel, labels] of [
+    [3, 0],
+    ['highest', 1],
+  ]) {
+    it(`logs the key in place of a label that may show the input, at feature level ${featureLevel}`, async (t) => {
+      const { rs, serve, warned } = await start(t, { featureLevel });
+      await rs.queue('logins', crash, { label: options.label, attempts: 1 }).send(login('ann'));
+      await rs.queue('logins').send(login('bob'));
       serve();
       await eventually(() => warned('will not be retried') === 2);
-      assert.deepEqual([warned('(ANN) of queue'), warned('(logins:'), warned('hunter2')], [1, 1, 0], server.warnings);
+      assert.deepEqual([warned('(for ann)'), warned('(logins:'), warned('hunter2')], [labels, 2 - labels, 0]);
     });
   }
 });
@@ -133,7 +136,7 @@ describe('a gather in a handler that starts again', { concurrency: true }, () =>
       const [steps, counts] = [rs.queue('steps', String), []];
       const research = async () => {
         await steps.gather([context().key], { name });
-        if (counts.push(warned("gather of queue 'steps' has no name")) < 3) throw error;
+        if (counts.push(warned("queue 'steps': a restarted handler")) < 3) throw error;
       };
       const queue = rs.queue('research', research, { backoff: 0, durable });
       serve();

@@ -35,11 +35,11 @@ describe('tracing', { concurrency: true }, () => {
     const [[send], [attempt]] = [await spans('send research', 1), await spans('process research', 1)];
     const [[gather], members] = [await spans('send steps', 1), await spans('process steps', 2)];
 
-    const run = { 'runstate.run': await rs.runId() };
-    const ofJob = { 'messaging.message.id': job.id, 'runstate.key': 'research:tides', ...run };
-    assert.deepEqual(send.attributes, { ...messaging('send', 'research'), ...ofJob });
-    assert.deepEqual(attempt.attributes, { ...messaging('process', 'research'), ...ofJob, 'runstate.attempt': 1 });
-    assert.deepEqual(gather.attributes, { ...messaging('send', 'steps'), 'messaging.batch.message_count': 2, ...run });
+    const id = { 'messaging.message.id': job.id };
+    const work = { 'runstate.key': 'research:tides', 'runstate.run': await rs.runId(), 'runstate.attempt': 1 };
+    assert.deepEqual(send.attributes, { ...messaging('send', 'research'), ...id });
+    assert.deepEqual(attempt.attributes, { ...messaging('process', 'research'), ...id, ...work });
+    assert.deepEqual(gather.attributes, { ...messaging('send', 'steps'), 'messaging.batch.message_count': 2 });
     const chain = [send, attempt, gather, members[0]];
     assert.deepEqual(
       chain.map((span) => [span.kind, span.parentSpanContext.spanId, span.links.map((link) => link.context.spanId)]),

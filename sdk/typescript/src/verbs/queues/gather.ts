@@ -84,7 +84,7 @@ export async function gather(queue: Source, given: Iterable<unknown>, options: G
         waitingForQueue(address.mailboxId, async () => {
           if (name === undefined && caller) warnIfRepeated(queue.name, caller);
           await traceSend(queue.name, (trace, span) => {
-            span.set({ 'messaging.batch.message_count': members.length, 'runstate.run': address.scopeId });
+            span.set({ 'messaging.batch.message_count': members.length });
             return group.submit(address, trace);
           });
           return waiting(space, wait, (ending) => abortable(tally.collect(), ending));
@@ -110,9 +110,8 @@ function warnIfRepeated(queue: string, { space, delivery }: JobContext): void {
   const { redelivered, attempt, retryOf } = delivery.message;
   if (!(redelivered ?? (attempt > 1 || retryOf !== undefined))) return;
   space.session.warnOnce(
-    `gather of queue '${queue}' has no name, and the handler of ${delivery.description} has started again, so it ` +
-      "sends and pays for its jobs again. Pass name to rejoin them, or give the handler's queue durable: true.",
-    `unnamed gather ${queue}`,
+    `queue '${queue}': a restarted handler calls gather without name, so it runs and pays again for the jobs of any ` +
+      "earlier attempt. Pass name, or make the handler's queue durable.",
   );
 }
 

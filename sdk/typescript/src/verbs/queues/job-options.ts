@@ -11,7 +11,6 @@ import { wellFormed } from '../../json.js';
 import { checkKey, hashArguments } from '../../keys.js';
 import { copyPayload, isReference, pack, unpack } from '../../operations/payloads.js';
 import type { LeasedMessage, Message } from '../../operations/queues/deliveries.js';
-import { debug } from '../../runtime/log.js';
 import type { Space } from '../../session/space.js';
 import { ttlMs } from '../declarations.js';
 
@@ -44,14 +43,27 @@ interface Rule {
   level?: number;
   /** Returns whether an admitted job of this queue was sent without the option. */
   isOmitted(job: Message, queue: string): boolean;
+  /** What that means for the job. */
+  effect: string;
 }
 
 const RULES: Record<keyof JobOptions<never>, Rule> = {
-  key: { isOmitted: hasDefaultKey },
-  label: { isOmitted: ({ omitted = [] }) => omitted.includes('label') },
-  ttl: { level: 3, isOmitted: ({ omitted = [] }) => omitted.includes('ttl') },
-  partition: { level: 3, isOmitted: (job) => job.partition === undefined },
-  perPartition: { level: 3, isOmitted: (job) => job.partition !== undefined && job.perPartition === undefined },
+  key: { isOmitted: hasDefaultKey, effect: 'its whole input decides whether it is a duplicate' },
+  label: {
+    isOmitted: ({ omitted = [] }) => omitted.includes('label'),
+    effect: 'events and the console show its input',
+  },
+  ttl: {
+    level: 3,
+    isOmitted: ({ omitted = [] }) => omitted.includes('ttl'),
+    effect: 'the same input never runs again in its run',
+  },
+  partition: { level: 3, isOmitted: (job) => job.partition === undefined, effect: 'it belongs to no partition' },
+  perPartition: {
+    level: 3,
+    isOmitted: (job) => job.partition !== undefined && job.perPartition === undefined,
+    effect: "its partition's limit does not hold it back",
+  },
 };
 
 export const JOB_OPTIONS = Object.keys(RULES) as (keyof typeof RULES)[];
@@ -112,20 +124,14 @@ export class JobSettings {
     return { ...this.#content(given, copyPayload(given, 'input')), ttlMs };
   }
 
-  /**
-   * Warns about each declared option that a job's producer omitted.
-   *
-   * The stored label of a job without `label` previews its input, so the worker logs its own label instead. Below
-   * feature level 4, it cannot tell which jobs those are, and does so for all.
-   */
-  checkAdmitted(delivery: LeasedMessage, featureLevel: number): void {
+  /** Warns about each declared option that a job's producer omitted, and keeps what `label` should hide out of the log. */
+  checkAdmitted(delivery: LeasedMessage): void {
     const [queue, { space, message }] = [this.#queue, delivery];
-    const omitted = this.#declared.filter((name) => RULES[name].isOmitted(message, queue));
-    if (omitted.includes('label') || (featureLevel < 4 && this.#options.label)) delivery.label = this.#relabel(message);
-    for (const name of omitted) {
+    if (this.#options.label && mayPreviewInput(message)) delivery.label = undefined;
+    for (const name of this.#declared.filter((each) => RULES[each].isOmitted(message, queue))) {
       space.session.warnOnce(
-        `queue '${queue}' declares ${name}, but ${delivery.description} was sent without it, so it does not apply. ` +
-          "Declare it in each producer's definition of the queue too.",
+        `job ${message.taskId} of queue '${queue}' was sent without ${name}, so ${RULES[name].effect}. ` +
+          `Producers apply this option: declare the same ${name} in each of them.`,
         `omitted ${name} ${queue}`,
       );
     }
@@ -140,16 +146,11 @@ export class JobSettings {
       label: label && checkLabel(label(given)),
     };
   }
+}
 
-  #relabel({ payload }: Message): string | undefined {
-    const { label } = this.#options;
-    try {
-      return checkLabel(label!(unpack(payload, 'the input'))).replace(/\p{Cc}/gu, ' ');
-    } catch {
-      debug("the label function of queue '%s' failed, so the job's key names it", this.#queue);
-      return undefined;
-    }
-  }
+/** Below feature level 4, the cluster does not say whether it derived a label. Python derives that of a stored payload. */
+function mayPreviewInput({ originId, omitted = [], payload }: Message): boolean {
+  return originId === undefined || omitted.includes('label') || isReference(payload);
 }
 
 function hasDefaultKey({ taskKey = '', payload }: Message, queue: string): boolean {

@@ -204,7 +204,6 @@ export class QueueDefinition {
     const submit = (address: Address, submissionId: string): Promise<[string, string]> =>
       traceSend(this.name, async (trace, span) => {
         const [{ scopeId, mailboxId }, { ttlMs }] = [address, this.jobs];
-        span.set({ 'runstate.key': request.taskKey, 'runstate.run': scopeId });
         const fields = jobFields(
           request,
           address,

@@ -3,19 +3,14 @@
 import { type Abortable, checkName, checkOptions, show } from '../../arguments.js';
 import { type Duration, durationMs } from '../../durations.js';
 import { ConfigError } from '../../errors.js';
+import type { Space } from '../../session/space.js';
 import { currentRun } from '../current-run.js';
 import type { Run } from '../run.js';
 import type { JobSettings } from './job-options.js';
 import type { Address } from './jobs.js';
 
-/** The name of each field of a cron expression, and the number of its values. */
-const CRON_FIELDS = [
-  ['minute', 60],
-  ['hour', 24],
-  ['day of month', 31],
-  ['month', 12],
-  ['day of week', 7],
-] as const;
+/** The number of values of each field of a cron expression. */
+const FIELD_RANGES = { minutes: 60, hours: 24, days: 31, months: 12, weekdays: 7 };
 
 /** Pass either `cron` or `every`. */
 export interface ScheduleOptions<I = unknown> extends Abortable {
@@ -32,7 +27,6 @@ export interface ScheduleOptions<I = unknown> extends Abortable {
 /** What a schedule needs from a queue. */
 interface Source {
   run: Run;
-  name: string;
   jobs: JobSettings;
   address(run: Run, signal: AbortSignal | undefined): Promise<Address>;
   submitting<T>(signal: AbortSignal | undefined, submit: (address: Address) => Promise<T>): Promise<T>;
@@ -49,19 +43,20 @@ export async function schedule(queue: Source, name: string, options: ScheduleOpt
   await queue.submitting(signal, ({ scopeId, mailboxId, requirements, useRun }) =>
     space.call('POST /schedules', { body: { ...fields, scopeId, mailboxId, requirements, useRun }, signal }),
   );
-  const field = oversteppedField(fields.cron);
-  if (field === undefined) return;
-  space.session.warnOnce(
-    `schedule '${name}' of queue '${queue.name}': the step in the ${field} field of '${fields.cron}' exceeds that ` +
-      "field's range, so it matches only the first value. For a longer interval, pass every instead of cron.",
-  );
+  warnIfStepIsTooLong(space, name, fields.cron);
 }
 
-/** Returns the name of a field whose step is larger than its range. Cron restarts each step with its field. */
-function oversteppedField(cron = ''): string | undefined {
-  const texts = cron.trim().split(/\s+/);
-  const steps = (text = ''): number[] => [...text.matchAll(/\/(\d+)/g)].map(([, step]) => Number(step));
-  return CRON_FIELDS.find(([, size], index) => steps(texts[index]).some((step) => step > size))?.[0];
+/** A step starts again in each hour, day, month, year or week, so one of 90 minutes fires hourly. */
+function warnIfStepIsTooLong({ session }: Space, name: string, cron = ''): void {
+  const fields = cron.trim().split(/\s+/);
+  for (const [index, [unit, count]] of Object.entries(FIELD_RANGES).entries()) {
+    const field = fields[index] ?? '';
+    if (![...field.matchAll(/\/(\d+)/g)].some(([, step]) => Number(step) > count)) continue;
+    session.warnOnce(
+      `schedule '${name}': '${field}' in cron '${cron}' counts only up to ${count} ${unit} and starts again, so it ` +
+        'fires more often than its step says. For a fixed interval, pass every instead.',
+    );
+  }
 }
 
 export async function unschedule(queue: Source, name: string, options: Abortable): Promise<boolean> {

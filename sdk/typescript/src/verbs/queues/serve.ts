@@ -108,9 +108,7 @@ function serveQueue(
   const { leaseSeconds } = queue;
   const historyFormat = queue.replayMs === undefined ? undefined : FORMAT;
   const isStopping = (): boolean => settings.stop.some((signal) => signal?.aborted);
-  // These are as of the last poll.
-  let address: Address;
-  let featureLevel: number;
+  let address: Address; // as of the last poll
   return new Consumer(run.space, {
     ...settings,
     label: `queue '${queue.name}'`,
@@ -120,7 +118,6 @@ function serveQueue(
         if (historyFormat) await run.space.requireLevel(4, `queue '${queue.name}' with durable`, signal);
         await loadTracing();
         address = await queue.address(run, signal);
-        featureLevel = await run.space.featureLevel(signal);
         worker.notePoll(address);
         const { scopeId, mailboxId } = address;
         settings.served?.add(mailboxId);
@@ -134,7 +131,7 @@ function serveQueue(
     },
     work(job, call) {
       const { current } = worker;
-      current.jobs.checkAdmitted(job.delivery, featureLevel);
+      current.jobs.checkAdmitted(job.delivery);
       return runs.enter(job.delivery, (jobRun) => new Attempt(current, jobRun, address, job, call).run(isStopping));
     },
   }).run();
