@@ -8,6 +8,10 @@ from decimal import Decimal
 from functools import partial
 
 import pytest
+from opentelemetry import trace
+from opentelemetry.sdk.trace import TracerProvider
+from opentelemetry.sdk.trace.export import SimpleSpanProcessor
+from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
 import runstate
 import runstate.testing
@@ -225,6 +229,25 @@ def test_node_workers_serve_a_gather_from_python(rs, node):
     node("serve")
     inputs = ["a.md", None, {"id": 2**63 - 1}]
     assert [result["input"] for result in rs.queue("reviews").gather(inputs, timeout=WAIT_SECONDS)] == inputs
+
+
+@pytest.mark.parametrize("traced", [True, False], ids=["with a tracer", "without"])
+def test_trace_continues_through_a_node_handler(rs, node, monkeypatch, traced):
+    exporter, provider = InMemorySpanExporter(), TracerProvider()
+    provider.add_span_processor(SimpleSpanProcessor(exporter))
+    monkeypatch.setattr(trace, "get_tracer", provider.get_tracer)
+    rs.queue("steps", lambda _: trace.get_current_span().get_span_context().trace_id.to_bytes(16).hex())
+    with provider.get_tracer("web").start_as_current_span("web") as web:
+        job = rs.queue("research").send("tides")
+    in_node = with_worker(rs, node("relay", traced=traced).outcome)["result"]
+    assert job.result(0) == [f"{web.context.trace_id:032x}"]
+
+    spans = [span for span in exporter.get_finished_spans() if span.parent is not None]
+    in_python = [(span.name, f"{span.parent.span_id:016x}", f"{span.context.span_id:016x}") for span in spans]
+    names = {span_id: name for name, _, span_id in in_python + in_node}
+    parents = {name: names.get(parent_id) for name, parent_id, _ in in_python + in_node}
+    chain = ["process steps", *(["send steps", "process research"] if traced else []), "send research"]
+    assert [parents[name] for name in chain[:-1]] == chain[1:]
 
 
 # ---------------------------------------------------------------------- limits and waits

@@ -34,6 +34,24 @@ async function main() {
 main();
 """
 
+# The request's job has a trace context, which its handler must pass on to the step.
+RELAY = """
+import runstate from 'runstate-cluster-sdk';
+const { RUNSTATE_ENDPOINTS: url, RUNSTATE_SPACE_ID: space, RUNSTATE_API_KEY: key } = process.env;
+const post = async (path, body) => {
+  const init = { method: 'POST', headers: { authorization: `Bearer ${key}` }, body: JSON.stringify(body) };
+  return (await fetch(`${url}/v1/spaces/${space}${path}`, init)).json();
+};
+const scopeId = await runstate.runId();
+const [requests, steps] = [await runstate.mailboxes.ensure('requests'), await runstate.mailboxes.ensure('steps')];
+await post('/tasks', { scopeId, mailboxId: requests.id, taskKey: 'a', input: 1, traceparent: process.argv[1] });
+const stop = new AbortController();
+runstate.queue('requests', () => runstate.queue('steps').send(1).then(() => stop.abort()));
+await runstate.serve({ signal: stop.signal });
+const step = await post('/tasks/admit', { scopeId, mailboxId: steps.id, holder: 'test', holderSession: 'test' });
+console.log(step.traceparent ?? step);
+"""
+
 CONSUMER = """
 import runstate, { Runstate, RunstateError, once } from 'runstate-cluster-sdk';
 
@@ -137,6 +155,14 @@ def test_meter_with_a_budget_reports_the_missing_prices_package(project: Path) -
     call = f"new (require('{NAME}').Meter)('openai', {{ budget: 5 }}).call('gpt-4o', Number, {{ inputTokens: 1 }})"
     printed = run("node", "--eval", f"{call}.catch((error) => console.log(error.message))", cwd=project)
     assert printed.endswith("or install @pydantic/genai-prices.\n")
+
+
+def test_worker_without_opentelemetry_passes_a_trace_on(project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    context = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"
+    with runstate.testing.server() as server:
+        for name, value in server.environ().items():
+            monkeypatch.setenv(name, value)
+        assert run("node", "--input-type=module", "--eval", RELAY, context, cwd=project) == f"{context}\n"
 
 
 def test_require_gets_the_es_module_unless_the_loader_cannot_load_one(project: Path) -> None:
