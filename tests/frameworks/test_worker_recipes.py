@@ -1,23 +1,28 @@
-"""Run the Django and FastAPI recipes of `ops/docs/workers.md` as processes, and stop them as a deploy does."""
+"""Run the recipes of `ops/docs/workers.md` and `recipes.md` as processes, through deploys, crashes and outages."""
 
+import json
 import os
+import re
 import signal
+import sqlite3
 import subprocess
 import sys
 import tempfile
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 
 import httpx
 import pytest
 
 import runstate
+import runstate.testing
 from chaos.harness.ports import PortBlock
 from chaos.harness.waiting import eventually
 from ops.docgen.pages import DOCS
-from tests.integration.support.doc_examples import sections
+from tests.integration.support.doc_examples import blocks
 from tests.quiet import assert_quiet, showing_warnings
+from tests.sdk.support.workers import serving
 
-BLOCKS = dict(sections((DOCS / "workers.md").read_text(encoding="utf-8")))
+FILES = [block for page in ("workers.md", "recipes.md") for block in blocks(DOCS / page) if block.text.startswith("# ")]
 SETTINGS = """
 INSTALLED_APPS = ["django.contrib.auth", "django.contrib.contenttypes", "shop"]
 DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "db", "CONN_MAX_AGE": None}}
@@ -25,11 +30,67 @@ EMAIL_BACKEND = "django.core.mail.backends.console.EmailBackend"
 SECRET_KEY = "test"
 """
 SIGN_UP = """
-import django.core.management
+import sys, django.core.management, runstate
 django.setup()
-django.core.management.call_command("migrate", verbosity=0)
-from shop.jobs import sign_up, welcome
-welcome(sign_up("ada", "ada@example.com").pk)
+for command in ("makemigrations", "migrate"):
+    django.core.management.call_command(command, verbosity=0)
+from shop.jobs import sign_up
+sign_up("ada", "ada@example.com")
+runstate.configure(endpoints=sys.argv[1], timeout=0.2)
+sign_up("bob", "bob@example.com")
+"""
+# Runs the watcher, and kills it as soon as it has sent one failure.
+CRASHING_WATCHER = """
+import os, runpy, runstate
+send = runstate.Queue.send
+runstate.Queue.send = lambda *arguments: (send(*arguments), os._exit(9))
+runpy.run_path("failures.py", run_name="__main__")
+"""
+# Four jobs overlap in each attempt. Each sets a tag and reports a message of its own, and then fails.
+SENTRY = """
+import asyncio, functools, json, threading, runstate, sentry_sdk
+
+events = []
+
+class Recorder(sentry_sdk.Transport):
+    def capture_envelope(self, envelope):
+        events.extend(filter(None, [envelope.get_event()]))
+
+sentry_sdk.init = functools.partial(sentry_sdk.init, transport=Recorder(), auto_enabling_integrations=False)
+import monitoring
+
+overlap = threading.Barrier(4)
+
+def fail(customer):
+    sentry_sdk.capture_message(customer)
+    raise KeyError(customer)
+
+def threaded(customer):
+    with sentry_sdk.isolation_scope():
+        sentry_sdk.set_tag("own", customer)
+        overlap.wait()
+        fail(customer)
+
+async def asynchronous(customer):
+    with sentry_sdk.isolation_scope():
+        sentry_sdk.set_tag("own", customer)
+        await asyncio.to_thread(overlap.wait)
+        fail(customer)
+
+jobs, expected = [], {}
+for handler, customers in {threaded: ["acme", "globex"], asynchronous: ["hooli", "initech"]}.items():
+    queue = runstate.queue(handler.__name__, handler, attempts=2, backoff=0, concurrency=2)
+    for customer in customers:
+        with runstate.use(runstate.child(key=customer, tags={"customer": customer})):
+            jobs.append(queue.send(customer))
+            tags = {"customer": customer, "queue": queue.name, "job": jobs[-1].id, "run": runstate.run_id()}
+            expected[repr(customer)] = tags
+(worker := threading.Thread(target=runstate.serve, kwargs={"signal": (stop := threading.Event())})).start()
+for job in jobs:
+    list(job.events())
+stop.set()
+worker.join()
+print(json.dumps([expected, events], default=str))
 """
 CONNECTIONS = """
 import threading, django, runstate
@@ -81,13 +142,21 @@ finally:
 
 @pytest.fixture(autouse=True)
 def project(tmp_path, monkeypatch):
-    for block in (*BLOCKS["Django"], *BLOCKS["FastAPI"]):
+    for block in FILES:
         path = tmp_path / block.text.partition("\n")[0].removeprefix("# ")
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(block.text)
+    (tmp_path / "shop/migrations").mkdir()
+    (tmp_path / "shop/migrations/__init__.py").touch()
     (tmp_path / "settings.py").write_text(SETTINGS)
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("DJANGO_SETTINGS_MODULE", "settings")
+
+
+@pytest.fixture
+def server(provider):
+    with runstate.testing.server() as made:
+        yield made
 
 
 @contextmanager
@@ -108,13 +177,84 @@ def output(process):
     return process.communicate(timeout=60)[0]
 
 
-def test_django_worker_runs_a_job_sent_on_commit_and_exits_on_sigterm():
-    with python("-m", "django", "worker") as worker:
-        with python("-c", SIGN_UP) as producer:
+def wait_for_events(client, type, number):
+    def found():
+        events = [event for event in client.events.list(limit=1000)["events"] if event["type"] == type]
+        return len(events) >= number and events
+
+    return eventually(found, within_seconds=60, what=f"{number} of {type}")
+
+
+def test_django_worker_runs_a_job_sent_on_commit_and_resends_one_lost_in_an_outage(server):
+    client = server.client()
+    with PortBlock() as unused:
+        down = f"http://127.0.0.1:{unused.ports[0]}"
+        with python("-c", SIGN_UP, down, warns=["no cluster is running"]) as producer:
             assert producer.wait(60) == 0
+    assert [event["payload"]["label"] for event in wait_for_events(client, "task.submitted", 1)] == ["1"]
+
+    client.mailboxes.pause("welcome")  # so that the resend also finds the row that has a job
+    with python("-m", "django", "worker") as worker:
+        wait_for_events(client, "timer.created", 1)
+        server.advance("5m")
+        wait_for_events(client, "task.succeeded", 1)
+        client.mailboxes.resume("welcome")
+        wait_for_events(client, "task.succeeded", 3)
         worker.terminate()
-        assert output(worker).count("To: ada@example.com") == 1
+        assert sorted(re.findall(r"To: (\w+)@", output(worker))) == ["ada", "bob"]
         assert worker.returncode == 0
+    with closing(sqlite3.connect("db")) as database:
+        assert database.execute("SELECT * FROM shop_pendingwelcome").fetchall() == []
+
+
+def test_watcher_reports_each_final_failure_once_across_its_own_crash(server):
+    client = server.client()
+
+    def report(name):
+        if name == "waits":
+            raise runstate.RetryLater("3d")
+        if name != "succeeds":
+            raise KeyError(name)
+
+    reports, other = (client.queue(name, report, attempts=1) for name in ("reports", "other"))
+    reports.send("dies")
+    assert client.scope(client.run_id()).mailbox("reports").admit()  # by a worker that never renews its lease
+    with runstate.use(client.child(key="request", deadline="1h")):
+        reports.send("waits")
+    raises = reports.send("raises")
+    reports.send("succeeds")
+    other.send("is not watched")
+    with serving(client):
+        for type, number in {"task.failed": 2, "task.succeeded": 1, "task.postponed": 1}.items():
+            wait_for_events(client, type, number)
+    server.advance("2m")
+    wait_for_events(client, "task.failed", 3)
+
+    with python("-u", "-c", "import failures, runstate; runstate.serve()") as worker:
+        with python("-c", CRASHING_WATCHER) as watcher:
+            assert watcher.wait(60) == 9
+        assert worker.stdout.readline() == "raises ended with handler_error: KeyError: 'raises'\n"
+        wait_for_events(client, "task.succeeded", 2)
+        server.advance("1h")  # the deadline passes while the watcher is down
+        with python("failures.py"):
+            assert worker.stdout.readline() == "dies ended with attempts_exhausted\n"
+            assert worker.stdout.readline() == "waits ended with scope_cancelled\n"
+            with serving(client):
+                raises.retry()  # a new job, whose failure is a new one
+                assert worker.stdout.readline().startswith("raises ended")
+        worker.terminate()
+        assert output(worker) == ""
+
+
+def test_sentry_gets_each_final_failure_with_the_tags_of_its_own_job(monkeypatch):
+    monkeypatch.delenv("SENTRY_DSN", raising=False)
+    with python("-c", SENTRY, warns=["failed on attempt .* KeyError"]) as program:
+        expected, events = json.loads(output(program))
+    failures = [(event["exception"]["values"][-1]["value"], event["tags"]) for event in events if "exception" in event]
+    assert (len(failures), dict(failures)) == (4, expected)
+    messages = [event for event in events if "exception" not in event]
+    assert len(messages) == 8
+    assert [event["tags"] for event in messages] == [{"own": event["message"]} for event in messages]
 
 
 def test_each_attempt_gets_its_own_django_connection_and_closes_it():
