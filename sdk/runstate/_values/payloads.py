@@ -267,7 +267,7 @@ def _open(store: str, failed: str) -> tuple[Any, str]:
         url_to_fs = importlib.import_module("fsspec.core").url_to_fs  # optional, and has no type annotations
     except ImportError:
         raise ConfigError(
-            f"{failed}: fsspec is not installed. Install it with: pip install 'runstate-cluster-sdk[payloads]'"
+            f"{failed}: fsspec is not installed. Install it with: pip install fsspec"
         ) from None
     try:
         files, root = url_to_fs(store)
