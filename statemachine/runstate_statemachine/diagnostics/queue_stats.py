@@ -163,8 +163,8 @@ def _shortages(view: View, queue: Queue, wants: BucketKey, known: ShortageCache)
 
 
 def _ready_since_ms(view: View, message: Message) -> int:
-    """Return the time at which the message became ready, converted from lease time to wall time."""
-    return view.wall_now_ms + message.ready_ms - view.lease_now_ms
+    """Return the time at which the message last became ready, converted from lease time to wall time."""
+    return view.wall_now_ms + max(message.ready_ms, message.due_ms) - view.lease_now_ms
 
 
 SCAN_MAX = 2_000  # queues, runs and dispatch lanes examined per page

@@ -101,6 +101,21 @@ def test_blocked_jobs_beyond_the_scan_limit_do_not_hide_one_that_can_start(drive
     assert requests.ages_ms() == (65_000, 5_000)
 
 
+@pytest.mark.parametrize("end", ["tasks.wake", "its delay", "its lease"])
+def test_the_time_before_a_job_became_ready_again_does_not_count(driver, end):
+    requests = Requests(driver)
+    task = requests.submit(scope_id=requests.root)["taskId"]
+    if end == "its lease":
+        driver.do("tasks.admit", scope_id=requests.root, mailbox_id=requests.box, **WHO, lease_seconds=3_600)
+    else:
+        requests.postpone_next(3_600_000 if end == "its delay" else 86_400_000)
+    driver.apply(advance_ms=3_600_000)
+    if end == "tasks.wake":
+        driver.do(end, task_id=task)
+    driver.advance(2_000)
+    assert requests.ages_ms() == (2_000, 2_000)
+
+
 def test_a_higher_priority_does_not_hide_an_older_job(driver):
     requests = Requests(driver)
     requests.submit(scope_id=requests.root, task_key="old")

@@ -140,7 +140,7 @@ def _expire_lease(context: Context, message: Message) -> None:
 def put_back(context: Context, message: Message, delay_ms: int, **changes: Any) -> Message:
     """End the delivery and return the message to its original queue position, to be redelivered after the delay."""
     _end_delivery(context, message, changes)
-    state, due_ms = (DELAYED, context.lease_now_ms + delay_ms) if delay_ms else (READY, 0)
+    state, due_ms = (DELAYED, context.lease_now_ms + delay_ms) if delay_ms else (READY, _ready_again_ms(context))
     return transition(
         context, msgspec.structs.replace(message, state=state, due_ms=due_ms, grants=(), reservations=(), **changes)
     )
@@ -320,7 +320,12 @@ def _on_lease_deadline(context: Context, message: Message) -> None:
 
 def _make_ready(context: Context, message: Message) -> Message:
     assert message.state == DELAYED, message
-    return transition(context, msgspec.structs.replace(message, state=READY, due_ms=0))
+    return transition(context, msgspec.structs.replace(message, state=READY, due_ms=_ready_again_ms(context)))
+
+
+def _ready_again_ms(view: View) -> int:
+    """Return the `due_ms` of a message that becomes ready now. Diagnostics measure its age from then."""
+    return view.lease_now_ms if view.feature_level >= 4 else 0
 
 
 def wake(context: Context, task: Message) -> Message:
