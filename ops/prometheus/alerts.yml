@@ -178,12 +178,6 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'a ready message in {{ or $labels.queue "a queue" }} has not been delivered for {{ $value | humanizeDuration }}'
-      - alert: RunstateQueuePaused
-        expr: max by (job, namespace, app_kubernetes_io_instance, space_id, space, queue) (last_over_time(runstate_queue_ready_paused[1m])) > 0
-        for: 20m
-        labels: {severity: info}
-        annotations:
-          summary: '{{ printf "%.0f" $value }} ready jobs wait because {{ or $labels.queue "a queue" }} is paused'
       - alert: RunstateJobsFailed
         # Only recent failures count, because those of an ended run cannot be retried and are kept for a week.
         # A queue that is new, or was aggregated with the others until it failed, has no earlier value and counts from 0.

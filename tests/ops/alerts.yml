@@ -347,24 +347,17 @@ tests:
             exp_annotations: {summary: "1 more customers or runs reached their cap in new within an hour"}
       - {eval_time: 135m, alertname: RunstateJobsFailed}
 
-  - name: absent workers and a long pause raise alerts, and a restart or a short pause does not
+  - name: absent workers raise an alert, and a restart does not
     interval: 1m
     input_series:
       - {series: 'runstate_queue_unpolled_seconds{job="runstate", instance="a", queue="absent"}', values: "0+60x30"}
       - {series: 'runstate_queue_unpolled_seconds{job="runstate", instance="a", queue="restarted"}', values: "0 0 60 120 0x30"}
-      - {series: 'runstate_queue_ready_paused{job="runstate", instance="a", queue="forgotten"}', values: "7x30"}
-      - {series: 'runstate_queue_ready_paused{job="runstate", instance="a", queue="resumed"}', values: "7x10 0x20"}
     alert_rule_test:
       - eval_time: 3m45s
         alertname: RunstateNoWorker
         exp_alerts:
           - exp_labels: {job: runstate, queue: absent, severity: warning}
             exp_annotations: {summary: "no worker has taken the ready jobs of absent for 3m 0s"}
-      - eval_time: 25m
-        alertname: RunstateQueuePaused
-        exp_alerts:
-          - exp_labels: {job: runstate, queue: forgotten, severity: info}
-            exp_annotations: {summary: "7 ready jobs wait because forgotten is paused"}
 
   - name: a space that is purged for low memory reports its retention until the purge ends
     interval: 1m

@@ -95,7 +95,7 @@ FAMILIES = (
         "queue_oldest_seconds",
         "queue",
         "oldest_ms",
-        "How long the oldest ready message or task has waited, or 0 if the queue is paused.",
+        "How long the oldest ready message or task has waited.",
         1000,
         "highest",
     ),

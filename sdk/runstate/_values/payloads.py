@@ -266,9 +266,7 @@ def _open(store: str, failed: str) -> tuple[Any, str]:
     try:
         url_to_fs = importlib.import_module("fsspec.core").url_to_fs  # optional, and has no type annotations
     except ImportError:
-        raise ConfigError(
-            f"{failed}: fsspec is not installed. Install it with: pip install fsspec"
-        ) from None
+        raise ConfigError(f"{failed}: fsspec is not installed. Install it with: pip install fsspec") from None
     try:
         files, root = url_to_fs(store)
     except (ImportError, ValueError, TypeError) as error:

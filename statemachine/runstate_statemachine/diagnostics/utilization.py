@@ -138,7 +138,7 @@ def _queue(view: View, queue: Queue) -> Utilization:
     amounts = {"ready": ready, "delayed": delayed, "leased": leased, "dead": dead, "failed": failed}
     amounts |= {"paused": ready if queue.paused else 0, "oldest_ms": 0, "unpolled_ms": 0}
     scanned = 1
-    if ready and not queue.paused:
+    if ready:
         view.space = queue.space
         stats = queue_stats.collect(view, queue, {})
         amounts["oldest_ms"] = _age_ms(view, stats.since_ms)

@@ -133,12 +133,12 @@ def test_jobs_behind_a_sleeping_job_of_their_partition_have_no_age(driver):
     assert requests.ages_ms() == (0, 0)
 
 
-def test_a_paused_queue_reports_its_ready_jobs_instead_of_an_age(driver):
+def test_a_paused_queue_has_an_age_but_needs_no_worker(driver):
     requests = Requests(driver)
     requests.submit()
     driver.do("mailboxes.pause", mailbox_id=requests.box)
     driver.advance(3_600_000)
-    assert (requests.ages_ms(), found(driver)["queue", "jobs"].amounts["paused"]) == ((0, 0), 1)
+    assert (requests.ages_ms(), found(driver)["queue", "jobs"].amounts["paused"]) == ((3_600_000, 0), 1)
 
 
 def test_quotas_pools_and_budgets_report_usage_and_waiters(driver: Driver) -> None:

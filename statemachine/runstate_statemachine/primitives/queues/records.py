@@ -87,7 +87,7 @@ class Message(Record, frozen=True):
         through: ID of the run that the worker named when it received that delivery.
         grants: IDs of the pool grants acquired with the delivery.
         reservations: IDs of the budget reservations made with the delivery.
-        due_ms: Lease time at which a delayed message becomes ready.
+        due_ms: Lease time at which a delayed message becomes ready. From feature level 4, also when it last did.
         error: Error of the last failed attempt. From feature level 3, an expired lease also sets it.
         returned: Digest of the ack or nack that ended the last delivery, UNDELIVERED after a rollback, otherwise empty.
         outcome: JSON result of a task that succeeded, or None.
