@@ -1,6 +1,7 @@
 """OpenTelemetry spans for calls and work."""
 
 import asyncio
+import threading
 from collections.abc import Iterator
 
 import pytest
@@ -161,3 +162,27 @@ def test_job_without_a_context_starts_its_own_trace(exporter):
 def test_handler_without_a_span_passes_on_the_context_of_its_job():
     job = {"taskId": "tsk_1", "traceparent": f"00-{'a' * 32}-{'b' * 16}-01", "tracestate": "vendor=1"}
     assert tracing.context_fields(job) == {"traceparent": job["traceparent"], "tracestate": "vendor=1"}
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.parametrize("end", ["cancel", "deploy"])
+def test_cancellation_and_deploy_are_no_errors(memory_server, exporter, is_async, end):
+    exporter.clear()
+    client, started, stopped = memory_server.client(run=f"{end}-{is_async}"), threading.Event(), threading.Event()
+    work = runstate.step(lambda: started.set() or stopped.wait(10), name="work")
+
+    def handler(_):
+        work()
+        runstate.step(print)("the next step")
+
+    async def async_handler(input):
+        await asyncio.to_thread(handler, input)
+
+    job = client.queue("ends", async_handler if is_async else handler, durable=True).send(1)
+    with serving(client) as stop:
+        assert started.wait(10)
+        job.cancel() if end == "cancel" else stop.set()
+        stopped.set()
+        eventually(lambda: attempts(exporter), within_seconds=10, what="the attempt's end")
+    assert job.status().state != "succeeded"
+    assert [span.status.is_ok for span in attempts(exporter)] == [True]

@@ -110,10 +110,12 @@ class Attempt(CallHooks):
             if not isinstance(error, Exception):
                 raise
             verdict = self._classify(error)
-            if verdict.is_failure:
+            is_cancelled = self.lease.is_lost and self._timing_out is None and not self._job.was_replaced
+            if verdict.is_failure and not is_cancelled:
                 tracing.record_failure(span, error)
-                if not self.lease.is_lost:  # the renewer logs lost leases, and `_time_out` a timeout
-                    self._report(error)
+            # The renewer logs lost leases, and `_time_out` a timeout.
+            if verdict.is_failure and not self.lease.is_lost:
+                self._report(error)
             _drop_tracebacks(error)
             if verdict.job == "return":
                 raise verdict.blamed from verdict.blamed.__cause__
