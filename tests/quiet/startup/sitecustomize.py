@@ -7,5 +7,6 @@ import logging
 
 handler = logging.StreamHandler()
 handler.setLevel(logging.WARNING)
+handler.addFilter(lambda record: record.name == "runstate")  # its children belong to the server
 handler.setFormatter(logging.Formatter("runstate: %(message)s"))
 logging.getLogger("runstate").addHandler(handler)
