@@ -171,5 +171,5 @@ def test_the_check_refuses_an_unusable_store_and_remembers_a_usable_one(store, t
     assert not list((tmp_path / "store").iterdir())
     monkeypatch.setitem(sys.modules, "fsspec.core", None)
     check_store(store)
-    with pytest.raises(ConfigError, match=r"runstate-cluster-sdk\[payloads\]"):
+    with pytest.raises(ConfigError, match="pip install fsspec"):
         check_store(store + "2")

@@ -223,6 +223,8 @@ def finish(
     facts = {"reason": reason} if reason else {}
     if changes.get("error") is not None and context.feature_level >= 2:
         facts["error"] = changes["error"]
+    if message.task and state != SUCCEEDED and context.feature_level >= 4:
+        facts["queue"] = context.rows(QUEUES)[message.mailbox_id].name
     # A failed task keeps both, for inspection and for a retry.
     if not keep_input and (state != FAILED or context.feature_level < 2):
         changes |= {"payload": b"", "traceback": UNSET}
