@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import math
 import os
 from collections import defaultdict
 from collections.abc import Callable, Hashable
@@ -19,9 +18,9 @@ from runstate._operations.lookup import Resource, forget, put_by_name
 from runstate._runtime import clock, money
 from runstate._runtime.loop import private_loop, run_async, run_sync, spawn_threadsafe
 from runstate._runtime.reporting import report
-from runstate._session.session import Space
 from runstate._transport.retrying import drop_none
-from runstate.errors import BudgetExceededError, ConfigError, NotFoundError, RunstateError, ValidationError
+from runstate.errors import BudgetExceededError, ConfigError, NotFoundError, ValidationError
+from runstate.llm.bypass import BypassCheck
 from runstate.llm.estimates import Estimator
 from runstate.llm.limits import SHARED_COOLDOWN, Limit, Limits
 from runstate.llm.prices import Bill, Prices
@@ -47,39 +46,15 @@ class Account:
     strict: bool
     estimate_stopped: bool
     timeout_ms: float
+    bypass: BypassCheck | None
     estimators: defaultdict[str, Estimator] = field(default_factory=lambda: defaultdict(Estimator))
     warned: set[Hashable] = field(default_factory=set)
-    budget_check_at: float = 0.0
-    budget_check_seconds: float = 60.0
 
     def warn_once(self, key: Hashable, message: str) -> None:
         """Log a warning, unless this meter has logged one with the same key."""
         if key not in self.warned:
             self.warned.add(key)
             report(f"{self.label}: {message}")
-
-    def check_for_bypassed_budget(self, space: Space, limits: list[Limit]) -> None:
-        """Warn in the background if a call with these limits ignores a budget of the meter's name. Private loop only.
-
-        The lookups become rarer, but continue, because the meter that declares the budget may start later.
-        """
-        name, now = self.limits.name, clock.monotonic()
-        if now < self.budget_check_at or any(each.kind == "budgets" and each.name == name for each in limits):
-            return
-        self.budget_check_at = now + self.budget_check_seconds
-        self.budget_check_seconds *= 2
-
-        async def check() -> None:
-            with suppress(RunstateError):
-                await put_by_name(space, "budgets", name, {})
-                self.budget_check_at = math.inf
-                report(
-                    f"{self.label}: budget {name!r} exists, but this meter has no budget=, so its calls are neither "
-                    "limited by it nor charged to it. Pass the same budget= as the other meters of this name, or "
-                    "give this one another name."
-                )
-
-        private_loop().spawn_daemon(check())
 
     def warn_if_unrecorded(self, what: str) -> None:
         """Warn if the handler of a durable job makes calls outside a step that its history cannot record."""
@@ -253,7 +228,8 @@ class Ticket:
                 stale, resources = resources, await self._declare()
                 if list(map(_version, resources)) == list(map(_version, stale)):
                     raise
-        self.account.check_for_bypassed_budget(space, self._limits)
+        if self.account.bypass is not None:
+            self.account.bypass.note_call(space, self.demand.model, self._of("budgets"))
         self._settle_if_idle()
 
     def _with_remedy(self, error: BudgetExceededError) -> BudgetExceededError:

@@ -54,7 +54,7 @@ class Limits:
         budgets: Mapping[str, Amount | Mapping[str, Any]] | None = None,
     ) -> None:
         """Validate the arguments of `Meter`. Raises ConfigError."""
-        self.name = name
+        self._name = name
         named = _parse_budgets(budgets)
         if models is not None and not isinstance(models, Mapping):
             raise ConfigError(f"models: must be a dict that maps each model to its limits, not {models!r:.80}")
@@ -77,7 +77,7 @@ class Limits:
 
     def shared_cooldown(self, own: Limit) -> Limit:
         """Return the meter's key of the quota that all meters share, in place of a cooldown quota of its own."""
-        return replace(own, name=SHARED_COOLDOWN, key=self.name)
+        return replace(own, name=SHARED_COOLDOWN, key=self._name)
 
     def has_budget(self) -> bool:
         """Return whether any call is charged money."""

@@ -13,6 +13,7 @@ from runstate.llm.accounting import Account, Ticket
 from runstate.llm.adapters import boto
 from runstate.llm.adapters.clients import make_client, make_transport
 from runstate.llm.adapters.metering import Metering
+from runstate.llm.bypass import BypassCheck
 from runstate.llm.calls import MeteredCall
 from runstate.llm.endpoint import Endpoint
 from runstate.llm.limits import Limits
@@ -48,6 +49,7 @@ class Meter:
         budget: The spending limit in dollars, in whole cents, such as `"50"`.
         budgets: Further budgets in dollars, by their exact names. Each is an amount, a dict of `limit`, `per`, `by`
             and `warn_at` as in `setup`, or `{}` for a budget that exists. A call is charged to at most four budgets.
+            An empty dict turns off the warning that the meter bypasses a budget of other meters.
         reserve: `"strict"` reserves a call's worst-case price. `"estimate"` reserves its expected price, so a small
             budget admits more calls, but those in progress can exceed it.
         stopped_streams: What a stream that ends early is charged. `"estimate"` charges its input and the larger of
@@ -128,6 +130,7 @@ class Meter:
             strict=reserve == "strict",
             estimate_stopped=stopped_streams == "estimate",
             timeout_ms=1000 * (TIMEOUT_SECONDS if timeout is None else parse_duration(timeout, "timeout")),
+            bypass=None if budgets == {} else BypassCheck(name),
         )
         self._metering = Metering(self._account, estimate, stream_usage, unmetered == "error")
 

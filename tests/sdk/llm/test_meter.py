@@ -354,14 +354,18 @@ def test_a_block_is_charged_what_it_reports(cluster):
         pass
 
 
-def test_meter_without_the_budget_of_its_name_warns(cluster, provider, caplog):
-    free, capped = cluster.meter(budget=None), cluster.meter(provider="openai")
+@pytest.mark.parametrize(
+    ("budgets", "bypassed"), [({"budget": "5"}, "llm"), ({"budgets": {"cap": {"limit": "5", "per": "run"}}}, "cap")]
+)
+def test_meter_that_bypasses_the_budget_of_another_warns_once(cluster, provider, caplog, budgets, bypassed):
+    free, intended = cluster.meter(budget=None), cluster.meter(budget=None, budgets={})
     post(free, provider.url, chat())
-    post(capped, provider.url, chat())
-    assert not caplog.messages
-    free._account.budget_check_at = 0  # a minute later
+    post(cluster.meter(**{"budget": None, "provider": "openai", **budgets}), provider.url, chat())
+    post(intended, provider.url, chat())
+    post(Meter("local", runstate=cluster.rs), provider.url, chat("local-model"))
+    free._account.bypass.due_at = 0  # a minute later
     post(free, provider.url, chat())
     eventually(lambda: caplog.messages, within_seconds=10, what="the warning")
     post(free, provider.url, chat())
     (warning,) = caplog.messages
-    assert "budget 'llm' exists, but this meter has no budget=" in warning
+    assert f"meter 'llm': its calls are neither limited by budget {bypassed!r}" in warning

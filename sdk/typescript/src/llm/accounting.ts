@@ -13,6 +13,7 @@ import { holdDeclared } from '../verbs/holds.js';
 import type { Run } from '../verbs/run.js';
 import { Estimator, type TokenEstimate } from './estimates.js';
 import { type Limits, unitsOf } from './limits.js';
+import { undated } from './model-names.js';
 import type { Bill, Prices } from './prices.js';
 import { Ticket } from './ticket.js';
 import type { Demand } from './usage.js';
@@ -95,7 +96,7 @@ export class Accountant {
       const { id: scopeId } = await run.join(signal);
       const space = run.space.pin();
       const resources = await this.#limits.resolve(space, demand.model, label, signal);
-      this.#warnIfBudgetIsBypassed(space);
+      this.#warnIfBudgetIsBypassed(space, demand.model);
       const quotas = resources.quotas.map((quota) => ({ ...quota, units: unitsOf(quota, expected) }));
       const model = [...demand.model].slice(0, MODEL_CHARACTERS).join('') || undefined;
       const featureLevel = await space.featureLevel(signal);
@@ -130,20 +131,29 @@ export class Accountant {
     });
   }
 
-  /** Looks for a budget of the meter's name that it does not charge. The meter that declares one may start later. */
-  #warnIfBudgetIsBypassed(space: Space): void {
+  /** Looks for a budget that the meter omits. The lookups become rarer, but another meter may start at any time. */
+  #warnIfBudgetIsBypassed(space: Space, model: string): void {
     const [name, { dueAt, intervalMs }] = [this.#limits.unchargedName, this.#lookup];
     if (name === undefined || now() < dueAt) return;
     this.#lookup = { dueAt: now() + intervalMs, intervalMs: 2 * intervalMs };
     space.session.background.spawn(async () => {
-      await getByName(space, 'budgets', name); // usually throws NotFoundError
+      const budget = await findBudget(space, name, this.#limits.hasBudget(model) ? undefined : model);
+      if (budget === undefined) return;
       this.#lookup.dueAt = Infinity;
       this.warnOnce(
-        `budget '${name}' exists, but this meter has no budget option, so its calls are neither limited by it nor ` +
-          'charged to it. Pass the same budget as the other meters of this name, or give this one another name.',
+        `its calls are neither limited by budget '${budget}' nor charged to it. Pass the same budget and budgets as ` +
+          'the other meters. If this one should charge nothing, pass budgets: {}.',
       );
     });
   }
+}
+
+/** Returns a budget that has the meter's name, or that other meters charge for the model. */
+async function findBudget(space: Space, name: string, unchargedModel: string | undefined): Promise<string | undefined> {
+  if (await getByName(space, 'budgets', name).catch(() => undefined)) return name;
+  if (unchargedModel === undefined) return undefined;
+  const { spending } = await space.call('GET /spending', { query: { by: 'model' } });
+  return spending.find((row) => row.kind === 'MODEL' && undated(row.name ?? '') === undated(unchargedModel))?.budget;
 }
 
 function cheapest(bills: readonly Bill[]): Bill {

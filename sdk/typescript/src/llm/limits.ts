@@ -54,6 +54,7 @@ export interface Resources {
 /** The resources of one meter, by model. */
 export class Limits {
   readonly #name: string;
+  readonly #omitsOnPurpose: boolean;
   readonly #shared: Resources;
   readonly #byModel = new Map<string, Resources>();
   /** Carries the 429 pauses of calls that have no quota. It never runs short. */
@@ -65,7 +66,7 @@ export class Limits {
     name: string,
     limits: MeterLimits,
     models: Readonly<Record<string, MeterLimits>> = {},
-    budgets: Readonly<Record<string, Amount | MeterBudget>> = {},
+    budgets?: Readonly<Record<string, Amount | MeterBudget>>,
   ) {
     if (!isPlainObject(models)) {
       throw new ConfigError(`models: must be an object that maps each model to its limits, not ${show(models)}`);
@@ -73,7 +74,8 @@ export class Limits {
     const shared = (this.#shared = parse(space, name, limits, ''));
     this.#name = name;
     if (shared.quotas.length === 0) this.#cooldown = quota('rpm', resourceName(name, 'cooldown'), 1_000_000, 1);
-    shared.budgets = checkBudgets([...parseBudgets(space, budgets), ...shared.budgets]);
+    shared.budgets = checkBudgets([...parseBudgets(space, budgets === undefined ? {} : budgets), ...shared.budgets]);
+    this.#omitsOnPurpose = budgets !== undefined && Object.keys(budgets).length === 0;
     const unpaused = shared.quotas.map((each) => ({ ...each, pauses: false }));
     for (const [model, options] of Object.entries(models)) {
       const what = `models[${show(checkName(model, 'models'))}]`;
@@ -91,9 +93,11 @@ export class Limits {
     return this.#declared(model).budgets.length > 0;
   }
 
-  /** The meter's name, unless its calls are charged to the budget of that name. */
+  /** The meter's name, unless its calls are charged to the budget of that name, or it was given empty `budgets`. */
   get unchargedName(): string | undefined {
-    return this.#shared.budgets.some(({ name }) => name === this.#name) ? undefined : this.#name;
+    return this.#omitsOnPurpose || this.#shared.budgets.some(({ name }) => name === this.#name)
+      ? undefined
+      : this.#name;
   }
 
   /** Returns the resources that a call of this model acquires. Throws `ConfigError` if the cluster cannot provide them. */

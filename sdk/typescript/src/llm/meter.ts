@@ -35,7 +35,8 @@ const OPTIONS = [
 export interface MeterOptions extends MeterLimits {
   /**
    * Further budgets in dollars, by name, such as `{ 'per-request': { limit: '0.50', per: 'run' } }`. A call reserves from
-   * all of its budgets, at most four, or from none. `{}` uses a budget that must exist.
+   * all of its budgets, at most four, or from none. `{}` uses a budget that must exist. Empty `budgets`
+   * turn off the warning that the meter bypasses a budget of other meters.
    */
   budgets?: Readonly<Record<string, Amount | MeterBudget>> | undefined;
   /**

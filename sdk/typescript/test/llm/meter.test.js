@@ -364,8 +364,7 @@ describe('meter.call', { concurrency: true }, () => {
 // These move the process's clock, so they do not run concurrently.
 describe('a meter without a budget', () => {
   const lookups = (proxy) => operations(proxy).filter((route) => route === 'PUT /budgets/by-name/llm').length;
-  const warnings = ({ warnings }) =>
-    warnings.filter((each) => each.includes('neither limited by it nor charged to it'));
+  const warnings = ({ warnings }) => warnings.filter((each) => each.includes('neither limited by budget'));
 
   it('warns once if a budget has its name, which it looks up at doubling intervals', async (t) => {
     const { rs, server, proxy, post } = await start(t, { budget: undefined });
@@ -383,6 +382,21 @@ describe('a meter without a budget', () => {
     await eventually(() => warnings(server).length === 1);
     await callAfter(3600n);
     assert.deepEqual([lookups(proxy), warnings(server).length], [3, 1]);
+  });
+
+  it('warns if other meters charge its model to a budget, unless its budgets are empty', async (t) => {
+    const { rs, server } = await start(t, { budget: undefined });
+    const [usage, prices] = [{ inputTokens: 10, outputTokens: 10 }, { paid: { input: 1, output: 1 } }];
+    const call = (name, model, options) =>
+      new Meter(name, { runstate: rs, prices, ...options }).call(model, (call) => call.reportUsage(usage), {
+        inputTokens: 10,
+      });
+    await call('capped', 'paid', { budgets: { cap: { limit: 5, per: 'run' } } });
+    await call('intended', 'paid', { budgets: {} });
+    await call('local', 'free');
+    await call('forgetful', 'paid');
+    await eventually(() => warnings(server).length > 0);
+    assert.match(warnings(server).join(), /^runstate: meter 'forgetful': [^,]* budget 'cap' [^,]*, pass budgets: {}.$/);
   });
 
   it('makes no lookup if it charges that budget through budgets', async (t) => {
