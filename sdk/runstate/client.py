@@ -292,8 +292,8 @@ def use(run: Runstate) -> AbstractContextManager[Runstate]:
     client from `run()` or `child()` stay in their own. The handler of a job that is sent in the block runs under the
     same `use`, which requires feature level 3.
 
-    The current run is a context variable. New tasks inherit it, but a thread that you start needs its own `use`. An
-    async function or a generator takes the run that is current when it starts to execute.
+    The current run is a context variable. New tasks inherit it, but a thread that you start does not. An async
+    function or a generator takes the run that is current when it starts to execute.
 
     Args:
         run: A client, usually from `child()` or `run()`. The block yields it.

@@ -47,6 +47,7 @@ class Session:
         self._all_leases: list[LeaseRenewer] = []
         self._reset()
         _sessions.add(self)
+        self.has_requests = False  # whether one of its runs has been under `use`
         # When the client is garbage collected, stop its renewals and close its connections on the private loop.
         weakref.finalize(self, _on_collected, self._transports, self._all_leases).atexit = False
 

@@ -25,6 +25,7 @@ from runstate._operations.call_tracking import call_variable
 from runstate._operations.job_context import job_in
 from runstate._operations.purges import is_missing_run, purge_run
 from runstate._runtime.loop import PrivateLoop, private_loop, run_sync
+from runstate._runtime.reporting import report_once
 from runstate._runtime.single_flight import SingleFlightCache
 from runstate._runtime.timestamps import parse_deadline
 from runstate._session.session import Space
@@ -43,7 +44,7 @@ _ID_SHAPE = re.compile(r"scp_[0-9a-f]+")
 
 USE: ContextVar[Use[Any] | None] = call_variable("runstate_use", None)
 
-_open_uses: set[Use[Any]] = set()  # in all threads
+_open_uses: set[Use[Any]] = set()  # of all threads and clients
 
 logger = logging.getLogger("runstate")
 
@@ -67,14 +68,22 @@ class Use(Generic[T]):
         self._entered, self.outer = True, USE.get()
         self._token = USE.set(self)
         _open_uses.add(self)
+        self.run.space.session.has_requests = True
         return self._value
 
-    def __exit__(self, *_: object) -> None:
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         _open_uses.discard(self)
         try:
             USE.reset(self._token)
         except ValueError:  # such as in the task that closes a dropped generator
             self.exited_elsewhere = True
+            if kind is None or issubclass(kind, Exception):
+                report_once(
+                    "a `use` block ended in another context than it began in, so code after a `yield` in it, and the "
+                    "code that it yielded to, worked in the default run. Requests can then get each other's results "
+                    "and escape their budgets. FastAPI runs a plain `def` dependency or stream that way, so write "
+                    "`async def` there."
+                )
         del self._token  # it refers to the context
 
 
@@ -165,10 +174,10 @@ class Run:
 
     def check_thread(self, what: str) -> Run:
         """Return this current run. Warn if `what`, whose result or cost depends on it, may be meant for another."""
-        if _open_uses and self.follows_use and used_run() is None:
+        if (_open_uses or self.space.session.has_requests) and self.follows_use and used_run() is None:
             stray_threads.warn_if_stray(
-                f"{what} works in the default run, because its thread does not inherit the `use` that another thread "
-                "has open. Requests can then get each other's results and escape their budgets. "
+                f"{what} works in the default run, because its thread does not inherit the `use` of the code that "
+                "started it. Requests can then get each other's results and escape their budgets. "
                 f"{stray_threads.REMEDY} If the default run is intended, make the call through `runstate.run(name)`."
             )
         return self

@@ -1,7 +1,7 @@
 """Detect a thread that has lost its request, because Python does not pass context variables on to new threads.
 
 Async tasks and `asyncio.to_thread` inherit the context in which the SDK was imported, so they are never suspected. The
-request threads of a web server are, if they use the default run while another thread is under `use`.
+request threads of a web server are, if they work in the default run in a program that has `use`.
 """
 
 from __future__ import annotations

@@ -48,6 +48,25 @@ def test_thread_pool_under_use_is_reported_once(client, name, caplog, call):
     assert caplog.text.count(WARNING) == 1
 
 
+def test_thread_that_outlives_its_block_is_reported(client, name, caplog):
+    with use(client.child(key="acme")):
+        summary = client.once(len, name=name)
+    in_pool(summary, "May")
+    assert WARNING in caplog.text
+
+
+@pytest.mark.parametrize("is_dropped", [False, True])
+def test_block_that_is_stepped_in_copied_contexts_is_reported_unless_dropped(client, caplog, is_dropped):
+    def dependency():
+        with use(client.child(key="acme")):
+            yield
+
+    steps = dependency()
+    contextvars.copy_context().run(next, steps)  # as FastAPI does
+    contextvars.copy_context().run(steps.close if is_dropped else lambda: next(steps, None))
+    assert ("write `async def`" in caplog.text) != is_dropped
+
+
 def test_thread_pool_in_a_handler_is_reported_if_its_job_has_a_run(client, name, caplog):
     summary = client.once(len, name=name)
     queue = client.queue(name, lambda month: in_pool(summary, month))
