@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 import sys
 import traceback
-from collections.abc import Mapping
+from collections.abc import Hashable, Mapping
 from contextlib import suppress
 from types import TracebackType
 
@@ -17,7 +17,7 @@ _CALLERS = ("runstate", "asyncio", "concurrent", "contextlib")  # packages whose
 
 logger = logging.getLogger("runstate")
 
-_reported: set[str] = set()
+_reported: set[Hashable] = set()
 
 
 def report(
@@ -41,10 +41,10 @@ def report(
             sys.stderr.flush()
 
 
-def report_once(message: str) -> None:
-    """Like `report`, unless this process has already reported the same message."""
-    if message not in _reported:
-        _reported.add(message)
+def report_once(message: str, topic: Hashable = None) -> None:
+    """Like `report`, unless this process has already reported the same topic, which defaults to the message."""
+    if (topic := topic or message) not in _reported:
+        _reported.add(topic)
         report(message)
 
 

@@ -186,3 +186,23 @@ def test_cancellation_and_deploy_are_no_errors(memory_server, exporter, is_async
         eventually(lambda: attempts(exporter), within_seconds=10, what="the attempt's end")
     assert job.status().state != "succeeded"
     assert [span.status.is_ok for span in attempts(exporter)] == [True]
+
+
+def test_stopped_request_is_no_error_in_a_handler_that_waits(memory_server, exporter):
+    exporter.clear()
+    client, sent = memory_server.client(run="stopped"), threading.Event()
+    request, unserved = client.child(key="request"), client.queue("unserved")
+
+    @client.queue("stopped")
+    def waits(input):
+        job = unserved.send(input)
+        sent.set()
+        return job.result()
+
+    with runstate.use(request):
+        waits.send(1)
+    with serving(client):
+        assert sent.wait(10)
+        request.stop()
+        eventually(lambda: attempts(exporter), within_seconds=10, what="the attempt's end")
+    assert [span.status.is_ok for span in attempts(exporter)] == [True]

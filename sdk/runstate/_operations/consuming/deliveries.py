@@ -286,7 +286,7 @@ async def _poll(source: Source, path: str, key: str, **fields: Any) -> Reply:
 def _leased(source: Source, key: str | None, reply: Reply, delivery: Fields) -> LeasedMessage:
     message = {**delivery, "id": delivery["messageId"]} if source.admission else delivery["message"]
     lease = Lease(
-        f"task {message['taskKey']!r}" if "taskKey" in message else f"message {message['id']}",
+        _describe_task(message) if "taskKey" in message else f"message {message['id']}",
         source.space.id,
         f"/messages/{message['id']}/renew",
         {"token": delivery["token"]},
@@ -298,6 +298,11 @@ def _leased(source: Source, key: str | None, reply: Reply, delivery: Fields) -> 
     lease.message_id = message["id"]
     lease.grant_ids = delivery.get("grants", ())
     return LeasedMessage(source.space, key, lease, message, source.queue_id)
+
+
+def _describe_task(task: Fields) -> str:
+    """Name a task by an ID that `runstate explain` accepts, and by its key. Its label may show its input."""
+    return f"job {task['taskId']} ({task['taskKey']})" if "taskId" in task else f"task {task['taskKey']!r}"
 
 
 async def _track(space: Space, batch: list[LeasedMessage]) -> list[LeasedMessage]:

@@ -110,8 +110,7 @@ class Attempt(CallHooks):
             if not isinstance(error, Exception):
                 raise
             verdict = self._classify(error)
-            is_cancelled = self.lease.is_lost and self._timing_out is None and not self._job.was_replaced
-            if verdict.is_failure and not is_cancelled:
+            if verdict.is_failure and not self._was_cancelled():
                 tracing.record_failure(span, error)
             # The renewer logs lost leases, and `_time_out` a timeout.
             if verdict.is_failure and not self.lease.is_lost:
@@ -119,6 +118,10 @@ class Attempt(CallHooks):
             _drop_tracebacks(error)
             if verdict.job == "return":
                 raise verdict.blamed from verdict.blamed.__cause__
+
+    def _was_cancelled(self) -> bool:
+        lost_to_cancellation = self.lease.is_lost and self._timing_out is None and not self._job.was_replaced
+        return lost_to_cancellation or self._received.task_state == "CANCELLED"
 
     def _classify(self, error: BaseException) -> Verdict:
         return classify(error, non_retryable=self._policy.non_retryable, unstorable=self._unstorable)

@@ -362,8 +362,10 @@ class Queue(Generic[I, R]):
             if (scope := SCOPE.get()) is None:
                 if name is None and (job := job_in(run.space)) is not None and job.is_restart:
                     report_once(
-                        f"queue {self.name!r}: a restarted handler calls gather without name=, so it runs and pays "
-                        "again for the jobs of any earlier attempt. Pass name=, or make the handler's queue durable."
+                        f"the handler of {job.delivery.lease.label} has started again, and calls gather of queue "
+                        f"{self.name!r} without name=. Each start that reaches this call runs and pays for all its "
+                        "jobs. Pass name=, or make the handler's queue durable.",
+                        ("unnamed gather", job.delivery.queue_id, self.name),
                     )
                 return await collect()
             identity = [[task["taskKey"] for task in tasks], need, return_exceptions, name]

@@ -136,7 +136,7 @@ describe('a gather in a handler that starts again', { concurrency: true }, () =>
       const [steps, counts] = [rs.queue('steps', String), []];
       const research = async () => {
         await steps.gather([context().key], { name });
-        if (counts.push(warned("queue 'steps': a restarted handler")) < 3) throw error;
+        if (counts.push(warned("gather of queue 'steps' without name")) < 3) throw error;
       };
       const queue = rs.queue('research', research, { backoff: 0, durable });
       serve();

@@ -72,7 +72,7 @@ def test_restarted_handler_is_warned_of_an_unnamed_gather(client, name, caplog, 
     @client.queue(name, backoff=0, durable=kind == "durable")
     def research(topic):
         read.gather([topic], name="sources" if kind == "named" else None)
-        warned.append(caplog.text.count("calls gather without name="))
+        warned.append(caplog.text.count("without name="))
         if len(warned) < 3:
             raise interruption
 

@@ -110,8 +110,9 @@ function warnIfRepeated(queue: string, { space, delivery }: JobContext): void {
   const { redelivered, attempt, retryOf } = delivery.message;
   if (!(redelivered ?? (attempt > 1 || retryOf !== undefined))) return;
   space.session.warnOnce(
-    `queue '${queue}': a restarted handler calls gather without name, so it runs and pays again for the jobs of any ` +
-      "earlier attempt. Pass name, or make the handler's queue durable.",
+    `the handler of ${delivery.description} has started again, and calls gather of queue '${queue}' without name. ` +
+      "Each start that reaches this call runs and pays for all its jobs. Pass name, or make the handler's queue durable.",
+    `unnamed gather ${delivery.mailboxId} ${queue}`,
   );
 }
 
