@@ -183,7 +183,7 @@ class Queue(Generic[I, R]):
 
         Args:
             name: The schedule's name, unique for this queue in the run.
-            cron: A five-field cron expression, such as `"0 3 * * *"`, or a shorthand such as `"@daily"`.
+            cron: A five-field cron expression, such as `"0 3 * * *"`, or an alias such as `"@daily"`.
             every: An interval in whole seconds, such as `"10m"`, instead of `cron`. The first job follows one interval.
             time_zone: The time zone for `cron`, as a name such as `"Europe/Berlin"` or a `ZoneInfo`. Defaults to UTC.
             input: The handler's argument. By default, it is the scheduled time: an RFC 3339 string, or a `datetime` if

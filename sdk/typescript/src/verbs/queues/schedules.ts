@@ -14,7 +14,7 @@ const FIELD_RANGES = { minutes: 60, hours: 24, days: 31, months: 12, weekdays: 7
 
 /** Pass either `cron` or `every`. */
 export interface ScheduleOptions<I = unknown> extends Abortable {
-  /** A five-field cron schedule, such as `'0 3 * * *'`, or a shorthand such as `'@daily'`. */
+  /** A five-field cron schedule, such as `'0 3 * * *'`, or an alias such as `'@daily'`. */
   cron?: string | undefined;
   /** An interval in whole seconds, such as `'15m'`. The first job is sent after one interval. */
   every?: Duration | undefined;
