@@ -41,7 +41,8 @@ def test_a_queue_names_jobs_that_need_a_durable_worker(browser: Browser) -> None
         job = swarm.admit("checker-1", "verify", "verify")
         step = {"token": job["token"], "format": 1, "records": [{"number": 1, "kind": "step", "body": "{}"}]}
         swarm.do("POST", f"/messages/{job['messageId']}/steps", step)
-        server.advance(3_600)
+        server.advance(3_600)  # the lease expires
+        server.advance(60)
 
         with screen(browser, server.url) as console:
             console.sign_in(server.api_key)

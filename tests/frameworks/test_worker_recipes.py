@@ -252,6 +252,7 @@ def test_sentry_gets_each_final_failure_with_the_tags_of_its_own_job(monkeypatch
         expected, events = json.loads(output(program))
     failures = [(event["exception"]["values"][-1]["value"], event["tags"]) for event in events if "exception" in event]
     assert (len(failures), dict(failures)) == (4, expected)
+    assert '"vars"' not in json.dumps(events)
     messages = [event for event in events if "exception" not in event]
     assert len(messages) == 8
     assert [event["tags"] for event in messages] == [{"own": event["message"]} for event in messages]

@@ -17,6 +17,7 @@ from msgspec import inspect
 from runstate_api.http.router import PREFIXES, fields_of
 from runstate_api.validation.request_types import WAITS
 from runstate_statemachine.core.declarations import Operation, Query
+from runstate_statemachine.primitives.tasks.options import Tracestate
 from runstate_statemachine.runs.handlers import TagName, TagValue
 
 TIME = "2030-01-31T12:00:00Z"
@@ -232,8 +233,8 @@ def bad_values(field: Field, *, in_query: bool) -> Sequence[tuple[Any, str]]:
             if type_.max_length is not None:
                 bad += [(one * (type_.max_length + 1), "is too long") for one in ("x" if in_query else "x🐌")]
             if type_.pattern is not None:
-                is_tag = type_.pattern in [alias.__metadata__[0].pattern for alias in (TagName, TagValue)]
-                dots = () if is_tag else (".", "..")  # a tag is never part of a path
+                never_in_path = [alias.__metadata__[0].pattern for alias in (TagName, TagValue, Tracestate)]
+                dots = () if type_.pattern in never_in_path else (".", "..")
                 bad += [(value, f"is {value!r}") for value in (*dots, "a\0b", "\0")]
             if not in_query:
                 bad.append(("\ud800", "is half a surrogate pair"))

@@ -59,7 +59,6 @@ SILENT = {
     "budget-keys.clean-up": BOOKKEEPING,
     "tasks.admit": "a task starts to wait for the key of a budget",
     "messages.append-steps": "an event per record would turn over the event log",
-    "tasks.send": "a task that is ready or has ended is not woken",
     "tasks.restore-steps": "an import restores what happened elsewhere",
     "histories.sweep": BOOKKEEPING,
     "waits.report": BOOKKEEPING,
