@@ -154,7 +154,7 @@ def test_three_customers_through_a_worker_kill_a_redeploy_and_a_leader_kill():
     provider = RecordingProvider()
     large = [f"large/{number}" for number in range(12)]
     capped = [f"capped/{number}" for number in range(3)]
-    expected = (AT_CAP, FAILOVER, "returning task .* to queue")
+    expected = (AT_CAP, FAILOVER, "returning job .* to queue")
 
     def count(task):
         return sum(prompt.startswith(task) for prompt in list(provider.answered))
