@@ -125,10 +125,10 @@ def test_store_is_no_larger_after_a_restart(tmp_path: Path, state: str, monkeypa
         warm.service.serve(10)
         warm.node.settle()
         warm.node.restart()
+    tracemalloc.start()  # before the first node, because the restarted one is counted whole
     served = ServiceNode(tmp_path / "image")
-    served.do("spaces.change", space_id=served.space, settings={"eventCount": 1000})
-    tracemalloc.start()
     try:
+        served.do("spaces.change", space_id=served.space, settings={"eventCount": 1000})
         for _ in range(requests // 20):
             if state == "unfinished":
                 served.service.call_model(served.service.start(20))
