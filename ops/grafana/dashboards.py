@@ -204,8 +204,8 @@ WORK = Dashboard(
         "Overview": [
             Panel(
                 "Oldest ready message",
-                "How long the oldest ready message or task has waited for a worker. A "
-                "steadily rising line means that the queue is stuck. `runstate explain` shows why.",
+                "How long the oldest ready message or task has waited for a worker. A steadily rising line means "
+                "that the queue is stuck. `runstate explain` shows why.",
                 {_legend("queue"): _largest("runstate_queue_oldest_seconds")},
                 "s",
             ),

@@ -17,7 +17,7 @@ from typing import Any, TypeVar
 from runstate._operations.lookup import Resource, get_by_name, put_by_name, with_current
 from runstate._operations.resource_settings import NOUNS, is_below_soft_limit, patch, reworded
 from runstate._runtime import money
-from runstate._runtime.reporting import report
+from runstate._runtime.reporting import report_once
 from runstate._session.session import Space
 from runstate._transport.retrying import drop_none
 from runstate.errors import ConflictError
@@ -27,8 +27,6 @@ T = TypeVar("T")
 _SETUP_ARGUMENTS = {"allowances": "limits", "permits": "slots", "budgets": "budgets", "mailboxes": "queues"}
 _IMMUTABLE_FIELDS = ("currency", "scale", "perRun", "byTag")
 _WINDOWS = {1: "second", 60: "minute", 3600: "hour", 86_400: "day"}
-
-_warned: set[tuple[object, ...]] = set()
 
 
 class Declaration:
@@ -79,10 +77,7 @@ async def declare_now(space: Space, kind: str, name: str, settings: Mapping[str,
         return await put_by_name(space, kind, name, settings)
     if not earlier:
         raise reworded(conflict, difference.conflict())
-    key = (os.getpid(), space.session.config.base_url, space.id, found["id"])
-    if key not in _warned:
-        _warned.add(key)
-        report(difference.warning())
+    report_once(difference.warning(), ("outdated", os.getpid(), space.session.config.base_url, space.id, found["id"]))
     return {**found, "replaced": conflict.details["differs"]}
 
 

@@ -16,15 +16,13 @@ from runstate._operations.durable import exceptions
 from runstate._operations.durable.calls import Call, Interrupted
 from runstate._operations.durable.rules import HANDLER, Record
 from runstate._operations.durable.scopes import RUNNING, Execution, Scope
-from runstate._runtime.reporting import report
+from runstate._runtime.reporting import report, report_once
 from runstate.errors import NonRetryableError
 from runstate.keys import hash_args
 
 T = TypeVar("T")
 
 CLOCK_ERROR_SECONDS = 1.0  # the estimate of the cluster's time can be this far ahead
-
-_warned_queues: set[str] = set()
 
 
 def ends_attempt(error: BaseException) -> bool:
@@ -83,12 +81,12 @@ async def _note_failure(call: Call, error: BaseException) -> None:
             f"job {job_id} failed after it had only replayed its history. A response or an error that a step follows "
             f"is final. If one is the cause, find it with `runstate explain {job_id}`, and retry with --from-step."
         )
-    elif isinstance(error, RetryLater) and delivery.queue_id not in _warned_queues:
-        _warned_queues.add(delivery.queue_id)
-        report(
+    elif isinstance(error, RetryLater):
+        report_once(
             f"job {job_id} raised RetryLater after it had only replayed its history. A finished step returns the same "
             "result every time. To poll one, raise RetryLater inside it, or call it in a loop with "
-            "`runstate.receive(topic, timeout=...)`."
+            "`runstate.receive(topic, timeout=...)`.",
+            ("replayed wait", delivery.queue_id),
         )
 
 
