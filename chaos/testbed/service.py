@@ -11,7 +11,6 @@ import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
-from dataclasses import replace
 from pathlib import Path
 
 from chaos.harness.builds import ROOT, tree_environ
@@ -19,25 +18,10 @@ from chaos.harness.local_cluster import LocalCluster, local_cluster
 from chaos.harness.processes import Program
 from chaos.harness.waiting import eventually
 from chaos.testbed.background_loop import HOST
-from chaos.testbed.llm_provider import Behavior, Provider
-from chaos.testbed.llm_provider.replies import Json
+from chaos.testbed.gather_service import ResearchProvider
+from chaos.testbed.llm_provider import Provider
 
 _START_SECONDS = 60
-_TOPICS = ("history", "causes", "measurements", "models", "disputes", "open questions")
-
-
-class ResearchProvider(Provider):
-    """A provider whose replies fit the example's three prompts."""
-
-    def behavior_for(self, body: Json, behavior: Behavior) -> Behavior:
-        task, _, question = body["input"].rpartition("\nQuestion: ")
-        if task.startswith("List"):
-            text = "\n".join(_TOPICS)
-        elif task.startswith("Write"):
-            text = f"A mock report on “{question}”, from {len(_TOPICS)} sources."
-        else:
-            text = f"Notes on “{task.partition(': ')[2]}”"
-        return replace(behavior, text=text, output_tokens=400)
 
 
 class Service:
@@ -53,12 +37,16 @@ class Service:
         port: int,
         cleanup: ExitStack,
         tree: Path = ROOT,
+        examples: Path | None = None,
     ) -> None:
-        """`environment` connects an SDK to the cluster. The example and its SDK come from `tree`."""
+        """`environment` connects an SDK to the cluster.
+
+        The SDK comes from `tree`, and so does the package `service` unless the directory `examples` holds another.
+        """
         self.environment = environment
         self.directory = directory
         self.logs: set[Path] = set()
-        self._examples = tree / "sdk/examples"
+        self._examples = examples or tree / "sdk/examples"
         self.url = f"http://{HOST}:{port}"
         self._port = port
         self._cleanup = cleanup

@@ -24,8 +24,9 @@ from chaos.harness.cluster import OPERATOR_KEY, Cluster
 from chaos.harness.ports import PortBlock
 from chaos.harness.processes import Program
 from chaos.harness.waiting import eventually
+from chaos.testbed.gather_service import ResearchProvider
 from chaos.testbed.llm_provider import Provider
-from chaos.testbed.service import ResearchProvider, Service, service
+from chaos.testbed.service import Service, service
 from runstate_statemachine.schema.log_entry import FEATURE_LEVEL
 from tests.integration.operations.test_upgrade import THIS, baseline, give, supported_levels
 from tests.integration.support.doc_examples import Block, blocks, reader, run

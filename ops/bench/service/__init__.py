@@ -1,1 +1,1 @@
-"""The cost of one request of the example service in sdk/examples/service."""
+"""The cost of one request of the service in chaos/testbed/gather_service."""

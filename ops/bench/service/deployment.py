@@ -1,4 +1,4 @@
-"""Run the example service without throttling, and send it requests as its page does."""
+"""Run the gather service without throttling, and send it requests as its page does."""
 
 import asyncio
 import json
@@ -17,7 +17,8 @@ from chaos.harness.local_cluster import LocalCluster, local_cluster
 from chaos.harness.ports import PortBlock
 from chaos.harness.processes import Program
 from chaos.harness.waiting import eventually
-from chaos.testbed.service import ResearchProvider, Service
+from chaos.testbed.gather_service import GATHER_SERVICE, ResearchProvider
+from chaos.testbed.service import Service
 from ops.bench.framework.load import UnexpectedResponse
 
 CUSTOMERS = 50
@@ -138,7 +139,7 @@ def deployment(nodes: int, options: Mapping[str, str] | None = None) -> Iterator
         # Otherwise chance would decide which node serves the reads and the streams.
         leader, directory = cluster.leader().url, cluster.data.parent
         environment = cluster.environment | {"RUNSTATE_BASE_URL": leader, "RUNSTATE_ENDPOINTS": leader}
-        service = Service(environment, directory, provider, block.ports[0], cleanup)
+        service = Service(environment, directory, provider, block.ports[0], cleanup, examples=GATHER_SERVICE)
         service.wrapper = ("ops.bench.service.counted", str(directory / _COUNTER))
         service.start_worker("worker")
         service.start_web()

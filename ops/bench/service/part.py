@@ -1,4 +1,4 @@
-"""Measure what a request of the example service costs the cluster, while it runs and after it has ended."""
+"""Measure what a request of the gather service costs the cluster, while it runs and after it has ended."""
 
 import time
 from dataclasses import dataclass

@@ -31,7 +31,7 @@ from runstate_api.cli.core.table import table
 
 REQUESTS = 5_000  # at a quarter of this, the space has reached its limit of events
 _PACE_MS = 2_000
-_SPAN_MAX_MS = 12 * 3_600_000  # the example's shared results last a day
+_SPAN_MAX_MS = 12 * 3_600_000  # the service's shared results last a day
 _EXPIRING_TABLES = ("holds", "idempotency", "idempotency_acknowledged", "reservations")
 _TIMEOUT_SECONDS = 600.0
 _READS = 3

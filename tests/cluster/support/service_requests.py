@@ -1,4 +1,4 @@
-"""The operations of requests to the example service (sdk/examples/service), and the records that they leave."""
+"""The operations of requests to the service in chaos/testbed/gather_service, and the records that they leave."""
 
 from __future__ import annotations
 

@@ -1,0 +1,1 @@
+"""A research service that is built from `once`, `gather` and `RetryLater`."""
