@@ -11,6 +11,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import replace
 from pathlib import Path
 
 from chaos.harness.builds import ROOT, tree_environ
@@ -18,10 +19,21 @@ from chaos.harness.local_cluster import LocalCluster, local_cluster
 from chaos.harness.processes import Program
 from chaos.harness.waiting import eventually
 from chaos.testbed.background_loop import HOST
-from chaos.testbed.gather_service import ResearchProvider
-from chaos.testbed.llm_provider import Provider
+from chaos.testbed.llm_provider import Behavior, Provider
+from chaos.testbed.llm_provider.replies import Json
 
 _START_SECONDS = 60
+TOPICS = ("history", "causes", "measurements", "disputes")
+
+
+class AgentProvider(Provider):
+    """A provider that plays the example's agents: the writer calls its tool once, and the reader takes notes."""
+
+    def behavior_for(self, body: Json, behavior: Behavior) -> Behavior:
+        prompt = body["input"][0]["content"]
+        text = f"A mock report on “{prompt}”." if body.get("tools") else f"Notes on: {prompt}"
+        topics = [f"{topic} for “{prompt}”" for topic in TOPICS]
+        return replace(behavior, text=text, tool_arguments={"topics": topics}, output_tokens=400)
 
 
 class Service:
@@ -83,10 +95,10 @@ class Service:
 
 
 @contextmanager
-def service(provider: Provider, port: int) -> Iterator[tuple[LocalCluster, Service]]:
+def service(provider: Provider, port: int, examples: Path | None = None) -> Iterator[tuple[LocalCluster, Service]]:
     """Start the provider and a cluster. On exit, stop them and all processes of the service."""
     with provider, local_cluster(3) as cluster, ExitStack() as cleanup:
-        yield cluster, Service(cluster.environment, cluster.data.parent, provider, port, cleanup)
+        yield cluster, Service(cluster.environment, cluster.data.parent, provider, port, cleanup, examples=examples)
 
 
 def _supervise(cluster: LocalCluster, running: Service) -> None:
@@ -120,7 +132,7 @@ def main() -> None:
     except OSError as error:
         sys.exit(f"cannot listen on port {port}: {error.strerror}. Choose another, as in `make service PORT=8001`.")
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    provider = ResearchProvider()
+    provider = AgentProvider()
     provider.configure(delay_seconds=2)
     with suppress(KeyboardInterrupt), service(provider, port) as (cluster, running):
         _supervise(cluster, running)

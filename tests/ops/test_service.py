@@ -1,449 +1,237 @@
-"""Drive the example service of sdk/examples/service as its customers do, through kills, deploys and an upgrade."""
+"""Drive the example service of sdk/examples/service as its customers do, through the incidents that its guide lists."""
 
-import asyncio
-import json
-import os
 import re
 import shutil
 import signal
-import subprocess
 import sys
-import time
 from collections import Counter
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from dataclasses import replace
 from decimal import Decimal
 
-import httpx
 import pytest
 
 import runstate.testing
 from chaos.harness.builds import ROOT, tree_environ
-from chaos.harness.cluster import OPERATOR_KEY, Cluster
 from chaos.harness.ports import PortBlock
 from chaos.harness.processes import Program
-from chaos.harness.waiting import eventually
-from chaos.testbed.gather_service import ResearchProvider
 from chaos.testbed.llm_provider import Provider
-from chaos.testbed.service import Service, service
-from runstate_statemachine.schema.log_entry import FEATURE_LEVEL
-from tests.integration.operations.test_upgrade import THIS, baseline, give, supported_levels
+from chaos.testbed.service import TOPICS, AgentProvider, service
 from tests.integration.support.doc_examples import Block, blocks, reader, run
-from tests.quiet import FAILOVER, MOCK_HOST, assert_quiet, showing_warnings
+from tests.ops.services import AT_CAP, Browser, Recording, charges, command, quiet, wait
+from tests.quiet import FAILOVER, MOCK_HOST
 
-PER_PARTITION = 4  # of the queue "steps"
-REQUEST_CAP = Decimal("0.50")
-CUSTOMER_CAP = Decimal("0.05")  # less than two reports
-RESERVATION_MAX = Decimal("0.01")
-AT_CAP = r"failed on attempt .*BudgetExceededError"
-MOVED = "once: .* in another directory"  # the bad deploy is an edited copy of the example
-BAD_DEPLOY_REQUESTS = int(os.environ.get("BAD_DEPLOY_REQUESTS", "10"))  # 200 take minutes at the example's rate limits
-# For each function of jobs.py, when it fails in the bad deploy. Of a request's six steps, three fail or are cancelled.
+CUSTOMERS = ("acme", "globex", "initech")
+EARLY, LATE = TOPICS[:2], TOPICS[2:]  # an incident strikes when a request has read the first, and is reading the others
+PROMPTS = {'instructions="Take': 'instructions="Briefly: take', 'instructions="Study': 'instructions="Briefly: study'}
 BUGS = {
-    "plan": "'/plan' in question.text",
-    "read": "'/read' in step.question.text and step.topic in ('history', 'models', 'disputes')",
-    "write_report": "'/write_report' in question.text",
+    "    article = ": "    if topic.startswith('causes') and '/bad' in topic: raise KeyError('secret')\n    article = ",
+    '    print(f"publishing': "    raise KeyError('secret')\n    print(f\"publishing",
+    "    concurrency=": "    backoff=runstate.Backoff(0.05, factor=1),\n    concurrency=",
 }
 
 
-class RecordingProvider(ResearchProvider):
-    """Records each prompt's outcome, and delays the responses that `holds` selects. A question is `CUSTOMER/ID`."""
+class RecordingProvider(Recording, AgentProvider):
+    """Names a call `(question, task)`. The task is `plan`, a topic or `write`. Calls that `fails` selects get a 503."""
 
     def __init__(self):
         super().__init__()
-        self.holds = lambda prompt: False
-        self.held, self.answered, self.abandoned = set(), Counter(), Counter()
+        self.fails = lambda call: False
+        self.failed, self.instructions = Counter(), {}
+
+    def name_of(self, body):
+        prompt = body["input"][0]["content"]
+        if body.get("tools"):
+            return prompt, "plan" if len(body["input"]) == 1 else "write"
+        topic, question = re.fullmatch(r"An article about (\w+) for “(.*)”", prompt).groups()
+        return question, topic
 
     def behavior_for(self, body, behavior):
-        question = body["input"].rpartition("Question: ")[2]
-        behavior = replace(super().behavior_for(body, behavior), payers=(question, question.partition("/")[0]))
-        if body["input"].startswith("List") and question.endswith("/endless"):
-            return replace(behavior, text="\n".join(f"topic {number}" for number in range(150)))
-        return behavior
+        call = self.name_of(body)
+        if self.fails(call):
+            self.failed[call] += 1
+            return replace(behavior, status=503)
+        self.instructions[call] = body["instructions"]
+        return replace(super().behavior_for(body, behavior), payers=[(*call, self.abandoned[call])])
 
-    async def generate(self, body, behavior):
-        prompt = body["input"]
-        try:
-            while self.holds(prompt):
-                self.held.add(prompt)
-                await asyncio.sleep(0.02)
-        except asyncio.CancelledError:
-            self.abandoned[prompt] += 1
-            raise
-        finally:
-            self.held.discard(prompt)
-        self.answered[prompt] += 1
+    def price_of_answers(self, prefix):
+        """Return the bill for the questions with this prefix, without the calls whose caller had died."""
+        return sum(self.bills[*call, self.abandoned[call]] for call in self.answered if call[0].startswith(prefix))
 
 
-class Customers:
-    """Does what the page does: retry each request, and reconnect a stream that ends early."""
-
+class Customers(Browser):
     def __init__(self, url):
-        self.http = httpx.Client(base_url=url, timeout=120, trust_env=False)
-        self.threads = ThreadPoolExecutor(64)
-        self.outcomes, self.progress = {}, {}
+        super().__init__(url)
+        self.questions = []
 
-    def send(self, method, question, suffix="", **options):
-        def accepted():
-            response = self.http.request(method, self.path(question) + suffix, **options)
-            assert response.status_code in (202, 503), response.text
-            return response.status_code == 202
+    def ask(self, request_id):
+        """Send a request for each customer, twice as a browser may, and return their questions."""
+        questions = [f"{name}/{request_id}" for name in CUSTOMERS]
+        for question in questions * 2:
+            self.send("PUT", question, json={"text": question})
+        self.questions += questions
+        return questions
 
-        eventually(accepted, within_seconds=60, what=f"{method} {question}")
+    def approve(self, questions):
+        for question in questions:
+            draft = self.send("GET", question)["draft"]
+            self.send("POST", question, "/approval", json={"text": f"{draft} Checked."})
 
-    def ask(self, question):
-        self.send("PUT", question, json={"text": question})
-        self.outcomes[question] = self.threads.submit(self.follow, question)
-
-    def approve(self, question):
-        self.send("POST", question, "/approval")
-
-    def path(self, question):
-        return "/customers/{}/requests/{}".format(*question.split("/"))
-
-    def follow(self, question, *, past_failures=False):
-        while not self.http.is_closed:
-            try:
-                with self.http.stream("GET", self.path(question) + "/events") as response:
-                    for line in response.iter_lines():
-                        if line.startswith("data: "):
-                            update = json.loads(line.removeprefix("data: "))
-                            if "text" in update:
-                                self.progress[question] = update["text"]
-                            elif not (past_failures and "failure" in update):
-                                return update
-            except httpx.TransportError:
-                pass
-            time.sleep(0.5)
-        return None
+    def wait_for(self, field, questions):
+        """Wait until the page of each question has the field, and return its values."""
+        return [wait(lambda one=one: self.send("GET", one).get(field), f"{one}: {field}") for one in questions]
 
 
-def wait(condition, what):
-    return eventually(condition, within_seconds=120, what=what)
-
-
-@contextmanager
-def quiet(running, *expected):
-    """Fail if a process of the service logs another warning during the block."""
-    running.environ = showing_warnings(running.environ)
-    before = {log: log.stat().st_size for log in running.logs}
-    yield
-    for log in running.logs:
-        assert_quiet(log.read_bytes()[before.get(log, 0) :].decode(errors="replace"), *expected)
-
-
-def command(running, *arguments):
-    line = [sys.executable, "-m", "runstate_api.cli", *arguments, "--json"]
-    done = subprocess.run(line, env=tree_environ() | running.environment, capture_output=True, check=False)
-    assert done.returncode == 0, done.stderr
-    return json.loads(done.stdout)
-
-
-def charges(running):
-    """Wait until all calls are settled, and return what each customer was charged."""
-
-    def settled_keys():
-        keys = command(running, "limits", "keys", "per-customer")
-        return all(Decimal(key["reserved"]) == 0 for key in keys) and keys
-
-    return {key["key"]: Decimal(key["spent"]) for key in wait(settled_keys, "all calls are settled")}
-
-
-@pytest.mark.timeout(600)
-def test_three_customers_through_a_worker_kill_a_redeploy_and_a_leader_kill():
-    provider = RecordingProvider()
-    large = [f"large/{number}" for number in range(12)]
-    capped = [f"capped/{number}" for number in range(3)]
-    expected = (AT_CAP, FAILOVER, "returning job .* to queue")
-
-    def count(task):
-        return sum(prompt.startswith(task) for prompt in list(provider.answered))
-
-    with PortBlock() as block, service(provider, block.ports[0]) as (cluster, running), quiet(running, *expected):
-        worker, web = running.start_worker("first"), running.start_web()
-        customers = Customers(running.url)
-        with customers.http:
-            # The large customer's backlog is stuck after three steps, and the small customer still gets a report.
-            provider.holds = lambda prompt: re.match("(?s)Take.*large/", prompt) and count("Take") >= 3
-            for question in large:
-                customers.ask(question)
-            wait(lambda: len(provider.held) == PER_PARTITION and count("List") == 10, "the backlog is stuck")
-            customers.ask("small/early")
-            wait(lambda: customers.progress.get("small/early") == "Waiting for approval", "the notes are taken")
-            customers.approve("small/early")
-            assert "small/early" in customers.outcomes["small/early"].result(120)["report"]
-
-            # The worker is killed with ten plans and some steps finished, and four paid calls in progress.
-            interrupted = set(provider.held)
-            assert len(interrupted) == PER_PARTITION
-            worker.kill()
-            wait(lambda: not provider.held, "the provider notices")
-            worker = running.start_worker("second")
-            command(running, "limits", "set", "per-customer", "--key", "capped", "--limit", str(CUSTOMER_CAP))
-            for question in (*capped, "large/endless", large[0]):  # the last is a retried web request
-                customers.ask(question)
-
-            # The redeploy replaces the worker while it has calls in progress, and the front end with its streams open.
-            wait(lambda: len(provider.held) == PER_PARTITION, "the leases expire")
-            replacement = running.start_worker("third")
-            worker.send(signal.SIGTERM)
-            wait(lambda: "is stopping" in worker.output(), worker.log_tail)
-            provider.holds = lambda prompt: prompt.startswith("Write")
-            web.terminate()
-            running.start_web("new web")
-            assert worker.wait(60) == 0, worker.log_tail()
-
-            # The leader is killed while reports are being written.
-            customers.ask("small/late")
-            for question in (*large, *capped, "small/late"):
-                customers.approve(question)
-            wait(lambda: len(provider.held) >= 3, "reports are being written")
-            cluster.kill_leader()
-            provider.holds = lambda prompt: False
-            outcomes = {question: outcome.result(180) for question, outcome in customers.outcomes.items()}
-
-            assert customers.http.get("/customers/small/requests/0/events").status_code == 404
-            assert replacement.terminate() == 0, replacement.log_tail()
-
-        charged = charges(running)
-
-    for question in (*large, "small/late"):
-        assert question in outcomes[question].get("report", ""), outcomes[question]
-
-    # Only calls that were still in progress are repeated.
-    assert set(provider.answered.values()) == {1}
-    assert interrupted <= set(provider.abandoned) & set(provider.answered)
-    assert not [prompt for prompt in set(provider.abandoned) - interrupted if not re.search("capped|endless", prompt)]
-
-    # Each cap was reached, and held.
-    assert outcomes["large/endless"] == {"failure": "The request has reached its spending limit."}
-    assert REQUEST_CAP - 10 * RESERVATION_MAX < provider.bills["large/endless"] <= REQUEST_CAP
-    assert sum(outcomes[question] == {"failure": "The account capped needs a top-up."} for question in capped) >= 2
-    assert 0 < provider.bills["capped"] <= charged["capped"] <= CUSTOMER_CAP
-
-    # A call that ended without a response is charged its reservation, and every other call its price.
-    assert charged["small"] == provider.bills["small"]
-    assert 0 < charged["large"] - provider.bills["large"] < provider.abandoned.total() * RESERVATION_MAX
-
-
-@pytest.mark.timeout(600)
-def test_the_released_service_keeps_running_while_its_cluster_is_upgraded_and_raised(tmp_path):
-    released, names = baseline(3), ("acme", "globex")
-    with RecordingProvider() as provider, Cluster(tmp_path) as cluster, PortBlock() as block, ExitStack() as cleanup:
-        for node in cluster.nodes:
-            node.tree, node.command = released
-        environment = cluster.start().space().environ() | {"RUNSTATE_OPERATOR_KEY": OPERATOR_KEY}
-        wait(lambda: supported_levels(cluster) == [3] * 3, "three released nodes")
-        running = Service(environment, tmp_path, provider, block.ports[0], cleanup, released.tree)
-        cluster.programs += [running.start_worker("worker"), running.start_web()]
-        customers = Customers(running.url)
-        cleanup.enter_context(customers.http)
-
-        @contextmanager
-        def requests_in_progress(request_id):
-            """Give each customer paid calls in progress and queued steps. Earlier requests wait for approval."""
-            questions = [f"{name}/{request_id}" for name in names]
-            provider.holds = lambda prompt: prompt.startswith("Take")
-            for question in questions:
-                customers.ask(question)
-            wait(lambda: len(provider.held) == len(names) * PER_PARTITION, "steps are running")
-            yield
-            provider.holds = lambda prompt: False
-            wait(lambda: {*map(customers.progress.get, questions)} == {"Waiting for approval"}, "the notes are taken")
-
-        for node in [*cluster.followers(), cluster.leader()]:
-            with requests_in_progress(node.id):
-                give(cluster, node, THIS)
-        with requests_in_progress("raise"):
-            wait(lambda: supported_levels(cluster) == [FEATURE_LEVEL] * 3, "three upgraded nodes")
-            assert command(running, "cluster", "feature-level")["featureLevel"] == 3
-            assert command(running, "cluster", "feature-level", str(FEATURE_LEVEL))["featureLevel"] == FEATURE_LEVEL
-        customers.ask("acme/afterwards")
-        for question, outcome in customers.outcomes.items():
-            customers.approve(question)
-            assert question in outcome.result(120).get("report", ""), outcome.result()
-
-        assert charges(running) == {name: provider.bills[name] for name in names}
-        assert set(provider.answered.values()) == {1}
-        assert not provider.abandoned
-        assert len(set(cluster.digests().values())) == 1
-
-
-@pytest.fixture(scope="module")
-def deployment():
-    """A cluster and a front end without workers. Each test has its own customers, and leaves no failed job."""
-    provider = RecordingProvider()
-    with PortBlock() as block, service(provider, block.ports[0]) as (_, running):
-        with quiet(running):
-            running.start_web()
-        customers = Customers(running.url)
-        with customers.http:
-            yield provider, running, customers
-
-
-@contextmanager
-def serving(running, name, examples=None, warns=()):
-    with quiet(running, *warns):
-        program = running.start_worker(name, examples)
-        try:
-            yield
-        finally:
-            program.terminate()
-
-
-def with_bugs(directory):
-    """Copy the example into the directory, and make the functions of `BUGS` fail before their paid call."""
+def edited(directory, edits):
+    """Copy the example into the directory, and edit its jobs.py."""
     jobs = shutil.copytree(ROOT / "sdk/examples/service", directory / "service") / "jobs.py"
-    text = jobs.read_text().replace("concurrency=", "backoff=0.1, concurrency=")  # the default takes 15 seconds
-    for name, condition in BUGS.items():
-        text, count = re.subn(rf"async def {name}\(.*\n", rf"\g<0>    if {condition}: raise KeyError('secret')\n", text)
-        assert count == 1, name
+    text = jobs.read_text()
+    for old, new in edits.items():
+        assert text.count(old) == 1, old
+        text = text.replace(old, new)
     jobs.write_text(text)
     return directory
 
 
-def failed_requests(running, *filters):
-    """Return the questions of the failed requests that can be retried."""
-    rows = command(running, "failed", "--queue=research", "--limit=1000", *filters)
-    return {row["runKey"] for row in rows if row["retryable"]}
+@pytest.mark.timeout(900)
+def test_every_request_of_three_customers_finishes_through_six_incidents_and_is_paid_once(tmp_path):
+    provider, second_version = RecordingProvider(), edited(tmp_path / "second", PROMPTS)
+
+    def spending():
+        rows = command(running, "spending", "--by=tag:customer", "--budget=per-customer")
+        return {row["name"]: row for row in rows}
+
+    def has_read_early_topics(question):
+        steps = customers.send("GET", question)["steps"]
+        return sum((step["name"], step["state"]) == ("read", "succeeded") for step in steps) == len(EARLY)
+
+    @contextmanager
+    def requests_in_progress(request_id, *warns):
+        """Run the block while each customer has finished steps and open calls. Earlier requests wait for approval."""
+        with quiet(running, *warns):
+            provider.holds = lambda call: call[1] in LATE
+            questions = customers.ask(request_id)
+            wait(lambda: len(provider.held) == len(CUSTOMERS) * len(LATE), "the late topics are being read")
+            wait(lambda: all(map(has_read_early_topics, questions)), "the early topics are recorded")
+            yield questions
+            provider.holds = lambda call: False
+            customers.wait_for("draft", questions)
+
+    with PortBlock() as block, service(provider, block.ports[0]) as (cluster, running):
+        with quiet(running):
+            worker, _ = running.start_worker("first"), running.start_web()
+        customers = Customers(running.url)
+        with customers.http:
+            with requests_in_progress("kill") as killed:
+                interrupted = set(provider.held)
+                worker.kill()
+                wait(lambda: not provider.held, "the provider notices")
+                worker = running.start_worker("restarted")
+
+            with requests_in_progress("deploy") as deployed:
+                old, worker = worker, running.start_worker("edited", second_version)
+                old.send(signal.SIGTERM)
+                wait(lambda: "is stopping" in old.output(), old.log_tail)
+            assert old.wait(60) == 0, old.log_tail()
+            for question in deployed:
+                assert [provider.instructions[question, task][:5] for task in ("plan", "write")] == ["Study", "Brief"]
+
+            with requests_in_progress("failover", FAILOVER):
+                cluster.kill_leader()
+
+            with quiet(running, FAILOVER, "failed on attempt .*503"):
+                provider.fails = lambda call: call[1] in LATE
+                questions = customers.ask("outage")
+                calls = [(question, topic) for question in questions for topic in LATE]
+                wait(lambda: all(provider.failed[call] > 3 for call in calls), "the client's own retries are used up")
+                provider.fails = lambda call: False
+                customers.wait_for("draft", questions)
+
+            # New requests fail in one of their parallel steps, and approved ones in their last step.
+            with quiet(running, "KeyError: 'secret'"):
+                assert worker.terminate() == 0, worker.log_tail()
+                worker = running.start_worker("bad", edited(tmp_path / "bad", PROMPTS | BUGS))
+                questions = customers.ask("bad")
+                customers.approve(killed)
+                assert set(customers.wait_for("failure", questions + killed)) == {"Something went wrong."}
+                assert worker.terminate() == 0, worker.log_tail()
+            with quiet(running):
+                worker = running.start_worker("fixed", second_version)
+                assert command(running, "retry", "--all") == {"changed": 2 * len(CUSTOMERS), "skipped": 0}
+                customers.wait_for("draft", questions)
+                customers.wait_for("report", killed)
+
+            with quiet(running, AT_CAP):
+                cap = charges(running)["acme"] + Decimal("0.015")  # covers the plan and two topics
+                command(running, "limits", "set", "per-customer", "--key=acme", f"--limit={cap}")
+                capped, *others = customers.ask("cap")
+                assert customers.wait_for("failure", [capped]) == ["The account acme needs a top-up."]
+                assert has_read_early_topics(capped)
+                assert charges(running)["acme"] <= cap
+                customers.wait_for("draft", others)
+            with quiet(running):
+                command(running, "limits", "set", "per-customer", "--key=acme", "--limit=100")
+                assert [customers.http.post(f"/customers/{name}/retry").json() for name in CUSTOMERS[::-1]] == [0, 0, 1]
+                customers.wait_for("draft", [capped])
+                customers.approve(question for question in customers.questions if question not in killed)
+                reports = customers.wait_for("report", customers.questions)
+
+            pages = {question: customers.send("GET", question) for question in customers.questions}
+            assert customers.http.get("/customers/umbrella/requests/cap").status_code == 404
+            assert worker.terminate() == 0, worker.log_tail()
+
+        charged, estimated = charges(running), {name: Decimal(row["estimated"]) for name, row in spending().items()}
+        published = re.findall(r"publishing '(.*)'", "".join(log.read_text() for log in running.logs))
+        assert command(running, "failed") == []
+        assert [row["name"] for row in command(running, "runs")] == ["research-service"]  # the others have ended
+
+    # Every request was published once, with its reviewer's edit. Only the killed worker's open calls were repeated.
+    assert reports == [f"A mock report on “{question}”. Checked." for question in pages]
+    assert sorted(published) == sorted(reports)
+    assert provider.answered == {(question, task): 1 for question in pages for task in ("plan", *TOPICS, "write")}
+    assert provider.abandoned == dict.fromkeys(interrupted, 1)
+
+    # Those calls are the estimates, and cover their part of the bill. The rest is exact.
+    for name in CUSTOMERS:
+        assert charged[name] - estimated[name] == provider.price_of_answers(name)
+    assert provider.bill <= sum(charged.values())
+    for question, page in pages.items():
+        unanswered = estimated[question.partition("/")[0]] if question in killed else 0
+        assert Decimal(page["cost"]) == provider.price_of_answers(question) + unanswered
+        assert Counter(step["name"] for step in page["steps"] if step["state"] == "succeeded") == {
+            "gpt-4o": len(TOPICS) + 2,
+            "read": len(TOPICS),
+            "approval": 1,
+            "publish": 1,
+        }
 
 
-def assert_each_call_was_paid_once(provider, running, questions):
-    answered = {prompt: count for prompt, count in provider.answered.items() if prompt.endswith(tuple(questions))}
-    assert Counter(answered.values()) == {1: 8 * len(questions)}  # a plan, six steps and a report
-    names, charged = {question.partition("/")[0] for question in questions}, charges(running)
-    assert {name: charged[name] for name in names} == {name: provider.bills[name] for name in names}
-
-
-@contextmanager
-def retry_by_command(running, _):
-    yield lambda: command(running, "retry", "--all")
-
-
-@contextmanager
-def retry_in_console(running, watched_path):
-    """Also keep a customer's page open, from the failure to the report."""
-    from playwright.sync_api import expect, sync_playwright
-
-    from tests.console.screen import browser_path, launch, screen
-
-    if browser_path() is None:
-        pytest.skip("no Chromium here; on Debian: apt-get install chromium")
-    node = running.environment["RUNSTATE_ENDPOINTS"].split(",")[0]
-    with sync_playwright() as playwright, launch(playwright) as browser, screen(browser, node) as console:
-        page = browser.new_page()
-
-        def retry():
-            page.goto(f"{running.url}/#{watched_path}")
-            expect(page.locator("#progress")).to_have_text("Something went wrong.")
-            console.sign_in(running.environment["RUNSTATE_API_KEY"])
-            console.button("Retry all…").click()
-            console.dialog_button("Retry all").click()
-            console.expect_toast("jobs retried.")
-
-        yield retry
-        expect(page.locator("#report")).to_contain_text("A mock report")
-
-
-@pytest.mark.timeout(1200)
-@pytest.mark.parametrize("remedy", [retry_by_command, retry_in_console])
-def test_one_retry_finishes_every_request_that_a_bad_deploy_failed(deployment, remedy, tmp_path):
-    provider, running, customers = deployment
-    causes = ("read", "plan", "read", "write_report")
-    questions = [f"{remedy.__name__}{n % 3}/{causes[n % 4]}-{n}" for n in range(BAD_DEPLOY_REQUESTS)]
-    watched, seconds = questions[::5], 120 + 3 * len(questions)
-
-    with remedy(running, customers.path(watched[0])) as retry:
-        with serving(running, "bad deploy", with_bugs(tmp_path), warns=["KeyError: 'secret'", MOVED]):
-            for question in questions:
-                customers.send("PUT", question, json={"text": question})
-                if "write_report" in question:
-                    customers.approve(question)
-            for outcome in customers.threads.map(customers.follow, watched, timeout=seconds):
-                assert outcome == {"failure": "Something went wrong."}
-            eventually(lambda: failed_requests(running) == {*questions}, within_seconds=seconds, what="all have failed")
-
-        with serving(running, "fix", warns=[MOVED]):
-            still_open = [customers.threads.submit(customers.follow, one, past_failures=True) for one in watched]
-            retry()
-            # The service has stored only the ID of each request's first job.
-            eventually(
-                lambda: customers.progress.get(watched[0]) == "Waiting for approval",
-                within_seconds=seconds,
-                what="the retry's events arrive",
-            )
-            for question in questions:
-                customers.approve(question)
-            outcomes = list(customers.threads.map(customers.follow, questions, timeout=seconds))
-
-        for question, outcome in zip(questions, outcomes, strict=True):
-            assert f"“{question}”" in outcome.get("report", ""), (question, outcome)
-        assert [stream.result(60) for stream in still_open] == outcomes[::5]
-    assert command(running, "failed") == []
-    assert_each_call_was_paid_once(provider, running, questions)
-
-
-@pytest.mark.timeout(600)
-def test_a_top_up_and_a_retry_finish_only_that_customers_requests(deployment):
-    provider, running, customers = deployment
-    limits = {"acme": "0.02", "globex": "0"}  # reached in a step, and in the plan
-    questions = ["acme/1", "acme/2", "globex/1"]
-
-    def set_limit(name, limit):
-        command(running, "limits", "set", "per-customer", "--key", name, "--limit", limit)
-
-    with serving(running, "top-up", warns=[AT_CAP]):
-        customers.ask("initech/1")  # the first call creates the budget
-        wait(lambda: customers.progress.get("initech/1") == "Waiting for approval", "the notes are taken")
-        for name, limit in limits.items():
-            set_limit(name, limit)
-        for question in questions:
-            customers.ask(question)
-            customers.approve(question)
-        for question in questions:
-            expected = f"The account {question.partition('/')[0]} needs a top-up."
-            assert customers.outcomes[question].result(120) == {"failure": expected}
-
-        set_limit("acme", "1")
-        assert customers.http.post("/customers/acme/retry").json() == 2
-        assert all("report" in customers.follow(question) for question in questions[:2])
-        assert failed_requests(running) == failed_requests(running, "--tag=customer=globex") == {"globex/1"}
-
-        set_limit("globex", "1")
-        assert command(running, "retry", "--all", "--tag=customer=globex") == {"changed": 1, "skipped": 0}
-        assert "report" in customers.follow("globex/1")
-    assert command(running, "failed") == []
-    assert_each_call_was_paid_once(provider, running, questions)
-
-
-def test_readme_service_repeats_no_call_for_a_retried_request(tmp_path):
-    (shown,) = (block for block in blocks(ROOT / "README.md") if "def handle(" in block.text)
+def test_readme_agent_refunds_once_and_pays_once_although_its_handler_restarts(tmp_path):
+    (shown,) = (block for block in blocks(ROOT / "README.md") if "durable=True" in block.text)
     main = """
 async def main():
     worker = asyncio.create_task(runstate.aserve())
-    for _ in range(2):
-        print(await handle("acme", "1", ["tides", "moon"]))
+    job = await support.asend("Refund order 17")
+    while (await job.astatus()).state != "delayed":
+        await asyncio.sleep(0.05)
+    await job.asend("approval:17", {"amount": 12})
+    print(await job.aresult())
     await runstate.afinish()
     await worker
-    await llm.close()
+    await provider.client.close()
 
 asyncio.run(main())
 """
     with runstate.testing.server() as server, Provider() as provider:
-        provider.configure(text="notes")
+        provider.configure(tool_arguments={"order": "17"})
         environ = reader({**server.environ(), "OPENAI_BASE_URL": f"{provider.url}/v1", "OPENAI_API_KEY": "mock"}, "app")
-        run(
-            [Block("python", f"import asyncio\n{shown.text}{main}", "['notes', 'notes']\n" * 2)],
-            environ,
-            tmp_path,
-            warns=[MOCK_HOST],
-        )
+        program = Block("python", f"import asyncio\n{shown.text}{main}", "refunding 12 for order 17\nrefunded 12")
+        run([program], environ, tmp_path, warns=[MOCK_HOST])
     assert len(provider.requests) == 2
 
 
-def test_page_of_make_service_follows_approves_and_cancels_requests(tmp_path):
-    from playwright.sync_api import sync_playwright
+def test_page_of_make_service_shows_steps_and_cost_and_approves_and_cancels_requests(tmp_path):
+    from playwright.sync_api import expect, sync_playwright
 
     from tests.console.screen import browser_path, launch
 
@@ -458,10 +246,17 @@ def test_page_of_make_service_follows_approves_and_cancels_requests(tmp_path):
             page.set_default_timeout(60_000)
             page.goto(url)
             page.click("text=Ask")
-            page.wait_for_selector("text=Waiting for approval")
+            page.wait_for_selector("text=Edit and approve the draft")
             page.reload()
+            expect(page.locator("#report")).to_have_value("A mock report on “What causes tides?”.")
+            expect(page.locator("#steps li", has_text="step read: succeeded")).to_have_count(len(TOPICS))
+            expect(page.locator("#cost")).to_have_text(re.compile(r"Cost so far: \$0\.02\d+"))
+            page.fill("#report", "The moon.")
+            with page.expect_response("**/requests/*"):  # a refresh keeps the edit
+                pass
             page.click("#approve")
-            page.wait_for_selector("text=A mock report on “What causes tides?”")
+            page.wait_for_selector("text=Published")
+            expect(page.locator("#report")).to_have_value("The moon.")
             page.click("text=Ask")
             page.click("#cancel")
             page.wait_for_selector("text=The request was cancelled.")

@@ -11,11 +11,11 @@ import pytest
 from chaos.harness.local_cluster import local_cluster
 from chaos.harness.ports import PortBlock
 from chaos.harness.waiting import eventually
-from chaos.testbed.gather_service import ResearchProvider
-from chaos.testbed.service import Service
+from chaos.testbed.service import AgentProvider, Service
 from ops.grafana.dashboards import WORK
 from tests.integration.support.prometheus import EVERY_SECOND, Prometheus, needs_prometheus
-from tests.ops.test_service import Customers, command, with_bugs
+from tests.ops.services import Browser, command
+from tests.ops.test_service import BUGS, edited
 
 SHORTENED = {"config": EVERY_SECOND, "rules": {r"for: \d+m": "for: 0m", r"(unpolled_seconds\)) > 30": r"\1 > 0"}}
 EDITS = {"config": {}} if os.environ.get("UNCHANGED_RULES") else SHORTENED
@@ -25,10 +25,10 @@ PANELS = {panel.title: panel for row in WORK.rows.values() for panel in row}
 @needs_prometheus
 @pytest.mark.timeout(900)
 def test_no_worker_a_failing_step_and_a_customer_at_its_cap_each_have_an_alert_and_a_panel(tmp_path):
-    with PortBlock() as block, ResearchProvider() as provider, local_cluster(1) as cluster, ExitStack() as cleanup:
+    with PortBlock() as block, AgentProvider() as provider, local_cluster(1) as cluster, ExitStack() as cleanup:
         running = Service(cluster.environment, tmp_path, provider, block.ports[0], cleanup)
         prometheus = Prometheus(tmp_path / "prometheus", [node.url for node in cluster.nodes], block.ports[1], **EDITS)
-        customers = Customers(running.url)
+        customers = Browser(running.url)
 
         def firing():
             return {alert["labels"]["alertname"] for alert in prometheus.firing()}
@@ -41,11 +41,11 @@ def test_no_worker_a_failing_step_and_a_customer_at_its_cap_each_have_an_alert_a
         with closing(prometheus.program), customers.http:
             running.start_web()
             prometheus.wait_ready()
-            customers.send("PUT", "acme/read", json={"text": "acme/read"})
+            customers.send("PUT", "acme/bad", json={"text": "acme/bad"})
             expect("RunstateNoWorker", "Time without a worker")
             assert not firing() & {"RunstateJobsFailed", "RunstateCapReached"}
 
-            running.start_worker("bad deploy", with_bugs(tmp_path))
+            running.start_worker("bad deploy", edited(tmp_path / "bad", BUGS))
             expect("RunstateJobsFailed", "Failed jobs")
             eventually(lambda: "RunstateNoWorker" not in firing(), within_seconds=60, what="the worker is noticed")
             assert "RunstateCapReached" not in firing()

@@ -1,24 +1,27 @@
 """The service's front end. Run it with `uvicorn service.web:app`."""
 
-from collections.abc import AsyncIterator
+import os
+import sqlite3
+from contextlib import suppress
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 from fastapi import Body, Depends, FastAPI, HTTPException, Request
 from fastapi.responses import FileResponse, JSONResponse
-from fastapi.sse import EventSourceResponse
 
 import runstate
 
-from .database import query
 from .jobs import Question, research
 
-app = FastAPI()
+app, cluster = FastAPI(), runstate.AsyncRunstate()
+db = sqlite3.connect(os.environ.get("SERVICE_DATABASE", "service.db"), isolation_level=None)
+db.execute("CREATE TABLE IF NOT EXISTS requests (customer, id, run, job, PRIMARY KEY (customer, id))")
 REQUEST = "/customers/{customer}/requests/{id}"  # a real service takes the customer from its login
 STATUSES = {  # after any other error of the SDK, the client should retry
     runstate.ConfigError: 400,
     runstate.ValidationError: 400,
     runstate.NotFoundError: 404,
+    runstate.ConflictError: 409,
     runstate.ResultTooLargeError: 413,
 }
 CAPS: dict[str | None, str] = {
@@ -27,65 +30,58 @@ CAPS: dict[str | None, str] = {
 }
 
 
-async def find(customer: str, id: str) -> tuple[runstate.Runstate, runstate.Job[str]]:
-    if not (row := query("SELECT run, job FROM requests WHERE customer = ? AND id = ?", customer, id)):
-        raise HTTPException(404, "no such request")
-    job = research.job(row[1])
-    await job.astatus()  # raises NotFoundError once the request has been purged
-    return runstate.run(id=row[0]), job
-
-
-Found = Annotated[tuple[runstate.Runstate, runstate.Job[str]], Depends(find)]
-
-
-@app.get("/")
-def page() -> FileResponse:
-    return FileResponse(Path(__file__).with_name("page.html"))
-
-
 @app.put(REQUEST, status_code=202)
 async def submit(customer: str, id: str, text: Annotated[str, Body(embed=True, max_length=2000)]) -> None:
     request = runstate.child("research", key=f"{customer}/{id}", tags={"customer": customer}, deadline="7d")
     with runstate.use(request):
         job = await research.asend(Question(customer=customer, text=text))
-    query("INSERT OR IGNORE INTO requests VALUES (?, ?, ?, ?, 0)", customer, id, await request.arun_id(), job.id)
+    db.execute("INSERT OR IGNORE INTO requests VALUES (?, ?, ?, ?)", (customer, id, await request.arun_id(), job.id))
 
 
-@app.get(REQUEST + "/events", response_class=EventSourceResponse)
-async def follow(found: Found) -> AsyncIterator[dict[str, str]]:
-    request, job = found
-    if (await job.astatus()).state != "failed":
-        async for event in job.aevents():
-            yield event.data
+async def find(customer: str, id: str) -> tuple[str, runstate.Job[str]]:
+    if row := db.execute("SELECT run, job FROM requests WHERE customer = ? AND id = ?", (customer, id)).fetchone():
+        return row[0], research.job(row[1])
+    raise HTTPException(404, "no such request")
+
+
+Found = Annotated[tuple[str, runstate.Job[str]], Depends(find)]
+
+
+@app.get(REQUEST)
+async def show(found: Found) -> dict[str, Any]:
+    run, job = found
+    status = await job.astatus()
+    view = {"steps": await job.asteps(), "draft": status.event and status.event.data["text"], "cost": "0"}
+    with suppress(runstate.NotFoundError):  # the service's first model call creates the budget
+        view["cost"] = (await cluster.scope(run).budget("per-request").status(key=run))["spent"]
     try:
-        report = await job.aresult(timeout=0)
+        return {**view, "report": await job.aresult(timeout=0)}
     except runstate.TimeoutError:
-        return  # it has just been retried, and the browser reconnects
+        return view
     except runstate.StoppedError:
-        yield {"error": "The request was cancelled."}
+        return {**view, "error": "The request was cancelled."}
     except runstate.TaskFailedError as error:
-        yield {"failure": CAPS.get(error.budget, "Something went wrong.").format(key=error.key)}
-    else:
-        await request.afinish()  # only after a success, because a finished run cannot be retried
-        yield {"report": report}
+        return {**view, "failure": CAPS.get(error.budget, "Something went wrong.").format(key=error.key)}
 
 
 @app.post(REQUEST + "/approval", status_code=202)
-async def approve(found: Found) -> None:
-    request, job = found
-    query("UPDATE requests SET approved = 1 WHERE run = ?", await request.arun_id())
-    await job.awake()
+async def approve(found: Found, text: Annotated[str, Body(embed=True, max_length=10_000)]) -> None:
+    await found[1].asend("approval", text)
 
 
 @app.delete(REQUEST, status_code=202)
 async def cancel(found: Found) -> None:
-    request, _ = found
-    await request.astop()
+    await runstate.run(id=found[0]).astop()
 
 
 @app.post("/customers/{customer}/retry", status_code=202)  # call it after a top-up
 async def retry(customer: str) -> int:
     return await research.aretry_failed(tag=f"customer={customer}")
+
+
+@app.get("/")
+def page() -> FileResponse:
+    return FileResponse(Path(__file__).with_name("page.html"))
 
 
 @app.exception_handler(runstate.RunstateError)
