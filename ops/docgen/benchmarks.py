@@ -45,12 +45,12 @@ def readme() -> str:
     if not results:
         return markdown.replace_block(README, _NOT_MEASURED, _README_MARKERS)
     rows = [
-        (figure.label, tables.amount(figure.value, figure.unit), _peer_values(figure))
+        (figure.label, tables.amount(figure.value, figure.unit), _speedups(figure))
         for result in results
         for figure in result.figures
         if figure.headline
     ]
-    table = markdown.table(("Measurement", "runstate", "Compared with"), rows)
+    table = markdown.table(("Measurement", "runstate", "Its speed relative to others"), rows)
     machines = " or ".join(dict.fromkeys(_machine(result.about) for result in results))
     return markdown.replace_block(
         README, "\n".join([*table, "", _wrap(f"Measured on {machines}. {_CAVEATS}")]), _README_MARKERS
@@ -107,10 +107,9 @@ def _machine(about: About) -> str:
     return f"{about.cores} cores ({about.processor}) with Python {about.python.split()[0]}"
 
 
-def _peer_values(figure: Figure) -> str:
-    return "; ".join(
-        f"{peer.name}: {tables.amount(statistics.median(peer.values), figure.unit)}" for peer in figure.peers
-    )
+def _speedups(figure: Figure) -> str:
+    """Return the ratios of the rounds. The quotient of two medians would disagree with the benchmark page."""
+    return "; ".join(f"{tables.amount(figure.speedup(peer), '')} × {peer.name}" for peer in figure.peers)
 
 
 def _wrap(text: str) -> str:
