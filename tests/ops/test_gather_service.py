@@ -1,13 +1,10 @@
 """A service without durable jobs keeps working through kills, deploys and an upgrade."""
 
-import asyncio
 import json
 import os
 import re
 import shutil
 import signal
-import subprocess
-import sys
 import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
@@ -18,20 +15,15 @@ from decimal import Decimal
 import httpx
 import pytest
 
-import runstate.testing
-from chaos.harness.builds import ROOT, tree_environ
 from chaos.harness.cluster import OPERATOR_KEY, Cluster
 from chaos.harness.ports import PortBlock
-from chaos.harness.processes import Program
 from chaos.harness.waiting import eventually
 from chaos.testbed.gather_service import GATHER_SERVICE, ResearchProvider
-from chaos.testbed.llm_provider import Provider
 from chaos.testbed.service import Service, service
 from runstate_statemachine.schema.log_entry import FEATURE_LEVEL
 from tests.integration.operations.test_upgrade import THIS, baseline, give, supported_levels
-from tests.integration.support.doc_examples import Block, blocks, reader, run
 from tests.ops.services import AT_CAP, Browser, Recording, charges, command, quiet, serving, wait
-from tests.quiet import FAILOVER, MOCK_HOST, assert_quiet, showing_warnings
+from tests.quiet import FAILOVER
 
 PER_PARTITION = 4  # of the queue "steps"
 REQUEST_CAP = Decimal("0.50")
