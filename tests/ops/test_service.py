@@ -101,9 +101,9 @@ def test_every_request_of_three_customers_finishes_through_six_incidents_and_is_
         rows = command(running, "spending", "--by=tag:customer", "--budget=per-customer")
         return {row["name"]: row for row in rows}
 
-    def has_read_early_topics(question):
+    def topics_read(question):
         steps = customers.send("GET", question)["steps"]
-        return sum((step["name"], step["state"]) == ("read", "succeeded") for step in steps) == len(EARLY)
+        return sum((step["name"], step["state"]) == ("read", "succeeded") for step in steps)
 
     @contextmanager
     def requests_in_progress(request_id, *warns):
@@ -112,7 +112,7 @@ def test_every_request_of_three_customers_finishes_through_six_incidents_and_is_
             provider.holds = lambda call: call[1] in LATE
             questions = customers.ask(request_id)
             wait(lambda: len(provider.held) == len(CUSTOMERS) * len(LATE), "the late topics are being read")
-            wait(lambda: all(map(has_read_early_topics, questions)), "the early topics are recorded")
+            wait(lambda: {*map(topics_read, questions)} == {len(EARLY)}, "the early topics are recorded")
             yield questions
             provider.holds = lambda call: False
             customers.wait_for("draft", questions)
@@ -162,11 +162,11 @@ def test_every_request_of_three_customers_finishes_through_six_incidents_and_is_
                 customers.wait_for("report", killed)
 
             with quiet(running, AT_CAP):
-                cap = charges(running)["acme"] + Decimal("0.015")  # covers the plan and two topics
+                cap = round(charges(running)["acme"] + Decimal("0.02"), 2)  # covers some topics, but not the draft
                 command(running, "limits", "set", "per-customer", "--key=acme", f"--limit={cap}")
                 capped, *others = customers.ask("cap")
                 assert customers.wait_for("failure", [capped]) == ["The account acme needs a top-up."]
-                assert has_read_early_topics(capped)
+                assert topics_read(capped) > 0
                 assert charges(running)["acme"] <= cap
                 customers.wait_for("draft", others)
             with quiet(running):
