@@ -188,11 +188,12 @@ def test_a_durable_agent_waits_for_approval_in_a_tool_and_pays_once(recipe, prov
 
 
 @pytest.mark.parametrize(("framework", "api"), [each for each in MODELS if each[1] == "responses"])
-def test_retry_later_in_a_tool_reaches_the_handler_of_any_job(run, provider, monkeypatch) -> None:
-    def postpone(*_):
-        raise runstate.RetryLater("3d")
+@pytest.mark.parametrize("error", [runstate.RetryLater, KeyError])
+def test_an_error_in_a_tool_reaches_the_handler_of_any_job(run, provider, monkeypatch, error) -> None:
+    def fail(*_):
+        raise error("3d")
 
-    monkeypatch.setitem(vars(sys.modules["recipe"]), "print", postpone)  # which the tool calls
-    with pytest.raises(runstate.RetryLater):
+    monkeypatch.setitem(vars(sys.modules["recipe"]), "print", fail)  # which the tool calls
+    with pytest.raises(error):
         run("async")
     assert len(provider.requests) == 1

@@ -52,12 +52,16 @@ def test_examples_print_the_answer_and_are_charged_the_bill(tmp_path: Path) -> N
         assert Decimal(rs.scope(rs.run_id()).budget("openai").status()["spent"]) == provider.bill > 0
 
 
-def test_ai_sdk_recipe_passes_retry_later_on_in_a_job_that_is_not_durable(tmp_path):
+@pytest.mark.parametrize(
+    ("options", "error"), [("attempts: 1", "RetryLater(0)"), ("durable: true, backoff: 0", "TypeError('bug')")]
+)
+def test_ai_sdk_recipe_passes_the_error_of_a_tool_on_to_its_job(tmp_path, options, error):
     (block,) = (block for block in blocks(DOCS / "frameworks.md") if block.note == NOTE)
     block.text = (
-        block.text.replace("{ durable: true }", "{ attempts: 1 }")
+        block.text.replace("durable: true", options)
+        .replace("{ Meter }", "{ Meter, RetryLater }")
         .replace("async function research", "let calls = 0;\nasync function research")
-        .replace("  return `${name} has", "  if (++calls === 1) throw new RetryLater(0);\n  return `${name} has")
+        .replace("  return `${name} has", f"  if (++calls === 1) throw new {error};\n  return `${{name}} has")
     )
     block.printed = "acme has 120 employees"
     (tmp_path / "node_modules").mkdir()
@@ -66,7 +70,7 @@ def test_ai_sdk_recipe_passes_retry_later_on_in_a_job_that_is_not_durable(tmp_pa
     compile_typescript({"examples": [block]}, tmp_path)
     with runstate.testing.server() as server, Provider() as provider:
         mock = {"OPENAI_BASE_URL": f"{provider.url}/v1", "OPENAI_API_KEY": "test"}
-        run([block], reader({**server.environ(), **mock}, "default"), tmp_path / "examples", warns=[MOCK_HOST])
+        run([block], reader({**server.environ(), **mock}, "default"), tmp_path / "examples", warns=[MOCK_HOST, "bug"])
         assert len(provider.requests) == 3
 
 
