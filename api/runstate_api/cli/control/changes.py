@@ -20,7 +20,7 @@ def configure_command(parser: argparse.ArgumentParser, run: Callable[[argparse.N
 def add_confirmation_option(parser: argparse.ArgumentParser) -> None:
     """Add the flag that `confirm` reads."""
     parser.add_argument(
-        "-y", "--yes", action="store_true", default=False, help="do not ask for confirmation; required in scripts"
+        "-y", "--yes", action="store_true", default=False, help="confirm an irreversible change without a prompt"
     )
 
 

@@ -21,7 +21,9 @@ def find_task(space: SpaceReader, text: str) -> Row:
         if text in (task["taskKey"], task["label"])
     }
     if not found:
-        raise CommandError(f"no unfinished task has the ID, label or key {text!r}; list them with `runstate tasks`")
+        raise CommandError(
+            f"no unfinished task has the ID, label or key {text!r}; pass an ID from `runstate tasks --state all`"
+        )
     if len(found) > 1:
         ids = ", ".join(list(found)[:SHOWN_NAMES_MAX])
         raise CommandError(f"{len(found)} unfinished tasks are named {text!r}; pass one of their IDs: {ids}")
