@@ -87,13 +87,3 @@ def charges(running):
         return all(Decimal(key["reserved"]) == 0 for key in keys) and keys
 
     return {key["key"]: Decimal(key["spent"]) for key in wait(settled_keys, "all calls are settled")}
-
-
-@contextmanager
-def serving(running, name, examples=None, warns=()):
-    with quiet(running, *warns):
-        program = running.start_worker(name, examples)
-        try:
-            yield
-        finally:
-            program.terminate()

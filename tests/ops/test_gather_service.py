@@ -22,7 +22,7 @@ from chaos.testbed.gather_service import GATHER_SERVICE, ResearchProvider
 from chaos.testbed.service import Service, service
 from runstate_statemachine.schema.log_entry import FEATURE_LEVEL
 from tests.integration.operations.test_upgrade import THIS, baseline, give, supported_levels
-from tests.ops.services import AT_CAP, Browser, Recording, charges, command, quiet, serving, wait
+from tests.ops.services import AT_CAP, Browser, Recording, charges, command, quiet, wait
 from tests.quiet import FAILOVER
 
 PER_PARTITION = 4  # of the queue "steps"
@@ -217,6 +217,16 @@ def deployment():
         customers = Customers(running.url)
         with customers.http:
             yield provider, running, customers
+
+
+@contextmanager
+def serving(running, name, examples=None, warns=()):
+    with quiet(running, *warns):
+        program = running.start_worker(name, examples)
+        try:
+            yield
+        finally:
+            program.terminate()
 
 
 def with_bugs(directory):
