@@ -42,7 +42,7 @@ each_baseline_from_level_2 = pytest.mark.parametrize("level", RELEASED_LEVELS[1:
 @each_baseline
 @pytest.mark.parametrize("proposed_by", ["the baseline", "this build"])
 def test_random_logs_replay_to_the_same_state(level, proposed_by):
-    earlier = baseline_tree(level)
+    earlier = other_build(level)
     seeds = [str(level + 2 * number) for number in range(SEEDS_PER_BASELINE)]
     tree = earlier if proposed_by == "the baseline" else ROOT
     logs = run(tree, "-m", "tests.statemachine.random_logs", str(level), *seeds).split(b"\n\n")
@@ -51,7 +51,7 @@ def test_random_logs_replay_to_the_same_state(level, proposed_by):
 
 @each_baseline
 def test_golden_scripts_of_the_baseline_and_their_variations_replay_to_the_same_state(level, tmp_path):
-    earlier = baseline_tree(level)
+    earlier = other_build(level)
     logs = record(earlier, tmp_path, "tests/statemachine/test_scripts.py")
     assert len(logs) == len(list(earlier.glob("tests/statemachine/scripts/*.txt")))
     compare(earlier, logs | dict(varied for name, log in logs.items() for varied in variations_of(name, log)))
@@ -59,7 +59,7 @@ def test_golden_scripts_of_the_baseline_and_their_variations_replay_to_the_same_
 
 @each_baseline_from_level_2
 def test_unit_tests_of_the_baseline_replay_to_the_same_state(level, tmp_path):
-    earlier = baseline_tree(level)
+    earlier = other_build(level)
     logs = record(
         earlier,
         tmp_path,
@@ -74,7 +74,7 @@ def test_unit_tests_of_the_baseline_replay_to_the_same_state(level, tmp_path):
 
 @each_baseline_from_level_2
 def test_logs_with_large_values_replay_to_the_same_state(level):
-    compare(baseline_tree(level), large_logs(level))
+    compare(other_build(level), large_logs(level))
 
 
 def test_logs_of_a_service_at_the_limits_of_level_3_replay_to_the_same_state():
@@ -95,6 +95,18 @@ def test_each_side_of_the_comparison_runs_its_own_build():
     for tree in (ROOT, *map(baseline_tree, RELEASED_LEVELS)):
         source = Path(run(tree, REPLAY, "--source").decode().strip())
         assert source.is_relative_to(tree / "statemachine")
+
+
+def other_build(level: int) -> Path:
+    """Return a baseline's tree. Skips the test if its state machine has the same source, as after a release."""
+    earlier = baseline_tree(level)
+    theirs, ours = (
+        {path.relative_to(tree): path.read_bytes() for path in tree.glob("statemachine/**/*.py")}
+        for tree in (earlier, ROOT)
+    )
+    if theirs == ours:
+        pytest.skip("the state machine has not changed since this baseline")
+    return earlier
 
 
 def constants_of(tree: Path) -> dict[str, str]:

@@ -86,7 +86,7 @@ def test_a_baseline_cluster_is_upgraded_and_raised_to_the_highest_level_under_lo
 ) -> None:
     earlier = baseline(level)
     cluster = begun(earlier)
-    # The nodes really run the baseline: no later build is limited to its feature level.
+    # The nodes really run the baseline: no build of a later level is limited to this one.
     eventually(lambda: supported_levels(cluster) == [level] * 3, within_seconds=30, what="three baseline nodes")
     space, clients = cluster.space(), CLIENTS if level == 1 else f"{CLIENTS},{LEVEL_2_CLIENTS}"
     with Load(space, tmp_path / "load", clients=clients) as load:
@@ -103,7 +103,8 @@ def test_a_baseline_cluster_is_upgraded_and_raised_to_the_highest_level_under_lo
     check_final_state(cluster, space, load.scope_id, requests)
 
     first = cluster.nodes[0]
-    check_refuses_to_start(first, earlier)
+    if level < FEATURE_LEVEL:
+        check_refuses_to_start(first, earlier)
     first.tree, first.command = THIS
     cluster.restart(cluster.nodes)
     assert {node.operator_call("GET", "/cluster").body["featureLevel"] for node in cluster.nodes} == {FEATURE_LEVEL}

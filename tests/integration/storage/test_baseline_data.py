@@ -3,6 +3,7 @@
 A baseline writes them during the test, because records in checked-in files would outlive their retention periods.
 """
 
+import asyncio
 import json
 import re
 import runpy
@@ -27,6 +28,7 @@ from tests.integration.operations.test_up import up
 pytestmark = pytest.mark.slow
 
 PAGES = 40
+RAISED = f"raised the feature level to {FEATURE_LEVEL}"
 # From level 2, a result belongs to a function's module and code, so both builds import the same file.
 WORK = """
 def research(company):
@@ -83,6 +85,40 @@ for customer in ("acme", "globex"):
 rs.budgets.update("per-customer", key="globex", limit=1.10)
 assert run.mailbox("reports").admit(include_descendants=True) is None  # the jobs now wait for their keys
 """
+# Both builds run this agent. A history stores hashes of its requests and arguments, which must not change.
+AGENT = """
+import asyncio, httpx, runstate
+
+async def approve(rs, build, done):
+    def respond(request):
+        usage = dict(prompt_tokens=10, completion_tokens=5)
+        return httpx.Response(200, json=dict(model="gpt-4o", usage=usage, choices=[dict(message=dict(content=build))]))
+
+    meter = runstate.llm.Meter("openai", runstate=rs)
+    model = httpx.AsyncClient(transport=meter.async_transport(httpx.MockTransport(respond)))
+    request = dict(model="gpt-4o", messages=[dict(role="user", content="Refund 17")])
+
+    async def act(order):
+        return build
+
+    async def handle(order):
+        reply = (await model.post("http://127.0.0.1/v1/chat/completions", json=request)).json()
+        acted = await runstate.step(act)(order)
+        messages = [await runstate.areceive(topic, timeout="1d") for topic in ("first", "second", "kept")]
+        return [reply["choices"][0]["message"]["content"], acted, *messages]
+
+    agents, stop = rs.queue("agents", handle, durable=True), asyncio.Event()
+    job = await agents.asend(17)
+    for topic in ("second",) if done else ("first", "kept"):
+        await job.asend(topic, build)
+    worker = asyncio.create_task(rs.aserve(queues=[agents], signal=stop, handle_signals=False))
+    while (await job.astatus()).state != ("succeeded" if done else "delayed"):
+        await asyncio.sleep(0.05)
+    stop.set()
+    await worker
+    return done and await job.aresult()
+"""
+WRITE_AT_LEVEL_4 = "import agent, asyncio, runstate; asyncio.run(agent.approve(runstate.run('nightly'), 'old', False))"
 WRITE_AFTER_SNAPSHOT = "import runstate; runstate.Runstate(run='nightly').once(lambda: 'in the WAL', name='late')()"
 
 
@@ -104,11 +140,14 @@ class Written(NamedTuple):
 def written(request, tmp_path_factory, port):
     level, folder = request.param, tmp_path_factory.mktemp("written")
     (folder / "work.py").write_text(WORK)
+    (folder / "agent.py").write_text(AGENT)
     with up(folder, port, tree=baseline_tree(level)) as started:
         written = Written(folder, started.wait_ready(), level)
         run_baseline(written, "-c", WRITE)
         if level >= 3:
             run_baseline(written, "-c", WRITE_AT_LEVEL_3)
+        if level >= 4:
+            run_baseline(written, "-c", WRITE_AT_LEVEL_4)
         if level >= 2:
             run_baseline(written, "-c", WRITE_AT_LEVEL_2)
             wait_for_segments(written.variables)
@@ -173,6 +212,9 @@ def check_contents(rs, written):
     if written.level >= 3:
         check_partitions_schedules_and_ttls(rs, run)
         check_keyed_budgets(rs, run)
+    if written.level >= 4:
+        approve = runpy.run_path(str(written.folder / "agent.py"), run_name="agent")["approve"]
+        assert asyncio.run(asyncio.wait_for(approve(rs, "new", True), 60)) == ["old", "old", "old", "new", "old"]
 
 
 def admit_all(queue):
@@ -241,10 +283,10 @@ def test_inspect_reads_the_data_directory(written):
 
 
 def test_up_opens_the_data_directory_and_raises_the_feature_level(written, port):
-    folder, variables, _ = written
+    folder, variables, level = written
     with up(folder, port) as started, connect(variables) as rs:
         assert started.wait_ready() == variables
-        assert f"raised the feature level to {FEATURE_LEVEL}" in started.program.output()
+        assert (RAISED in started.program.output()) == (level < FEATURE_LEVEL)
         assert json.loads(command(folder, "cluster", "feature-level", "--json"))["featureLevel"] == FEATURE_LEVEL
         wait_for_segments(variables)
         check_contents(rs, written)
@@ -254,10 +296,10 @@ def test_up_opens_the_data_directory_and_raises_the_feature_level(written, port)
 
 
 def test_the_backup_restores(written, port, tmp_path):
-    folder, variables, _ = written
+    folder, variables, level = written
     with up(tmp_path, port, "--nodes", "1", "--restore", str(folder / "backup")) as started:
         endpoints = started.wait_ready()["RUNSTATE_ENDPOINTS"]
-        assert f"raised the feature level to {FEATURE_LEVEL}" in started.program.output()
+        assert (RAISED in started.program.output()) == (level < FEATURE_LEVEL)
         with connect(variables | {"RUNSTATE_ENDPOINTS": endpoints}) as rs:
             check_contents(rs, written)
 
@@ -272,6 +314,6 @@ def test_the_export_imports(written, port, tmp_path):
         before, after = ((tmp_path / name).read_text().splitlines() for name in ("export", "again"))
         assert [json.loads(line)["type"] for line in after] == [json.loads(line)["type"] for line in before]
         if written.level >= 3:
-            assert json.loads(before[0])["format"] == 3
+            assert json.loads(before[0])["format"] == written.level
         with connect(variables, space_id=space_id, api_key=key) as rs:
             check_contents(rs, written)
