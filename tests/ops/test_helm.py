@@ -136,7 +136,7 @@ def test_job_name_changes_only_with_its_spec() -> None:
         (name,) = (name for name in rendered(values) if name.startswith("Job/"))
         return name
 
-    assert job({}) == job({"antiAffinity": "preferred"}) != job({"image": {"tag": "0.2.0"}})
+    assert job({}) == job({"antiAffinity": "preferred"}) != job({"image": {"tag": "9.9.9"}})
 
 
 def test_common_values_apply_to_node_and_job_pods() -> None:
