@@ -18,7 +18,7 @@ import pytest
 from chaos.harness.cluster import OPERATOR_KEY, Cluster
 from chaos.harness.ports import PortBlock
 from chaos.harness.waiting import eventually
-from chaos.testbed.gather_service import GATHER_SERVICE, ResearchProvider
+from chaos.testbed.gather_service.provider import GATHER_SERVICE, ResearchProvider
 from chaos.testbed.service import Service, service
 from runstate_statemachine.schema.log_entry import FEATURE_LEVEL
 from tests.integration.operations.test_upgrade import THIS, baseline, give, supported_levels

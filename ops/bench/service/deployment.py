@@ -17,7 +17,7 @@ from chaos.harness.local_cluster import LocalCluster, local_cluster
 from chaos.harness.ports import PortBlock
 from chaos.harness.processes import Program
 from chaos.harness.waiting import eventually
-from chaos.testbed.gather_service import GATHER_SERVICE, ResearchProvider
+from chaos.testbed.gather_service.provider import GATHER_SERVICE, ResearchProvider
 from chaos.testbed.service import Service
 from ops.bench.framework.load import UnexpectedResponse
 

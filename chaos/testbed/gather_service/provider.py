@@ -1,7 +1,9 @@
-"""A service without durable jobs, and its mock provider.
+"""The mock provider of a service without durable jobs.
 
 The package `service` is the example that the manual recommended before durable jobs. Users have copied it, so it must
 keep working unchanged: tests/ops/test_gather_service.py checks that. It is also the workload of the service benchmark.
+
+This folder has no `__init__.py`, which would become part of the names of the service's `once` functions.
 """
 
 from dataclasses import replace
