@@ -49,7 +49,7 @@ class Browser:
     def send(self, method, question, suffix="", **options):
         def accepted():
             response = self.http.request(method, self.path(question) + suffix, **options)
-            assert response.is_success or response.status_code == 503, response.text
+            assert response.status_code in (200 if method == "GET" else 202, 503), response.text
             return response.is_success and response
 
         return eventually(accepted, within_seconds=60, what=f"{method} {question}").json()
