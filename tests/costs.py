@@ -1,45 +1,92 @@
-"""Pytest plugin that reports where the time went. It never fails a run, because timing depends on the machine."""
+"""Pytest plugin that reports where the CPU time went. It never fails a run, because timing depends on the machine.
 
+CPU time limits the suite, because the workers overlap their waits. A file's cost includes its fixtures and the
+processes that it starts, except orphans. Each worker's start and collection are reported apart.
+"""
+
+import os
 import time
 from collections import Counter
 from collections.abc import Callable
+from contextlib import suppress
 
+import psutil
 import pytest
 
 FILES_SHOWN = 5
 FILES_SHOWN_WITH_COSTS = 25
+COLLECTION = "(collection)"
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--costs", action="store_true", help="print the duration of each directory, and of more files")
+    parser.addoption("--costs", action="store_true", help="print the CPU time of each directory, and of more files")
     parser.addoption("--since", type=int, metavar="UNIX_TIME", help="print the costliest files and the time since then")
     parser.addoption("--budget", type=int, metavar="SECONDS", help="with --since: warn if that time is longer")
 
 
-@pytest.hookimpl(wrapper=True, tryfirst=True)  # after pytest's own summary
-def pytest_sessionfinish(session: pytest.Session):
-    result = yield
-    option, terminal = session.config.option, session.config.pluginmanager.get_plugin("terminalreporter")
-    if terminal is None or hasattr(session.config, "workerinput"):
+def pytest_configure(config: pytest.Config) -> None:
+    if config.option.costs or config.option.since:
+        config.pluginmanager.register(Costs())
+
+
+def cpu_seconds() -> float:
+    """Return the CPU time of this process and its descendants, both those that run and those that were waited for."""
+    total = sum(os.times()[:4])
+    for descendant in psutil.Process().children(recursive=True):
+        with suppress(psutil.Error):
+            total += sum(descendant.cpu_times()[:4])
+    return total
+
+
+class Costs:
+    """The CPU time of each file. It is read once per file, because listing the descendants costs more than a test."""
+
+    def __init__(self) -> None:
+        self._seconds: Counter[str] = Counter()
+        self._charged = 0.0
+
+    def pytest_collection_finish(self) -> None:
+        self._charge(COLLECTION)
+
+    @pytest.hookimpl(wrapper=True)
+    def pytest_runtest_protocol(self, item: pytest.Item, nextitem: pytest.Item | None):
+        result = yield
+        if nextitem is None or nextitem.path != item.path:
+            self._charge(item.nodeid.partition("::")[0])
         return result
-    if option.costs:
-        _print_costs(terminal, "directories", lambda file: "/".join(file.split("/")[:-1][:2]), None)
-    if option.costs or option.since:
-        _print_costs(terminal, "files", str, FILES_SHOWN_WITH_COSTS if option.costs else FILES_SHOWN)
-    if option.since:
-        _print_duration(terminal, int(time.time()) - option.since, option.budget)
-    return result
 
+    @pytest.hookimpl(optionalhook=True)  # xdist calls it in the controller
+    def pytest_testnodedown(self, node) -> None:
+        self._seconds.update(getattr(node, "workeroutput", {}).get("cpu_seconds", {}))
 
-def _print_costs(terminal: pytest.TerminalReporter, title: str, group: Callable[[str], str], shown: int | None) -> None:
-    seconds: Counter[str] = Counter()
-    for reports in terminal.stats.values():
-        for report in reports:
-            if isinstance(report, pytest.TestReport):
-                seconds[group(report.nodeid.partition("::")[0])] += report.duration
-    terminal.write_line(f"Costliest {title}, in seconds, with their fixtures:")
-    for name, total in seconds.most_common(shown):
-        terminal.write_line(f"{total:6.0f}  {name}")
+    @pytest.hookimpl(wrapper=True, tryfirst=True)  # before xdist sends a worker's output, and after pytest's summary
+    def pytest_sessionfinish(self, session: pytest.Session):
+        config, option = session.config, session.config.option
+        if hasattr(config, "workeroutput"):
+            config.workeroutput["cpu_seconds"] = dict(self._seconds)
+            return (yield)
+        result = yield
+        terminal = config.pluginmanager.get_plugin("terminalreporter")
+        if option.costs:
+            self._print(terminal, "directories", lambda file: "/".join(file.split("/")[:-1][:2]) or file, None)
+        self._print(terminal, "files", str, FILES_SHOWN_WITH_COSTS if option.costs else FILES_SHOWN)
+        terminal.write_line(f"CPU time of the tests: {_minutes(round(self._seconds.total()))}")
+        if option.since:
+            _print_duration(terminal, int(time.time()) - option.since, option.budget)
+        return result
+
+    def _charge(self, name: str) -> None:
+        now = cpu_seconds()
+        self._seconds[name] += now - self._charged
+        self._charged = now
+
+    def _print(self, terminal: pytest.TerminalReporter, title: str, group: Callable[[str], str], shown: int | None):
+        totals: Counter[str] = Counter()
+        for file, seconds in self._seconds.items():
+            totals[group(file)] += seconds
+        terminal.write_line(f"Costliest {title}, in seconds of CPU time, with fixtures and child processes:")
+        for name, total in totals.most_common(shown):
+            terminal.write_line(f"{total:6.0f}  {name}")
 
 
 def _print_duration(terminal: pytest.TerminalReporter, seconds: int, budget: int | None) -> None:
