@@ -123,7 +123,7 @@ class Scene(ExitStack):
         settings |= {"program": self.row.program, "options": {"backoff": 0, **options}}
         settings |= {"shutdown_timeout": shutdown_timeout}
         with _shared:
-            self.signal_worker = self._worker.enter_context(self._start_worker(settings))
+            self.worker = self._worker.enter_context(self._start_worker(settings))
 
     def stop_worker(self):
         self._worker.close()
@@ -131,6 +131,7 @@ class Scene(ExitStack):
     def advance(self, seconds):
         with _shared:
             self.server.advance(seconds)
+        self.worker.renew_leases()
 
     def api(self, method, path, body=None):
         url, key = self.server.url, self.server.api_key

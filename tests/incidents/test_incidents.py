@@ -23,9 +23,9 @@ import pytest
 import runstate.testing
 from chaos.harness import node_sdk
 from tests.incidents.scene import Scene
-from tests.incidents.workers import worker_starters
+from tests.incidents.workers import unique_timeout, worker_starters
 
-CONCURRENT_ROWS = 8  # enough to overlap the waits; with more, a healthy attempt could time out on a busy machine
+CONCURRENT_ROWS = 8  # enough to overlap the waits
 
 
 @dataclass(frozen=True)
@@ -120,7 +120,7 @@ def cap(scene):
 
 
 def lost_lease(scene):
-    scene.start(lease="5s")  # a Node process notices at its next renewal
+    scene.start()
     attempts = scene.running()
     scene.advance(60)
     scene.expect_end(attempts, "the attempt was replaced")
@@ -129,8 +129,10 @@ def lost_lease(scene):
 
 
 def timeout(scene):
-    scene.start(timeout="15s")  # real time, which every other attempt must fit into on a busy machine
-    scene.expect_end(scene.running(), "the attempt exceeded")
+    scene.start(timeout=unique_timeout())
+    attempts = scene.running()
+    scene.worker.time_out()
+    scene.expect_end(attempts, "the attempt exceeded")
     scene.job("globex")
     scene.provider.release()
 
@@ -138,7 +140,7 @@ def timeout(scene):
 def stopped_worker(scene):
     scene.start(shutdown_timeout="30s")
     calls = len(scene.provider.calls)
-    scene.signal_worker()
+    scene.worker.signal()
     scene.provider.release()
     scene.stop_worker()
     assert scene.provider.calls[calls:] == [], "a call began during the shutdown"

@@ -1,31 +1,46 @@
 """Workers that serve one program for the duration of a `with` block. Each logs its attempts to a journal file.
 
 Their `settings` are `server` (the client's options), `provider` (a URL), `folder`, `program`, `options` (of every
-queue), `shutdown_timeout` and `bug`, a step that fails for acme after it has paid. The block gets a function that
-begins the shutdown.
+queue), `shutdown_timeout` and `bug`, a step that fails for acme after it has paid. The block gets a `Worker`.
 """
 
 import asyncio
 import json
+import math
 import shutil
+from collections import defaultdict
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from contextvars import ContextVar
+from dataclasses import dataclass
 from functools import partial
+from itertools import count
 from pathlib import Path
+from unittest.mock import patch
 
 import httpx2
 
 import runstate
 import runstate.llm
 from chaos.harness import http, node_sdk
+from runstate._runtime.loop import run_sync
 from runstate.signals import Flag
+from runstate.verbs.queues.attempt import Attempt
 from tests.incidents import programs
 from tests.typescript.peers import NODE_PROGRAMS, Peer
 
 ATTEMPT = ContextVar[str]("attempt")
 # With this option, the meter leaves the request as it is, so the provider can compute its reservation.
 STREAM = {"stream": True, "stream_options": {"include_usage": True}}
+_timeout_seconds = count(3_600)
+
+
+@dataclass
+class Worker:
+    signal: Callable  # begins the shutdown
+    time_out: Callable  # ends the running attempts, if the queues have a `unique_timeout`
+    renew_leases: Callable = lambda: None  # `Server.advance` does that for the clients in this process
 
 
 class App:
@@ -186,12 +201,35 @@ class AsyncApp(App):
             asyncio.run(main())
 
 
+def unique_timeout():
+    """Return a timeout that no attempt reaches on any machine. Its value identifies one worker's timers."""
+    return f"{next(_timeout_seconds)}s"
+
+
 @contextmanager
-def python_worker(app, settings):
+def manual_timeouts():
+    """Yield a function that fires the timers of the Python attempts with a given timeout, oldest first."""
+    start_timer, timed = Attempt._start_timer, defaultdict(list)
+
+    def record(attempt, limit_seconds, since):
+        start_timer(attempt, limit_seconds, since)
+        timed[f"{limit_seconds:g}s"].append((attempt, limit_seconds))
+
+    async def time_out(timeout):
+        for attempt, limit_seconds in timed.pop(timeout):
+            if not attempt._timer.cancelled():
+                attempt._on_timeout(limit_seconds, since=math.inf)
+
+    with patch.object(Attempt, "_start_timer", record):
+        yield lambda timeout: run_sync(time_out(timeout))
+
+
+@contextmanager
+def python_worker(app, time_out, settings):
     with ThreadPoolExecutor(1) as thread:
         serving = thread.submit(app(settings).serve, stop := Flag())
         try:
-            yield stop.set
+            yield Worker(stop.set, lambda: time_out(settings["options"]["timeout"]))
         finally:
             stop.set()
             serving.result()
@@ -207,7 +245,7 @@ def node_worker(url, settings):
 
     post("/start")
     try:
-        yield partial(post, "/signal")
+        yield Worker(*(partial(post, path) for path in ("/signal", "/timeOut", "/renewLeases")))
     finally:
         post("/stop")
 
@@ -215,11 +253,13 @@ def node_worker(url, settings):
 @contextmanager
 def worker_starters(kinds, folder):
     """Yield the function that starts a worker, by kind. Node runs only if `kinds` has TypeScript."""
-    starters = {"sync": partial(python_worker, SyncApp), "async": partial(python_worker, AsyncApp)}
-    if "typescript" not in kinds or not node_sdk.has_node():
+    with ExitStack() as stack:
+        time_out = stack.enter_context(manual_timeouts())
+        apps = {"sync": SyncApp, "async": AsyncApp}
+        starters = {kind: partial(python_worker, app, time_out) for kind, app in apps.items()}
+        if "typescript" in kinds and node_sdk.has_node():
+            node_sdk.ensure_built()
+            command = [shutil.which("node"), str(NODE_PROGRAMS / "incident-worker.js")]
+            node = stack.enter_context(closing(Peer("node", command, folder / "log")))
+            starters["typescript"] = partial(node_worker, node.wait_for("listening")[0]["url"])
         yield starters
-        return
-    node_sdk.ensure_built()
-    command = [shutil.which("node"), str(NODE_PROGRAMS / "incident-worker.js")]
-    with closing(Peer("node", command, folder / "log")) as node:
-        yield starters | {"typescript": partial(node_worker, node.wait_for("listening")[0]["url"])}

@@ -8,6 +8,7 @@ import errno
 import os
 import re
 import threading
+import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import NoReturn
@@ -261,17 +262,18 @@ def test_stalled_event_loop_is_not_a_hung_disk(journal: Wal) -> None:
     async def scenario() -> None:
         watch = SyncWatchdog(end, hangs_s=0.05, look_s=0.01)
         syncs = WalSyncer(journal, watch, DiskThread(end, "journal"))
-        watch.start()
         add(journal, 3)
-        took = asyncio.get_running_loop().create_future()
+        took, began = asyncio.get_running_loop().create_future(), time.perf_counter()
         assert syncs.begin(took.set_result)
         syncs.wait()
+        before_the_stall = time.perf_counter() - began
+        watch.start()  # only now, because a real sync can be slower than its limit
         assert journal.durable_index == 1, "the event loop has not been notified yet"
         watch._thread.join(0.3)  # blocks the event loop
         assert watch._thread.is_alive()
-        assert await took < 0.2
-        assert journal.durable_index == 4
         watch.stop()
+        assert await took <= before_the_stall
+        assert journal.durable_index == 4
         syncs.close()
 
     asyncio.run(scenario())

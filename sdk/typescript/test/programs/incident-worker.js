@@ -6,6 +6,7 @@ import { createServer } from 'node:http';
 import { json } from 'node:stream/consumers';
 import OpenAI from 'openai';
 import { context, Meter, receive, RetryLater, Runstate, step, TaskFailedError } from 'runstate-cluster-sdk';
+import { renewLeases, timeOut } from './incident-clock.js';
 import { report } from './output.js';
 
 const byText = (job) => job[1];
@@ -159,6 +160,8 @@ function start({ server, provider, folder, program, options, shutdown_timeout: s
   const serving = rs.serve({ signal: stopping.signal, shutdownTimeout, handleSignals: false });
   return {
     signal: () => stopping.abort(),
+    timeOut: () => timeOut(options.timeout),
+    renewLeases,
     async stop() {
       stopping.abort();
       await serving;
