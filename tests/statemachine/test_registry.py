@@ -1,20 +1,10 @@
 """The registry alone declares everything, because commands such as `runstate backup` import no more than that."""
 
-import subprocess
-import sys
-
-PROGRAM = """
-import importlib, pkgutil
-import runstate_statemachine.registry
-from runstate_statemachine.core.declarations import EVENT_TYPES, OPERATIONS, QUERIES
-from runstate_statemachine.store.tables import TABLES
-
-registered = {*TABLES, *OPERATIONS, *QUERIES, *EVENT_TYPES}
-for module in pkgutil.walk_packages(runstate_statemachine.__path__, "runstate_statemachine."):
-    importlib.import_module(module.name)
-print(sorted({*TABLES, *OPERATIONS, *QUERIES, *EVENT_TYPES} - registered))
-"""
+from runstate_statemachine import registry
+from tests.source_files import modules
 
 
-def test_no_module_outside_the_registry_declares_anything():
-    assert subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, text=True).stdout == "[]\n"
+def test_registry_imports_every_module_of_the_sub_packages():
+    """It would miss a folder that has no `__init__.py`."""
+    files = {".".join(path.with_suffix("").parts[1:]).removesuffix(".__init__") for path in modules("statemachine")}
+    assert [module.__name__ for module in registry.PRIMITIVES] == sorted(name for name in files if name.count(".") > 1)

@@ -12,43 +12,6 @@ from runstate_statemachine.core.declarations import OPERATIONS, Access, Operatio
 from runstate_statemachine.schema import errors
 from runstate_statemachine.schema.errors import ErrorCode
 
-# The operations that call `Context.mark_created`. The tests check every outcome against these sets.
-_ALWAYS_201 = {
-    "barriers.create",
-    "budgets.reserve",
-    "claims.acquire",
-    "holds.acquire",
-    "keys.create",
-    "keys.rotate",
-    "organizations.create",
-    "permits.acquire",
-    "permits.wait",
-    "purges.create",
-    "spaces.create",
-    "spaces.create-key",
-    "spaces.purge",
-    "spaces.rotate-key",
-    "timers.create",
-}
-# Every PUT also belongs here.
-_200_OR_201 = {
-    "allowances.consume",
-    "allowances.create",
-    "allowances.wait",
-    "budgets.create",
-    "groups.create",
-    "groups.submit",
-    "mailboxes.create",
-    "messages.send",
-    "permits.create",
-    "schedules.declare",
-    "scopes.create",
-    "tasks.reopen",
-    "tasks.retry",
-    "tasks.submit",
-    "work-limits.create",
-}
-
 _ANY_CALL = (errors.VALIDATION_FAILED, errors.UNAVAILABLE, errors.INTERNAL)
 _WITH_KEY = (errors.UNAUTHENTICATED, errors.FORBIDDEN)
 _IN_SPACE = (errors.SPACE_SUSPENDED, errors.SERVICE_RATE_LIMITED)
@@ -87,10 +50,7 @@ _ANY_OBJECT = {"type": "object", "additionalProperties": True}
 
 def success_statuses(declared: Operation) -> list[int]:
     """Return the statuses with which an operation's endpoint succeeds."""
-    if declared.name in _ALWAYS_201:
-        statuses = [201]
-    else:
-        statuses = [200, 201] if declared.method == "PUT" or declared.name in _200_OR_201 else [200]
+    statuses = list(declared.statuses)
     # A waiter can keep its queue position after its request ends, unless a lookup reports the state of the wait.
     if declared.wait is not None and OPERATIONS[declared.wait.take].lookup is None:
         statuses.append(202)

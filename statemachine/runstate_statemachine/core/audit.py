@@ -1,8 +1,8 @@
 """The audit log: which operator or API key changed what, and in which log entry.
 
-The apply loop writes one row for each `audited` operation that changed something, so an operation cannot omit it. This
-covers settings, keys and manual interventions such as cancelling a run, revoking a claim, and requeuing or discarding
-dead letters. From feature level 4, it also covers JOB_ACTIONS.
+The apply loop writes one row for each change by an operation that declares an `Audit`, so a handler cannot omit it.
+FULL covers settings, keys and manual interventions such as cancelling a run, revoking a claim, and requeuing or
+discarding dead letters. From feature level 4, JOB covers cancelling a job, waking it and sending it a message.
 
 Rows are separate from a space's events: only the operator can read them, and they outlive the space. The operator and
 each space have separate row limits, so one tenant cannot evict another's rows. Fields that the node fills in are
@@ -15,7 +15,7 @@ import msgspec
 from msgspec import Raw
 
 from runstate_statemachine.core.context import Context, View
-from runstate_statemachine.core.declarations import Access, Operation, query
+from runstate_statemachine.core.declarations import OPERATIONS, Access, Audit, Operation, query
 from runstate_statemachine.schema.log_entry import OPERATOR
 from runstate_statemachine.schema.types import (
     LIST_LIMIT_DEFAULT,
@@ -34,10 +34,6 @@ RETENTION_MS = 90 * 86_400_000  # wall time
 ROWS_MAX = 100_000  # for the operator
 ROWS_OF_SPACE_MAX = 10_000  # for all keys of one space
 
-# Programs also use these for ordinary work, such as an approval per request. Their rows therefore have a limit of their
-# own, and omit the application's data: a message's `data`, and the response, which shows the job.
-JOB_ACTIONS = frozenset({"tasks.cancel", "tasks.wake", "tasks.send"})
-
 
 class AuditRecord(Record, frozen=True):
     """One audited change. `request` and `answer` are the decoded request and its response, as JSON."""
@@ -55,7 +51,8 @@ class AuditRecord(Record, frozen=True):
 
 def _retention_group(row: AuditRecord) -> str:
     """Return the group of rows that share a limit: "" for the operator, and two groups for each space."""
-    if row.operation in JOB_ACTIONS:
+    declared = OPERATIONS.get(row.operation)
+    if declared is not None and declared.audit is Audit.JOB:
         return f"{row.space}/jobs"
     return "" if row.key_id is None else row.space or ""
 
@@ -80,9 +77,9 @@ AUDIT = Table(
 
 def covers(view: View, declared: Operation, request: Request) -> bool:
     """Return whether a change by this request gets a row. A gather that cancels its own members gets none."""
-    if declared.name in JOB_ACTIONS:
+    if declared.audit is Audit.JOB:
         return view.feature_level >= 4 and not getattr(request, "by_group", False)
-    return declared.audited
+    return declared.audit is Audit.FULL
 
 
 def record(context: Context, declared: Operation, key_id: str | None, request: Request, answer: bytes) -> None:
@@ -91,7 +88,7 @@ def record(context: Context, declared: Operation, key_id: str | None, request: R
     `key_id` is None for the operator. `answer` is the JSON response, or empty if there is none.
     """
     rows = context.rows(AUDIT)
-    if declared.name in JOB_ACTIONS:
+    if declared.audit is Audit.JOB:
         values = ((one, getattr(request, one.name)) for one in msgspec.structs.fields(request) if one.name != "data")
         sent, answer = {one.encode_name: value for one, value in values if value != one.default}, b""
     else:

@@ -7,11 +7,10 @@ operation changes state through the log. A query reads the local replica after a
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Mapping, Sequence
-from dataclasses import dataclass
-from enum import StrEnum
+from dataclasses import dataclass, field, replace
+from enum import Enum, StrEnum, auto
 from functools import cache
-from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, TypeVar, get_type_hints
+from typing import TYPE_CHECKING, Any, TypedDict, TypeVar, Unpack, get_type_hints
 
 from msgspec.json import Decoder
 from msgspec.structs import fields
@@ -42,13 +41,22 @@ class Access(StrEnum):
     SYSTEM = "system"  # no path; proposed by the cluster, or by a node on behalf of a request
 
 
+class Audit(Enum):
+    """What the audit log records about each change that an operation makes."""
+
+    NONE = auto()  # the ordinary work of programs
+    FULL = auto()  # settings, keys and manual interventions: the request and the response
+    # An intervention in one job, which programs also use for ordinary work, such as an approval per request. Its rows
+    # therefore have a limit of their own, and omit the application's data: a message's `data`, and the response.
+    JOB = auto()
+
+
 WORK = frozenset({Permission.WORK})
 READ = frozenset({Permission.READ})
 WORK_OR_READ = frozenset({Permission.WORK, Permission.READ})
 ADMIN = frozenset({Permission.ADMIN})
 ANY = frozenset(Permission)
 NONE: frozenset[Permission] = frozenset()
-NO_FIELDS: Mapping[str, int] = MappingProxyType({})
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,7 +128,7 @@ class Park:
     size_field: str = ""
 
 
-@dataclass(frozen=True, slots=True, eq=False)
+@dataclass(frozen=True, slots=True, eq=False, kw_only=True)
 class Operation:
     """A declared operation. One without a method and path is internal.
 
@@ -133,9 +141,13 @@ class Operation:
             the space or the disk is full.
         when_full: From feature level 2, the operation may add data to a full space. It can unblock the work that frees
             storage, and adds a bounded amount per existing resource or lease.
+        drains: The operation continues while the nodes' memory is full, because working off the queues needs it or
+            because it deletes. It must not store a client's payload.
+        statuses: The statuses with which it succeeds: 201 if it calls `Context.mark_created`, and 200 if not. `wait`
+            and `park` imply 202 and 204.
         errors: The error codes that it can return in addition to the common ones.
         events: The event types that it can emit.
-        audited: Each change that it makes is written to the audit log.
+        audit: What the audit log records about its changes.
         server_fields: Request fields that the node fills in. The API rejects them as unknown, and they appear in no
             schema, event or audit row. They need defaults. `hash` is the SHA-256 hash of a new secret, which the node
             adds as `key` to the first response but never to a replay. `incarnation` is that of the named node's current
@@ -159,28 +171,55 @@ class Operation:
     name: str
     method: str
     path: str
-    access: Access
-    permissions: frozenset[Permission]
     request: type[Request]
     response: type[Response]
+    doc: str
+    apply: Callable[[Any, Any], Response | None]
+    access: Access = Access.SPACE
+    permissions: frozenset[Permission] = WORK
+    idempotent: bool = False
+    always_stored: bool = False
+    urgent: bool = False
+    when_full: bool = False
+    drains: bool = False
+    audit: Audit = Audit.NONE
+    statuses: tuple[int, ...] = (200,)
+    errors: tuple[ErrorCode, ...] = ()
+    events: tuple[str, ...] = ()
+    wait: Wait | None = None
+    park: Park | None = None
+    server_fields: tuple[str, ...] = ()
+    lookup: Callable[[Any, Any], Response | None] | None = None
+    shortcut: Callable[[Any, Any], Response | None] | None = None
+    renews: Callable[[Any, Any], Any] | None = None
+    items_field: str = ""
+    since: int = 1
+    later_fields: Mapping[str, int] = field(default_factory=dict)
+
+
+class Options(TypedDict, total=False):
+    """The attributes of `Operation` that a declaration can set."""
+
+    access: Access
+    permissions: frozenset[Permission]
     idempotent: bool
     always_stored: bool
     urgent: bool
     when_full: bool
+    drains: bool
+    audit: Audit
+    statuses: tuple[int, ...]
     errors: tuple[ErrorCode, ...]
     events: tuple[str, ...]
-    wait: Wait | None
-    park: Park | None
-    audited: bool
+    wait: Wait
+    park: Park
     server_fields: tuple[str, ...]
-    lookup: Callable[[Any, Any], Response | None] | None
-    shortcut: Callable[[Any, Any], Response | None] | None
-    renews: Callable[[Any, Any], Any] | None
+    lookup: Callable[[View, Any], Response | None]
+    shortcut: Callable[[View, Any], Response | None]
+    renews: Callable[[View, Any], Any]
     items_field: str
     since: int
     later_fields: Mapping[str, int]
-    doc: str
-    apply: Callable[[Any, Any], Response | None]
 
 
 @dataclass(frozen=True, slots=True)
@@ -222,32 +261,15 @@ ResponseT = TypeVar("ResponseT", bound=Response)
 
 
 def operation(
-    name: str,
-    route: str = "",
-    *,
-    access: Access = Access.SPACE,
-    permissions: frozenset[Permission] = WORK,
-    idempotent: bool = False,
-    always_stored: bool = False,
-    urgent: bool = False,
-    when_full: bool = False,
-    errors: tuple[ErrorCode, ...] = (),
-    events: tuple[str, ...] = (),
-    wait: Wait | None = None,
-    park: Park | None = None,
-    audited: bool | None = None,
-    server_fields: tuple[str, ...] = (),
-    lookup: Callable[[View, Any], Response | None] | None = None,
-    shortcut: Callable[[View, Any], Response | None] | None = None,
-    renews: Callable[[View, Any], Any] | None = None,
-    items_field: str = "",
-    since: int = 1,
-    later_fields: Mapping[str, int] = NO_FIELDS,
+    name: str, route: str = "", **options: Unpack[Options]
 ) -> Callable[[Callable[[Context, RequestT], ResponseT | None]], Callable[[Context, RequestT], ResponseT | None]]:
     """Declare the decorated function as an operation. Its docstring becomes the OpenAPI description.
 
-    `route` has the form "METHOD /path/{field}" and is empty for an internal operation. `audited` defaults to true for
-    operations that need the operator key or the `admin` permission. `Operation` describes the other arguments.
+    `route` has the form "METHOD /path/{field}" and is empty for an internal operation. `Operation` describes the
+    options and has their defaults. Two options are required wherever they do not follow from the others:
+
+    - `audit`, unless the operation is internal (NONE), or needs the operator key or the `admin` permission (FULL).
+    - `drains`, unless the operation continues anyway: it is `urgent` or `when_full`, or needs no key of a space.
     """
 
     def declare(
@@ -256,43 +278,39 @@ def operation(
         assert name not in OPERATIONS, name
         request, response, doc = _signature(apply)
         method, _, path = route.partition(" ")
-        for event in events:
-            assert event in EVENT_TYPES, f"{name} emits {event}, which is not declared with event_types()"
-        optional = {field.name for field in fields(request) if not field.required}
-        assert optional.issuperset(server_fields), f"{name}: server fields need defaults"
-        assert optional.issuperset(path for path in later_fields if "." not in path), (
-            f"{name}: later_fields need defaults"
+        declared = Operation(
+            name=name, method=method, path=path, request=request, response=response, doc=doc, apply=apply, **options
         )
-        OPERATIONS[name] = Operation(
-            name=name,
-            method=method,
-            path=path,
-            access=access if route else Access.SYSTEM,
-            permissions=permissions,
-            request=request,
-            response=response,
-            idempotent=idempotent,
-            always_stored=always_stored,
-            urgent=urgent,
-            when_full=when_full,
-            errors=errors if since == 1 or NOT_FOUND in errors else (*errors, NOT_FOUND),
-            events=events,
-            wait=wait,
-            park=park,
-            audited=access is Access.OPERATOR or permissions == ADMIN if audited is None else audited,
-            server_fields=server_fields,
-            lookup=lookup,
-            shortcut=shortcut,
-            renews=renews,
-            items_field=items_field,
-            since=since,
-            later_fields=later_fields,
-            doc=doc,
-            apply=apply,
-        )
+        if not route:
+            declared = replace(declared, access=Access.SYSTEM)
+        elif declared.access is Access.OPERATOR or declared.permissions == ADMIN:
+            declared = replace(declared, audit=Audit.FULL)
+        if declared.since > 1 and NOT_FOUND not in declared.errors:
+            declared = replace(declared, errors=(*declared.errors, NOT_FOUND))
+        _check(declared, options)
+        OPERATIONS[name] = declared
         return apply
 
     return declare
+
+
+def _check(declared: Operation, options: Options) -> None:
+    name = declared.name
+    for event in declared.events:
+        assert event in EVENT_TYPES, f"{name} emits {event}, which is not declared with event_types()"
+    optional = {one.name for one in fields(declared.request) if not one.required}
+    assert optional.issuperset(declared.server_fields), f"{name}: server fields need defaults"
+    assert optional.issuperset(path for path in declared.later_fields if "." not in path), (
+        f"{name}: later_fields need defaults"
+    )
+    if declared.access in (Access.SPACE, Access.KEY) and declared.permissions != ADMIN:
+        assert "audit" in options, f"{name} must set `audit`: what does the audit log record about it?"
+    else:
+        assert "audit" not in options, f"{name} must not set `audit`, which follows from who may call it"
+    if declared.access is Access.SPACE and not declared.urgent and not declared.when_full:
+        assert "drains" in options, f"{name} must set `drains`: does it continue while memory is full?"
+    else:
+        assert "drains" not in options, f"{name} must not set `drains`, because it continues anyway"
 
 
 def query(

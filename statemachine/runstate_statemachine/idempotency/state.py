@@ -17,7 +17,7 @@ from typing import Annotated
 from msgspec import UNSET, Meta, UnsetType
 
 from runstate_statemachine.core.context import Context, View
-from runstate_statemachine.core.declarations import operation
+from runstate_statemachine.core.declarations import Audit, operation
 from runstate_statemachine.idempotency import acknowledged_keys
 from runstate_statemachine.schema.errors import IDEMPOTENCY_CONFLICT, SERVICE_RATE_LIMITED, VALIDATION_FAILED, ApiError
 from runstate_statemachine.schema.types import Record, Request, Response
@@ -212,6 +212,7 @@ class ResponsesAcknowledged(Response, frozen=True):
     idempotent=True,
     urgent=True,
     since=2,
+    audit=Audit.NONE,
 )
 def acknowledge(context: Context, request: AcknowledgeResponses) -> ResponsesAcknowledged:
     """Delete stored responses that the client has received, before their 15 minutes are over.

@@ -12,7 +12,7 @@ from typing import Annotated, Literal, TypeAlias
 from msgspec import UNSET, Meta, UnsetType
 
 from runstate_statemachine.core.context import Context, View
-from runstate_statemachine.core.declarations import operation, query
+from runstate_statemachine.core.declarations import Audit, operation, query
 from runstate_statemachine.runs.state import (
     ACTIVE,
     BY_KEY,
@@ -164,6 +164,9 @@ def _view(view: View, run: Run) -> ScopeView:
 @operation(
     "scopes.create",
     "POST /scopes",
+    drains=False,
+    audit=Audit.NONE,
+    statuses=(200, 201),
     errors=(NOT_FOUND, CONFLICT, SCOPE_CANCELLED, DEADLINE_EXCEEDED),
     events=("scope.created",),
     later_fields={"key": 3, "tags": 3},
@@ -220,7 +223,16 @@ def _joined(view: View, request: JoinRun) -> ScopeView | None:
     return None if run is None or own_state(view, run) != ACTIVE else _view(view, run)
 
 
-@operation("runs.join", "PUT /runs/{name}", idempotent=True, lookup=_joined, events=("scope.created", "scope.expired"))
+@operation(
+    "runs.join",
+    "PUT /runs/{name}",
+    idempotent=True,
+    lookup=_joined,
+    drains=False,
+    audit=Audit.NONE,
+    statuses=(200, 201),
+    events=("scope.created", "scope.expired"),
+)
 def join(context: Context, request: JoinRun) -> ScopeView:
     """Join or create the active root run with this name. `deadline` applies only if the request creates the run."""
     past = context.rows(RUNS).find(BY_NAME, (context.space, request.name))
@@ -245,9 +257,9 @@ def _end(context: Context, scope_id: str, state: str) -> ScopeView:
 @operation(
     "scopes.cancel",
     "POST /scopes/{scopeId}/cancel",
-    audited=True,
     idempotent=True,
     urgent=True,
+    audit=Audit.FULL,
     errors=(NOT_FOUND,),
     events=("scope.cancelled",),
 )
@@ -261,6 +273,7 @@ def cancel(context: Context, request: OneRun) -> ScopeView:
     "POST /scopes/{scopeId}/complete",
     idempotent=True,
     urgent=True,
+    audit=Audit.NONE,
     errors=(NOT_FOUND,),
     events=("scope.completed",),
 )

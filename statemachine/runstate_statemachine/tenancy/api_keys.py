@@ -221,7 +221,15 @@ def _revoke(context: Context, space_id: str, request: RevokeKey) -> Revoked:
 _CREATE_ERRORS = (CONFLICT, RESOURCE_EXHAUSTED)
 
 
-@operation("keys.create", "POST /keys", permissions=ADMIN, errors=_CREATE_ERRORS, server_fields=("hash",))
+@operation(
+    "keys.create",
+    "POST /keys",
+    permissions=ADMIN,
+    drains=False,
+    statuses=(201,),
+    errors=_CREATE_ERRORS,
+    server_fields=("hash",),
+)
 def create(context: Context, request: CreateKey) -> KeyView:
     """Create an API key for this space. The secret appears only in this response."""
     return _create(context, context.space, request)
@@ -246,6 +254,7 @@ def revoke(context: Context, request: RevokeKey) -> Revoked:
     "spaces.create-key",
     "POST /spaces/{spaceId}/keys",
     access=Access.OPERATOR,
+    statuses=(201,),
     errors=(NOT_FOUND, *_CREATE_ERRORS),
     server_fields=("hash",),
 )
@@ -349,7 +358,15 @@ def _rotate(context: Context, space_id: str, request: RotateKey) -> RotatedKey:
     return RotatedKey(**_view_fields(new), replaces=old.id, replaced_expires_at=time_text(ends_at_ms))
 
 
-@operation("keys.rotate", "POST /keys/{keyId}/rotate", permissions=ADMIN, errors=_ERRORS, server_fields=("hash",))
+@operation(
+    "keys.rotate",
+    "POST /keys/{keyId}/rotate",
+    permissions=ADMIN,
+    drains=False,
+    statuses=(201,),
+    errors=_ERRORS,
+    server_fields=("hash",),
+)
 def rotate(context: Context, request: RotateKey) -> RotatedKey:
     """Rotate an API key of this space.
 
@@ -363,6 +380,7 @@ def rotate(context: Context, request: RotateKey) -> RotatedKey:
     "spaces.rotate-key",
     "POST /spaces/{spaceId}/keys/{keyId}/rotate",
     access=Access.OPERATOR,
+    statuses=(201,),
     errors=_ERRORS,
     server_fields=("hash",),
 )

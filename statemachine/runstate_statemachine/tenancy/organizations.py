@@ -155,7 +155,7 @@ def _plan(bounds: PlanBounds) -> Plan:
     return Plan(*msgspec.structs.astuple(bounds))
 
 
-@operation("organizations.create", "POST /organizations", access=Access.OPERATOR)
+@operation("organizations.create", "POST /organizations", access=Access.OPERATOR, statuses=(201,))
 def create(context: Context, request: CreateOrganization) -> OrganizationView:
     """Create an organization. Limits omitted from its plan are unlimited."""
     organization = Organization(

@@ -5,9 +5,7 @@ import asyncio
 import pytest
 
 from runstate_cluster.node import DiskExhausted
-from runstate_cluster.replica.exhaustion import DRAINING
 from runstate_cluster.runtime.interfaces import MemoryReading, Pressure
-from runstate_statemachine.core.declarations import OPERATIONS
 from runstate_statemachine.schema.log_entry import encode_operation
 from tests.cluster.replica.test_disk_monitor import LOW, others, refuses, urgent
 from tests.simulation.harness.cluster import SimulatedCluster, SimulatedNode, simulate
@@ -27,10 +25,6 @@ def accepted(leader: SimulatedNode) -> set[str]:
 
 def operation(name: str) -> bytes:
     return encode_operation(name, "", b"", 0, None, b"{}")
-
-
-def test_draining_operations_exist_and_need_the_exemption() -> None:
-    assert not any(OPERATIONS[name].urgent for name in DRAINING)
 
 
 @pytest.mark.parametrize("on_leader", [True, False])

@@ -22,6 +22,7 @@ from runstate_statemachine import registry  # noqa: E402
 from runstate_statemachine.core.context import Context  # noqa: E402
 from runstate_statemachine.core.declarations import (  # noqa: E402
     OPERATIONS,
+    Audit,
     operation,
 )
 from runstate_statemachine.schema.types import (  # noqa: E402
@@ -50,7 +51,7 @@ class Greeted(Response, frozen=True):
 GREETINGS = Table("greetings", Greeting, key=lambda g: (g.space, g.name), space=lambda g: g.space)
 
 
-@operation("greetings.add", "POST /greetings", since=NEXT)
+@operation("greetings.add", "POST /greetings", drains=False, audit=Audit.NONE, since=NEXT)
 def greet(context: Context, request: Greet) -> Greeted:
     """Count the greetings for a name."""
     rows = context.rows(GREETINGS)

@@ -8,7 +8,7 @@ import pytest
 
 from runstate_statemachine.core import audit
 from runstate_statemachine.core.audit import AUDIT, RETENTION_MS
-from runstate_statemachine.core.declarations import ADMIN, OPERATIONS, Access
+from runstate_statemachine.core.declarations import ADMIN, OPERATIONS, Access, Audit
 from tests.statemachine.support.driver import Driver
 
 
@@ -184,4 +184,4 @@ def test_rows_are_not_charged_to_a_space(driver: Driver) -> None:
 def test_operator_and_admin_operations_are_audited(name: str) -> None:
     declared = OPERATIONS[name]
     if declared.access is Access.OPERATOR or declared.permissions == ADMIN:
-        assert declared.audited
+        assert declared.audit is Audit.FULL

@@ -15,6 +15,7 @@ from runstate_statemachine.core.declarations import (
     OPERATIONS,
     QUERIES,
     Access,
+    Audit,
     Permission,
     event_types,
     operation,
@@ -205,6 +206,26 @@ def test_duplicate_names_and_undeclared_events_are_rejected() -> None:
         operation("specimens.again", "POST /again", events=("specimen.unheard",))(again)
     with pytest.raises(AssertionError, match=r"specimen\.put"):
         event_types(specimen_put="again")
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"drains": False}, "must set `audit`"),
+        ({"urgent": True}, "must set `audit`"),
+        ({"audit": Audit.NONE, "access": Access.OPERATOR}, "must not set `audit`"),
+        ({"audit": Audit.NONE}, "must set `drains`"),
+        ({"audit": Audit.NONE, "urgent": True, "drains": False}, "must not set `drains`"),
+    ],
+)
+@pytest.mark.usefixtures("specimens")
+def test_an_operation_must_decide_on_the_audit_log_and_full_memory(options: dict[str, Any], message: str) -> None:
+    def undecided(context: Any, request: Put) -> Done:
+        """Undecided."""
+        raise NotImplementedError
+
+    with pytest.raises(AssertionError, match=message):
+        operation("specimens.undecided", "POST /undecided", **options)(undecided)
 
 
 @pytest.mark.usefixtures("specimens")

@@ -60,7 +60,9 @@ def conforms(declared: Operation | Query, outcome: Outcome, events: Sequence[str
         # The test primitives are not in the document, and a node may turn a 202 into another response.
         documented = declared.path and declared.apply.__module__.startswith("runstate_statemachine.")
         if documented and not outcome.code and outcome.status != 202:
-            assert outcome.status in success_statuses(declared), f"OpenAPI lacks {outcome.status} for {declared.name}"
+            assert outcome.status in success_statuses(declared), (
+                f"the `statuses` of {declared.name} lack {outcome.status}"
+            )
         undeclared = set(events) - set(declared.events) - ANY_CHANGE
         if declared.name == "events.emit":
             undeclared = {type_ for type_ in undeclared if "." in type_}

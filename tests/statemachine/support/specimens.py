@@ -11,7 +11,15 @@ from types import SimpleNamespace
 from typing import Any
 
 from runstate_statemachine.core.context import Context, View
-from runstate_statemachine.core.declarations import EVENT_TYPES, OPERATIONS, QUERIES, event_types, operation, query
+from runstate_statemachine.core.declarations import (
+    EVENT_TYPES,
+    OPERATIONS,
+    QUERIES,
+    Audit,
+    event_types,
+    operation,
+    query,
+)
 from runstate_statemachine.schema.errors import CONFLICT, ApiError
 from runstate_statemachine.schema.types import UNSET, Record, Request, Response, UnsetType
 from runstate_statemachine.store.tables import DUE_KINDS, TABLES, Due, Ordered, Sum, Table, Unique
@@ -105,7 +113,15 @@ def _declare() -> SimpleNamespace:
     )
     event_types(specimen_rung="a specimen's time came", specimen_put="a specimen was put")
 
-    @operation("specimens.put", "POST /specimens", errors=(CONFLICT,), events=("specimen.put",))
+    @operation(
+        "specimens.put",
+        "POST /specimens",
+        drains=False,
+        audit=Audit.NONE,
+        statuses=(200, 201),
+        errors=(CONFLICT,),
+        events=("specimen.put",),
+    )
     def put(context: Context, request: Put) -> Done:
         """Store a specimen, then raise the requested fault."""
         rows = context.rows(table)
@@ -130,13 +146,13 @@ def _declare() -> SimpleNamespace:
             raise FAULTS[request.fault]
         return Done(id=request.id, token=context.token(request.id, 1))
 
-    @operation("specimens.remove", "POST /specimens/{id}/remove", idempotent=True, urgent=True)
+    @operation("specimens.remove", "POST /specimens/{id}/remove", idempotent=True, urgent=True, audit=Audit.NONE)
     def remove(context: Context, request: Remove) -> Done | None:
         """Remove a specimen. Returns 204 even if it does not exist."""
         if request.id in context.rows(table):
             context.rows(table).delete(request.id)
 
-    @operation("specimens.keep", "POST /specimens/keep")
+    @operation("specimens.keep", "POST /specimens/keep", drains=False, audit=Audit.NONE)
     def keep(context: Context, request: Keep) -> Done:
         """Change nothing."""
         return Done(id="", token="")

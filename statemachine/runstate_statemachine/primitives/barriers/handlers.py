@@ -13,7 +13,7 @@ import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
 from runstate_statemachine.core.context import Context, View
-from runstate_statemachine.core.declarations import operation, query
+from runstate_statemachine.core.declarations import Audit, operation, query
 from runstate_statemachine.primitives.barriers import state as barriers
 from runstate_statemachine.primitives.barriers.state import BARRIERS, OPEN, RELEASED, TARGET_MAX, Barrier
 from runstate_statemachine.runs import state as runs
@@ -106,6 +106,9 @@ def _view(view: View, barrier: Barrier, into: type[BarrierView] = BarrierView) -
 @operation(
     "barriers.create",
     "POST /barriers",
+    drains=False,
+    audit=Audit.NONE,
+    statuses=(201,),
     errors=(NOT_FOUND, SCOPE_CANCELLED, DEADLINE_EXCEEDED),
     events=("barrier.created",),
 )
@@ -138,6 +141,9 @@ def _look_up(view: View, request: DeclareBarrier) -> BarrierView | None:
     "PUT /barriers/by-name/{name}",
     idempotent=True,
     lookup=_look_up,
+    drains=False,
+    audit=Audit.NONE,
+    statuses=(200, 201),
     errors=(NOT_FOUND, CONFLICT, SCOPE_CANCELLED, DEADLINE_EXCEEDED),
     events=("barrier.created",),
 )
@@ -159,6 +165,8 @@ def declare(context: Context, request: DeclareBarrier) -> BarrierView:
 @operation(
     "barriers.arrive",
     "POST /barriers/{barrierId}/arrive",
+    drains=False,
+    audit=Audit.NONE,
     errors=(NOT_FOUND, CONFLICT, BARRIER_RELEASED, BARRIER_CANCELLED),
     events=("barrier.arrived", "barrier.released"),
 )
@@ -187,6 +195,8 @@ def arrive(context: Context, request: ArriveAtBarrier) -> BarrierView:
 @operation(
     "barriers.reset",
     "POST /barriers/{barrierId}/reset",
+    drains=False,
+    audit=Audit.NONE,
     errors=(NOT_FOUND, CONFLICT, BARRIER_CANCELLED),
     events=("barrier.reset",),
 )

@@ -14,7 +14,7 @@ from msgspec import UNSET, Meta, UnsetType
 
 from runstate_statemachine.core import settings_history
 from runstate_statemachine.core.context import Context, View
-from runstate_statemachine.core.declarations import Permission, operation, query
+from runstate_statemachine.core.declarations import Audit, Permission, operation, query
 from runstate_statemachine.leasing import wait_queue
 from runstate_statemachine.primitives.budgets import accounts, amounts, caps, keys, reservations
 from runstate_statemachine.primitives.budgets import state as budgets
@@ -105,8 +105,10 @@ class BudgetSettings(Response, frozen=True):
     "budgets.create",
     "POST /budgets",
     permissions=CONFIGURE,
-    audited=True,
     later_fields=SPLIT_FIELDS,
+    drains=True,
+    audit=Audit.FULL,
+    statuses=(200, 201),
     errors=(CONFLICT, RESOURCE_EXHAUSTED),
     events=("budget.created",),
 )
@@ -135,10 +137,12 @@ def _look_up(view: View, request: DeclareBudget) -> BudgetSettings | None:
     "budgets.declare",
     "PUT /budgets/by-name/{name}",
     permissions=CONFIGURE,
-    audited=True,
     idempotent=True,
     lookup=_look_up,
     later_fields=settings_history.LATER_FIELDS | SPLIT_FIELDS,
+    drains=True,
+    audit=Audit.FULL,
+    statuses=(200, 201),
     errors=(NOT_FOUND, CONFLICT, RESOURCE_EXHAUSTED),
     events=("budget.created",),
 )
@@ -165,7 +169,7 @@ def declare(context: Context, request: DeclareBudget) -> BudgetSettings:
     "PATCH /budgets/{budgetId}",
     permissions=CONFIGURE,
     when_full=True,
-    audited=True,
+    audit=Audit.FULL,
     errors=(NOT_FOUND, CONFLICT),
     events=("budget.changed", "budget.soft-limit-reached", "budget.reset", "budget.released"),
 )

@@ -7,7 +7,7 @@ from typing import Literal
 from msgspec import UNSET, UnsetType
 
 from runstate_statemachine.core.context import Context, View
-from runstate_statemachine.core.declarations import operation, query
+from runstate_statemachine.core.declarations import Audit, operation, query
 from runstate_statemachine.primitives.budgets import accounts, amounts, caps, keys, reservations
 from runstate_statemachine.primitives.budgets import state as budgets
 from runstate_statemachine.primitives.budgets.handlers import CONFIGURE, require_key, require_split
@@ -107,7 +107,7 @@ def list_all(view: View, request: ListBudgetKeys) -> BudgetKeys:
     "POST /budgets/{budgetId}/key-limit",
     permissions=CONFIGURE,
     when_full=True,
-    audited=True,
+    audit=Audit.FULL,
     errors=(NOT_FOUND,),
     events=("budget.key-limit-changed", "budget.soft-limit-reached", "budget.reset"),
     since=3,
@@ -129,7 +129,8 @@ def set_limit(context: Context, request: SetKeyLimit) -> BudgetKey:
     "budgets.restore-key",
     "POST /budgets/{budgetId}/key-spending",
     permissions=CONFIGURE,
-    audited=True,
+    drains=False,
+    audit=Audit.FULL,
     errors=(NOT_FOUND, CONFLICT),
     events=("budget.reset",),
     since=3,

@@ -11,7 +11,7 @@ from typing import Annotated, Literal, TypeAlias
 from msgspec import UNSET, Meta, UnsetType
 
 from runstate_statemachine.core.context import Context
-from runstate_statemachine.core.declarations import operation
+from runstate_statemachine.core.declarations import Audit, operation
 from runstate_statemachine.primitives.budgets import accounts, amounts, reservations
 from runstate_statemachine.primitives.budgets import state as budgets
 from runstate_statemachine.primitives.budgets.reservations import (
@@ -163,6 +163,9 @@ class Voided(Response, frozen=True):
 @operation(
     "budgets.reserve",
     "POST /budgets/{budgetId}/reserve",
+    drains=True,
+    audit=Audit.NONE,
+    statuses=(201,),
     errors=(NOT_FOUND, SCOPE_CANCELLED, DEADLINE_EXCEEDED, INSUFFICIENT_BUDGET),
     events=("budget.reserved", "budget.released", "budget.reset", "budget.key-refused"),
     later_fields={"amount": 2, "on_expiry": 2, "message_id": 4},
@@ -206,6 +209,7 @@ def reserve(context: Context, request: Reserve) -> Reserved:
     "POST /budgets/{budgetId}/settle",
     idempotent=True,
     urgent=True,
+    audit=Audit.NONE,
     errors=(NOT_FOUND, CONFLICT, IDEMPOTENCY_CONFLICT),
     events=("budget.settled", "budget.released", "budget.reset", "budget.soft-limit-reached"),
     later_fields={"amount": 2, "final": 2, "transient": 3},
@@ -242,6 +246,7 @@ def settle(context: Context, request: Settle) -> Settled:
     "POST /budgets/{budgetId}/charge",
     idempotent=True,
     urgent=True,
+    audit=Audit.NONE,
     errors=(NOT_FOUND, IDEMPOTENCY_CONFLICT),
     events=("budget.reserved", "budget.settled", "budget.released", "budget.reset", "budget.soft-limit-reached"),
     since=3,
@@ -273,6 +278,7 @@ def charge(context: Context, request: Charge) -> Settled:
     "POST /budgets/{budgetId}/void",
     idempotent=True,
     urgent=True,
+    audit=Audit.NONE,
     errors=(NOT_FOUND, CONFLICT),
     events=("budget.voided", "budget.released", "budget.reset"),
     later_fields={"transient": 3},

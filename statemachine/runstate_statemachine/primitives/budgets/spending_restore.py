@@ -10,7 +10,7 @@ from typing import Annotated, TypeAlias
 from msgspec import UNSET, Meta
 
 from runstate_statemachine.core.context import Context
-from runstate_statemachine.core.declarations import operation
+from runstate_statemachine.core.declarations import Audit, operation
 from runstate_statemachine.primitives.budgets import amounts, boundaries, reservations, spending
 from runstate_statemachine.primitives.budgets import state as budgets
 from runstate_statemachine.primitives.budgets.boundaries import UNKNOWN_MS, Boundaries
@@ -96,7 +96,8 @@ class SpendingRestored(Response, frozen=True):
     "budgets.restore-spending",
     "POST /budgets/{budgetId}/spending",
     permissions=CONFIGURE,
-    audited=True,
+    drains=False,
+    audit=Audit.FULL,
     errors=(NOT_FOUND, CONFLICT),
     events=("budget.reset",),
     since=4,

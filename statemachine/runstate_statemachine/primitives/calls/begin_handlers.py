@@ -12,7 +12,7 @@ from typing import Annotated, Any
 from msgspec import UNSET, Meta, UnsetType
 
 from runstate_statemachine.core.context import Context, View
-from runstate_statemachine.core.declarations import OPERATIONS, operation
+from runstate_statemachine.core.declarations import OPERATIONS, Audit, operation
 from runstate_statemachine.core.steps import run_step
 from runstate_statemachine.primitives.budgets.reservation_handlers import OnExpiry, Reserve, Reserved
 from runstate_statemachine.primitives.calls.steps import STEPS_MAX, unwrap
@@ -164,6 +164,8 @@ def _apply(context: Context, single: tuple[str, Any]) -> Any:
     "calls.begin",
     "POST /calls/begin",
     always_stored=True,
+    drains=False,
+    audit=Audit.NONE,
     events=("once.acquired", "once.lapsed", "once.exhausted", *ACQUIRE_EVENTS),
     shortcut=_known_outcome,
     since=2,

@@ -11,7 +11,7 @@ from typing import Annotated, Any
 from msgspec import UNSET, Meta, UnsetType
 
 from runstate_statemachine.core.context import Context
-from runstate_statemachine.core.declarations import operation
+from runstate_statemachine.core.declarations import Audit, operation
 from runstate_statemachine.core.steps import run_step
 from runstate_statemachine.primitives.budgets import reservation_handlers as budgets
 from runstate_statemachine.primitives.calls.steps import STEPS_MAX, unwrap
@@ -101,6 +101,7 @@ _HANDLERS: Mapping[str, Callable[[Context, Any], Any]] = {
     "POST /calls/end",
     idempotent=True,
     urgent=True,
+    audit=Audit.NONE,
     events=("once.completed", "once.failed", "once.exhausted", "once.released", "budget.voided", *holds.SETTLE_EVENTS),
     since=2,
     later_fields={

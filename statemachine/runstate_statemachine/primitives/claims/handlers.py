@@ -13,7 +13,7 @@ import msgspec
 from msgspec import UNSET, Meta, Raw, UnsetType
 
 from runstate_statemachine.core.context import Context, View
-from runstate_statemachine.core.declarations import ADMIN, Wait, operation, query
+from runstate_statemachine.core.declarations import ADMIN, Audit, Wait, operation, query
 from runstate_statemachine.leasing import leases, wait_queue, waiter_probes
 from runstate_statemachine.leasing.wait_queue import Waiter
 from runstate_statemachine.leasing.wait_timeout import WaitTtlSeconds, timeout_ms
@@ -122,6 +122,9 @@ ACQUIRE_EVENTS = ("claim.acquired", "claim.lapsed", "waiter.joined")
 @operation(
     "claims.acquire",
     "POST /claims",
+    drains=False,
+    audit=Audit.NONE,
+    statuses=(201,),
     errors=ACQUIRE_ERRORS,
     events=ACQUIRE_EVENTS,
     wait=Wait(take="claims.take", topic=_topic, resume=_resume),
@@ -362,6 +365,7 @@ def _lease_to_renew(view: View, request: RenewClaim) -> leases.Lease | None:
     idempotent=True,
     urgent=True,
     renews=_lease_to_renew,
+    audit=Audit.NONE,
     errors=(STALE_CLAIM, SCOPE_CANCELLED, DEADLINE_EXCEEDED, LEASE_RENEWALS_EXHAUSTED),
 )
 def renew(context: Context, request: RenewClaim) -> ClaimRenewed:
@@ -381,6 +385,7 @@ def renew(context: Context, request: RenewClaim) -> ClaimRenewed:
     "POST /claims/{key}/release",
     idempotent=True,
     urgent=True,
+    audit=Audit.NONE,
     errors=(STALE_CLAIM,),
     events=("claim.released", "claim.acquired"),
 )

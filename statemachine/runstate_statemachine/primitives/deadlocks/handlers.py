@@ -15,7 +15,7 @@ from msgspec import UNSET, Meta, UnsetType
 
 from runstate_statemachine.core.cluster_record import entry_number
 from runstate_statemachine.core.context import Context, View
-from runstate_statemachine.core.declarations import operation
+from runstate_statemachine.core.declarations import Audit, operation
 from runstate_statemachine.leasing import leases
 from runstate_statemachine.leasing.leases import Lease
 from runstate_statemachine.primitives.claims import state as claims
@@ -80,7 +80,13 @@ class WaitsReported(Response, frozen=True):
 
 
 @operation(
-    "waits.report", "POST /waits/report", idempotent=True, when_full=True, errors=(STALE_CLAIM, DEADLOCK), since=2
+    "waits.report",
+    "POST /waits/report",
+    idempotent=True,
+    when_full=True,
+    audit=Audit.NONE,
+    errors=(STALE_CLAIM, DEADLOCK),
+    since=2,
 )
 def report_waits(context: Context, request: ReportWaits) -> WaitsReported:
     """Report the waits that must end before a lease can be released, so that the cluster can detect deadlocks.

@@ -14,7 +14,7 @@ from typing import Any
 
 from runstate_statemachine.core import settings_history
 from runstate_statemachine.core.context import Context, View
-from runstate_statemachine.core.declarations import Permission, event_types, operation
+from runstate_statemachine.core.declarations import Audit, Permission, event_types, operation
 from runstate_statemachine.leasing import keyed, wait_queue
 from runstate_statemachine.primitives.budgets import keys, reservations, spending
 from runstate_statemachine.primitives.budgets import state as budgets
@@ -52,7 +52,8 @@ class ResourceDeleted(Response, frozen=True):
     "allowances.delete",
     "DELETE /allowances/{allowanceId}",
     permissions=CONFIGURE,
-    audited=True,
+    drains=True,
+    audit=Audit.FULL,
     errors=(NOT_FOUND, CONFLICT),
     events=("allowance.deleted",),
     since=2,
@@ -74,7 +75,8 @@ def delete_quota(context: Context, request: OneAllowance) -> ResourceDeleted:
     "permits.delete",
     "DELETE /permits/{permitId}",
     permissions=CONFIGURE,
-    audited=True,
+    drains=True,
+    audit=Audit.FULL,
     errors=(NOT_FOUND, CONFLICT),
     events=("permit.deleted",),
     since=2,
@@ -103,7 +105,8 @@ def delete_pool(context: Context, request: OnePool) -> ResourceDeleted:
     "budgets.delete",
     "DELETE /budgets/{budgetId}",
     permissions=CONFIGURE,
-    audited=True,
+    drains=True,
+    audit=Audit.FULL,
     errors=(NOT_FOUND, CONFLICT),
     events=("budget.deleted",),
     since=2,

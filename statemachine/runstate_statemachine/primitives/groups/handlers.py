@@ -17,7 +17,7 @@ from typing import Annotated, Any, Literal, TypeAlias
 from msgspec import UNSET, Meta, UnsetType
 
 from runstate_statemachine.core.context import Context, View
-from runstate_statemachine.core.declarations import operation, query
+from runstate_statemachine.core.declarations import Audit, operation, query
 from runstate_statemachine.core.steps import ITEMS_MAX
 from runstate_statemachine.primitives.groups import members as group_members
 from runstate_statemachine.primitives.groups import notifications, recursion
@@ -194,6 +194,9 @@ class GroupSubmittedMany(Response, frozen=True):
 @operation(
     "groups.create",
     "POST /task-groups",
+    drains=False,
+    audit=Audit.NONE,
+    statuses=(200, 201),
     errors=(NOT_FOUND, CONFLICT, SCOPE_CANCELLED, DEADLINE_EXCEEDED),
     events=("scope.created", "group.created"),
     later_fields={"caller_task_id": 2, "ttl_ms": 3, "name": 3, "fingerprint": 3, "owner_key": 4, "owner_id": 4},
@@ -298,6 +301,9 @@ SUBMIT_EVENTS = (
     "groups.submit",
     "POST /task-groups/{groupId}/tasks",
     idempotent=True,
+    drains=False,
+    audit=Audit.NONE,
+    statuses=(200, 201),
     errors=SUBMIT_ERRORS,
     events=SUBMIT_EVENTS,
     later_fields=task_submission.later_fields(NewTask),
@@ -320,6 +326,8 @@ def submit(context: Context, request: SubmitToGroup) -> GroupSubmitted:
     "groups.submit-many",
     "POST /task-groups/{groupId}/tasks/submit-many",
     idempotent=True,
+    drains=False,
+    audit=Audit.NONE,
     errors=SUBMIT_ERRORS,
     events=SUBMIT_EVENTS,
     items_field="tasks",
@@ -357,6 +365,8 @@ def _submit(group_id: str, context: Context, new: NewTask) -> GroupSubmitted:
     "groups.join",
     "POST /task-groups/{groupId}/join-task",
     idempotent=True,
+    drains=False,
+    audit=Audit.NONE,
     errors=(NOT_FOUND, CONFLICT, SCOPE_CANCELLED, DEADLINE_EXCEEDED),
     events=("group.joined", "group.sealed", *task_submission.ENDED_EVENTS),
 )
@@ -401,6 +411,7 @@ def _require_open(view: View, group: Group) -> None:
     "POST /task-groups/{groupId}/close",
     idempotent=True,
     urgent=True,
+    audit=Audit.NONE,
     errors=(NOT_FOUND,),
     events=("group.sealed", *GROUP_FINALIZED_EVENTS),
 )
@@ -417,6 +428,7 @@ def close(context: Context, request: OneGroup) -> GroupView:
     "groups.seal",
     "POST /task-groups/{groupId}/seal",
     urgent=True,
+    audit=Audit.NONE,
     errors=(NOT_FOUND, CONFLICT),
     events=("group.sealed", *GROUP_FINALIZED_EVENTS),
 )
@@ -459,6 +471,7 @@ class VerdictRequest(Request, frozen=True):
     "POST /task-groups/{groupId}/tasks/{taskId}/accept",
     idempotent=True,
     urgent=True,
+    audit=Audit.NONE,
     errors=(NOT_FOUND, CONFLICT),
     events=("group.accepted", *task_submission.ENDED_EVENTS),
 )
@@ -476,6 +489,7 @@ def accept(context: Context, request: VerdictRequest) -> GroupView:
     "POST /task-groups/{groupId}/tasks/{taskId}/reject",
     idempotent=True,
     urgent=True,
+    audit=Audit.NONE,
     errors=(NOT_FOUND, CONFLICT),
     events=task_submission.ENDED_EVENTS,
 )

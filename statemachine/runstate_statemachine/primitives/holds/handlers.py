@@ -9,7 +9,7 @@ import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
 from runstate_statemachine.core.context import Context
-from runstate_statemachine.core.declarations import Wait, operation
+from runstate_statemachine.core.declarations import Audit, Wait, operation
 from runstate_statemachine.leasing import leases, wait_queue, waiter_probes
 from runstate_statemachine.leasing.wait_timeout import WaitTtlSeconds, timeout_ms
 from runstate_statemachine.primitives.budgets import accounts, amounts
@@ -154,6 +154,9 @@ ACQUIRE_EVENTS = (
 @operation(
     "holds.acquire",
     "POST /holds",
+    drains=True,
+    audit=Audit.NONE,
+    statuses=(201,),
     errors=ACQUIRE_ERRORS,
     events=ACQUIRE_EVENTS,
     wait=Wait(take="holds.take", topic=_topic, resume=_resume),

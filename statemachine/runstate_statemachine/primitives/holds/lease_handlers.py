@@ -13,7 +13,7 @@ import msgspec
 from msgspec import Meta
 
 from runstate_statemachine.core.context import Context, View
-from runstate_statemachine.core.declarations import operation
+from runstate_statemachine.core.declarations import Audit, operation
 from runstate_statemachine.idempotency import state as idempotency
 from runstate_statemachine.leasing import leases
 from runstate_statemachine.primitives.budgets import amounts, reservations, spending
@@ -125,6 +125,7 @@ class _StoredHold(msgspec.Struct, frozen=True, rename="camel"):
     idempotent=True,
     urgent=True,
     renews=lambda view, request: _find_by_token(view, request.hold_id, request.token).lease,
+    audit=Audit.NONE,
     errors=(STALE_CLAIM, SCOPE_CANCELLED, DEADLINE_EXCEEDED, LEASE_RENEWALS_EXHAUSTED),
     since=2,
 )
@@ -144,6 +145,7 @@ def renew(context: Context, request: RenewHold) -> HoldRenewed:
     "POST /holds/{holdId}/settle",
     idempotent=True,
     urgent=True,
+    audit=Audit.NONE,
     errors=(STALE_CLAIM, CONFLICT),
     events=SETTLE_EVENTS,
     since=2,
@@ -175,6 +177,7 @@ def settle(context: Context, request: SettleHold) -> HoldSettled:
     "POST /holds/{holdId}/release",
     idempotent=True,
     urgent=True,
+    audit=Audit.NONE,
     errors=(STALE_CLAIM, CONFLICT),
     events=SETTLE_EVENTS,
     since=2,
@@ -186,7 +189,15 @@ def release(context: Context, request: ReleaseHold) -> HoldSettled:
     return _settle(context, hold, holds.nothing_used(hold), transient=request.transient)
 
 
-@operation("holds.withdraw", "POST /holds/withdraw", idempotent=True, urgent=True, events=SETTLE_EVENTS, since=2)
+@operation(
+    "holds.withdraw",
+    "POST /holds/withdraw",
+    idempotent=True,
+    urgent=True,
+    audit=Audit.NONE,
+    events=SETTLE_EVENTS,
+    since=2,
+)
 def withdraw(context: Context, request: Withdraw) -> HoldWithdrawn:
     """Withdraw an acquire request whose response the client will not read, so that it is not charged.
 

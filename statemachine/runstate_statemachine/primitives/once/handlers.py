@@ -18,7 +18,7 @@ import msgspec
 from msgspec import UNSET, Meta, Raw, UnsetType
 
 from runstate_statemachine.core.context import Context, View
-from runstate_statemachine.core.declarations import operation, query
+from runstate_statemachine.core.declarations import Audit, operation, query
 from runstate_statemachine.leasing import leases
 from runstate_statemachine.primitives.once import receipts
 from runstate_statemachine.primitives.once import state as once_state
@@ -214,6 +214,8 @@ def known_outcome(view: View, request: AcquireOnce) -> OnceAcquired | None:
 @operation(
     "once.acquire",
     "POST /once/acquire",
+    drains=False,
+    audit=Audit.NONE,
     errors=(NOT_FOUND, SCOPE_CANCELLED, DEADLINE_EXCEEDED, CONCURRENCY_LIMITED),
     events=("once.acquired", "once.lapsed", "once.exhausted"),
     shortcut=known_outcome,
@@ -270,6 +272,7 @@ def _not_acquired_response(view: View, once: Once) -> OnceAcquired:
     idempotent=True,
     urgent=True,
     renews=lambda view, request: _find(view, request).lease,
+    audit=Audit.NONE,
     errors=(STALE_CLAIM, SCOPE_CANCELLED, DEADLINE_EXCEEDED, LEASE_RENEWALS_EXHAUSTED),
 )
 def renew(context: Context, request: RenewOnce) -> OnceRenewed:
@@ -286,6 +289,7 @@ def renew(context: Context, request: RenewOnce) -> OnceRenewed:
     "POST /once/complete",
     idempotent=True,
     urgent=True,
+    audit=Audit.NONE,
     errors=(STALE_CLAIM,),
     events=("once.completed",),
 )
@@ -302,6 +306,7 @@ def complete(context: Context, request: CompleteOnce) -> OnceDone:
     "POST /once/fail",
     idempotent=True,
     urgent=True,
+    audit=Audit.NONE,
     errors=(STALE_CLAIM,),
     events=("once.failed", "once.exhausted"),
 )
@@ -323,6 +328,7 @@ def fail(context: Context, request: FailOnce) -> OnceTried:
     since=2,
     idempotent=True,
     urgent=True,
+    audit=Audit.NONE,
     errors=(STALE_CLAIM,),
     events=("once.released",),
 )
@@ -338,8 +344,9 @@ def release(context: Context, request: ReleaseOnce) -> OnceTried:
     "once.forget",
     "POST /once/forget",
     since=2,
-    audited=True,
     always_stored=True,
+    drains=True,
+    audit=Audit.FULL,
     errors=(NOT_FOUND, SCOPE_CANCELLED, DEADLINE_EXCEEDED),
     events=("once.forgotten", "once.lapsed", "once.exhausted"),
     later_fields={"failed_before": 4},

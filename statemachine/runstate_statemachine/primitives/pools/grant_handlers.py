@@ -14,7 +14,7 @@ from hashlib import blake2b
 from typing import Any
 
 from runstate_statemachine.core.context import Context, View
-from runstate_statemachine.core.declarations import Wait, operation
+from runstate_statemachine.core.declarations import Audit, Wait, operation
 from runstate_statemachine.leasing import keyed, leases, wait_queue, waiter_probes
 from runstate_statemachine.leasing.wait_queue import Waiter
 from runstate_statemachine.leasing.wait_timeout import WaitTtlSeconds, timeout_ms
@@ -123,6 +123,9 @@ ACQUIRE_EVENTS = ("grant.acquired", "grant.lapsed", "waiter.joined")
 @operation(
     "permits.acquire",
     "POST /permits/{permitId}/acquire",
+    drains=True,
+    audit=Audit.NONE,
+    statuses=(201,),
     errors=ACQUIRE_ERRORS,
     events=ACQUIRE_EVENTS,
     wait=Wait(take="permits.take", topic=_topic, resume=_resume),
@@ -311,6 +314,7 @@ class GrantReleased(Response, frozen=True):
     idempotent=True,
     urgent=True,
     renews=lambda view, request: _find_by_token(view, request.grant_id, request.token).lease,
+    audit=Audit.NONE,
     errors=(STALE_CLAIM, SCOPE_CANCELLED, DEADLINE_EXCEEDED, LEASE_RENEWALS_EXHAUSTED),
 )
 def renew(context: Context, request: RenewGrant) -> GrantRenewed:
@@ -329,6 +333,7 @@ def renew(context: Context, request: RenewGrant) -> GrantRenewed:
     "POST /grants/{grantId}/release",
     idempotent=True,
     urgent=True,
+    audit=Audit.NONE,
     errors=(STALE_CLAIM,),
     events=("grant.released", "permit.waiter-signaled"),
 )

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from runstate_statemachine.core import settings_history
 from runstate_statemachine.core.context import Context, View
-from runstate_statemachine.core.declarations import Permission, operation, query
+from runstate_statemachine.core.declarations import Audit, Permission, operation, query
 from runstate_statemachine.leasing import keyed, wait_queue
 from runstate_statemachine.primitives.pools import state as pools
 from runstate_statemachine.primitives.pools.state import POOLS, POOLS_IN_SPACE, Grant, Pool
@@ -111,7 +111,9 @@ class PoolViews(Response, frozen=True):
     "permits.create",
     "POST /permits",
     permissions=CONFIGURE,
-    audited=True,
+    drains=True,
+    audit=Audit.FULL,
+    statuses=(200, 201),
     errors=(CONFLICT,),
     events=("permit.created",),
 )
@@ -137,10 +139,12 @@ def _look_up(view: View, request: DeclarePool) -> PoolDeclared | None:
     "permits.declare",
     "PUT /permits/by-name/{name}",
     permissions=CONFIGURE,
-    audited=True,
     idempotent=True,
     lookup=_look_up,
     later_fields=settings_history.LATER_FIELDS,
+    drains=True,
+    audit=Audit.FULL,
+    statuses=(200, 201),
     errors=(NOT_FOUND, CONFLICT),
     events=("permit.created",),
 )
@@ -162,7 +166,7 @@ def declare(context: Context, request: DeclarePool) -> PoolDeclared:
     "PATCH /permits/{permitId}",
     permissions=CONFIGURE,
     when_full=True,
-    audited=True,
+    audit=Audit.FULL,
     errors=(NOT_FOUND,),
     events=("permit.resized", "permit.waiter-signaled"),
 )

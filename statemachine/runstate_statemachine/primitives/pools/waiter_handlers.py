@@ -13,7 +13,7 @@ from typing import Annotated, Literal, TypeAlias
 from msgspec import UNSET, Meta, UnsetType
 
 from runstate_statemachine.core.context import Context, View
-from runstate_statemachine.core.declarations import operation, query
+from runstate_statemachine.core.declarations import Audit, operation, query
 from runstate_statemachine.leasing import wait_queue, waiter_probes
 from runstate_statemachine.leasing.wait_queue import WAITERS, WAITING, Waiter
 from runstate_statemachine.leasing.waiter_outcomes import CANCELLED, WaiterOutcome
@@ -77,6 +77,9 @@ class PermitWaiterView(Response, frozen=True):
 @operation(
     "permits.wait",
     "POST /permits/{permitId}/wait",
+    drains=True,
+    audit=Audit.NONE,
+    statuses=(201,),
     errors=(NOT_FOUND, SCOPE_CANCELLED, DEADLINE_EXCEEDED),
     events=("waiter.joined", "permit.waiter-signaled", "grant.lapsed"),
 )
@@ -128,6 +131,7 @@ def get(view: View, request: GetWaiter) -> PermitWaiterView:
     "POST /permit-waiters/{waiterId}/cancel",
     idempotent=True,
     urgent=True,
+    audit=Audit.NONE,
     errors=(NOT_FOUND,),
     events=("permit.waiter-signaled",),
 )

@@ -14,7 +14,7 @@ from typing import Annotated, TypeAlias
 from msgspec import UNSET, Meta, Raw, UnsetType
 
 from runstate_statemachine.core.context import Context, View
-from runstate_statemachine.core.declarations import operation, query
+from runstate_statemachine.core.declarations import Audit, operation, query
 from runstate_statemachine.primitives.queues import backlog, lifecycle
 from runstate_statemachine.primitives.queues import state as queues
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
@@ -98,7 +98,8 @@ def list_dead(view: View, request: ListDeadLetters) -> DeadMessages:
 @operation(
     "messages.requeue",
     "POST /messages/{messageId}/requeue",
-    audited=True,
+    drains=False,
+    audit=Audit.FULL,
     errors=(NOT_FOUND, CONFLICT, BACKLOG_FULL),
     events=("message.lapsed", "message.dead", "message.requeued", *backlog.SWEPT_EVENTS),
 )
@@ -123,9 +124,9 @@ def requeue(context: Context, request: DeadLetterRequest) -> DeadMessageState:
 @operation(
     "messages.discard",
     "POST /messages/{messageId}/discard",
-    audited=True,
     idempotent=True,
     urgent=True,
+    audit=Audit.FULL,
     errors=(NOT_FOUND, CONFLICT),
     events=("message.lapsed", "message.dead", "message.discarded"),
 )
@@ -237,7 +238,8 @@ def _cause(reason: str, dead: list[Message]) -> Cause:
 @operation(
     "messages.requeue-many",
     "POST /mailboxes/{mailboxId}/dead/requeue",
-    audited=True,
+    drains=False,
+    audit=Audit.FULL,
     errors=(NOT_FOUND, BACKLOG_FULL),
     events=("message.requeued", *backlog.SWEPT_EVENTS),
 )
@@ -263,8 +265,8 @@ def requeue_many(context: Context, request: DeadLetterBatch) -> ManyChanged:
 @operation(
     "messages.discard-many",
     "POST /mailboxes/{mailboxId}/dead/discard",
-    audited=True,
     urgent=True,
+    audit=Audit.FULL,
     errors=(NOT_FOUND,),
     events=("message.discarded",),
 )

@@ -15,7 +15,7 @@ from msgspec import UNSET, Meta, UnsetType
 
 from runstate_statemachine.core import settings_history
 from runstate_statemachine.core.context import Context, View
-from runstate_statemachine.core.declarations import OPERATIONS, Permission, operation, query
+from runstate_statemachine.core.declarations import OPERATIONS, Audit, Permission, operation, query
 from runstate_statemachine.primitives.queues import requirements
 from runstate_statemachine.primitives.queues import state as queues
 from runstate_statemachine.primitives.queues.counts import counts
@@ -137,7 +137,9 @@ class MailboxList(Response, frozen=True):
     "mailboxes.create",
     "POST /mailboxes",
     permissions=CONFIGURE,
-    audited=True,
+    drains=True,
+    audit=Audit.FULL,
+    statuses=(200, 201),
     errors=(CONFLICT, NOT_FOUND),
     events=("mailbox.created",),
     later_fields=LATER_FIELDS,
@@ -188,9 +190,11 @@ def _lookup_declared(view: View, request: DeclareQueue) -> MailboxSettings | Non
     "mailboxes.declare",
     "PUT /mailboxes/by-name/{name}",
     permissions=CONFIGURE,
-    audited=True,
     idempotent=True,
     lookup=_lookup_declared,
+    drains=True,
+    audit=Audit.FULL,
+    statuses=(200, 201),
     errors=(CONFLICT, NOT_FOUND),
     events=("mailbox.created", "mailbox.changed"),
     later_fields=LATER_FIELDS | settings_history.LATER_FIELDS,
@@ -218,7 +222,7 @@ def declare(context: Context, request: DeclareQueue) -> MailboxSettings:
     "PATCH /mailboxes/{mailboxId}",
     permissions=CONFIGURE,
     when_full=True,
-    audited=True,
+    audit=Audit.FULL,
     errors=(NOT_FOUND,),
     events=("mailbox.changed",),
     later_fields=LATER_FIELDS,
@@ -244,8 +248,8 @@ def change(context: Context, request: ChangeQueue) -> MailboxSettings:
     "mailboxes.pause",
     "POST /mailboxes/{mailboxId}/pause",
     permissions=CONFIGURE,
-    audited=True,
     urgent=True,
+    audit=Audit.FULL,
     errors=(NOT_FOUND,),
     events=("mailbox.paused",),
     since=2,
@@ -262,7 +266,8 @@ def pause(context: Context, request: PauseQueue) -> MailboxSettings:
     "mailboxes.resume",
     "POST /mailboxes/{mailboxId}/resume",
     permissions=CONFIGURE,
-    audited=True,
+    drains=True,
+    audit=Audit.FULL,
     errors=(NOT_FOUND,),
     events=("mailbox.resumed",),
     since=2,

@@ -17,7 +17,7 @@ from msgspec import UNSET, Meta, Raw, UnsetType
 
 from runstate_statemachine.core import steps
 from runstate_statemachine.core.context import Context, View
-from runstate_statemachine.core.declarations import operation, query
+from runstate_statemachine.core.declarations import Audit, operation, query
 from runstate_statemachine.leasing import leases
 from runstate_statemachine.primitives.queues import backlog, deliveries, lifecycle
 from runstate_statemachine.primitives.queues import state as queues
@@ -259,6 +259,9 @@ class MessageRenewed(Response, frozen=True):
 @operation(
     "messages.send",
     "POST /mailboxes/{mailboxId}/messages",
+    drains=False,
+    audit=Audit.NONE,
+    statuses=(200, 201),
     errors=(NOT_FOUND, SCOPE_CANCELLED, DEADLINE_EXCEEDED, BACKLOG_FULL),
     events=("message.sent", *backlog.SWEPT_EVENTS),
 )
@@ -301,6 +304,7 @@ def send(context: Context, request: SendMessage) -> MessageSent:
     "POST /messages/{messageId}/complete",
     idempotent=True,
     urgent=True,
+    audit=Audit.NONE,
     errors=(STALE_CLAIM,),
     events=COMPLETE_EVENTS,
     later_fields={"finish_scope_id": 4},
@@ -334,6 +338,7 @@ def _complete(context: Context, request: CompleteMessage) -> MessageSettled:
     "POST /messages/complete-many",
     idempotent=True,
     urgent=True,
+    audit=Audit.NONE,
     events=COMPLETE_EVENTS,
     since=2,
     later_fields={"messages.finishScopeId": 4},
@@ -359,6 +364,7 @@ def complete_many(context: Context, request: CompleteMessages) -> MessagesComple
     "POST /messages/{messageId}/nack",
     idempotent=True,
     urgent=True,
+    audit=Audit.NONE,
     errors=(STALE_CLAIM,),
     events=(
         "message.retried",
@@ -412,6 +418,7 @@ def nack(context: Context, request: NackMessage) -> MessageSettled:
     "POST /messages/{messageId}/postpone",
     idempotent=True,
     urgent=True,
+    audit=Audit.NONE,
     errors=(STALE_CLAIM,),
     events=(
         "message.postponed",
@@ -441,6 +448,7 @@ def postpone(context: Context, request: PostponeMessage) -> MessageSettled:
     idempotent=True,
     urgent=True,
     renews=lambda view, request: _find_by_token(view, request.message_id, request.token).lease,
+    audit=Audit.NONE,
     errors=(STALE_CLAIM, SCOPE_CANCELLED, DEADLINE_EXCEEDED, LEASE_RENEWALS_EXHAUSTED),
 )
 def renew(context: Context, request: RenewMessage) -> MessageRenewed:

@@ -22,7 +22,7 @@ import msgspec
 from msgspec import UNSET, Meta, Raw, UnsetType
 
 from runstate_statemachine.core.context import Context, View
-from runstate_statemachine.core.declarations import Offer, Park, operation
+from runstate_statemachine.core.declarations import Audit, Offer, Park, operation
 from runstate_statemachine.idempotency import state as idempotency
 from runstate_statemachine.leasing import leases
 from runstate_statemachine.primitives.budgets import reservations
@@ -121,6 +121,7 @@ ROLLBACK_EVENTS = (
     "POST /messages/{messageId}/take-back",
     idempotent=True,
     urgent=True,
+    audit=Audit.NONE,
     errors=(STALE_CLAIM,),
     events=ROLLBACK_EVENTS,
 )
@@ -135,7 +136,14 @@ def roll_back(context: Context, request: RollBackDelivery) -> TakenBack:
     return TakenBack(request.message_id)
 
 
-@operation("messages.withdraw", "POST /messages/withdraw", idempotent=True, urgent=True, events=ROLLBACK_EVENTS)
+@operation(
+    "messages.withdraw",
+    "POST /messages/withdraw",
+    idempotent=True,
+    urgent=True,
+    audit=Audit.NONE,
+    events=ROLLBACK_EVENTS,
+)
 def withdraw(context: Context, request: Withdraw) -> Withdrawn:
     """Withdraw a receive or admit request whose response the client will not read.
 
@@ -250,6 +258,8 @@ def _undo(received: Received) -> list[RollBackDelivery]:
 @operation(
     "messages.receive",
     "POST /mailboxes/{mailboxId}/recv",
+    drains=True,
+    audit=Audit.NONE,
     errors=(NOT_FOUND, SCOPE_CANCELLED, CONCURRENCY_LIMITED),
     events=("message.delivered", "task.started"),
     park=Park(offer=_offer, group=_waiter_group_key, rollback="messages.take-back", undo=_undo),

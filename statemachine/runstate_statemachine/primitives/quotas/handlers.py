@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from runstate_statemachine.core import settings_history
 from runstate_statemachine.core.context import Context, View
-from runstate_statemachine.core.declarations import Permission, operation, query
+from runstate_statemachine.core.declarations import Audit, Permission, operation, query
 from runstate_statemachine.leasing import keyed, wait_queue
 from runstate_statemachine.primitives.quotas import algorithms
 from runstate_statemachine.primitives.quotas import state as quotas
@@ -150,7 +150,9 @@ class AllowanceCooledDown(Response, frozen=True):
     "allowances.create",
     "POST /allowances",
     permissions=CONFIGURE,
-    audited=True,
+    drains=True,
+    audit=Audit.FULL,
+    statuses=(200, 201),
     errors=(CONFLICT, RESOURCE_EXHAUSTED),
     events=("allowance.created",),
 )
@@ -179,9 +181,11 @@ def _look_up(view: View, request: DeclareAllowance) -> AllowanceSettings | None:
     "PUT /allowances/by-name/{name}",
     permissions=CONFIGURE,
     idempotent=True,
-    audited=True,
     lookup=_look_up,
     later_fields=settings_history.LATER_FIELDS,
+    drains=True,
+    audit=Audit.FULL,
+    statuses=(200, 201),
     errors=(NOT_FOUND, CONFLICT, RESOURCE_EXHAUSTED),
     events=("allowance.created",),
 )
@@ -208,7 +212,7 @@ def declare(context: Context, request: DeclareAllowance) -> AllowanceSettings:
     permissions=CONFIGURE,
     when_full=True,
     idempotent=True,
-    audited=True,
+    audit=Audit.FULL,
     errors=(NOT_FOUND,),
     events=("allowance.changed",),
 )
@@ -287,6 +291,9 @@ def _settings(quota: Quota) -> AllowanceSettings:
     "allowances.consume",
     "POST /allowances/{allowanceId}/consume",
     permissions=CONFIGURE,
+    drains=True,
+    audit=Audit.NONE,
+    statuses=(200, 201),
     errors=(NOT_FOUND, SCOPE_CANCELLED, DEADLINE_EXCEEDED, ALLOWANCE_EXHAUSTED, ALLOWANCE_COOLDOWN),
     events=("allowance.consumed",),
     later_fields=keyed.LATER_FIELDS,
@@ -318,6 +325,8 @@ def consume(context: Context, request: ConsumeAllowance) -> AllowanceConsumed:
     "allowances.cool-down",
     "POST /allowances/{allowanceId}/cooldown",
     permissions=CONFIGURE,
+    drains=True,
+    audit=Audit.NONE,
     errors=(NOT_FOUND,),
     events=("allowance.paused",),
     later_fields=keyed.LATER_FIELDS,

@@ -13,7 +13,7 @@ from typing import Annotated, Any, Literal
 from msgspec import UNSET, Meta, UnsetType
 
 from runstate_statemachine.core.context import Context, View
-from runstate_statemachine.core.declarations import Permission, Wait, operation, query
+from runstate_statemachine.core.declarations import Audit, Permission, Wait, operation, query
 from runstate_statemachine.leasing import keyed, wait_queue
 from runstate_statemachine.leasing.wait_queue import Waiter
 from runstate_statemachine.leasing.waiter_outcomes import CANCELLED, WaiterOutcome
@@ -92,6 +92,9 @@ def _resume(response: Any, leave: bool) -> AwaitAllowance:
     "allowances.wait",
     "POST /allowances/{allowanceId}/wait",
     permissions=CONFIGURE,
+    drains=True,
+    audit=Audit.NONE,
+    statuses=(200, 201),
     errors=(NOT_FOUND, SCOPE_CANCELLED, DEADLINE_EXCEEDED),
     events=("allowance.consumed", "waiter.joined"),
     wait=Wait(take="allowances.await", topic=_topic, resume=_resume),
@@ -149,6 +152,7 @@ def await_turn(context: Context, request: AwaitAllowance) -> AllowanceWaiterView
     permissions=frozenset({Permission.WORK, Permission.RESOURCE_CONFIG}),
     idempotent=True,
     urgent=True,
+    audit=Audit.NONE,
     errors=(NOT_FOUND,),
 )
 def cancel(context: Context, request: CancelAllowanceWaiter) -> AllowanceWaiterView:

@@ -16,7 +16,7 @@ from msgspec import UNSET, Meta, Raw, UnsetType
 
 from runstate_statemachine.core import steps
 from runstate_statemachine.core.context import Context, View
-from runstate_statemachine.core.declarations import Offer, Park, operation
+from runstate_statemachine.core.declarations import Audit, Offer, Park, operation
 from runstate_statemachine.primitives.queues import budget_keys, deliveries, dispatch, lifecycle, requirements
 from runstate_statemachine.primitives.queues import resources as queue_resources
 from runstate_statemachine.primitives.queues import state as queues
@@ -170,6 +170,8 @@ def _undo_many(admitted: TasksAdmitted) -> list[RollBackDelivery]:
 @operation(
     "tasks.admit",
     "POST /tasks/admit",
+    drains=True,
+    audit=Audit.NONE,
     errors=ADMIT_ERRORS,
     events=ADMIT_EVENTS,
     park=Park(offer=_offer, group=_waiter_group_key, rollback="messages.take-back", undo=_undo),
@@ -192,6 +194,8 @@ def admit(context: Context, request: AdmitTask) -> TaskAdmitted | None:
 @operation(
     "tasks.admit-many",
     "POST /tasks/admit-many",
+    drains=True,
+    audit=Audit.NONE,
     errors=ADMIT_ERRORS,
     events=ADMIT_EVENTS,
     park=Park(

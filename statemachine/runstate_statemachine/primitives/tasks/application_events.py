@@ -9,7 +9,7 @@ from msgspec import Raw
 from msgspec.structs import replace
 
 from runstate_statemachine.core.context import Context
-from runstate_statemachine.core.declarations import operation
+from runstate_statemachine.core.declarations import Audit, operation
 from runstate_statemachine.core.events import cursor_of
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
 from runstate_statemachine.primitives.queues.message_handlers import find_leased
@@ -44,6 +44,7 @@ class EventEmitted(Response, frozen=True):
     "events.emit",
     "POST /events",
     when_full=True,
+    audit=Audit.NONE,
     errors=(NOT_FOUND, STALE_CLAIM, SCOPE_CANCELLED, DEADLINE_EXCEEDED),
     since=3,
 )

@@ -12,7 +12,7 @@ from typing import Annotated, NamedTuple
 from msgspec import UNSET, Meta, UnsetType
 
 from runstate_statemachine.core.context import Context, View
-from runstate_statemachine.core.declarations import operation, query
+from runstate_statemachine.core.declarations import Audit, operation, query
 from runstate_statemachine.primitives.queues import backlog, counts, lifecycle
 from runstate_statemachine.primitives.queues import state as queues
 from runstate_statemachine.primitives.queues.causes import FailureCauseView, cause_view
@@ -209,8 +209,10 @@ def _failed_task_view(view: View, task: Message) -> FailedTask:
     "tasks.retry",
     "POST /tasks/{taskId}/retry",
     since=2,
-    audited=True,
     idempotent=True,
+    drains=False,
+    audit=Audit.FULL,
+    statuses=(200, 201),
     errors=(NOT_FOUND, CONFLICT, SCOPE_CANCELLED, DEADLINE_EXCEEDED, BACKLOG_FULL, RESOURCE_EXHAUSTED),
     events=RETRY_EVENTS,
     later_fields={"from_step": 4},
@@ -243,6 +245,9 @@ def retry(context: Context, request: RetryTask) -> TaskRetried:
     "POST /tasks/{taskId}/reopen",
     since=4,
     idempotent=True,
+    drains=False,
+    audit=Audit.NONE,
+    statuses=(200, 201),
     errors=(NOT_FOUND, CONFLICT, SCOPE_CANCELLED, DEADLINE_EXCEEDED, BACKLOG_FULL, RESOURCE_EXHAUSTED),
     events=RETRY_EVENTS,
 )
@@ -273,8 +278,9 @@ def _retried(context: Context, successor: Message, created: bool) -> TaskRetried
     "tasks.retry-many",
     "POST /failed-tasks/retry",
     since=2,
-    audited=True,
     always_stored=True,
+    drains=False,
+    audit=Audit.FULL,
     errors=(NOT_FOUND, SCOPE_CANCELLED, DEADLINE_EXCEEDED, BACKLOG_FULL, RESOURCE_EXHAUSTED),
     events=RETRY_EVENTS,
     later_fields={"tag": 4},

@@ -13,7 +13,7 @@ from typing import Annotated, Literal
 from msgspec import UNSET, Meta
 
 from runstate_statemachine.core.context import Context, View
-from runstate_statemachine.core.declarations import operation, query
+from runstate_statemachine.core.declarations import Audit, operation, query
 from runstate_statemachine.core.steps import ITEMS_MAX
 from runstate_statemachine.primitives.queues import backlog, lifecycle
 from runstate_statemachine.primitives.queues import state as queues
@@ -148,6 +148,9 @@ SUBMIT_EVENTS = ("task.submitted", "task.subscribed", *backlog.SWEPT_EVENTS)
     "tasks.submit",
     "POST /tasks",
     idempotent=True,
+    drains=False,
+    audit=Audit.NONE,
+    statuses=(200, 201),
     errors=SUBMIT_ERRORS,
     events=SUBMIT_EVENTS,
     later_fields=task_submission.later_fields(NewRunTask),
@@ -182,6 +185,8 @@ def submit(context: Context, request: SubmitTask) -> TaskSubmitted:
     "tasks.submit-many",
     "POST /tasks/submit-many",
     idempotent=True,
+    drains=False,
+    audit=Audit.NONE,
     errors=SUBMIT_ERRORS,
     events=SUBMIT_EVENTS,
     items_field="tasks",
@@ -226,6 +231,7 @@ def _submit(run: Run, queue: Queue, context: Context, new: NewRunTask) -> TaskSu
     "POST /tasks/{taskId}/cancel",
     idempotent=True,
     urgent=True,
+    audit=Audit.JOB,
     errors=(NOT_FOUND,),
     events=task_submission.ENDED_EVENTS,
     later_fields={"discard_input": 3, "by_group": 4},
@@ -258,6 +264,7 @@ def cancel(context: Context, request: CancelTask) -> TaskView:
     "tasks.wake",
     "POST /tasks/{taskId}/wake",
     when_full=True,
+    audit=Audit.JOB,
     errors=(NOT_FOUND,),
     events=("task.woken", *task_submission.ENDED_EVENTS),
     since=3,
@@ -276,6 +283,8 @@ def wake(context: Context, request: WakeTask) -> TaskView:
     "tasks.join",
     "POST /tasks/{taskId}/join",
     idempotent=True,
+    drains=False,
+    audit=Audit.NONE,
     errors=(NOT_FOUND, SCOPE_CANCELLED, DEADLINE_EXCEEDED, RESOURCE_EXHAUSTED),
     events=("task.subscribed",),
 )
@@ -297,6 +306,7 @@ def join(context: Context, request: JoinTask) -> TaskView:
     "POST /tasks/{taskId}/detach",
     idempotent=True,
     urgent=True,
+    audit=Audit.NONE,
     errors=(NOT_FOUND,),
     events=("task.unsubscribed",),
 )

@@ -8,7 +8,7 @@ from msgspec import UNSET, Meta
 from msgspec.structs import replace
 
 from runstate_statemachine.core.context import Context
-from runstate_statemachine.core.declarations import operation
+from runstate_statemachine.core.declarations import Audit, operation
 from runstate_statemachine.core.steps import ITEMS_MAX
 from runstate_statemachine.primitives.histories import state as histories
 from runstate_statemachine.primitives.histories.records import (
@@ -111,6 +111,7 @@ class SentToTask(Response, frozen=True):
     "POST /messages/{messageId}/steps",
     idempotent=True,
     urgent=True,
+    audit=Audit.NONE,
     errors=(STALE_CLAIM, CONFLICT, RESOURCE_EXHAUSTED),
     since=4,
 )
@@ -182,6 +183,8 @@ def stored_record(history: History, new: NewRecord, **added: Any) -> HistoryReco
 @operation(
     "tasks.send",
     "POST /tasks/{taskId}/send",
+    drains=False,
+    audit=Audit.JOB,
     errors=(NOT_FOUND, CONFLICT, RESOURCE_EXHAUSTED),
     events=("task.woken", *ENDED_EVENTS),
     since=4,

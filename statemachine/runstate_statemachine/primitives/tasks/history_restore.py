@@ -8,7 +8,7 @@ from msgspec import UNSET, Meta, UnsetType
 from msgspec.structs import replace
 
 from runstate_statemachine.core.context import Context
-from runstate_statemachine.core.declarations import operation
+from runstate_statemachine.core.declarations import Audit, operation
 from runstate_statemachine.primitives.histories import state as histories
 from runstate_statemachine.primitives.histories.records import Ending, History, HistoryRecord, MessageState
 from runstate_statemachine.primitives.queues import lifecycle
@@ -70,6 +70,8 @@ class RestoreSteps(Request, frozen=True):
     "tasks.restore-steps",
     "POST /tasks/{taskId}/steps",
     idempotent=True,
+    drains=False,
+    audit=Audit.NONE,
     errors=(NOT_FOUND, CONFLICT, RESOURCE_EXHAUSTED),
     since=4,
 )

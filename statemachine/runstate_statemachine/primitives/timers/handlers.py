@@ -16,7 +16,7 @@ from typing import Annotated, Literal, TypeAlias
 from msgspec import UNSET, Meta, UnsetType
 
 from runstate_statemachine.core.context import Context, View
-from runstate_statemachine.core.declarations import operation, query
+from runstate_statemachine.core.declarations import Audit, operation, query
 from runstate_statemachine.primitives.timers import recurrence
 from runstate_statemachine.primitives.timers import state as timers
 from runstate_statemachine.primitives.timers.recurrence import (
@@ -173,7 +173,16 @@ ERRORS = (NOT_FOUND, SCOPE_CANCELLED, DEADLINE_EXCEEDED)
 EVENTS = ("timer.created", "timer.fired")
 
 
-@operation("timers.create", "POST /timers", errors=ERRORS, events=EVENTS, server_fields=("first_ms",))
+@operation(
+    "timers.create",
+    "POST /timers",
+    drains=False,
+    audit=Audit.NONE,
+    statuses=(201,),
+    errors=ERRORS,
+    events=EVENTS,
+    server_fields=("first_ms",),
+)
 def create(context: Context, request: CreateTimer) -> TimerView:
     """Create an unnamed timer in a run.
 
@@ -234,6 +243,9 @@ def _require_same(view: View, timer: Timer, asked: Recurrence | None) -> None:
     "PUT /timers/by-name/{name}",
     idempotent=True,
     lookup=_look_up,
+    drains=False,
+    audit=Audit.NONE,
+    statuses=(200, 201),
     errors=(*ERRORS, CONFLICT),
     events=(*EVENTS, "timer.changed"),
     server_fields=("first_ms",),
@@ -327,6 +339,7 @@ class GetTimer(Request, frozen=True):
     "POST /timers/{timerId}/ack",
     idempotent=True,
     urgent=True,
+    audit=Audit.NONE,
     errors=(NOT_FOUND, CONFLICT),
     events=("timer.acked",),
 )
@@ -353,6 +366,7 @@ def ack(context: Context, request: AckTimer) -> TimerView:
     "POST /timers/{timerId}/cancel",
     idempotent=True,
     urgent=True,
+    audit=Audit.NONE,
     errors=(NOT_FOUND,),
     events=("timer.cancelled",),
 )

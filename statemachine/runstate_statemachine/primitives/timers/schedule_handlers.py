@@ -7,7 +7,7 @@ from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
 from runstate_statemachine.core.context import Context, View
-from runstate_statemachine.core.declarations import operation, query
+from runstate_statemachine.core.declarations import Audit, operation, query
 from runstate_statemachine.primitives.queues import requirements
 from runstate_statemachine.primitives.queues import state as queues
 from runstate_statemachine.primitives.queues.records import task_id_of
@@ -160,6 +160,9 @@ def _look_up(view: View, request: DeclareSchedule) -> ScheduleView | None:
     "POST /schedules",
     idempotent=True,
     lookup=_look_up,
+    drains=False,
+    audit=Audit.NONE,
+    statuses=(200, 201),
     errors=(NOT_FOUND, SCOPE_CANCELLED, DEADLINE_EXCEEDED),
     events=("timer.created", "timer.changed", *timers.SCHEDULE_EVENTS),
     server_fields=("first_ms",),
@@ -193,6 +196,7 @@ def declare(context: Context, request: DeclareSchedule) -> ScheduleView:
     "schedules.cancel",
     "POST /schedules/cancel",
     urgent=True,
+    audit=Audit.NONE,
     errors=(NOT_FOUND,),
     events=("timer.cancelled",),
     since=3,

@@ -11,7 +11,7 @@ from typing import Annotated, TypeAlias
 from msgspec import Meta
 
 from runstate_statemachine.core.context import Context, View
-from runstate_statemachine.core.declarations import Permission, operation, query
+from runstate_statemachine.core.declarations import Audit, Permission, operation, query
 from runstate_statemachine.primitives.work_limits import state as work_limits
 from runstate_statemachine.primitives.work_limits.state import WorkLimit
 from runstate_statemachine.runs import state as runs
@@ -72,7 +72,9 @@ class WorkLimits(Response, frozen=True):
     "work-limits.create",
     "POST /work-limits",
     permissions=CONFIGURE,
-    audited=True,
+    drains=False,
+    audit=Audit.FULL,
+    statuses=(200, 201),
     errors=(NOT_FOUND, CONFLICT, SCOPE_CANCELLED, DEADLINE_EXCEEDED, RESOURCE_EXHAUSTED),
     events=("work-limit.created",),
 )
@@ -103,7 +105,8 @@ def create(context: Context, request: CreateWorkLimit) -> WorkLimitView:
     "work-limits.change",
     "PATCH /work-limits/{workLimitId}",
     permissions=CONFIGURE,
-    audited=True,
+    drains=False,
+    audit=Audit.FULL,
     errors=(NOT_FOUND,),
     events=("work-limit.changed",),
 )
