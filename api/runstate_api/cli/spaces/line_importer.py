@@ -70,7 +70,7 @@ class LineImporter:
         self._started_at, self._started = started_at, time.monotonic()
         self._created_at = created_at
         self._retried_at: str | None = None
-        self._unrecorded = UnrecordedObjects(calls, ids, export.own_run)
+        self._unrecorded = UnrecordedObjects(calls, ids)
         self._own_run = self._call("PUT", f"/runs/{export.own_run}", {})["id"]  # a resumed import gets the same run
 
     def create(self, line: Line) -> str | None:
@@ -159,14 +159,14 @@ class LineImporter:
     def _run(self, line: Line) -> str:
         if "groupId" in line:
             return str(self._call("GET", f"/task-groups/{line['groupId']}")["scopeId"])
+        id_ = self._unrecorded.take("run", line.get("parentId"), line.get("name"))
         if line["shared"]:
-            body = {"deadline": line["deadline"]} if "deadline" in line else {}
-            return str(self._call("PUT", f"/runs/{quote(line['name'], safe='')}", body)["id"])
+            return id_ or str(self._call("PUT", f"/runs/{quote(line['name'], safe='')}", _pick(line, "deadline"))["id"])
         state, changes = line.get("state"), dict[str, object](shared=None, state=None)
         if state is not None:  # a deadline that has passed since must not change how the run ended
             changes["deadline"] = self._in_past(line["deadline"]) if state == "EXPIRED" else None
         ending = RUN_ENDINGS[state]
-        id_ = self._unrecorded.take("run") or self._create("/scopes", line, **changes)
+        id_ = id_ or self._create("/scopes", line, **changes)
         if ending is not None:
             self._call("POST", f"/scopes/{id_}/{ending}", {})
         return id_
@@ -354,13 +354,24 @@ class LineImporter:
         if "cron" not in timer:
             timer["at"] = self._in_past(line["fireAt"]) if fired else line["fireAt"]
         if "name" not in line:
-            return self._unrecorded.take("timer") or str(self._call("POST", "/timers", timer, line)["id"])
-        made = self._call("PUT", f"/timers/by-name/{quote(line['name'], safe='')}", timer)
+            id_ = self._unrecorded.take("timer", line["scopeId"], None)
+            return id_ or str(self._call("POST", "/timers", timer, line)["id"])
+        path, cancelled = f"/timers/by-name/{quote(line['name'], safe='')}", line.get("state") == "CANCELLED"
+        # A request with a time would replace the timer if an interrupted import has already cancelled it.
+        made = (self._find_timer(path, line) if cancelled else None) or self._call("PUT", path, timer)
         if fired and "token" in made:
             self._call("POST", f"/timers/{made['id']}/ack", {"token": made["token"]})
-        elif line.get("state") == "CANCELLED":
+        elif cancelled:
             self._call("POST", f"/timers/{made['id']}/cancel", {})
         return str(made["id"])
+
+    def _find_timer(self, path: str, line: Line) -> Line | None:
+        try:
+            return self._call("PUT", path, _pick(line, "scopeId"))
+        except ApiResponseError as error:
+            if error.code != "NOT_FOUND":
+                raise
+            return None
 
     def _schedule(self, line: Line) -> str:
         self.limits.allow(line.get("requirements", {}))
