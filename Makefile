@@ -1,4 +1,4 @@
-# These targets need make and Python 3.11 or newer, but no compiler. The tests and benchmarks need Linux.
+# These targets need make and Python 3.11 to 3.14, but no compiler. The tests and benchmarks need Linux.
 # The TypeScript SDK also needs Node and npm. Without them, the targets skip it and say so.
 # Stamp files in the virtual environment skip the installation steps that are already done.
 
@@ -187,10 +187,12 @@ clean:
 	rm -rf $(VENV) build dist *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
 	rm -rf sdk/typescript/node_modules sdk/typescript/dist
 
+# The upper bound is the newest Python for which the pinned lmdb has wheels. .ci/run has the same check.
 $(VENV)/.made:
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null || { \
-		echo "$(PYTHON) is $$($(PYTHON) --version 2>/dev/null || echo missing), and Python 3.11 or newer is needed."; \
-		found=$$(for p in python3.13 python3.12 python3.11; do command -v $$p; done | tr '\n' ' '); \
+	@$(PYTHON) -c 'import sys; sys.exit(not (3, 11) <= sys.version_info < (3, 15))' 2>/dev/null || { \
+		echo "$(PYTHON) is $$($(PYTHON) --version 2>/dev/null || echo missing), but the server needs Python 3.11 to 3.14."; \
+		echo "Its dependency lmdb has no wheel for versions after 3.14."; \
+		found=$$(for p in python3.14 python3.13 python3.12 python3.11; do command -v $$p; done | tr '\n' ' '); \
 		echo "Choose an interpreter, for example: make $(MAKECMDGOALS) PYTHON=python3.12 (found here: $${found:-none})"; \
 		exit 1; }
 	@$(BIN)/python -m pip --version >/dev/null 2>&1 || $(PYTHON) -m venv $(VENV) || { \
