@@ -6,6 +6,7 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -199,6 +200,10 @@ def test_cancelled_arrivals_count_once(client: Runstate) -> None:
             await asyncio.sleep(step * 0.001)
             coming.cancel()
             await asyncio.wait([coming])
+        coming = asyncio.ensure_future(client.atogether("two", 2))  # on a busy machine, none has arrived so far
+        await asyncio.to_thread(eventually, partial(arrived, client, "two"), within_seconds=20, what="an arrival")
+        coming.cancel()
+        await asyncio.wait([coming])
 
     asyncio.run(main())
     assert arrived(client, "two") == 1
