@@ -22,7 +22,7 @@ LONG_FILES = {
     for name in (
         "incidents/test_incidents.py",
         "integration/storage/test_busy_service.py",
-        "statemachine/test_two_builds.py",
+        "statemachine/test_released_logs.py",
         "typescript/test_package.py",
         "typescript/test_suite.py",
     )

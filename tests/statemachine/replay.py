@@ -26,22 +26,34 @@ else:
     from runstate_statemachine.store.tables import encode_record
 
 
+class StateDigest:
+    """A running digest of a new state machine's chain and records."""
+
+    def __init__(self, machine: Machine) -> None:
+        self._machine, self._hashes, self._content = machine, {}, 0
+        machine.store.take_dirty()
+
+    def update(self) -> str:
+        """Return the digest. Call this after every entry, so that a record is compared even if it is deleted later."""
+        for key, record in self._machine.store.take_dirty().items():
+            self._content ^= self._hashes.pop(key, 0)
+            if record is not None:
+                self._hashes[key] = int.from_bytes(blake2b(msgpack.encode(key) + encode_record(record)).digest())
+                self._content ^= self._hashes[key]
+        return blake2b(self._machine.chain + self._content.to_bytes(64), digest_size=8).hexdigest()
+
+
 def digests(log: Iterable[bytes]) -> Iterator[str]:
-    """Apply each entry and yield a digest of the state, so that a record is compared even if it is deleted later."""
-    machine, hashes, content = Machine(), {}, 0
-    machine.store.take_dirty()
+    """Apply each entry and yield a digest of the state."""
+    machine = Machine()
+    digest = StateDigest(machine)
     for index, data in enumerate(log, start=1):
         try:
             machine.apply(index, decode_entry(data))
         except FormatError:
             yield "stopped"
             return
-        for key, record in machine.store.take_dirty().items():
-            content ^= hashes.pop(key, 0)
-            if record is not None:
-                hashes[key] = int.from_bytes(blake2b(msgpack.encode(key) + encode_record(record)).digest())
-                content ^= hashes[key]
-        yield blake2b(machine.chain + content.to_bytes(64), digest_size=8).hexdigest()
+        yield digest.update()
 
 
 if __name__ == "__main__":

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.statemachine.support.driver import Driver
+from tests.statemachine.compatibility.logs import Log, LogDriver
 
 TASKS = 300
 LARGE = "x" * 60_000
@@ -13,7 +13,7 @@ class BusyRun:
     """A run with large results, failed tasks with large inputs, and pending tasks that share a deadline."""
 
     def __init__(self, level: int) -> None:
-        self.driver = driver = Driver(checked=False, reload_every=10**9, feature_level=level)
+        self.driver = driver = LogDriver(level)
         self.run = driver.do("scopes.create")["id"]
         self.where = {"scope_id": self.run, "mailbox_id": driver.do("mailboxes.create", name="jobs")["id"]}
         self.succeeded, self.failed = [], []
@@ -63,11 +63,11 @@ class BusyRun:
         driver.settle_due(limit=1_000)
 
 
-def large_logs(level: int) -> dict[str, list[bytes]]:
+def large_logs(level: int) -> dict[str, Log]:
     """Return the logs by name. The level must be at least 2."""
     logs = {}
     for scenario in (BusyRun.retry_and_expire, BusyRun.use_during_a_purge):
         busy = BusyRun(level)
         scenario(busy)
-        logs[scenario.__name__] = [data for _, data in busy.driver.log]
+        logs[scenario.__name__] = busy.driver.written()
     return logs

@@ -1,22 +1,19 @@
-"""Write logs of a service with many customers that reach the limits of waiting keys, backlogs, sweeps and entries.
+"""Logs of a service with many customers that reach the limits of waiting keys, backlogs, sweeps and entries.
 
-The baseline of level 3 runs this file, so the imports are those of that build. Each scenario asserts that it reached
-its subject. The output is a MessagePack map from a scenario's name to its log.
+The limits are those of level 3. Each scenario asserts that it reached its subject.
 """
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Sequence
 from random import Random
 from typing import Any
 
-from msgspec import msgpack
-
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
 from runstate_statemachine.primitives.queues.records import Message
 from runstate_statemachine.schema.types import time_text
-from tests.statemachine.support.driver import Driver, Result
+from tests.statemachine.compatibility.logs import Log, LogDriver
+from tests.statemachine.support.driver import Result
 
 DAY_MS = 86_400_000
 WORKER = {"holder": "ann", "holder_session": "s", "include_descendants": True}
@@ -25,8 +22,8 @@ WORKER = {"holder": "ann", "holder_session": "s", "include_descendants": True}
 class Service:
     """A run with a child for each request, and a queue whose jobs reserve 0.40 of their customer's daily 1.00."""
 
-    def __init__(self) -> None:
-        self.driver = driver = Driver(checked=False, reload_every=10**9, feature_level=3)
+    def __init__(self, level: int) -> None:
+        self.driver = driver = LogDriver(level)
         self.root = driver.do("runs.join", name="service")["id"]
         terms = {"currency": "USD", "scale": 2, "limit_minor": "100", "reset_every": "DAY", "by_tag": "customer"}
         self.budget = driver.do("budgets.create", name="usd", **terms)["id"]
@@ -165,14 +162,11 @@ def runs_that_end_together(service: Service) -> None:
     assert not service.jobs("READY")
 
 
-def main() -> None:
+def service_logs(level: int) -> dict[str, Log]:
+    """Return the logs by name."""
     logs = {}
     for scenario in (mixed_traffic, spent_customers, full_backlog, runs_that_end_together):
-        service = Service()
+        service = Service(level)
         scenario(service)
-        logs[scenario.__name__] = [data for _, data in service.driver.log]
-    sys.stdout.buffer.write(msgpack.encode(logs))
-
-
-if __name__ == "__main__":
-    main()
+        logs[scenario.__name__] = service.driver.written()
+    return logs

@@ -1,0 +1,144 @@
+"""A log for each gate whose removal no other log detects. `tests/statemachine/gates.py` finds those gates.
+
+A scenario runs at a level below its gate's, and asserts the old behaviour. After you add one, record the digests with
+`python -m tests.statemachine.record LEVEL gates`.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from runstate_statemachine.idempotency.state import RESPONSES
+from runstate_statemachine.primitives.budgets.spending import BY_TAG, IDLE_VALUES
+from runstate_statemachine.primitives.groups.notifications import NOTIFICATIONS
+from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
+from tests.statemachine.compatibility.logs import Log, LogDriver
+from tests.statemachine.support.driver import Result
+
+DAY_MS = 86_400_000
+WORKER = {"holder": "ann", "holder_session": "s"}
+
+
+class Scene:
+    """A run and a queue."""
+
+    def __init__(self, level: int) -> None:
+        self.driver = LogDriver(level)
+        self.run = self.do("scopes.create")["id"]
+        self.queue = self.do("mailboxes.create", name="jobs")["id"]
+        self.where = {"scope_id": self.run, "mailbox_id": self.queue}
+
+    def do(self, name: str, /, **arguments: Any) -> Result:
+        result = self.driver.do(name, **arguments)
+        assert result.status < 300, result
+        return result
+
+    def wait(self, ms: int) -> None:
+        self.driver.advance(ms)
+        self.driver.settle_due()
+
+    def take(self) -> dict[str, str]:
+        taken = self.do("tasks.admit", **self.where, **WORKER, include_descendants=True)
+        return {"message_id": taken["messageId"], "token": taken["token"]}
+
+    def fail(self) -> None:
+        self.do("messages.nack", **self.take(), retry=False, error="broken")
+
+    def group(self, **options: Any) -> Result:
+        terms = {"mailbox_id": self.queue, "condition": "ALL_TERMINAL", "parent_scope_id": self.run}
+        return self.do("groups.create", **terms, **options)
+
+    def after_bulk_work(self, name: str, /, **arguments: Any) -> Result:
+        """Apply an operation in an entry that has already changed more than 2,048 records."""
+        idle = {"scope_id": self.run, "mailbox_id": self.do("mailboxes.create", name="idle")["id"]}
+        batches = [[{"taskKey": f"idle {batch} {number}"} for number in range(256)] for batch in range(9)]
+        bulk = [self.driver.operation("tasks.submit-many", **idle, tasks=tasks) for tasks in batches]
+        return self.driver.apply([*bulk, self.driver.operation(name, **arguments)])[-1]
+
+
+def stored_response_keeps_a_large_payload(scene: Scene) -> None:
+    scene.do("messages.send", **scene.where, payload="x" * 2_000)
+    for replayed in (False, True):
+        received = scene.do("messages.receive", **scene.where, **WORKER, idempotency=("receive", bytes(16)))
+        assert received.replayed == replayed
+    assert ["x" * 2_000 in one.body.decode() for one in scene.driver.first.store.rows(RESPONSES).all()] == [True]
+
+
+def retry_ignores_the_generations_of_purged_keys(scene: Scene) -> None:
+    task = scene.do("tasks.submit", **scene.where, task_key="a", input=1)["taskId"]
+    scene.fail()
+    for _ in range(5):
+        claim = scene.do("claims.acquire", scope_id=scene.run, key="k", **WORKER)
+        scene.do("claims.release", key="k", token=claim["token"])
+    scene.wait(2 * DAY_MS)
+    scene.do("tasks.retry", task_id=task)
+    retried = scene.take()["message_id"]
+    assert scene.driver.first.store.rows(MESSAGES)[retried].lease.generation == 2
+
+
+def busy_entry_defers_no_search(scene: Scene) -> None:
+    for number in range(20):
+        scene.do("tasks.submit", **scene.where, task_key=str(number), input=number)
+        scene.fail()
+    assert scene.after_bulk_work("tasks.retry-many", scope_id=scene.run, limit=100).status == 200
+
+
+def busy_entry_notifies_groups_at_once(scene: Scene) -> None:
+    task = scene.do("tasks.submit", **scene.where, task_key="a", input=1)["taskId"]
+    scene.do("groups.join", group_id=scene.group()["groupId"], task_id=task)
+    assert scene.after_bulk_work("messages.complete", **scene.take()).status < 300
+    assert len(scene.driver.first.store.rows(NOTIFICATIONS)) == 0
+
+
+def tag_value_becomes_idle_during_its_period(scene: Scene) -> None:
+    budget = scene.do("budgets.create", name="usd", currency="USD", scale=2, limit_minor="100")["id"]
+    run = scene.do("scopes.create", tags={"customer": "acme"})["id"]
+    scene.wait(10 * DAY_MS)
+    scene.do("budgets.charge", budget_id=budget, scope_id=run, holder="ann", amount="0.40", work_key="call")
+    scene.wait(25 * DAY_MS)
+    scene.do("budgets.change", budget_id=budget, reset_every="MONTH")
+    scene.wait(10 * DAY_MS)
+    values = [one.model for one in scene.driver.first.store.rows(BY_TAG).all()]
+    assert (IDLE_VALUES in values, "acme" in values) == (True, False)
+
+
+def member_of_a_named_group_gets_an_older_result(scene: Scene) -> None:
+    older = scene.do("tasks.submit", **scene.where, task_key="a", input=1)["taskId"]
+    scene.do("messages.complete", **scene.take())
+    scene.wait(1_000)
+    member = scene.do("groups.submit", group_id=scene.group(name="notes")["groupId"], task_key="a", input=1)["taskId"]
+    scene.fail()
+    assert scene.do("tasks.retry", task_id=member)["taskId"] == older
+
+
+def retry_of_a_member_that_lost_its_key_is_an_internal_error(scene: Scene) -> None:
+    in_group = {"scope_id": scene.group()["scopeId"], "mailbox_id": scene.queue, "task_key": "a", "ttl_ms": 1_000}
+    first = scene.do("tasks.submit", **in_group, input=1)["taskId"]
+    scene.fail()
+    scene.wait(2_000)
+    assert scene.do("tasks.submit", **in_group, input=1)["taskId"] != first
+    with scene.driver.expecting_defects():  # two tasks would have the key
+        assert scene.driver.do("tasks.retry", task_id=first).code == "INTERNAL"
+
+
+SCENARIOS = {
+    1: [stored_response_keeps_a_large_payload],
+    2: [retry_ignores_the_generations_of_purged_keys],
+    3: [
+        busy_entry_defers_no_search,
+        busy_entry_notifies_groups_at_once,
+        tag_value_becomes_idle_during_its_period,
+        member_of_a_named_group_gets_an_older_result,
+        retry_of_a_member_that_lost_its_key_is_an_internal_error,
+    ],
+}
+
+
+def gate_logs(level: int) -> dict[str, Log]:
+    """Return the logs by name."""
+    logs = {}
+    for scenario in SCENARIOS[level]:
+        scene = Scene(level)
+        scenario(scene)
+        logs[scenario.__name__] = scene.driver.written()
+    return logs
