@@ -1,0 +1,133 @@
+"""Write a release's archive, and resume the jobs in one."""
+
+import asyncio
+import io
+import json
+import shutil
+import subprocess
+import sys
+import zipfile
+from collections import deque
+from pathlib import Path
+
+from chaos.harness import node_sdk
+from chaos.harness.builds import ROOT, tree_environ
+from runstate_api.testing.replica import NODE, Clocks
+from runstate_api.testing.server import MemoryServer
+from runstate_cluster.backup.create import back_up_machine
+from runstate_cluster.backup.format import Reader
+from runstate_statemachine.store.snapshot import Loader
+from tests.sdk.durable.released.calls import model_calls
+
+FOLDER = Path(__file__).parent
+WORKERS = {
+    "python-sync": [sys.executable, "program.py", "sync"],
+    "python-async": [sys.executable, "program.py", "async"],
+    "typescript": ["node", "program.mjs"],
+}
+DOWNTIME_MS = 3_600_000  # longer than the dead worker's leases
+TIMEOUT_SECONDS = 120
+
+
+def releases():
+    """Return the archives by version."""
+    return {path.stem: path for path in sorted(FOLDER.glob("*.zip"))}
+
+
+def copy_programs(folder):
+    """Put the programs of the next release into a folder."""
+    for name in ("program.py", "program.mjs"):
+        shutil.copy(FOLDER / name, folder)
+    (folder / "calls.json").write_text(json.dumps(model_calls(), indent=1))
+
+
+def record(folder, worker):
+    """Park a worker's jobs with this tree's SDK and server, and check that they resume. `folder` has the programs."""
+
+    async def park():
+        server = MemoryServer()
+        space = {"RUNSTATE_SPACE_ID": server.space_id, "RUNSTATE_API_KEY": server.api_key}
+        report = await _run(server, space, folder, worker, "park")
+        (folder / f"{worker}.backup").write_bytes(b"".join(back_up_machine(server.replica.machine, NODE)))
+        return {"space": space, "parked": report}
+
+    stored = asyncio.run(park())
+    resumed = resume(folder, worker, stored)
+    assert [each for each in resumed["results"].values() if str(each).startswith("failed")] == []
+    stored["resumed"] = {"results": resumed["results"], "effects": sorted(resumed["effects"])}
+    check(stored, resumed)
+    (folder / f"{worker}.json").write_text(json.dumps(stored, indent=1))
+
+
+def pack(folder, archive):
+    """Write the files of a folder to a new archive. Raises FileExistsError."""
+    with zipfile.ZipFile(archive, "x", zipfile.ZIP_DEFLATED, compresslevel=9) as packed:
+        for path in sorted(folder.iterdir()):
+            if path.is_file() and path.name != "package.json":
+                packed.write(path, path.name)
+
+
+def resume(folder, worker, stored):
+    """Finish a worker's parked jobs with this tree's SDK and server, and return its report."""
+
+    async def finish():
+        server = _restore((folder / f"{worker}.backup").read_bytes())
+        return await _run(server, stored["space"], folder, worker, "resume", stored["parked"]["jobs"])
+
+    return asyncio.run(finish())
+
+
+def check(stored, resumed):
+    """Compare the report of a worker that has resumed jobs with what their release stored."""
+    parked, expected = stored["parked"], stored["resumed"]
+    assert sorted(set(resumed["effects"]) & set(parked["effects"])) == [], "finished work ran again"
+    assert resumed["results"] == expected["results"], "the jobs ended differently"
+    assert resumed["saw"] == parked["saw"], "the handlers saw other values"
+    assert resumed["keys"] == parked["keys"], "the steps in progress have other keys"
+    assert sorted(resumed["effects"]) == expected["effects"], "the remaining work did not run exactly once"
+
+
+class _BackupClocks(Clocks):
+    """Continue from the time of a backup, so that its jobs do not expire as the archive gets older."""
+
+    def __init__(self, head):
+        super().__init__()
+        self.advance(head.lease_now_ms)
+        self._wall_offset_ms = head.wall_now_ms - head.lease_now_ms
+
+    def read(self):
+        lease_ms = self.lease_ms
+        return lease_ms, lease_ms + self._wall_offset_ms
+
+
+def _restore(backup):
+    server, reader, loader = MemoryServer(), Reader(io.BytesIO(backup)), Loader()
+    for name, data in reader:
+        loader.add(name, data)
+    deque(loader.finish(), 0)
+    server.replica.machine.restore(reader.head.values, loader.store)
+    server.replica.clocks = _BackupClocks(reader.head)
+    server.advance(DOWNTIME_MS)
+    return server
+
+
+async def _run(server, space, folder, worker, phase, jobs=None):
+    if worker == "typescript":
+        node_sdk.prepare_project(folder)
+    environ = tree_environ() | space | {"RUNSTATE_ENDPOINTS": server.url, "RUNSTATE_PROXY": "none"}
+    environ["PYTHONPATH"] = str(ROOT / "sdk")
+    await server.start()
+    try:
+        done = await asyncio.to_thread(
+            subprocess.run,
+            [*WORKERS[worker], phase],
+            cwd=folder,
+            env=environ,
+            input=json.dumps(jobs).encode(),
+            stdout=subprocess.PIPE,
+            timeout=TIMEOUT_SECONDS,
+            check=True,
+        )
+    finally:
+        await server.stop()
+    return json.loads(done.stdout)

@@ -1,0 +1,53 @@
+"""This tree's SDKs resume the durable jobs that each release has parked. `released/__init__.py` describes the files."""
+
+import json
+import re
+import zipfile
+
+import pytest
+
+import runstate
+from chaos.harness import node_sdk
+from chaos.harness.builds import ROOT
+from runstate.llm.formats import FORMATS
+from runstate.llm.requests import api_of
+
+pytest.register_assert_rewrite("tests.sdk.durable.released.archives")
+
+from tests.sdk.durable.released import archives  # noqa: E402
+from tests.sdk.durable.released.calls import model_calls  # noqa: E402
+
+BEFORE_DURABLE_JOBS = {"0.1.0"}
+
+
+@pytest.fixture(params=archives.WORKERS)
+def worker(request):
+    if request.param == "typescript" and (problem := node_sdk.node_problem()):
+        pytest.skip(f"the TypeScript SDK is not tested: {problem}")
+    return request.param
+
+
+@pytest.mark.parametrize("version", archives.releases())
+def test_resumes_the_jobs_of_a_release(version, worker, tmp_path):
+    with zipfile.ZipFile(archives.releases()[version]) as archive:
+        archive.extractall(tmp_path)
+    stored = json.loads((tmp_path / f"{worker}.json").read_text())
+    archives.check(stored, archives.resume(tmp_path, worker, stored))
+
+
+def test_every_earlier_release_has_histories():
+    """The current version may still be unreleased."""
+    released = set(re.findall(r"^## \[(\d[^]]*)\]", (ROOT / "CHANGELOG.md").read_text(encoding="utf-8"), re.MULTILINE))
+    assert archives.releases()
+    assert released - BEFORE_DURABLE_JOBS - {runstate.__version__} <= set(archives.releases())
+
+
+def test_the_next_release_records_every_api_format():
+    """An earlier release cannot record a new format. Add one to `released/calls.py` and `llm_conversations.json`."""
+    assert {api_of(call["path"]) for call in model_calls()["same"]} == set(FORMATS)
+
+
+@pytest.mark.slow
+def test_the_next_release_can_record_its_jobs(worker, tmp_path):
+    archives.copy_programs(tmp_path)
+    archives.record(tmp_path, worker)
