@@ -1,7 +1,7 @@
 """Pytest plugin that reports where the CPU time went. It never fails a run, because timing depends on the machine.
 
 CPU time limits the suite, because the workers overlap their waits. A file's cost includes its fixtures and the
-processes that it starts, except orphans. Each worker's start and collection are reported apart.
+processes that it starts, except those that it orphans. Each worker's start and collection are reported apart.
 """
 
 import os
@@ -39,7 +39,7 @@ def cpu_seconds() -> float:
 
 
 class Costs:
-    """The CPU time of each file. It is read once per file, because listing the descendants costs more than a test."""
+    """The CPU time of each file. It is not read for each test, because listing processes costs more than most tests."""
 
     def __init__(self) -> None:
         self._seconds: Counter[str] = Counter()
@@ -49,11 +49,15 @@ class Costs:
         self._charge(COLLECTION)
 
     @pytest.hookimpl(wrapper=True)
-    def pytest_runtest_protocol(self, item: pytest.Item, nextitem: pytest.Item | None):
-        result = yield
-        if nextitem is None or nextitem.path != item.path:
-            self._charge(item.nodeid.partition("::")[0])
-        return result
+    def pytest_runtest_teardown(self, item: pytest.Item, nextitem: pytest.Item | None):
+        if nextitem is not None and nextitem.path == item.path:
+            return (yield)
+        file = item.nodeid.partition("::")[0]
+        self._charge(file)  # also before the fixtures end: Chromium exits without waiting for its processes
+        try:
+            return (yield)
+        finally:
+            self._charge(file)
 
     @pytest.hookimpl(optionalhook=True)  # xdist calls it in the controller
     def pytest_testnodedown(self, node) -> None:
@@ -77,7 +81,7 @@ class Costs:
 
     def _charge(self, name: str) -> None:
         now = cpu_seconds()
-        self._seconds[name] += now - self._charged
+        self._seconds[name] += max(now - self._charged, 0)
         self._charged = now
 
     def _print(self, terminal: pytest.TerminalReporter, title: str, group: Callable[[str], str], shown: int | None):
