@@ -12,7 +12,8 @@ from urllib.parse import quote
 
 from playwright.sync_api import Browser, ConsoleMessage, Locator, Page, Playwright, Request, expect
 
-BROWSERS = ("chromium", "chromium-browser", "google-chrome")
+# The headless shell has the same engine. It needs half the CPU time, because it builds no window for each context.
+BROWSERS = ("chromium-headless-shell", "chromium", "chromium-browser", "google-chrome")
 PHONE = {"width": 390, "height": 844}
 DESK = {"width": 1360, "height": 860}
 WAIT_MS = 15_000  # generous, because the machine may be busy
