@@ -15,6 +15,8 @@ from tests.released_names.sdk import mcp_names, python_names
 from tests.released_names.server import declared_names, served_names
 from tests.released_names.typescript import typescript_names
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module", params=RELEASED_LEVELS, ids=baseline_id)
 def released(request):
@@ -106,7 +108,6 @@ def test_record_fields_keep_their_order(released, current):
     assert {table: [name for name in current[table] if name in names] for table, names in tables.items()} == tables
 
 
-@pytest.mark.slow
 def test_no_export_or_member_of_the_typescript_sdk_has_disappeared():
     if problem := node_problem():
         pytest.skip(problem)

@@ -19,6 +19,8 @@ from tests.incidents.scene import Scene
 from tests.incidents.test_incidents import KINDS, Row, Step
 from tests.incidents.workers import worker_starters
 
+pytestmark = pytest.mark.slow
+
 MODEL_CALLS, CHILD_JOBS = 4, ["lookup", "x", "y"]
 STEPS = ["a", "b", "publish", "research"]
 RECORDS = MODEL_CALLS + 2 * (len(STEPS) + 3)  # the wait, the child job and the gather have two records too
@@ -109,8 +111,8 @@ def attempts(scene, customer):
     return [f"{customer} requests {scene.job_ids[customer]} {number}" for number in (1, 2)]
 
 
-@pytest.mark.parametrize("moment", ["before", pytest.param("after", marks=pytest.mark.slow)])
-@pytest.mark.parametrize("kind", [pytest.param(k, marks=() if k == "async" else pytest.mark.slow) for k in KINDS])
+@pytest.mark.parametrize("moment", ["before", "after"])
+@pytest.mark.parametrize("kind", KINDS)
 def test_job_that_is_interrupted_at_any_record_repeats_only_the_calls_in_progress(kind, moment, tmp_path):
     row = Row("durable", Step("none"), None, kind)
     with worker_starters([kind], tmp_path) as workers:

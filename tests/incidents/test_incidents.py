@@ -233,15 +233,9 @@ class Row:
 # The rows of the fast tier, without their variants.
 SAMPLE = (
     "steps-plan-timeout-sync",
-    "steps-review-cap-async",
     "cache-fetch-cap-typescript",
-    "cache-fetch-cancelled_request-sync",
-    "gather-b-bad_deploy-async",
     "gather-b-cancelled_step-typescript",
-    "nested-y1-long_outage-sync",
-    "nested-y-bad_deploy-typescript",
     "call-lookup-long_outage-async",
-    "agent-research-cap-sync",
     "approval-draft-short_outage-sync",
     "approval-publish-lost_lease-async",
     "durable-plan-cancelled_request-sync",

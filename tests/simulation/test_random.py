@@ -9,7 +9,7 @@ from tests.tiers import seeds
 __all__ = ["EARLY"]
 
 
-@seeds(range(1, 10), fast=2)
+@seeds(range(1, 10))
 def test_invariants_hold_under_random_faults(seed: int) -> None:
     assert run(seed).seen["acknowledged"] >= 3
 

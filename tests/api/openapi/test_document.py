@@ -54,6 +54,7 @@ def test_the_document_is_valid(document: dict[str, Any]) -> None:
     OpenAPIV31SpecValidator(document).validate()
 
 
+@pytest.mark.slow
 def test_json_and_yaml_are_one_document(pages: list[Reply]) -> None:
     as_json, as_yaml = pages
     assert (as_json.status, as_json.headers["Content-Type"]) == (200, "application/json")

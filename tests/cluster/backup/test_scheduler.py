@@ -81,6 +81,7 @@ def written(folder: Path) -> list[str]:
     return [file.name.split("-")[2] for file in sorted(folder.glob("*.backup"))]
 
 
+@pytest.mark.slow
 def test_only_the_first_follower_writes_to_a_shared_directory(tmp_path: Path) -> None:
     n1, n2, n3 = (Node(tmp_path, name) for name in ("n1", "n2", "n3"))
     assert (n1.look(), n3.look(), n2.look()) == ([], [], ["n2"])

@@ -68,6 +68,7 @@ def started(path: Path) -> Machine:
     return machine
 
 
+@pytest.mark.slow
 def test_restored_state_is_the_backup_plus_one_entry(machine: Machine, backup: bytes, tmp_path: Path) -> None:
     made = restored(backup, tmp_path / "data", archive=tmp_path / "archive")
     assert (made.last_index, made.others, made.counted) == (machine.index + 1, ["b", "c"], True)

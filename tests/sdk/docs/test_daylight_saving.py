@@ -11,6 +11,8 @@ import runstate.testing
 from ops.docgen.pages import DOCS
 from tests.integration.support.doc_examples import sections
 
+pytestmark = pytest.mark.slow
+
 BERLIN = ZoneInfo("Europe/Berlin")
 DAY = timedelta(days=1)
 

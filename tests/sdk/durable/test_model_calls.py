@@ -113,6 +113,7 @@ def world(request, client, name):
     return World(client, name, request.param == "blocking")
 
 
+@pytest.mark.slow
 def test_replays_every_format_byte_for_byte(world):
     calls = [case for case in cases("llm", "calls") if case["charge"] != "cooldown"]
     responses = iter(map(response_of, calls))

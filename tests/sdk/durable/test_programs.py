@@ -9,6 +9,8 @@ import pytest
 from runstate import NonRetryableError, RetryLater, areceive, step
 from tests.sdk.durable.scene import STUCK, wait_for
 
+pytestmark = pytest.mark.slow
+
 DIVERGED = "failed: DivergedError: the handler did not repeat"
 
 # ---------------------------------------------------------------------- changed prompts

@@ -192,14 +192,15 @@ def test_a_result_whose_last_part_was_not_written_is_computed_again(client, name
     ("argument", "result", "message", "runs"),
     [
         (1, object, "has run, but its result cannot be recorded", 1),
-        (1, lambda: os.urandom(13 << 20).hex(), "history is full", 1),
+        (1, lambda: os.urandom(13 << 14).hex(), "history is full", 1),
         (object(), dict, "cannot compute a key", 0),
     ],
     ids=["no JSON", "too large", "no key"],
 )
 def test_a_call_that_cannot_be_recorded_fails_the_job_although_it_was_swallowed(
-    client, name, argument, result, message, runs
+    client, name, argument, result, message, runs, monkeypatch
 ):
+    monkeypatch.setattr(store, "BYTES_MAX", store.BYTES_MAX >> 6)
     calls = []
 
     @step

@@ -14,6 +14,8 @@ from runstate.testing import server
 from tests.sdk.llm.conftest import Cluster
 from tests.sdk.llm.test_charges import HOST, client_of, event, streaming
 
+pytestmark = pytest.mark.slow
+
 PRICES = {"research": {"input": "10", "output": "40"}}
 REQUEST = {"model": "research", "input": "Survey tidal power.", "background": True}
 QUEUED = {"id": "resp_1", "model": "research", "background": True, "status": "queued", "usage": None}

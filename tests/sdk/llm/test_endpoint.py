@@ -16,6 +16,8 @@ import runstate
 from chaos.harness.waiting import eventually
 from runstate.llm.adapters import forwarder
 
+pytestmark = pytest.mark.slow
+
 PRICES = {"gpt-4o": {"input": "2.50", "output": "10"}}
 REQUEST = {"model": "gpt-4o", "messages": [{"role": "user", "content": "Name a river."}], "max_tokens": 500}
 KEY = "sk-private"

@@ -9,6 +9,7 @@ from runstate import TaskFailedError, TimeoutError
 from tests.sdk.support.workers import serving
 
 
+@pytest.mark.slow
 def test_timeouts_pass_in_real_time(memory_server):
     client = memory_server.client()
     unserved = client.queue("unserved")

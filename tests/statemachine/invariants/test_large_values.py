@@ -23,6 +23,8 @@ from runstate_statemachine.store import pagination
 from runstate_statemachine.store.packed_records import Packing
 from tests.statemachine.support.driver import Driver
 
+pytestmark = pytest.mark.slow
+
 LARGE = "x" * 60_000
 COUNT = 12
 FIT = 3  # records that reach a lowered limit

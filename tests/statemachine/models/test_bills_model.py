@@ -157,7 +157,7 @@ class Bills:
             assert listed == spent
 
 
-@seeds(range(40), fast=6)
+@seeds(range(40))
 def test_bills_match_the_charges_of_their_period(seed):
     random = Random(seed)
     bills = Bills(random)

@@ -66,6 +66,7 @@ def test_sub_cent_costs_exhaust_a_budget(
     assert caplog.text.count("runstate cluster feature-level 2") == (level == 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("through", ["decorator", "async decorator", "around once", "queue", "async queue"])
 @pytest.mark.parametrize(
     ("reports", "outcome", "cost", "charge"),

@@ -82,6 +82,7 @@ def stored(driver):
     return [len(driver.first.store.rows(table)) for table in (HISTORIES, RECORDS, SENT)]
 
 
+@pytest.mark.slow
 def test_full_history_rejects_a_record_until_one_is_discarded(driver):
     driver.reload_every = 10**9
     job = Job(driver)
