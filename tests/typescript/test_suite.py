@@ -1,4 +1,4 @@
-"""Run the tests in `sdk/typescript/test`. Those in `test/slow` and `SLOW_FOLDERS` are in the slow tier.
+"""Run the tests in `sdk/typescript/test`. Those in `test/slow` and `SLOW_GROUPS` are in the slow tier.
 
 To run one file: `node --test test/verbs/once.test.js`, in `sdk/typescript`.
 """
@@ -15,25 +15,40 @@ import pytest
 from chaos.harness.builds import NO_PUBLIC_CAS
 from chaos.harness.node_sdk import PACKAGE
 
-OWN_PROCESS = sorted(PACKAGE.glob("test/slow/**/*.test.js"))
-# The other files share processes, because starting Node and its Python server costs more than most files' tests.
-SHARED = sorted(set(PACKAGE.glob("test/**/*.test.js")) - set(OWN_PROCESS))
-SLOW_FOLDERS = {"queues", "runs", "transport"}
+
+def find(*patterns: str) -> list[Path]:
+    matches = [sorted(PACKAGE.glob(f"test/{pattern}.test.js")) for pattern in patterns]
+    assert all(matches), f"one of {patterns} matches no file"
+    return [file for files in matches for file in files]
+
+
+# The files of a group share processes, because starting Node and its Python server costs more than most files' tests.
+# Keep a group below 70 CPU seconds, or it may exceed TIMEOUT_SECONDS on a busy machine.
+SLOW_GROUPS = {
+    "queues": find("queues/*", "slow/queues*"),
+    "verbs": find("verbs/*", "llm/*", "slow/merging", "slow/overload", "slow/verbs"),
+    "client": find(
+        "runs/*", "transport/*", "leases/acquire", "slow/deadlocks", "slow/durable-*", "slow/leases", "slow/transport"
+    ),
+}
+UNGROUPED = set(find("**/*")).difference(*SLOW_GROUPS.values())
+# These files may set up what they cannot undo, such as a global tracer or a hook for every test.
+OWN_PROCESS = sorted(UNGROUPED.intersection(find("slow/**/*")))
+CORE = sorted(UNGROUPED.difference(OWN_PROCESS))
 # The tests mostly wait, so several processes run at once.
 PROCESSES = 4
-SHARDS = 2
 # Below pytest's timeout, so that the output of a run that hangs is shown.
 TIMEOUT_SECONDS = 280
 
 
-def test_fast_folders(tmp_path: Path) -> None:
-    run_shards([file for file in SHARED if file.parent.name not in SLOW_FOLDERS], tmp_path)
+def test_core(tmp_path: Path) -> None:
+    run_shards(CORE, tmp_path, count=1)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("folder", sorted(SLOW_FOLDERS))
-def test_slow_folder(tmp_path: Path, folder: str) -> None:
-    run_shards([file for file in SHARED if file.parent.name == folder], tmp_path)
+@pytest.mark.parametrize("group", SLOW_GROUPS)
+def test_slow_group(tmp_path: Path, group: str) -> None:
+    run_shards(SLOW_GROUPS[group], tmp_path, count=2)
 
 
 @pytest.mark.slow
@@ -42,11 +57,11 @@ def test_files_with_their_own_process(tmp_path: Path) -> None:
     run(OWN_PROCESS, tmp_path / "output")
 
 
-def run_shards(files: list[Path], folder: Path) -> None:
-    assert len(files) >= SHARDS
-    shards = [folder / f"shard-{number}.mjs" for number in range(SHARDS)]
+def run_shards(files: list[Path], folder: Path, count: int) -> None:
+    assert len(files) >= count
+    shards = [folder / f"shard-{number}.mjs" for number in range(count)]
     for number, shard in enumerate(shards):
-        shard.write_text("".join(f'import "{file.as_uri()}";\n' for file in files[number::SHARDS]))
+        shard.write_text("".join(f'import "{file.as_uri()}";\n' for file in files[number::count]))
     run(shards, folder / "output")
 
 

@@ -2,7 +2,9 @@
 
 import { spawn } from 'node:child_process';
 import { once } from 'node:events';
+import { request } from 'node:http';
 import { createInterface } from 'node:readline';
+import { json } from 'node:stream/consumers';
 import { after } from 'node:test';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { fileURLToPath } from 'node:url';
@@ -60,12 +62,10 @@ export async function startServer(t, { featureLevel = 'highest' } = {}) {
     /** Sends a request without the SDK, to a path in the space, and returns the response's body. */
     async http(method, path, body) {
       const headers = { authorization: `Bearer ${apiKey}`, 'content-type': 'application/json' };
-      const response = await fetch(`${url}/v1/spaces/${spaceId}${path}`, {
-        method,
-        headers,
-        body: JSON.stringify(body),
-      });
-      return response.json();
+      // Not `fetch`, which takes several times as much CPU time.
+      const sent = request(`${url}/v1/spaces/${spaceId}${path}`, { method, headers }).end(JSON.stringify(body));
+      const [response] = await once(sent, 'response');
+      return json(response);
     },
   };
 }
