@@ -1,6 +1,7 @@
 """Type-check the TypeScript examples of the manual that need a provider or its prices, and run them on a mock."""
 
 import os
+from dataclasses import replace
 from decimal import Decimal
 from pathlib import Path
 
@@ -10,7 +11,7 @@ import runstate.testing
 from chaos.harness.node_sdk import PACKAGE
 from chaos.testbed.llm_provider import Provider
 from ops.docgen.pages import DOCS
-from tests.integration.support.doc_examples import blocks, compile_typescript, reader, run
+from tests.integration.support.doc_examples import Block, blocks, compile_typescript, reader, run
 from tests.quiet import MOCK_HOST
 
 pytestmark = pytest.mark.slow
@@ -31,69 +32,85 @@ CALL_OF_A_NEW_MODEL = """const usage = { inputTokens: 1_000_000, outputTokens: 0
 const meter = new Meter('openai', { budget: 50, provider: 'openai' });
 await meter.call('new-model', (call) => call.reportUsage(usage), { inputTokens: 1 });
 """
+TOOL_ERRORS = {
+    "postponed": ("attempts: 1", "RetryLater(0)"),
+    "failed": ("durable: true, backoff: 0", "TypeError('bug')"),
+}
 
 
-def test_examples_print_the_answer_and_are_charged_the_bill(tmp_path: Path) -> None:
-    examples = [block for page in ("llm.md", "frameworks.md") for block in blocks(DOCS / page) if block.note == NOTE]
-    examples = [block for block in examples if "updatePrices" not in block.text]
-    assert len(examples) == 2
-    (tmp_path / "node_modules").mkdir()
-    for name in ("openai", "ai", "@ai-sdk"):
-        (tmp_path / "node_modules" / name).symlink_to(PACKAGE / "node_modules" / name)
-    compile_typescript({"examples": examples}, tmp_path)
-    for block in examples:
-        block.printed = ANSWER
-
-    with runstate.testing.server() as server, Provider() as provider:
-        provider.configure(text=ANSWER)
-        mock = {"OPENAI_BASE_URL": f"{provider.url}/v1", "OPENAI_API_KEY": "test"}
-        run(examples, reader({**server.environ(), **mock}, "default"), tmp_path / "examples", warns=[MOCK_HOST])
-        rs = server.client()
-        assert Decimal(rs.scope(rs.run_id()).budget("openai").status()["spent"]) == provider.bill > 0
+def examples_in(*pages: str) -> list[Block]:
+    return [block for page in pages for block in blocks(DOCS / page) if block.note == NOTE]
 
 
-@pytest.mark.parametrize(
-    ("options", "error"), [("attempts: 1", "RetryLater(0)"), ("durable: true, backoff: 0", "TypeError('bug')")]
-)
-def test_ai_sdk_recipe_passes_the_error_of_a_tool_on_to_its_job(tmp_path, options, error):
-    (block,) = (block for block in blocks(DOCS / "frameworks.md") if block.note == NOTE)
-    block.text = (
-        block.text.replace("durable: true", options)
+def with_failing_tool(recipe: Block, options: str, error: str) -> Block:
+    text = (
+        recipe.text.replace("durable: true", options)
         .replace("{ Meter }", "{ Meter, RetryLater }")
         .replace("async function research", "let calls = 0;\nasync function research")
         .replace("  return `${name} has", f"  if (++calls === 1) throw new {error};\n  return `${{name}} has")
     )
-    block.printed = "acme has 120 employees"
-    (tmp_path / "node_modules").mkdir()
-    for name in ("ai", "@ai-sdk"):
-        (tmp_path / "node_modules" / name).symlink_to(PACKAGE / "node_modules" / name)
-    compile_typescript({"examples": [block]}, tmp_path)
+    return replace(recipe, text=text, printed="acme has 120 employees")
+
+
+@pytest.fixture(scope="module")
+def programs() -> dict[str, list[Block]]:
+    """The programs of each test, by the name of their folder in `project`."""
+    answering = [block for block in examples_in("llm.md", "frameworks.md") if "updatePrices" not in block.text]
+    (recipe,) = examples_in("frameworks.md")
+    (endpoint,) = examples_in("endpoint.md")
+    (prices,) = (block for block in blocks(DOCS / "llm.md") if "updatePrices" in block.text)
+    return {
+        "answers": [replace(block, printed=ANSWER) for block in answering],
+        **{name: [with_failing_tool(recipe, *failure)] for name, failure in TOOL_ERRORS.items()},
+        "endpoint": [replace(endpoint, printed=ANSWER)],
+        "prices": [replace(prices, text=f"{DOWNLOAD}{prices.text}{CALL_OF_A_NEW_MODEL}")],
+    }
+
+
+@pytest.fixture(scope="module")
+def project(programs: dict[str, list[Block]], tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """All programs are compiled together, because tsc spends most of its time on the packages' declarations."""
+    folder = tmp_path_factory.mktemp("examples")
+    (folder / "node_modules").mkdir()
+    for name in ("openai", "ai", "@ai-sdk", "@pydantic"):
+        (folder / "node_modules" / name).symlink_to(PACKAGE / "node_modules" / name)
+    compile_typescript(programs, folder)
+    return folder
+
+
+def test_examples_print_the_answer_and_are_charged_the_bill(programs, project):
+    assert len(programs["answers"]) == 2
+    with runstate.testing.server() as server, Provider() as provider:
+        provider.configure(text=ANSWER)
+        mock = {"OPENAI_BASE_URL": f"{provider.url}/v1", "OPENAI_API_KEY": "test"}
+        environ = reader({**server.environ(), **mock}, "default")
+        run(programs["answers"], environ, project / "answers", warns=[MOCK_HOST])
+        rs = server.client()
+        assert Decimal(rs.scope(rs.run_id()).budget("openai").status()["spent"]) == provider.bill > 0
+
+
+@pytest.mark.parametrize("name", TOOL_ERRORS)
+def test_ai_sdk_recipe_passes_the_error_of_a_tool_on_to_its_job(programs, project, name):
     with runstate.testing.server() as server, Provider() as provider:
         mock = {"OPENAI_BASE_URL": f"{provider.url}/v1", "OPENAI_API_KEY": "test"}
-        run([block], reader({**server.environ(), **mock}, "default"), tmp_path / "examples", warns=[MOCK_HOST, "bug"])
+        run(programs[name], reader({**server.environ(), **mock}, "default"), project / name, warns=[MOCK_HOST, "bug"])
         assert len(provider.requests) == 3
 
 
-def test_endpoint_example_meters_a_subprocess(tmp_path):
-    (block,) = (block for block in blocks(DOCS / "endpoint.md") if block.note == NOTE)
+def test_endpoint_example_meters_a_subprocess(programs, project, tmp_path):
     (tmp_path / "claude").write_text(STAND_IN_FOR_CLAUDE)
     (tmp_path / "claude").chmod(0o700)
+    (compiled,) = (project / "endpoint").glob("*.js")
     with runstate.testing.server() as server, Provider() as provider:
         provider.configure(text=ANSWER)
-        block.text = block.text.replace("https://api.anthropic.com", provider.url)
-        compile_typescript({"examples": [block]}, tmp_path)
-        block.printed, environ = ANSWER, reader(server.environ(), "default")
+        compiled.write_text(compiled.read_text().replace("https://api.anthropic.com", provider.url))
+        environ = reader(server.environ(), "default")
         environ["PATH"] = f"{tmp_path}{os.pathsep}{environ['PATH']}"
-        run([block], environ, tmp_path / "examples", warns=[MOCK_HOST])
+        run(programs["endpoint"], environ, project / "endpoint", warns=[MOCK_HOST])
         assert Decimal(server.client().budgets.spending("anthropic")["total"]) == provider.bill > 0
 
 
-def test_meter_uses_the_prices_that_the_example_loads(tmp_path):
-    (block,) = (block for block in blocks(DOCS / "llm.md") if "updatePrices" in block.text)
-    block.text = f"{DOWNLOAD}{block.text}{CALL_OF_A_NEW_MODEL}"
-    (tmp_path / "node_modules").mkdir()
-    (tmp_path / "node_modules" / "@pydantic").symlink_to(PACKAGE / "node_modules" / "@pydantic")
-    compile_typescript({"examples": [block]}, tmp_path)
+def test_meter_uses_the_prices_that_the_example_loads(programs, project):
     with runstate.testing.server() as server:
-        run([block], reader(server.environ(), "default"), tmp_path / "examples")
+        run(programs["prices"], reader(server.environ(), "default"), project / "prices")
         assert Decimal(server.client().budgets.spending("openai")["total"]) == 7
