@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from chaos.harness.node_sdk import npm
 from ops.docgen.http_reference import openapi_document
+from tests.typescript.tools import TOOLS, run, tsc
 
 PROGRAM = """
 import type { components, operations } from './api.js';
@@ -43,11 +43,10 @@ def test_a_program_compiles_against_the_generated_types(tmp_path: Path) -> None:
     document, types, program = tmp_path / "openapi.json", tmp_path / "api.d.ts", tmp_path / "program.ts"
     document.write_text(json.dumps(openapi_document()))
     program.write_text(PROGRAM)
-    (tmp_path / "tsconfig.json").write_text(
-        json.dumps({"compilerOptions": {"strict": True, "noEmit": True, "lib": ["ES2022"], "types": []}})
-    )
-    npm("exec", "--no", "--", "openapi-typescript", str(document), "--output", str(types))
-    npm("exec", "--no", "--", "tsc", "--project", str(tmp_path))
+    options = {"strict": True, "skipDefaultLibCheck": True, "noEmit": True, "lib": ["ES2022"], "types": []}
+    (tmp_path / "tsconfig.json").write_text(json.dumps({"compilerOptions": options}))
+    run(TOOLS / "openapi-typescript", document, "--output", types, cwd=tmp_path)
+    tsc(tmp_path)
     # This is the type of an object that can have no properties. The first two are always generated.
     empty = [line.split()[:3] for line in types.read_text().splitlines() if "Record<string, never>" in line]
     assert empty == [["export", "type", "webhooks"], ["export", "type", "$defs"]]

@@ -6,7 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from chaos.harness.node_sdk import NAME, PACKAGE, npm
+from chaos.harness.node_sdk import NAME, PACKAGE
+from tests.typescript.tools import tsc
 
 
 @pytest.mark.slow
@@ -31,4 +32,4 @@ def test_the_type_tests_compile_and_their_exports_can_be_declared(tmp_path: Path
     }
     (tmp_path / "package.json").write_text('{ "type": "module" }')
     (tmp_path / "tsconfig.json").write_text(json.dumps({"compilerOptions": options, "files": files}))
-    npm("exec", "--no", "--", "tsc", "--project", str(tmp_path))
+    tsc(tmp_path)
