@@ -16,6 +16,7 @@ from chaos.testbed.llm_provider import Provider
 
 WAIT_SECONDS = 30
 POLL_SECONDS = 0.5
+NEED_APPROVAL = ("approval", "durable")  # only these programs are polled
 # Test servers change the environment and visit all clients of the process, so rows take turns to use either.
 _shared = threading.Lock()
 
@@ -100,6 +101,7 @@ class Scene(ExitStack):
         super().__init__()
         self.row, self.folder, self._start_worker = row, folder, start_worker
         self.ended, self.job_ids, self._worker = {}, {}, ExitStack()
+        self._poll_seconds = POLL_SECONDS if row.program in NEED_APPROVAL else WAIT_SECONDS
         self.provider = HoldingProvider(row.step.holds, mid_step=row.mid_step)
         (folder / "journal").touch()
         (folder / "effects").touch()
@@ -148,7 +150,7 @@ class Scene(ExitStack):
 
     def approve(self, customer):
         """Approve a request and return True if it is waiting. No other job is delayed, because the backoff is 0."""
-        if (job := self.job(customer)).status().state != "delayed":
+        if self.row.program not in NEED_APPROVAL or (job := self.job(customer)).status().state != "delayed":
             return False
         if self.row.program == "durable":
             job.send("approval", customer)
@@ -162,7 +164,7 @@ class Scene(ExitStack):
 
         def poll():
             try:
-                return self.job(customer).result(timeout=POLL_SECONDS)
+                return self.job(customer).result(timeout=self._poll_seconds)
             except runstate.TaskFailedError as error:
                 return error
             except runstate.TimeoutError:
@@ -177,7 +179,7 @@ class Scene(ExitStack):
 
         def is_held():
             self.approve("acme")
-            return self.provider.holding.wait(POLL_SECONDS)
+            return self.provider.holding.wait(self._poll_seconds)
 
         self.wait(is_held, "the calls to hold")
 
