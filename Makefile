@@ -51,7 +51,7 @@ PYTEST = $(BIN)/python -m pytest --dist loadfile --no-loadscope-reorder
 # Runs a task of sdk/typescript, after `npm ci` if the lock file is newer than node_modules.
 TYPESCRIPT := $(BIN)/python -m chaos.harness.node_sdk
 
-.PHONY: help install install-typescript demo up service test test-slow check check-python check-release check-typescript build-typescript simulate chaos chaos-long soak format generate docs docs-links bench bench-publish bench-llm pins release clean
+.PHONY: help install install-typescript install-dev demo up service test test-slow check check-python check-release check-typescript build-typescript simulate chaos chaos-long soak format generate docs docs-links bench bench-publish bench-llm pins release clean
 .DEFAULT_GOAL := help
 
 help:
@@ -82,6 +82,9 @@ install: $(VENV)/.installed
 install-typescript: $(VENV)/.made
 	@$(TYPESCRIPT) install
 
+install-dev: $(VENV)/.made
+	@$(MAKE) --no-print-directory --silent -j 2 $(VENV)/.installed-dev install-typescript
+
 demo: $(VENV)/.installed
 	@exec $(BIN)/runstate demo
 
@@ -91,18 +94,18 @@ up: $(VENV)/.installed
 service: $(VENV)/.installed-service
 	@exec $(BIN)/python -m chaos.testbed.service --port $(PORT)
 
-test: $(VENV)/.made
-	@$(MAKE) --no-print-directory --silent -j 2 $(VENV)/.installed-dev install-typescript
-	@since=$$(date +%s) && $(MAKE) --no-print-directory -j 2 check-python $(VENV)/.collected build-typescript && \
+test: install-dev
+	@since=$$(date +%s) && $(MAKE) --no-print-directory -j 2 check-python $(VENV)/.collected-fast build-typescript && \
 		$(PYTEST) -n $(JOBS) --tier fast --since $$since --budget $(TEST_BUDGET_SECONDS) $(TESTS)
 
 # Fill the bytecode cache once. On a fresh clone, every worker would otherwise compile all tests and their imports.
-$(VENV)/.collected: $(VENV)/.installed-dev
-	@$(BIN)/python -m pytest --collect-only --tier fast >/dev/null || true  # the test run reports any error
+$(VENV)/.collected-slow: $(VENV)/.installed-test-slow
+$(VENV)/.collected-fast $(VENV)/.collected-slow: $(VENV)/.collected-%: $(VENV)/.installed-dev
+	@$(BIN)/python -m pytest --collect-only --tier $* >/dev/null || true  # the test run reports any error
 	@touch $@
 
-test-slow: $(VENV)/.installed-dev $(VENV)/.installed-test-slow
-	@$(MAKE) --no-print-directory -j 2 check-typescript check-release
+test-slow: $(VENV)/.installed-dev
+	@$(MAKE) --no-print-directory -j 2 check-typescript check-release $(VENV)/.collected-slow
 	$(PYTEST) -n $(SLOW_JOBS) --tier slow --since $$(date +%s) $(TESTS)
 
 check: $(VENV)/.installed-dev
