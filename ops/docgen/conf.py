@@ -4,6 +4,7 @@ To add a page, create a file in ops/docs and list it in a `toctree`, usually in 
 its summary in llms.txt. `tests/ops/test_docs_code.py` and `tests/typescript/test_docs.py` run its code blocks.
 """
 
+import gc
 import sys
 from html import escape
 from importlib.metadata import version as installed
@@ -17,6 +18,9 @@ HERE = Path(__file__).resolve().parent
 sys.path.insert(0, str(HERE.parent.parent))
 
 from ops.docgen import llms  # noqa: E402
+
+# Sphinx keeps millions of nodes, which each full collection visits.
+gc.set_threshold(100_000)
 
 project = "runstate cluster"
 author = "the authors of runstate cluster"
