@@ -6,7 +6,7 @@ Otherwise nodes would diverge and stop during a rolling upgrade. The digests are
 import pytest
 
 from tests.earlier_build import RELEASED_LEVELS
-from tests.statemachine.compatibility.logs import compare, replay_here
+from tests.statemachine.compatibility.logs import WHAT_TO_DO, compare, replay_here
 from tests.statemachine.compatibility.released_logs import GENERATED, load, sources_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
@@ -16,7 +16,11 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 def test_released_logs_replay_to_their_digests(level, source):
     released = load(level, source)
     if source in GENERATED:
-        here = GENERATED[source](level)
+        try:
+            here = GENERATED[source](level)
+        except AssertionError as error:
+            error.add_note(f"The baseline passed this scenario. {WHAT_TO_DO}")
+            raise
     else:
         here = {name: replay_here(log.entries) for name, log in released.items()}
     compare({name: log.digests for name, log in released.items()}, here)
