@@ -13,7 +13,7 @@ from types import TracebackType
 from typing import Any
 
 from chaos.harness.builds import ROOT, cli_module, tree_environ
-from chaos.harness.fork_server import ForkServer, fork_server_for
+from chaos.harness.fork_server import ForkServer, fork_server_for, fork_server_for_baseline
 from chaos.harness.http import NO_RESPONSE, Reply, call, read_readiness, read_text
 from chaos.harness.ports import HOST, PortBlock, free_addresses
 from chaos.harness.processes import Program
@@ -31,7 +31,7 @@ class Node:
 
     command: Sequence[str] = ("-m", "runstate_api.cli")  # arguments of the Python interpreter
     tree: Path = ROOT  # the source tree to run; a change applies at the next start
-    by_fork = True  # use a fork server, unless `command` or `tree` is overridden
+    by_fork = True  # use a fork server, unless `command` is not the tree's `runstate` command
     supervised = True  # pass --supervisor, which leaves some signals to the parent process
 
     def __init__(self, name: str, url: str, config_path: Path) -> None:
@@ -57,8 +57,9 @@ class Node:
 
     @property
     def fork_server(self) -> ForkServer | None:
-        usual = (self.command, self.tree) == (Node.command, ROOT)
-        return fork_server_for(self.id) if self.by_fork and usual else None
+        if not self.by_fork or self.command != ("-m", cli_module(self.tree)):
+            return None
+        return fork_server_for(self.id) if self.tree == ROOT else fork_server_for_baseline(self.tree)
 
     def start(self) -> None:
         assert not self.alive, f"{self.id} is already running"

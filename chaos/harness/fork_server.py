@@ -7,6 +7,9 @@ test process.
 Each cluster member has its own fork server. Children of one server share a hash seed, which would hide state that
 depends on hash order. Tests of process startup itself do not use a fork server.
 
+The nodes of a baseline share one fork server, because each starts only once or twice. Their hash seed still differs
+from that of every node of this build.
+
 The fork server for commands imports only what every command does, so a command that lacks an import still fails.
 """
 
@@ -27,14 +30,14 @@ from pathlib import Path
 from runpy import run_module
 from typing import IO, Literal
 
-from chaos.harness.builds import tree_environ
+from chaos.harness.builds import ROOT, cli_module, tree_environ
+from chaos.harness.die_with_parent import die_with
 
-PRELOADED_MODULES = (
-    "uvloop",
-    "runstate_api.cli",
-    "runstate_api.app",
-    "runstate_cluster.node",
-)  # the modules that `runstate node` imports
+# The modules that `runstate node` imports, by the module of the command.
+PRELOADED_MODULES = {
+    "runstate_api.cli": ("runstate_api.cli", "runstate_api.app", "runstate_cluster.node"),
+    "api.cli": ("api.cli", "api.app", "cluster.node"),
+}
 _DIE_WITH_PARENT = Path(__file__).with_name("die_with_parent.py")
 _REQUEST_BYTES = 200_000
 
@@ -73,10 +76,10 @@ class ForkedProcess:
 class ForkServer:
     """A handle to a fork server process."""
 
-    def __init__(self, role: Literal["nodes", "commands"]) -> None:
+    def __init__(self, role: Literal["nodes", "commands"], tree: Path = ROOT) -> None:
         self._socket, server_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with server_end:
-            command = [sys.executable, "-m", "chaos.harness.fork_server", role]
+            command = [sys.executable, "-m", "chaos.harness.fork_server", role, str(tree)]
             self._process = subprocess.Popen(
                 [sys.executable, "-IS", str(_DIE_WITH_PARENT), str(os.getpid()), *command],
                 stdin=server_end.fileno(),
@@ -109,29 +112,46 @@ def fork_server_for(member: str) -> ForkServer:
 
 
 @cache
+def fork_server_for_baseline(tree: Path) -> ForkServer:
+    """Return the fork server for all nodes that run this source tree, starting it on first use."""
+    return ForkServer("nodes", tree)
+
+
+@cache
 def fork_server_for_commands() -> ForkServer:
     """Return the fork server for `runstate` commands, starting it on first use."""
     return ForkServer("commands")
 
 
-def _preload_node() -> None:
-    from runstate_api.dispatch.operations import decoder_for
-    from runstate_statemachine.core.declarations import OPERATIONS
+def _preload_node(tree: Path) -> None:
+    sys.path[:0] = tree_environ(tree)["PYTHONPATH"].split(os.pathsep)
+    import_module("uvloop")
+    for name in PRELOADED_MODULES[cli_module(tree)]:
+        module = import_module(name)
+        assert Path(str(module.__file__)).is_relative_to(tree), f"{module} is not from {tree}"
+    if tree == ROOT:
+        _build_decoders()
 
-    for module in PRELOADED_MODULES:
-        import_module(module)
+
+def _build_decoders() -> None:
+    from runstate_api.dispatch.operations import decoder_for
+    from runstate_api.dispatch.queries import _decoder_for
+    from runstate_statemachine.core.declarations import OPERATIONS, QUERIES
+
     for declared in OPERATIONS.values():
         if declared.path:
             decoder_for(declared)
+    for query in QUERIES.values():
+        _decoder_for(query)
 
 
-def main(role: str) -> int:
+def main(role: str, tree: Path) -> int:
     """Run the fork server: fork a child for each request, and report each child's exit status."""
     gc.disable()  # imports leave little garbage
-    from runstate_api.cli.node.parent_watch import die_with
-
     if role == "nodes":
-        _preload_node()
+        _preload_node(tree)
+    else:
+        import_module("runstate_api.cli")
     gc.freeze()
     gc.enable()
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # on Ctrl-C, the tests stop their own processes
@@ -155,8 +175,8 @@ def main(role: str) -> int:
             if not pid:
                 sys.argv, environ, directory = json.loads(request)
                 _set_up_child(out, err, environ, directory)
-                if die_with(own_pid):
-                    run_module(sys.argv[0], run_name="__main__", alter_sys=True)
+                die_with(own_pid)
+                run_module(sys.argv[0], run_name="__main__", alter_sys=True)
                 return 0
             asked.send(str(pid).encode())
             os.close(out)
@@ -176,4 +196,4 @@ def _set_up_child(out: int, err: int, environ: dict[str, str], directory: str) -
 
 
 if __name__ == "__main__":
-    sys.exit(main(sys.argv[1]))
+    sys.exit(main(sys.argv[1], Path(sys.argv[2])))

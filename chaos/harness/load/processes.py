@@ -5,8 +5,9 @@ import sys
 from pathlib import Path
 from types import TracebackType
 
-from chaos.harness.builds import tree_environ
+from chaos.harness.builds import ROOT, tree_environ
 from chaos.harness.cluster import Space
+from chaos.harness.fork_server import fork_server_for
 from chaos.harness.load.pacer import BURST_SIGNAL
 from chaos.harness.load.record import Request, read_records
 from chaos.harness.load.work import CLIENTS
@@ -43,13 +44,15 @@ class Load:
         self._read = [0] * processes  # bytes of each file counted so far
         self._successes = 0
         options = ["--pause-ms", str(pause_ms), "--idle-ms", str(idle_ms), "--seed", seed, "--clients", clients]
+        first = space.cluster.nodes[0]
+        fork_server = first.fork_server if first.tree == ROOT else fork_server_for(first.id)  # the load is this build's
         self.programs = [
             Program(
                 path.stem,
                 [sys.executable, "-m", "chaos.harness.load", path.stem, self.scope_id, str(path), *options],
                 directory / f"{path.stem}.log",
                 environ={**tree_environ(), **space.environ()},
-                fork_server=space.cluster.nodes[0].fork_server,
+                fork_server=fork_server,
             )
             for path in self._paths
         ]
