@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+import threading
 import time
 import zlib
 from collections import Counter, deque
@@ -49,8 +50,11 @@ class Totals:
 
 
 class _Traffic:
-    def __init__(self, options: dict[str, Any], stall_seconds: float = STALL_SECONDS) -> None:
+    def __init__(
+        self, options: dict[str, Any], stall_seconds: float = STALL_SECONDS, full_rate: threading.Event | None = None
+    ) -> None:
         self._stall_seconds = stall_seconds
+        self._full_rate = full_rate
         self.totals = Totals()
         self._ids = count(FIRST_ID)
         self._random = random.Random(1)
@@ -136,7 +140,14 @@ class _Traffic:
                 totals.problems.append(f"{step.__name__} failed: {error!r}")
             except TimeoutError:
                 totals.problems.append(f"{step.__name__} stalled for {self._stall_seconds:g} s")
-            totals.slowest_seconds = max(totals.slowest_seconds, time.monotonic() - began)
+            seconds = time.monotonic() - began
+            totals.slowest_seconds = max(totals.slowest_seconds, seconds)
+            await self._rest(1 + 5 * seconds, is_over)  # longer after a costly step, and on a busy machine
+
+    async def _rest(self, seconds: float, is_over: Callable[[], bool]) -> None:
+        until = time.monotonic() + seconds
+        while self._full_rate and not self._full_rate.is_set() and not is_over() and time.monotonic() < until:
+            await asyncio.sleep(0.1)
 
     async def _gather(self) -> None:
         sizes = self._random.choices(INPUT_BYTES, k=JOBS_PER_GATHER)
@@ -204,10 +215,16 @@ def send_traffic(options: dict[str, Any], seconds: float) -> Totals:
 
 
 def send_traffic_until(
-    options: dict[str, Any], is_over: Callable[[], bool], stall_seconds: float = STALL_SECONDS
+    options: dict[str, Any],
+    is_over: Callable[[], bool],
+    stall_seconds: float = STALL_SECONDS,
+    full_rate: threading.Event | None = None,
 ) -> Totals:
-    """Like `send_traffic`, but run until `is_over` returns true. A step may take `stall_seconds`."""
-    return asyncio.run(_Traffic(options, stall_seconds).run(is_over))
+    """Like `send_traffic`, but run until `is_over` returns true. A step may take `stall_seconds`.
+
+    With `full_rate`, each workload rests between its steps while that event is not set.
+    """
+    return asyncio.run(_Traffic(options, stall_seconds, full_rate).run(is_over))
 
 
 def repeat_calls(options: dict[str, Any], questions: list[int]) -> list[str]:

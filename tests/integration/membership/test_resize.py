@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -13,7 +14,7 @@ import pytest
 from chaos.checks.final_state import check_final_state
 from chaos.harness import members
 from chaos.harness.builds import tree_environ
-from chaos.harness.cluster import Cluster, Node, Space
+from chaos.harness.cluster import READY_SECONDS, Cluster, Node, Space
 from chaos.harness.load.processes import Load
 from chaos.harness.processes import Program
 from chaos.harness.waiting import eventually
@@ -42,23 +43,39 @@ def event_counts(space: Space, node: Node) -> Counter[str]:
     return counts
 
 
-def resize(cluster: Cluster, load: Load) -> None:
-    """Grow to five nodes, then remove the original node and the leader that succeeds it."""
+def is_voter(node: Node, asked: Node) -> bool:
+    listed = asked.operator_call("GET", "/cluster").body.get("members", [])
+    return any((member["id"], member["membership"]) == (node.id, "voter") for member in listed)
+
+
+def resize(cluster: Cluster, load: Load, full_rate: threading.Event) -> None:
+    """Grow to five nodes, then remove the original node and the leader that succeeds it.
+
+    The SDK traffic runs at full rate while a node catches up and is promoted, and while the cluster shrinks.
+    """
     (first,) = cluster.nodes
     for number, node in enumerate(list(cluster.spares)):
         cluster.configure(node)  # with the current members, as `member add` prints them
         if number % 2:
             node.start()  # before it is listed, so clients reach a node that has no cluster
             eventually(node.readiness, within_seconds=60, what=f"{node.id} listens")
-        members.add(cluster, node)
+        members.begin_add(cluster, node)
+        if not node.alive:
+            node.start()
+        full_rate.set()
+        eventually(partial(is_voter, node, first), within_seconds=READY_SECONDS, what=node.program.log_tail)
+        full_rate.clear()
+        cluster.wait_ready([node])
         load.wait_for_more(30)
     members.wait_for_agreement(cluster)
     assert len(cluster.nodes) == 5
+    full_rate.set()
     members.remove(cluster, first)
     load.wait_for_more(30)
     members.remove(cluster, cluster.leader())
     for node in cluster.spares:
         members.wait_for_exit(node)
+    full_rate.clear()
     members.wait_for_agreement(cluster)
     load.wait_for_more(30)
 
@@ -68,7 +85,7 @@ def test_growing_and_shrinking_loses_no_write_or_lease(cluster: Cluster, tmp_pat
     settings = {"settings": {"eventCount": 10_000_000}}
     assert cluster.nodes[0].operator_call("PATCH", f"/spaces/{agents.id}", settings).status == 200
     options = {"api_key": agents.key, "space_id": agents.id, "endpoints": cluster.urls}
-    over = threading.Event()
+    over, full_rate = threading.Event(), threading.Event()
     hold = [sys.executable, "-m", "tests.integration.membership.holder", str(HELD_CLAIMS), str(LEASE_SECONDS)]
     with (
         closing(Program("holder", hold, tmp_path / "holder.log", environ=tree_environ() | agents.environ())) as holder,
@@ -77,9 +94,9 @@ def test_growing_and_shrinking_loses_no_write_or_lease(cluster: Cluster, tmp_pat
     ):
         eventually(lambda: "holding" in holder.output(), within_seconds=120, what=holder.log_tail)
         # Queue jobs, contended claims, and calls through `once`, a quota, a pool and a budget, all counted exactly.
-        traffic = threads.submit(send_traffic_until, options, over.is_set, STALL_SECONDS)
+        traffic = threads.submit(send_traffic_until, options, over.is_set, STALL_SECONDS, full_rate)
         try:
-            resize(cluster, load)
+            resize(cluster, load, full_rate)
         finally:
             over.set()
         totals = traffic.result()
