@@ -32,6 +32,7 @@ from typing import IO, Literal
 
 from chaos.harness.builds import ROOT, cli_module, tree_environ
 from chaos.harness.die_with_parent import die_with
+from chaos.harness.waiting import wait_readable
 
 # The modules that `runstate node` imports, by the module of the command.
 PRELOADED_MODULES = {
@@ -67,7 +68,7 @@ class ForkedProcess:
         self.send_signal(signal.SIGKILL)
 
     def _await(self, timeout: float | None) -> int | None:
-        if self.returncode is None and select.select([self._exit_socket], [], [], timeout)[0]:
+        if self.returncode is None and wait_readable(self._exit_socket, timeout):
             self.returncode = int(self._exit_socket.recv(16) or -signal.SIGKILL)
             self._exit_socket.close()
         return self.returncode

@@ -1,5 +1,7 @@
 """Poll for a condition with a timeout. Tests use this instead of sleeping."""
 
+import select
+import socket
 import time
 from collections.abc import Callable
 from typing import TypeVar
@@ -26,3 +28,10 @@ def eventually(condition: Callable[[], T], *, within_seconds: float, what: Calla
             description = what if isinstance(what, str) else what()
             raise AssertionError(f"timed out after {within_seconds:g} s waiting for: {description}")
         time.sleep(min(max(POLL_SECONDS, waited / 10), SLOWEST_POLL_SECONDS))
+
+
+def wait_readable(connection: socket.socket, timeout_seconds: float | None) -> bool:
+    """Return whether the socket has data, or is closed by its peer, within the timeout. None waits forever."""
+    poller = select.poll()  # `select` rejects descriptors above 1023, which the proxies of a chaos run can reach
+    poller.register(connection, select.POLLIN)
+    return bool(poller.poll(None if timeout_seconds is None else max(0, timeout_seconds) * 1000))
