@@ -11,6 +11,7 @@ import re
 import shutil
 import subprocess
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -44,6 +45,14 @@ TO_RUN = {
 
 
 needs_curl = pytest.mark.skipif(not can_follow(), reason="needs jq, and curl 7.82 or newer")
+
+
+@pytest.fixture(scope="module")
+def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    """The nodes are idle for most of these minutes, and none fails, so they send fewer heartbeats."""
+    options = {"heartbeat_ms": 200, "election_timeout_ms": [1000, 2000]}
+    with Cluster(tmp_path_factory.mktemp("shared") / "cluster", options=options) as nodes:
+        yield nodes.start()
 
 
 @needs_curl

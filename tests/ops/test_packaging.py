@@ -192,11 +192,16 @@ with runstate.testing.server():
     assert version == f"runstate {__version__}\n"
 
 
+@pytest.fixture(scope="module")
+def hatchling(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return install("hatchling", tmp_path_factory.mktemp("hatchling")) / "hatchling"
+
+
 @pytest.mark.parametrize(("project", "sdk"), [(".", "sdk/"), ("sdk", "")])
 def test_a_source_distribution_has_the_python_sdk_but_not_the_typescript_one(
-    tmp_path: Path, project: str, sdk: str
+    hatchling: Path, tmp_path: Path, project: str, sdk: str
 ) -> None:
-    run([install("hatchling", tmp_path) / "hatchling", "build", "-t", "sdist", "-d", tmp_path], ROOT / project)
+    run([hatchling, "build", "-t", "sdist", "-d", tmp_path], ROOT / project)
     (sdist,) = tmp_path.glob("*.tar.gz")
     with tarfile.open(sdist) as archive:
         names = [name.partition("/")[2] for name in archive.getnames()]
