@@ -1,0 +1,15 @@
+"""The command that removes gates runs only at a release, so this checks that it still works."""
+
+import pytest
+
+from tests.statemachine import gates
+
+pytestmark = pytest.mark.slow
+
+
+def test_a_log_detects_the_removal_of_its_own_gate_but_not_that_of_error_text():
+    found = {gate.name: gate for gate in gates.find_gates()}
+    assert gates.EXEMPT.keys() <= found.keys()
+    own, text = found["primitives/queues/stored_payloads.py: keep, level 2"], found["tenancy/spaces.py: _full, level 3"]
+    (log,) = gates.logs_of(1, "gates").values()
+    assert list(gates.detected_by(log, [own, text])) == [own]
