@@ -8,10 +8,10 @@ import os
 import time
 from collections import Counter
 from collections.abc import Callable
-from contextlib import suppress
 
-import psutil
 import pytest
+
+from ops.bench.framework.cpu import cpu_seconds
 
 FILES_SHOWN = 5
 FILES_SHOWN_WITH_COSTS = 25
@@ -27,15 +27,6 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_configure(config: pytest.Config) -> None:
     if config.option.costs or config.option.since:
         config.pluginmanager.register(Costs())
-
-
-def cpu_seconds() -> float:
-    """Return the CPU time of this process and its descendants, both those that run and those that were waited for."""
-    total = sum(os.times()[:4])
-    for descendant in psutil.Process().children(recursive=True):
-        with suppress(psutil.Error):
-            total += sum(descendant.cpu_times()[:4])
-    return total
 
 
 class Costs:
@@ -80,7 +71,7 @@ class Costs:
         return result
 
     def _charge(self, name: str) -> None:
-        now = cpu_seconds()
+        now = cpu_seconds([os.getpid()])
         self._seconds[name] += max(now - self._charged, 0)
         self._charged = now
 

@@ -61,7 +61,7 @@ class LogDriver(Driver):
 
 def compare(released: Mapping[str, list[str]], here: Mapping[str, Log]) -> None:
     """Fail unless this build's logs have a baseline's digests. Report the first entry on which they differ."""
-    assert released.keys() == here.keys(), "record the digests of a new log: python -m tests.statemachine.record"
+    assert released.keys() == here.keys(), "record a new log: python -m tests.statemachine.record LEVEL SOURCE"
     differing = [
         f"{name}: {_first_difference(released[name], log)}"
         for name, log in here.items()
