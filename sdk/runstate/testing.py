@@ -146,7 +146,7 @@ def server(*, feature_level: int | None = None) -> Iterator[Server]:
     At the end of the block, the server and the clients that it created are closed.
 
     Args:
-        feature_level: The cluster's feature level, 1 to 4. Defaults to the highest. Use a lower one to imitate a
+        feature_level: The cluster's feature level, 1 to 5. Defaults to the highest. Use a lower one to imitate a
             cluster whose level has not been raised after an upgrade.
 
     Yields:
