@@ -22,6 +22,8 @@ inherit the time, so one retry reopens each failure once, at any depth. A member
 
 from __future__ import annotations
 
+from enum import Enum, auto
+
 import msgspec
 from msgspec import UNSET
 
@@ -54,6 +56,15 @@ from runstate_statemachine.schema.errors import CONFLICT, ApiError
 event_types(task_resubmitted="a failed or cancelled task was retried; `retriedAs` is its new generation")
 
 _SUBMIT_AGAIN = "submit its input again with another key or in a new run"
+
+
+class Plan(Enum):
+    """How a task is retried. The *holder* is another task that has its key in the run of the retry."""
+
+    REPLACE = auto()  # a new task takes the key, and replaces the holder too if there is one
+    TAKE_EXPIRED_KEY = auto()  # a new task takes the key from a holder whose TTL has passed
+    RESEND = auto()  # a new task runs without the key
+    JOIN = auto()  # the holder becomes the successor
 
 
 def reopen(context: Context, task: Message, retried_at_ms: int | None, input_: bytes | None) -> tuple[Message, bool]:
@@ -92,16 +103,32 @@ def retry(context: Context, task: Message, retried_at_ms: int | None = None) -> 
     if (cause := obstacle(context, task)) is not None:
         raise ApiError(CONFLICT, f"failed to retry task {task.task_id}: {cause}", state=state_of(context, task))
     assert run is not None, task
-    if task.resent or (holder is not None and _is_too_old_for_group(context, holder, task)):
-        return _create(context, run, task, [task], 0, retried_at_ms, resend=task.payload), True
-    if holder is not None and submission.has_expired(context, holder):
-        return _create(context, run, task, [task], submission.release_key(context, run, task.key), retried_at_ms), True
-    if holder is not None and (holder.state in UNSETTLED or holder.state == SUCCEEDED):
-        lifecycle.extend_retention(context, holder)
-        _link(context, task, holder.id, run, holder.generation or 1)
-        return holder, False
-    floor = run.generation_floor if context.feature_level >= 3 else 0
-    return _create(context, run, task, [task] if holder is None else [holder, task], floor, retried_at_ms), True
+    match decide(context, task, holder):
+        case Plan.RESEND:
+            return _create(context, run, task, [task], 0, retried_at_ms, resend=task.payload), True
+        case Plan.TAKE_EXPIRED_KEY:
+            floor = submission.release_key(context, run, task.key)
+            return _create(context, run, task, [task], floor, retried_at_ms), True
+        case Plan.JOIN:
+            assert holder is not None, task
+            lifecycle.extend_retention(context, holder)
+            _link(context, task, holder.id, run, holder.generation or 1)
+            return holder, False
+        case Plan.REPLACE:
+            floor = run.generation_floor if context.feature_level >= 3 else 0
+            replaced = [task] if holder is None else [holder, task]
+            return _create(context, run, task, replaced, floor, retried_at_ms), True
+
+
+def decide(view: View, task: Message, holder: Message | None) -> Plan:
+    """Return how to retry a task. `holder` is the other task that has its key in the run of the retry."""
+    if task.resent or (holder is not None and _is_too_old_for_group(view, holder, task)):
+        return Plan.RESEND
+    if holder is None:
+        return Plan.REPLACE
+    if submission.has_expired(view, holder):
+        return Plan.TAKE_EXPIRED_KEY
+    return Plan.JOIN if holder.state in UNSETTLED or holder.state == SUCCEEDED else Plan.REPLACE
 
 
 def _is_too_old_for_group(view: View, holder: Message, task: Message) -> bool:
