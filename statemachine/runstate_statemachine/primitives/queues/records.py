@@ -121,7 +121,7 @@ class Message(Record, frozen=True):
             level 4.
         origin_id: The task ID of the first generation, if that is another task.
         retried_at_ms: Wall time of the retry for which the task works. Its handler reopens work that failed before.
-        resent: Whether the task is a successor that serves only a group, and so does not have its key.
+        resent: Whether the task is a successor without the key: it serves only a group, or resumes a second history.
         unneeded: Whether its group no longer needs the running task, which is therefore cancelled unless it completes.
         cause: The refusal that failed the last attempt.
         history_id: The ID of the task's history, if it has one.

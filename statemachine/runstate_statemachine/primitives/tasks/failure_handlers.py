@@ -232,6 +232,9 @@ def retry(context: Context, request: RetryTask) -> TaskRetried:
 
     The new task inherits the history. `fromStep` discards its records from that number on, and its pending messages.
     It fails with CONFLICT if there is no such record, or if another task has taken this one's place.
+
+    From feature level 5, no history is left behind if another task has the key. One successor serves both tasks if it
+    can inherit the only history. Otherwise the new task is `resent`: it resumes the history, and does not take the key.
     """
     task = lifecycle.find_task(context, request.task_id)
     successor, created = retries.retry(context, task)

@@ -13,6 +13,8 @@ group keeps its member and its outcome. That ancestor may already use the key, a
 - A task whose TTL has passed gives up the key.
 
 Subscriptions stay with the generation that was subscribed to. A new task inherits the history of the one it retries.
+From feature level 5, two tasks get one successor only if it can resume every history that they have. Otherwise the
+retried task is resent, as described below, and the task that has the key is left alone.
 
 From feature level 4, a retry also reaches the work that its task waits for. The cluster does not know what that is, so
 the new task carries the time of the retry, and its handler *reopens* each older failure that it meets. Reopened tasks
@@ -29,6 +31,7 @@ from msgspec import UNSET
 
 from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.core.declarations import event_types
+from runstate_statemachine.primitives.histories import state as histories
 from runstate_statemachine.primitives.queues import backlog, dispatch, lifecycle
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
 from runstate_statemachine.primitives.queues.message_handlers import RUN_END_TEXTS
@@ -62,9 +65,11 @@ class Plan(Enum):
     """How a task is retried. The *holder* is another task that has its key in the run of the retry."""
 
     REPLACE = auto()  # a new task takes the key, and replaces the holder too if there is one
+    RESUME_HOLDER = auto()  # the same, but the new task continues the holder, which has the only history
     TAKE_EXPIRED_KEY = auto()  # a new task takes the key from a holder whose TTL has passed
     RESEND = auto()  # a new task runs without the key
     JOIN = auto()  # the holder becomes the successor
+    HAND_OVER = auto()  # the same, and the holder inherits the history before its first delivery
 
 
 def reopen(context: Context, task: Message, retried_at_ms: int | None, input_: bytes | None) -> tuple[Message, bool]:
@@ -114,6 +119,15 @@ def retry(context: Context, task: Message, retried_at_ms: int | None = None) -> 
             lifecycle.extend_retention(context, holder)
             _link(context, task, holder.id, run, holder.generation or 1)
             return holder, False
+        case Plan.HAND_OVER:
+            assert holder is not None, task
+            return _hand_over(context, run, task, holder, retried_at_ms), False
+        case Plan.RESUME_HOLDER:
+            assert holder is not None, task
+            resumed = msgspec.structs.replace(
+                holder, payload=holder.payload or task.payload, deadline_ms=task.deadline_ms
+            )
+            return _create(context, run, resumed, [holder, task], run.generation_floor, retried_at_ms), True
         case Plan.REPLACE:
             floor = run.generation_floor if context.feature_level >= 3 else 0
             replaced = [task] if holder is None else [holder, task]
@@ -128,7 +142,20 @@ def decide(view: View, task: Message, holder: Message | None) -> Plan:
         return Plan.REPLACE
     if submission.has_expired(view, holder):
         return Plan.TAKE_EXPIRED_KEY
-    return Plan.JOIN if holder.state in UNSETTLED or holder.state == SUCCEEDED else Plan.REPLACE
+    own, other = _has_history(view, task), _has_history(view, holder)
+    if holder.state in UNSETTLED or holder.state == SUCCEEDED:
+        if not own:
+            return Plan.JOIN
+        is_unused = holder.state in UNSETTLED and holder.lease is None and not other
+        return Plan.HAND_OVER if is_unused and holder.payload == task.payload else Plan.RESEND
+    if other:
+        return Plan.RESEND if own else Plan.RESUME_HOLDER
+    return Plan.REPLACE
+
+
+def _has_history(view: View, task: Message) -> bool:
+    """Return whether the task has records or messages that its successor must inherit."""
+    return view.feature_level >= 5 and histories.find(view, task.history_id) is not None
 
 
 def _is_too_old_for_group(view: View, holder: Message, task: Message) -> bool:
@@ -186,6 +213,21 @@ def _create(
         _link(context, old, successor.id, run, generation)
     successor = lifecycle.add(context, successor, generation=generation, retryOf=task.task_id)
     dispatch.check_bucket_limit(context, queue, successor.path[0])
+    return task_histories.inherit(context, task, successor)
+
+
+def _hand_over(context: Context, run: Run, task: Message, holder: Message, retried_at_ms: int | None) -> Message:
+    """Turn a task that was never delivered into the next generation of another, and return it."""
+    generation = max(holder.generation or 1, (task.generation or 1) + 1)
+    successor = msgspec.structs.replace(
+        holder,
+        generation=generation,
+        retry_of=task.id,
+        lease_floor=max(holder.last_lease_generation, task.last_lease_generation),
+        origin_id=task.origin_id or task.task_id,
+        retried_at_ms=context.wall_now_ms if retried_at_ms is None else retried_at_ms,
+    )
+    _link(context, task, successor.id, run, generation)
     return task_histories.inherit(context, task, successor)
 
 
@@ -280,7 +322,9 @@ def key_is_taken(view: View, task: Message) -> bool:
     """Return whether the task's retry needs its key in a run that uses it in another queue."""
     rows, run = view.rows(MESSAGES), destination(view, task.scope_id)
     holder_id = None if run is None or task.resent else rows.find_key(BY_KEY, (run.id, task.key))
-    return holder_id is not None and not rows.is_in_group(TASKS_IN_QUEUE, task.mailbox_id, holder_id)
+    if holder_id is None or rows.is_in_group(TASKS_IN_QUEUE, task.mailbox_id, holder_id):
+        return False
+    return view.feature_level < 5 or not submission.has_expired(view, rows[holder_id])
 
 
 def _key_holder(view: View, run: Run, task: Message) -> Message | None:

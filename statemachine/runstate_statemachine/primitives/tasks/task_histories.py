@@ -18,7 +18,7 @@ from runstate_statemachine.primitives.histories import state as histories
 from runstate_statemachine.primitives.histories.records import BY_KEY, SENT, History
 from runstate_statemachine.primitives.histories.state import HISTORIES
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
-from runstate_statemachine.primitives.queues.records import Message
+from runstate_statemachine.primitives.queues.records import Message, task_id_of
 from runstate_statemachine.schema.errors import CONFLICT, ApiError
 
 GENERATIONS_MAX = 64  # that a request follows; a history leads straight to its owner
@@ -82,18 +82,21 @@ def inherit(context: Context, task: Message, successor: Message) -> Message:
 
 
 def rewind(context: Context, task: Message, successor: Message, from_step: int, *, created: bool) -> None:
-    """Apply the `fromStep` of a retry, or check that an earlier copy of the request did. Raises CONFLICT."""
+    """Apply the `fromStep` of a retry, or check that an earlier copy of the request did. Raises CONFLICT.
+
+    `task` is the record from before the retry.
+    """
     history, first = histories.find(context, task.history_id), max(from_step, 1)
     last = 0 if history is None else history.last_record
     failed = f"failed to retry task {task.task_id} from step {from_step}"
     if first > max(last, 1):
         cause = f"the last record of its history is {last}" if last else "it has no recorded steps"
         raise ApiError(CONFLICT, f"{failed}: {cause}; choose a step that `runstate explain` lists, or omit the step")
-    if created and history is not None:
+    if history is not None and task.retried_as is UNSET and history.message_id == successor.id:
         store(context, successor, replace(histories.rewind(context, history, first), rewound=(task.id, first)))
     elif successor.retry_of != task.id or (history is not None and history.rewound != (task.id, first)):
+        other = task_id_of(successor.retry_of) if created and successor.retry_of else successor.task_id
         raise ApiError(
             CONFLICT,
-            f"{failed}: task {successor.task_id} takes its place; retry that task from a step once it has failed or "
-            "was cancelled",
+            f"{failed}: task {other} takes its place; retry that task from a step once it has failed or was cancelled",
         )

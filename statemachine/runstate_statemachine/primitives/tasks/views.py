@@ -70,7 +70,7 @@ class TaskView(Response, frozen=True):
 
     From feature level 4:
     `originId` is the first generation, if that is another task. `retriedAt` is the time of the retry for which the task
-    works. `resent` is true for a successor that serves only its group. `cause` is the refusal that failed the last
+    works. `resent` is true for a successor that does not have the key. `cause` is the refusal that failed the last
     attempt. `steps` is present if the task has a history, and is the number of records that were appended to it.
     """
 

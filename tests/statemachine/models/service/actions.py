@@ -126,11 +126,12 @@ class Service:
     def retry(self, task: Task) -> None:
         model, run = self.model, task.run.request
         got, holder = self.driver.do("tasks.retry", task_id=task.id), model.holder(run, task.key)
+        is_taken = holder is not None and holder.queue != task.queue and not model.has_expired(holder)
         if task.gone:
             assert got.code == "NOT_FOUND"
         elif task.successor is not None and not task.successor.gone:
             assert (got["taskId"], got["created"]) == (task.successor.id, False)
-        elif not task.awaits_retry or run.refusal or (holder is not None and holder.queue != task.queue):
+        elif not task.awaits_retry or run.refusal or is_taken:
             assert got.code == "CONFLICT"
         elif holder is not None and holder.state not in ("FAILED", "CANCELLED") and not model.has_expired(holder):
             assert (got["taskId"], got["created"]) == (holder.id, False)

@@ -223,15 +223,6 @@ def test_history_outlives_the_generation_that_began_it(driver, in_group):
     assert (driver.ask("tasks.get", task_id=first).code, job.read()) == ("NOT_FOUND", before)
 
 
-def test_from_step_is_refused_if_another_task_would_take_the_place(driver):
-    job = Job(driver, in_group=True)
-    job.fill(3)
-    job.fail()
-    driver.do("tasks.submit", scope_id=job.run, mailbox_id=job.queue, task_key="k")
-    assert driver.do("tasks.retry", task_id=job.id, from_step=2).code == "CONFLICT"
-    assert "retriedAs" not in driver.ask("tasks.get", task_id=job.id).body
-
-
 def test_first_generation_leads_to_the_newest_after_many_retries(driver):
     job = Job(driver)
     first = job.id

@@ -166,6 +166,14 @@ def test_only_a_task_that_fails_at_feature_level_2_can_be_retried():
     assert jobs.admit()["payload"] == 2
 
 
+def test_retry_takes_its_key_from_another_queues_task_once_that_has_expired(driver):
+    jobs = Jobs(driver)
+    failed = jobs.fail("k", ttl_ms=0)
+    Jobs(driver, "other", jobs.run).fail("k", ttl_ms=1_000)
+    assert driver.do("tasks.retry", task_id=failed).code == "CONFLICT"
+    assert driver.do("tasks.retry", task_id=failed, advance_ms=1_000)["taskId"] == jobs.submit("k")
+
+
 @pytest.mark.parametrize("bulk", [False, True])
 def test_retry_from_a_groups_run_does_not_take_back_a_reused_key(driver, bulk):
     jobs = Jobs(driver)
