@@ -19,7 +19,10 @@ CONSTANTS = str(Path(__file__).with_name("compatibility") / "constants.py")
 # Constants that no operation or due item uses, as `path: NAME` below the package. These may change without a gate.
 NOT_APPLIED = ("diagnostics/", "schema/log_entry.py: FEATURE_LEVEL")
 # The current name of each released constant that was moved or renamed.
-RENAMED = {"primitives/queues/dead_letters.py: PAGE_BYTES_MAX": "store/pagination.py: PAGE_BYTES_MAX"}
+RENAMED = {
+    "primitives/queues/dead_letters.py: PAGE_BYTES_MAX": "store/pagination.py: PAGE_BYTES_MAX",
+    "primitives/tasks/history_handlers.py: FORMAT_MAX": "primitives/histories/records.py: FORMAT_MAX",
+}
 
 
 @pytest.mark.parametrize("level", RELEASED_LEVELS, ids=baseline_id)

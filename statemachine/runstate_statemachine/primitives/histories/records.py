@@ -22,6 +22,8 @@ MessageState: TypeAlias = Literal["pending", "received", "discarded"]
 STARTS = ("step", "wait")  # kinds that an outcome ends
 LISTED = ("model", *STARTS)  # the other kinds serve only the replay
 
+FORMAT_MAX = 16  # each format has its own dispatch buckets
+
 OPEN, SUCCEEDED, DELETED = "OPEN", "SUCCEEDED", "DELETED"
 
 

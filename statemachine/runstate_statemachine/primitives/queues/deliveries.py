@@ -13,6 +13,7 @@ from msgspec import UNSET, UnsetType
 
 from runstate_statemachine.core.context import Context
 from runstate_statemachine.leasing import leases
+from runstate_statemachine.primitives.histories.records import FORMAT_MAX
 from runstate_statemachine.primitives.queues import activity as queue_activity
 from runstate_statemachine.primitives.queues import lifecycle
 from runstate_statemachine.primitives.queues import resources as queue_resources
@@ -51,12 +52,14 @@ def deliver(
     session: str,
     seconds: int,
     taken: AcquiredResources,
+    history_format: int | None,
 ) -> Message:
     """Lease a ready message to a worker. This is the only function that starts a delivery.
 
     Args:
         through: ID of the run that the worker named.
         taken: Resources acquired for this delivery.
+        history_format: The highest format that the worker can replay, if it is durable.
 
     Raises CONCURRENCY_LIMITED.
     """
@@ -64,6 +67,7 @@ def deliver(
     agent_limit.require_capacity(context, holder, session)
     before = _previous_attempt(message)
     lease = leases.grant(context, message.id, message.last_lease_generation + 1, holder, session, seconds)
+    worker_format = min(history_format, FORMAT_MAX) if history_format and context.feature_level >= 5 else UNSET
     leased = lifecycle.transition(
         context,
         msgspec.structs.replace(
@@ -78,6 +82,7 @@ def deliver(
             postponed=UNSET,
             woken=UNSET,
             awaits=UNSET,
+            worker_format=worker_format,
             parked=0 if message.parked else UNSET,  # see `dispatch_topics`
         ),
     )

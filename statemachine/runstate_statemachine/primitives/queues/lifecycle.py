@@ -49,6 +49,7 @@ from runstate_statemachine.primitives.queues.records import (
     PENDING_IN_RUN,
     READY,
     REQUEUED,
+    RESUMABLE,
     SENT,
     SUCCEEDED,
     TASK_FINAL_STATES,
@@ -60,6 +61,7 @@ from runstate_statemachine.primitives.queues.records import (
     effective_status,
     emit,
     id_of,
+    job_key,
     lease_expiry_error,
     message_id_of,
     size,
@@ -70,14 +72,15 @@ from runstate_statemachine.primitives.queues.resources import ResourceRequiremen
 from runstate_statemachine.primitives.queues.state import INBOX, QUEUES, Queue
 from runstate_statemachine.primitives.work_limits import state as work_limits
 from runstate_statemachine.runs import state as runs
-from runstate_statemachine.runs.state import RUNS, Run
+from runstate_statemachine.runs.state import ACTIVE, RUNS, Run
 from runstate_statemachine.schema.errors import NOT_FOUND, ApiError
 from runstate_statemachine.store.tables import Due, Table, Topic
-from runstate_statemachine.tenancy.spaces import USES_NOTED_MS, effective_retention_ms, key_retention_ms
+from runstate_statemachine.tenancy.spaces import DAY_MS, USES_NOTED_MS, effective_retention_ms, key_retention_ms
 
 RETENTION_MS = 5 * 60_000  # wall time for which an ended message without a key is retained
 EXPIRED_RETENTION_MS = 15 * 60_000  # wall time for which a task can still be read by its ID after its TTL
 PURGE_GRANULARITY_MS = 10_000  # purge times are rounded up to this, so that many share a deadline index slot
+KEPT_GENERATION_MS = DAY_MS  # wall time between checks of whether a durable job still needs an earlier generation
 SHORT_REASON_MAX = 32  # characters that a message's base weight covers, so that expiry cannot grow a full space
 
 # Declared here and not with the groups, because the queue operations that can emit them are declared first.
@@ -346,8 +349,26 @@ def _on_wall_deadline(context: Context, message: Message) -> None:
     """Expire an unsettled message at its deadline, or purge an ended one after its retention period."""
     if message.state in UNSETTLED:
         catch_up(context, message)
+    elif _continued_by(context, message) is not None:
+        _keep(context, message)
     else:
         _delete(context, message)
+
+
+def _continued_by(view: View, task: Message) -> Message | None:
+    """Return the newest generation of a retried durable job, if it can still run.
+
+    Until then the earlier generations are kept, because links and handles reach the job through their IDs.
+    """
+    if task.retried_as is UNSET or view.feature_level < 5:
+        return None
+    newest = view.rows(MESSAGES).first(RESUMABLE, job_key(task))
+    return newest if newest and runs.effective(view, view.rows(RUNS)[newest.scope_id]) == ACTIVE else None
+
+
+def _keep(context: Context, task: Message, **changes: Any) -> None:
+    forget_at_ms = _round_up(context.wall_now_ms + KEPT_GENERATION_MS)
+    context.rows(MESSAGES).put(msgspec.structs.replace(task, forget_at_ms=forget_at_ms, **changes))
 
 
 def _delete(context: Context, message: Message) -> None:
@@ -375,9 +396,14 @@ def find(view: View, message_id: str) -> Message:
 def find_task(view: View, task_id: str) -> Message:
     """Return the task with this ID in the request's space. Raises NOT_FOUND."""
     message = view.rows(MESSAGES).get(message_id_of(task_id))
-    if message is None or not message.task or not runs.is_visible(view, message):
+    if message is None or not message.task or not _is_visible(view, message):
         raise ApiError(NOT_FOUND, f"task {task_id!r} not found in this space; it may be past its retention period")
     return message
+
+
+def _is_visible(view: View, task: Message) -> bool:
+    """A kept generation stays visible until the purge of its group's run has moved it."""
+    return runs.is_visible(view, task) or (task.space == view.space and _continued_by(view, task) is not None)
 
 
 def topic(message_id: str) -> Topic:
@@ -429,21 +455,33 @@ def _cancel_pending(context: Context, scope_id: str, budget: int) -> int:
 
 
 def _remove(context: Context, scope_id: str, budget: int) -> int:
-    """Delete up to `budget` messages of a run that is being purged, cancelling unsettled ones first."""
+    """Delete up to `budget` messages of a run that is being purged, cancelling unsettled ones first.
+
+    A generation that is kept moves from its group's run to the run in which its job continues.
+    """
     rows = context.rows(MESSAGES)
     found, spent = cleanup_hooks.take(context, MESSAGES, IN_RUN, scope_id, budget)
     for message in found:
         if message.state in UNSETTLED:
             message = cancel(context, message, runs.ENDED_REASON)
-        rows.delete(message.id)
+        rows.delete(message.id)  # also for a move, because indexes rely on a fixed path
+        if (newest := _continued_by(context, message)) is not None and scope_id not in newest.path:
+            _keep(context, message, path=newest.path, key_released=True, submission_id=UNSET)
     return spent
 
 
 def _purge_if_older(context: Context, message: Message, ended_by_ms: int) -> None:
-    """Delete an old result. Failed tasks and dead letters stay, because their work has not been done."""
+    """Delete an old result, unless it leads to a durable job that stays."""
+    if _is_old_result(message, ended_by_ms):
+        newest = _continued_by(context, message)
+        if newest is None or _is_old_result(newest, ended_by_ms):
+            _delete(context, message)
+
+
+def _is_old_result(message: Message, ended_by_ms: int) -> bool:
+    """Failed tasks and dead letters are no results, because their work has not been done."""
     awaits_retry = message.state in (FAILED, DEAD) and message.retried_as is UNSET
-    if message.ended_at_ms is not None and message.ended_at_ms <= ended_by_ms and not awaits_retry:
-        _delete(context, message)
+    return message.ended_at_ms is not None and message.ended_at_ms <= ended_by_ms and not awaits_retry
 
 
 cleanup_hooks.register_results("messages", MESSAGES, IN_RUN, _purge_if_older)

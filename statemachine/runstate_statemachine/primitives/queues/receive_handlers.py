@@ -294,6 +294,7 @@ def receive(context: Context, request: Receive) -> Received | None:
         session=request.holder_session,
         seconds=request.lease_seconds or LEASE_SECONDS_DEFAULT,
         taken=NOTHING_ACQUIRED,
+        history_format=request.history_format,
     )
     return _receive_response(context, leased)
 

@@ -128,6 +128,8 @@ class Message(Record, frozen=True):
         history_format: The format that a worker needs for the records of that history.
         label_derived: Whether the producer gave no label, so that `label` shows the input.
         traceparent: The producer's W3C trace context, with `tracestate`. Both are cleared with the payload.
+        worker_format: From feature level 5, the `historyFormat` of the last delivery's worker. A retry inherits it, so
+            it marks a job as durable before its first record.
     """
 
     id: str
@@ -191,6 +193,7 @@ class Message(Record, frozen=True):
     label_derived: bool | UnsetType = UNSET
     traceparent: str | UnsetType = UNSET
     tracestate: str | UnsetType = UNSET
+    worker_format: int | UnsetType = UNSET
 
     @property
     def scope_id(self) -> str:
@@ -368,6 +371,17 @@ def _unique_key(message: Message) -> tuple[str, ...] | None:
     return (message.path[-1], message.key) if message.task else (message.path[-1], message.mailbox_id, message.key)
 
 
+def job_key(task: Message) -> tuple[str, str, str]:
+    """Return what the generations of a job share. An imported `origin_id` alone can also be another job's."""
+    return task.space, task.origin_id or task.task_id, task.key
+
+
+def _resumable_job(task: Message) -> tuple[str, str, str] | None:
+    if task.origin_id is UNSET or task.retried_as is not UNSET or not (task.history_id or task.worker_format):
+        return None
+    return job_key(task) if task.payload or task.reason == GROUP_FINALIZED else None
+
+
 def _failures_by(group: Callable[[Message], str]) -> Ordered[Message]:
     return Ordered(
         group=lambda m: group(m) if m.retried_as is UNSET else None,
@@ -494,6 +508,10 @@ RETRY_CANDIDATES: Ordered[Message] = Ordered(
     order=lambda m: (m.path[-1], NEVER_MS if m.deadline_ms is None else m.deadline_ms, m.number),
     states=(FAILED,),
 )
+# The newest generation of each retried durable job that is unsettled, or can be retried or reopened.
+RESUMABLE: Ordered[Message] = Ordered(
+    group=_resumable_job, order=lambda m: m.number, states=(READY, DELAYED, LEASED, FAILED, CANCELLED), key=_key
+)
 # Storage by top-level run and queue. An unsettled message is counted as it was sent, which saves updates.
 UNSETTLED_USAGE: Breakdown[Message] = Breakdown(
     group=lambda m: m.space,
@@ -535,6 +553,7 @@ INDEXES = (
     FAILED_IN_TREE,
     FAILURE_COUNTS,
     RETRY_CANDIDATES,
+    RESUMABLE,
     UNSETTLED_USAGE,
     ENDED_USAGE,
 )

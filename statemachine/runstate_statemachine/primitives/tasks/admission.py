@@ -277,7 +277,14 @@ def _admit(
     if task.limit_id and not task.slot:
         task = deliveries.take_slot(context, task)
     task = deliveries.deliver(
-        context, task, through=run_id, holder=holder, session=session, seconds=seconds, taken=taken
+        context,
+        task,
+        through=run_id,
+        holder=holder,
+        session=session,
+        seconds=seconds,
+        taken=taken,
+        history_format=request.history_format,
     )
     assert task.lease is not None
     return TaskAdmitted(

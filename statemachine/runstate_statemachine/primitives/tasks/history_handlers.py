@@ -12,6 +12,7 @@ from runstate_statemachine.core.declarations import Audit, operation
 from runstate_statemachine.core.steps import ITEMS_MAX
 from runstate_statemachine.primitives.histories import state as histories
 from runstate_statemachine.primitives.histories.records import (
+    FORMAT_MAX,
     STARTS,
     History,
     HistoryMessage,
@@ -49,7 +50,6 @@ from runstate_statemachine.tenancy import spaces
 
 APPENDED_MAX = 64
 BODY_LENGTH_MAX = 60_000
-FORMAT_MAX = 16  # each format has its own dispatch buckets
 
 Number: TypeAlias = Annotated[int, Meta(ge=1, le=COUNT_MAX)]
 Count: TypeAlias = Annotated[int, Meta(ge=0, le=COUNT_MAX)]

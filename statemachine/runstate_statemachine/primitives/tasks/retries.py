@@ -195,6 +195,7 @@ def _create(
             wanted=requirements_of(context, task),
             limit_id=work_limit_in(context, task, run),
             label_derived=task.label_derived,
+            worker_format=task.worker_format,
             **options.given(task),
         ),
         generation=generation,

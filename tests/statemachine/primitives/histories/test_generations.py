@@ -1,8 +1,12 @@
-"""A retry leaves no history behind."""
+"""A retry leaves no history behind, and the earlier IDs of a durable job reach it for as long as it can run."""
 
 import pytest
 
+from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
+from runstate_statemachine.runs import state as runs
 from tests.statemachine.support.failures import Jobs
+
+DAY_MS = 86_400_000
 
 
 class Orders(Jobs):
@@ -42,6 +46,18 @@ class Orders(Jobs):
         while "retriedAs" in (found := self.get(task)).body:
             task = found["retriedAs"]
         return found
+
+    def wait(self, ms):
+        self.driver.advance(ms)
+        self.driver.settle_due()
+
+    def purge(self):
+        self.driver.do("purges.create", scope_id=self.run, results_older_than_seconds=0)
+        for _ in range(3):  # the purge, and then that of a group's run
+            self.wait(1)
+
+    def stored(self):
+        return sorted(task.task_id for task in self.driver.first.store.rows(MESSAGES).all())
 
     def resumes(self, task):
         """Return the steps and pending messages with which the task's newest generation will run."""
@@ -131,3 +147,93 @@ def test_from_step_does_not_rewind_the_history_of_another_task(orders):
     member, job = orders.failed(in_group=True), orders.failed("refund")
     refused = orders.retry(member, from_step=0)
     assert (refused.code, f"task {job} takes its place" in refused.message) == ("CONFLICT", True)
+
+
+# ---------------------------------------------------------------------- earlier generations
+
+DELETIONS = {
+    "ttl": ({"ttl_ms": 3_600_000}, lambda orders: orders.wait(DAY_MS)),
+    "retention": ({}, lambda orders: orders.wait(31 * DAY_MS)),
+    "purge of results": ({}, Orders.purge),
+    "ttl of the group": ({"in_group": True, "ttl_ms": 3_600_000}, lambda orders: orders.wait(DAY_MS)),
+    "retention of the group": ({"in_group": True}, lambda orders: orders.wait(31 * DAY_MS)),
+    "purge of the group": ({"in_group": True}, Orders.purge),
+}
+
+
+def cancel_and_retry(orders, task):
+    orders.driver.do("tasks.cancel", task_id=task)
+    return orders.retry(task)["taskId"]
+
+
+@pytest.mark.parametrize("how", DELETIONS)
+def test_earlier_generations_are_kept_until_the_job_has_ended(orders, how):
+    fields, delete = DELETIONS[how]
+    first = orders.add(**fields)
+    orders.work()
+    second = cancel_and_retry(orders, first)
+    third = cancel_and_retry(orders, second)
+    delete(orders)  # the job has no history yet
+    orders.work("refund")
+    orders.driver.do("messages.postpone", delay_ms=365 * DAY_MS, **orders.delivery)
+    delete(orders)
+    assert orders.send(first)["number"] == 1
+    assert (orders.newest(first)["id"], orders.resumes(first)) == (third, ["refund", "approval"])
+    assert orders.driver.ask("tasks.steps", task_id=first)["lastRecord"] == 1
+    assert orders.get(first)["scopeId"] == orders.run
+
+    orders.work()
+    orders.driver.do("messages.complete", **orders.delivery)
+    if "purge" in how:
+        orders.purge()
+    else:
+        orders.wait(DAY_MS + 10_000)
+    assert first not in orders.stored()
+    orders.wait(31 * DAY_MS)
+    assert orders.stored() == []
+
+
+@pytest.mark.parametrize("how", DELETIONS)
+def test_earlier_generation_of_an_ordinary_job_is_not_kept(orders, how):
+    fields, delete = DELETIONS[how]
+    first = orders.add(**fields)
+    orders.admit()
+    second = cancel_and_retry(orders, first)
+    delete(orders)
+    assert orders.stored() == [second]
+
+
+@pytest.mark.parametrize("ending", ["failure", "cancellation", "failure without its input"])
+def test_purge_keeps_the_first_generation_only_with_a_failure_that_can_be_retried(orders, ending):
+    first = orders.failed("refund")
+    second = orders.retry(first)["taskId"]
+    if ending == "cancellation":
+        orders.driver.do("tasks.cancel", task_id=second)
+    else:
+        orders.nack(orders.work(), discard_input=ending != "failure")
+    orders.purge()
+    assert orders.stored() == {"failure": [first, second], "cancellation": []}.get(ending, [second])
+
+
+def test_first_id_works_while_its_groups_run_is_purged_in_steps(orders, monkeypatch):
+    monkeypatch.setattr(runs, "STEP_RECORDS", 1)
+    first = orders.failed("refund", in_group=True)
+    gate = orders.get(first)["scopeId"]
+    orders.retry(first)
+    orders.driver.do("purges.create", scope_id=orders.run, results_older_than_seconds=0)
+    while gate in orders.driver.first.store.rows(runs.RUNS):
+        assert not orders.send(first).code
+        orders.driver.apply(advance_ms=1)
+
+
+@pytest.mark.parametrize("whole_space", [False, True])
+def test_kept_generation_is_deleted_with_the_run_of_its_job(orders, whole_space):
+    orders.retry(orders.failed("refund", in_group=True))
+    if whole_space:
+        orders.driver.do("spaces.delete", space_id=orders.driver.space)
+    else:
+        orders.driver.do("scopes.cancel", scope_id=orders.run)
+        orders.driver.do("purges.create", scope_id=orders.run)
+    for _ in range(3):
+        orders.wait(1)
+    assert orders.stored() == []

@@ -212,7 +212,9 @@ def test_automatic_purge_stops_once_a_history_has_made_room(driver):
 
 
 @pytest.mark.parametrize("in_group", [False, True])
-def test_history_outlives_the_generation_that_began_it(driver, in_group):
+def test_history_outlives_the_generation_that_began_it_at_level_4(in_group):
+    driver = Driver(feature_level=4)
+    driver.actor = driver.key("all", "admin", "read", "resource_config", "work")
     job = Job(driver, in_group=in_group)
     job.fill(3)
     job.fail()
