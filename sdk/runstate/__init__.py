@@ -89,7 +89,7 @@ from runstate.verbs.jobs import Job, JobStatus
 from runstate.verbs.once import OnceFunction
 from runstate.verbs.queues.queue import Queue
 from runstate.verbs.queues.retries import Backoff
-from runstate.verbs.steps import areceive, receive, step
+from runstate.verbs.steps import areceive, job_version, receive, step
 from runstate.verbs.watching import RunState, RunStatus, Waiting, WorkerStatus
 from runstate.version import __version__
 
@@ -259,6 +259,7 @@ __all__ = [
     "events",
     "finish",
     "is_runstate_error",
+    "job_version",
     "limit",
     "map_error",
     "minor_to_decimal",

@@ -320,7 +320,7 @@ class NonRetryableError(RunstateError):
 class DivergedError(NonRetryableError):
     """The handler of a durable job no longer repeats its history, so the job fails without a retry.
 
-    The message names the record that it did not repeat, and the remedies.
+    The message names the record that it did not repeat, what came instead, and the remedies.
     """
 
     _code = "DIVERGED"

@@ -66,7 +66,16 @@ def work_key(
 
 def hash_args(args: Sequence[Any]) -> str:
     """Return the 32-digit hex hash of a list of arguments. Raises ConfigError if one has an unsupported type."""
-    return hashlib.sha256(canonical_json(list(args)).encode()).hexdigest()[:32]
+    return _hash(canonical_json(list(args)))
+
+
+def hash_json(args: Iterable[str]) -> str:
+    """Like `hash_args`, for arguments that are already canonical JSON."""
+    return _hash(f"[{','.join(args)}]")
+
+
+def _hash(text: str) -> str:
+    return hashlib.sha256(text.encode()).hexdigest()[:32]
 
 
 def check_name(name: object, what: str) -> str:

@@ -109,9 +109,13 @@ def with_stream_usage(api: Api, body: Json) -> bytes | None:
     options = body.get("stream_options") or {}
     if not lacks_stream_usage(api, body) or not isinstance(options, dict):
         return None
-    changed = {**body, "stream_options": {**options, "include_usage": True}}
+    return encode({**body, "stream_options": {**options, "include_usage": True}})
+
+
+def encode(body: Json) -> bytes:
+    """Return the content of a request."""
     # A lone surrogate has no UTF-8 form, and `backslashreplace` writes it as JSON would.
-    return json.dumps(changed, ensure_ascii=False, separators=(",", ":")).encode(errors="backslashreplace")
+    return json.dumps(body, ensure_ascii=False, separators=(",", ":")).encode(errors="backslashreplace")
 
 
 def deployment_of(url: str) -> str | None:

@@ -23,13 +23,13 @@ class Sending(Generic[T]):
         name: The name of its step.
         identity: What says which of those steps are alike.
         request: Sends it, given the key by which the cluster recognizes a repeated step, or "".
-        find: Looks its result up again, because an import has changed the IDs in the recorded one.
+        find: Given the recorded result, looks it up again, because an import has changed its IDs.
     """
 
     name: str
     identity: Any
     request: Callable[[str], Coroutine[Any, Any, T]]
-    find: Callable[[], Coroutine[Any, Any, T]] | None = None
+    find: Callable[[Scope, T], Coroutine[Any, Any, T]] | None = None
 
     def send(self) -> T:
         """Make the request, or replay it."""
@@ -50,7 +50,7 @@ class Sending(Generic[T]):
             self.name,
             hash_args([self.name, self.identity]),
             lambda key: call(self.request(hash_args([key]))),
-            after_import=None if find is None else lambda _: call(find()),
+            after_import=None if find is None else lambda recorded: call(find(scope, recorded)),
         )
         result: T = await run_step(scope, step, blocking=blocking)
         return result

@@ -1,4 +1,4 @@
-"""`step` and `receive`, with which the handler of a durable job records its work and waits for messages."""
+"""What the handler of a durable job calls: `step`, `receive` and `job_version`."""
 
 from __future__ import annotations
 
@@ -142,10 +142,10 @@ class _Steps:
 
         try:
             self._codec.check()
-            identity = self._keys.identity(args, kwargs)
+            identity, given = self._keys.identity(args, kwargs)
         except ConfigError as error:
             await self._refuse(scope, error)
-        one = Step(self._keys.name, identity, work, self._encode, self._retry_delay)
+        one = Step(self._keys.name, identity, work, self._encode, self._retry_delay, arguments=given)
         data = await run_step(scope, one, blocking=self.blocking)
         try:
             return self._codec.decode(data)
@@ -169,6 +169,26 @@ class _Steps:
     def _retry_delay(self, error: Exception, tries: int) -> float | None:
         is_final = tries >= self._attempts or isinstance(error, NonRetryableError) or frameworks.is_control_flow(error)
         return None if is_final else self._backoff.delay(tries)
+
+
+def job_version() -> int:
+    """Return the `version` that its queue had when this durable job began. Branch on it to keep old code for old jobs.
+
+    It records nothing, so any branch or step can call it.
+
+    Raises:
+        ConfigError: The caller is not in the handler of a queue with `durable=True`.
+
+    Example:
+        prompt = f"Ticket: {ticket}" if runstate.job_version() >= 2 else f"Ticket {ticket}"
+    """
+    if (scope := SCOPE.get()) is None:
+        raise ConfigError(
+            "job_version: only a durable job has a version. Pass durable=True to its queue, and do not call this in a "
+            "`once` function, or in a thread that lacks the handler's context."
+        )
+    scope.execution.has_read_version = True
+    return scope.execution.store.version
 
 
 def receive(topic: str, *, timeout: Duration | None = None) -> Any:

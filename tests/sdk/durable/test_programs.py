@@ -58,9 +58,8 @@ def test_dated_calls_with_the_same_input_diverge(scene):
         await scene.crash()
 
     result = scene.restart(program, **STUCK)
-    assert result.startswith(
-        f"{DIVERGED} the call of model 'gpt-4o' (record 1) within 0.5 s, and step 'act' (record 4)"
-    )
+    assert result.startswith(f"{DIVERGED} the call of model 'gpt-4o' (record 1), and step 'act' (record 4)")
+    assert "has the same messages, but other instructions or settings" in result
     assert f"runstate retry {scene.job.id} --from-step 1" in result
     assert (scene.paid, scene.effects, scene.job.status().attempt) == ([2, 0], ["class-1draft-2", "|"], 1)
 
@@ -107,7 +106,7 @@ def test_the_approved_draft_is_published_on_the_next_day(scene):
 
 def test_nothing_is_published_if_the_user_message_has_changed(scene):
     result = scene.restart(lambda: publish_if_approved(scene, "draft", scene.today), approve=True, **STUCK)
-    assert result.startswith(f"{DIVERGED} the call of model 'gpt-4o' (record 1) within 0.5 s, and the wait for 'ok'")
+    assert result.startswith(f"{DIVERGED} the call of model 'gpt-4o' (record 1), and the wait for 'ok'")
     assert (scene.paid, scene.effects) == ([1, 0], ["|"])
 
 

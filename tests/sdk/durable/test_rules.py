@@ -1,10 +1,15 @@
 """The rules of replay, with the cases that the TypeScript SDK is tested with."""
 
+import json
+
+import httpx2
 import pytest
 
 from runstate._operations.durable import store
 from runstate._operations.durable.rules import History, Record, Replay
-from runstate.llm.adapters.replay import identify
+from runstate.llm.adapters.recorded_form import replayed_headers
+from runstate.llm.adapters.request_identity import identify
+from runstate.llm.adapters.thinking import without_stale_thinking
 from tests.sdk.support.fixtures import cases
 
 
@@ -20,11 +25,12 @@ def number(record):
     return record and record.number
 
 
-def observe(replay, records, line):
+def observe(replay, records, line, matches):
     """Run a line of a script, and return everything that it can state."""
     if "request" in line:
-        match = replay.match_request(*line["request"])
-        flags = {"guessed": match.guessed, "note": match.note and match.note["ambiguous"], "restart": match.restart}
+        request, conversation, tools, *second = line["request"]
+        matches.append(match := replay.match_request(request, [conversation, *second], tools))
+        flags = {"guessed": match.guessed, "note": match.note, "restart": match.restart}
         return {"request": line["request"], "record": number(match.record)} | {k: v for k, v in flags.items() if v}
     if "call" in line:
         key, start, outcome = replay.match_call(line["call"])
@@ -41,15 +47,22 @@ def observe(replay, records, line):
 
 @each("replays")
 def test_replay(case):
-    records = records_of(case)
+    records, matches = records_of(case), []
     replay = Replay(history := History(records), 0)
     for line in case["script"]:
         if "scope" in line:
             replay = Replay(history, line["scope"])
         elif "returned" in line:
             replay.note_returned(records[line["returned"] - 1])
+        elif "failed" in line:
+            replay.note_failed(matches[-1])
         else:
-            assert observe(replay, records, line) == line
+            assert observe(replay, records, line, matches) == line
+
+
+@each("versions")
+def test_version_of_a_job(case):
+    assert History(records_of(case)).versions(case["task"], case["worker"]) == (case["own"], case["runs"])
 
 
 @each("failures")
@@ -60,7 +73,29 @@ def test_a_failure_discards(case):
 
 @each("requests")
 def test_hashes_of_a_request_never_change(case):
-    assert list(identify(case["api"], case["path"], case["body"])) == case["identity"]
+    identity = identify(case["api"], case["path"], case["body"])
+    first, second = identity.conversations
+    assert [identity.request, first, list(identity.conversation.tools), second] == case["identity"]
+
+
+@each("changes")
+def test_second_hash_of_a_conversation(case):
+    before, after = (identify(case["api"], *case[side]).conversations[1] for side in ("before", "after"))
+    assert (before == after) is case["same"]
+
+
+@each("delays")
+def test_a_replay_shortens_only_a_delay_that_clients_wait_out(case):
+    added = {} if case["retryAfterMs"] is None else {"retry-after-ms": case["retryAfterMs"]}
+    assert replayed_headers(case["status"], case["headers"]) == case["headers"] | added
+
+
+@each("thinking")
+def test_drop_block_is_added_only_where_it_applies(case):
+    body = {"model": "claude-sonnet-5-5", **({"thinking": case["before"]} if case["before"] else {})}
+    request = httpx2.Request("POST", "https://api.anthropic.com/v1/messages", json=body)
+    changed = without_stale_thinking(httpx2, request, b"The block is bound to a different conversation.")
+    assert (changed and json.loads(changed.content)) == (case["after"] and body | {"thinking": case["after"]})
 
 
 @pytest.mark.parametrize(("text", "body"), cases("durable", "bodies"))

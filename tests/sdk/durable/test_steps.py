@@ -237,7 +237,7 @@ def test_a_replay_charges_no_budget(client, name, step_is_outermost):
 
     seen_twice(client, name, step(budget(search)) if step_is_outermost else budget(step(search)))
     assert Decimal(client.scopes.create().budget(name).status()["spent"]) == Decimal("0.25")
-    assert [key.split("/")[1] for key in keys] == ["1"]
+    assert [key.split("/")[1].split("-")[0] for key in keys] == ["1"]
 
 
 @pytest.mark.parametrize("blocking", [False, True], ids=["async", "blocking"])

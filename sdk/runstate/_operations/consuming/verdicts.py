@@ -18,6 +18,8 @@ from runstate._operations.call_tracking import never_started
 from runstate._operations.consuming.delays import RetryLater
 from runstate._transport.retrying import drop_none
 
+_FINAL = "_final"  # the attribute with which `mark_final` marks an error
+
 
 @dataclass(frozen=True)
 class Verdict:
@@ -72,6 +74,7 @@ def classify(
     listed = (error, error.__cause__ if isinstance(error, errors.OnceFailedError) else None)
     is_final = (
         unstorable
+        or _FINAL in vars(error)
         or any(isinstance(each, (errors.NonRetryableError, *non_retryable)) for each in listed)
         # A cycle of results recurs, unlike one that involves the timed waits for slots or claims.
         or (isinstance(error, errors.DeadlockError) and not isinstance(error, errors.TimeoutError))
@@ -84,6 +87,12 @@ def classify(
     elif unstorable or isinstance(error, errors.NonRetryableError):
         once = "fail"
     return Verdict("fail" if is_final else "retry", once, refusal or error, cause)
+
+
+def mark_final(error: Exception) -> Exception:
+    """Make an error fail its job without a retry, whatever its class, and return it."""
+    vars(error)[_FINAL] = True
+    return error
 
 
 def is_temporary(refusal: errors.RunstateError) -> bool:

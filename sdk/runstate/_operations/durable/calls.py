@@ -8,14 +8,16 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from typing import Any, TypeVar
 
 from runstate._operations.billing.charges import note_paused
 from runstate._operations.call_tracking import setting
 from runstate._operations.consuming.delays import RetryLater
+from runstate._operations.durable.divergence import BLOCKED_LOOP, Made, Unmatched, describe, digest, explain
 from runstate._operations.durable.rules import STARTS, Kind, Match, Record
-from runstate._operations.durable.scopes import SCOPE, Scope
+from runstate._operations.durable.scopes import SCOPE, Scope, current_runner
 from runstate._runtime import clock, worker_loop
 from runstate._runtime.loop import run_async, run_sync
 from runstate._runtime.reporting import report
@@ -26,6 +28,9 @@ from runstate.signals import AnyOf, Flag, Signal, call_in, wait_async, wait_bloc
 T = TypeVar("T")
 
 TIMEOUT_MARGIN_SECONDS = 1.0  # by which a caller's timeout may fire later than it did the first time
+CERTAIN_STALL_SECONDS = (
+    1.0  # replaces `stall_seconds` if the task or thread that made the awaited call is the one that waits
+)
 
 logger = logging.getLogger("runstate")
 
@@ -58,6 +63,8 @@ class Call:
         self.store = scope.execution.store
         self.abandoned_after: float | None = None
         self._began_at = clock.monotonic()
+        self._is_own = current_runner() is scope.runner
+        self._made: Made | None = None
 
     async def wait(self, signal: Signal, seconds: float | None = None) -> None:
         """Wait for a signal, but no longer than the attempt lasts."""
@@ -77,6 +84,17 @@ class Call:
             raise self.interrupt(error) from None
 
     # ------------------------------------------------------------------ replaying
+
+    def note_match(self, made: Made, record: Record | None) -> dict[str, Any]:
+        """Note what the call is. Return the fields with which a new record of it can explain a divergence."""
+        self._made = made
+        if record is not None:
+            return {}
+        parts = digest(made)
+        with self.store.lock:
+            if self.scope.replay.awaited is not None:
+                self.scope.unmatched.append(Unmatched(made, parts))
+        return {"parts": parts, "own": self._is_own}
 
     async def prepare(self, match: Match) -> None:
         """Do what a request's match requires before it is replayed or sent."""
@@ -129,30 +147,37 @@ class Call:
                     return
                 if execution.closed.is_set() or execution.job.has_ended:
                     raise self.interrupt()
-                seconds = max(since, execution.progress_at) + execution.stall_seconds - clock.monotonic()
+                awaited = self.scope.replay.awaited
+                assert awaited is not None
+                is_certain = self._is_own and bool(awaited.body.get("own"))
+                stall = min(execution.stall_seconds, CERTAIN_STALL_SECONDS if is_certain else math.inf)
+                seconds = max(since, execution.progress_at) + stall - clock.monotonic()
                 if seconds <= 0:
-                    raise self.interrupt(self._end_stuck_replay())
+                    raise self.interrupt(self._end_stuck_replay(awaited, is_certain=is_certain))
                 turn = self.scope.waiting.setdefault(record, Flag())
             await self.wait(AnyOf([turn, execution.closed]), seconds)
 
-    def _end_stuck_replay(self) -> Exception:
+    def _end_stuck_replay(self, awaited: Record, *, is_certain: bool) -> Exception:
         replay, job_id = self.scope.replay, self.execution.job.delivery.message["taskId"]
+        cause = explain(awaited, self.scope.unmatched, self._made)
+        if self.blocking and in_a_loop() and not is_certain:
+            cause += f" {BLOCKED_LOOP}"
         if tail := replay.to_discard_if_stuck():
             self.store.discard(tail)
             report(
-                f"job {job_id} restarts and pays again from {_describe(tail[0])} on, because its handler did not "
-                "repeat that call. Its prompt or its code has changed."
+                f"job {job_id} restarts and pays again from {describe(tail[0])} on, because its handler did not "
+                f"repeat that call. {cause}"
             )
             return RetryLater(0)
-        awaited, then = replay.awaited, replay.next_start()
-        assert awaited is not None
-        first = awaited.ends or awaited.number
-        after = "" if then is None else f", and {_describe(then)} comes after it"
+        then = replay.next_start()
+        within = "" if is_certain else f" within {self.execution.stall_seconds:g} s"
+        after = "" if then is None else f", and {describe(then)} comes after it"
         return DivergedError(
-            f"the handler did not repeat {_describe(awaited)} within {self.execution.stall_seconds:g} s{after}. Its "
-            "code or its prompt has changed, or it depends on a value that no step returned, such as the time. Restore "
-            "that and retry the job. To repeat all work from there instead, including side effects and approvals, run "
-            f"`runstate retry {job_id} --from-step {first}`. If the handler is only slow, raise replay_timeout=."
+            f"the handler did not repeat {describe(awaited)}{within}{after}. {cause} If its code has changed, raise "
+            f"the queue's version=, keep the old code for `runstate.job_version() <= {self.store.version}`, and retry "
+            "the job. Otherwise it may depend on a value that no step returned, such as the time. To repeat all work "
+            f"from there, including side effects and approvals, run `runstate retry {job_id} --from-step "
+            f"{awaited.ends or awaited.number}`.{'' if is_certain else ' If it is only slow, raise replay_timeout=.'}"
         )
 
     # ------------------------------------------------------------------ live work
@@ -228,6 +253,7 @@ class Call:
     async def run_scope(self, function: Callable[[], Awaitable[T]]) -> T:
         """Run the scope's own function. It returns only after all its records have been replayed."""
         self.scope.task = None if self.blocking else asyncio.current_task()
+        self.scope.runner, self._is_own = current_runner(), True
         with setting(SCOPE, self.scope):
             value = await function()
         await self._wait_for_turn(None)
@@ -274,6 +300,9 @@ class Call:
         """
         try:
             return await work
+        except asyncio.CancelledError:
+            self.scope.runner = None
+            raise
         except Interrupted:
             if not self.execution.job.has_ended:
                 note_paused()
@@ -283,8 +312,3 @@ class Call:
             if self.blocking or task is not asyncio.current_task():
                 call_in(task.get_loop(), task.cancel)  # a framework may run the call in a task that nobody awaits
         raise asyncio.CancelledError  # in a thread too, because frameworks log any other BaseException of a tool
-
-
-def _describe(record: Record) -> str:
-    kind = {"model": "the call of model", "wait": "the wait for"}.get(record.kind, "step")
-    return f"{kind} {record.name!r} (record {record.number})"

@@ -5,19 +5,22 @@ from __future__ import annotations
 import asyncio
 import itertools
 import json
-from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
 from datetime import datetime, timezone
 from typing import Any, TypeVar
 
 from runstate._operations.consuming.delays import DELAY_SECONDS_MAX, RetryLater
-from runstate._operations.consuming.verdicts import classify
+from runstate._operations.consuming.verdicts import classify, mark_final
 from runstate._operations.durable import exceptions
 from runstate._operations.durable.calls import Call, Interrupted
+from runstate._operations.durable.divergence import Made
+from runstate._operations.durable.identity import next_trial
 from runstate._operations.durable.rules import HANDLER, Record
 from runstate._operations.durable.scopes import RUNNING, Execution, Scope
 from runstate._runtime.reporting import report, report_once
-from runstate.errors import NonRetryableError
+from runstate.errors import DivergedError, NonRetryableError
 from runstate.keys import hash_args
 
 T = TypeVar("T")
@@ -67,6 +70,10 @@ async def _conclude(call: Call, work: Awaitable[T]) -> T:
         if not interrupted:
             return value
     assert execution.interrupt is not None
+    if isinstance(execution.interrupt, DivergedError) and (trial := next_trial(execution)) is not None:
+        with suppress(Interrupted):
+            await call.append("note", trial)
+            raise RetryLater(0)
     raise execution.interrupt
 
 
@@ -103,6 +110,7 @@ class Step:
         encode: Returns its result as JSON data.
         retry_delay: Returns the seconds until the next try, given an error and the number of tries so far, or None.
         after_import: Corrects the JSON data of a result that has IDs, if an import has changed those.
+        arguments: Those that identify it, by name.
     """
 
     name: str
@@ -111,6 +119,7 @@ class Step:
     encode: Callable[[Any], Any] = lambda value: value
     retry_delay: Callable[[Exception, int], float | None] = lambda error, tries: None
     after_import: Callable[[Any], Awaitable[Any]] | None = None
+    arguments: Mapping[str, object] = field(default_factory=dict)
 
 
 async def run_step(scope: Scope, step: Step, *, blocking: bool) -> Any:
@@ -118,35 +127,43 @@ async def run_step(scope: Scope, step: Step, *, blocking: bool) -> Any:
     call = Call(scope, blocking=blocking)
     outcome, cause = await call.guard(_replay_or_run(call, step))
     if outcome.failed:
-        raise exceptions.rebuild(outcome.body["error"]) from cause
+        error = exceptions.rebuild(outcome.body["error"])
+        raise mark_final(error) if outcome.body.get("listed") else error from cause
     data = json.loads(outcome.body["value"])
     return await step.after_import(data) if step.after_import and outcome.number in call.store.imported else data
 
 
-async def _replay(call: Call, *identity: str) -> tuple[str, Record | None, Record | None]:
-    """Replay what the history has of a step or a wait. Without an outcome, wait until it may run."""
+async def _replay(call: Call, made: Made, identity: str) -> tuple[dict[str, Any], Record | None, Record | None]:
+    """Replay what the history has of a step or a wait. Without an outcome, wait until it may run.
+
+    Return the body of a new start, and the recorded start and outcome.
+    """
     with call.store.lock:
-        key, start, outcome = call.scope.replay.match_call(hash_args(identity))
+        key, start, outcome = call.scope.replay.match_call(hash_args([made.kind, identity]))
+    body = {"key": key, **call.note_match(made, start)}
     await call.play(start, outcome)
     if outcome is None:
         await call.go_live(after_responses=True)
-    return key, start, outcome
+    return body, start, outcome
 
 
 async def _replay_or_run(call: Call, step: Step) -> tuple[Record, Exception | None]:
-    key, start, outcome = await _replay(call, "step", step.identity)
+    body, start, outcome = await _replay(call, Made("step", step.name, lambda: step.arguments), step.identity)
     if outcome is not None:
         if "abandonedAfter" in outcome.body:
             await call.outlast(outcome.body["abandonedAfter"])
         return outcome, None
-    start = start or await call.append("step", {"key": key}, name=step.name)
+    if start is None:
+        # After a restore from a backup, another call can get the same number.
+        suffix = f"-{hash_args([call.scope.key, body['key']])[:8]}"
+        start = await call.append("step", {**body, "suffix": suffix}, name=step.name)
     return await call.start(_run(call, step, start))
 
 
 async def _run(call: Call, step: Step, start: Record) -> tuple[Record, Exception | None]:
-    execution, key = call.execution, f"{call.store.id}/{start.number}"
+    execution, key = call.execution, f"{call.store.id}/{start.number}{start.body.get('suffix', '')}"
     for tries in itertools.count(1):
-        inner = Call(Scope(execution, call.scope, start.number), blocking=call.blocking)
+        inner = Call(Scope(execution, call.scope, start.number, key), blocking=call.blocking)
         try:
             value = await inner.run_scope(lambda: step.function(key))
             break
@@ -160,7 +177,10 @@ async def _run(call: Call, step: Step, start: Record) -> tuple[Record, Exception
             if execution.interrupt is not None:  # which may have caused the error
                 raise call.interrupt() from None
             if (seconds := step.retry_delay(error, tries)) is None:
-                return await _end(call, start, {"error": exceptions.describe(error)}), error
+                # The rebuilt error may lack the class that makes it final.
+                is_final = classify(error, non_retryable=execution.non_retryable).job == "fail"
+                body = {"error": exceptions.describe(error), **({"listed": True} if is_final else {})}
+                return await _end(call, start, body), error
         await inner.drain()
         await inner.discard_tails()
         await call.wait(execution.closed, seconds)
@@ -192,14 +212,14 @@ async def run_wait(scope: Scope, topic: str, seconds: float | None, *, blocking:
 
 
 async def _replay_or_wait(call: Call, topic: str, seconds: float | None) -> Record:
-    key, start, outcome = await _replay(call, "wait", topic)
+    body, start, outcome = await _replay(call, Made("wait", topic), topic)
     if outcome is not None:
         return outcome
     now = await call.request(call.store.poll(topic))
     if start is None:
         until = None if seconds is None else now - CLOCK_ERROR_SECONDS + seconds
         shown = None if until is None else datetime.fromtimestamp(until, timezone.utc).isoformat()
-        start = await call.append("wait", {"key": key, "until": until}, name=topic, until=shown)
+        start = await call.append("wait", {**body, "until": until}, name=topic, until=shown)
     else:
         seconds = None if start.body["until"] is None else start.body["until"] - now
     with call.store.lock:

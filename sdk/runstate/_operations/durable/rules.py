@@ -16,6 +16,8 @@ Kind = Literal["model", "step", "wait", "outcome", "note"]
 
 HANDLER = 0
 STARTS = ("step", "wait")
+# The fields of a conversation's hashes, and of their notes. A new hash gets new fields, so that older SDKs keep theirs.
+CONVERSATIONS = {"conversation": "ambiguous", "conversation2": "ambiguous2"}
 _BAD_REQUEST = (400, 413, 422)  # an earlier reply may be the cause, so these are no outage
 
 
@@ -25,11 +27,11 @@ class Record:
 
     Attributes:
         parent: Its scope. An outcome is in the scope of its start.
-        body: What only workers read. A start has a `key`. A model call also has its `conversation`, the `tools` that
-            it offered and, if there was a response, its `status`. A note has the conversation that is `ambiguous`.
+        body: What only workers read. `DESIGN.md` lists its fields. A start or a model call has a `key`.
         ends: For an outcome, the number of its start.
         receives: For the outcome of a wait, the number of its message, or 0.
         parts: The number of further records that its body takes in the cluster.
+        generation: The generation of the job that appended it, if it was read from the cluster.
     """
 
     number: int
@@ -41,6 +43,7 @@ class Record:
     ends: int = 0
     receives: int = 0
     parts: int = 0
+    generation: int = 0
 
 
 class History:
@@ -68,6 +71,26 @@ class History:
 
     def outcome_of(self, start: Record) -> Record | None:
         return self._outcomes.get(start.number)
+
+    def newest_call(self) -> Record | None:
+        """Return the newest start or model call of any scope."""
+        return self._newest_with("key")
+
+    def _newest_with(self, field: str) -> Record | None:
+        records = (each for scope in self._scopes.values() for each in scope.values() if field in each.body)
+        return max(records, key=lambda record: record.number, default=None)
+
+    def trial(self, task_id: str) -> Record | None:
+        """Return the note of the version that this generation tries. A new call confirms it, and a retry drops it."""
+        note, call = self._newest_with("triedBy"), self.newest_call()
+        is_open = note is not None and call is not None and note.number > call.number
+        return note if note is not None and is_open and note.body["triedBy"] == task_id else None
+
+    def versions(self, task_id: str, current: int) -> tuple[int, int]:
+        """Return the job's own version, and the one to run. Until it has recorded a call, both are `current`."""
+        call, trial = self.newest_call(), self.trial(task_id)
+        own = current if call is None else call.body.get("version", 1)
+        return own, own if trial is None else trial.body["version"]
 
     def tail(self, scope: int) -> list[Record]:
         """Return the responses and errors after the last start of a scope. No step has acted on them."""
@@ -128,9 +151,11 @@ class Replay:
         records = history.records_in(scope)
         self._due = OrderedDict((each.number, each) for each in records if each.kind != "note")
         self._by_key = {each.body["key"]: each for each in records if "key" in each.body}
-        self._by_conversation = {each.body["conversation"]: each for each in records if each.kind == "model"}
+        self._by_conversation = {
+            each.body[field]: each for each in records for field in CONVERSATIONS if field in each.body
+        }
         self._tail = set(history.tail(scope))
-        self._ambiguous = {each.body["ambiguous"] for each in records if "ambiguous" in each.body}
+        self._ambiguous = {each.body[name] for each in records for name in CONVERSATIONS.values() if name in each.body}
         self._occurrences: Counter[str] = Counter()
         self._first_requests: dict[str, str] = {}  # by conversation
         self._guessed: set[str] = set()
@@ -145,26 +170,38 @@ class Replay:
         start = self._by_key.pop(key, None)
         return key, start, start and self._history.outcome_of(start)
 
-    def match_request(self, request: str, conversation: str, tools: Sequence[str]) -> Match:
-        """Return the match of a request that starts now. The first two arguments are hashes."""
-        body: dict[str, Any] = {"key": self._count(request), "conversation": self._count(conversation), "tools": tools}
-        note = None
-        if self._first_requests.setdefault(conversation, request) != request and conversation not in self._ambiguous:
-            self._ambiguous.add(conversation)
-            note = {"ambiguous": conversation}
-        record, guessed = self._by_key.pop(body["key"], None), False
-        if record is None and conversation not in self._ambiguous:
-            similar = self._by_conversation.get(body["conversation"])
-            if similar is not None and self._may_guess(similar, tools):
+    def match_request(self, request: str, conversations: Sequence[str], tools: Sequence[str]) -> Match:
+        """Return the match of a request that starts now, given its hash and those of its conversation."""
+        body: dict[str, Any] = {"key": self._count(request), "tools": tools}
+        record, guessed, note = self._by_key.pop(body["key"], None), False, {}
+        for (field, note_field), each in zip(CONVERSATIONS.items(), conversations, strict=False):
+            body[field] = self._count(each)
+            if self._first_requests.setdefault(each, request) != request and each not in self._ambiguous:
+                self._ambiguous.add(each)
+                note[note_field] = each
+            similar = None if each in self._ambiguous else self._by_conversation.get(body[field])
+            if record is None and similar is not None and self._may_guess(similar, tools):
                 record, guessed = self._by_key.pop(similar.body["key"]), True
-                self._guessed.add(conversation)
-        return Match(body, record, guessed, note, note is not None and conversation in self._guessed)
+                self._guessed.add(each)
+        return Match(body, record, guessed, note or None, not self._guessed.isdisjoint(note.values()))
+
+    def note_failed(self, match: Match) -> None:
+        """Let the conversation's next request differ, because it is a retry or a fallback, not another caller."""
+        for field in match.body.keys() & CONVERSATIONS:
+            self._first_requests.pop(match.body[field].partition("#")[0], None)
 
     def _may_guess(self, record: Record, tools: Sequence[str]) -> bool:
-        """In the tail, no later start would reveal a wrong guess. Only the tools are evidence there."""
-        offered = record.body["tools"]
-        is_free = self._by_key.get(record.body["key"]) is record
-        return is_free and set(offered) <= set(tools) and bool(offered or record not in self._tail)
+        """In the tail, no later start would reveal a wrong guess. Only the tools are evidence there.
+
+        Elsewhere one tool must remain, or an agent would get the reply of the one that it has replaced.
+        """
+        offered = set(record.body["tools"])
+        if self._by_key.get(record.body["key"]) is not record:
+            return False
+        if offered <= set(tools):
+            return bool(offered) or record not in self._tail
+        is_signed = '"signature"' in record.body.get("content", "")  # Claude's thinking is valid only with its tools
+        return not (record in self._tail or is_signed or offered.isdisjoint(tools))
 
     @property
     def awaited(self) -> Record | None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, nullcontext
 from contextvars import ContextVar
@@ -10,6 +11,7 @@ from typing import Any
 
 from runstate._operations.call_tracking import call_variable, setting
 from runstate._operations.consuming.delays import RetryLater
+from runstate._operations.durable.divergence import Unmatched
 from runstate._operations.durable.rules import Record, Replay
 from runstate._operations.durable.store import Store
 from runstate._operations.job_context import JobContext
@@ -25,27 +27,48 @@ def outside_history(wanted: bool = True) -> AbstractContextManager[None]:
     return setting(SCOPE, None) if wanted and SCOPE.get() is not None else nullcontext()
 
 
+def current_runner() -> object:
+    """Return the running task, or else the thread."""
+    try:
+        return asyncio.current_task() or threading.current_thread()
+    except RuntimeError:  # there is no event loop
+        return threading.current_thread()
+
+
 class Execution:
     """What all scopes of an attempt share. The store's lock guards their state too.
 
     Attributes:
         stall_seconds: How long a replay may be stuck.
         stopping: Set when the worker shuts down.
+        version: The version of the worker's code.
+        non_retryable: The queue's further final errors.
         interrupt: What the attempt ends with, whatever the handler makes of it.
         closed: Set when no further call may start: after an interrupt, or once the handler has ended.
         unanswered: Whether the last model call was cancelled before its response.
         has_guessed: Whether a request has been matched by its conversation.
+        has_read_version: Whether the handler has called `job_version`.
+        has_dropped_thinking: Whether a request has been sent again without its stale thinking.
         progress_at: When a record was last returned, or will be, by `clock.monotonic`.
     """
 
-    def __init__(self, job: JobContext, stall_seconds: float, stopping: Signal) -> None:
+    def __init__(
+        self,
+        job: JobContext,
+        stall_seconds: float,
+        stopping: Signal,
+        version: int,
+        non_retryable: tuple[type[Exception], ...],
+    ) -> None:
         self.job = job
         self.store = Store(job)
         self.stall_seconds = stall_seconds
         self.stopping = stopping
+        self.version = version
+        self.non_retryable = non_retryable
         self.interrupt: BaseException | None = None
         self.closed = Flag()
-        self.unanswered = self.has_guessed = False
+        self.unanswered = self.has_guessed = self.has_read_version = self.has_dropped_thinking = False
         self.progress_at = clock.monotonic()
 
     def stop(self, cause: BaseException) -> None:
@@ -62,7 +85,10 @@ class Scope:
     """The handler or one step call, while it runs.
 
     Attributes:
+        key: The idempotency key of a step, or "" for the handler.
         task: The task that runs it, or None if it is synchronous.
+        runner: That task or its thread, until a call in it is cancelled. Such a call may have left no record.
+        unmatched: Its calls that had no record although records were left.
         is_cut_short: Whether a call in it was interrupted, so that its result may be incomplete.
         running: The unfinished steps and model calls in it at any depth, by the flag of their end, with their tasks.
         responses: The flags of its own responses that are still being read.
@@ -70,12 +96,15 @@ class Scope:
         returning: For each event loop, the flag that is set once its newest live record has been returned.
     """
 
-    def __init__(self, execution: Execution, parent: Scope | None, number: int) -> None:
+    def __init__(self, execution: Execution, parent: Scope | None, number: int, key: str = "") -> None:
         self.execution = execution
         self.number = number
+        self.key = key
         with execution.store.lock:
             self.replay = Replay(execution.store.history, number)
         self.task: asyncio.Task[Any] | None = None
+        self.runner: object = None
+        self.unmatched: list[Unmatched] = []
         self.is_cut_short = False
         self.running: dict[Flag, asyncio.Task[Any] | None] = {}
         self.responses: set[Flag] = set()

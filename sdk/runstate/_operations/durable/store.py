@@ -28,7 +28,8 @@ from runstate.errors import InternalError, LeaseLostError, NonRetryableError, Ru
 from runstate.keys import NAME_CHARACTERS
 from runstate.signals import Flag
 
-FORMAT = 1
+FORMAT = 2  # the newest that this SDK reads
+FORMAT_2_FIELDS = frozenset({"suffix", "version"})  # which a worker of format 1 would ignore, and go wrong
 RECORDS_MAX = 10_000  # these five are the cluster's limits
 BYTES_MAX = 16 << 20
 PART_CHARACTERS = 60_000
@@ -67,7 +68,12 @@ class Store:
         id: The history's ID, which retries of the job share.
         history: The records, including those that are still being written.
         imported: The numbers of the records that were appended before an import.
-        has_appended: Whether this attempt has added a record.
+        children: The notes on other jobs, by their IDs.
+        imported_children: Those from before an import, whose IDs may now belong to unrelated jobs.
+        is_resumed: Whether an earlier attempt has left records.
+        has_appended: Whether this attempt has added a record other than a note.
+        version: The version under which the job runs.
+        job_id: The ID that its handler sees.
     """
 
     def __init__(self, job: JobContext) -> None:
@@ -75,7 +81,11 @@ class Store:
         self.id = ""
         self.history = History()
         self.imported: set[int] = set()
-        self.has_appended = False
+        self.children: dict[str, Record] = {}
+        self.imported_children: dict[str, Record] = {}
+        self.is_resumed = self.has_appended = False
+        self.version, self.job_id = 1, ""
+        self._format = 1
         self._job = job
         self._last_record = self._last_message = self._count = self._bytes = 0
         self._messages: dict[int, Fields] = {}  # those that are pending, or whose receipts may be replayed
@@ -91,6 +101,7 @@ class Store:
         first = pages[0]
         self.id, self._last_record = first["historyId"], first["lastRecord"]
         self._count, self._bytes = first["recordCount"], first["bytes"]
+        self.is_resumed = self._count > 0
         for row in (row for page in pages for row in page["records"] if not row.get("discarded")):
             if row["kind"] != "part":
                 heads.append((row, [row["body"]]))
@@ -102,8 +113,12 @@ class Store:
             for row, parts in heads:
                 if (body := _decode("".join(parts))) is None:  # its worker died between two parts
                     self._discard(range(row["number"], row["number"] + len(parts)))
-                else:
-                    self.history.add(_record(row, body, len(parts) - 1))
+                    continue
+                self.history.add(record := _record(row, body, len(parts) - 1))
+                if "child" in body:
+                    (self.imported_children if record.number in self.imported else self.children)[body["child"]] = (
+                        record
+                    )
 
     async def poll(self, topic: str) -> float:
         """Read new messages, unless the topic has one. Return the cluster's time, in seconds since the epoch."""
@@ -118,7 +133,7 @@ class Store:
             fields = {"bodies": "true", **delivery.lease.body, **query}
             return [page async for page in read_pages(delivery.space, delivery.message["taskId"], **fields)]
 
-        pages: list[Fields] = await self._retry(read)
+        pages: list[Fields] = await self.retry(read)
         with self.lock:
             for message in (each for page in pages for each in page["messages"]):
                 if message["number"] > self._last_message:  # two waits may have read at once
@@ -143,15 +158,25 @@ class Store:
         if self._count + records > RECORDS_MAX or self._bytes + characters > BYTES_MAX:
             raise _full_error(f"it has {self._count} records of {self._bytes} bytes, and needs {characters} more")
 
+    @property
+    def is_half_full(self) -> bool:
+        """Whether the rest of the history is reserved for the records that a job cannot do without."""
+        return 2 * self._count > RECORDS_MAX or 2 * self._bytes > BYTES_MAX
+
     def append(self, kind: Kind, parent: int, body: Fields, name: str = "", **fields: Any) -> tuple[Record, Flag]:
         """Add a record, and return it with the flag of its write. Raises NonRetryableError."""
+        if "key" in body:  # any call can be discarded, so each has these
+            body = {**body, "job": self.job_id, **({} if self.version == 1 else {"version": self.version})}
         text = _encode(body)
         parts = [text[at : at + PART_CHARACTERS] for at in range(0, len(text), PART_CHARACTERS)]
         self.require_room(len(parts), len(text))
         fields["name"] = name[:NAME_CHARACTERS] or None
         head = drop_none(number=self._last_record + 1, kind=kind, parent=parent or None, body=parts[0], **fields)
         rest = [{"number": head["number"] + at, "kind": "part", "body": part} for at, part in enumerate(parts) if at]
-        self._last_record, self.has_appended = self._last_record + len(parts), True
+        self._last_record += len(parts)
+        self.has_appended |= kind != "note"
+        if not FORMAT_2_FIELDS.isdisjoint(body):
+            self._format = 2
         self._count, self._bytes = self._count + len(parts), self._bytes + len(text)
         self.history.add(record := _record(head, body, len(rest)))
         return record, self._enqueue([_Write(row) for row in (head, *rest)])
@@ -209,9 +234,9 @@ class Store:
         delivery = self._job.delivery
         path, records = f"/messages/{delivery.message['id']}/steps", [each.record for each in batch if each.record]
         changes = {"records": records} if records else {"discard": batch[0].discard}
-        body = {**delivery.lease.body, "format": FORMAT, **changes}
+        body = {**delivery.lease.body, "format": self._format, **changes}
         try:
-            await self._retry(lambda: delivery.space.request("POST", path, body))
+            await self.retry(lambda: delivery.space.request("POST", path, body))
         except RunstateError as error:
             starts = [each for each in batch if each.record and each.record["kind"] in STARTS]
             if not (starts and error.details.get("spaceFull")):
@@ -222,7 +247,7 @@ class Store:
                 each.done.set(error)
             await self._write(batch)
 
-    async def _retry(self, send: Any) -> Any:
+    async def retry(self, send: Any) -> Any:
         """Send a request, and retry it through an outage for as long as the lease is valid."""
         lease = self._job.delivery.lease
 
@@ -245,7 +270,7 @@ class Store:
 
 
 def _record(row: Fields, body: Fields, parts: int) -> Record:
-    optional = {name: row[name] for name in ("name", "failed", "ends", "receives") if name in row}
+    optional = {name: row[name] for name in ("name", "failed", "ends", "receives", "generation") if name in row}
     return Record(row["number"], row["kind"], row.get("parent", 0), body, parts=parts, **optional)
 
 

@@ -9,37 +9,31 @@ from __future__ import annotations
 import asyncio
 import queue
 import threading
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping
+from collections.abc import AsyncIterator, Callable, Iterator
 from contextvars import copy_context
 from typing import Any
 
 from runstate._operations.durable import exceptions
 from runstate._operations.durable.calls import Call, run_blocking
+from runstate._operations.durable.divergence import Made
 from runstate._operations.durable.flows import ends_attempt
 from runstate._operations.durable.rules import Record
 from runstate._operations.durable.scopes import Scope, outside_history
 from runstate._runtime import clock
+from runstate._runtime.reporting import report
 from runstate.errors import LeaseLostError, StoppedError
-from runstate.keys import hash_args
 from runstate.llm.accounting import Ticket
 from runstate.llm.adapters.bodies import derive, with_body
-from runstate.llm.formats import FORMATS
+from runstate.llm.adapters.recorded_form import Credentials, recorded_headers, replayed_headers
+from runstate.llm.adapters.request_identity import identify
+from runstate.llm.adapters.thinking import without_stale_thinking
 from runstate.llm.formats.fields import Json, text_at
 from runstate.llm.readers import BodyReader, reader_for
 from runstate.llm.refusals import before_sending, was_not_sent
 from runstate.llm.usage import Api
 
-_KEPT_HEADERS = ("content-type", "location", "x-should-retry")  # those that decide what a client does next
-
 Send = Callable[[Any, list[Ticket]], Any]  # sends a request through the meter, and adds its ticket to the list
 Item = bytes | BaseException | None  # a chunk, or the end of a stream
-
-
-def identify(api: Api, path: str, body: Json) -> tuple[str, str, list[str]]:
-    """Return the hashes of a request and of its conversation, and its tools. Histories store them."""
-    conversation = FORMATS[api].converse(body)
-    form = [bool(body.get("stream")), bool(conversation.tools), conversation.structured]
-    return hash_args([path, body]), hash_args([path, conversation.said, *form]), list(conversation.tools)
 
 
 class RecordedCall:
@@ -55,8 +49,10 @@ class RecordedCall:
         self._content = bytearray()
         self._passed = 0
         identity = identify(api, request.url.path, body)
+        tools = identity.conversation.tools
         with self._call.store.lock:
-            self._match = scope.replay.match_request(*identity)
+            self._match = scope.replay.match_request(identity.request, identity.conversations, tools)
+        self._fields = self._call.note_match(Made("model", self._model, identity.parts, tools), self._match.record)
 
     async def run(self, send: Send) -> Any:
         """Return the recorded response, or else send the request."""
@@ -69,7 +65,13 @@ class RecordedCall:
             await call.go_live()
             return await call.start(self._send(send), cancellable=True)
         await call.play(match.record)
+        if match.record.failed:
+            self._note_failed()
         return self._replayed(match.record)
+
+    def _note_failed(self) -> None:
+        with self._call.store.lock:
+            self._call.scope.replay.note_failed(self._match)
 
     def _replayed(self, record: Record) -> Any:
         error = exceptions.rebuild(record.body["error"]) if "error" in record.body else None
@@ -79,7 +81,7 @@ class RecordedCall:
                     raise error
             raise error
         items = [record.body["content"].encode("latin-1"), error]
-        headers = {**record.body["headers"], "retry-after-ms": "1"}  # a client need not wait to replay its retry
+        headers = replayed_headers(record.body["status"], record.body["headers"])
         return self._http.Response(record.body["status"], headers=headers, stream=self._stream(_Items(items)))
 
     # ------------------------------------------------------------------ a live call
@@ -87,10 +89,7 @@ class RecordedCall:
     async def _send(self, send: Send) -> Any:
         call, self._began_at = self._call, clock.monotonic()
         try:
-            with outside_history():  # `send` may lead to another meter
-                response = send(self._request, self._tickets)
-                response = response if call.blocking else await response
-            response.request = self._request
+            response = await self._respond(send)
             kind = response.headers.get("content-type", "")
             reader = reader_for(self._api, kind, streams=self._streams, hide_usage=False)
             if response.is_success and (reader.streams or self._streams):
@@ -100,10 +99,38 @@ class RecordedCall:
             call.execution.unanswered = True
             raise
         except Exception as error:
-            await self._record({}, error)
-            raise
-        await self._record(_head(response), failed=not response.is_success)
-        return with_body(self._http, self._request, response, self._stream(_Items([bytes(self._content), None])))
+            redacted = await self._record(None, error)
+            if redacted is None:
+                raise
+        else:
+            await self._record(response, failed=not response.is_success)
+            return with_body(self._http, self._request, response, self._stream(_Items([bytes(self._content), None])))
+        raise redacted  # outside the `except` block, so that no traceback shows the original
+
+    async def _respond(self, send: Send) -> Any:
+        """Send the request. Send it once more if Claude rejects the thinking that an earlier attempt received."""
+        execution, response = self._call.execution, await self._send_once(send, self._request)
+        if self._api != "messages" or response.status_code != 400 or not execution.store.is_resumed:
+            return response
+        rejection = response.read() if self._call.blocking else await response.aread()
+        if (changed := without_stale_thinking(self._http, self._request, rejection)) is None:
+            return response
+        if not execution.has_dropped_thinking:
+            execution.has_dropped_thinking = True
+            report(
+                f"job {execution.job.delivery.message['taskId']} sends its requests again with drop_block, because "
+                "Claude rejects thinking from before its system prompt or its tools changed. To keep that thinking, "
+                "read facts such as the date in a step, and put edits behind `runstate.job_version()`."
+            )
+        self._tickets.clear()
+        return await self._send_once(send, changed)
+
+    async def _send_once(self, send: Send, request: Any) -> Any:
+        with outside_history():  # `send` may lead to another meter
+            response = send(request, self._tickets)
+            response = response if self._call.blocking else await response
+        response.request = self._request
+        return response
 
     def _read_ahead(self, response: Any, reader: BodyReader) -> Any:
         """Return the body of a stream, which a thread or a task reads and records."""
@@ -133,7 +160,7 @@ class RecordedCall:
                 reader.finish()
             except Exception as error:
                 end = error
-            await self._record(_head(response), end, failed=reader.failed or not reader.finished)
+            end = await self._record(response, end, failed=reader.failed or not reader.finished) or end
             put(bytes(self._content[self._passed :]))
         except BaseException as error:
             end = error
@@ -162,35 +189,41 @@ class RecordedCall:
         finally:
             response.close() if self._call.blocking else await response.aclose()
 
-    async def _record(self, head: Mapping[str, Any], error: BaseException | None = None, failed: bool = True) -> None:
-        call, body = self._call, {**self._match.body, **head}
-        if head:
-            body["content"] = self._content.decode("latin-1")
+    async def _record(self, response: Any, error: BaseException | None = None, failed: bool = True) -> Exception | None:
+        """Record a response, an error or both. Return what replaces an error that quotes a credential."""
+        call, body, credentials = self._call, {**self._match.body, **self._fields}, Credentials(self._request)
+        replacement, failed = None, failed or error is not None
+        if response is not None:
+            content = self._content.decode("latin-1")
+            if not response.is_success:  # a reply could contain a placeholder key as an ordinary word
+                content = credentials.redact(content)
+                self._content[:] = content.encode("latin-1")
+            headers = recorded_headers(response.headers, credentials)
+            body |= {"status": response.status_code, "headers": headers, "content": content}
         if error is not None:
             if ends_attempt(error) or isinstance(error, (StoppedError, LeaseLostError)):
                 raise call.interrupt(error)
             if call.execution.interrupt is not None:  # which may have caused the error
                 raise call.interrupt()
-            body["error"] = exceptions.describe(error)
+            body["error"] = credentials.redact_json(described := exceptions.describe(error))
+            replacement = None if body["error"] == described else exceptions.rebuild(body["error"])
+        if failed:
+            self._note_failed()
         ticket, call.execution.unanswered = next(iter(self._tickets), None), False
         await call.append(
             "model",
             body,
             name=self._model if ticket is None else ticket.demand.model,
-            failed=failed or error is not None or None,
+            failed=failed or None,
             durationMs=round(1000 * (clock.monotonic() - self._began_at)),
             **({} if ticket is None else ticket.summary()),
         )
+        return replacement
 
     def _stream(self, items: Any) -> Any:
         if self._call.blocking:
             return derive(_SyncStream, self._http.SyncByteStream)(self._call, items)
         return derive(_AsyncStream, self._http.AsyncByteStream)(self._call, items)
-
-
-def _head(response: Any) -> dict[str, Any]:
-    headers = {name: response.headers[name] for name in _KEPT_HEADERS if name in response.headers}
-    return {"status": response.status_code, "headers": headers}
 
 
 class _Items:

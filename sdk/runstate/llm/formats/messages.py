@@ -33,6 +33,7 @@ def describe(body: Json) -> Shape:
         media=media,
         opaque=stored
         or any(body.get(name) is not None for name in _STORED_CONTEXT)
+        or bool(text_at(body, "thread", "previous_message_id"))
         or any(kind not in ("", "custom") for kind in kinds),
         instructed=any(body.get(name) for name in ("tools", "output_config", "output_format")),
         variant=price_variant(body),

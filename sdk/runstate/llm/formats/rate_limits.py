@@ -32,7 +32,7 @@ def rate_limited(headers: Mapping[str, str], content: bytes) -> Outcome:
     if "insufficient_quota" in (at(error, "code"), at(error, "type")) or _TOO_LARGE in text_at(error, "message"):
         return REJECTED
     # If no limit is used up, the request needs more tokens than remain.
-    delays = _retry_after(headers), _retry_delay(error), exhausted_seconds(headers), _reset(headers, "tokens")
+    delays = retry_after(headers), _retry_delay(error), exhausted_seconds(headers), _reset(headers, "tokens")
     limits = [count for option, count in _tokens(headers, "limit").items() if option != "output_tpm" and count]
     return Outcome(
         cooldown_seconds=next((delay for delay in delays if delay is not None), COOLDOWN_SECONDS),
@@ -94,7 +94,8 @@ def _retry_delay(error: Any) -> float | None:
     return next((delay for delay in delays if delay is not None), None)
 
 
-def _retry_after(headers: Mapping[str, str]) -> float | None:
+def retry_after(headers: Mapping[str, str]) -> float | None:
+    """Return the seconds that a response asks its client to wait, or None."""
     for name, per_second in (("retry-after-ms", 1000), ("retry-after", 1)):
         with suppress(ValueError):
             if math.isfinite(seconds := float(headers.get(name, "")) / per_second):

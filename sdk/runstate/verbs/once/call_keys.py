@@ -64,13 +64,13 @@ class KeyMaker:
             return CallKey(self.name, shared_key, fingerprint(self.name, self._definition, (), {}, self._class(args)))
         return self._key_without(self._ignored, args, kwargs)
 
-    def identity(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
-        """Return what identifies a step's call. Raises ConfigError.
+    def identity(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[str, dict[str, Any]]:
+        """Return what identifies a step's call, and the arguments that count, by name. Raises ConfigError.
 
         A method's object is left out. So are arguments that have their defaults, so that a deploy can add a parameter.
         """
         if self._custom is not None or self._signature is None:
-            return work_key(self.name, args, self._custom, kwargs)
+            return work_key(self.name, args, self._custom, kwargs), {}
         kept = {}
         for name, value in self._signature.bind(*args, **kwargs).arguments.items():
             parameter = self._parameters[name]
@@ -81,7 +81,7 @@ class KeyMaker:
         given = {
             name: each for name, each in kept.items() if not (name in self._ignored or frameworks.is_context(each))
         }
-        return work_key(self.name, [given])
+        return work_key(self.name, [given]), given
 
     def _key_without(self, omitted: frozenset[str], args: tuple[Any, ...], kwargs: dict[str, Any]) -> CallKey:
         """Return the key that the call would have if the function lacked some parameters."""

@@ -13,6 +13,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Coroutine, Iterator, Mapping
 from contextlib import contextmanager
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -25,6 +26,7 @@ from runstate._operations.consuming.handlers import await_handler, call_handler
 from runstate._operations.consuming.verdicts import Verdict, classify
 from runstate._operations.durable.calls import run_blocking
 from runstate._operations.durable.flows import run_handler
+from runstate._operations.durable.identity import open_history
 from runstate._operations.durable.scopes import Execution
 from runstate._operations.job_context import JobContext
 from runstate._operations.lease_guard import is_async
@@ -88,8 +90,9 @@ class Attempt(CallHooks):
             signal = AnyOf([signal, run.signal])
         self.context = RunContext(address.run, signal, task["attempt"], task["taskKey"], task["taskId"])
         self.progress = call_tracking.Progress()
-        replay_seconds = queue.settings.replay_seconds
-        self._durable = None if replay_seconds is None else Execution(job, replay_seconds, stopping)
+        self._durable: Execution | None = None
+        if (seconds := queue.settings.replay_seconds) is not None:
+            self._durable = Execution(job, seconds, stopping, queue.settings.version, self._policy.non_retryable)
         # The consumer renews the lease. Only a history, budgets, a timer and a lost lease need the private loop.
         has_budget = task["reservations"] or queue.settings.requirements.budget is not None
         self.begun = not (self._durable or has_budget or self._policy.timeout_seconds or received.lease.is_lost)
@@ -151,7 +154,8 @@ class Attempt(CallHooks):
     async def begin(self) -> None:
         self.lease.raise_if_lost()
         if self._durable is not None:
-            await self._durable.store.load()
+            await open_history(self._durable)  # before the input is decoded, which a later version may have changed
+            self.context = replace(self.context, job_id=self._durable.store.job_id)
         space, needs = self._received.space, self._queue.settings.requirements
         self.bills = await open_bills(space, self._received.message, needs, self._address, self.progress)
         if self._policy.timeout_seconds is not None:

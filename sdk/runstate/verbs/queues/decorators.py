@@ -47,6 +47,7 @@ if TYPE_CHECKING:
         per_partition: int | None
         durable: bool
         replay_timeout: Duration | None
+        version: int
 
 
 class QueueVerbs(Verbs):
@@ -84,6 +85,7 @@ class QueueVerbs(Verbs):
         per_partition: int | None = None,
         durable: bool = False,
         replay_timeout: Duration | None = None,
+        version: int = 1,
     ) -> Any:
         """Define a job queue. Workers run its handler with `serve`, and producers call the returned `Queue`.
 
@@ -123,6 +125,8 @@ class QueueVerbs(Verbs):
                 feature level 4.
             replay_timeout: How long a durable job may wait for its handler to repeat the next call of its history.
                 Defaults to 30 seconds.
+            version: The version of a durable queue's code. Raise it with a change that the jobs in progress cannot
+                replay, and branch on `job_version()`. A worker leaves the jobs of later versions to others.
 
         Raises:
             ConfigError: An argument is invalid, `handler` is a generator function, or it cannot be called with
@@ -141,7 +145,10 @@ class QueueVerbs(Verbs):
             RetryPolicy.from_arguments(backoff, timeout, non_retryable),
             JobOptions(key, label, parse_ttl_ms(ttl), partition, per_partition),
             _replay_seconds(durable, replay_timeout),
+            check_count(version, "version"),
         )
+        if version != 1 and not durable:
+            raise ConfigError("version: has no effect without durable=True; pass both, or neither")
         queue = OpenQueue(self._run, name, settings)
         return queue if handler is None else with_handler(queue, handler)
 

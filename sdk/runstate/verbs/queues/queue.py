@@ -23,7 +23,8 @@ from datetime import tzinfo
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, overload
 
 from runstate._operations.consuming.delays import parse_delay
-from runstate._operations.durable.scopes import SCOPE
+from runstate._operations.durable import children
+from runstate._operations.durable.scopes import SCOPE, Scope
 from runstate._operations.job_context import job_in, raise_if_attempt_ended
 from runstate._operations.lease_guard import is_async
 from runstate._operations.lookup import OMITTED, Omitted
@@ -85,6 +86,7 @@ class Settings:
     retries: RetryPolicy
     options: JobOptions
     replay_seconds: float | None
+    version: int = 1
 
 
 class Queue(Generic[I, R]):
@@ -441,12 +443,14 @@ class Queue(Generic[I, R]):
         key, submit = task["taskKey"], functools.partial(self._submit, run, task, *order)
         return Sending(f"send:{self.name}", key, submit, functools.partial(self._find, run, key))
 
-    async def _find(self, run: Run, key: str) -> list[str]:
-        """Like `_submit`, for a job that an import has moved. If it is gone, its handle raises NotFoundError."""
+    async def _find(self, run: Run, key: str, scope: Scope, recorded: list[str]) -> list[str]:
+        """Like `_submit`, for a job that an import has moved. If it is gone, only the history can have its result."""
         address = await self.address(run, may_have_ended=True)
         query = {"scopeId": address.run.id, "mailboxId": address.mailbox_id, "taskKey": key}
         tasks = (await run.space.request("GET", "/tasks", query=query)).body["tasks"]
-        return [tasks[0]["id"] if tasks else "tsk_not_imported", address.mailbox_id]
+        job_id = tasks[0]["id"] if tasks else f"tsk_not_imported_{recorded[0]}"
+        children.rename(scope, recorded[0], job_id, address.mailbox_id)
+        return [job_id, address.mailbox_id]
 
     async def _submit(
         self, run: Run, task: dict[str, Any], priority: int, delay_seconds: float, submission_id: str

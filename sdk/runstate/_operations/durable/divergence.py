@@ -1,0 +1,76 @@
+"""Say why a replay is stuck.
+
+A record has one byte of hash for each *part* of its call, such as an argument or a message. That names what has changed
+without storing a value. No match depends on these hashes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+
+from runstate._operations.durable.rules import Record
+from runstate.keys import hash_args
+
+ALL_MESSAGES = "messages"  # the part that is named only if no other has changed
+PARTS_NAMED = 3
+
+BLOCKED_LOOP = (
+    "A synchronous step or model call blocks the event loop while it waits for its turn, so no other task of that loop "
+    "can make the call. Make it async, or run it in `asyncio.to_thread`."
+)
+
+
+@dataclass(frozen=True)
+class Made:
+    """A call that the handler has made. `parts` returns its parts by name, and is called only if it has no record."""
+
+    kind: str
+    name: str
+    parts: Callable[[], Mapping[str, object]] = dict
+    tools: Sequence[str] = ()
+
+
+@dataclass(frozen=True)
+class Unmatched:
+    """A call without a record, and the hashes of its parts."""
+
+    call: Made
+    parts: Mapping[str, str]
+
+
+def digest(call: Made) -> dict[str, str]:
+    """Return the hashes of a call's parts."""
+    return {name: hash_args([value])[:2] for name, value in call.parts().items()}
+
+
+def describe(call: Made | Record) -> str:
+    kind = {"model": "the call of model", "wait": "the wait for"}.get(call.kind, "step")
+    return f"{kind} {call.name!r}" + (f" (record {call.number})" if isinstance(call, Record) else "")
+
+
+def explain(awaited: Record, unmatched: Sequence[Unmatched], waiting: Made | None) -> str:
+    """Return a sentence on what came instead of the awaited record. `waiting` is None if the scope has returned."""
+    for each in unmatched:
+        if each.call.kind == awaited.kind != "wait" and (awaited.kind == "model" or each.call.name == awaited.name):
+            return _difference(awaited, each)
+    instead = unmatched[0].call if unmatched else waiting
+    return "It returned instead." if instead is None else f"It came to {describe(instead)} instead."
+
+
+def _difference(awaited: Record, other: Unmatched) -> str:
+    before = awaited.body.get("parts", other.parts)
+    changed = [name for name in {**before, **other.parts} if before.get(name) != other.parts.get(name)]
+    missing = sorted(set(awaited.body.get("tools", ())) - set(other.call.tools))
+    if "API" in changed:
+        return "It now calls another API."
+    if missing and (ALL_MESSAGES not in changed):
+        return f"The call that came instead lacks the tools {', '.join(missing)}."
+    if changed:
+        named = [name for name in changed if awaited.kind != "model" or name != ALL_MESSAGES] or changed
+        return f"The call that came instead differs in: {', '.join(named[:PARTS_NAMED])}."
+    if awaited.kind != "model":
+        return "The call that came instead has other arguments."
+    if "parts" in awaited.body:
+        return "The call that came instead has the same messages, but other instructions or settings."
+    return "The call that came instead has another request."

@@ -1,0 +1,78 @@
+"""Find the version and the ID under which a job began. Its calls may depend on both, so each record repeats them."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any
+
+from runstate._operations.consuming.delays import RetryLater
+from runstate._operations.durable.scopes import Execution
+from runstate._runtime.reporting import report, report_once
+from runstate._transport.retrying import quote_segment
+from runstate.errors import NotFoundError
+
+LATER_VERSION_SECONDS = 5.0  # for which a worker postpones a job that it cannot run
+
+
+async def open_history(execution: Execution) -> None:
+    """Read the history, and set the store's `version` and `job_id`. Raises RetryLater for a job of a later version."""
+    store, task_id = execution.store, execution.job.delivery.message["taskId"]
+    await store.load()
+    _, store.version = store.history.versions(task_id, execution.version)
+    if store.version > execution.version:
+        report_once(
+            f"job {task_id} has version {store.version}, so it waits for a worker with at least that version. This one "
+            f"has version={execution.version}. To undo a change for good, deploy the old behaviour as a new version.",
+            ("later version", execution.job.delivery.queue_id),
+        )
+        raise RetryLater(LATER_VERSION_SECONDS)
+    store.job_id = await _find_job_id(execution)
+
+
+async def _find_job_id(execution: Execution) -> str:
+    store, message = execution.store, execution.job.delivery.message
+    if await execution.job.delivery.space.feature_level() < 5:  # which may delete a retried task while its job waits
+        return str(message["taskId"])
+    newest = store.history.newest_call()
+    if newest is None or newest.number in store.imported:  # an import invalidates the recorded IDs
+        return str((await _trace_back(execution, 1))["id"] if "retryOf" in message else message["taskId"])
+    if "job" in newest.body or "retryOf" not in message:
+        return str(newest.body.get("job", message["taskId"]))
+    # SDK 0.2.0 gave each generation its own ID, so only the last one that recorded a call can have passed it to one.
+    task = await _trace_back(execution, newest.generation)
+    if task["generation"] <= newest.generation or "retryOf" not in task:
+        return str(task["id"])
+    return str(message["originId"] if newest.generation == 1 else task["retryOf"])
+
+
+async def _trace_back(execution: Execution, generation: int) -> Mapping[str, Any]:
+    """Return the task of a generation, or else the oldest that can be reached."""
+    delivery = execution.job.delivery
+
+    async def read(task_id: str) -> Mapping[str, Any]:
+        path = f"/tasks/{quote_segment(task_id)}"
+        task: Mapping[str, Any] = (await execution.store.retry(lambda: delivery.space.request("GET", path))).body
+        return task
+
+    task = await read(delivery.message["taskId"])
+    with suppress(NotFoundError):
+        while task["generation"] > generation and "retryOf" in task:
+            task = await read(task["retryOf"])
+    return task
+
+
+def next_trial(execution: Execution) -> dict[str, Any] | None:
+    """Return the note with which a diverged job tries another version, or None if it must fail.
+
+    Its code may have been deployed before it got a new version. That is no guess, because the whole history must still
+    match. After the worker's version, the job returns to its own, so that it fails with the error of that.
+    """
+    store, task_id = execution.store, execution.job.delivery.message["taskId"]
+    own, _ = store.history.versions(task_id, execution.version)
+    if store.has_appended or (store.version == own and store.history.trial(task_id) is not None):
+        return None
+    if store.version < execution.version and execution.has_read_version:
+        report(f"job {task_id} has diverged under version {store.version}, and tries version {store.version + 1}")
+        return {"version": store.version + 1, "triedBy": task_id}
+    return None if store.version == own else {"version": own, "triedBy": task_id}

@@ -1,0 +1,58 @@
+"""What a history stores of a model request. The hashes are a format: add one rather than change one."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from runstate._operations.durable.divergence import ALL_MESSAGES
+from runstate.keys import canonical_json, hash_args, hash_json
+from runstate.llm.formats import FORMATS
+from runstate.llm.formats.base import Conversation
+from runstate.llm.formats.fields import Json, objects_at, text_at
+from runstate.llm.usage import Api
+
+_MESSAGES_AT_EACH_END = 3  # which a divergence can name
+
+
+@dataclass(frozen=True)
+class Identity:
+    """The hashes of a request.
+
+    Attributes:
+        request: That of its path and its body.
+        conversations: That of its path and conversation, and one with its API instead of the path.
+    """
+
+    request: str
+    conversations: tuple[str, str]
+    api: Api
+    streams: bool
+    conversation: Conversation
+
+    def parts(self) -> dict[str, object]:
+        """Return the parts that a divergence can name."""
+        messages = list(enumerate(objects_at(self.conversation.said, "messages"), 1))
+        del messages[_MESSAGES_AT_EACH_END:-_MESSAGES_AT_EACH_END]
+        return {
+            "API": self.api,
+            "streaming": self.streams,
+            "output schema": self.conversation.structured,
+            "tools": bool(self.conversation.tools),
+            **{f"message {at} ({each.get('role')})": each for at, each in messages},
+            ALL_MESSAGES: self.conversation.said,
+        }
+
+
+def identify(api: Api, path: str, body: Json) -> Identity:
+    """Return the identity of a request."""
+    conversation = FORMATS[api].converse(body)
+    said, streams = canonical_json(conversation.said), bool(body.get("stream"))
+    form = [canonical_json(each) for each in (streams, bool(conversation.tools), conversation.structured)]
+    first = hash_json([canonical_json(path), said, *form])
+    thread = text_at(body, "thread", "previous_message_id") if api == "messages" else ""
+    streams_by_path = ":stream" in path or path.endswith("-stream")
+    place = [api, streams_by_path, thread, path.endswith("/compact")]
+    if conversation.said is body:  # it has no messages
+        said, place = ("null", place) if thread else (said, [*place, path])  # only the path may name an embedding model
+    second = hash_json([canonical_json(place), said, *form])
+    return Identity(hash_args([path, body]), (first, second), api, streams or streams_by_path, conversation)
