@@ -16,8 +16,8 @@ ALL_MESSAGES = "messages"  # the part that is named only if no other has changed
 PARTS_NAMED = 3
 
 BLOCKED_LOOP = (
-    "A synchronous step or model call blocks the event loop while it waits for its turn, so no other task of that loop "
-    "can make the call. Make it async, or run it in `asyncio.to_thread`."
+    "The waiting call is synchronous, so it blocks the event loop. If another task of that loop should make the "
+    "recorded call, make the waiting one async, or run it in `asyncio.to_thread`."
 )
 
 
@@ -64,7 +64,7 @@ def _difference(awaited: Record, other: Unmatched) -> str:
     missing = sorted(set(awaited.body.get("tools", ())) - set(other.call.tools))
     if "API" in changed:
         return "It now calls another API."
-    if missing and (ALL_MESSAGES not in changed):
+    if missing and ALL_MESSAGES not in changed:
         return f"The call that came instead lacks the tools {', '.join(missing)}."
     if changed:
         named = [name for name in changed if awaited.kind != "model" or name != ALL_MESSAGES] or changed

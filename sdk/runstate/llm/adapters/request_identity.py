@@ -39,7 +39,7 @@ class Identity:
             "output schema": self.conversation.structured,
             "tools": bool(self.conversation.tools),
             **{f"message {at} ({each.get('role')})": each for at, each in messages},
-            ALL_MESSAGES: self.conversation.said,
+            ALL_MESSAGES: self.conversations[1],  # which saves hashing all of them again
         }
 
 
