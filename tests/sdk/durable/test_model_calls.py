@@ -3,6 +3,7 @@
 import asyncio
 import json
 import threading
+import traceback
 from concurrent.futures import ThreadPoolExecutor
 from decimal import Decimal
 
@@ -11,6 +12,7 @@ import pytest
 
 import runstate
 from runstate import RetryLater, TaskFailedError, step
+from runstate._operations.durable import store
 from runstate.llm import Meter
 from tests.sdk.llm.test_formats import response_of
 from tests.sdk.support.fixtures import cases
@@ -82,6 +84,10 @@ class World:
     async def post(self, url=URL, body=REQUEST):
         parts = [each async for each in self.chunks(url, body)]
         return parts[0][0].status_code, parts[0][0].headers["content-type"], b"".join(chunk for _, chunk in parts)
+
+    async def request(self, url=URL, body=REQUEST, **options):
+        response = self.http.post(url, json=body, **options)
+        return response if self.blocking else await response
 
     def run(self, program, **options):
         async def handle(_):
@@ -199,6 +205,112 @@ def test_replays_a_failed_call(world, respond, seen):
     world.connect(respond, rpm=100)
     assert world.run_twice(program) == seen
     assert (world.sent, [each.state for each in world.job.steps()]) == (1, ["failed"])
+
+
+def test_a_replay_has_the_headers_except_cookies_and_framing(world):
+    headers = {"x-request-id": "req_1", "x-amzn-errortype": "ThrottlingException", "retry-after": "300"}
+    world.connect(lambda _: httpx2.Response(429, json={}, headers={**headers, "set-cookie": "session=1"}))
+
+    async def program():
+        world.seen.append(dict((await world.request()).headers))
+        if len(world.seen) == 1:
+            raise RetryLater(0)
+
+    world.run(program)
+    assert world.seen[1] == {**headers, "content-type": "application/json", "retry-after-ms": "300000"}
+    assert world.sent == 1
+
+
+KEY = "sk-proj-Zk3vQ9w_7LmT"
+
+
+def quote_header(request):
+    raise httpx2.LocalProtocolError(f"Illegal header value {request.headers['authorization'].encode()!r}")
+
+
+def quote_url(request):
+    raise httpx2.ConnectError(f"no route to {request.url}")
+
+
+@pytest.mark.parametrize(
+    ("respond", "options"),
+    [
+        (quote_header, {"headers": {"authorization": f"Bearer {KEY}\n"}}),
+        (quote_url, {"params": {"key": KEY}}),
+        (lambda _: httpx2.Response(401, text=f"bad key {KEY}", headers={"x-echo": KEY}), {"headers": {"api-key": KEY}}),
+    ],
+    ids=["invalid header", "URL", "echo"],
+)
+def test_no_record_has_the_providers_key(world, monkeypatch, respond, options):
+    bodies, encode = [], store._encode
+    monkeypatch.setattr(store, "_encode", lambda body: bodies.append(body) or encode(body))
+
+    async def program():
+        try:
+            return (await world.request(**options)).text
+        except httpx2.TransportError as error:
+            return str(error) + KEY * (KEY in "".join(traceback.format_exception(error)))
+
+    world.connect(respond)
+    seen = world.run_twice(program)
+    assert ("[redacted]" in seen, KEY in seen, len(bodies), KEY in json.dumps(bodies)) == (True, False, 1, False)
+
+
+class Claude:
+    """Signs its thinking with the system prompt, and rejects a block with another signature."""
+
+    def __init__(self, world):
+        self.world, self.statuses = world, []
+        world.connect(self._respond, budget="5")
+
+    def _respond(self, request):
+        body = json.loads(request.content)
+        signatures = {each["content"][0]["signature"] for each in body["messages"] if each["role"] == "assistant"}
+        has_betas = request.headers["anthropic-beta"] == "own,thinking-binding-controls-2026-08-01"
+        if signatures - {body["system"]} and not (has_betas and "drop_block" in str(body.get("thinking"))):
+            self.statuses.append(400)
+            return httpx2.Response(400, json={"error": {"message": "The block is bound to a different conversation."}})
+        self.statuses.append(200)
+        content = [{"type": "thinking", "thinking": "", "signature": body["system"]}]
+        return httpx2.Response(200, json={"content": content, "usage": {"input_tokens": 1000, "output_tokens": 0}})
+
+    async def turn(self, messages, system):
+        body = {"model": "claude-haiku-4-5", "max_tokens": 100, "system": system, "messages": messages}
+        response = await self.world.request(
+            "https://api.anthropic.com/v1/messages", body, headers={"anthropic-beta": "own"}
+        )
+        if response.is_success:
+            messages += [{"role": "assistant", "content": response.json()["content"]}, *REQUEST["messages"]]
+        return response.status_code
+
+
+def test_claude_gets_a_request_again_without_the_thinking_of_an_earlier_day(world, caplog):
+    claude, days = Claude(world), iter(["Monday", "Tuesday", "Wednesday", "Thursday"])
+    act = step(lambda: None, name="act")
+
+    async def program():
+        today, messages, statuses = next(days), list(REQUEST["messages"]), []
+        for last_day in ("Monday", "Tuesday", None):
+            statuses.append(await claude.turn(messages, today))
+            act()
+            if today == last_day:
+                raise RetryLater(0)
+        return statuses
+
+    assert world.run(program) == [200] * 3
+    assert claude.statuses == [200, 400, 200, 400, 200]
+    assert [each.cost for each in world.job.steps() if each.kind == "model"] == ["0.001"] * 3
+    assert world.spent() == Decimal("0.003")
+    assert caplog.text.count("sends its requests again with drop_block") == 2
+
+
+def test_claude_rejects_a_prompt_that_changes_without_a_restart(world):
+    claude, messages = Claude(world), list(REQUEST["messages"])
+
+    async def program():
+        return [await claude.turn(messages, system) for system in ("Plan.", "Write.")]
+
+    assert world.run(program) == claude.statuses == [200, 400]
 
 
 def test_a_spent_budget_fails_the_job_although_it_was_swallowed(world):

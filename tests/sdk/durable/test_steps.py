@@ -140,6 +140,43 @@ def test_an_error_whose_class_cannot_be_found_keeps_its_base_class(client, name)
     assert caught.value.attempts == 1
 
 
+@pytest.mark.parametrize("depth", [1, 2])
+def test_an_error_that_the_queue_lists_stays_final_without_its_class(client, name, depth):
+    class Unreadable(ValueError):
+        pass
+
+    scans = []
+
+    @step
+    def scan(depth):
+        if depth > 1:
+            scan(depth - 1)
+        scans.append(depth)
+        raise Unreadable("no total")
+
+    with pytest.raises(TaskFailedError, match="ValueError: no total") as caught:
+        finish(client, start(client, name, lambda _: scan(depth), non_retryable=Unreadable))
+    assert (caught.value.attempts, scans) == (1, [1])
+
+
+def test_calls_with_the_same_number_share_a_key_only_if_they_are_the_same(client, name, monkeypatch):
+    """Jobs with one history ID stand for a job before and after a restore."""
+    load = store.Store.load
+
+    async def load_restored(self):
+        await load(self)
+        self.id = "restored"
+
+    monkeypatch.setattr(store.Store, "load", load_restored)
+    transfer = step(lambda: runstate.context().key, name="transfer")
+    pay = step(lambda amount: [runstate.context().key, transfer()], name="pay")
+    queue = client.queue(name, lambda order: pay(order["amount"]), durable=True)
+    with serving(client):
+        first, same, other = (queue({"amount": amount, "n": n}) for n, amount in enumerate([12, 12, 40]))
+    assert first == same == ["restored/1-85692d4a", "restored/2-c570e8cd"]
+    assert set(first).isdisjoint(other)
+
+
 def test_retries_in_place_keep_the_key_and_the_finished_inner_steps(client, name):
     effects = []
 

@@ -26,7 +26,10 @@ def child(n):
 @runstate.queue("parent", durable=True)
 def parent(_):
     result, (error,) = child(1), child.gather([0], return_exceptions=True)
-    return [result, runstate.receive("ok"), error.job is not None]
+    with runstate.use(part := runstate.child(key="part")):  # an export omits the jobs of an ended run
+        others = [child(-1), child(2)]
+    part.finish()
+    return [result, runstate.receive("ok"), error.job is not None, *others]
 
 threading.Thread(target=runstate.serve, kwargs={"signal": (stop := threading.Event())}).start()
 job = parent.send("a")
@@ -45,7 +48,10 @@ const divide = (n) => (console.log(`child ${n}`), Number(1n / BigInt(n)));
 const child = runstate.queue('child', divide, { attempts: 1 });
 async function handle() {
   const [result, [error]] = [await child(1), await child.gather([0], { returnExceptions: true })];
-  return [result, await runstate.receive('ok'), error.job !== undefined];
+  const part = runstate.child('part', { key: 'part' }); // an export omits the jobs of an ended run
+  const others = await runstate.use(part, async () => [await child(-1), await child(2)]);
+  await part.finish();
+  return [result, await runstate.receive('ok'), error.job !== undefined, ...others];
 }
 const [parent, stop] = [runstate.queue('parent', handle, { durable: true }), new AbortController()];
 const [worker, job] = [runstate.serve({ signal: stop.signal }), await parent.send('a')];
@@ -61,7 +67,7 @@ await worker;
 
 @pytest.mark.parametrize("language", ["python", "typescript"])
 @served
-async def test_a_replay_finds_its_child_job_by_its_key(api, move, language):
+async def test_a_replay_has_the_results_of_its_child_jobs(api, move, language):
     if language == "typescript" and (problem := node_sdk.node_problem()):
         pytest.skip(problem)
     command = (
@@ -73,6 +79,6 @@ async def test_a_replay_finds_its_child_job_by_its_key(api, move, language):
         options = {"env": os.environ | settings, "cwd": node_sdk.PACKAGE, "text": True, "timeout": 60}
         return (await asyncio.to_thread(subprocess.check_output, [*command, action], **options)).splitlines()
 
-    assert await run("wait") == ["child 1", "child 0"]
+    assert await run("wait") == ["child 1", "child 0", "child -1", "child 2"]
     await move(api, format_=4)
-    assert list(map(json.loads, await run("approve"))) == [[1, "yes", False]]
+    assert list(map(json.loads, await run("approve"))) == [[1, "yes", False, -1, 0]]
