@@ -172,6 +172,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'no worker has taken the ready jobs of {{ or $labels.queue "a queue" }} for {{ $value | humanizeDuration }}'
+          description: 'The queue has no workers, or they cannot replay its durable jobs. `runstate queues` says which. Start a worker, for durable jobs with durable=True and a current SDK.'
       - alert: RunstateQueueStuck
         expr: runstate_queue_oldest_seconds > 900
         for: 5m

@@ -48,6 +48,10 @@ def test_a_queue_names_jobs_that_need_a_durable_worker(browser: Browser) -> None
             console.sign_in(server.api_key)
             console.open("queues")
             expect(console.main).to_contain_text("1 waiting for a free worker with durable=True")
+            swarm.submit("globex", "verify", "verify")
+            swarm.admit("checker-2", "verify", "verify")
+            console.page.reload()
+            expect(console.main).to_contain_text("its workers have skipped jobs of history format 1")
 
 
 def test_results_of_once_are_not_counted_as_completed_jobs(browser: Browser) -> None:

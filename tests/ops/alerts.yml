@@ -357,7 +357,9 @@ tests:
         alertname: RunstateNoWorker
         exp_alerts:
           - exp_labels: {job: runstate, queue: absent, severity: warning}
-            exp_annotations: {summary: "no worker has taken the ready jobs of absent for 3m 0s"}
+            exp_annotations:
+              summary: "no worker has taken the ready jobs of absent for 3m 0s"
+              description: "The queue has no workers, or they cannot replay its durable jobs. `runstate queues` says which. Start a worker, for durable jobs with durable=True and a current SDK."
 
   - name: a space that is purged for low memory reports its retention until the purge ends
     interval: 1m

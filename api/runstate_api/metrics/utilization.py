@@ -103,7 +103,7 @@ FAMILIES = (
         "queue_unpolled_seconds",
         "queue",
         "unpolled_ms",
-        "How long work could have started while no worker has taken or run any of the queue's work.",
+        "How long work could have started while no worker that can take it has taken or run any of the queue's work.",
         1000,
         "highest",
     ),

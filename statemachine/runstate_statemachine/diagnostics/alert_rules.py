@@ -28,7 +28,7 @@ from runstate_statemachine.diagnostics.alert_types import (
     format_duration,
     optional_time,
 )
-from runstate_statemachine.diagnostics.queue_stats import QueueStats
+from runstate_statemachine.diagnostics.queue_stats import NO_WORKER_MS, Backlog, QueueStats
 from runstate_statemachine.leasing import wait_queue
 from runstate_statemachine.leasing.wait_queue import UNSIGNALLED, WAITERS, Waiter
 from runstate_statemachine.primitives.barriers import state as barriers
@@ -317,7 +317,6 @@ def _barrier_alert(view: View, barrier: Barrier, last_ms: int) -> Trouble:
 
 STUCK_FACTOR = 10  # multiple of the queue's median attempt duration
 STUCK_MS = 10 * MINUTE_MS  # minimum duration of a stuck attempt
-NO_WORKER_MS = 30 * SECOND_MS  # the maximum length of a long poll
 QUEUE_STARVED_MS = 3 * MINUTE_MS
 STUCK_MAX = 100  # stuck attempts counted per queue
 SCAN_MAX = 2_000  # queues, runs and dispatch lanes examined per query
@@ -327,7 +326,8 @@ class QueueScanner:
     """One scan of all queues in a space.
 
     Index counts rule out most queues. A queue is examined in detail only if it has ready messages and no recent
-    activity. That work is limited by SCAN_MAX, and `partial` is set if the scan was incomplete.
+    activity by a worker that can take them. That work is limited by SCAN_MAX, and `partial` is set if the scan was
+    incomplete.
     """
 
     def __init__(self, view: View) -> None:
@@ -389,7 +389,9 @@ class QueueScanner:
         if queue.paused:
             return
         moved_at_ms = queue_activity.last_activity_ms(view, queue.id)
-        if not view.rows(MESSAGES).total(STATE_COUNTS, (queue.id, READY)) or now_ms - moved_at_ms < NO_WORKER_MS:
+        if not view.rows(MESSAGES).total(STATE_COUNTS, (queue.id, READY)):
+            return
+        if now_ms - moved_at_ms < NO_WORKER_MS and not queue_stats.may_lack_a_format(view, queue):
             return
         if self._remaining <= 0:
             self.partial = True
@@ -397,9 +399,9 @@ class QueueScanner:
         stats = queue_stats.collect(view, queue, self._shortage_cache)
         self._remaining -= stats.scanned
         self.partial = self.partial or stats.partial
-        untaken_ms = queue_stats.unpolled_since_ms(view, stats)
-        if untaken_ms is not None and now_ms - untaken_ms >= NO_WORKER_MS:
-            yield Finding("NO_WORKER", untaken_ms, queue.id, partial(_no_worker_alert, stats, untaken_ms, now_ms))
+        waiting = queue_stats.unserved(view, stats)
+        if waiting is not None and now_ms - waiting.since_ms >= NO_WORKER_MS:
+            yield Finding("NO_WORKER", waiting.since_ms, queue.id, partial(_no_worker_alert, stats, waiting, now_ms))
         if stats.since_ms is None or any(not group.shortages for group in stats.ready):
             return
         since_ms = max(stats.since_ms, moved_at_ms)
@@ -441,19 +443,27 @@ def _dead_letter_alert(queue: Queue, count: int, oldest: Message, newest: Messag
     )
 
 
-def _no_worker_alert(stats: QueueStats, since_ms: int, now_ms: int) -> Trouble:
-    queue, ready = stats.queue, sum(group.count for group in stats.ready if not group.shortages)
-    durable = any(group.durable for group in stats.ready if not group.shortages)
-    hint = " Jobs with recorded steps need a worker with `durable=True` and a current SDK." if durable else ""
+def _no_worker_alert(stats: QueueStats, waiting: Backlog, now_ms: int) -> Trouble:
+    queue, duration = stats.queue, format_duration(now_ms - waiting.since_ms)
+    ready = f"{pluralize(waiting.size, 'job is', 'jobs are')} ready"
+    if waiting.history_format:
+        message = (
+            f"The workers of queue {queue.name!r} have skipped jobs for {duration}, because they cannot replay history "
+            f"format {waiting.history_format}; {ready}. Start a worker with `durable=True` and a current SDK."
+        )
+    else:
+        message = f"No worker has polled queue {queue.name!r} for {duration}; {ready}."
+        if any(group.durable for group in stats.ready if not group.shortages):
+            message += " Jobs with recorded steps need a worker with `durable=True` and a current SDK."
     return Trouble(
         kind="NO_WORKER",
         severity="warn",
         id=queue.id,
         name=queue.name,
-        message=f"No worker has polled queue {queue.name!r} for {format_duration(now_ms - since_ms)}; "
-        f"{pluralize(ready, 'job is', 'jobs are')} ready.{hint}",
-        since=optional_time(since_ms),
-        count=ready,
+        message=message,
+        since=optional_time(waiting.since_ms),
+        count=waiting.size,
+        missing_format=waiting.history_format or UNSET,
     )
 
 

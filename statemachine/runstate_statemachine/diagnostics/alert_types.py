@@ -84,6 +84,7 @@ class Trouble(Response, frozen=True, kw_only=True):
     reserved: str | UnsetType = UNSET
     arrived: int | UnsetType = UNSET
     target: int | UnsetType = UNSET
+    missing_format: int | UnsetType = UNSET
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,7 +14,8 @@ oldest first. DISK, MEMORY and NODE do not come from the replicated state: the n
     LOST       A holder lost a lease in the last 5 minutes, holds no other and has been inactive since. It is only a
                warning once other holders have taken the work over.
     STARVED    The first waiter of a pool, quota or budget has waited 1 minute, or a queue has been blocked for 3.
-    NO_WORKER  A queue has had work that can start for 30 seconds, but no poll and no running attempt.
+    NO_WORKER  A queue has had work that can start for 30 seconds, but no poll and no running attempt by a worker that
+               can take it. `missingFormat` is the history format that its other workers cannot replay.
     BUDGET     Over 90% of a budget is spent or reserved.
     DEAD       A queue has dead letters.
     COOLDOWN   A quota is in cooldown.

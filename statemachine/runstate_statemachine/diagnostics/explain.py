@@ -22,8 +22,8 @@ from msgspec.structs import replace
 
 from runstate_statemachine.core.context import View
 from runstate_statemachine.core.declarations import READ, query
-from runstate_statemachine.diagnostics.alert_rules import NO_WORKER_MS
 from runstate_statemachine.diagnostics.holders import hold_name
+from runstate_statemachine.diagnostics.queue_stats import NO_WORKER_MS, last_served_ms, ready_since_ms
 from runstate_statemachine.diagnostics.waiters import WaiterFilter, blocked_at, needed_money, summarize_resource
 from runstate_statemachine.leasing import wait_queue
 from runstate_statemachine.leasing.leases import Lease
@@ -190,7 +190,13 @@ def _ready_reasons(view: View, queue: Queue, message: Message, before: int, coul
     if message.task:
         short = list(queue_resources.shortages(view, *dispatch.bucket_requirements(queue, bucket_key(message))))
     yield from (_shortage_reason(view, shortage) for shortage in short)
-    if not short and could_start:
+    if not short and not queue.paused and _lacks_its_format(view, queue, message):
+        text = (
+            f"no worker that can replay its steps (history format {message.history_format}) has polled for it; start "
+            "one with `durable=True` and a current SDK"
+        )
+        yield Reason("TAKE", text)
+    elif not short and could_start:
         yield Reason(
             "LINE", f"{pluralize(could_start, 'ready job is', 'ready jobs are')} ahead of it", ahead=could_start
         )
@@ -198,11 +204,17 @@ def _ready_reasons(view: View, queue: Queue, message: Message, before: int, coul
         yield Reason("TAKE", _untaken_text(view, queue, message))
 
 
+def _lacks_its_format(view: View, queue: Queue, task: Message) -> bool:
+    served_ms = last_served_ms(view, queue, task.history_format) if task.history_format else None
+    return served_ms is not None and view.read_now_ms - max(served_ms, ready_since_ms(view, task)) >= NO_WORKER_MS
+
+
 def _untaken_text(view: View, queue: Queue, message: Message) -> str:
     """Say why no worker has taken a message that can start. `queues.activity` explains how polling is inferred."""
     leased = islice(view.rows(MESSAGES).ordered(LEASED_IN_QUEUE, queue.id), RUNNING_MAX)
     running = [one for one in leased if one.through in message.path and effective_status(view, one).state == LEASED]
-    if message.history_format and not any(one.history_format for one in running):
+    formats = [one.worker_format or one.history_format or 0 for one in running]
+    if message.history_format and message.history_format > max(formats, default=0):
         return (
             "it has recorded steps, so it waits for a free worker whose queue has `durable=True` and whose SDK "
             f"supports history format {message.history_format}"

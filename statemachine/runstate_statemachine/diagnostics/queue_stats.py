@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field
 from itertools import chain, islice
+from typing import NamedTuple
 
 import msgspec
 from msgspec import UNSET, UnsetType
@@ -17,6 +18,7 @@ from runstate_statemachine.core.context import View
 from runstate_statemachine.core.declarations import READ, query
 from runstate_statemachine.diagnostics import partition_stats
 from runstate_statemachine.diagnostics.partition_stats import PartitionView
+from runstate_statemachine.primitives.histories.records import FORMAT_MAX
 from runstate_statemachine.primitives.queues import activity as queue_activity
 from runstate_statemachine.primitives.queues import dispatch, partitions, requirements
 from runstate_statemachine.primitives.queues import resources as queue_resources
@@ -26,6 +28,8 @@ from runstate_statemachine.primitives.queues.dispatch import BucketKey
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
 from runstate_statemachine.primitives.queues.records import (
     DISPATCH,
+    FORMAT_COUNTS,
+    LEASED,
     LEASED_IN_QUEUE,
     PLAIN,
     READY,
@@ -47,6 +51,15 @@ from runstate_statemachine.schema.types import LIST_LIMIT_DEFAULT, Cursor, Id, L
 from runstate_statemachine.store.pagination import decode_cursor, encode_cursor
 
 LANES_MAX = 1_000  # dispatch lanes examined per queue, across all its runs
+NO_WORKER_MS = 30_000  # the maximum length of a long poll
+
+
+class Backlog(NamedTuple):
+    """Ready messages that have waited since a wall time. They need a worker of this history format, or any if 0."""
+
+    since_ms: int
+    history_format: int
+    size: int
 
 
 @dataclass(slots=True)
@@ -56,14 +69,14 @@ class ReadyGroup:
     Attributes:
         since_ms: Wall time at which the first of them became ready.
         shortages: The resources that block them. Empty if they can start.
-        durable: How many have recorded steps, so that only workers of a durable queue get them.
+        durable: For each lane, those that have recorded steps, so that only workers of a durable queue get them.
     """
 
     bucket_key: BucketKey
     count: int
     since_ms: int
     shortages: list[Shortage]
-    durable: int = 0
+    durable: list[Backlog] = field(default_factory=list)
 
 
 @dataclass(slots=True)
@@ -107,13 +120,14 @@ def collect(view: View, queue: Queue, known: ShortageCache) -> QueueStats:
         if run is None or runs.effective(view, run) != ACTIVE:
             continue
         active.add(run.id)
-        wants, since_ms = wants_of(bucket), _ready_since_ms(view, head)
+        wants, since_ms = wants_of(bucket), ready_since_ms(view, head)
         group = found.get(wants)
         if group is None:
             group = found[wants] = ReadyGroup(wants, 0, since_ms, _shortages(view, queue, wants, known))
         count = index.count(run_place(queue.id, run.id), bucket)
         group.count += count
-        group.durable += count if head.history_format else 0
+        if head.history_format:
+            group.durable.append(Backlog(since_ms, head.history_format, count))
         if (head.path[0], wants) not in counted:
             counted.add((head.path[0], wants))
             group.count += partitions.following(view, head)
@@ -121,7 +135,7 @@ def collect(view: View, queue: Queue, known: ShortageCache) -> QueueStats:
     for first in firsts:  # newer messages with a higher priority can be ahead of it in its lane
         in_lane = first.state == READY and first.partition is UNSET and first.scope_id in active
         if in_lane and (group := found.get(bucket_key(first))) is not None:
-            group.since_ms = min(group.since_ms, _ready_since_ms(view, first))
+            group.since_ms = min(group.since_ms, ready_since_ms(view, first))
     stats.ready = sorted(found.values(), key=lambda group: (-group.count, group.since_ms))
     return stats
 
@@ -137,16 +151,46 @@ def _lane_heads(view: View, queue: Queue, root_ids: Collection[str]) -> Iterator
                     yield bucket, rows[key]
 
 
-def unpolled_since_ms(view: View, stats: QueueStats) -> int | None:
-    """Return the wall time since which work could start but no worker has polled.
+def unserved(view: View, stats: QueueStats) -> Backlog | None:
+    """Return the work that could start, with the time since which no worker that can take it has polled.
 
-    Return None if the queue is paused, nothing can start or an attempt is running. `queues.activity` explains how
-    polling is inferred.
+    Return None if the queue is paused, nothing can start or such a worker is running an attempt. `queues.activity`
+    explains how polling is inferred.
     """
-    if stats.counts.leased or stats.queue.paused:
+    startable = [group for group in stats.ready if not group.shortages]
+    if stats.queue.paused or not startable:
         return None
-    since_ms = min((group.since_ms for group in stats.ready if not group.shortages), default=None)
-    return None if since_ms is None else max(since_ms, queue_activity.last_activity_ms(view, stats.queue.id))
+    found = []
+    if not stats.counts.leased:
+        ready_ms, size = min(group.since_ms for group in startable), sum(group.count for group in startable)
+        found.append(Backlog(max(ready_ms, queue_activity.last_activity_ms(view, stats.queue.id)), 0, size))
+        if view.read_now_ms - found[0].since_ms >= NO_WORKER_MS:
+            return found[0]
+    lanes = [lane for group in startable for lane in group.durable]
+    for needed in sorted({lane.history_format for lane in lanes}):
+        if (served_ms := last_served_ms(view, stats.queue, needed)) is not None:
+            ready_ms = min(lane.since_ms for lane in lanes if lane.history_format == needed)
+            size = sum(lane.size for lane in lanes if lane.history_format == needed)
+            found.append(Backlog(max(ready_ms, served_ms), needed, size))
+    return min(found, default=None)
+
+
+def last_served_ms(view: View, queue: Queue, history_format: int) -> int | None:
+    """Return when a worker that can replay this format was last active, or None if it is now or that is unknown."""
+    rows, capable = view.rows(MESSAGES), range(history_format, FORMAT_MAX + 1)
+    if view.feature_level < 5 or any(rows.total(FORMAT_COUNTS, (queue.id, LEASED, one)) for one in capable):
+        return None
+    return queue_activity.last_activity_ms(view, queue.id, history_format)
+
+
+def may_lack_a_format(view: View, queue: Queue) -> bool:
+    """Return whether a ready task needs a history format whose workers are inactive. This reads only counts."""
+    for needed in range(1, FORMAT_MAX + 1):
+        if view.rows(MESSAGES).total(FORMAT_COUNTS, (queue.id, READY, needed)):
+            served_ms = last_served_ms(view, queue, needed)
+            if served_ms is not None and view.read_now_ms - served_ms >= NO_WORKER_MS:
+                return True
+    return False
 
 
 def longest_running(view: View, queue: Queue) -> Message | None:
@@ -162,7 +206,7 @@ def _shortages(view: View, queue: Queue, wants: BucketKey, known: ShortageCache)
     )
 
 
-def _ready_since_ms(view: View, message: Message) -> int:
+def ready_since_ms(view: View, message: Message) -> int:
     """Return the time at which the message last became ready, converted from lease time to wall time."""
     return view.wall_now_ms + max(message.ready_ms, message.due_ms) - view.lease_now_ms
 
@@ -216,7 +260,9 @@ class QueueView(Response, frozen=True, kw_only=True):
     `longestSince` is when the longest running attempt started.
     `usualMs` is the median duration of recent successful attempts.
     `lastTakenAt` is when a delivery last started or ended, to within a second.
-    `untakenSince` is the time since which work could start but no worker has polled.
+    `untakenSince` is the time since which work could start but no worker that can take it has polled.
+    `missingFormat` is present if that has lasted 30 seconds while other workers were active. It is the history format
+    that they cannot replay. It needs feature level 5.
     `needs` groups the ready messages by requirements, largest group first, without those that a partition holds back.
     `durable` counts those of them that have recorded steps, which only a worker with `durable=True` gets.
     `partial` is true if the queue was too large to examine completely.
@@ -237,6 +283,7 @@ class QueueView(Response, frozen=True, kw_only=True):
     usual_ms: int | UnsetType = UNSET
     last_taken_at: str | UnsetType = UNSET
     untaken_since: str | UnsetType = UNSET
+    missing_format: int | UnsetType = UNSET
     needs: list[Wanted]
     durable: int | UnsetType = UNSET
     partition_count: int
@@ -293,6 +340,8 @@ def _queue_view(view: View, stats: QueueStats) -> QueueView:
     oldest = longest_running(view, queue)
     since_ms = None if oldest is None or oldest.lease is None else oldest.lease.since_ms
     usual_ms = queue_activity.median_duration_ms(view, queue.id)
+    waiting = unserved(view, stats)
+    is_overdue = waiting is not None and view.read_now_ms - waiting.since_ms >= NO_WORKER_MS
     return QueueView(
         mailbox_id=queue.id,
         name=queue.name,
@@ -308,9 +357,10 @@ def _queue_view(view: View, stats: QueueStats) -> QueueView:
         longest_since=_time(since_ms),
         usual_ms=UNSET if usual_ms is None else usual_ms,
         last_taken_at=_time(queue_activity.last_activity_ms(view, queue.id) or None),
-        untaken_since=_time(unpolled_since_ms(view, stats)),
+        untaken_since=_time(waiting.since_ms if waiting else None),
+        missing_format=(waiting.history_format or UNSET) if waiting and is_overdue else UNSET,
         needs=[_ready_group_view(view, queue, group) for group in stats.ready[:READY_GROUPS_MAX]],
-        durable=sum(group.durable for group in stats.ready) or UNSET,
+        durable=sum(lane.size for group in stats.ready for lane in group.durable) or UNSET,
         partition_count=partition_stats.count(view, queue.id),
         partial=stats.partial or len(stats.ready) > READY_GROUPS_MAX or UNSET,
     )

@@ -142,7 +142,8 @@ def _queue(view: View, queue: Queue) -> Utilization:
         view.space = queue.space
         stats = queue_stats.collect(view, queue, {})
         amounts["oldest_ms"] = _age_ms(view, stats.since_ms)
-        amounts["unpolled_ms"] = _age_ms(view, queue_stats.unpolled_since_ms(view, stats))
+        if (waiting := queue_stats.unserved(view, stats)) is not None:
+            amounts["unpolled_ms"] = _age_ms(view, waiting.since_ms)
         scanned = stats.scanned
     return Utilization(queue.space, queue.name, (ready + dead + failed, delayed + leased), amounts, scanned=scanned)
 

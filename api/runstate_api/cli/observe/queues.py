@@ -91,6 +91,12 @@ def blocked_by(queue: Row, now: datetime) -> str:
     held_back = queue["ready"] - sum(need["count"] for need in queue["needs"])
     if held_back > 0 and queue.get("partitionCount") and not queue.get("partial"):
         reasons.append(f"{held_back} held back by a partition")
+    if "missingFormat" in queue:
+        skipped = (
+            f"its workers have skipped jobs of history format {queue['missingFormat']} for "
+            f"{age(queue['untakenSince'], now)}: start one with durable=True and a current SDK"
+        )
+        return "; ".join([skipped, *reasons])
     if "untakenSince" in queue and not _was_just_served(queue, now):
         reasons.insert(0, f"no worker has polled for {age(queue['untakenSince'], now)}")
     if "durable" in queue and now - datetime.fromisoformat(queue["oldestReadyAt"]) >= LONG_POLL:

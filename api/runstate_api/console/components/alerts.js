@@ -32,7 +32,7 @@ const TITLES = {
     n.id.startsWith('mbx_')
       ? `Queue ${n.name} is blocked`
       : `${pluralize(n.waiting ?? 1, 'waiter')} blocked on ${n.name}`,
-  NO_WORKER: (n) => `Queue ${n.name} has no workers`,
+  NO_WORKER: (n) => `Queue ${n.name} has no workers${n.missingFormat ? ' for some durable jobs' : ''}`,
   BUDGET: (n) => `Budget ${n.name} is ${Math.floor(budgetShare(n, 'spent', 'reserved'))}% spent or reserved`,
   DEAD: (n) => `Queue ${n.name} has ${pluralize(n.count, 'dead letter')}`,
   COOLDOWN: (n) =>
@@ -56,6 +56,7 @@ const DETAILS = {
     return `${amount('spent')} spent and ${amount('reserved')} reserved of ${amount('limit', n.currency)}.`;
   },
   STORAGE: (n) => withCode(`${capitalize(n.message)}.`),
+  NO_WORKER: (n) => withCode(n.message),
   RETENTION: (n) => `${capitalize(n.message)}.`,
   FAILED: (n) => `Latest failure: ${shorten(n.reason, ERROR_LENGTH)}`,
   DEAD: (n) => n.reason && `Latest failure: ${n.reason}`,

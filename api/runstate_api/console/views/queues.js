@@ -20,6 +20,10 @@ async function load() {
 export function blockedReason(queue) {
   if (!queue.ready || queue.paused) return null;
   const untaken = queue.untakenSince && now() - Date.parse(queue.untakenSince);
+  if (queue.missingFormat) {
+    const skipped = `its workers have skipped jobs of history format ${queue.missingFormat} for ${span(untaken)}`;
+    return `${skipped}: start one with durable=True and a current SDK`;
+  }
   const durable = queue.durable && now() - Date.parse(queue.oldestReadyAt) > UNTAKEN_MS;
   if (durable) return `${num(queue.durable)} waiting for a free worker with durable=True`;
   if (untaken > UNTAKEN_MS) return `no worker has polled for ${span(untaken)}`;

@@ -1358,6 +1358,7 @@ export interface components {
             usualMs?: number;
             lastTakenAt?: string;
             untakenSince?: string;
+            missingFormat?: number;
             needs: components["schemas"]["Wanted"][];
             durable?: number;
             partitionCount: number;
@@ -1381,6 +1382,7 @@ export interface components {
             usualMs?: number;
             lastTakenAt?: string;
             untakenSince?: string;
+            missingFormat?: number;
             needs: components["schemas"]["Wanted"][];
             durable?: number;
             partitionCount: number;
@@ -2042,6 +2044,7 @@ export interface components {
             reserved?: string;
             arrived?: number;
             target?: number;
+            missingFormat?: number;
         };
         UnitsGranted: {
             grantId: string;

@@ -2,6 +2,7 @@
 
 Empty polls are not written to the log, so the time of the last poll is unknown. Diagnostics infer it: a worker that
 polls always receives work that can start. If such work exists and the queue shows no activity, no worker is polling.
+A worker skips the tasks whose history it cannot replay, so from feature level 5 this is also inferred for each format.
 
 Updates are limited to one per UPDATE_INTERVAL_MS for each measurement, which keeps the overhead low on a busy queue. No
 operation depends on these records. They do not count against the space's storage limit, because each queue has at most
@@ -9,6 +10,9 @@ one and a delivery must not fail when the space is full.
 """
 
 from __future__ import annotations
+
+from msgspec import UNSET, UnsetType
+from msgspec.structs import replace
 
 from runstate_statemachine.core import cleanup_hooks
 from runstate_statemachine.core.context import Context, View
@@ -27,6 +31,7 @@ class QueueActivity(Record, frozen=True):
         moved_at_ms: Wall time at which a delivery last started or ended.
         lengths: Sampled durations of recent successful attempts in milliseconds, oldest first.
         measured_at_ms: Wall time at which the newest sample was added.
+        by_format: `moved_at_ms` for the workers that can replay history format 1, 2 and so on.
     """
 
     mailbox_id: str
@@ -34,25 +39,35 @@ class QueueActivity(Record, frozen=True):
     moved_at_ms: int
     lengths: tuple[int, ...] = ()
     measured_at_ms: int = 0
+    by_format: tuple[int, ...] | UnsetType = UNSET
 
 
-def record_activity(context: Context, mailbox_id: str, length_ms: int | None = None) -> None:
-    """Record that a delivery started or ended. `length_ms` is the duration of a successful attempt."""
+def record_activity(context: Context, mailbox_id: str, worker_format: int, length_ms: int | None = None) -> None:
+    """Record that a delivery started or ended. `length_ms` is the duration of a successful attempt.
+
+    `worker_format` is the highest history format that the worker can replay, or 0.
+    """
     rows, now_ms = context.rows(ACTIVITY), context.wall_now_ms
     known = rows.get(mailbox_id)
     if known is None:
         known = rows.put(QueueActivity(mailbox_id, context.space, now_ms))
     if length_ms is not None and now_ms - known.measured_at_ms >= UPDATE_INTERVAL_MS:
         lengths = (*known.lengths, length_ms)[-SAMPLES_MAX:]
-        rows.put(QueueActivity(mailbox_id, known.space, now_ms, lengths, now_ms))
+        known = rows.put(replace(known, moved_at_ms=now_ms, lengths=lengths, measured_at_ms=now_ms))
     elif now_ms - known.moved_at_ms >= UPDATE_INTERVAL_MS:
-        rows.put(QueueActivity(mailbox_id, known.space, now_ms, known.lengths, known.measured_at_ms))
+        known = rows.put(replace(known, moved_at_ms=now_ms))
+    if worker_format and now_ms - last_activity_ms(context, mailbox_id, worker_format) >= UPDATE_INTERVAL_MS:
+        rows.put(replace(known, by_format=(now_ms,) * worker_format + (known.by_format or ())[worker_format:]))
 
 
-def last_activity_ms(view: View, mailbox_id: str) -> int:
-    """Return the wall time of the last activity, accurate to UPDATE_INTERVAL_MS, or 0 if there was none."""
+def last_activity_ms(view: View, mailbox_id: str, history_format: int = 0) -> int:
+    """Return the wall time of the last activity, accurate to UPDATE_INTERVAL_MS, or 0 if there was none.
+
+    With `history_format`, only the workers that can replay it count.
+    """
     known = view.rows(ACTIVITY).get(mailbox_id)
-    return 0 if known is None else known.moved_at_ms
+    times = () if known is None else (known.moved_at_ms, *(known.by_format or ()))
+    return times[history_format] if history_format < len(times) else 0
 
 
 def median_duration_ms(view: View, mailbox_id: str) -> int | None:

@@ -88,7 +88,7 @@ def deliver(
     )
     context.delivered_id = message.id
     emit(context, DELIVERED, leased, **before)
-    queue_activity.record_activity(context, message.mailbox_id)
+    queue_activity.record_activity(context, message.mailbox_id, worker_format or 0)
     return leased
 
 

@@ -10,6 +10,9 @@ An ended run delivers nothing more. Readers see its pending messages as cancelle
 the sweep updates the records in bounded steps. A worker can still complete a message that it holds there. If the
 delivery ends in any other way, the message is cancelled.
 
+An ended message is deleted after its retention period, unless it is an earlier generation of a durable job that can
+still run (`_continued_by`).
+
 `deliveries` starts and ends deliveries, and `dispatch` selects the next message.
 """
 
@@ -280,7 +283,7 @@ def _end_delivery(context: Context, message: Message, changes: dict[str, Any], *
     queue_resources.release(context, message.grants, message.reservations, lease_left_ms)
     if lease is not None:
         length_ms = context.lease_now_ms - lease.acquired_at_ms if succeeded else None
-        queue_activity.record_activity(context, message.mailbox_id, length_ms)
+        queue_activity.record_activity(context, message.mailbox_id, message.worker_format or 0, length_ms)
 
 
 def _retained_until_ms(context: Context, message: Message, state: str) -> int | None:

@@ -382,6 +382,11 @@ def _resumable_job(task: Message) -> tuple[str, str, str] | None:
     return job_key(task) if task.payload or task.reason == GROUP_FINALIZED else None
 
 
+def _queue_state_and_format(message: Message) -> tuple[str, str, int] | None:
+    known = (message.state == LEASED and message.worker_format) or message.history_format
+    return (message.mailbox_id, message.state, known) if known else None
+
+
 def _failures_by(group: Callable[[Message], str]) -> Ordered[Message]:
     return Ordered(
         group=lambda m: group(m) if m.retried_as is UNSET else None,
@@ -493,6 +498,8 @@ SUSPECTS_HELD_BY: Ordered[Message] = Ordered(
 RUN_COUNTS: Sum[Message] = Sum(group=lambda m: (m.mailbox_id, m.path[-1], m.state), states=UNSETTLED)
 STATE_COUNTS: Sum[Message] = Sum(group=lambda m: (m.mailbox_id, m.state), states=UNSETTLED)
 TASK_COUNTS: Counts[Message] = Counts(groups=_runs_and_state)
+# By (queue, state, history format): ready tasks by the format that they need, and leased ones by that of their worker.
+FORMAT_COUNTS: Sum[Message] = Sum(group=_queue_state_and_format, states=(READY, LEASED))
 # Unsettled tasks by each pool, quota and budget in their own requirements.
 REQUIRED_BY: Counts[Message] = Counts(
     groups=lambda m: () if m.needs is None else m.needs.ids(), states=UNSETTLED, fixed=True
@@ -547,6 +554,7 @@ INDEXES = (
     RUN_COUNTS,
     STATE_COUNTS,
     TASK_COUNTS,
+    FORMAT_COUNTS,
     REQUIRED_BY,
     FAILED_IN_SPACE,
     FAILED_IN_QUEUE,

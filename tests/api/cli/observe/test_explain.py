@@ -190,3 +190,6 @@ def test_a_queue_tells_a_worker_between_jobs_from_one_that_is_not_durable(space:
     assert space.run("explain", "q").out.startswith("The queue 'q' has 1 ready, 0 running\n")
     space.server.advance(60)
     assert "1 waiting for a free worker with durable=True" in space.run("explain", "q").out
+    space.submit(run, queue, "other")
+    space.do("POST", "/tasks/admit", {"scopeId": run, "mailboxId": queue, "holder": "old", "holderSession": "s"})
+    assert "its workers have skipped jobs of history format 1 for" in space.run("explain", "q").out

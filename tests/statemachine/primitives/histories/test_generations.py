@@ -61,7 +61,8 @@ class Orders(Jobs):
 
     def resumes(self, task):
         """Return the steps and pending messages with which the task's newest generation will run."""
-        assert (newest := self.newest(task))["state"] == "PENDING"
+        newest = self.newest(task)
+        assert newest["state"] == "PENDING"
         page = self.driver.ask("tasks.steps", task_id=newest["id"])
         steps = [one["name"] for one in page["records"] if "discarded" not in one]
         return steps + [one["topic"] for one in page["messages"] if one["state"] == "pending"]
