@@ -91,6 +91,7 @@ class Export(msgspec.Struct, frozen=True):
         feature_level: The lowest feature level of a cluster that can import it.
         limits: The limit of each quota, pool and queue that has one, as a request body, by line type and name.
         own_run: A name for the importer's own run that no run or timer of the export has.
+        retried: The IDs of the members whose successors it has.
     """
 
     head: Line
@@ -98,6 +99,7 @@ class Export(msgspec.Struct, frozen=True):
     feature_level: int
     limits: dict[tuple[str, str], Line]
     own_run: str
+    retried: frozenset[str] = frozenset()
 
 
 def check_export(file: Path, types: Collection[str]) -> Export:
@@ -116,12 +118,14 @@ def check_export(file: Path, types: Collection[str]) -> Export:
     without_settings: dict[object, str] = {}  # queue ID -> name
     limits: dict[tuple[str, str], Line] = {}
     similar_names: set[str] = set()
+    retried: set[str] = set()
     for number, line in lines:
         count += 1
         if line.get("type") not in types:
             raise CommandError(f"failed to import line {number}: unknown type {line.get('type')!r}. {COPY_AGAIN}")
         _check_references(number, line, ids)
         level = max(level, _feature_level(line))
+        retried.update(line.get("retryOf", ()))
         type_, name = line["type"], line.get("name", "")
         if is_remembered(line):
             ids.add(line.get("id"))
@@ -138,7 +142,8 @@ def check_export(file: Path, types: Collection[str]) -> Export:
         queue = next(iter(without_settings.values()))
         raise CommandError(f"{file} is truncated: it ends before the settings of the queue {queue!r}. {COPY_AGAIN}")
     candidates = (OWN_RUN, *(f"{OWN_RUN}-{number + 2}" for number in range(len(similar_names))))
-    return Export(head, count, level, limits, next(name for name in candidates if name not in similar_names))
+    own_run = next(name for name in candidates if name not in similar_names)
+    return Export(head, count, level, limits, own_run, frozenset(retried))
 
 
 def _feature_level(line: Line) -> int:

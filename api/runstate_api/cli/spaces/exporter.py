@@ -177,7 +177,8 @@ def _run_lines(view: View, mailbox_settings: list[Line]) -> Iterator[Line]:
     yield from budget_key_lines(view, runs)
     for scope_id in sorted(runs):
         yield from _once_lines(view, scope_id)
-    finished, pending = select_messages(view, runs, named.by_gate, named.retried)
+    successors = {id_ for id_, members in named.retried.items() if len(members) == 1}  # an import resends one member
+    finished, pending = select_messages(view, runs, named.by_gate, successors)
     yield from (named.link(selected_line(view, number, runs)) for number in finished)
     yield from mailbox_settings
     yield from (named.link(selected_line(view, number, runs)) for number in pending)

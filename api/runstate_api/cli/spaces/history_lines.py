@@ -10,27 +10,36 @@ from collections.abc import Iterable, Iterator
 import msgspec
 from msgspec import Raw
 
+from runstate_api.cli.core.errors import CommandError
 from runstate_api.cli.spaces.export_file import Line
-from runstate_api.cli.spaces.line_fields import plain, without_none
+from runstate_api.cli.spaces.line_fields import plain, space_records, without_none
+from runstate_api.cli.spaces.message_lines import can_resume
 from runstate_statemachine.core.context import View
 from runstate_statemachine.primitives.histories import state as histories
-from runstate_statemachine.primitives.histories.records import History
+from runstate_statemachine.primitives.histories.records import OPEN, History
+from runstate_statemachine.primitives.histories.state import HISTORIES
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
 from runstate_statemachine.primitives.tasks.history_handlers import APPENDED_MAX
 from runstate_statemachine.primitives.tasks.history_query import step_view
 from runstate_statemachine.schema.types import time_text
 
 LINE_BYTES = 256 << 10  # a line takes no further row; even with the largest one, it fits into a request
+NAMED_MAX = 10  # jobs that an error lists
 
 
 def with_histories(view: View, lines: Iterable[Line]) -> Iterator[Line]:
-    """Yield the lines. A task that has a history is marked with `hasHistory`, so that an import remembers its ID."""
+    """Yield the lines. A task that has a history is marked with `hasHistory`, so that an import remembers its ID.
+
+    Raises CommandError after the last line if they omit a job that could still resume.
+    """
+    exported = set()
     for line in lines:
         task = view.rows(MESSAGES)[line["id"]] if line["type"] == "task" else None
         history = None if task is None else histories.find(view, task.history_id)
         if task is None or history is None or history.message_id != task.id:
             yield line
             continue
+        exported.add(history.id)
         yield line | {"hasHistory": True}
         head = {"type": "history", "taskId": task.id, "historyId": history.public_id}
         head |= without_none(format=history.format or None)
@@ -42,6 +51,20 @@ def with_histories(view: View, lines: Iterable[Line]) -> Iterator[Line]:
             yield head | {"lastRecord": last, "records": batch}
         if last < history.last_record:  # success has deleted the last records
             yield head | {"lastRecord": history.last_record}
+    if view.feature_level >= 5:
+        _refuse_omitted(view, exported)
+
+
+def _refuse_omitted(view: View, exported: set[str]) -> None:
+    """An import finds a job by its key or its named group, so it cannot recreate one that has neither."""
+    omitted = (one for one in space_records(view, HISTORIES) if one.id not in exported and one.state == OPEN)
+    tasks = (view.rows(MESSAGES).get(history.message_id) for history in omitted)
+    if ids := sorted(task.task_id for task in tasks if task is not None and can_resume(view, task)):
+        named = ", ".join(ids[:NAMED_MAX]) + (f" and {len(ids) - NAMED_MAX} more" if len(ids) > NAMED_MAX else "")
+        raise CommandError(
+            f"failed to export the space: these durable jobs cannot be moved, because their keys do not identify "
+            f"them: {named}. Retry those that have failed, and let each finish or cancel it"
+        )
 
 
 def _records(view: View, history: History) -> Iterator[Line]:

@@ -65,6 +65,7 @@ class LineImporter:
         self._call = calls.call
         self._taken_at = export.head["takenAt"]
         self._feature_level = feature_level
+        self._retried = export.retried
         self._ids = ids
         self._budget_ids: dict[str, str] = {}  # by name
         self._started_at, self._started = started_at, time.monotonic()
@@ -81,6 +82,8 @@ class LineImporter:
             KeyError: The line lacks a field or refers to an unknown ID.
             CommandError: An API call failed.
         """
+        if line["type"] == "history" and line["taskId"] in self._retried and self._feature_level >= 5:
+            return None  # a retry at level 4 left it behind, and linking the member to its successor would resume it
         moved = {name: self._ids[line[name]] for name in REFERENCES if name in line}
         if None in moved.values():
             raise DeadlinePassedError

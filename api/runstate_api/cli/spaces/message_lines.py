@@ -76,6 +76,13 @@ def without_unneeded_lease(view: View, task: Message) -> Message:
     return msgspec.structs.replace(task, state=CANCELLED, reason=GROUP_FINALIZED, payload=b"")
 
 
+def can_resume(view: View, task: Message) -> bool:
+    """Return whether a task is unfinished in an active run, or is a failure that awaits its retry."""
+    if effective_status(view, without_unneeded_lease(view, task)).state in UNSETTLED:
+        return run_state.ended(view, view.rows(RUNS)[task.scope_id]) is None
+    return task.state == FAILED and task.retried_as is msgspec.UNSET and _is_retryable(view, task)
+
+
 def _yields_key(view: View, task: Message) -> bool:
     return effective_status(view, task).state in (CANCELLED, EXPIRED) or submission.has_expired(view, task)
 

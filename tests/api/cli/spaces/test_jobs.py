@@ -8,10 +8,11 @@ from msgspec import json
 
 from runstate_api.cli.client.http import RetryingClient
 from runstate_api.cli.client.settings import Connection
+from runstate_api.cli.core.errors import CommandError
 from runstate_api.cli.spaces.exporter import export
 from runstate_api.cli.spaces.importer import Importer
 from runstate_cluster.backup.create import back_up_machine
-from runstate_statemachine.primitives.tasks import options
+from runstate_statemachine.primitives.tasks import options, retries
 from runstate_statemachine.primitives.tasks.submission import JSON_NAMES
 from tests.api.cli.spaces.promised import Promised
 from tests.api.cli.spaces.test_exporter import HOLDER, Interrupted
@@ -366,3 +367,35 @@ async def test_a_resent_member_keeps_the_history_that_it_inherited(api, move):
     await move(api, format_=4)
     group, _ = await gather(api, "ab")
     assert await history(api, (await members(api, group))["a"]["id"]) == before
+
+
+async def retry_beside_a_holder(api, **group_options):
+    """Retry a member with a history after a job with its key has succeeded. Return the retry's response."""
+    where = await locate(api)
+    body = {"parentScopeId": where["scopeId"], "mailboxId": where["mailboxId"], "condition": "ALL_TERMINAL"}
+    group = await post(api, "/task-groups", body | group_options, expectedMembers=1)
+    await post(api, f"/task-groups/{group['groupId']}/tasks/submit-many", tasks=[{"taskKey": "a", "input": "a"}])
+    member = await admit(api, where)
+    await end(api, member, "nack", retry=False)
+    await post(api, f"/tasks/{member['taskId']}/send", topic="approval", data=True)
+    await post(api, "/tasks", where, taskKey="a", input="a")
+    await end(api, await admit(api, where))
+    return await post(api, f"/tasks/{member['taskId']}/retry")
+
+
+@served
+async def test_export_names_a_durable_job_that_it_cannot_move(api, move):
+    resent = (await retry_beside_a_holder(api))["taskId"]
+    with pytest.raises(CommandError, match=f"cannot be moved, .*: {resent}. Retry"):
+        await move(api)
+    await end(api, await admit(api, await locate(api)))
+    await move(api, format_=1)
+
+
+@served
+async def test_import_does_not_resume_a_history_that_level_4_left_behind(api, move, monkeypatch):
+    with monkeypatch.context() as at_level_4:
+        at_level_4.setattr(retries, "_has_history", lambda view, task: False)
+        assert not (await retry_beside_a_holder(api, name="a", fingerprint="a"))["created"]
+    await move(api, format_=4)
+    assert (await admit(api, await locate(api))).status == 204
