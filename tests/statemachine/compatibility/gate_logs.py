@@ -121,6 +121,24 @@ def retry_of_a_member_that_lost_its_key_is_an_internal_error(scene: Scene) -> No
         assert scene.driver.do("tasks.retry", task_id=first).code == "INTERNAL"
 
 
+def retry_leaves_a_history_behind(scene: Scene) -> None:
+    member = scene.do("groups.submit", group_id=scene.group()["groupId"], task_key="a", input=1)["taskId"]
+    scene.fail()
+    job = scene.do("tasks.submit", **scene.where, task_key="a", input=1)["taskId"]
+    scene.fail()
+    scene.do("tasks.send", task_id=job, topic="approval", data=True)
+    successor = scene.do("tasks.retry", task_id=member)["taskId"]
+    assert scene.driver.ask("tasks.steps", task_id=successor)["messages"] == []
+
+
+def expired_task_of_another_queue_blocks_a_retry(scene: Scene) -> None:
+    task = scene.do("tasks.submit", **scene.where, task_key="a", input=1, ttl_ms=0)["taskId"]
+    scene.fail()
+    other = {"scope_id": scene.run, "mailbox_id": scene.do("mailboxes.create", name="other")["id"]}
+    scene.do("tasks.cancel", task_id=scene.do("tasks.submit", **other, task_key="a", ttl_ms=0)["taskId"])
+    assert scene.driver.do("tasks.retry", task_id=task).code == "CONFLICT"
+
+
 SCENARIOS = {
     1: [stored_response_keeps_a_large_payload],
     2: [retry_ignores_the_generations_of_purged_keys],
@@ -131,6 +149,7 @@ SCENARIOS = {
         member_of_a_named_group_gets_an_older_result,
         retry_of_a_member_that_lost_its_key_is_an_internal_error,
     ],
+    4: [retry_leaves_a_history_behind, expired_task_of_another_queue_blocks_a_retry],
 }
 
 
