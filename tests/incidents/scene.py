@@ -90,7 +90,7 @@ class HoldingProvider(Provider):
 
 
 class Scene(ExitStack):
-    """Everything that a row needs. Attempts are named `CUSTOMER QUEUE JOB_ID NUMBER`.
+    """Everything that a row needs. Attempts are named `CUSTOMER QUEUE TASK_ID NUMBER`.
 
     Attributes:
         ended: The attempts that have been told of their end, each with the number of calls made until then.

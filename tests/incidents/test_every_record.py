@@ -23,7 +23,8 @@ pytestmark = pytest.mark.slow
 
 MODEL_CALLS, CHILD_JOBS = 4, ["lookup", "x", "y"]
 STEPS = ["a", "b", "publish", "research"]
-RECORDS = MODEL_CALLS + 2 * (len(STEPS) + 3)  # the wait, the child job and the gather have two records too
+# The wait, the sending of the child job and the gather have two records too. A note has the child's result.
+RECORDS = MODEL_CALLS + 2 * (len(STEPS) + 3) + 1
 
 
 class Interrupter:

@@ -24,6 +24,7 @@ import httpx2
 import runstate
 import runstate.llm
 from chaos.harness import http, node_sdk
+from runstate._operations.job_context import JOB
 from runstate._runtime.loop import run_sync
 from runstate.signals import Flag
 from runstate.verbs.queues.attempt import Attempt
@@ -99,7 +100,9 @@ class App:
     @contextmanager
     def attempt(self, queue):
         context = runstate.context()
-        name = f"{context.run.tags['customer']} {queue} {context.job_id} {context.attempt}"
+        # All generations of a durable job see the same `job_id`, and each counts its attempts from 1.
+        task_id = JOB.get().delivery.message["taskId"]
+        name = f"{context.run.tags['customer']} {queue} {task_id} {context.attempt}"
 
         def log(event, detail=""):
             with (self.folder / "journal").open("a") as journal:

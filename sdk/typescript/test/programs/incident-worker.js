@@ -6,6 +6,7 @@ import { createServer } from 'node:http';
 import { json } from 'node:stream/consumers';
 import OpenAI from 'openai';
 import { context, Meter, receive, RetryLater, Runstate, step, TaskFailedError } from 'runstate-cluster-sdk';
+import { currentJob } from '../../dist/operations/job-context.js';
 import { renewLeases, timeOut } from './incident-clock.js';
 import { report } from './output.js';
 
@@ -118,8 +119,8 @@ function start({ server, provider, folder, program, options, shutdown_timeout: s
 
   const isDurable = (queue) => program === 'durable' && queue === 'requests';
   const logged = (queue, handler) => async (job) => {
-    const { run, jobId, attempt: number, signal } = context();
-    const name = `${run.tags.customer} ${queue} ${jobId} ${number}`;
+    const { run, attempt: number, signal } = context();
+    const name = `${run.tags.customer} ${queue} ${currentJob().taskId} ${number}`;
     const log = (event, detail = '') =>
       appendFileSync(`${folder}/journal`, `${JSON.stringify([name, event, detail])}\n`);
     const onSignal = () => {
