@@ -28,6 +28,7 @@ PACKAGE = Path(machine.__file__).parent
 # Gates that need no log, each with the reason.
 EXEMPT = {
     "core/cleanup_hooks.py: purge_results, level 4": "below it, deleting a result never takes more than two changes",
+    "diagnostics/queue_stats.py: last_served_ms, level 5": "a query",
     "machine.py: _execute, level 2": "below it, the operations with `when_full` add no data",
     "primitives/budgets/boundaries.py: precedes_level_4, level 4": "a query",
     "primitives/budgets/reservations.py: shortage, level 4": "`record_refusal` has the same gate",
