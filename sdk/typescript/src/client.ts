@@ -23,7 +23,14 @@ import { budget, type BudgetOptions } from './verbs/budget.js';
 import { limit, type LimitOptions, slots, type SlotsOptions, take, type TakeOptions } from './verbs/capacity.js';
 import { context, type RunContext } from './verbs/context.js';
 import { currentRun } from './verbs/current-run.js';
-import { receive, type ReceiveMessageOptions, step, type StepOptions, type StepResult } from './verbs/durable/steps.js';
+import {
+  jobVersion,
+  receive,
+  type ReceiveMessageOptions,
+  step,
+  type StepOptions,
+  type StepResult,
+} from './verbs/durable/steps.js';
 import { emit, runEvents, type RunEvents } from './verbs/events.js';
 import { once, type OnceFunction, type OnceOptions } from './verbs/once.js';
 import { queue, type Queue, type QueueOptions } from './verbs/queues/queues.js';
@@ -213,6 +220,20 @@ export class Runstate implements AsyncDisposable {
    */
   receive<T = unknown>(topic: string, options: ReceiveMessageOptions = {}): Promise<T | null> {
     return receive(topic, options) as Promise<T | null>;
+  }
+
+  /**
+   * Returns the `version` that its queue had when this durable job began. Branch on it to keep old code for old jobs.
+   *
+   * It records nothing, so any branch or step can call it.
+   *
+   * @throws ConfigError The caller is not in the handler of a queue with `durable: true`.
+   *
+   * @example
+   * const prompt = runstate.jobVersion() >= 2 ? `Ticket: ${ticket}` : `Ticket ${ticket}`;
+   */
+  jobVersion(): number {
+    return jobVersion();
   }
 
   /**

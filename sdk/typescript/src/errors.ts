@@ -189,7 +189,7 @@ export class NonRetryableError extends RunstateError {
   declare private readonly nonRetryable: true;
 }
 
-/** The handler of a durable job no longer repeats its history. The message names the record and the remedies. */
+/** A durable job no longer repeats its history. The message names the record, what came instead, and the remedies. */
 export class DivergedError extends NonRetryableError {
   protected static override readonly defaults = { name: 'DivergedError', code: 'DIVERGED' };
   declare name: 'DivergedError';

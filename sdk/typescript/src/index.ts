@@ -17,6 +17,7 @@ export const budget: Runstate['budget'] = runstate.budget.bind(runstate);
 export const queue: Runstate['queue'] = runstate.queue.bind(runstate);
 export const step: Runstate['step'] = runstate.step.bind(runstate);
 export const receive: Runstate['receive'] = runstate.receive.bind(runstate);
+export const jobVersion: Runstate['jobVersion'] = runstate.jobVersion.bind(runstate);
 export const serve: Runstate['serve'] = runstate.serve.bind(runstate);
 export const sleep: Runstate['sleep'] = runstate.sleep.bind(runstate);
 export const together: Runstate['together'] = runstate.together.bind(runstate);

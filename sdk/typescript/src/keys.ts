@@ -33,11 +33,20 @@ export function canonicalJson(args: unknown): string {
 export function hashArguments(args: readonly unknown[]): string {
   const given = args.slice(0, args.findLastIndex((argument) => argument !== undefined) + 1);
   try {
-    return createHash('sha256').update(canonicalJson(given)).digest('hex').slice(0, 32);
+    return hash(canonicalJson(given));
   } catch (error) {
     if (!(error instanceof NotJson)) throw error;
     throw new ConfigError(`failed to compute a key: ${error.message}; pass JSON values, or set the key option`);
   }
+}
+
+/** Like `hashArguments`, for arguments that are already canonical JSON. */
+export function hashJson(args: readonly string[]): string {
+  return hash(`[${args.join(',')}]`);
+}
+
+function hash(text: string): string {
+  return createHash('sha256').update(text).digest('hex').slice(0, 32);
 }
 
 /** Validates what a `key` function returned. */

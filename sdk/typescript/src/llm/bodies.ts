@@ -66,10 +66,14 @@ export function observeBody(
   });
 }
 
-/** Returns a copy of a response with another body. */
-export function withBody(response: Response, body: ConstructorParameters<typeof Response>[0]): Response {
+/** Returns a copy of a response with another body, and perhaps other headers. */
+export function withBody(
+  response: Response,
+  body: ConstructorParameters<typeof Response>[0],
+  given: RequestInit['headers'] = response.headers,
+): Response {
   const { status, statusText, url, redirected } = response;
-  const headers = new Headers(response.headers);
+  const headers = new Headers(given);
   ['content-encoding', 'content-length'].forEach((name) => headers.delete(name)); // `fetch` has decompressed the body
   const copy = new Response(body, { status, statusText, headers });
   return Object.defineProperties(copy, { url: { value: url }, redirected: { value: redirected } });

@@ -15,8 +15,9 @@ import { at, isSet, type Json, objectAt, parse } from './formats/fields.js';
 import { exhaustedSeconds, rateLimited } from './formats/rate-limits.js';
 import { remedyFor } from './guesses.js';
 import { readerFor } from './readers.js';
+import { secretsOf } from './recorded-form.js';
 import { refuse, unsent, wasNotSent } from './refusals.js';
-import { RecordedCall } from './replay.js';
+import { type ModelRequest, RecordedCall } from './replay.js';
 import { apiOf, isSigned, lacksStreamUsage, measure, paidEndpoint, withStreamUsage } from './requests.js';
 import type { Ticket } from './ticket.js';
 import { type Api, type Demand, NOT_SENT, type Outcome, REJECTED, UNKNOWN } from './usage.js';
@@ -41,19 +42,16 @@ export function meteredFetch(accountant: Accountant, settings: FetchSettings): t
   return async (input, init) => {
     const request = typeof input === 'object' && 'url' in input ? input : undefined;
     const method = (init?.method ?? request?.method ?? 'GET').toUpperCase();
+    const [url, scope] = [request?.url ?? (input as string | URL).toString(), scopes.getStore()];
+    const secrets = scope ? secretsOf(url, init?.headers ?? request?.headers) : [];
+    secrets.forEach((secret) => scope!.execution.secrets.add(secret));
     const watch = (response: Response): Response =>
-      watchRetrieval(
-        accountant.label,
-        method,
-        request?.url ?? (input as string | URL).toString(),
-        response,
-        signalOf(init, request),
-      );
+      watchRetrieval(accountant.label, method, url, response, signalOf(init, request));
     if (method !== 'POST') return watch(await (settings.send ?? fetch)(input, init));
-    const [attempt, scope] = [new Attempt(accountant, settings, input, init, request), scopes.getStore()];
+    const attempt = new Attempt(accountant, settings, input, init, request);
     try {
       return watch(
-        await (scope === undefined ? attempt.run() : interruptible(() => attempt.runRecorded(scope), stalled)),
+        await (scope === undefined ? attempt.run() : interruptible(() => attempt.runRecorded(scope, secrets), stalled)),
       );
     } catch (error) {
       if (!attempt.sent && init?.headers) unsent.add(init.headers);
@@ -106,7 +104,7 @@ class Attempt {
   sent = false;
   readonly #url: URL;
   readonly #path: string;
-  readonly #headers: Headers;
+  #headers: Headers;
   #signal: AbortSignal | undefined;
   #api: Api | undefined;
   /** The body, if it was read. That of another endpoint, such as an upload, is never buffered. */
@@ -126,15 +124,17 @@ class Attempt {
   }
 
   /** Like `run`, unless the history of a durable job has the response. */
-  async runRecorded(scope: Scope): Promise<Response> {
+  async runRecorded(scope: Scope, secrets: string[]): Promise<Response> {
     const content = await this.#readContent();
     const api = apiOf(this.#path, content);
     if (api === undefined || !isSet(objectAt(parse(content)))) return this.run();
-    const send = (signal: AbortSignal, onAdmitted: (ticket: Ticket) => void): Promise<Response> => {
-      [this.#signal, this.init] = [signal, { ...this.init, signal }];
+    const send: ModelRequest['send'] = (signal, onAdmitted, changes) => {
+      [this.#signal, this.init] = [signal, { ...this.init, ...changes, signal }];
+      if (changes) [this.#headers, this.#content] = [changes.headers, changes.body];
       return this.run(onAdmitted);
     };
-    return new RecordedCall(scope, { api, path: this.#path, content, signal: this.#signal, send }).run();
+    const [url, path, headers, signal] = [this.#url, this.#path, this.#headers, this.#signal];
+    return new RecordedCall(scope, { api, url, path, headers, secrets, content, signal, send }).run();
   }
 
   async #readContent(): Promise<string> {

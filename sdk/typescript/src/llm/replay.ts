@@ -8,40 +8,37 @@
 import { refusalOf } from '../codes.js';
 import { LeaseLostError, type RunstateError, StoppedError } from '../errors.js';
 import { parse } from '../json.js';
-import { hashArguments } from '../keys.js';
 import { endsAttempt } from '../operations/durable/flows.js';
 import { regions } from '../operations/durable/regions.js';
 import type { Body, RequestMatch } from '../operations/durable/rules.js';
-import { outsideHistory, type Scope } from '../operations/durable/scopes.js';
+import { evidenceOf, type NotedCall, outsideHistory, type Scope } from '../operations/durable/scopes.js';
 import { describe, type Description, rebuild } from '../operations/durable/thrown.js';
 import { RetryLater } from '../operations/queues/retry-later.js';
 import { now } from '../runtime/clock.js';
+import { redact } from '../runtime/log.js';
 import { LinkedController, onAbort } from '../runtime/signals.js';
 import { withBody } from './bodies.js';
 import { type Json, textAt } from './formats/fields.js';
-import { FORMATS } from './formats/index.js';
 import { type Reader, readerFor } from './readers.js';
+import { recordedHeaders, replayedHeaders } from './recorded-form.js';
 import { refuse } from './refusals.js';
+import { identify } from './request-identity.js';
+import { type Changes, withoutStaleThinking } from './thinking.js';
 import type { Ticket } from './ticket.js';
 import type { Api } from './usage.js';
 
-const KEPT_HEADERS = ['content-type', 'location', 'x-should-retry']; // those that decide what a client does next
-
 export interface ModelRequest {
   api: Api;
+  url: URL;
   path: string;
+  headers: Headers;
+  /** Its credentials, which no record may have. */
+  secrets: readonly string[];
   /** A JSON object. */
   content: string;
   signal: AbortSignal | undefined;
   /** Sends the request through the meter, and passes its ticket to `admitted`. */
-  send(signal: AbortSignal, admitted: (ticket: Ticket) => void): Promise<Response>;
-}
-
-/** Returns the hashes of a request and of its conversation, and its tools. Histories store them. */
-export function identify(api: Api, path: string, body: Json): [string, string, string[]] {
-  const { said, tools, structured } = FORMATS[api].converse(body);
-  const form = [Boolean(body.stream), tools.length > 0, structured];
-  return [hashArguments([path, body]), hashArguments([path, said, ...form]), tools];
+  send(signal: AbortSignal, admitted: (ticket: Ticket) => void, changes?: Changes): Promise<Response>;
 }
 
 /** One model call of a durable job. */
@@ -49,7 +46,7 @@ export class RecordedCall {
   readonly #scope: Scope;
   readonly #request: ModelRequest;
   readonly #match: RequestMatch;
-  readonly #model: string;
+  readonly #call: NotedCall;
   readonly #streams: boolean;
   readonly #chunks: Uint8Array[] = [];
   #ticket: Ticket | undefined;
@@ -59,8 +56,9 @@ export class RecordedCall {
     const body = parse(request.content) as Json;
     this.#scope = scope;
     this.#request = request;
-    this.#match = scope.replay.matchRequest(...identify(request.api, request.path, body));
-    this.#model = textAt(body, 'model');
+    const { request: hash, conversations, tools, parts } = identify(request.api, request.path, body);
+    this.#match = scope.replay.matchRequest(hash, conversations, tools);
+    this.#call = scope.noteCall({ kind: 'model', name: textAt(body, 'model'), parts, tools }, this.#match.record);
     this.#streams = Boolean(body.stream) || request.path.includes(':stream');
   }
 
@@ -75,14 +73,21 @@ export class RecordedCall {
     execution.hasGuessed ||= guessed;
     if (note) await scope.append({ kind: 'note' }, note);
     if (restart) throw scope.interrupt(new RetryLater(0));
-    if (record === undefined) return scope.live(() => this.#send());
-    await scope.play(record);
+    if (record === undefined) return scope.live(() => this.#send(), this.#call);
+    await scope.play(record, this.#call);
+    if (record.failed) scope.replay.noteFailed(this.#match);
     const { body } = record;
     if (body.status === undefined) return this.#withoutResponse(body);
-    const headers = { ...(body.headers as object), 'retry-after-ms': '1' }; // a client need not wait to replay its retry
+    const headers = replayedHeaders(
+      body.status,
+      body.headers as Record<string, string>,
+      scope.replay.isRepeated(record),
+    );
     const content = Buffer.from(body.content as string, 'latin1');
     const stream = body.error === undefined ? content : this.#stream(new Response(content).body!, () => body);
-    return new Response(content.length > 0 || body.error ? stream : null, { status: body.status, headers });
+    const head = { status: body.status, statusText: body.statusText as string, headers };
+    const response = new Response(content.length > 0 || body.error ? stream : null, head);
+    return Object.defineProperty(response, 'url', { value: this.#request.url.href }); // not recorded: it may have a key
   }
 
   #withoutResponse(body: Body): Response {
@@ -116,7 +121,7 @@ export class RecordedCall {
     this.#beganAt = now();
     let response: Response, refusal: RunstateError | undefined;
     try {
-      response = await outsideHistory(() => request.send(controller.signal, (ticket) => (this.#ticket = ticket)));
+      response = await this.#respond(controller.signal);
       refusal = refusalOf(response);
       const reader = readerFor(request.api, response.headers.get('content-type') ?? '', this.#streams, false);
       if (response.ok && response.body && (reader.streams || this.#streams))
@@ -128,8 +133,32 @@ export class RecordedCall {
     }
     release();
     if (refusal) return this.#withoutResponse(await this.#record({ refused: true }, { error: refusal }));
-    await this.#record(this.#bodyOf(response), undefined, !response.ok);
-    return withBody(response, response.body && Buffer.concat(this.#chunks));
+    const { content, headers } = await this.#record(this.#bodyOf(response), undefined, !response.ok);
+    return withBody(
+      response,
+      response.body && Buffer.from(content as string, 'latin1'),
+      headers as Record<string, string>,
+    );
+  }
+
+  /** Sends the request. Sends it once more if Claude rejects the thinking that an earlier attempt received. */
+  async #respond(signal: AbortSignal): Promise<Response> {
+    const [{ execution }, request] = [this.#scope, this.#request];
+    const send = (changes?: Changes): Promise<Response> =>
+      outsideHistory(() => request.send(signal, (ticket) => (this.#ticket = ticket), changes));
+    const response = await send();
+    if (request.api !== 'messages' || response.status !== 400 || !execution.store.isResumed) return response;
+    const changes = withoutStaleThinking(request, await response.clone().text());
+    if (changes === undefined) return response;
+    if (!execution.hasDroppedThinking) {
+      execution.job.space.session.warn(
+        `job ${execution.job.taskId} sends its requests again with drop_block, because Claude rejects thinking from ` +
+          'before its system prompt or its tools changed. To keep that thinking, read facts such as the date in a ' +
+          'step, and put edits behind `jobVersion()`.',
+      );
+    }
+    [execution.hasDroppedThinking, this.#ticket] = [true, undefined];
+    return send(changes);
   }
 
   /** Passes a stream on up to the event that finishes the reply, and the rest once it is recorded. */
@@ -161,26 +190,34 @@ export class RecordedCall {
     return withBody(
       response,
       this.#stream(new ReadableStream({ start }), () => recorded),
+      recordedHeaders(response.headers, this.#request.secrets),
     );
   }
 
-  #bodyOf({ status, headers }: Response): Body {
-    const kept = [...headers].filter(([name]) => KEPT_HEADERS.includes(name));
-    return { status, headers: Object.fromEntries(kept), content: Buffer.concat(this.#chunks).toString('latin1') };
+  #bodyOf({ ok, status, statusText, headers }: Response): Body {
+    const [{ secrets }, content] = [this.#request, Buffer.concat(this.#chunks).toString('latin1')];
+    return {
+      status,
+      statusText: redact(statusText, secrets) || undefined,
+      headers: recordedHeaders(headers, secrets),
+      content: ok ? content : redact(content, secrets), // a reply could contain a placeholder key as an ordinary word
+    };
   }
 
   async #record(known: Body, thrown?: { error: unknown }, failed = false): Promise<Body> {
-    const [scope, body] = [this.#scope, { ...this.#match.body, ...known }];
+    const [scope, body] = [this.#scope, { ...this.#match.body, ...evidenceOf(this.#call), ...known }];
     if (thrown !== undefined) {
       const [{ error }, { signal }, { interrupt, job }] = [thrown, this.#request, scope.execution];
       if (job.signal.aborted) throw scope.interrupt();
       if (endsAttempt(error) || error instanceof StoppedError || error instanceof LeaseLostError)
         throw scope.interrupt(error);
       if (interrupt !== undefined) throw scope.interrupt(); // which may have caused the error
-      Object.assign(body, { error: describe(error), aborted: signal?.aborted || undefined });
+      Object.assign(body, { error: describe(error, [], this.#request.secrets), aborted: signal?.aborted || undefined });
     }
-    const fields = { name: this.#model, durationMs: Math.round(now() - this.#beganAt), ...this.#ticket?.summary };
-    await scope.append({ kind: 'model', ...fields, failed: failed || thrown !== undefined || undefined }, body);
+    failed ||= thrown !== undefined;
+    if (failed) scope.replay.noteFailed(this.#match);
+    const fields = { name: this.#call.name, durationMs: Math.round(now() - this.#beganAt), ...this.#ticket?.summary };
+    await scope.append({ kind: 'model', ...fields, failed: failed || undefined }, body);
     return body;
   }
 }

@@ -34,6 +34,8 @@ export class JobContext {
   readonly space: Space;
   /** `undefined` for a plain message. */
   readonly taskId: string | undefined;
+  /** The ID that the handler sees. A durable job keeps that of an earlier generation. */
+  jobId: string | undefined;
   readonly taskKey: string | undefined;
   /** The ID of the job's first generation. Needs feature level 4. */
   readonly originId: string | undefined;
@@ -61,7 +63,7 @@ export class JobContext {
   ) {
     const { message, lease } = delivery;
     this.space = delivery.space;
-    this.taskId = message.taskId;
+    this.jobId = this.taskId = message.taskId;
     this.taskKey = message.taskKey;
     this.originId = message.originId;
     this.retriedAt = message.retriedAt;

@@ -6,6 +6,8 @@ import { wellFormed } from '../json.js';
 const ERROR_CHARACTERS = 2000;
 const TRACE_BYTES = 8000; // of a longer trace, the cluster would keep the end
 const TRACE_CAUSES = 4;
+const REDACTED = '[redacted]';
+const INVALID_HEADER = /(Headers\.\w+: \\*")[^]*?(\\*" is an invalid header value)/g; // also inside a JSON string
 
 /** Logs to stderr if `NODE_DEBUG=runstate` is set. */
 export const debug = debuglog('runstate');
@@ -23,13 +25,24 @@ function tryReading<T>(read: () => T): T | undefined {
   }
 }
 
+/**
+ * Removes secrets from a text, and any value that `Headers` quotes as invalid.
+ *
+ * A provider's client throws that for a key with a line break, before the meter can learn the key.
+ */
+export function redact(text: string, secrets: Iterable<string> = []): string {
+  return [...secrets]
+    .sort((a, b) => b.length - a.length)
+    .reduce((rest, secret) => rest.replaceAll(secret, REDACTED), text.replace(INVALID_HEADER, `$1${REDACTED}$2`));
+}
+
 /** Formats anything that was thrown as `Name: message`, fit for storing in the cluster. */
 export function describeError(error: unknown): string {
   const text =
     tryReading(() =>
       isError(error) ? `${error.name}: ${error.message}` : typeof error === 'string' ? error : inspect(error),
     ) ?? 'a value that cannot be printed was thrown';
-  return wellFormed(text.slice(0, ERROR_CHARACTERS)) || 'an empty string was thrown';
+  return wellFormed(redact(text).slice(0, ERROR_CHARACTERS)) || 'an empty string was thrown';
 }
 
 /** Formats anything that was thrown for a log, with its stack and cause. */

@@ -22,7 +22,10 @@ export interface RunContext {
   readonly attempt: number;
   /** The deduplication key under `once` or in a queue handler, and the idempotency key in a step of a durable job. */
   readonly key: string | undefined;
-  /** The ID of the job, in a queue handler and the functions that it calls. `queue.job(id)` gives its handle. */
+  /**
+   * The ID of the job, in a queue handler and the functions that it calls. `queue.job(id)` gives its handle. A durable
+   * job keeps it when it is retried, from feature level 5.
+   */
   readonly jobId: string | undefined;
   /** Throws `LeaseLostError` if the work has lost a lease. Unlike `signal`, this works in code that blocks. */
   readonly throwIfLost: () => void;

@@ -148,7 +148,7 @@ async function inContext(run: Run, call: Call, hold: Hold, work: () => Promise<u
       signal,
       attempt: hold.attempt ?? outer?.attempt ?? 1,
       key: hold.key ?? outer?.key,
-      jobId: job?.taskId,
+      jobId: job?.jobId,
       throwIfLost() {
         job?.throwIfLost();
         hold.lease?.throwIfLost();

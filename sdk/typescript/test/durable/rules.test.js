@@ -2,7 +2,9 @@
 
 import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
-import { identify } from '../../dist/llm/replay.js';
+import { replayedHeaders } from '../../dist/llm/recorded-form.js';
+import { identify } from '../../dist/llm/request-identity.js';
+import { withoutStaleThinking } from '../../dist/llm/thinking.js';
 import { History, Replay } from '../../dist/operations/durable/rules.js';
 import { decode } from '../../dist/operations/durable/store.js';
 import { cases } from '../support/fixtures.js';
@@ -16,10 +18,12 @@ function load(given) {
 }
 
 /** Runs a line of a script, and returns everything that it can state. */
-function observe(replay, records, line) {
+function observe(replay, records, line, matches) {
   if ('request' in line) {
-    const { record, guessed, note, restart } = replay.matchRequest(...line.request);
-    const flags = Object.entries({ guessed, note: note?.ambiguous, restart }).filter(([, value]) => value);
+    const [request, conversation, tools, ...second] = line.request;
+    matches.push(replay.matchRequest(request, [conversation, ...second], tools));
+    const { record, guessed, note, restart } = matches.at(-1);
+    const flags = Object.entries({ guessed, note, restart }).filter(([, value]) => value);
     return { request: line.request, record: number(record), ...Object.fromEntries(flags) };
   }
   if ('call' in line) {
@@ -40,11 +44,13 @@ describe('at a replay', () => {
   for (const { name, records: given, script } of cases('durable', 'replays')) {
     it(name, () => {
       const { history, records } = load(given);
+      const matches = [];
       let replay = new Replay(history, 0);
       for (const line of script) {
         if ('scope' in line) replay = new Replay(history, line.scope);
         else if ('returned' in line) replay.noteReturned(records[line.returned - 1]);
-        else assert.deepEqual(observe(replay, records, line), line);
+        else if ('failed' in line) replay.noteFailed(matches.at(-1));
+        else assert.deepEqual(observe(replay, records, line, matches), line);
       }
     });
   }
@@ -58,8 +64,41 @@ describe('a failure discards', () => {
 
 it('the hashes of a request never change', () => {
   for (const { api, path, body, identity } of cases('durable', 'requests')) {
-    assert.deepEqual(identify(api, path, body), identity);
+    const { request, conversations, tools } = identify(api, path, body);
+    assert.deepEqual([request, conversations[0], tools, conversations[1]], identity);
   }
+});
+
+it('the second hash of a conversation survives only harmless changes', () => {
+  for (const { name, api, before, after, same } of cases('durable', 'changes')) {
+    const [first, second] = [before, after].map((request) => identify(api, ...request).conversations[1]);
+    assert.equal(first === second, same, name);
+  }
+});
+
+it('a job has the version of its newest call, unless it tries another', () => {
+  for (const { name, records, task, worker, own, runs } of cases('durable', 'versions')) {
+    assert.deepEqual(load(records).history.versions(task, worker), { own, runs }, name);
+  }
+});
+
+it('a replay shortens only a delay that clients wait out', () => {
+  for (const { status, headers, retryAfterMs } of cases('durable', 'delays')) {
+    const added = retryAfterMs && { 'retry-after-ms': retryAfterMs };
+    assert.deepEqual(replayedHeaders(status, headers), { ...headers, ...added });
+  }
+});
+
+it('drop_block is added only where it applies', () => {
+  const change = (thinking, headers, rejection = 'The block is bound to a different conversation.') => {
+    const [url, content] = [new URL('http://provider.test/v1/messages'), JSON.stringify({ model: 'm', thinking })];
+    return withoutStaleThinking({ url, headers: new Headers(headers), content }, rejection);
+  };
+  for (const { before, after } of cases('durable', 'thinking')) {
+    assert.deepEqual(JSON.parse(change(before ?? undefined)?.body ?? 'null'), after && { model: 'm', thinking: after });
+  }
+  assert.equal(change(undefined, { authorization: 'AWS4-HMAC-SHA256 Credential=none' }), undefined);
+  assert.equal(change(undefined, {}, 'max_tokens is too large'), undefined);
 });
 
 it('reads a stored body, unless its end is missing', () => {

@@ -102,7 +102,7 @@ describe('a step', () => {
         (fn) => step(fn, { name: 's' }),
       ];
       const [inner, outer] = order === 'around' ? wrappers : wrappers.reverse();
-      assert.match(await scene.runTwice(outer(inner(() => context().key))), /\/1$/);
+      assert.match(await scene.runTwice(outer(inner(() => context().key))), /\/1-[0-9a-f]{8}$/);
       assert.equal(await spent(scene), 0.25);
     });
   }

@@ -23,7 +23,11 @@ function describe(body: Json): Shape {
   return {
     outputLimit: countAt(body, 'max_tokens') || undefined,
     media,
-    opaque: stored || hasAny(body, STORED_CONTEXT) || kinds.some((kind) => kind !== '' && kind !== 'custom'),
+    opaque:
+      stored ||
+      hasAny(body, STORED_CONTEXT) ||
+      textAt(body, 'thread', 'previous_message_id') !== '' ||
+      kinds.some((kind) => kind !== '' && kind !== 'custom'),
     instructed: [body.tools, body.output_config, body.output_format].some(isSet),
     variant: priceVariant(body),
     tools: kinds.flatMap(feesOf),

@@ -1,7 +1,7 @@
 /** Runs a durable job's handler, one of its steps, or one of its waits. */
 
 import { DELAY_MS_MAX } from '../../durations.js';
-import { LeaseLostError, NonRetryableError } from '../../errors.js';
+import { DivergedError, LeaseLostError, NonRetryableError } from '../../errors.js';
 import { NotJson, parse } from '../../json.js';
 import { hashArguments } from '../../keys.js';
 import { sleep, startTimer } from '../../runtime/clock.js';
@@ -10,9 +10,11 @@ import { describeError } from '../../runtime/log.js';
 import { onAbort } from '../../runtime/signals.js';
 import { classify } from '../failures.js';
 import { RetryLater } from '../queues/retry-later.js';
+import type { Made } from './divergence.js';
+import { nextTrial } from './identity.js';
 import { Region, regions } from './regions.js';
 import { type CallMatch, HANDLER, type HistoryRecord } from './rules.js';
-import { type Execution, Scope } from './scopes.js';
+import { evidenceOf, type Execution, type NotedCall, Scope } from './scopes.js';
 import { describe, type Description, listedErrors, rebuild, toJson } from './thrown.js';
 
 const ENDED = 'the attempt has ended, and the next one resumes from the history';
@@ -38,8 +40,10 @@ export async function runHandler(execution: Execution, handler: () => Promise<un
   if (succeeded) return outcome.value;
   job.signal.throwIfAborted();
   if (execution.interrupt !== undefined) {
+    const trial = execution.interrupt instanceof DivergedError && nextTrial(execution);
+    const isNoted = trial && (await store.append({ kind: 'note' }, trial).catch(() => {}));
     job.interrupt(new LeaseLostError(ENDED), ENDED);
-    throw execution.interrupt as Error;
+    throw isNoted ? new RetryLater(0) : (execution.interrupt as Error);
   }
   const error: unknown = (outcome as PromiseRejectedResult).reason;
   await noteFailure(scope, error);
@@ -82,6 +86,8 @@ export interface Step {
   name: string;
   /** Says which calls are alike. */
   identity: string;
+  /** Returns the arguments that identify it, by name. */
+  parts?: Made['parts'];
   /** Does the work, given its idempotency key. */
   run(key: string): Promise<unknown>;
   /** The program's error classes that are rebuilt. */
@@ -94,8 +100,11 @@ export interface Step {
 
 /** Returns a step's result, or throws its error: the recorded one, or else after running it. */
 export async function runStep(scope: Scope, step: Step): Promise<unknown> {
-  const { number, failed, body } = await replayOr(scope, ['step', step.identity], async ({ key, start }) => {
-    start ??= await scope.append({ kind: 'step', name: step.name }, { key });
+  const made = { kind: 'step', name: step.name, parts: step.parts } as const;
+  const { number, failed, body } = await replayOr(scope, made, step.identity, async ({ key, start }, call) => {
+    // After a restore from a backup, another call can get the same number.
+    const suffix = `-${hashArguments([scope.key, key]).slice(0, 8)}`;
+    start ??= await scope.append({ kind: 'step', name: step.name }, { key, ...evidenceOf(call), suffix });
     return tryStep(scope, step, start, 1);
   });
   if (!failed) {
@@ -110,19 +119,21 @@ export async function runStep(scope: Scope, step: Step): Promise<unknown> {
 /** Replays what the history has of a step or a wait. If that is no outcome, `finish` records one. */
 async function replayOr(
   scope: Scope,
-  identity: string[],
-  finish: (match: CallMatch) => Promise<HistoryRecord>,
+  made: Made,
+  identity: string,
+  finish: (match: CallMatch, call: NotedCall) => Promise<HistoryRecord>,
 ): Promise<HistoryRecord> {
-  const match = scope.replay.matchCall(hashArguments(identity));
-  if (match.start) await scope.play(match.start);
-  if (match.outcome) await scope.play(match.outcome);
-  return match.outcome ?? scope.live(() => finish(match), { afterResponses: true });
+  const match = scope.replay.matchCall(hashArguments([made.kind, identity]));
+  const call = scope.noteCall(made, match.start);
+  if (match.start) await scope.play(match.start, call);
+  if (match.outcome) await scope.play(match.outcome, call);
+  return match.outcome ?? scope.live(() => finish(match, call), call, { afterResponses: true });
 }
 
 async function tryStep(scope: Scope, step: Step, start: HistoryRecord, tries: number): Promise<HistoryRecord> {
   const { execution } = scope;
-  const [inner, region] = [new Scope(execution, start.number), regions.getStore()!.child()];
-  const key = `${execution.store.id}/${start.number}`;
+  const key = `${execution.store.id}/${start.number}${start.body.suffix ?? ''}`;
+  const [inner, region] = [new Scope(execution, start.number, key), regions.getStore()!.child()];
   const fields = { kind: 'outcome', name: step.name, ends: start.number } as const;
   const [outcome] = await Promise.allSettled([regions.run(region, () => inner.run(() => step.run(key)))]);
   if (region.isCut || execution.job.signal.aborted) throw scope.interrupt();
@@ -132,7 +143,9 @@ async function tryStep(scope: Scope, step: Step, start: HistoryRecord, tries: nu
   if (execution.interrupt !== undefined) throw scope.interrupt(); // which may have caused the error
   const ms = step.retryDelayMs?.(error, tries);
   if (ms === undefined) {
-    const body = { error: describe(error, step.errors), listed: execution.settings.isListed(error) || undefined };
+    // The rebuilt error may lack the class that makes it final.
+    const isFinal = classify(error, { listed: (each) => execution.settings.isListed(each) }).job === 'fail';
+    const body = { error: describe(error, step.errors, execution.secrets), listed: isFinal || undefined };
     return scope.append({ ...fields, failed: true }, body);
   }
   await region.drain();
@@ -156,13 +169,13 @@ function resultBody(scope: Scope, { name }: Step, value: unknown): HistoryRecord
 /** Returns the data of a topic's next message, or `null` after `ms`. Until then, the attempt ends. */
 export async function runWait(scope: Scope, topic: string, ms: number): Promise<unknown> {
   const { store } = scope.execution;
-  const receipt = await replayOr(scope, ['wait', topic], async ({ key, start }) => {
+  const receipt = await replayOr(scope, { kind: 'wait', name: topic }, topic, async ({ key, start }, call) => {
     const now = await store.poll(topic).catch((error: unknown) => Promise.reject(scope.interrupt(error)));
     let seconds = ms / 1000;
     if (start === undefined) {
       const until = ms === Infinity ? null : now - CLOCK_ERROR_SECONDS + seconds;
       const shown = until === null ? undefined : new Date(1000 * until).toISOString();
-      start = await scope.append({ kind: 'wait', name: topic, until: shown }, { key, until });
+      start = await scope.append({ kind: 'wait', name: topic, until: shown }, { key, ...evidenceOf(call), until });
     } else {
       seconds = ((start.body.until as number | null) ?? Infinity) - now;
     }

@@ -7,19 +7,38 @@
  */
 
 export const HANDLER = 0;
+// The fields of a conversation's hashes, and of their notes. A new hash gets new fields, so that older SDKs keep theirs.
+const CONVERSATIONS = [
+  ['conversation', 'ambiguous'],
+  ['conversation2', 'ambiguous2'],
+] as const;
 const BAD_REQUEST: unknown[] = [400, 413, 422]; // an earlier reply may be the cause, so these are no outage
 
 /** What only workers read of a record. */
 export interface Body {
   /** Identifies a start or a model call. */
   key?: string;
+  /** The ID that the handler saw when it made the call. */
+  job?: string;
+  /** The version of a call, unless that is 1, or the one that a note tries. */
+  version?: number;
+  /** The hashes of a call's parts. */
+  parts?: Record<string, string>;
+  /** The turn of which it was the only call. */
+  follows?: number | undefined;
+  /** The end of a step's idempotency key. */
+  suffix?: string;
   conversation?: string;
+  conversation2?: string;
   /** The tools that a model call offered. */
   tools?: readonly string[];
   /** The status of its response, if there was one. */
   status?: number;
   /** In a note, a conversation that different requests share. */
   ambiguous?: string;
+  ambiguous2?: string;
+  /** In a note, the job whose ending it has. */
+  child?: string;
   [field: string]: unknown;
 }
 
@@ -37,6 +56,8 @@ export interface HistoryRecord {
   receives?: number;
   /** The number of further records that its body takes in the cluster. */
   parts: number;
+  /** The generation of the job that appended it, if it was read from the cluster. */
+  generation?: number;
 }
 
 export function isStart({ kind }: { kind: string }): boolean {
@@ -67,6 +88,29 @@ export class History {
 
   outcomeOf(start: HistoryRecord): HistoryRecord | undefined {
     return this.#outcomes.get(start.number);
+  }
+
+  /** Returns the newest start or model call of any scope. */
+  newestCall(): HistoryRecord | undefined {
+    return this.#newestWith('key');
+  }
+
+  #newestWith(field: string): HistoryRecord | undefined {
+    const records = [...this.#scopes.values()].flatMap((scope) => [...scope].filter(({ body }) => field in body));
+    return records.sort((a, b) => a.number - b.number).at(-1);
+  }
+
+  /** Returns the note of the version that this generation tries. A new call confirms it, and a retry drops it. */
+  trial(taskId: string): HistoryRecord | undefined {
+    const [note, call] = [this.#newestWith('triedBy'), this.newestCall()];
+    return note && call && note.number > call.number && note.body.triedBy === taskId ? note : undefined;
+  }
+
+  /** Returns the job's own version, and the one to run. Until it has recorded a call, both are `current`. */
+  versions(taskId: string, current: number): { own: number; runs: number } {
+    const call = this.newestCall();
+    const own = call ? (call.body.version ?? 1) : current;
+    return { own, runs: this.trial(taskId)?.body.version ?? own };
   }
 
   /** Returns the responses and errors after the last start of a scope. No step has acted on them. */
@@ -137,11 +181,13 @@ export class Replay {
     this.#scope = scope;
     this.#tail = new Set(history.tail(scope));
     for (const record of history.recordsIn(scope)) {
-      const { key, conversation, ambiguous } = record.body;
-      if (record.kind !== 'note') this.#due.add(record);
-      if (key !== undefined) this.#byKey.set(key, record);
-      if (conversation !== undefined) this.#byConversation.set(conversation, record);
-      if (ambiguous !== undefined) this.#ambiguous.add(ambiguous);
+      const { kind, body } = record;
+      if (kind !== 'note') this.#due.add(record);
+      if (body.key !== undefined) this.#byKey.set(body.key, record);
+      for (const [field, noteField] of CONVERSATIONS) {
+        if (body[field] !== undefined) this.#byConversation.set(body[field], record);
+        if (body[noteField] !== undefined) this.#ambiguous.add(body[noteField]);
+      }
     }
   }
 
@@ -164,26 +210,58 @@ export class Replay {
     return { key, start, outcome: start && this.#history.outcomeOf(start) };
   }
 
-  /** Returns the match of a request that starts now. The first two arguments are hashes. */
-  matchRequest(request: string, conversation: string, tools: readonly string[]): RequestMatch {
-    const body = { key: this.#count(request), conversation: this.#count(conversation), tools };
-    const first = this.#firstRequests.get(conversation) ?? request;
-    this.#firstRequests.set(conversation, first);
-    const note = first !== request && !this.#ambiguous.has(conversation) ? { ambiguous: conversation } : undefined;
-    if (note) this.#ambiguous.add(conversation);
-    const exact = this.#take(body.key);
-    const similar =
-      exact || this.#ambiguous.has(conversation) ? undefined : this.#byConversation.get(body.conversation);
-    const guessed = similar !== undefined && this.#mayGuess(similar, tools);
-    if (guessed) this.#guessed.add(conversation);
-    const record = guessed ? this.#take(similar.body.key!) : exact;
-    return { body, record, guessed, note, restart: note !== undefined && this.#guessed.has(conversation) };
+  /** Returns the match of a request that starts now, given its hash and those of its conversation. */
+  matchRequest(request: string, conversations: readonly string[], tools: readonly string[]): RequestMatch {
+    const body: Body = { key: this.#count(request), tools };
+    const match: RequestMatch = {
+      body,
+      record: this.#take(body.key!),
+      guessed: false,
+      note: undefined,
+      restart: false,
+    };
+    for (const [at, conversation] of conversations.entries()) {
+      const [field, noteField] = CONVERSATIONS[at]!;
+      body[field] = this.#count(conversation);
+      const first = this.#firstRequests.get(conversation) ?? request;
+      this.#firstRequests.set(conversation, first);
+      if (first !== request && !this.#ambiguous.has(conversation)) {
+        this.#ambiguous.add(conversation);
+        match.note = { ...match.note, [noteField]: conversation };
+        match.restart ||= this.#guessed.has(conversation);
+      }
+      const similar = this.#ambiguous.has(conversation) ? undefined : this.#byConversation.get(body[field]);
+      if (match.record === undefined && similar !== undefined && this.#mayGuess(similar, tools)) {
+        [match.record, match.guessed] = [this.#take(similar.body.key!), true];
+        this.#guessed.add(conversation);
+      }
+    }
+    return match;
   }
 
-  /** In the tail, no later start would reveal a wrong guess. Only the tools are evidence there. */
+  /** Returns whether a later record that no call has matched yet has the same request. */
+  isRepeated({ body }: HistoryRecord): boolean {
+    const [request, occurrence] = body.key!.split('#');
+    return this.#byKey.has(`${request}#${Number(occurrence) + 1}`);
+  }
+
+  /** Lets the conversation's next request differ, because it is a retry or a fallback, not another caller. */
+  noteFailed({ body }: RequestMatch): void {
+    for (const [field] of CONVERSATIONS) this.#firstRequests.delete(body[field]?.split('#')[0] ?? '');
+  }
+
+  /**
+   * In the tail, no later start would reveal a wrong guess. Only the tools are evidence there.
+   *
+   * Elsewhere one tool must remain, or an agent would get the reply of the one that it has replaced.
+   */
   #mayGuess(record: HistoryRecord, tools: readonly string[]): boolean {
-    const [offered, isFree] = [record.body.tools!, this.#byKey.get(record.body.key!) === record];
-    return isFree && offered.every((tool) => tools.includes(tool)) && (offered.length > 0 || !this.#tail.has(record));
+    const [{ key, tools: offered = [], content = '' }, isInTail] = [record.body, this.#tail.has(record)];
+    if (this.#byKey.get(key!) !== record) return false;
+    const remaining = offered.filter((tool) => tools.includes(tool)).length;
+    if (remaining === offered.length) return remaining > 0 || !isInTail;
+    const isSigned = (content as string).includes('"signature"'); // Claude's thinking is valid only with its tools
+    return remaining > 0 && !isInTail && !isSigned;
   }
 
   /** The record that must be returned next. Live calls, and the scope's return, wait until there is none. */
@@ -208,8 +286,9 @@ export class Replay {
     return this.#history.tail(this.#scope).filter(({ number }) => number >= awaited.number);
   }
 
-  /** Returns the first start after the awaited record. */
-  nextStart(): HistoryRecord | undefined {
-    return [...this.#due].slice(1).find(isStart);
+  /** Returns the first start that has yet to be returned after a number, by default that of the awaited record. */
+  nextStart(after = this.awaited?.number ?? 0): HistoryRecord | undefined {
+    for (const record of this.#due) if (record.number > after && isStart(record)) return record;
+    return undefined;
   }
 }

@@ -7,9 +7,12 @@ import { now, sleep } from '../../runtime/clock.js';
 import { LinkedController, withController } from '../../runtime/signals.js';
 import type { JobContext } from '../job-context.js';
 import { RetryLater } from '../queues/retry-later.js';
+import { describe, digest, explain, type Made, resembles, type Unmatched } from './divergence.js';
 import { type Interrupted, regions } from './regions.js';
-import { type Body, type HistoryRecord, Replay } from './rules.js';
+import { type Body, type HistoryRecord, isStart, Replay } from './rules.js';
 import { type Fields, Store } from './store.js';
+
+const CERTAIN_STALL_MS = 1000; // replaces `stallMs` if the awaited call has evidently changed
 
 export const scopes = callStorage<Scope>();
 
@@ -21,10 +24,29 @@ export function outsideHistory<T>(task: () => T): T {
 export interface ExecutionSettings {
   /** How long a replay may be stuck. */
   stallMs: number;
+  /** The version of the worker's code. */
+  version: number;
   /** Returns whether the worker is shutting down. */
   isStopping(): boolean;
   /** Returns whether the queue's `nonRetryable` matches an error. */
   isListed(error: unknown): boolean;
+}
+
+/** Begins when a scope starts or returns a record, whose number it has, and ends at the next `setImmediate`. */
+interface Turn {
+  number: number;
+  calls: number;
+}
+
+/** A call in a scope. Only one without a record has `digests`. */
+export interface NotedCall extends Made {
+  turn: Turn | undefined;
+  digests?: Record<string, string>;
+}
+
+/** Returns the fields with which the record of a call, written now, can explain a divergence. */
+export function evidenceOf({ digests = {}, turn }: NotedCall): Body {
+  return { parts: digests, follows: turn?.calls === 1 ? turn.number : undefined };
 }
 
 /** What all scopes of an attempt share. */
@@ -36,6 +58,12 @@ export class Execution {
   interrupt: unknown;
   /** Whether a request has been matched by its conversation. */
   hasGuessed = false;
+  /** Whether the handler has called `jobVersion`. */
+  hasReadVersion = false;
+  /** Whether a request has been sent again without its stale thinking. */
+  hasDroppedThinking = false;
+  /** The credentials of its model requests. A client may add them to an error, which a step then records. */
+  readonly secrets = new Set<string>();
   /** When a record was last returned. */
   progressAt = now();
 
@@ -62,70 +90,108 @@ export class Scope {
   readonly responses = new Set<Promise<unknown>>();
   /** Wakes its calls: by the record that each waits to return, or `undefined` for live ones. */
   readonly #waiting = new Map<HistoryRecord | undefined, LinkedController>();
+  /** Its calls that had no record although records were left. */
+  readonly #unmatched: Unmatched[] = [];
+  #turn: Turn | undefined;
 
+  /** @param key The idempotency key of a step. */
   constructor(
     readonly execution: Execution,
     readonly number: number,
+    readonly key = '',
   ) {
     this.replay = new Replay(execution.store.history, number);
   }
 
   /** Runs the scope's own function in the current region. It returns only after all its records have been replayed. */
   async run<T>(fn: () => Promise<T>): Promise<T> {
+    this.#beginTurn(0);
     const value = await regions.getStore()!.waitFor(scopes.run(this, fn));
     await this.#waitForTurn(undefined);
     return value;
   }
 
+  #beginTurn(number: number): void {
+    const turn = (this.#turn = { number, calls: 0 });
+    void setImmediate().then(() => this.#turn === turn && (this.#turn = undefined));
+  }
+
+  /** Notes a call that is made now, and the record that it matches. */
+  noteCall(made: Made, record: HistoryRecord | undefined): NotedCall {
+    const turn = this.#turn;
+    if (turn) turn.calls++;
+    if (record) return { ...made, turn };
+    const call = { ...made, turn, digests: digest(made) };
+    if (this.replay.awaited) this.#unmatched.push(call);
+    return call;
+  }
+
   /** Waits until a record may be returned. */
-  async play(record: HistoryRecord): Promise<void> {
-    await this.#waitForTurn(record);
+  async play(record: HistoryRecord, call: NotedCall): Promise<void> {
+    await this.#waitForTurn(record, call);
     await setImmediate(); // the caller of the previous record makes its next call first
     this.execution.progressAt = now();
     this.replay.noteReturned(record);
+    if (!isStart(record)) this.#beginTurn(record.number);
     const { awaited } = this.replay;
     this.#waiting.get(awaited)?.abort();
     this.#waiting.delete(awaited);
   }
 
   /** Waits until the earlier records of the scope have been returned. Without a record, that is all of them. */
-  async #waitForTurn(record: HistoryRecord | undefined): Promise<void> {
+  async #waitForTurn(record: HistoryRecord | undefined, call?: NotedCall): Promise<void> {
     const [{ execution }, since] = [this, now()];
     while (!this.replay.isNext(record)) {
       if (execution.closed.signal.aborted) throw this.interrupt();
-      const ms = Math.max(since, execution.progressAt) + execution.settings.stallMs - now();
-      if (ms <= 0) throw this.interrupt(this.#endStuckReplay());
+      const isCertain = this.#replacesAwaited(call);
+      const stallMs = Math.min(execution.settings.stallMs, isCertain ? CERTAIN_STALL_MS : Infinity);
+      const ms = Math.max(since, execution.progressAt) + stallMs - now();
+      if (ms <= 0) throw this.interrupt(this.#endStuckReplay(call, isCertain));
       const turn = this.#waiting.get(record) ?? new LinkedController();
       this.#waiting.set(record, turn);
       await withController([turn.signal, execution.closed.signal], ({ signal }) => sleep(ms, signal).catch(() => {}));
     }
   }
 
-  #endStuckReplay(): Error {
+  /**
+   * Returns whether a new call has taken the place of the awaited one, which was the only call of the same turn.
+   *
+   * The turn alone is no proof, because one branch may be slower than the first time and another faster. So the two calls
+   * must be alike, and the job must have ended with a wait, which unlike a crash lets the running calls be recorded.
+   */
+  #replacesAwaited(call: NotedCall | undefined): boolean {
+    const awaited = this.replay.awaited!;
+    if (!call?.digests || !call.turn || call.turn.number !== awaited.body.follows) return false;
+    return resembles(call, awaited) && this.execution.store.history.newestCall()?.kind === 'wait';
+  }
+
+  #endStuckReplay(call: NotedCall | undefined, isCertain: boolean): Error {
     const [{ store, job, settings }, tail] = [this.execution, this.replay.toDiscardIfStuck()];
+    const [awaited, then] = [this.replay.awaited!, this.replay.nextStart()];
+    const cause = explain(awaited, this.#unmatched, call);
     store.discard(tail);
     if (tail[0] !== undefined) {
       job.space.session.warn(
         `job ${job.taskId} restarts and pays again from ${describe(tail[0])} on, because its handler did not repeat ` +
-          'that call. Its prompt or its code has changed.',
+          `that call. ${cause}`,
       );
       return new RetryLater(0);
     }
-    const [awaited, then] = [this.replay.awaited!, this.replay.nextStart()];
+    const within = isCertain ? '' : ` within ${settings.stallMs / 1000} s`;
     const after = then ? `, and ${describe(then)} comes after it` : '';
     return new DivergedError(
-      `the handler did not repeat ${describe(awaited)} within ${settings.stallMs / 1000} s${after}. Its code or its ` +
-        'prompt has changed, or it depends on a value that no step returned, such as the time. Restore that and retry ' +
-        'the job. To repeat all work from there instead, including side effects and approvals, run ' +
-        `\`runstate retry ${job.taskId} --from-step ${awaited.ends ?? awaited.number}\`. If the handler is only slow, ` +
-        'raise replayTimeout.',
+      `the handler did not repeat ${describe(awaited)}${within}${after}. ${cause} If its code has changed, raise the ` +
+        `queue's version, keep the old code for \`jobVersion() <= ${store.version}\`, and retry the job. Otherwise it ` +
+        'may depend on a value that no step returned, such as the time. To repeat all work from there, including side ' +
+        `effects and approvals, run \`runstate retry ${job.taskId} --from-step ${awaited.ends ?? awaited.number}\`.` +
+        (isCertain ? '' : ' If it is only slow, raise replayTimeout.'),
     );
   }
 
   /** Runs new work once that may start. With `afterResponses`, the decision to start it is recorded first. */
-  async live<T>(work: () => Promise<T>, { afterResponses = false } = {}): Promise<T> {
+  async live<T>(work: () => Promise<T>, call?: NotedCall, { afterResponses = false } = {}): Promise<T> {
     const { closed, settings, store } = this.execution;
-    await this.#waitForTurn(undefined);
+    await this.#waitForTurn(undefined, call);
     if (afterResponses) await Promise.allSettled(this.responses);
     if (this.execution.job.delivery.lease.isLost || closed.signal.aborted) throw this.interrupt();
     if (settings.isStopping()) throw this.interrupt(new RetryLater(0));
@@ -138,12 +204,14 @@ export class Scope {
   }
 
   /** Records something in the scope. */
-  append(fields: Fields, body: Body): Promise<HistoryRecord> {
-    return this.execution.store
-      .append({ ...fields, parent: this.number || undefined }, body)
-      .catch((error: unknown) => {
-        throw this.interrupt(error);
-      });
+  async append(fields: Fields, body: Body): Promise<HistoryRecord> {
+    try {
+      const record = await this.execution.store.append({ ...fields, parent: this.number || undefined }, body);
+      if (record.kind === 'model' || record.kind === 'outcome') this.#beginTurn(record.number);
+      return record;
+    } catch (error) {
+      throw this.interrupt(error);
+    }
   }
 
   /** Discards what a failure of the scope makes doubtful, and returns whether there was anything. */
@@ -160,8 +228,4 @@ export class Scope {
     if (cause !== undefined) this.execution.stop(cause);
     return regions.getStore()!.cut();
   }
-}
-
-function describe({ kind, name = '', number }: HistoryRecord): string {
-  return `${kind === 'model' ? 'the call of model' : kind === 'wait' ? 'the wait for' : 'step'} '${name}' (record ${number})`;
 }

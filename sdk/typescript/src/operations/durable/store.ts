@@ -8,15 +8,18 @@
 import { deflateSync, inflateSync } from 'node:zlib';
 import { isTransient } from '../../codes.js';
 import { InternalError, isRunstateError, LeaseLostError, NonRetryableError } from '../../errors.js';
-import { wellFormed } from '../../json.js';
+import { parse, wellFormed } from '../../json.js';
 import { backoff, retry } from '../../runtime/retry.js';
 import { drained } from '../../runtime/turns.js';
 import type { Space } from '../../session/space.js';
 import type { RequestParts, Wire } from '../../transport/routes.js';
 import type { LeasedMessage } from '../queues/deliveries.js';
 import { type Body, History, type HistoryRecord, isStart } from './rules.js';
+import { toJson } from './thrown.js';
 
-export const FORMAT = 1;
+/** The newest format that this SDK reads. */
+export const FORMAT = 2;
+const FORMAT_2_FIELDS = ['suffix', 'version']; // which a worker of format 1 would ignore, and go wrong
 // These six are the cluster's limits.
 const RECORDS_MAX = 10_000;
 const BYTES_MAX = 16 << 20;
@@ -61,8 +64,18 @@ export class Store {
   readonly history = new History();
   /** The numbers of the records that were appended before an import. */
   readonly imported = new Set<number>();
-  /** Whether this attempt has added a record. */
+  /** The notes on other jobs, by their IDs. */
+  readonly children = new Map<string, HistoryRecord[]>();
+  /** Those from before an import, whose IDs may now belong to unrelated jobs. */
+  readonly importedChildren = new Map<string, HistoryRecord[]>();
+  /** Whether an earlier attempt has left records. */
+  isResumed = false;
+  /** Whether this attempt has added a record other than a note. */
   hasAppended = false;
+  /** The version under which the job runs. */
+  version = 1;
+  /** The ID that its handler sees. */
+  jobId = '';
   /** Resolves when all writes so far have ended. */
   flushed: Promise<unknown> = Promise.resolve();
   readonly #delivery: LeasedMessage;
@@ -71,6 +84,7 @@ export class Store {
   /** The numbers of pending messages, by topic. */
   readonly #pending = new Map<string, number[]>();
   readonly #writes: Write[] = [];
+  #format = 1;
   #lastRecord = 0;
   #lastMessage = 0;
   #count = 0;
@@ -85,6 +99,7 @@ export class Store {
   async load(): Promise<void> {
     const pages = await this.#read({});
     ({ historyId: this.id, lastRecord: this.#lastRecord, recordCount: this.#count, bytes: this.#bytes } = pages[0]!);
+    this.isResumed = this.#count > 0;
     const heads: { row: Wire<'StepView'>; parts: string[] }[] = [];
     for (const row of pages.flatMap(({ records }) => records).filter(({ discarded }) => !discarded)) {
       const last = heads.at(-1);
@@ -96,8 +111,14 @@ export class Store {
       const body = decode(parts.join(''));
       // Without a body, its worker died between two parts.
       if (body === undefined) this.#discard(parts.map((_, at) => row.number + at));
-      else this.history.add(recordOf(row, body, parts.length - 1));
+      else this.#add({ ...recordOf(row, body, parts.length - 1), generation: row.generation });
     }
+  }
+
+  #add(record: HistoryRecord): void {
+    const [{ child }, notes] = [record.body, this.imported.has(record.number) ? this.importedChildren : this.children];
+    this.history.add(record);
+    if (child !== undefined) notes.set(child, [...(notes.get(child) ?? []), record]);
   }
 
   /** Reads new messages, unless the topic has one. Returns the cluster's time, in seconds since the epoch. */
@@ -111,7 +132,7 @@ export class Store {
   async #read(after: Query): Promise<Wire<'Steps'>[]> {
     const { space, message, lease } = this.#delivery;
     const query = { ...after, bodies: true, token: lease.proof.token };
-    const pages = await this.#retry(() => readPages(space, message.taskId!, query));
+    const pages = await this.retry(() => readPages(space, message.taskId!, query));
     for (const { number, topic, state, data } of pages.flatMap(({ messages }) => messages)) {
       if (number <= this.#lastMessage) continue; // two waits may have read at once
       this.#messages.set((this.#lastMessage = number), data);
@@ -136,8 +157,15 @@ export class Store {
     throw fullError(`it has ${this.#count} records of ${this.#bytes} bytes, and needs ${characters} more`);
   }
 
+  /** Whether the rest of the history is reserved for the records that a job cannot do without. */
+  get isHalfFull(): boolean {
+    return 2 * this.#count > RECORDS_MAX || 2 * this.#bytes > BYTES_MAX;
+  }
+
   /** Adds a record now, and resolves with it once it is written. */
   async append(fields: Fields, body: Body): Promise<HistoryRecord> {
+    // Any call can be discarded, so each has these.
+    if ('key' in body) body = { ...body, job: this.jobId, ...(this.version > 1 && { version: this.version }) };
     const [text, number] = [encode(body), this.#lastRecord + 1];
     const [first, ...rest] = text.match(new RegExp(`.{1,${PART_CHARACTERS}}`, 'g'))!;
     this.requireRoom(1 + rest.length, text.length);
@@ -145,8 +173,9 @@ export class Store {
     const head = { ...fields, name, number, body: first };
     const parts = rest.map((body, at) => ({ number: number + 1 + at, kind: 'part' as const, body }));
     const record = recordOf(head, body, parts.length);
-    this.history.add(record);
-    this.hasAppended = true;
+    this.#add(record);
+    this.hasAppended ||= fields.kind !== 'note';
+    if (FORMAT_2_FIELDS.some((field) => field in body)) this.#format = 2;
     this.#lastRecord += 1 + parts.length;
     this.#count += 1 + parts.length;
     this.#bytes += text.length;
@@ -197,9 +226,9 @@ export class Store {
     const { space, message, lease } = this.#delivery;
     const { discard } = batch[0]!;
     const records = discard ? undefined : batch.map(({ record }) => record!);
-    const body = { token: lease.proof.token, format: FORMAT, records, discard };
+    const body = { token: lease.proof.token, format: this.#format, records, discard };
     try {
-      await this.#retry(() =>
+      await this.retry(() =>
         space.call('POST /messages/{messageId}/steps', { params: { messageId: message.id }, body }),
       );
     } catch (error) {
@@ -215,7 +244,7 @@ export class Store {
   }
 
   /** Sends a request, and retries it through an outage for as long as the lease is valid. */
-  async #retry<T>(send: () => Promise<T>): Promise<T> {
+  async retry<T>(send: () => Promise<T>): Promise<T> {
     const { space, lease } = this.#delivery;
     const isFinal = (error: unknown): unknown =>
       error instanceof InternalError ||
@@ -241,14 +270,17 @@ function recordOf(row: Omit<Wire<'NewRecord'>, 'body'>, body: Body, parts: numbe
   return { number, kind, parent: parent ?? 0, body, name, failed, ends, receives, parts } as HistoryRecord;
 }
 
+/** Only the ending of a child can have a `bigint`. Other bodies hold the program's data as text. */
 function encode(body: Body): string {
-  return deflateSync(JSON.stringify(body)).toString('base64');
+  return deflateSync('child' in body ? toJson(body) : JSON.stringify(body)).toString('base64');
 }
 
 /** Returns a body, or `undefined` if its last parts are missing. */
 export function decode(text: string): Body | undefined {
   try {
-    return JSON.parse(inflateSync(Buffer.from(text, 'base64')).toString()) as Body;
+    const json = inflateSync(Buffer.from(text, 'base64')).toString();
+    const body = JSON.parse(json) as Body;
+    return 'child' in body ? (parse(json) as Body) : body;
   } catch (error) {
     if ((error as NodeJS.ErrnoException).code === 'Z_BUF_ERROR') return undefined;
     throw error;

@@ -2,7 +2,7 @@
 
 import * as errors from '../../errors.js';
 import { parse, stringify, WIRE } from '../../json.js';
-import { describeError, isError } from '../../runtime/log.js';
+import { describeError, isError, redact } from '../../runtime/log.js';
 
 const DEPTH_MAX = 4;
 const STACK_CHARACTERS = 4000;
@@ -34,7 +34,7 @@ export type Description =
       errors?: Description[];
     };
 
-/** The rebuilt errors whose originals matched their queue's `nonRetryable`, which may test for a class that they lack. */
+/** The rebuilt errors whose originals were final, perhaps because of a class that they lack. */
 export const listedErrors = new WeakSet<object>();
 
 /** Serializes a step's result or an error's property. Bodies are opaque to the cluster, so any string is valid. */
@@ -59,20 +59,30 @@ function knownClasses(listed: readonly Class[]): [string, Class][] {
   ] as [string, Class][];
 }
 
-export function describe(error: unknown, listed: readonly Class[] = [], depth = 0): Description {
-  if (!isError(error)) return tryJson(() => error) ?? describe(new Error(describeError(error)));
+/** No text of the result has one of the `secrets`. */
+export function describe(
+  error: unknown,
+  listed: readonly Class[] = [],
+  secrets: Iterable<string> = [],
+  depth = 0,
+): Description {
+  const clean = (text: unknown): string => redact(String(text), secrets);
+  if (!isError(error)) {
+    const text = tryJson(() => error);
+    return text === undefined ? describe(new Error(describeError(error)), [], secrets) : clean(text);
+  }
   const [known, classes] = [knownClasses(listed), [] as string[]];
   for (let each: unknown = error; each !== null; each = Object.getPrototypeOf(each)) {
     classes.push(...known.filter(([, kind]) => kind.prototype === each).map(([name]) => name));
   }
   const texts = Object.keys(error).map((name) => [name, tryJson(() => Reflect.get(error, name))] as const);
-  const inner = (each: unknown): Description => describe(each, listed, depth + 1);
+  const inner = (each: unknown): Description => describe(each, listed, secrets, depth + 1);
   return {
     classes,
     name: String(error.name),
-    message: String(error.message),
-    stack: String(error.stack).slice(0, STACK_CHARACTERS),
-    properties: Object.fromEntries(texts.flatMap(([name, text]) => (text === undefined ? [] : [[name, text]]))),
+    message: clean(error.message),
+    stack: clean(error.stack).slice(0, STACK_CHARACTERS),
+    properties: Object.fromEntries(texts.flatMap(([name, text]) => (text === undefined ? [] : [[name, clean(text)]]))),
     ...(depth < DEPTH_MAX && error.cause !== undefined && { cause: inner(error.cause) }),
     ...(error instanceof AggregateError && { errors: depth < DEPTH_MAX ? error.errors.map(inner) : [] }),
   };

@@ -1,8 +1,9 @@
-/** `step` and `receive`, with which the handler of a durable job records its work and waits for messages. */
+/** What the handler of a durable job calls: `step`, `receive` and `jobVersion`. */
 
 import { checkCallback, checkName, checkOptions, show } from '../../arguments.js';
 import { delayMs, type Duration } from '../../durations.js';
 import { ConfigError, NonRetryableError } from '../../errors.js';
+import { isPlainObject } from '../../json.js';
 import { checkKey, hashArguments } from '../../keys.js';
 import { type AnyFunction, Call, registerWrapper } from '../../operations/call.js';
 import { runStep, runWait } from '../../operations/durable/flows.js';
@@ -15,6 +16,9 @@ import { checkAttempts } from '../declarations.js';
 import { TaskFailedError } from '../queues/jobs.js';
 import { type Backoff, type ErrorClass, isErrorClass, parseBackoff } from '../queues/retries.js';
 import { checkFunction, keyArguments } from '../wrapper.js';
+
+const NAMED_PARTS_MAX = 16;
+const IDENTIFIER = /^[\p{ID_Start}$_][\p{ID_Continue}$]*$/u;
 
 export interface StepOptions<This = unknown, Args extends unknown[] = unknown[]> {
   /** The name in the history. */
@@ -67,7 +71,8 @@ export function step(fn: AnyFunction, options: StepOptions<never, never>): AnyFu
     }
     const run = (key: string): Promise<unknown> =>
       contexts.run({ context: { ...outer.context, key }, call, outer }, () => call.invoke(fn, receiver, args));
-    return runStep(scope, { name, identity: `${name}:${id}`, run, errors, retryDelayMs });
+    const parts = key ? undefined : () => partsOf(keyArguments(args));
+    return runStep(scope, { name, identity: `${name}:${id}`, parts, run, errors, retryDelayMs });
   };
   function wrapper(this: unknown, ...args: unknown[]): Promise<unknown> {
     return interruptible(() => entry(new Call(), this, args));
@@ -76,10 +81,32 @@ export function step(fn: AnyFunction, options: StepOptions<never, never>): AnyFu
   return Object.defineProperties(wrapper, { name: { value: fn.name }, length: { value: fn.length } });
 }
 
+/** Names the arguments of a call. A tool's input has its own names, but the keys of another object may be data. */
+function partsOf(args: readonly unknown[]): Record<string, unknown> {
+  const [first, ...others] = args;
+  if (isPlainObject(first) && others.every((each) => each === undefined)) {
+    const names = Object.keys(first);
+    if (names.length <= NAMED_PARTS_MAX && names.every((name) => IDENTIFIER.test(name))) return first;
+  }
+  return Object.fromEntries(args.map((value, at) => [`argument ${at + 1}`, value]));
+}
+
 function checkErrors(given: readonly ErrorClass[]): readonly ErrorClass[] {
   const isValid = Array.isArray(given) && given.every(isErrorClass);
   if (isValid && new Set(given.map(({ name }: ErrorClass) => name)).size === given.length) return given as ErrorClass[];
   throw new ConfigError(`errors: must be an array of error classes with different names, not ${show(given)}`);
+}
+
+export function jobVersion(): number {
+  const execution = scopes.getStore()?.execution;
+  if (execution === undefined) {
+    throw new ConfigError(
+      'jobVersion: only a durable job has a version. Pass durable: true to its queue, and do not call this in a ' +
+        '`once` function.',
+    );
+  }
+  execution.hasReadVersion = true;
+  return execution.store.version;
 }
 
 export function receive(topic: string, options: ReceiveMessageOptions): Promise<unknown> {

@@ -11,6 +11,7 @@ import { Bill } from '../../operations/bills.js';
 import { type Budget, Charge, isSplit, reserveForCall, withExact } from '../../operations/budgets.js';
 import { type Call, interrupts } from '../../operations/call.js';
 import { runHandler } from '../../operations/durable/flows.js';
+import { openHistory } from '../../operations/durable/identity.js';
 import { Execution } from '../../operations/durable/scopes.js';
 import { listedErrors } from '../../operations/durable/thrown.js';
 import { classify } from '../../operations/failures.js';
@@ -70,10 +71,12 @@ export class Attempt {
   }
 
   async #handle(isStopping: () => boolean): Promise<void> {
-    const [{ handler, retries, replayMs }, { message }, call] = [this.#queue, this.#received, this.#call];
+    const [{ handler, retries, replayMs, version }, { message }, call] = [this.#queue, this.#received, this.#call];
     const isListed = (error: unknown): boolean => this.#isListed(error);
     const durable =
-      replayMs === undefined ? undefined : new Execution(this.#job, { stallMs: replayMs, isStopping, isListed });
+      replayMs === undefined
+        ? undefined
+        : new Execution(this.#job, { stallMs: replayMs, version, isStopping, isListed });
     const timeout = retries.timeoutMs === Infinity ? undefined : new LinkedController();
     let cancelTimer = (): void => {};
     if (timeout !== undefined) {
@@ -105,7 +108,7 @@ export class Attempt {
   async #begin(durable: Execution | undefined): Promise<Hold> {
     const { lease, message } = this.#received;
     this.#received.startRenewing();
-    if (durable) await durable.store.load();
+    if (durable) await openHistory(durable); // before the input is decoded, which a later version may have changed
     const bills = (this.#bills = await openBills(this.#queue, this.#run, this.#address, this.#received, this.#call));
     return {
       lease,

@@ -16,7 +16,9 @@ import {
 } from '../../errors.js';
 import { retryWhileBusy } from '../../operations/batch.js';
 import { waiting } from '../../operations/deadlocks/tracking.js';
+import { endingOf } from '../../operations/durable/children.js';
 import { interruptible } from '../../operations/durable/regions.js';
+import { scopes } from '../../operations/durable/scopes.js';
 import { callingJob, duringAttempt, waitingForQueue } from '../../operations/job-context.js';
 import { retryTransient, type Wait } from '../../operations/long-poll.js';
 import type { ResourceRef } from '../../operations/lookup.js';
@@ -97,7 +99,8 @@ export class Job<R = unknown> {
    * Waits for the job to end, and returns its handler's result. After a retry, it waits for the new generation.
    *
    * A timeout or an abort does not cancel the job. In a handler, the wait ends with the attempt. If the handler's own job
-   * was retried, a failed job from before that retry runs again.
+   * was retried, a failed job from before that retry runs again. A durable job records how the job ended, so a replay
+   * works after it was deleted.
    *
    * @throws TaskFailedError The job failed, expired or was cancelled.
    * @throws StoppedError The run ended before the job did.
@@ -129,7 +132,11 @@ export class Job<R = unknown> {
       const mailboxId = await retryTransient(space, () => this.#mailboxId(signal), wait);
       return waitingForQueue(mailboxId, () => waiting(space, wait, untilEnded));
     };
-    const task = await interruptible(() => duringAttempt(signal, follow));
+    const scope = scopes.getStore();
+    const task = await interruptible(() =>
+      duringAttempt(signal, (signal) => (scope ? endingOf(scope, this.id, () => follow(signal)) : follow(signal))),
+    );
+    if (scope) this.id = task.id;
     if (task.state !== 'SUCCEEDED') throw jobError(space, task);
     return jobResult(task) as R;
   }

@@ -11,7 +11,9 @@ import { delayMs, type Duration, durationMs, timeoutMs } from '../../durations.j
 import { ConfigError, StoppedError } from '../../errors.js';
 import { retryWhileBusy } from '../../operations/batch.js';
 import type { AnyFunction } from '../../operations/call.js';
+import { rename } from '../../operations/durable/children.js';
 import { interruptible } from '../../operations/durable/regions.js';
+import { scopes } from '../../operations/durable/scopes.js';
 import { callingJob, duringAttempt } from '../../operations/job-context.js';
 import { traceSend } from '../../operations/queues/tracing.js';
 import { currentRun, followsUse } from '../current-run.js';
@@ -44,6 +46,11 @@ export interface QueueOptions<I = unknown, R = unknown> extends RequirementOptio
   durable?: boolean | undefined;
   /** How long a durable job's replay may make no progress before its attempt ends. Defaults to 30 seconds. */
   replayTimeout?: Duration | undefined;
+  /**
+   * The version of a durable queue's code. Raise it with a change that the jobs in progress cannot replay, and branch on
+   * `jobVersion()`. A worker leaves the jobs of later versions to others. Defaults to 1.
+   */
+  version?: number | undefined;
 }
 
 /** These options have no effect on a job that already exists. */
@@ -114,6 +121,7 @@ export class QueueDefinition {
   readonly leaseSeconds: number;
   /** `undefined` unless the queue is durable. */
   readonly replayMs: number | undefined;
+  readonly version: number;
   readonly #attempts: number | undefined;
 
   constructor(
@@ -139,6 +147,7 @@ export class QueueDefinition {
         'budget',
         'durable',
         'replayTimeout',
+        'version',
       ],
       'queue',
     );
@@ -149,6 +158,10 @@ export class QueueDefinition {
     this.concurrency = checkCount(options.concurrency ?? 1, 'concurrency');
     this.leaseSeconds = leaseSeconds(options.lease);
     this.replayMs = replayMs(options);
+    this.version = checkCount(options.version ?? 1, 'version');
+    if (this.version !== 1 && !options.durable) {
+      throw new ConfigError('version: has no effect without durable: true; pass both, or neither');
+    }
     if (options.durable && handler && 'forget' in handler) {
       throw new ConfigError(
         `queue '${name}': durable has no effect on a handler under once, whose work is not recorded; ` +
@@ -228,19 +241,21 @@ export class QueueDefinition {
         span.set({ 'messaging.message.id': taskId });
         return [taskId, mailboxId];
       });
-    // If an import has not moved the job, its handle throws `NotFoundError`.
-    const find = async ({ scopeId, mailboxId }: Address): Promise<[string, string]> => {
+    // If an import has not moved the job, only the history can have its result.
+    const find = async ({ scopeId, mailboxId }: Address, oldId: string): Promise<[string, string]> => {
       const { tasks } = await space.call('GET /tasks', {
         query: { scopeId, mailboxId, taskKey: request.taskKey },
         signal,
       });
-      return [tasks[0]?.id ?? 'tsk_not_imported', mailboxId];
+      const taskId = tasks[0]?.id ?? `tsk_not_imported_${oldId}`;
+      rename(scopes.getStore()!, oldId, taskId, mailboxId);
+      return [taskId, mailboxId];
     };
     const [taskId, mailboxId] = await sendAsStep(
       `send:${this.name}`,
       request.taskKey,
       (key = randomUUID()) => this.submitting(signal, (address) => submit(address, key)),
-      () => this.submitting(signal, find),
+      ([oldId]) => this.submitting(signal, (address) => find(address, oldId)),
     );
     return new Job(space, taskId, { id: mailboxId });
   }

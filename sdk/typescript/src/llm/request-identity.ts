@@ -1,0 +1,45 @@
+/** What a history stores of a model request. The hashes are a format: add one rather than change one. */
+
+import { canonicalJson, hashArguments, hashJson } from '../keys.js';
+import { ALL_MESSAGES } from '../operations/durable/divergence.js';
+import { type Json, objectsAt, textAt } from './formats/fields.js';
+import { FORMATS } from './formats/index.js';
+import type { Api } from './usage.js';
+
+const MESSAGES_AT_EACH_END = 3; // which a divergence can name
+
+export interface Identity {
+  /** The hash of its path and its body. */
+  request: string;
+  /** The hash of its path and conversation, and one with its API instead of the path. */
+  conversations: [string, string];
+  tools: string[];
+  /** Returns the parts that a divergence can name. */
+  parts: () => Json;
+}
+
+export function identify(api: Api, path: string, body: Json): Identity {
+  const [request, { said, tools, structured }] = [hashArguments([path, body]), FORMATS[api].converse(body)];
+  const [text, form] = [canonicalJson(said), [Boolean(body.stream), tools.length > 0, structured].map(canonicalJson)];
+  const hash = (place: unknown, spoken = text): string => hashJson([canonicalJson(place), spoken, ...form]);
+  const thread = api === 'messages' ? textAt(body, 'thread', 'previous_message_id') : '';
+  const streamsByPath = path.includes(':stream') || path.endsWith('-stream');
+  const place = [api, streamsByPath, thread, path.endsWith('/compact')];
+  // Without messages, the whole body is said. Only the path may then name an embedding model.
+  const second = said !== body ? hash(place) : thread ? hash(place, 'null') : hash([...place, path]);
+  const parts = (): Json => {
+    const messages = objectsAt(said, 'messages').map(
+      (each, at) => [`message ${at + 1} (${textAt(each, 'role')})`, each] as const,
+    );
+    messages.splice(MESSAGES_AT_EACH_END, messages.length - 2 * MESSAGES_AT_EACH_END);
+    return {
+      API: api,
+      streaming: Boolean(body.stream) || streamsByPath,
+      'output schema': structured,
+      tools: tools.length > 0,
+      ...Object.fromEntries(messages),
+      [ALL_MESSAGES]: said,
+    };
+  };
+  return { request, conversations: [hash(path), second], tools, parts };
+}

@@ -1,0 +1,65 @@
+/**
+ * Says why a replay is stuck.
+ *
+ * A record has one byte of hash for each *part* of its call, such as an argument or a message. That names what has changed
+ * without storing a value. No match depends on these hashes.
+ */
+
+import { hashArguments } from '../../keys.js';
+import type { HistoryRecord } from './rules.js';
+
+/** The part that is named only if no other has changed. */
+export const ALL_MESSAGES = 'messages';
+const PARTS_NAMED = 3;
+
+/** A call that the handler has made. */
+export interface Made {
+  kind: 'model' | 'step' | 'wait';
+  name: string;
+  /** Returns its parts by name. It is called only if the call has no record. */
+  parts?: (() => Record<string, unknown>) | undefined;
+  tools?: readonly string[];
+}
+
+/** A call without a record. */
+export interface Unmatched extends Made {
+  digests: Record<string, string>;
+}
+
+/** Returns the hashes of a call's parts. */
+export function digest(call: Made): Record<string, string> {
+  const parts = Object.entries(call.parts?.() ?? {}).filter(([, value]) => value !== undefined);
+  return Object.fromEntries(parts.map(([name, value]) => [name, hashArguments([value]).slice(0, 2)]));
+}
+
+export function describe(call: Made | HistoryRecord): string {
+  const kind = call.kind === 'model' ? 'the call of model' : call.kind === 'wait' ? 'the wait for' : 'step';
+  return `${kind} '${call.name ?? ''}'${'number' in call ? ` (record ${call.number})` : ''}`;
+}
+
+/** Returns whether a call may be a changed form of a recorded one. */
+export function resembles(call: Made, { kind, name }: HistoryRecord): boolean {
+  return call.kind === kind && (kind === 'model' || (kind === 'step' && call.name === name));
+}
+
+/** Returns a sentence on what came instead of the awaited record. There is no `waiting` if the scope has returned. */
+export function explain(awaited: HistoryRecord, unmatched: readonly Unmatched[], waiting: Made | undefined): string {
+  const [similar, instead] = [unmatched.find((each) => resembles(each, awaited)), unmatched[0] ?? waiting];
+  if (similar) return difference(awaited, similar);
+  return instead ? `It came to ${describe(instead)} instead.` : 'It returned instead.';
+}
+
+function difference({ kind, body }: HistoryRecord, { digests, tools = [] }: Unmatched): string {
+  const [before, other] = [body.parts ?? digests, 'The call that came instead'];
+  const changed = Object.keys({ ...before, ...digests }).filter((name) => before[name] !== digests[name]);
+  if (kind !== 'model') {
+    if (changed.length === 0) return `${other} has other arguments.`;
+    return `${other} differs in: ${changed.slice(0, PARTS_NAMED).join(', ')}.`;
+  }
+  const missing = body.tools!.filter((tool) => !tools.includes(tool));
+  if (changed.includes('API')) return 'It now calls another API.';
+  if (missing.length > 0 && !changed.includes(ALL_MESSAGES)) return `${other} lacks the tools ${missing.join(', ')}.`;
+  const named = changed.filter((name) => name !== ALL_MESSAGES).slice(0, PARTS_NAMED);
+  if (changed.length > 0) return `${other} differs in: ${named.join(', ') || ALL_MESSAGES}.`;
+  return `${other} has ${body.parts ? 'the same messages, but other instructions or settings' : 'another request'}.`;
+}

@@ -1,0 +1,69 @@
+/** Finds the version and the ID under which a job began. Its calls may depend on both, so each record repeats them. */
+
+import { NotFoundError } from '../../errors.js';
+import { RetryLater } from '../queues/retry-later.js';
+import type { Task } from '../queues/tasks.js';
+import type { Body } from './rules.js';
+import type { Execution } from './scopes.js';
+
+const LATER_VERSION_SECONDS = 5; // for which a worker postpones a job that it cannot run
+
+/** Reads the history, and sets the job's version and ID. Throws `RetryLater` for a job of a later version. */
+export async function openHistory(execution: Execution): Promise<void> {
+  const { job, store, settings } = execution;
+  await store.load();
+  store.version = store.history.versions(job.taskId!, settings.version).runs;
+  if (store.version > settings.version) {
+    job.space.session.warnOnce(
+      `job ${job.taskId} has version ${store.version}, so it waits for a worker with at least that version. This one ` +
+        `has version ${settings.version}. To undo a change for good, deploy the old behaviour as a new version.`,
+      `later version ${job.delivery.mailboxId}`,
+    );
+    throw new RetryLater(LATER_VERSION_SECONDS);
+  }
+  job.jobId = store.jobId = await findJobId(execution);
+}
+
+async function findJobId(execution: Execution): Promise<string> {
+  const { job, store } = execution;
+  const [taskId, isRetry, newest] = [job.taskId!, Boolean(job.delivery.message.retryOf), store.history.newestCall()];
+  if ((await job.space.featureLevel()) < 5) return taskId; // which may delete a retried task while its job waits
+  // An import invalidates the recorded IDs.
+  if (!newest || store.imported.has(newest.number)) return isRetry ? (await traceBack(execution, 1)).id : taskId;
+  if (newest.body.job !== undefined || !isRetry) return newest.body.job ?? taskId;
+  // SDK 0.2.0 gave each generation its own ID, so only the last one that recorded a call can have passed it to one.
+  const generation = newest.generation!;
+  const task = await traceBack(execution, generation);
+  if (task.generation! <= generation || !task.retryOf) return task.id;
+  return generation === 1 ? job.originId! : task.retryOf;
+}
+
+/** Returns the task of a generation, or else the oldest that can be reached. */
+async function traceBack({ job, store }: Execution, generation: number): Promise<Task> {
+  const read = (taskId: string): Promise<Task> =>
+    store.retry(() => job.space.call('GET /tasks/{taskId}', { params: { taskId } }));
+  let task = await read(job.taskId!);
+  try {
+    while (task.generation! > generation && task.retryOf) task = await read(task.retryOf);
+  } catch (error) {
+    if (!(error instanceof NotFoundError)) throw error;
+  }
+  return task;
+}
+
+/**
+ * Returns the note with which a diverged job tries another version, or `undefined` if it must fail.
+ *
+ * Its code may have been deployed before it got a new version. That is no guess, because the whole history must still
+ * match. After the worker's version, the job returns to its own, so that it fails with the error of that.
+ */
+export function nextTrial({ job, store, settings, hasReadVersion }: Execution): Body | undefined {
+  const [triedBy, { history, version }] = [job.taskId!, store];
+  const { own } = history.versions(triedBy, settings.version);
+  if (store.hasAppended || (version === own && history.trial(triedBy))) return undefined;
+  if (version < settings.version && hasReadVersion) {
+    job.space.session.warn(`job ${triedBy} has diverged under version ${version}, and tries version ${version + 1}`);
+    return { version: version + 1, triedBy };
+  }
+  return version === own ? undefined : { version: own, triedBy };
+}
