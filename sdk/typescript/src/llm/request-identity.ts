@@ -38,7 +38,7 @@ export function identify(api: Api, path: string, body: Json): Identity {
       'output schema': structured,
       tools: tools.length > 0,
       ...Object.fromEntries(messages),
-      [ALL_MESSAGES]: said,
+      [ALL_MESSAGES]: second, // which saves hashing all of them again
     };
   };
   return { request, conversations: [hash(path), second], tools, parts };
