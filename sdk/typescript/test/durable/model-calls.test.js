@@ -3,8 +3,9 @@
 import assert from 'node:assert/strict';
 import { describe } from 'node:test';
 import { setTimeout as sleep } from 'node:timers/promises';
+import { inspect } from 'node:util';
 import OpenAI from 'openai';
-import { context, Meter, refusalOf, step } from 'runstate-cluster-sdk';
+import { context, Meter, receive, refusalOf, step } from 'runstate-cluster-sdk';
 import { cases } from '../support/fixtures.js';
 import { frame } from '../support/providers.js';
 import { aborted, deferred } from '../support/server.js';
@@ -38,8 +39,8 @@ function streamOf(...items) {
 function connect(scene, respond, options = { rpm: 100 }) {
   const provider = async (_, init) => (scene.paid[0]++, respond(init));
   scene.meter = new Meter('openai', { ...options, fetch: provider, runstate: scene.rs });
-  return (body, { url = URL, signal } = {}) =>
-    scene.meter.fetch(url, { method: 'POST', body: JSON.stringify(body), signal });
+  return (body, { url = URL, ...init } = {}) =>
+    scene.meter.fetch(url, { method: 'POST', body: JSON.stringify(body), ...init });
 }
 
 const states = async ({ job }) => (await job.steps()).map(({ kind, state }) => `${kind} ${state}`);
@@ -126,6 +127,97 @@ describe('a replay', () => {
     });
     assert.deepEqual(await scene.runTwice(() => client.chat.completions.create(REQUEST)), REPLY);
     assert.deepEqual([scene.paid[0], await states(scene)], [2, ['model failed', 'model succeeded']]);
+  });
+});
+
+describe('the head of a replayed response', () => {
+  for (const [what, request, respond] of [
+    ['response', REQUEST, () => Response.json(REPLY)],
+    ['stream', STREAMED, () => streamOf(...EVENTS)],
+  ]) {
+    test(`is that of the live ${what}, which has no cookie`, async (scene) => {
+      const headers = { 'content-type': respond().headers.get('content-type'), 'x-request-id': 'req_1' };
+      const head = { statusText: 'OK', headers: { ...headers, 'set-cookie': 'session=1', connection: 'close' } };
+      const post = connect(scene, () =>
+        Object.defineProperty(new Response(respond().body, head), 'url', { value: URL }),
+      );
+      const program = async () => {
+        const response = await post(request);
+        await response.text();
+        return [response.url, response.statusText, Object.fromEntries(response.headers)];
+      };
+      assert.deepEqual(await scene.runTwice(program), [URL, 'OK', headers]);
+    });
+  }
+
+  test("has the type of Bedrock's error, and a long delay that led to a fallback", async (scene) => {
+    const headers = { 'retry-after': '600', 'x-amzn-errortype': 'ThrottlingException' };
+    const refuse = () => Response.json({ error: { code: 'insufficient_quota' } }, { status: 429, headers });
+    const post = connect(scene, ({ body }) => (body.includes('spare') ? Response.json(REPLY) : refuse()));
+    const program = async () => {
+      const { headers } = await post(REQUEST);
+      const ms = Number(headers.get('retry-after-ms') ?? 1000 * headers.get('retry-after'));
+      return [ms, headers.get('x-amzn-errortype'), (await post({ ...REQUEST, model: 'spare' })).status];
+    };
+    assert.deepEqual([await scene.runTwice(program), scene.paid[0]], [[600_000, 'ThrottlingException', 200], 2]);
+  });
+
+  test('does not make a client wait out a long delay again', async (scene) => {
+    const busy = () => Response.json({}, { status: 503, headers: { 'retry-after': '600' } });
+    const post = connect(scene, () => (scene.firstTime('call') ? busy() : Response.json(REPLY)));
+    const client = new OpenAI({ apiKey: 'test', baseURL: 'http://provider.test/v1', fetch: scene.meter.fetch });
+    const program = async () => {
+      // The first time, the test stands in for the client and its ten minutes.
+      await (scene.again ? client.chat.completions.create(REQUEST) : post(REQUEST).then(() => post(REQUEST)));
+      return receive('ok');
+    };
+    assert.deepEqual([await scene.restart(program, { approve: true }), scene.paid[0]], [true, 2]);
+  });
+});
+
+describe('no record and no caller gets a key from', () => {
+  const KEY = 'made-up-0123456789';
+  const bearer = (key) => ({ headers: { authorization: `Bearer ${key}` } });
+  const openAI = (apiKey, { meter }) => new OpenAI({ apiKey, baseURL: 'http://provider.test/v1', fetch: meter.fetch });
+  const fail = () => Promise.reject(new TypeError('fetch failed', { cause: new Error(`no route to ?key=${KEY}`) }));
+  const echo = () => Response.json({ error: { message: `bad key ${KEY}` } }, { status: 401, headers: { via: KEY } });
+  const withUrl = () => Promise.reject(Object.assign(new Error('rejected'), { url: `${URL}?key=${KEY}` }));
+
+  for (const [what, respond, call] of [
+    ['the cause of a failed request', fail, (post) => post(REQUEST, { url: `${URL}?key=${KEY}` })],
+    ['a response that quotes it', echo, (_, scene) => openAI(`${KEY}\n`, scene).chat.completions.create(REQUEST)],
+    ["a client's error with the URL", echo, (post) => post(REQUEST, { url: `${URL}?key=${KEY}` }).then(withUrl)],
+    ['an invalid URL', fail, (post) => post(REQUEST, { url: `provider.test/v1/chat/completions?key=${KEY}` })],
+    ['a header that the meter rejects', fail, (post) => post(REQUEST, bearer(`${KEY}\n${KEY}`))],
+    [
+      'a header that the client rejects',
+      fail,
+      (_, scene) => openAI(`${KEY}\n#`, scene).chat.completions.create(REQUEST),
+    ],
+  ]) {
+    test(what, async (scene) => {
+      const post = connect(scene, respond);
+      const ask = step(() => call(post, scene), { name: 'ask' });
+      const seen = [];
+      await scene.start(() => ask().catch((error) => (seen.push(inspect(error)), receive('ok'))));
+      await scene.pause();
+      assert.match(seen[0], /\[redacted]/);
+      assert.doesNotMatch(seen[0] + (await scene.bodies()), /made-up/);
+    });
+  }
+
+  test('an error or a response outside a step', async (scene) => {
+    const post = connect(scene, () => (scene.firstTime('call') ? fail() : echo()));
+    const program = async () => {
+      const { cause } = await post(REQUEST, bearer(KEY)).catch((error) => error);
+      const response = await post(REQUEST, bearer(KEY));
+      return [cause.message, response.headers.get('via'), (await response.json()).error.message];
+    };
+    assert.deepEqual(await scene.runTwice(program), [
+      'no route to ?key=[redacted]',
+      '[redacted]',
+      'bad key [redacted]',
+    ]);
   });
 });
 

@@ -4,6 +4,7 @@ import assert from 'node:assert/strict';
 import { it } from 'node:test';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { context, Meter, receive, RetryLater, step, TaskFailedError } from 'runstate-cluster-sdk';
+import { decode } from '../../dist/operations/durable/store.js';
 import { forever, start } from '../queues/helpers.js';
 import { aborted, deferred, eventually } from '../support/server.js';
 
@@ -123,6 +124,12 @@ class Scene {
     this.job = await this.rs
       .queue('tickets', program, { durable: true, attempts: 4, backoff: 0, ...options })
       .send('x');
+  }
+
+  /** Returns the text of each record's body. */
+  async bodies() {
+    const { records } = await this.server.http('GET', `/tasks/${this.job.id}/steps?bodies=true`);
+    return records.map(({ body }) => JSON.stringify(decode(body)));
   }
 
   async #isDelayed() {

@@ -29,10 +29,11 @@ const spent = async ({ rs }) =>
   );
 
 describe('a step', () => {
-  it('is a plain call outside a durable job, where receive fails', async () => {
+  it('is a plain call outside a durable job, where receive and jobVersion fail', async () => {
     const value = new Map();
     assert.equal(await step((given) => given, { name: 'identity' })(value), value);
     await assert.rejects(receive('ok'), { name: 'ConfigError', message: /Pass durable: true/ });
+    assert.throws(sdk.jobVersion, { name: 'ConfigError', message: /Pass durable: true/ });
   });
 
   test('runs twice for equal calls, each with its own key', async (scene) => {
@@ -41,6 +42,21 @@ describe('a step', () => {
     const seen = await scene.runTwice(async () => [await refund(2n ** 63n), await refund(2n ** 63n)]);
     assert.deepEqual(seen, [{ order: 2n ** 63n }, { order: 2n ** 63n }]);
     assert.deepEqual([keys.length, new Set(keys).size], [2, 2]);
+  });
+
+  test('has another key than a different call with its number, as after a restore', async (scene) => {
+    const { proxy, client } = await scene.proxied();
+    const empty = { historyId: 'same', lastRecord: 0, recordCount: 0, bytes: 0, records: [], messages: [] };
+    proxy.fault = ({ path }) => (path.includes('/steps?') ? json(200, empty) : undefined);
+    const keyOf = step(() => context().key, { name: 'pay' });
+    const outer = step(() => keyOf(), { name: 'refund' });
+    const queue = client.queue('refunds', ([inner, amount]) => (inner ? outer : keyOf)(amount), { durable: true });
+    scene.serve({}, client);
+    for (const inner of [false, true]) {
+      const [first, same, other] = await Promise.all([12, 12, 40].map((amount, job) => queue([inner, amount, job])));
+      assert.deepEqual([same, other.split('-')[0]], [first, first.split('-')[0]]);
+      assert.notEqual(other, first);
+    }
   });
 
   test('returns undefined, null and half of a surrogate pair unchanged', async (scene) => {
@@ -173,6 +189,11 @@ describe("a step's error", () => {
     ['extends NonRetryableError', new (class extends NonRetryableError {})('declined with 51'), {}],
     ["has a class in the queue's nonRetryable", new Declined(51), { nonRetryable: [Declined] }],
     ["matches the queue's nonRetryable", new Declined(51), { nonRetryable: (error) => error instanceof Declined }],
+    [
+      'is the failure of a once function with such a cause',
+      new sdk.OnceFailedError('declined with 51', 1, { cause: new Declined(51) }),
+      { nonRetryable: [Declined] },
+    ],
   ]) {
     test(`is final if it ${how}`, async (scene) => {
       assert.match(await scene.run(step(throwing(error), { name: 'outer' }), options), /declined with 51$/);
@@ -358,6 +379,8 @@ describe('a durable queue', () => {
       [() => step(String, { name: 's', errors: [Declined, class Declined extends Error {}] }), /different names/],
       [() => queue('q', String, { replayTimeout: 5 }), /has no effect without durable/],
       [() => queue('q', String, { durable: true, replayTimeout: 0 }), /more than 0/],
+      [() => queue('q', String, { version: 2 }), /version: has no effect without durable/],
+      [() => queue('q', String, { durable: true, version: 0 }), /^version: /],
       [() => queue('q', once(String, { name: 's' }), { durable: true }), /no effect on a handler under once/],
     ]) {
       assert.throws(define, { name: 'ConfigError', message });

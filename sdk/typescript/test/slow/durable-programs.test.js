@@ -5,6 +5,7 @@ import { randomUUID } from 'node:crypto';
 import { describe } from 'node:test';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { NonRetryableError, receive, RetryLater, step } from 'runstate-cluster-sdk';
+import { forever } from '../queues/helpers.js';
 import { deferred, range } from '../support/server.js';
 import { HttpError, STUCK, test } from '../durable/scene.js';
 
@@ -315,6 +316,29 @@ describe('with parallel calls', () => {
     const fast = () => scene.crash().then(() => scene.act('b'));
     assert.deepEqual(await scene.restart(() => Promise.all([slow(), fast()]), { after: 1 }), ['did a', 'did b']);
     assert.deepEqual(scene.effects, ['a', '|', 'b']);
+  });
+
+  // In each replay, a new call comes in the turn of a recorded one, which unrecorded work delays by over a second.
+  describe('a branch that is slow only in the replay gets the whole timeout', { concurrency: true }, () => {
+    const late = async (scene, call) => (scene.again && (await sleep(1200)), call());
+
+    test('after a crash', async (scene) => {
+      const fast = () => scene.crash().then(() => scene.act('b'));
+      const program = () => Promise.all([late(scene, () => scene.act('a')), fast()]);
+      assert.deepEqual(await scene.restart(program, { after: 1 }), ['did a', 'did b']);
+    });
+
+    for (const [beside, other] of [
+      ['a recorded call', (scene) => scene.act('b')],
+      ['a new call of another step', async (scene) => (scene.again ? scene.work('b', 0) : forever())],
+      ['a new call in a later turn', (scene) => (scene.again ? sleep(50) : forever()).then(() => scene.act('b'))],
+    ]) {
+      test(`after a wait, beside ${beside}`, async (scene) => {
+        const slow = () => late(scene, () => scene.act('a')).then(() => receive('ok'));
+        const program = async () => (await Promise.all([slow(), other(scene)]))[0];
+        assert.equal(await scene.restart(program, { approve: true }), true);
+      });
+    }
   });
 
   test('a step that its caller gave up on times out again', async (scene) => {
