@@ -62,7 +62,7 @@ _KINDS = {
 _HISTORY_NAMES = """
 appender cost cuts delivery delivery_floor discard discarded ended_by ending ends failed format from_step history_format
 key last_message last_record messages_cut parent received_by received_bytes receives rewound sizes swept topic until
-by_format worker_format
+worker_format
 """
 _HISTORY_KINDS = {**dict.fromkeys(_HISTORY_NAMES.split(), Kind.PUBLIC), "body": Kind.PAYLOAD}
 
@@ -93,6 +93,7 @@ _KINDS_BY_SOURCE = {
     "memory_ceiling": {"used_permille": Kind.PUBLIC},
     "messages": _HISTORY_KINDS | dict.fromkeys(("label_derived", "long_reason", "parked"), Kind.PUBLIC),
     "once": {"key": Kind.PUBLIC},
+    "paces": {"by_format": Kind.PUBLIC},
     "permits": {"key": Kind.PUBLIC},
     "purges": {"records_max": Kind.PUBLIC, "space_records": Kind.PUBLIC, "used_permille": Kind.PUBLIC},
     "reservations": {"charge_key": Kind.PUBLIC, "key": Kind.PUBLIC},
