@@ -206,6 +206,11 @@ describe('no record and no caller gets a key from', () => {
     });
   }
 
+  test('a rejected header that fails the job', async (scene) => {
+    const error = await scene.run(() => new Headers(bearer(`${KEY}\n#`).headers), { attempts: 1 });
+    assert.match(error, /"\[redacted]" is an invalid header value/);
+  });
+
   test('an error or a response outside a step', async (scene) => {
     const post = connect(scene, () => (scene.firstTime('call') ? fail() : echo()));
     const program = async () => {

@@ -57,6 +57,15 @@ describe('a replay', () => {
     assert.deepEqual(await scene.finish(), ['notes on tides', 'notes on waves', true]);
   });
 
+  test('has no endings once the history is half full', async (scene) => {
+    const { proxy, client } = await scene.proxied();
+    const page = { historyId: 'h', lastRecord: 0, recordCount: 5000, bytes: 0, records: [], messages: [] };
+    [scene.rs, proxy.fault] = [client, ({ path }) => (path.includes('/steps?') ? json(200, page) : undefined)];
+    const child = research(scene);
+    assert.deepEqual(await scene.run(() => child('tides')), NOTES);
+    assert.ok(!proxy.requests.some(({ body }) => body.includes('"kind":"note"')));
+  });
+
   test('keeps the failure of a child that was retried, until the handler asks again', async (scene) => {
     const [child, seen] = [research(Object.assign(scene, { isDown: true })), []];
     const retry = step(
