@@ -256,6 +256,16 @@ def test_no_record_has_the_providers_key(world, monkeypatch, respond, options):
     assert ("[redacted]" in seen, KEY in seen, len(bodies), KEY in json.dumps(bodies)) == (True, False, 1, False)
 
 
+def test_the_error_of_a_step_has_no_key_that_the_client_has_added(world):
+    @step
+    async def ask():
+        (await world.request(params={"key": KEY})).raise_for_status()
+
+    world.connect(lambda _: httpx2.Response(401))
+    with pytest.raises(TaskFailedError, match=r"401 Unauthorized.*key=\[redacted\]"):
+        world.run(ask, attempts=1)
+
+
 class Claude:
     """Signs its thinking with the system prompt, and rejects a block with another signature."""
 

@@ -76,6 +76,18 @@ def test_a_failure_that_a_wait_follows_stands_although_the_child_is_retried(clie
     assert seen[0] == seen[1]
 
 
+def test_a_replay_sees_each_ending_of_a_child_that_the_handler_has_retried(client, name, child):
+    @step
+    def repair():
+        child.is_down = False
+        child.queue.job(child.job.id).retry()
+
+    child.is_down = True
+    job, seen = park_after(client, name, lambda: [child.result_or_error()[0], repair(), child.job.result()])
+    finish(client, job)
+    assert seen == [["OSError: no connection", None, {"notes on tides"}]] * 2
+
+
 def test_a_retry_reopens_a_child_whose_failure_a_step_follows(client, name, child):
     def handle(_):
         notes = child.result_or_error()

@@ -38,7 +38,7 @@ def observe(replay, records, line, matches):
     state = {
         "awaited": number(replay.awaited),
         "stuck": list(map(number, replay.to_discard_if_stuck())),
-        "nextStart": number(replay.next_start()),
+        "nextStart": number(replay.next_start(number(replay.awaited) or 0)),
         "mayReturn": [record.number for record in records if replay.is_next(record)],
         "live": replay.is_next(None),
     }

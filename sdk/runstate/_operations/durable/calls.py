@@ -169,7 +169,7 @@ class Call:
                 f"repeat that call. {cause}"
             )
             return RetryLater(0)
-        then = replay.next_start()
+        then = replay.next_start(awaited.number)
         within = "" if is_certain else f" within {self.execution.stall_seconds:g} s"
         after = "" if then is None else f", and {describe(then)} comes after it"
         return DivergedError(

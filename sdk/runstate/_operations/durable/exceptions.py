@@ -2,30 +2,41 @@
 
 from __future__ import annotations
 
+import json
 import math
 import sys
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from functools import reduce
 from typing import Any
 
+REDACTED = "[redacted]"
+
 _DEPTH_MAX = 4
 
 
-def describe(error: BaseException) -> dict[str, Any]:
-    """Return an exception's classes, and those of its arguments and attributes that are JSON."""
+def redact(text: str, secrets: Iterable[str]) -> str:
+    """Return a text without the secrets, which must look the same in JSON."""
+    for secret in sorted(secrets, key=len, reverse=True):
+        text = text.replace(secret, REDACTED)
+    return text
+
+
+def describe(error: BaseException, secrets: Iterable[str] = ()) -> dict[str, Any]:
+    """Return an exception's classes, and those of its arguments and attributes that are JSON, without the secrets."""
     text = type(error).__name__
     with suppress(Exception):  # from a faulty `__str__`
         text = str(error)
     args = error.args
     if isinstance(error, OSError) and error.filename is not None:  # which `args` omits
         args = (error.errno, error.strerror, str(error.filename))
-    return {
-        "classes": [[kind.__module__, kind.__qualname__] for kind in type(error).__mro__],
+    data = {
         "text": text,
         "args": list(args) if all(map(_is_json, args)) else [text],
         "attributes": {name: value for name, value in vars(error).items() if _is_json(value)},
     }
+    classes = [[kind.__module__, kind.__qualname__] for kind in type(error).__mro__]
+    return {"classes": classes, **json.loads(redact(json.dumps(data), secrets))}
 
 
 def rebuild(description: Mapping[str, Any]) -> Exception:

@@ -179,8 +179,8 @@ async def _run(call: Call, step: Step, start: Record) -> tuple[Record, Exception
             if (seconds := step.retry_delay(error, tries)) is None:
                 # The rebuilt error may lack the class that makes it final.
                 is_final = classify(error, non_retryable=execution.non_retryable).job == "fail"
-                body = {"error": exceptions.describe(error), **({"listed": True} if is_final else {})}
-                return await _end(call, start, body), error
+                body = {"error": exceptions.describe(error, execution.secrets)}
+                return await _end(call, start, {**body, "listed": True} if is_final else body), error
         await inner.drain()
         await inner.discard_tails()
         await call.wait(execution.closed, seconds)

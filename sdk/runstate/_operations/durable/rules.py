@@ -223,6 +223,6 @@ class Replay:
             return []
         return [record for record in self._history.tail(self._scope) if record.number >= awaited.number]
 
-    def next_start(self) -> Record | None:
-        """Return the first start after the awaited record."""
-        return next((each for each in self._due.values() if each.kind in STARTS and each is not self.awaited), None)
+    def next_start(self, after: int) -> Record | None:
+        """Return the first start after a number that has yet to be returned."""
+        return next((each for each in self._due.values() if each.kind in STARTS and each.number > after), None)

@@ -49,6 +49,7 @@ class Execution:
         has_guessed: Whether a request has been matched by its conversation.
         has_read_version: Whether the handler has called `job_version`.
         has_dropped_thinking: Whether a request has been sent again without its stale thinking.
+        secrets: The credentials of its model requests. A client may quote them in an error that a step records.
         progress_at: When a record was last returned, or will be, by `clock.monotonic`.
     """
 
@@ -69,6 +70,7 @@ class Execution:
         self.interrupt: BaseException | None = None
         self.closed = Flag()
         self.unanswered = self.has_guessed = self.has_read_version = self.has_dropped_thinking = False
+        self.secrets = frozenset[str]()
         self.progress_at = clock.monotonic()
 
     def stop(self, cause: BaseException) -> None:

@@ -81,8 +81,8 @@ class Store:
         self.id = ""
         self.history = History()
         self.imported: set[int] = set()
-        self.children: dict[str, Record] = {}
-        self.imported_children: dict[str, Record] = {}
+        self.children: dict[str, list[Record]] = {}
+        self.imported_children: dict[str, list[Record]] = {}
         self.is_resumed = self.has_appended = False
         self.version, self.job_id = 1, ""
         self._format = 1
@@ -116,9 +116,8 @@ class Store:
                     continue
                 self.history.add(record := _record(row, body, len(parts) - 1))
                 if "child" in body:
-                    (self.imported_children if record.number in self.imported else self.children)[body["child"]] = (
-                        record
-                    )
+                    notes = self.imported_children if record.number in self.imported else self.children
+                    notes.setdefault(body["child"], []).append(record)
 
     async def poll(self, topic: str) -> float:
         """Read new messages, unless the topic has one. Return the cluster's time, in seconds since the epoch."""

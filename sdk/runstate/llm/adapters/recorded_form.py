@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-import json
 import re
-from collections.abc import Mapping
-from typing import Any, TypeVar
+from collections.abc import Collection, Mapping
+from typing import Any
 
+from runstate._operations.durable.exceptions import redact
 from runstate.llm.formats import rate_limits
 
-T = TypeVar("T")
-
-REDACTED = "[redacted]"
 RETRIED_SECONDS_MAX = 120  # clients give up on a longer delay
 
 _FRAMING = ("connection", "content-encoding", "content-length", "keep-alive", "trailer", "transfer-encoding")
@@ -20,28 +17,17 @@ _SECRET_NAME = re.compile("auth|(?<!idempotency-)key|token|secret|cookie", re.IG
 _SECRET = re.compile(r"[\w.~+/=-]{8,}", re.ASCII)  # these characters look the same in JSON and in a quoted header
 
 
-class Credentials:
-    """The secrets in a request's headers and query. HTTP libraries and gateways quote them in errors."""
-
-    def __init__(self, request: Any) -> None:
-        fields = [*request.headers.multi_items(), *request.url.params.multi_items()]
-        found = {word for name, value in fields if _SECRET_NAME.search(name) for word in _SECRET.findall(value)}
-        self._secrets = sorted(found, key=len, reverse=True)
-
-    def redact(self, text: str) -> str:
-        for secret in self._secrets:
-            text = text.replace(secret, REDACTED)
-        return text
-
-    def redact_json(self, data: T) -> T:
-        redacted: T = json.loads(self.redact(json.dumps(data)))
-        return redacted
+def secrets_of(request: Any) -> frozenset[str]:
+    """Return the secrets in a request's headers and query. HTTP libraries and gateways quote them in errors."""
+    spelled = (pair.partition("=")[::2] for pair in request.url.query.decode("latin-1").split("&"))
+    fields = [*request.headers.multi_items(), *request.url.params.multi_items(), *spelled]
+    return frozenset(word for name, value in fields if _SECRET_NAME.search(name) for word in _SECRET.findall(value))
 
 
-def recorded_headers(headers: Mapping[str, str], credentials: Credentials) -> dict[str, str]:
+def recorded_headers(headers: Mapping[str, str], secrets: Collection[str]) -> dict[str, str]:
     """Return the headers to record. httpx accepts only ASCII for a response that it did not receive."""
     kept = {name: text for name, text in headers.items() if name not in (*_FRAMING, *_CREDENTIALS) and text.isascii()}
-    return {name: credentials.redact(text) for name, text in kept.items()}
+    return {name: redact(text, secrets) for name, text in kept.items()}
 
 
 def replayed_headers(status: int, headers: Mapping[str, str]) -> Mapping[str, str]:

@@ -24,7 +24,7 @@ from runstate._runtime.reporting import report
 from runstate.errors import LeaseLostError, StoppedError
 from runstate.llm.accounting import Ticket
 from runstate.llm.adapters.bodies import derive, with_body
-from runstate.llm.adapters.recorded_form import Credentials, recorded_headers, replayed_headers
+from runstate.llm.adapters.recorded_form import recorded_headers, replayed_headers, secrets_of
 from runstate.llm.adapters.request_identity import identify
 from runstate.llm.adapters.thinking import without_stale_thinking
 from runstate.llm.formats.fields import Json, text_at
@@ -50,7 +50,9 @@ class RecordedCall:
         self._passed = 0
         identity = identify(api, request.url.path, body)
         tools = identity.conversation.tools
+        self._secrets = secrets_of(request)
         with self._call.store.lock:
+            scope.execution.secrets |= self._secrets
             self._match = scope.replay.match_request(identity.request, identity.conversations, tools)
         self._fields = self._call.note_match(Made("model", self._model, identity.parts, tools), self._match.record)
 
@@ -191,22 +193,22 @@ class RecordedCall:
 
     async def _record(self, response: Any, error: BaseException | None = None, failed: bool = True) -> Exception | None:
         """Record a response, an error or both. Return what replaces an error that quotes a credential."""
-        call, body, credentials = self._call, {**self._match.body, **self._fields}, Credentials(self._request)
+        call, body = self._call, {**self._match.body, **self._fields}
         replacement, failed = None, failed or error is not None
         if response is not None:
             content = self._content.decode("latin-1")
             if not response.is_success:  # a reply could contain a placeholder key as an ordinary word
-                content = credentials.redact(content)
+                content = exceptions.redact(content, self._secrets)
                 self._content[:] = content.encode("latin-1")
-            headers = recorded_headers(response.headers, credentials)
+            headers = recorded_headers(response.headers, self._secrets)
             body |= {"status": response.status_code, "headers": headers, "content": content}
         if error is not None:
             if ends_attempt(error) or isinstance(error, (StoppedError, LeaseLostError)):
                 raise call.interrupt(error)
             if call.execution.interrupt is not None:  # which may have caused the error
                 raise call.interrupt()
-            body["error"] = credentials.redact_json(described := exceptions.describe(error))
-            replacement = None if body["error"] == described else exceptions.rebuild(body["error"])
+            body["error"] = exceptions.describe(error, self._secrets)
+            replacement = None if body["error"] == exceptions.describe(error) else exceptions.rebuild(body["error"])
         if failed:
             self._note_failed()
         ticket, call.execution.unanswered = next(iter(self._tickets), None), False
