@@ -6,6 +6,9 @@ through an endpoint, and returns a partial answer if that refuses.
 
 The request of `durable` is a durable job. `app.stream` is a streamed model call, and `app.step(name)` is a step with a
 side effect, which then asks the model, or calls the function that it is given.
+
+So is that of `waiting`, whose approver gets a link from `app.email`. Version 2 edits its prompt, and version 3 undoes
+that. `app.version` is the worker's version, and the code of version 1 has no branch.
 """
 
 import asyncio
@@ -17,6 +20,10 @@ import runstate
 
 def by_text(job):
     return job[1]
+
+
+def prompt(app, question):
+    return f"{question} briefly" if app.version >= 2 and runstate.job_version() == 2 else question
 
 
 class Sync:
@@ -87,6 +94,18 @@ class Sync:
             facts = read(["lookup", runstate.receive("approval")])
             pages = read.gather([[page, facts] for page in "xy"], need=2)
             return app.step("publish", lambda text: text)(app.stream("write", notes, *pages))
+
+        return request
+
+    @staticmethod
+    def waiting(app):
+        look_up = app.queue("steps", lambda draft: app.ask("lookup", draft))
+
+        def request(question):
+            facts = look_up(app.ask("draft", prompt(app, question)))
+            app.step("email", app.email)(runstate.context().job_id)
+            runstate.receive("approval")
+            return app.step("publish")(facts)
 
         return request
 
@@ -179,5 +198,20 @@ class Async:
             facts = await read.acall(["lookup", await runstate.areceive("approval")])
             pages = await read.agather([[page, facts] for page in "xy"], need=2)
             return await app.step("publish", publish)(await app.stream("write", notes, *pages))
+
+        return request
+
+    @staticmethod
+    def waiting(app):
+        async def email(job_id):
+            app.email(job_id)
+
+        look_up = app.queue("steps", lambda draft: app.ask("lookup", draft))
+
+        async def request(question):
+            facts = await look_up.acall(await app.ask("draft", prompt(app, question)))
+            await app.step("email", email)(runstate.context().job_id)
+            await runstate.areceive("approval")
+            return await app.step("publish")(facts)
 
         return request

@@ -16,7 +16,13 @@ from chaos.testbed.llm_provider import Provider
 
 WAIT_SECONDS = 30
 POLL_SECONDS = 0.5
-NEED_APPROVAL = ("approval", "durable")  # only these programs are polled
+NEED_APPROVAL = ("approval", "durable", "waiting")  # only these programs are polled
+FEE = Decimal("0.25")  # what a finished request of `waiting` costs, besides its model calls
+# The options of a program's queue of requests. With one attempt, a job fails if anything uses that up.
+REQUEST_OPTIONS = {
+    "durable": {"durable": True},
+    "waiting": {"durable": True, "attempts": 1, "budget": {"name": "per-customer", "reserve": str(FEE)}},
+}
 # Test servers change the environment and visit all clients of the process, so rows take turns to use either.
 _shared = threading.Lock()
 
@@ -95,12 +101,16 @@ class Scene(ExitStack):
     Attributes:
         ended: The attempts that have been told of their end, each with the number of calls made until then.
         job_ids: The ID of each customer's first job, which is all that the service stores.
+        edited: The customers whose requests must use the edited prompt, because they began under version 2.
     """
 
     def __init__(self, row, folder, start_worker):
         super().__init__()
         self.row, self.folder, self._start_worker = row, folder, start_worker
         self.ended, self.job_ids, self._worker = {}, {}, ExitStack()
+        self.edited, self._approved = set(), set()
+        self._request_options = REQUEST_OPTIONS.get(row.program, {})
+        self.is_durable = "durable" in self._request_options
         self._poll_seconds = POLL_SECONDS if row.program in NEED_APPROVAL else WAIT_SECONDS
         self.provider = HoldingProvider(row.step.holds, mid_step=row.mid_step)
         (folder / "journal").touch()
@@ -117,12 +127,13 @@ class Scene(ExitStack):
         self.enter_context(self._worker)
         self.callback(self.provider.release)
 
-    def deploy(self, *, bug=None, url=None, shutdown_timeout="1s", **options):
+    def deploy(self, *, bug=None, url=None, shutdown_timeout="1s", version=None, **options):
         """Replace the worker. It reaches the server at `url`, and `options` are those of its queues."""
         self.stop_worker()
         server = {"api_key": self.server.api_key, "space_id": self.server.space_id, "endpoints": url or self.server.url}
         settings = {"server": server, "provider": f"{self.provider.url}/v1", "folder": str(self.folder), "bug": bug}
         settings |= {"program": self.row.program, "options": {"backoff": 0, **options}}
+        settings |= {"request_options": self._request_options | ({"version": version} if version else {})}
         settings |= {"shutdown_timeout": shutdown_timeout}
         with _shared:
             self.worker = self._worker.enter_context(self._start_worker(settings))
@@ -138,7 +149,7 @@ class Scene(ExitStack):
     def api(self, method, path, body=None):
         url, key = self.server.url, self.server.api_key
         reply = http.call(url, method, f"/v1/spaces/{self.server.space_id}{path}", body, key=key)
-        assert reply.status == 200, reply.body
+        assert reply.status in (200, 201), reply.body
         return reply.body
 
     def job(self, customer):
@@ -154,10 +165,34 @@ class Scene(ExitStack):
             return False
         if self.row.program == "durable":
             job.send("approval", customer)
+        elif self.row.program == "waiting":
+            if customer not in self._approved:  # a second approval would hide the loss of the first
+                self._approved.add(customer)
+                self.requests.job((self.folder / f"link-{customer}").read_text()).send("approval", customer)
         else:
             (self.folder / f"approved-{customer}").touch()
             job.wake()
         return True
+
+    def park(self, customer):
+        """Let a request run until it waits for its approval or for another worker, and return its status."""
+
+        def poll():
+            status = self.job(customer).status()
+            return status.state not in ("waiting", "running") and status
+
+        status = self.wait(poll, f"{customer}'s request to wait")
+        assert status.state == "delayed", status
+        return status
+
+    def purge(self):
+        """Delete all results, like `runstate purge service --results-older-than 0s`."""
+        [run] = self.api("GET", "/scopes?name=service")["scopes"]
+        purge = self.api("POST", "/purges", {"scopeId": run["id"], "resultsOlderThanSeconds": 0})
+        self.wait(lambda: self.api("GET", f"/purges/{purge['id']}")["state"] == "DONE", "the purge")
+
+    def expected_result(self, customer):
+        return self.row.result(f"{customer} briefly" if customer in self.edited else customer)
 
     def outcome(self, customer):
         """Wait for a request to end, and return its result or error."""
@@ -216,7 +251,7 @@ class Scene(ExitStack):
         for call in self.provider.held.values():
             if call.attempt in attempts and not call.released.done():
                 # Any other call waits for its reply, but does not read a stream.
-                is_durable = self.row.program == "durable" and " requests " in call.attempt
+                is_durable = self.is_durable and " requests " in call.attempt
                 is_cancelled = self.row.kind == "async" or (self.row.kind == "typescript" and is_durable)
                 call.unusable, call.cut_off = True, is_cancelled or call.streams
                 blocked |= set() if is_cancelled else {call.attempt}

@@ -1,7 +1,8 @@
 """After an incident and its documented remedy, a user's program has its result and has paid for nothing twice.
 
 A row is a step of a program, an incident and a kind of handler. The incident strikes acme's request while the provider
-holds the call of that step. A second customer, globex, uses the same worker before the remedy.
+holds the call of that step, or while it waits for its approval. A second customer, globex, uses the same worker before
+the remedy.
 
 To add a program, write it in programs.py and incident-worker.js, and list it in PROGRAMS. To add an incident, write a
 function like those below, and list it in INCIDENTS.
@@ -22,7 +23,7 @@ import pytest
 
 import runstate.testing
 from chaos.harness import node_sdk
-from tests.incidents.scene import Scene
+from tests.incidents.scene import FEE, Scene
 from tests.incidents.workers import unique_timeout, worker_starters
 
 CONCURRENT_ROWS = 8  # enough to overlap the waits
@@ -39,6 +40,7 @@ class Step:
         return [self.name, self.beside] if self.beside else [self.name]
 
 
+WAIT = Step("approval")  # it makes no call, so only the incidents of `DURING_WAIT` strike it
 # Each program's result, with @ for the customer, and its steps.
 PROGRAMS = {
     "steps": ("review(draft(plan(@)))", [Step("plan"), Step("draft"), Step("review")]),
@@ -58,6 +60,7 @@ PROGRAMS = {
         "write(a(plan(@)) b(plan(@)) x(lookup(@)) y(lookup(@)))",
         [Step("plan"), Step("a", beside="b"), Step("lookup", "steps"), Step("x", "steps", beside="y"), Step("write")],
     ),
+    "waiting": ("publish(lookup(draft(@)))", [WAIT]),
 }
 KINDS = ["sync", "async", "typescript"]
 
@@ -175,10 +178,49 @@ def cancelled_step(scene):
     retry(scene)
 
 
+def versioned_deploy(scene):
+    scene.deploy()
+    scene.park("acme")
+    scene.deploy(version=2)
+    scene.edited.add("globex")
+    scene.park("globex")
+
+
+def rollback(scene):
+    scene.deploy(version=2)
+    scene.edited.add("acme")
+    scene.park("acme")
+    scene.deploy()
+    before = scene.journal(), len(scene.provider.calls), charges(scene)
+    scene.approve("acme")
+    first = scene.park("acme")
+    scene.advance(5)
+    second = scene.park("acme")
+    assert second.delayed_until > first.delayed_until, "the job was not offered again"
+    assert (second.attempt, second.error) == (0, None)
+    assert (scene.journal(), len(scene.provider.calls), charges(scene)) == before
+    scene.park("globex")
+    scene.deploy(version=scene.row.remedy)
+    scene.advance(5)
+
+
+def purge(scene):
+    scene.deploy()
+    scene.park("acme")
+    [child] = scene.logged("started", "acme steps")
+    scene.purge()
+    with pytest.raises(runstate.NotFoundError):
+        scene.rs.queue("steps").job(child.split()[2]).status()
+    scene.job("acme").cancel("wrong approver")
+    scene.job("acme").retry()
+    assert scene.park("acme").id != scene.job_ids["acme"]
+    scene.purge()  # the link has the ID of the cancelled generation
+
+
 def expect_failure(scene, cause):
     """Release the struck call, and return the error with which the request fails, once all its handlers have exited."""
     step = scene.row.step
-    is_awaited = scene.row.program == "durable" and step.queue == "requests"  # the job lets its other steps finish
+    is_awaited = scene.is_durable and step.queue == "requests"  # the job lets its other steps finish
     scene.provider.release(*(step.holds if is_awaited else [step.name]))
     error = scene.outcome("acme")
     assert isinstance(error, runstate.TaskFailedError), f"the request did not fail: {error}"
@@ -200,6 +242,11 @@ def check_cap(error):
 # the held call is its step's last. An ended attempt must stop in the middle of a step, and also before the next one.
 FAILING = [{"remedy": name} for name in RETRIES]
 ENDING = [{"mid_step": True}, {"mid_step": False}]
+DURING_WAIT = {
+    versioned_deploy: [{}],
+    rollback: [{"remedy": 2}, {"remedy": 3}],  # the version that is deployed next
+    purge: [{}],
+}
 INCIDENTS = {
     short_outage: [{}],
     long_outage: FAILING,
@@ -210,6 +257,7 @@ INCIDENTS = {
     timeout: ENDING,
     cancelled_request: ENDING,
     stopped_worker: ENDING,
+    **DURING_WAIT,
 }
 
 
@@ -219,11 +267,13 @@ class Row:
     step: Step
     incident: Callable
     kind: str
-    remedy: str | None = None
+    remedy: str | int | None = None
     mid_step: bool = True
 
     def __str__(self):
         variant = self.remedy or ("mid_step" if self.mid_step else "last_call")
+        if self.step is WAIT:
+            variant = f"version_{self.remedy}" if self.remedy else "approved"
         return f"{self.program}-{self.step.name}-{self.incident.__name__}-{self.kind}-{variant}"
 
     def result(self, customer):
@@ -241,10 +291,13 @@ SAMPLE = (
     "durable-plan-cancelled_request-sync",
     "durable-a-bad_deploy-typescript",
     "durable-write-stopped_worker-async",
+    "waiting-approval-purge-async",
 )
 
 
 def applies(incident, program, step):
+    if incident in DURING_WAIT or step is WAIT:
+        return incident in DURING_WAIT and step is WAIT
     if incident is stopped_worker:  # other handlers run to their end
         return program == "durable" and step.queue == "requests"
     return incident is not cancelled_step or step.queue != "requests"
@@ -262,9 +315,9 @@ def rows():
 
 
 def check_other_customer(scene):
-    assert scene.outcome("globex") == scene.row.result("globex")
+    assert scene.outcome("globex") == scene.expected_result("globex")
     seen = [text for attempt, _, text in scene.journal() if attempt.startswith("globex")]
-    waits = ("RetryLater", "Interrupted", "CancelledError") if scene.row.program == "durable" else ("RetryLater",)
+    waits = ("RetryLater", "Interrupted", "CancelledError") if scene.is_durable else ("RetryLater",)
     errors = [text for text in seen if text and not any(wait in text for wait in waits)]
     assert errors == [], "globex saw an error or a signal"
 
@@ -294,10 +347,15 @@ def check_ended_attempts_paid_no_more(scene):
     assert [call for number, call in calls if number >= scene.ended.get(call.attempt, math.inf)] == [], "a late call"
 
 
-def check_charges(scene):
+def charges(scene):
     rows = scene.api("GET", "/spending?by=tag&tag=customer")["spending"]
-    charged = {row["name"]: (Decimal(row["amount"]), Decimal(row.get("estimated", 0))) for row in rows}
-    assert charged == {customer: scene.provider.expected_charges(customer) for customer in ("acme", "globex")}
+    return {row["name"]: (Decimal(row["amount"]), Decimal(row.get("estimated", 0))) for row in rows}
+
+
+def check_charges(scene):
+    fee = FEE if scene.row.program == "waiting" else 0
+    bills = {customer: scene.provider.expected_charges(customer) for customer in ("acme", "globex")}
+    assert charges(scene) == {customer: (bill + fee, estimates) for customer, (bill, estimates) in bills.items()}
     assert {Decimal(key["reserved"]) for key in scene.rs.budgets.keys("per-customer")} == {0}
 
 
@@ -306,7 +364,7 @@ def play(row, folder, start_worker):
         try:
             scene.open()
             row.incident(scene)
-            assert scene.outcome("acme") == row.result("acme")
+            assert scene.outcome("acme") == scene.expected_result("acme")
             assert "finished" in [event.type for event in scene.job("acme").events()]
             check_other_customer(scene)
             scene.wait(lambda: not scene.running(""), "all handlers to exit")

@@ -1,7 +1,8 @@
 """Workers that serve one program for the duration of a `with` block. Each logs its attempts to a journal file.
 
 Their `settings` are `server` (the client's options), `provider` (a URL), `folder`, `program`, `options` (of every
-queue), `shutdown_timeout` and `bug`, a step that fails for acme after it has paid. The block gets a `Worker`.
+queue), `request_options` (of the queue of requests), `shutdown_timeout` and `bug`, a step that fails for acme after it
+has paid. The block gets a `Worker`.
 """
 
 import asyncio
@@ -49,6 +50,7 @@ class App:
 
     def __init__(self, settings):
         self.settings, self.folder = settings, Path(settings["folder"])
+        self.version = settings["request_options"].get("version", 1)
         self.rs = runstate.Runstate(**settings["server"], run="service")
         prices = {"gpt-4o": {"input": "2.50", "output": "10"}}
         self.meter = runstate.llm.Meter(
@@ -61,15 +63,17 @@ class App:
         self.once_agent = self.rs.once(self.run_agent, name="agent")
 
     def define(self, kind):
-        program = self.settings["program"]
-        request = getattr(kind, program)(self)
-        self.queue("requests", request, non_retryable=runstate.TaskFailedError, durable=program == "durable")
+        request = getattr(kind, self.settings["program"])(self)
+        self.queue("requests", request, non_retryable=runstate.TaskFailedError, **self.settings["request_options"])
 
     def queue(self, name, handler, **options):
         return self.rs.queue(name, self.logged(name, handler), concurrency=8, **self.settings["options"], **options)
 
     def is_approved(self, customer):
         return (self.folder / f"approved-{customer}").exists()
+
+    def email(self, job_id):
+        (self.folder / f"link-{ATTEMPT.get().split()[0]}").write_text(job_id)
 
     def call(self, step, inputs, **fields):
         """Return the arguments of a model call. Its attempt is in a header, so that a replay has the same body."""

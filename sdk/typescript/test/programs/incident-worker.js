@@ -1,16 +1,17 @@
 // The TypeScript versions of programs.py and workers.py in tests/incidents. One process runs the workers of all rows.
 
 import { AsyncLocalStorage } from 'node:async_hooks';
-import { appendFileSync, existsSync } from 'node:fs';
+import { appendFileSync, existsSync, writeFileSync } from 'node:fs';
 import { createServer } from 'node:http';
 import { json } from 'node:stream/consumers';
 import OpenAI from 'openai';
-import { context, Meter, receive, RetryLater, Runstate, step, TaskFailedError } from 'runstate-cluster-sdk';
+import { context, jobVersion, Meter, receive, RetryLater, Runstate, step, TaskFailedError } from 'runstate-cluster-sdk';
 import { currentJob } from '../../dist/operations/job-context.js';
 import { renewLeases, timeOut } from './incident-clock.js';
 import { report } from './output.js';
 
 const byText = (job) => job[1];
+const prompt = (app, question) => (app.version >= 2 && jobVersion() === 2 ? `${question} briefly` : question);
 
 const PROGRAMS = {
   steps(app) {
@@ -72,6 +73,16 @@ const PROGRAMS = {
       return app.step('publish', (text) => text)(await app.stream('write', notes, ...pages));
     };
   },
+
+  waiting(app) {
+    const lookUp = app.queue('steps', (draft) => app.ask('lookup', draft));
+    return async (question) => {
+      const facts = await lookUp(await app.ask('draft', prompt(app, question)));
+      await app.step('email', app.email)(context().jobId);
+      await receive('approval');
+      return app.step('publish')(facts);
+    };
+  },
 };
 
 // With this option, the meter leaves the request as it is, so the provider can compute its reservation.
@@ -80,7 +91,8 @@ const STREAM = { stream: true, stream_options: { include_usage: true } };
 const attempt = new AsyncLocalStorage();
 
 /** Starts a worker, and returns the functions that begin and finish its shutdown. */
-function start({ server, provider, folder, program, options, shutdown_timeout: shutdownTimeout, bug }) {
+function start({ server, provider, folder, program, options, bug, ...settings }) {
+  const { request_options: requestOptions, shutdown_timeout: shutdownTimeout } = settings;
   const { api_key: apiKey, space_id: spaceId, endpoints } = server;
   const rs = new Runstate({ apiKey, spaceId, endpoints, proxy: 'none', run: 'service', logger: { warn() {} } });
   const prices = { 'gpt-4o': { input: '2.50', output: '10' } };
@@ -117,7 +129,7 @@ function start({ server, provider, folder, program, options, shutdown_timeout: s
     return step(run, { name });
   }
 
-  const isDurable = (queue) => program === 'durable' && queue === 'requests';
+  const isDurable = (queue) => requestOptions.durable && queue === 'requests';
   const logged = (queue, handler) => async (job) => {
     const { run, attempt: number, signal } = context();
     const name = `${run.tags.customer} ${queue} ${currentJob().taskId} ${number}`;
@@ -146,6 +158,7 @@ function start({ server, provider, folder, program, options, shutdown_timeout: s
 
   const app = {
     rs,
+    version: requestOptions.version ?? 1,
     ask,
     stream: (name, ...inputs) => converse(llm, name, inputs, STREAM),
     step: acting,
@@ -154,8 +167,9 @@ function start({ server, provider, folder, program, options, shutdown_timeout: s
     onceAgent: rs.once(runAgent, { name: 'agent' }),
     queue: (name, handler, more) => rs.queue(name, logged(name, handler), { concurrency: 8, ...options, ...more }),
     isApproved: (customer) => existsSync(`${folder}/approved-${customer}`),
+    email: (jobId) => writeFileSync(`${folder}/link-${attempt.getStore().split(' ')[0]}`, jobId),
   };
-  app.queue('requests', PROGRAMS[program](app), { nonRetryable: [TaskFailedError], durable: isDurable('requests') });
+  app.queue('requests', PROGRAMS[program](app), { nonRetryable: [TaskFailedError], ...requestOptions });
 
   const stopping = new AbortController();
   const serving = rs.serve({ signal: stopping.signal, shutdownTimeout, handleSignals: false });
