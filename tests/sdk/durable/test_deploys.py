@@ -106,7 +106,8 @@ def test_a_worker_postpones_a_job_of_a_later_version_for_free(client, name, memo
     assert caplog.text.count(f"job {job.id} has version 2, so it waits for a worker") == 1
     client.queue(name, after, version=2, **options)
     assert finish(client, job) == 2
-    assert Decimal(client.scopes.create().budget(name).status()["spent"]) == Decimal("0.25")
+    budget = client.scopes.create().budget(name).status()
+    assert (Decimal(budget["spent"]), Decimal(budget["reserved"])) == (Decimal("0.25"), 0)
 
 
 def test_a_version_needs_a_durable_queue(client, name):

@@ -153,11 +153,16 @@ class Attempt(CallHooks):
 
     async def begin(self) -> None:
         self.lease.raise_if_lost()
-        if self._durable is not None:
-            await open_history(self._durable)  # before the input is decoded, which a later version may have changed
-            self.context = replace(self.context, job_id=self._durable.store.job_id)
         space, needs = self._received.space, self._queue.settings.requirements
         self.bills = await open_bills(space, self._received.message, needs, self._address, self.progress)
+        if self._durable is not None:
+            try:
+                await open_history(self._durable)  # before the input is decoded, which a later version may have changed
+            except BaseException:
+                for bill in self.bills:  # an unsettled reservation would be held for an hour
+                    await bill.pay(0)
+                raise
+            self.context = replace(self.context, job_id=self._durable.store.job_id)
         if self._policy.timeout_seconds is not None:
             self._start_timer(self._policy.timeout_seconds, clock.monotonic())
 

@@ -250,11 +250,16 @@ describe('a divergence names', () => {
 
   test('a changed amount but not its values, without waiting for the timeout', async (scene) => {
     const asking = (totalDue) => () => scene.act('read').then(() => ask({ order: 'order-17', totalDue }));
-    const result = await diverge(scene, asking(40.25), asking(400.75), { replayTimeout: '1h', version: 2 });
+    const result = await diverge(scene, asking(40.25), asking(400.75), { version: 2 });
     assert.match(
       result,
-      /step 'ask' \(record 3\), and the wait for 'ok' \(record 5\) comes after it\. .* in: totalDue\./,
+      /step 'ask' \(record 3\) within 1 s, and the wait for 'ok' \(record 5\) comes after it\. .* in: totalDue\./,
     );
-    assert.doesNotMatch(result + (await scene.bodies()), /40\.25|400\.75|replayTimeout/);
+    assert.doesNotMatch(result + (await scene.bodies()), /40\.25|400\.75/);
+  });
+
+  test('a changed amount only after the timeout that the program has set', async (scene) => {
+    const result = await diverge(scene, ask.bind(null, 40), ask.bind(null, 400), { replayTimeout: 1.1 });
+    assert.match(result, /step 'ask' \(record 1\) within 1\.1 s/);
   });
 });

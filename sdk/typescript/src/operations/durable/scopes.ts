@@ -12,7 +12,7 @@ import { type Interrupted, regions } from './regions.js';
 import { type Body, type HistoryRecord, isStart, Replay } from './rules.js';
 import { type Fields, Store } from './store.js';
 
-const CERTAIN_STALL_MS = 1000; // replaces `stallMs` if the awaited call has evidently changed
+const EVIDENT_STALL_MS = 1000; // replaces `stallMs` if the awaited call has evidently changed
 
 export const scopes = callStorage<Scope>();
 
@@ -24,6 +24,8 @@ export function outsideHistory<T>(task: () => T): T {
 export interface ExecutionSettings {
   /** How long a replay may be stuck. */
   stallMs: number;
+  /** Whether an evident change ends it sooner. That is no proof, so a program's own timeout always applies. */
+  mayEndEarly: boolean;
   /** The version of the worker's code. */
   version: number;
   /** Returns whether the worker is shutting down. */
@@ -143,10 +145,10 @@ export class Scope {
     const [{ execution }, since] = [this, now()];
     while (!this.replay.isNext(record)) {
       if (execution.closed.signal.aborted) throw this.interrupt();
-      const isCertain = this.#replacesAwaited(call);
-      const stallMs = Math.min(execution.settings.stallMs, isCertain ? CERTAIN_STALL_MS : Infinity);
+      const isEvident = execution.settings.mayEndEarly && this.#replacesAwaited(call);
+      const stallMs = isEvident ? EVIDENT_STALL_MS : execution.settings.stallMs;
       const ms = Math.max(since, execution.progressAt) + stallMs - now();
-      if (ms <= 0) throw this.interrupt(this.#endStuckReplay(call, isCertain));
+      if (ms <= 0) throw this.interrupt(this.#endStuckReplay(call, stallMs));
       const turn = this.#waiting.get(record) ?? new LinkedController();
       this.#waiting.set(record, turn);
       await withController([turn.signal, execution.closed.signal], ({ signal }) => sleep(ms, signal).catch(() => {}));
@@ -165,8 +167,8 @@ export class Scope {
     return resembles(call, awaited) && this.execution.store.history.newestCall()?.kind === 'wait';
   }
 
-  #endStuckReplay(call: NotedCall | undefined, isCertain: boolean): Error {
-    const [{ store, job, settings }, tail] = [this.execution, this.replay.toDiscardIfStuck()];
+  #endStuckReplay(call: NotedCall | undefined, stallMs: number): Error {
+    const [{ store, job }, tail] = [this.execution, this.replay.toDiscardIfStuck()];
     const [awaited, then] = [this.replay.awaited!, this.replay.nextStart()];
     const cause = explain(awaited, this.#unmatched, call);
     store.discard(tail);
@@ -177,14 +179,14 @@ export class Scope {
       );
       return new RetryLater(0);
     }
-    const within = isCertain ? '' : ` within ${settings.stallMs / 1000} s`;
     const after = then ? `, and ${describe(then)} comes after it` : '';
     return new DivergedError(
-      `the handler did not repeat ${describe(awaited)}${within}${after}. ${cause} If its code has changed, raise the ` +
-        `queue's version, keep the old code for \`jobVersion() <= ${store.version}\`, and retry the job. Otherwise it ` +
-        'may depend on a value that no step returned, such as the time. To repeat all work from there, including side ' +
-        `effects and approvals, run \`runstate retry ${job.taskId} --from-step ${awaited.ends ?? awaited.number}\`.` +
-        (isCertain ? '' : ' If it is only slow, raise replayTimeout.'),
+      `the handler did not repeat ${describe(awaited)} within ${stallMs / 1000} s${after}. ${cause} If its code ` +
+        `has changed, raise the queue's version, keep the old code for \`jobVersion() <= ${store.version}\`, and retry ` +
+        'the job. Otherwise it may depend on a value that no step returned, such as the time. To repeat all work from ' +
+        'there, including side effects and approvals, run ' +
+        `\`runstate retry ${job.taskId} --from-step ${awaited.ends ?? awaited.number}\`. ` +
+        'If it is only slow, set a longer replayTimeout.',
     );
   }
 

@@ -73,10 +73,8 @@ export class Attempt {
   async #handle(isStopping: () => boolean): Promise<void> {
     const [{ handler, retries, replayMs, version }, { message }, call] = [this.#queue, this.#received, this.#call];
     const isListed = (error: unknown): boolean => this.#isListed(error);
-    const durable =
-      replayMs === undefined
-        ? undefined
-        : new Execution(this.#job, { stallMs: replayMs, version, isStopping, isListed });
+    const settings = { mayEndEarly: !this.#queue.hasReplayTimeout, version, isStopping, isListed };
+    const durable = replayMs === undefined ? undefined : new Execution(this.#job, { ...settings, stallMs: replayMs });
     const timeout = retries.timeoutMs === Infinity ? undefined : new LinkedController();
     let cancelTimer = (): void => {};
     if (timeout !== undefined) {
@@ -108,8 +106,13 @@ export class Attempt {
   async #begin(durable: Execution | undefined): Promise<Hold> {
     const { lease, message } = this.#received;
     this.#received.startRenewing();
-    if (durable) await openHistory(durable); // before the input is decoded, which a later version may have changed
     const bills = (this.#bills = await openBills(this.#queue, this.#run, this.#address, this.#received, this.#call));
+    try {
+      if (durable) await openHistory(durable); // before the input is decoded, which a later version may have changed
+    } catch (error) {
+      await Promise.all(bills.map((bill) => bill.payError(error))); // an unsettled reservation is held for an hour
+      throw error;
+    }
     return {
       lease,
       bills,

@@ -44,7 +44,10 @@ export interface QueueOptions<I = unknown, R = unknown> extends RequirementOptio
    * a restart. The cluster stores that content. Only workers need this option, and it needs feature level 4.
    */
   durable?: boolean | undefined;
-  /** How long a durable job's replay may make no progress before its attempt ends. Defaults to 30 seconds. */
+  /**
+   * How long a durable job's replay may make no progress before its attempt ends. Defaults to 30 seconds, or to 1 second
+   * if a call has evidently changed.
+   */
   replayTimeout?: Duration | undefined;
   /**
    * The version of a durable queue's code. Raise it with a change that the jobs in progress cannot replay, and branch on
@@ -121,6 +124,7 @@ export class QueueDefinition {
   readonly leaseSeconds: number;
   /** `undefined` unless the queue is durable. */
   readonly replayMs: number | undefined;
+  readonly hasReplayTimeout: boolean;
   readonly version: number;
   readonly #attempts: number | undefined;
 
@@ -158,6 +162,7 @@ export class QueueDefinition {
     this.concurrency = checkCount(options.concurrency ?? 1, 'concurrency');
     this.leaseSeconds = leaseSeconds(options.lease);
     this.replayMs = replayMs(options);
+    this.hasReplayTimeout = options.replayTimeout !== undefined;
     this.version = checkCount(options.version ?? 1, 'version');
     if (this.version !== 1 && !options.durable) {
       throw new ConfigError('version: has no effect without durable: true; pass both, or neither');
