@@ -156,7 +156,7 @@ def server(*, feature_level: int | None = None) -> Iterator[Server]:
         ConfigError: The `runstate-cluster` distribution is not installed, or `feature_level` is invalid.
     """
     if feature_level is not None:
-        check_count(feature_level, "feature_level", 1, 4)
+        check_count(feature_level, "feature_level", 1, 5)
     opened = Server(_host(), feature_level)
     try:
         with opened._as_default():
