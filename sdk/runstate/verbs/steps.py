@@ -174,7 +174,8 @@ class _Steps:
 def job_version() -> int:
     """Return the `version` that its queue had when this durable job began. Branch on it to keep old code for old jobs.
 
-    It records nothing, so any branch or step can call it.
+    It records nothing, so any branch or step can call it. Do not cache it, because jobs of several versions share a
+    worker.
 
     Raises:
         ConfigError: The caller is not in the handler of a queue with `durable=True`.
@@ -184,8 +185,9 @@ def job_version() -> int:
     """
     if (scope := SCOPE.get()) is None:
         raise ConfigError(
-            "job_version: only a durable job has a version. Pass durable=True to its queue, and do not call this in a "
-            "`once` function, or in a thread that lacks the handler's context."
+            "job_version: only a durable job has a version. Call it while a worker runs the handler of a queue with "
+            "durable=True, and not in a `once` function or in a thread that lacks the handler's context. In a test, "
+            "send the job to `runstate.testing.server()`."
         )
     scope.execution.has_read_version = True
     return scope.execution.store.version

@@ -225,7 +225,8 @@ export class Runstate implements AsyncDisposable {
   /**
    * Returns the `version` that its queue had when this durable job began. Branch on it to keep old code for old jobs.
    *
-   * It records nothing, so any branch or step can call it.
+   * It records nothing, so any branch or step can call it. Do not cache it, because jobs of several versions share a
+   * worker.
    *
    * @throws ConfigError The caller is not in the handler of a queue with `durable: true`.
    *

@@ -8,7 +8,7 @@ import pytest
 
 import runstate
 from runstate import ConfigError, TaskFailedError, step
-from runstate._operations.durable import calls
+from runstate._operations.durable import calls, identity
 from tests.sdk.durable.scene import STUCK, opening, wait_for
 from tests.sdk.durable.test_steps import finish, pause
 
@@ -103,11 +103,49 @@ def test_a_worker_postpones_a_job_of_a_later_version_for_free(client, name, memo
         pause(client, job)
         memory_server.advance(5)
         wait_for(lambda: job.status().state == "waiting")
-    assert caplog.text.count(f"job {job.id} has version 2, so it waits for a worker") == 1
+    assert caplog.text.count(f"job {job.id} has run under version 2, so it waits for a worker") == 1
     client.queue(name, after, version=2, **options)
     assert finish(client, job) == 2
     budget = client.scopes.create().budget(name).status()
     assert (Decimal(budget["spent"]), Decimal(budget["reserved"])) == (Decimal("0.25"), 0)
+
+
+def test_an_old_job_waits_for_the_worker_whose_new_call_it_has_made(client, name, memory_server):
+    effects = []
+    act = step(effects.append, name="act")
+
+    def deploy(version):
+        def handle(notifies):
+            runstate.receive("first")
+            if notifies and version == 2:  # which is safe without a branch, because it follows the wait
+                act("notify")
+            return runstate.receive("second")
+
+        return client.queue(name, handle, durable=True, version=version, attempts=1)
+
+    jobs = [deploy(1).send(notifies) for notifies in (True, False)]
+    for version, topic in ((1, "first"), (2, "second")):
+        deploy(version)
+        for job in jobs:
+            pause(client, job)
+        for job in jobs:
+            job.send(topic, True)
+    deploy(1)
+    assert finish(client, jobs[1]) is True
+    pause(client, jobs[0])
+    deploy(2)
+    memory_server.advance(5)
+    assert (finish(client, jobs[0]), effects) == (True, ["notify"])
+
+
+def test_a_job_does_not_try_every_number_between_two_dates(client, name, monkeypatch):
+    monkeypatch.setattr(identity, "CONSECUTIVE_TRIALS_MAX", 2)
+    shop, tried = Shop(client, name, blocking=True), []
+    shop.deploy(lambda: 20270105, version=20261230)
+    job = shop.park("17")
+    shop.deploy(lambda: tried.append(runstate.job_version()) or tried[-1], version=20270105)
+    shop.approve(job)
+    assert tried == [20261230, 20261231, 20261232, 20270105]
 
 
 def test_a_version_needs_a_durable_queue(client, name):

@@ -28,9 +28,7 @@ from runstate.signals import AnyOf, Flag, Signal, call_in, wait_async, wait_bloc
 T = TypeVar("T")
 
 TIMEOUT_MARGIN_SECONDS = 1.0  # by which a caller's timeout may fire later than it did the first time
-CERTAIN_STALL_SECONDS = (
-    1.0  # replaces `stall_seconds` if the task or thread that made the awaited call is the one that waits
-)
+CERTAIN_STALL_SECONDS = 1.0  # replaces `stall_seconds` if the task or thread that made the awaited call is waiting
 
 logger = logging.getLogger("runstate")
 

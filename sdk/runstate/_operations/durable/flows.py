@@ -16,7 +16,7 @@ from runstate._operations.consuming.verdicts import classify, mark_final
 from runstate._operations.durable import exceptions
 from runstate._operations.durable.calls import Call, Interrupted
 from runstate._operations.durable.divergence import Made
-from runstate._operations.durable.identity import next_trial
+from runstate._operations.durable.identity import next_try
 from runstate._operations.durable.rules import HANDLER, Record
 from runstate._operations.durable.scopes import RUNNING, Execution, Scope
 from runstate._runtime.reporting import report, report_once
@@ -70,9 +70,9 @@ async def _conclude(call: Call, work: Awaitable[T]) -> T:
         if not interrupted:
             return value
     assert execution.interrupt is not None
-    if isinstance(execution.interrupt, DivergedError) and (trial := next_trial(execution)) is not None:
+    if isinstance(execution.interrupt, DivergedError) and (note := next_try(execution)) is not None:
         with suppress(Interrupted):
-            await call.append("note", trial)
+            await call.append("note", note)
             raise RetryLater(0)
     raise execution.interrupt
 

@@ -13,6 +13,7 @@ from runstate._transport.retrying import quote_segment
 from runstate.errors import NotFoundError
 
 LATER_VERSION_SECONDS = 5.0  # for which a worker postpones a job that it cannot run
+CONSECUTIVE_TRIALS_MAX = 10  # each can take `replay_timeout`, and versions may be dates
 
 
 async def open_history(execution: Execution) -> None:
@@ -20,10 +21,10 @@ async def open_history(execution: Execution) -> None:
     store, task_id = execution.store, execution.job.delivery.message["taskId"]
     await store.load()
     _, store.version = store.history.versions(task_id, execution.version)
-    if store.version > execution.version:
+    if (needed := max(store.version, store.history.needed_worker())) > execution.version:
         report_once(
-            f"job {task_id} has version {store.version}, so it waits for a worker with at least that version. This one "
-            f"has version={execution.version}. To undo a change for good, deploy the old behaviour as a new version.",
+            f"job {task_id} has run under version {needed}, so it waits for a worker with at least that version. This "
+            f"one has {execution.version}. To undo a change for good, deploy the old behaviour as a new version.",
             ("later version", execution.job.delivery.queue_id),
         )
         raise RetryLater(LATER_VERSION_SECONDS)
@@ -62,17 +63,21 @@ async def _trace_back(execution: Execution, generation: int) -> Mapping[str, Any
     return task
 
 
-def next_trial(execution: Execution) -> dict[str, Any] | None:
-    """Return the note with which a diverged job tries another version, or None if it must fail.
+def next_try(execution: Execution) -> dict[str, Any] | None:
+    """Return the note with which a diverged job starts again, or None if it must fail.
 
-    Its code may have been deployed before it got a new version. That is no guess, because the whole history must still
+    If a later worker has added calls, this one may lack them, as after a rollback. Otherwise the job tries the later
+    versions, because its code may have been deployed before it got one. That is no guess: the whole history must still
     match. After the worker's version, the job returns to its own, so that it fails with the error of that.
     """
     store, task_id = execution.store, execution.job.delivery.message["taskId"]
-    own, _ = store.history.versions(task_id, execution.version)
+    (own, _), newest = store.history.versions(task_id, execution.version), store.history.newest_call()
+    if newest is not None and newest.body.get("worker", 0) > execution.version:
+        return {"needsWorker": newest.body["worker"]}
     if store.has_appended or (store.version == own and store.history.trial(task_id) is not None):
         return None
     if store.version < execution.version and execution.has_read_version:
-        report(f"job {task_id} has diverged under version {store.version}, and tries version {store.version + 1}")
-        return {"version": store.version + 1, "triedBy": task_id}
+        version = store.version + 1 if store.version < own + CONSECUTIVE_TRIALS_MAX else execution.version
+        report(f"job {task_id} has diverged under version {store.version}, and tries version {version}")
+        return {"version": version, "triedBy": task_id}
     return None if store.version == own else {"version": own, "triedBy": task_id}

@@ -92,6 +92,10 @@ class History:
         own = current if call is None else call.body.get("version", 1)
         return own, own if trial is None else trial.body["version"]
 
+    def needed_worker(self) -> int:
+        """Return the lowest version of a worker that may be able to replay it, if an earlier one has failed to."""
+        return 1 if (note := self._newest_with("needsWorker")) is None else int(note.body["needsWorker"])
+
     def tail(self, scope: int) -> list[Record]:
         """Return the responses and errors after the last start of a scope. No step has acted on them."""
         tail: list[Record] = []

@@ -62,7 +62,7 @@ class Execution:
         non_retryable: tuple[type[Exception], ...],
     ) -> None:
         self.job = job
-        self.store = Store(job)
+        self.store = Store(job, version)
         self.stall_seconds = stall_seconds
         self.stopping = stopping
         self.version = version

@@ -76,7 +76,7 @@ class Store:
         job_id: The ID that its handler sees.
     """
 
-    def __init__(self, job: JobContext) -> None:
+    def __init__(self, job: JobContext, worker_version: int) -> None:
         self.lock = _native.Lock()
         self.id = ""
         self.history = History()
@@ -85,7 +85,7 @@ class Store:
         self.imported_children: dict[str, list[Record]] = {}
         self.is_resumed = self.has_appended = False
         self.version, self.job_id = 1, ""
-        self._format = 1
+        self._worker_version, self._format = worker_version, 1
         self._job = job
         self._last_record = self._last_message = self._count = self._bytes = 0
         self._messages: dict[int, Fields] = {}  # those that are pending, or whose receipts may be replayed
@@ -165,7 +165,11 @@ class Store:
     def append(self, kind: Kind, parent: int, body: Fields, name: str = "", **fields: Any) -> tuple[Record, Flag]:
         """Add a record, and return it with the flag of its write. Raises NonRetryableError."""
         if "key" in body:  # any call can be discarded, so each has these
-            body = {**body, "job": self.job_id, **({} if self.version == 1 else {"version": self.version})}
+            worker = None if self._worker_version == self.version else self._worker_version
+            body = {
+                **body,
+                **drop_none(job=self.job_id, version=self.version if self.version > 1 else None, worker=worker),
+            }
         text = _encode(body)
         parts = [text[at : at + PART_CHARACTERS] for at in range(0, len(text), PART_CHARACTERS)]
         self.require_room(len(parts), len(text))

@@ -117,14 +117,44 @@ describe('with versions', () => {
       await server.advance(5);
       await eventually(async () => (await job.status()).state === 'waiting');
     }
-    assert.equal(scene.warned(`job ${job.id} has version 2, so it waits for a worker`), 1);
+    assert.equal(scene.warned(`job ${job.id} has run under version 2, so it waits for a worker`), 1);
     deploy(scene, byVersion, { version: 2, ...options });
     assert.deepEqual([await scene.finish(), scene.effects], [null, ['ask2 a', 'pay a']]);
-    const { spent } = await rs
+    const { spent, reserved } = await rs
       .scope(await rs.runId())
       .budget('refunds')
       .status();
-    assert.equal(Number(spent), 0.25);
+    assert.deepEqual([Number(spent), Number(reserved)], [0.25, 0]);
+  });
+
+  test('after a rollback, an old job waits for the worker whose new call it has made', async (scene) => {
+    const deployVersion = (version) => {
+      const handle = async () => {
+        await receive('first');
+        if (version === 2) await scene.act('notify'); // which is safe without a branch, because it follows the wait
+        return receive('ok');
+      };
+      return scene.rs.queue('refunds', handle, { durable: true, attempts: 1, version, ...QUICK });
+    };
+    const job = await begin(scene, deployVersion(1), 'a');
+    await job.send('first', true);
+    deployVersion(2);
+    await scene.pause();
+    await job.send('ok', true);
+    deployVersion(1);
+    await scene.pause();
+    assert.equal(scene.warned(`job ${job.id} has run under version 2`), 1);
+    deployVersion(2);
+    await scene.server.advance(5);
+    assert.deepEqual([await scene.finish(), scene.effects], [true, ['notify']]);
+  });
+
+  test("a job tries ten and then the worker's, because they may be dates", async (scene) => {
+    const [queue, tried] = [deploy(scene, () => 'ask20270105'), []];
+    const job = await begin(scene, queue, 'a');
+    deploy(scene, () => (tried.push(jobVersion()), byVersion()), { version: 20270105, replayTimeout: 0.02 });
+    assert.equal(await approve(scene, job), null);
+    assert.deepEqual(tried.slice(9), [10, 11, 20270105]);
   });
 });
 

@@ -11,7 +11,7 @@ import { onAbort } from '../../runtime/signals.js';
 import { classify } from '../failures.js';
 import { RetryLater } from '../queues/retry-later.js';
 import type { Made } from './divergence.js';
-import { nextTrial } from './identity.js';
+import { nextTry } from './identity.js';
 import { Region, regions } from './regions.js';
 import { type CallMatch, HANDLER, type HistoryRecord } from './rules.js';
 import { evidenceOf, type Execution, type NotedCall, Scope } from './scopes.js';
@@ -40,8 +40,8 @@ export async function runHandler(execution: Execution, handler: () => Promise<un
   if (succeeded) return outcome.value;
   job.signal.throwIfAborted();
   if (execution.interrupt !== undefined) {
-    const trial = execution.interrupt instanceof DivergedError && nextTrial(execution);
-    const isNoted = trial && (await store.append({ kind: 'note' }, trial).catch(() => {}));
+    const note = execution.interrupt instanceof DivergedError && nextTry(execution);
+    const isNoted = note && (await store.append({ kind: 'note' }, note).catch(() => {}));
     job.interrupt(new LeaseLostError(ENDED), ENDED);
     throw isNoted ? new RetryLater(0) : (execution.interrupt as Error);
   }

@@ -7,16 +7,18 @@ import type { Body } from './rules.js';
 import type { Execution } from './scopes.js';
 
 const LATER_VERSION_SECONDS = 5; // for which a worker postpones a job that it cannot run
+const CONSECUTIVE_TRIALS_MAX = 10; // each can take `replayTimeout`, and versions may be dates
 
 /** Reads the history, and sets the job's version and ID. Throws `RetryLater` for a job of a later version. */
 export async function openHistory(execution: Execution): Promise<void> {
   const { job, store, settings } = execution;
   await store.load();
   store.version = store.history.versions(job.taskId!, settings.version).runs;
-  if (store.version > settings.version) {
+  const needed = Math.max(store.version, store.history.neededWorker());
+  if (needed > settings.version) {
     job.space.session.warnOnce(
-      `job ${job.taskId} has version ${store.version}, so it waits for a worker with at least that version. This one ` +
-        `has version ${settings.version}. To undo a change for good, deploy the old behaviour as a new version.`,
+      `job ${job.taskId} has run under version ${needed}, so it waits for a worker with at least that version. This ` +
+        `one has ${settings.version}. To undo a change for good, deploy the old behaviour as a new version.`,
       `later version ${job.delivery.mailboxId}`,
     );
     throw new RetryLater(LATER_VERSION_SECONDS);
@@ -52,18 +54,21 @@ async function traceBack({ job, store }: Execution, generation: number): Promise
 }
 
 /**
- * Returns the note with which a diverged job tries another version, or `undefined` if it must fail.
+ * Returns the note with which a diverged job starts again, or `undefined` if it must fail.
  *
- * Its code may have been deployed before it got a new version. That is no guess, because the whole history must still
+ * If a later worker has added calls, this one may lack them, as after a rollback. Otherwise the job tries the later
+ * versions, because its code may have been deployed before it got one. That is no guess: the whole history must still
  * match. After the worker's version, the job returns to its own, so that it fails with the error of that.
  */
-export function nextTrial({ job, store, settings, hasReadVersion }: Execution): Body | undefined {
+export function nextTry({ job, store, settings, hasReadVersion }: Execution): Body | undefined {
   const [triedBy, { history, version }] = [job.taskId!, store];
-  const { own } = history.versions(triedBy, settings.version);
+  const [{ own }, worker] = [history.versions(triedBy, settings.version), history.newestCall()?.body.worker ?? 0];
+  if (worker > settings.version) return { needsWorker: worker };
   if (store.hasAppended || (version === own && history.trial(triedBy))) return undefined;
   if (version < settings.version && hasReadVersion) {
-    job.space.session.warn(`job ${triedBy} has diverged under version ${version}, and tries version ${version + 1}`);
-    return { version: version + 1, triedBy };
+    const next = version < own + CONSECUTIVE_TRIALS_MAX ? version + 1 : settings.version;
+    job.space.session.warn(`job ${triedBy} has diverged under version ${version}, and tries version ${next}`);
+    return { version: next, triedBy };
   }
   return version === own ? undefined : { version: own, triedBy };
 }

@@ -22,6 +22,8 @@ export interface Body {
   job?: string;
   /** The version of a call, unless that is 1, or the one that a note tries. */
   version?: number;
+  /** The version of the worker that made a call, if that is later. */
+  worker?: number;
   /** The hashes of a call's parts. */
   parts?: Record<string, string>;
   /** The turn of which it was the only call. */
@@ -111,6 +113,11 @@ export class History {
     const call = this.newestCall();
     const own = call ? (call.body.version ?? 1) : current;
     return { own, runs: this.trial(taskId)?.body.version ?? own };
+  }
+
+  /** Returns the lowest version of a worker that may be able to replay it, if an earlier one has failed to. */
+  neededWorker(): number {
+    return (this.#newestWith('needsWorker')?.body.needsWorker as number | undefined) ?? 1;
   }
 
   /** Returns the responses and errors after the last start of a scope. No step has acted on them. */

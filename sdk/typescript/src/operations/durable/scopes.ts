@@ -73,7 +73,7 @@ export class Execution {
     readonly job: JobContext,
     readonly settings: ExecutionSettings,
   ) {
-    this.store = new Store(job.delivery);
+    this.store = new Store(job.delivery, settings.version);
     this.closed = new LinkedController([job.signal]);
   }
 

@@ -79,6 +79,7 @@ export class Store {
   /** Resolves when all writes so far have ended. */
   flushed: Promise<unknown> = Promise.resolve();
   readonly #delivery: LeasedMessage;
+  readonly #workerVersion: number;
   /** The data of the messages that are pending, or whose receipts may be replayed. */
   readonly #messages = new Map<number, unknown>();
   /** The numbers of pending messages, by topic. */
@@ -91,7 +92,8 @@ export class Store {
   #bytes = 0;
   #failure: unknown;
 
-  constructor(delivery: LeasedMessage) {
+  constructor(delivery: LeasedMessage, workerVersion: number) {
+    this.#workerVersion = workerVersion;
     this.#delivery = delivery;
   }
 
@@ -165,7 +167,10 @@ export class Store {
   /** Adds a record now, and resolves with it once it is written. */
   async append(fields: Fields, body: Body): Promise<HistoryRecord> {
     // Any call can be discarded, so each has these.
-    if ('key' in body) body = { ...body, job: this.jobId, ...(this.version > 1 && { version: this.version }) };
+    if ('key' in body) {
+      const [{ version }, worker] = [this, this.#workerVersion];
+      body = { ...body, job: this.jobId, ...(version > 1 && { version }), ...(worker > version && { worker }) };
+    }
     const [text, number] = [encode(body), this.#lastRecord + 1];
     const [first, ...rest] = text.match(new RegExp(`.{1,${PART_CHARACTERS}}`, 'g'))!;
     this.requireRoom(1 + rest.length, text.length);

@@ -101,8 +101,8 @@ export function jobVersion(): number {
   const execution = scopes.getStore()?.execution;
   if (execution === undefined) {
     throw new ConfigError(
-      'jobVersion: only a durable job has a version. Pass durable: true to its queue, and do not call this in a ' +
-        '`once` function.',
+      'jobVersion: only a durable job has a version. Call it while a worker runs the handler of a queue with ' +
+        'durable: true, and not in a `once` function.',
     );
   }
   execution.hasReadVersion = true;
