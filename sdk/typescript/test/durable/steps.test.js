@@ -33,7 +33,7 @@ describe('a step', () => {
     const value = new Map();
     assert.equal(await step((given) => given, { name: 'identity' })(value), value);
     await assert.rejects(receive('ok'), { name: 'ConfigError', message: /Pass durable: true/ });
-    assert.throws(sdk.jobVersion, { name: 'ConfigError', message: /Pass durable: true/ });
+    assert.throws(sdk.jobVersion, { name: 'ConfigError', message: /a queue with durable: true/ });
   });
 
   test('runs twice for equal calls, each with its own key', async (scene) => {
