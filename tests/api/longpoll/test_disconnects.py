@@ -264,7 +264,7 @@ async def test_unknown_outcome_is_503_only_with_an_idempotency_key(api: Api) -> 
         await box.send_all([1])
         assert payloads([await first]) == [1]
         (bare,) = await box.park()
-        await asyncio.sleep(0)
+        await box.wait_for_round()
         real = api.replica.propose
 
         async def losing(operation: bytes, **options: Any) -> Any:

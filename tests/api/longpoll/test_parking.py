@@ -80,6 +80,7 @@ async def test_message_is_evaluated_only_for_eligible_waiters(api: Api) -> None:
 async def test_ten_messages_in_one_entry_wake_ten_waiters(api: Api) -> None:
     box = await Box.made(api)
     parked = await box.park(12)
+    await box.wait_for_round()
     await box.send_all(list(range(10)))
     assert payloads(await asyncio.gather(*parked[:10])) == list(range(10))
     await settled(api)

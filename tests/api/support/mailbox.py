@@ -7,6 +7,7 @@ import json
 from hashlib import sha256
 from typing import Any
 
+from runstate_api.core.shared_rounds import ROUND_SECONDS
 from runstate_statemachine.schema.log_entry import decode_operation, encode_operation
 from tests.api.dispatch.test_operations import eventually
 from tests.api.support.server import Api, Reply
@@ -40,6 +41,11 @@ class Box:
             tasks.append(asyncio.create_task(self.receive(wait_ms, **options)))
             await eventually(lambda before=before: self.parked == before + 1)
         return tasks
+
+    async def wait_for_round(self) -> None:
+        """Let the parked requests be authorized. A round that starts with a wakeup would reorder their proposals."""
+        await asyncio.sleep(ROUND_SECONDS)  # the round's timer is due first
+        await settled(self.api)
 
     async def admit(self, wait_ms: int = 0, **fields: Any) -> Reply:
         body = {"scopeId": self.run, "mailboxId": self.mailbox, **ME, "waitMs": wait_ms, **fields}
