@@ -113,7 +113,7 @@ describe('with approvals', () => {
       approve: true,
       ...STUCK,
     });
-    startsWith(result, `${DIVERGED} the call of model 'gpt-4o' (record 1), and the wait for 'ok'`);
+    startsWith(result, `${DIVERGED} the call of model 'gpt-4o' (record 1) within 0.5 s, and the wait for 'ok'`);
     saw(scene, [1, 0], ['|']);
   });
 
