@@ -1092,6 +1092,7 @@ export interface components {
             outputTokens?: number | null;
             cost?: string | null;
             estimated?: boolean;
+            topics?: string[] | null;
         };
         NewRunTask: {
             taskKey: string;
@@ -1509,6 +1510,7 @@ export interface components {
             outputTokens?: number | null;
             cost?: string | null;
             estimated?: boolean;
+            topics?: string[] | null;
             at: string;
             attempt: number;
             generation: number;
@@ -1744,6 +1746,7 @@ export interface components {
             receives?: number;
             failed?: boolean;
             until?: string;
+            topics?: string[];
             durationMs?: number;
             inputTokens?: number;
             outputTokens?: number;

@@ -13,7 +13,7 @@ from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
 from runstate_statemachine.schema.types import Record
-from runstate_statemachine.store.tables import Breakdown, Table, Unique
+from runstate_statemachine.store.tables import Breakdown, Ordered, Table, Unique, group_and_order
 
 Kind: TypeAlias = Literal["model", "step", "wait", "outcome", "part", "note"]
 Ending: TypeAlias = Literal["succeeded", "failed", "timed_out"]
@@ -111,6 +111,7 @@ class HistoryRecord(Record, frozen=True):
     discarded: bool | UnsetType = UNSET
     ended_by: int | UnsetType = UNSET
     ending: Ending | UnsetType = UNSET
+    topics: tuple[str, ...] | UnsetType = UNSET
 
 
 class HistoryMessage(Record, frozen=True):
@@ -165,7 +166,8 @@ def effective_message(history: History, message: HistoryMessage) -> HistoryMessa
 
 
 def _record_weight(record: HistoryRecord) -> int:
-    return 256 + len(record.body or "") + len(record.name or "") + len(record.holder)
+    names = len(record.name or "") + sum(map(len, record.topics or ()))
+    return 256 + len(record.body or "") + names + len(record.holder)
 
 
 def _message_weight(message: HistoryMessage) -> int:
@@ -179,8 +181,13 @@ MESSAGE_USAGE: Breakdown[HistoryMessage] = Breakdown(
     group=lambda m: m.space, part=lambda m: (m.root_id, m.mailbox_id), weight=_message_weight
 )
 BY_KEY: Unique[HistoryMessage] = Unique(by=lambda m: (m.history_id, m.topic, m.key) if m.key else None, fixed=True)
+OPEN_WAITS: Ordered[HistoryRecord] = Ordered(
+    group=lambda r: r.history_id if r.kind == "wait" and r.ending is UNSET and not r.discarded else None,
+    order=lambda r: r.number,
+    key=group_and_order,
+)
 
-# Numbers are consecutive, so neither table needs an ordered index, which would cost memory for every row.
+# Numbers are consecutive, so neither table needs an ordered index of all rows, which would cost memory for each.
 RECORDS = Table(
     "history_records",
     HistoryRecord,
@@ -189,7 +196,7 @@ RECORDS = Table(
     weight=_record_weight,
     size=lambda r: len(r.body or ""),
     watchable=False,
-    indexes=(RECORD_USAGE,),
+    indexes=(RECORD_USAGE, OPEN_WAITS),
     settled=lambda _: True,
     segments_since=4,
 )

@@ -13,6 +13,8 @@ from msgspec import UNSET, UnsetType
 
 from runstate_statemachine.core.context import Context
 from runstate_statemachine.leasing import leases
+from runstate_statemachine.primitives.histories import state as histories
+from runstate_statemachine.primitives.histories import waits
 from runstate_statemachine.primitives.histories.records import FORMAT_MAX
 from runstate_statemachine.primitives.queues import activity as queue_activity
 from runstate_statemachine.primitives.queues import lifecycle
@@ -81,6 +83,7 @@ def deliver(
             returned=b"",
             postponed=UNSET,
             woken=UNSET,
+            first_arrival=UNSET,
             awaits=UNSET,
             worker_format=worker_format,
             parked=0 if message.parked else UNSET,  # see `dispatch_topics`
@@ -167,11 +170,21 @@ def postpone(context: Context, message: Message, delay_ms: int, returned: bytes)
     assert message.state == LEASED, message
     if (pending := cancellation_reason(context, message)) is not None:
         return lifecycle.finish(context, message, CANCELLED, pending, returned=returned)
-    delay_ms = 0 if message.woken else delay_ms
+    delay_ms = 0 if message.woken or _missed_answer(context, message) else delay_ms
     emit(context, POSTPONED, message, delayMs=delay_ms)
     return lifecycle.put_back(
         context, message, delay_ms, attempt=message.attempt - 1, returned=returned, postponed=True, suspect=UNSET
     )
+
+
+def _missed_answer(context: Context, task: Message) -> bool:
+    """Return whether a wait's message arrived during the delivery, perhaps after the worker last looked for it.
+
+    Earlier messages do not count. A worker that postpones the task before it reaches that wait would get it in a loop.
+    """
+    if task.first_arrival is UNSET or (history := histories.find(context, task.history_id)) is None:
+        return False
+    return waits.has_answer(context, history, task.first_arrival)
 
 
 def _retry_delay_ms(context: Context, queue: Queue, message: Message) -> int:

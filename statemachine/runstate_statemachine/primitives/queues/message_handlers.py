@@ -433,7 +433,8 @@ def nack(context: Context, request: NackMessage) -> MessageSettled:
 def postpone(context: Context, request: PostponeMessage) -> MessageSettled:
     """Return a message or task to its queue for `delayMs`, without using an attempt.
 
-    Its resources are released as by a nack. A task that was woken during this delivery is ready at once.
+    Its resources are released as by a nack. A task is ready at once if it was woken during this delivery, or was sent
+    a message that is still pending and that an open wait of its history can receive.
     """
     digest = _digest("postpone", request.delay_ms)
     message = _find_by_token(context, request.message_id, request.token)

@@ -130,6 +130,7 @@ class Message(Record, frozen=True):
         traceparent: The producer's W3C trace context, with `tracestate`. Both are cleared with the payload.
         worker_format: From feature level 5, the `historyFormat` of the last delivery's worker. A retry inherits it, so
             it marks a job as durable before its first record.
+        first_arrival: From feature level 5, the number of the first message that was sent during the last delivery.
     """
 
     id: str
@@ -194,6 +195,7 @@ class Message(Record, frozen=True):
     traceparent: str | UnsetType = UNSET
     tracestate: str | UnsetType = UNSET
     worker_format: int | UnsetType = UNSET
+    first_arrival: int | UnsetType = UNSET
 
     @property
     def scope_id(self) -> str:

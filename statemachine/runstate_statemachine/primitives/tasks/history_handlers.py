@@ -11,6 +11,7 @@ from runstate_statemachine.core.context import Context
 from runstate_statemachine.core.declarations import Audit, operation
 from runstate_statemachine.core.steps import ITEMS_MAX
 from runstate_statemachine.primitives.histories import state as histories
+from runstate_statemachine.primitives.histories import waits
 from runstate_statemachine.primitives.histories.records import (
     FORMAT_MAX,
     STARTS,
@@ -21,7 +22,7 @@ from runstate_statemachine.primitives.histories.records import (
 )
 from runstate_statemachine.primitives.queues import lifecycle
 from runstate_statemachine.primitives.queues.message_handlers import find_leased
-from runstate_statemachine.primitives.queues.records import UNSETTLED
+from runstate_statemachine.primitives.queues.records import DELAYED, LEASED, UNSETTLED, Message
 from runstate_statemachine.primitives.tasks import retries, task_histories
 from runstate_statemachine.primitives.tasks.submission import ENDED_EVENTS
 from runstate_statemachine.primitives.tasks.views import state_of
@@ -50,6 +51,8 @@ from runstate_statemachine.tenancy import spaces
 
 APPENDED_MAX = 64
 BODY_LENGTH_MAX = 60_000
+TOPICS_MAX = 64
+LATER_FIELDS = {"records.topics": 5}
 
 Number: TypeAlias = Annotated[int, Meta(ge=1, le=COUNT_MAX)]
 Count: TypeAlias = Annotated[int, Meta(ge=0, le=COUNT_MAX)]
@@ -61,7 +64,8 @@ class NewRecord(Request, frozen=True, kw_only=True):
 
     `name` is the model, the step's name or the topic. `parent` is the step in which the call was made. An `outcome`
     `ends` a step or wait. That of a wait `receives` a pending message, or else the wait timed out. `failed` marks an
-    error. `until` is the deadline of a wait. `durationMs`, the tokens and the `cost` in USD describe a model call.
+    error. `until` is the deadline of a wait. A wait for several topics lists them in `topics`, and its `name` is only
+    shown. `durationMs`, the tokens and the `cost` in USD describe a model call.
     """
 
     number: Number
@@ -78,6 +82,7 @@ class NewRecord(Request, frozen=True, kw_only=True):
     output_tokens: Count | None = None
     cost: Exact | None = None
     estimated: bool = False
+    topics: Annotated[tuple[Name, ...], Meta(min_length=2, max_length=TOPICS_MAX)] | None = None
 
 
 class AppendSteps(Request, frozen=True):
@@ -114,6 +119,7 @@ class SentToTask(Response, frozen=True):
     audit=Audit.NONE,
     errors=(STALE_CLAIM, CONFLICT, RESOURCE_EXHAUSTED),
     since=4,
+    later_fields=LATER_FIELDS,
 )
 def append(context: Context, request: AppendSteps) -> StepsAppended:
     """Discard records of a running task's history, and then append others, all or nothing.
@@ -162,7 +168,9 @@ def stored_record(history: History, new: NewRecord, **added: Any) -> HistoryReco
     if (new.kind == "outcome") != (new.ends is not None) or (new.receives is not None and new.ends is None):
         text = f"records: an outcome needs `ends`, and no other kind has `ends` or `receives`; correct {new.number}"
         raise ApiError(VALIDATION_FAILED, text)
-    optional = ("name", "parent", "ends", "receives", "duration_ms", "input_tokens", "output_tokens", "cost")
+    if new.topics is not None and new.kind != "wait":
+        raise ApiError(VALIDATION_FAILED, f"records: only a wait has `topics`; correct {new.number}")
+    optional = ("name", "parent", "ends", "receives", "topics", "duration_ms", "input_tokens", "output_tokens", "cost")
     return HistoryRecord(
         history.id,
         new.number,
@@ -190,7 +198,10 @@ def stored_record(history: History, new: NewRecord, **added: Any) -> HistoryReco
     since=4,
 )
 def send(context: Context, request: SendToTask) -> SentToTask:
-    """Add a message to the history of a task's newest generation, and wake that task.
+    """Add a message to the history of a task's newest generation.
+
+    That ends the task's postponement if an open wait has the topic, but no other delay. Below feature level 5, every
+    message wakes the task.
 
     If the topic has had a message with this `key`, the response is that message, even after the task has ended. A task
     that can be retried keeps the message for its retry. Fails with CONFLICT for any other task that has ended, and with
@@ -207,8 +218,18 @@ def send(context: Context, request: SendToTask) -> SentToTask:
         raise ApiError(CONFLICT, text, state=state)
     history = task_histories.find_or_new(context, task)
     message = stored_message(history, request.topic, request.key, context.wall_now_ms, bytes(request.data))
-    lifecycle.wake(context, task_histories.store(context, task, histories.add_message(context, history, message)))
+    history = histories.add_message(context, history, message)
+    task = task_histories.store(context, task, history)
+    if context.feature_level < 5 or (_is_paused(task) and waits.is_awaited(context, history, {message.topic})):
+        lifecycle.wake(context, task)
+    elif task.state == LEASED and task.first_arrival is UNSET:  # its postponement then checks the messages
+        context.rows(lifecycle.MESSAGES).put(replace(task, first_arrival=message.number))
     return SentToTask(message.number, duplicate=False)
+
+
+def _is_paused(task: Message) -> bool:
+    """Return whether a task has a delay that is no backoff. An imported one is delayed without an attempt."""
+    return task.state == DELAYED and bool(task.postponed or not task.attempt)
 
 
 def stored_message(history: History, topic: str, key: str | None, at_ms: int, data: bytes) -> HistoryMessage:

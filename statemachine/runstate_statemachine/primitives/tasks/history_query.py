@@ -64,6 +64,7 @@ class StepView(Response, frozen=True, kw_only=True):
     receives: int | UnsetType = UNSET
     failed: bool | UnsetType = UNSET
     until: str | UnsetType = UNSET
+    topics: tuple[str, ...] | UnsetType = UNSET
     duration_ms: int | UnsetType = UNSET
     input_tokens: int | UnsetType = UNSET
     output_tokens: int | UnsetType = UNSET
@@ -185,6 +186,7 @@ def step_view(record: HistoryRecord, *, bodies: bool) -> StepView:
         receives=record.receives,
         failed=record.failed,
         until=UNSET if record.until_ms is UNSET else time_text(record.until_ms),
+        topics=record.topics,
         duration_ms=record.duration_ms,
         input_tokens=record.input_tokens,
         output_tokens=record.output_tokens,

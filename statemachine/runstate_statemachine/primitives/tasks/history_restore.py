@@ -16,6 +16,7 @@ from runstate_statemachine.primitives.queues.records import LEASED, SUCCEEDED
 from runstate_statemachine.primitives.tasks import task_histories
 from runstate_statemachine.primitives.tasks.history_handlers import (
     APPENDED_MAX,
+    LATER_FIELDS,
     Count,
     Format,
     NewRecord,
@@ -74,6 +75,7 @@ class RestoreSteps(Request, frozen=True):
     audit=Audit.NONE,
     errors=(NOT_FOUND, CONFLICT, RESOURCE_EXHAUSTED),
     since=4,
+    later_fields=LATER_FIELDS,
 )
 def restore(context: Context, request: RestoreSteps) -> StepsAppended:
     """Give a task the history that it had in another space, as an import does.

@@ -183,6 +183,7 @@ def test_earlier_generations_are_kept_until_the_job_has_ended(orders, how):
     assert orders.driver.ask("tasks.steps", task_id=first)["lastRecord"] == 1
     assert orders.get(first)["scopeId"] == orders.run
 
+    orders.driver.do("tasks.wake", task_id=third)
     orders.work()
     orders.driver.do("messages.complete", **orders.delivery)
     if "purge" in how:
