@@ -20,7 +20,8 @@ from ops.docgen.markdown import GENERATED_NOTE
 SECTIONS = {
     "Context, jobs and status": (
         "context use RunInfo RunContext BudgetContext LimitContext Signal OnceFunction Queue Backoff RetryLater "
-        "step receive areceive job_version Job JobStatus JobStep RunEvent RunState WorkerStatus Waiting RunStatus"
+        "step receive areceive receive_any areceive_any job_version "
+        "Job JobStatus JobStep RunEvent RunState WorkerStatus Waiting RunStatus"
     ),
     "LLM metering": "Meter MeteredCall",
     "Clients": "AsyncRunstate resolve_config Options Config",

@@ -89,7 +89,7 @@ from runstate.verbs.jobs import Job, JobStatus
 from runstate.verbs.once import OnceFunction
 from runstate.verbs.queues.queue import Queue
 from runstate.verbs.queues.retries import Backoff
-from runstate.verbs.steps import areceive, job_version, receive, step
+from runstate.verbs.steps import areceive, areceive_any, job_version, receive, receive_any, step
 from runstate.verbs.watching import RunState, RunStatus, Waiting, WorkerStatus
 from runstate.version import __version__
 
@@ -242,6 +242,7 @@ __all__ = [
     "afinish",
     "apurge",
     "areceive",
+    "areceive_any",
     "arun_id",
     "aserve",
     "asetup",
@@ -267,6 +268,7 @@ __all__ = [
     "purge",
     "queue",
     "receive",
+    "receive_any",
     "report_cost",
     "report_units",
     "resolve_config",

@@ -1,4 +1,4 @@
-"""What the handler of a durable job calls: `step`, `receive` and `job_version`."""
+"""What the handler of a durable job calls: `step`, `receive`, `receive_any` and `job_version`."""
 
 from __future__ import annotations
 
@@ -27,6 +27,8 @@ from runstate.verbs.queues.retries import DEFAULT_BACKOFF, Backoff, parse_backof
 from runstate.verbs.wrapper import check_function
 
 F = TypeVar("F", bound=Callable[..., Any])
+
+TOPICS_MAX = 64  # the cluster's limit
 
 
 @overload
@@ -196,7 +198,8 @@ def job_version() -> int:
 def receive(topic: str, *, timeout: Duration | None = None) -> Any:
     """Return the next message that `Job.send` has sent to this durable job on a topic, or None after the timeout.
 
-    If there is none yet, the whole job pauses and frees its worker. It resumes from its history when a message arrives.
+    If there is none yet, the job pauses and frees its worker, once its parallel branches are idle. It resumes from its
+    history when a message arrives. One that was sent after the timeout does not count.
 
     Args:
         topic: The name of the topic. Its messages are received in the order in which they were sent.
@@ -210,19 +213,48 @@ def receive(topic: str, *, timeout: Duration | None = None) -> Any:
         if decision := runstate.receive("approval", timeout="3d"):
             publish(draft)
     """
-    return run_blocking(_receive(topic, timeout, blocking=True))
+    message = run_blocking(_receive("receive", [topic], timeout, blocking=True))
+    return None if message is None else message[1]
 
 
 async def areceive(topic: str, *, timeout: Duration | None = None) -> Any:
     """Async version of `receive`."""
-    return await _receive(topic, timeout, blocking=False)
+    message = await _receive("receive", [topic], timeout, blocking=False)
+    return None if message is None else message[1]
 
 
-async def _receive(topic: str, timeout: Duration | None, *, blocking: bool) -> Any:
+def receive_any(topics: Collection[str], *, timeout: Duration | None = None) -> tuple[str, Any] | None:
+    """Return the topic and data of the earliest message on any of the topics, or None after the timeout.
+
+    It is one wait, and pauses like `receive`. Other messages stay pending. Requires feature level 5.
+
+    Args:
+        topics: The names of 1 to 64 topics, in any order.
+        timeout: The maximum wait, as for `receive`.
+
+    Raises:
+        ConfigError: An argument is invalid, or the caller is not in the handler of a queue with `durable=True`.
+
+    Example:
+        topic, data = runstate.receive_any(["confirmed", "cancelled"], timeout="1d") or ("expired", None)
+    """
+    return run_blocking(_receive("receive_any", topics, timeout, blocking=True))
+
+
+async def areceive_any(topics: Collection[str], *, timeout: Duration | None = None) -> tuple[str, Any] | None:
+    """Async version of `receive_any`."""
+    return await _receive("receive_any", topics, timeout, blocking=False)
+
+
+async def _receive(
+    verb: str, topics: Collection[str], timeout: Duration | None, *, blocking: bool
+) -> tuple[str, Any] | None:
     if (scope := SCOPE.get()) is None:
         raise ConfigError(
-            "receive: only the handler of a durable job can wait for a message. Pass durable=True to its queue, and do "
+            f"{verb}: only the handler of a durable job can wait for a message. Pass durable=True to its queue, and do "
             "not call this in a `once` function, or in a thread that lacks the handler's context."
         )
+    if isinstance(topics, str) or not isinstance(topics, Collection) or not 1 <= len(topics) <= TOPICS_MAX:
+        raise ConfigError(f"topics: must be a list of 1 to {TOPICS_MAX} names, not {topics!r:.80}")
     seconds = None if timeout is None else parse_delay(timeout, "timeout")
-    return await run_wait(scope, check_name(topic, "topic"), seconds, blocking=blocking)
+    return await run_wait(scope, [check_name(topic, "topic") for topic in topics], seconds, blocking=blocking)

@@ -16,6 +16,7 @@ import type { Amount } from './money.js';
 import { reportCost, reportUnits } from './operations/bills.js';
 import type { AnyFunction } from './operations/call.js';
 import { interruptible } from './operations/durable/regions.js';
+import type { JobMessage } from './operations/durable/store.js';
 import type { Stored } from './operations/payloads.js';
 import { Session } from './session/session.js';
 import { Space } from './session/space.js';
@@ -26,6 +27,7 @@ import { currentRun } from './verbs/current-run.js';
 import {
   jobVersion,
   receive,
+  receiveAny,
   type ReceiveMessageOptions,
   step,
   type StepOptions,
@@ -210,7 +212,9 @@ export class Runstate implements AsyncDisposable {
   /**
    * Returns the next message that `Job.send` has sent to this durable job on a topic, or `null` after the timeout.
    *
-   * If there is none yet, the whole job pauses and frees its worker. It resumes from its history when a message arrives.
+   * If there is none yet, the job pauses and frees its worker, once its parallel branches are idle. It resumes from its
+   * history when a message arrives. One that was sent after the timeout does not count.
+   *
    * The paused call never settles, so no `catch` or `finally` around it runs. `context().signal` aborts instead.
    *
    * @throws ConfigError The caller is not in the handler of a queue with `durable: true`.
@@ -220,6 +224,24 @@ export class Runstate implements AsyncDisposable {
    */
   receive<T = unknown>(topic: string, options: ReceiveMessageOptions = {}): Promise<T | null> {
     return receive(topic, options) as Promise<T | null>;
+  }
+
+  /**
+   * Returns the topic and data of the earliest message on any of 1 to 64 topics, or `null` after the timeout.
+   *
+   * It is one wait, and pauses like `receive`. Other messages stay pending. Requires feature level 5.
+   *
+   * @throws ConfigError The caller is not in the handler of a queue with `durable: true`.
+   *
+   * @example
+   * const answer = await runstate.receiveAny(['confirmed', 'cancelled'], { timeout: '1d' });
+   * if (answer?.topic !== 'confirmed') await release(booking);
+   */
+  receiveAny<T = unknown, Topic extends string = string>(
+    topics: readonly Topic[],
+    options: ReceiveMessageOptions = {},
+  ): Promise<JobMessage<T, Topic> | null> {
+    return receiveAny(topics, options) as Promise<JobMessage<T, Topic> | null>;
   }
 
   /**

@@ -412,6 +412,7 @@ def test_a_handler_sends_a_message_once(client, name):
     queue = client.queue(name, child, durable=True)
     with serving(client, queues=[queue]):
         queue.send(1).result(20)
+    job.wake()
     assert finish(client, job) == ["done"]
 
 

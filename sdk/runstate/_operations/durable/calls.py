@@ -29,6 +29,7 @@ T = TypeVar("T")
 
 TIMEOUT_MARGIN_SECONDS = 1.0  # by which a caller's timeout may fire later than it did the first time
 CERTAIN_STALL_SECONDS = 1.0  # replaces `stall_seconds` if the task or thread that made the awaited call is waiting
+IDLE_SECONDS = 0.1  # that a branch may take between two calls, while another waits for a message
 
 logger = logging.getLogger("runstate")
 
@@ -185,7 +186,8 @@ class Call:
         await self._wait_for_turn(None)
         if after_responses:
             await self._wait_for(list(self.scope.responses))
-        if self.execution.closed.is_set() or self.execution.job.has_ended:
+        if self.scope.is_closed:
+            self._warn_if_left_behind()
             raise self.interrupt()
         if self.execution.stopping.is_set():
             raise self.interrupt(RetryLater(0))
@@ -193,6 +195,17 @@ class Call:
             self.store.require_room()
         except RunstateError as error:
             raise self.interrupt(error) from None
+
+    def _warn_if_left_behind(self) -> None:
+        """Report a call that is refused only because it came too late after a wait. Clean-up code stays quiet."""
+        execution = self.execution
+        is_late = clock.monotonic() >= execution.closes_at and execution.interrupt is None
+        if is_late and self._made is not None and not (self.scope.is_left or execution.job.has_ended):
+            report(
+                f"job {execution.job.delivery.message['taskId']} pauses for a message, so its parallel call of "
+                f"{self._made.name!r} starts only at its next wake. Other branches can continue for "
+                f"{execution.stall_seconds:g} s after a wait. Raise replay_timeout=, or do that work before the wait."
+            )
 
     async def append(self, kind: Kind, body: Mapping[str, Any], **fields: Any) -> Record:
         """Record something in the scope. The write continues if the caller is cancelled."""
@@ -241,7 +254,7 @@ class Call:
         try:
             await asyncio.wait([task])
         except asyncio.CancelledError:
-            if self.execution.interrupt is None:
+            if not self.scope.is_unwinding:
                 self.abandoned_after = clock.monotonic() - self._began_at
                 if cancellable:
                     task.cancel()
@@ -254,6 +267,12 @@ class Call:
         self.scope.runner, self._is_own = current_runner(), True
         with setting(SCOPE, self.scope):
             value = await function()
+        if self.scope.waits and not self.scope.is_left:
+            report(
+                f"job {self.execution.job.delivery.message['taskId']} sleeps until its wait for "
+                f"{self.scope.waits[0]!r} ends, although the code around that wait has returned. Nothing wins a race "
+                "against a wait. Use `runstate.receive_any(topics, timeout=...)` for the first of several messages."
+            )
         await self._wait_for_turn(None)
         return value
 
@@ -297,16 +316,42 @@ class Call:
         that it holds.
         """
         try:
-            return await work
+            return await self._as_busy(work)
         except asyncio.CancelledError:
             self.scope.runner = None
             raise
         except Interrupted:
             if not self.execution.job.has_ended:
                 note_paused()
+            await self._let_siblings_continue()
             await self._wait_for(list(self.scope.running), self.execution.stall_seconds)
+            self.scope.is_left = True
             if (task := self.scope.task) is None:
                 raise
             if self.blocking or task is not asyncio.current_task():
                 call_in(task.get_loop(), task.cancel)  # a framework may run the call in a task that nobody awaits
         raise asyncio.CancelledError  # in a thread too, because frameworks log any other BaseException of a tool
+
+    async def _as_busy(self, work: Awaitable[T]) -> T:
+        self.scope.busy.add(self)
+        if not self._is_own:
+            self.scope.has_branches = True
+        try:
+            return await work
+        finally:
+            self.scope.active_at = clock.monotonic()
+            self.scope.busy.discard(self)
+
+    async def _let_siblings_continue(self) -> None:
+        """After a wait, let the scope's other branches make calls until they are idle or the time is up.
+
+        They cannot tell this from a wait that blocks, because the interrupt has not reached the scope's code yet.
+        """
+        execution, scope = self.execution, self.scope
+        while scope.has_branches and not scope.is_closed:
+            if clock.monotonic() >= execution.closes_at or (self.blocking and in_a_loop()):
+                execution.closed.set()
+            elif scope.busy or scope.running or clock.monotonic() < scope.active_at + IDLE_SECONDS:
+                await self.wait(execution.closed, IDLE_SECONDS / 2)
+            else:
+                return

@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import itertools
 import json
-from collections.abc import Awaitable, Callable, Mapping
+import math
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime, timezone
@@ -58,17 +59,22 @@ async def _conclude(call: Call, work: Awaitable[T]) -> T:
     except BaseException as error:
         if execution.job.is_interrupted and not isinstance(error, (Exception, Interrupted)):
             raise
+        # A failure of another branch counts as if it had come before the wait, or nobody would learn of it for days.
+        has_failed = isinstance(error, Exception) and not (call.scope.is_left or ends_attempt(error))
         execution.closed.set()
         await call.drain()
+        if not has_failed:
+            execution.stop_for_waits()
         if execution.interrupt is None:
             await _note_failure(call, error)
             raise
     else:
-        interrupted = execution.interrupt is not None
+        interrupted = execution.interrupt is not None or bool(call.scope.waits)
         execution.closed.set()
         await call.drain()
         if not interrupted:
             return value
+        execution.stop_for_waits()
     assert execution.interrupt is not None
     if isinstance(execution.interrupt, DivergedError) and (note := next_try(execution)) is not None:
         with suppress(Interrupted):
@@ -133,13 +139,13 @@ async def run_step(scope: Scope, step: Step, *, blocking: bool) -> Any:
     return await step.after_import(data) if step.after_import and outcome.number in call.store.imported else data
 
 
-async def _replay(call: Call, made: Made, identity: str) -> tuple[dict[str, Any], Record | None, Record | None]:
+async def _replay(call: Call, made: Made, *identity: str) -> tuple[dict[str, Any], Record | None, Record | None]:
     """Replay what the history has of a step or a wait. Without an outcome, wait until it may run.
 
     Return the body of a new start, and the recorded start and outcome.
     """
     with call.store.lock:
-        key, start, outcome = call.scope.replay.match_call(hash_args([made.kind, identity]))
+        key, start, outcome = call.scope.replay.match_call(hash_args([made.kind, *identity]))
     body = {"key": key, **call.note_match(made, start)}
     await call.play(start, outcome)
     if outcome is None:
@@ -174,7 +180,7 @@ async def _run(call: Call, step: Step, start: Record) -> tuple[Record, Exception
                 raise
             if ends_attempt(error):
                 raise call.interrupt(error) from None
-            if execution.interrupt is not None:  # which may have caused the error
+            if call.scope.is_unwinding:
                 raise call.interrupt() from None
             if (seconds := step.retry_delay(error, tries)) is None:
                 # The rebuilt error may lack the class that makes it final.
@@ -205,25 +211,34 @@ async def _end(call: Call, start: Record, body: dict[str, Any]) -> Record:
 # ---------------------------------------------------------------------- waits
 
 
-async def run_wait(scope: Scope, topic: str, seconds: float | None, *, blocking: bool) -> Any:
-    """Return the data of a topic's next message, or None after `seconds`. Until then, the attempt ends."""
+async def run_wait(
+    scope: Scope, topics: Sequence[str], seconds: float | None, *, blocking: bool
+) -> tuple[str, Any] | None:
+    """Return the topic and data of the earliest message, or None after `seconds`. Until then, the attempt ends."""
     call = Call(scope, blocking=blocking)
-    return call.store.data_of(await call.guard(_replay_or_wait(call, topic, seconds)))
+    return call.store.message_of(await call.guard(_replay_or_wait(call, sorted(set(topics)), seconds)))
 
 
-async def _replay_or_wait(call: Call, topic: str, seconds: float | None) -> Record:
-    body, start, outcome = await _replay(call, Made("wait", topic), topic)
+async def _replay_or_wait(call: Call, topics: Sequence[str], seconds: float | None) -> Record:
+    name, several = ", ".join(topics), topics if len(topics) > 1 else None
+    body, start, outcome = await _replay(call, Made("wait", name), *topics)
     if outcome is not None:
         return outcome
-    now = await call.request(call.store.poll(topic))
+    if several:
+        await call.request(call.execution.job.delivery.space.require_feature_level(5, "receive_any"))
+    now, polled_at = await call.request(call.store.poll(topics))
+    sent_by = math.inf
     if start is None:
         until = None if seconds is None else now - CLOCK_ERROR_SECONDS + seconds
         shown = None if until is None else datetime.fromtimestamp(until, timezone.utc).isoformat()
-        start = await call.append("wait", {**body, "until": until}, name=topic, until=shown)
+        start = await call.append("wait", {**body, "until": until}, name=name, until=shown, topics=several)
+    elif (until := start.body["until"]) is None:
+        seconds = None
     else:
-        seconds = None if start.body["until"] is None else start.body["until"] - now
+        seconds, sent_by = until - now, until + CLOCK_ERROR_SECONDS
     with call.store.lock:
-        message = call.store.take_message(topic)
+        message = call.store.take_message(topics, sent_by)
     if message is None and (seconds is None or seconds > 0):
-        raise call.interrupt(RetryLater(min(seconds or DELAY_SECONDS_MAX, DELAY_SECONDS_MAX)))
-    return await call.append("outcome", {}, name=topic, ends=start.number, receives=message)
+        call.scope.pause(name, polled_at + (seconds or DELAY_SECONDS_MAX))
+        raise call.interrupt()
+    return await call.append("outcome", {}, name=name, ends=start.number, receives=message)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import threading
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, nullcontext
@@ -10,7 +11,7 @@ from contextvars import ContextVar
 from typing import Any
 
 from runstate._operations.call_tracking import call_variable, setting
-from runstate._operations.consuming.delays import RetryLater
+from runstate._operations.consuming.delays import DELAY_SECONDS_MAX, RetryLater
 from runstate._operations.durable.divergence import Unmatched
 from runstate._operations.durable.rules import Record, Replay
 from runstate._operations.durable.store import Store
@@ -39,12 +40,14 @@ class Execution:
     """What all scopes of an attempt share. The store's lock guards their state too.
 
     Attributes:
-        stall_seconds: How long a replay may be stuck.
+        stall_seconds: How long a replay may be stuck, and how long other branches may continue after a wait.
         stopping: Set when the worker shuts down.
         version: The version of the worker's code.
         non_retryable: The queue's further final errors.
         interrupt: What the attempt ends with, whatever the handler makes of it.
-        closed: Set when no further call may start: after an interrupt, or once the handler has ended.
+        closed: Set when no further call may start: after an interrupt, at `closes_at`, or once the handler has ended.
+        closes_at: Until when other branches may continue after a wait, by `clock.monotonic`.
+        resumes_at: The earliest deadline of the waits that found no message, by the same clock.
         unanswered: Whether the last model call was cancelled before its response.
         has_guessed: Whether a request has been matched by its conversation.
         has_read_version: Whether the handler has called `job_version`.
@@ -69,6 +72,7 @@ class Execution:
         self.non_retryable = non_retryable
         self.interrupt: BaseException | None = None
         self.closed = Flag()
+        self.closes_at = self.resumes_at = math.inf
         self.unanswered = self.has_guessed = self.has_read_version = self.has_dropped_thinking = False
         self.secrets = frozenset[str]()
         self.progress_at = clock.monotonic()
@@ -82,6 +86,11 @@ class Execution:
                 self.interrupt = cause
         self.closed.set()
 
+    def stop_for_waits(self) -> None:
+        """Postpone the job until the earliest deadline, if a wait has found no message."""
+        if self.resumes_at < math.inf:
+            self.stop(RetryLater(min(max(self.resumes_at - clock.monotonic(), 0), DELAY_SECONDS_MAX)))
+
 
 class Scope:
     """The handler or one step call, while it runs.
@@ -92,6 +101,11 @@ class Scope:
         runner: That task or its thread, until a call in it is cancelled. Such a call may have left no record.
         unmatched: Its calls that had no record although records were left.
         is_cut_short: Whether a call in it was interrupted, so that its result may be incomplete.
+        is_left: Whether an interrupt has reached its code, which may then close what its calls use.
+        waits: The names of the waits in it, at any depth, that found no message.
+        busy: Its own calls that have neither ended nor been interrupted.
+        active_at: When one of them last did either.
+        has_branches: Whether a task or thread other than its runner has made a call in it.
         running: The unfinished steps and model calls in it at any depth, by the flag of their end, with their tasks.
         responses: The flags of its own responses that are still being read.
         waiting: The flags that wake its calls: by the record that each waits to return, or None for live ones.
@@ -107,7 +121,10 @@ class Scope:
         self.task: asyncio.Task[Any] | None = None
         self.runner: object = None
         self.unmatched: list[Unmatched] = []
-        self.is_cut_short = False
+        self.is_cut_short = self.is_left = self.has_branches = False
+        self.waits: list[str] = []
+        self.busy: set[object] = set()
+        self.active_at = 0.0
         self.running: dict[Flag, asyncio.Task[Any] | None] = {}
         self.responses: set[Flag] = set()
         self.waiting: dict[Record | None, Flag] = {}
@@ -119,6 +136,25 @@ class Scope:
         yield self
         if self._parent is not None:
             yield from self._parent.lineage()
+
+    @property
+    def is_unwinding(self) -> bool:
+        """Whether an interrupt may be the cause of an error or a cancellation in it."""
+        return self.execution.interrupt is not None or any(scope.is_left for scope in self.lineage())
+
+    @property
+    def is_closed(self) -> bool:
+        """Whether no further call may start in it."""
+        return self.execution.closed.is_set() or self.execution.job.has_ended or self.is_unwinding
+
+    def pause(self, name: str, resumes_at: float) -> None:
+        """Note a wait that found no message. The attempt will end with a postponement, but is not closed yet."""
+        execution = self.execution
+        with execution.store.lock:
+            execution.closes_at = min(execution.closes_at, clock.monotonic() + execution.stall_seconds)
+            execution.resumes_at = min(execution.resumes_at, resumes_at)
+        for scope in self.lineage():
+            scope.waits.append(name)
 
     def track(self, task: asyncio.Task[Any] | None = None, *, is_response: bool = False) -> Flag:
         """Count work as running until its task ends or, without one, until the returned flag is set."""

@@ -18,6 +18,7 @@ from typing import Any
 from runstate import _native
 from runstate._operations.durable.rules import STARTS, History, Kind, Record
 from runstate._operations.job_context import JobContext
+from runstate._runtime import clock
 from runstate._runtime.loop import private_loop
 from runstate._runtime.timestamps import from_rfc3339
 from runstate._session.lease_renewer import FINISH_PAUSES
@@ -119,11 +120,15 @@ class Store:
                     notes = self.imported_children if record.number in self.imported else self.children
                     notes.setdefault(body["child"], []).append(record)
 
-    async def poll(self, topic: str) -> float:
-        """Read new messages, unless the topic has one. Return the cluster's time, in seconds since the epoch."""
-        if not self._pending.get(topic):
+    async def poll(self, topics: Sequence[str]) -> tuple[float, float]:
+        """Read new messages, unless a topic has one. Return the cluster's time and `clock.monotonic`, in seconds.
+
+        Both are from before the read. Otherwise a slow read could time out a wait whose message came in time.
+        """
+        times = from_rfc3339(await self._job.delivery.space.timestamp_after(0)).timestamp(), clock.monotonic()
+        if not any(map(self._pending.get, topics)):
             await self._read(afterRecord=self._last_record, afterMessage=self._last_message)
-        return from_rfc3339(await self._job.delivery.space.timestamp_after(0)).timestamp()
+        return times
 
     async def _read(self, **query: int) -> list[Fields]:
         delivery = self._job.delivery
@@ -142,13 +147,17 @@ class Store:
                         self._pending.setdefault(message["topic"], deque()).append(message["number"])
         return pages
 
-    def take_message(self, topic: str) -> int | None:
-        """Return the number of a topic's next message, if there is one. The caller appends its receipt."""
-        return self._pending[topic].popleft() if self._pending.get(topic) else None
+    def take_message(self, topics: Sequence[str], sent_by: float) -> int | None:
+        """Return the number of the topics' earliest message, if it was sent in time. The caller appends its receipt."""
+        earliest = min(filter(None, map(self._pending.get, topics)), key=lambda numbers: numbers[0], default=None)
+        if earliest is None or from_rfc3339(self._messages[earliest[0]]["at"]).timestamp() > sent_by:
+            return None
+        return earliest.popleft()
 
-    def data_of(self, receipt: Record) -> Any:
-        """Return a copy of the message that a wait received, or None."""
-        return json.loads(json.dumps(self._messages[receipt.receives]["data"])) if receipt.receives else None
+    def message_of(self, receipt: Record) -> tuple[str, Any] | None:
+        """Return the topic and a copy of the data that a wait received, or None."""
+        message = self._messages[receipt.receives] if receipt.receives else None
+        return None if message is None else (message["topic"], json.loads(json.dumps(message["data"])))
 
     # ------------------------------------------------------------------ writing
 

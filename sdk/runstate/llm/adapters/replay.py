@@ -205,7 +205,7 @@ class RecordedCall:
         if error is not None:
             if ends_attempt(error) or isinstance(error, (StoppedError, LeaseLostError)):
                 raise call.interrupt(error)
-            if call.execution.interrupt is not None:  # which may have caused the error
+            if call.scope.is_unwinding:
                 raise call.interrupt()
             body["error"] = exceptions.describe(error, self._secrets)
             replacement = None if body["error"] == exceptions.describe(error) else exceptions.rebuild(body["error"])

@@ -116,7 +116,8 @@ export class RecordedCall {
     const [{ execution }, request] = [this.#scope, this.#request];
     const controller = new LinkedController([execution.job.signal]);
     // After an interrupt the call finishes, because the next attempt would pay for it again.
-    const remove = onAbort(request.signal, (reason) => execution.interrupt ?? controller.abort(reason));
+    const region = regions.getStore()!;
+    const remove = onAbort(request.signal, (reason) => execution.isUnwinding(region) || controller.abort(reason));
     const release = (): void => (remove(), controller.unlink());
     this.#beganAt = now();
     let response: Response, refusal: RunstateError | undefined;
@@ -207,11 +208,11 @@ export class RecordedCall {
   async #record(known: Body, thrown?: { error: unknown }, failed = false): Promise<Body> {
     const [scope, body] = [this.#scope, { ...this.#match.body, ...evidenceOf(this.#call), ...known }];
     if (thrown !== undefined) {
-      const [{ error }, { signal }, { interrupt, job }] = [thrown, this.#request, scope.execution];
+      const [{ error }, { signal }, { job }] = [thrown, this.#request, scope.execution];
       if (job.signal.aborted) throw scope.interrupt();
       if (endsAttempt(error) || error instanceof StoppedError || error instanceof LeaseLostError)
         throw scope.interrupt(error);
-      if (interrupt !== undefined) throw scope.interrupt(); // which may have caused the error
+      if (scope.execution.isUnwinding()) throw scope.interrupt();
       Object.assign(body, { error: describe(error, [], this.#request.secrets), aborted: signal?.aborted || undefined });
     }
     failed ||= thrown !== undefined;

@@ -15,6 +15,7 @@ import { nextTry } from './identity.js';
 import { Region, regions } from './regions.js';
 import { type CallMatch, HANDLER, type HistoryRecord } from './rules.js';
 import { evidenceOf, type Execution, type NotedCall, Scope } from './scopes.js';
+import type { JobMessage } from './store.js';
 import { describe, type Description, listedErrors, rebuild, toJson } from './thrown.js';
 
 const ENDED = 'the attempt has ended, and the next one resumes from the history';
@@ -29,16 +30,23 @@ export function endsAttempt(error: unknown): boolean {
 /** Runs a handler from its first line. Returns its result, or throws what the attempt ends with. */
 export async function runHandler(execution: Execution, handler: () => Promise<unknown>): Promise<unknown> {
   const { job, store, settings } = execution;
-  const [scope, region] = [new Scope(execution, HANDLER), new Region(job.signal, settings.stallMs)];
+  const [scope, region] = [
+    new Scope(execution, HANDLER),
+    new Region(job.signal, execution.closed.signal, settings.stallMs),
+  ];
   const cancelWarning = warnIfHeldUp(execution);
   const [outcome] = await Promise.allSettled([regions.run(region, () => scope.run(handler))]);
-  const succeeded = outcome.status === 'fulfilled' && execution.interrupt === undefined;
+  const succeeded = outcome.status === 'fulfilled' && execution.interrupt === undefined && !region.wait;
+  // A failure of another branch counts as if it had come before the wait, or nobody would learn of it for days.
+  const hasFailed = outcome.status === 'rejected' && !region.isLeft && !endsAttempt(outcome.reason);
+  if (hasFailed) execution.forgetWaits();
   execution.closed.abort();
   await region.drain();
   cancelWarning();
   if (!job.signal.aborted) await store.flushed;
   if (succeeded) return outcome.value;
   job.signal.throwIfAborted();
+  if (!hasFailed) execution.stopForWaits();
   if (execution.interrupt !== undefined) {
     const note = execution.interrupt instanceof DivergedError && nextTry(execution);
     const isNoted = note && (await store.append({ kind: 'note' }, note).catch(() => {}));
@@ -101,7 +109,7 @@ export interface Step {
 /** Returns a step's result, or throws its error: the recorded one, or else after running it. */
 export async function runStep(scope: Scope, step: Step): Promise<unknown> {
   const made = { kind: 'step', name: step.name, parts: step.parts } as const;
-  const { number, failed, body } = await replayOr(scope, made, step.identity, async ({ key, start }, call) => {
+  const { number, failed, body } = await replayOr(scope, made, [step.identity], async ({ key, start }, call) => {
     // After a restore from a backup, another call can get the same number.
     const suffix = `-${hashArguments([scope.key, key]).slice(0, 8)}`;
     start ??= await scope.append({ kind: 'step', name: step.name }, { key, ...evidenceOf(call), suffix });
@@ -120,10 +128,10 @@ export async function runStep(scope: Scope, step: Step): Promise<unknown> {
 async function replayOr(
   scope: Scope,
   made: Made,
-  identity: string,
+  identity: readonly string[],
   finish: (match: CallMatch, call: NotedCall) => Promise<HistoryRecord>,
 ): Promise<HistoryRecord> {
-  const match = scope.replay.matchCall(hashArguments([made.kind, identity]));
+  const match = scope.replay.matchCall(hashArguments([made.kind, ...identity]));
   const call = scope.noteCall(made, match.start);
   if (match.start) await scope.play(match.start, call);
   if (match.outcome) await scope.play(match.outcome, call);
@@ -140,7 +148,7 @@ async function tryStep(scope: Scope, step: Step, start: HistoryRecord, tries: nu
   if (outcome.status === 'fulfilled') return scope.append(fields, resultBody(scope, step, outcome.value));
   const error: unknown = outcome.reason;
   if (endsAttempt(error)) throw scope.interrupt(error);
-  if (execution.interrupt !== undefined) throw scope.interrupt(); // which may have caused the error
+  if (execution.isUnwinding()) throw scope.interrupt();
   const ms = step.retryDelayMs?.(error, tries);
   if (ms === undefined) {
     // The rebuilt error may lack the class that makes it final.
@@ -166,24 +174,30 @@ function resultBody(scope: Scope, { name }: Step, value: unknown): HistoryRecord
   }
 }
 
-/** Returns the data of a topic's next message, or `null` after `ms`. Until then, the attempt ends. */
-export async function runWait(scope: Scope, topic: string, ms: number): Promise<unknown> {
-  const { store } = scope.execution;
-  const receipt = await replayOr(scope, { kind: 'wait', name: topic }, topic, async ({ key, start }, call) => {
-    const now = await store.poll(topic).catch((error: unknown) => Promise.reject(scope.interrupt(error)));
-    let seconds = ms / 1000;
+/** Returns the earliest message on any of the topics, or `null` after `ms`. Until then, the attempt ends. */
+export async function runWait(scope: Scope, given: readonly string[], ms: number): Promise<JobMessage | null> {
+  const [{ store, job }, topics] = [scope.execution, [...new Set(given)].sort()];
+  const [name, several] = [topics.join(', '), topics.length > 1 ? topics : undefined];
+  const fail = (error: unknown): Promise<never> => Promise.reject(scope.interrupt(error));
+  const receipt = await replayOr(scope, { kind: 'wait', name }, topics, async ({ key, start }, call) => {
+    if (several) await job.space.requireLevel(5, 'receiveAny').catch(fail);
+    const [now, polledAt] = await store.poll(topics).catch(fail);
+    let [seconds, sentBy] = [ms / 1000, Infinity];
     if (start === undefined) {
       const until = ms === Infinity ? null : now - CLOCK_ERROR_SECONDS + seconds;
       const shown = until === null ? undefined : new Date(1000 * until).toISOString();
-      start = await scope.append({ kind: 'wait', name: topic, until: shown }, { key, ...evidenceOf(call), until });
+      const fields = { kind: 'wait', name, until: shown, topics: several } as const;
+      start = await scope.append(fields, { key, ...evidenceOf(call), until });
     } else {
-      seconds = ((start.body.until as number | null) ?? Infinity) - now;
+      const until = (start.body.until as number | null) ?? Infinity;
+      [seconds, sentBy] = [until - now, until + CLOCK_ERROR_SECONDS];
     }
-    const receives = store.takeMessage(topic);
+    const receives = store.takeMessage(topics, sentBy);
     if (receives === undefined && seconds > 0) {
-      throw scope.interrupt(new RetryLater(`${Math.min(Math.ceil(1000 * seconds), DELAY_MS_MAX)}ms`));
+      scope.execution.pause(polledAt + Math.min(1000 * seconds, DELAY_MS_MAX));
+      throw regions.getStore()!.cut(name);
     }
-    return scope.append({ kind: 'outcome', name: topic, ends: start.number, receives }, {});
+    return scope.append({ kind: 'outcome', name, ends: start.number, receives }, {});
   });
-  return store.dataOf(receipt);
+  return store.messageOf(receipt);
 }

@@ -6,9 +6,11 @@
  */
 
 import { callStorage } from '../../runtime/call-state.js';
-import { startTimer } from '../../runtime/clock.js';
+import { sleep, startTimer } from '../../runtime/clock.js';
 import { detach } from '../../runtime/detached.js';
 import { abortable, LinkedController, onAbort } from '../../runtime/signals.js';
+
+const IDLE_MS = 20; // that a branch may take between two calls, while another waits for a message
 
 export const regions = callStorage<Region>();
 
@@ -23,16 +25,21 @@ export class Interrupted extends Error {
 export class Region {
   /** Whether a call in it was interrupted, so that its result may be incomplete. */
   isCut = false;
+  /** The name of the first wait in it, at any depth, that found no message. */
+  wait: string | undefined;
   /** The unfinished steps, waits and model calls in it, at any depth. */
   readonly #running = new Set<Promise<unknown>>();
   readonly #left = new LinkedController();
+  #started = 0;
 
   /**
    * @param ended The signal of the attempt, after which nothing can be recorded.
+   * @param closed Aborts when no further call may start.
    * @param graceMs How long code that was not interrupted may hold resources after that. It may await code that was.
    */
   constructor(
     readonly ended: AbortSignal,
+    private readonly closed: AbortSignal,
     private readonly graceMs: number,
     private readonly parent?: Region,
   ) {}
@@ -42,15 +49,31 @@ export class Region {
     return this.#left.signal;
   }
 
+  /** Whether it or a region around it was left, which releases the slots and claims that its code relies on. */
+  get isLeft(): boolean {
+    return this.left.aborted || (this.parent?.isLeft ?? false);
+  }
+
   child(): Region {
-    return new Region(this.ended, this.graceMs, this);
+    return new Region(this.ended, this.closed, this.graceMs, this);
   }
 
   /** Cuts this region and those around it. Returns the error to throw. */
-  cut(): Interrupted {
-    if (!this.isCut) void this.drain().then(() => this.#leave());
+  cut(wait?: string): Interrupted {
+    this.wait ??= wait;
+    if (!this.isCut) void this.#untilIdle().then(() => this.#leave());
     this.isCut = true;
-    return this.parent?.cut() ?? new Interrupted(!this.ended.aborted);
+    return this.parent?.cut(wait) ?? new Interrupted(!this.ended.aborted);
+  }
+
+  /** After a wait, other branches may still make calls. One that is between two calls has no running work. */
+  async #untilIdle(): Promise<void> {
+    let started;
+    do {
+      await this.drain();
+      started = this.#started;
+      await sleep(IDLE_MS, this.closed).catch(() => {});
+    } while (this.#started > started && !this.ended.aborted);
   }
 
   #leave(): void {
@@ -61,6 +84,7 @@ export class Region {
   track<T>(work: Promise<T>): Promise<T> {
     const ending: Promise<unknown> = work.catch(() => {}).then(() => this.#running.delete(ending));
     this.#running.add(ending);
+    this.#started++;
     return this.parent?.track(work) ?? work;
   }
 

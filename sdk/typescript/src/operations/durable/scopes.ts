@@ -1,14 +1,16 @@
 /** The state of one attempt at a durable job, and the turns of its calls in the replay. */
 
 import { setImmediate } from 'node:timers/promises';
+import { DELAY_MS_MAX } from '../../durations.js';
 import { DivergedError } from '../../errors.js';
 import { callStorage } from '../../runtime/call-state.js';
-import { now, sleep } from '../../runtime/clock.js';
-import { LinkedController, withController } from '../../runtime/signals.js';
+import { clamp, now, sleep, startTimer } from '../../runtime/clock.js';
+import { detach } from '../../runtime/detached.js';
+import { LinkedController, onAbort, withController } from '../../runtime/signals.js';
 import type { JobContext } from '../job-context.js';
 import { RetryLater } from '../queues/retry-later.js';
 import { describe, digest, explain, type Made, resembles, type Unmatched } from './divergence.js';
-import { type Interrupted, regions } from './regions.js';
+import { type Interrupted, type Region, regions } from './regions.js';
 import { type Body, type HistoryRecord, isStart, Replay } from './rules.js';
 import { type Fields, Store } from './store.js';
 
@@ -22,7 +24,7 @@ export function outsideHistory<T>(task: () => T): T {
 }
 
 export interface ExecutionSettings {
-  /** How long a replay may be stuck. */
+  /** How long a replay may be stuck, and how long other branches may continue after a wait. */
   stallMs: number;
   /** Whether an evident change ends it sooner. That is no proof, so a program's own timeout always applies. */
   mayEndEarly: boolean;
@@ -54,7 +56,7 @@ export function evidenceOf({ digests = {}, turn }: NotedCall): Body {
 /** What all scopes of an attempt share. */
 export class Execution {
   readonly store: Store;
-  /** Aborts when no further call may start: after an interrupt, or once the handler has ended. */
+  /** Aborts when no further call may start: after an interrupt, `stallMs` after a wait, or once the handler has ended. */
   readonly closed: LinkedController;
   /** What the attempt ends with, whatever the handler makes of it. */
   interrupt: unknown;
@@ -68,6 +70,8 @@ export class Execution {
   readonly secrets = new Set<string>();
   /** When a record was last returned. */
   progressAt = now();
+  /** The earliest deadline of the waits that found no message. */
+  #resumesAt = Infinity;
 
   constructor(
     readonly job: JobContext,
@@ -82,6 +86,39 @@ export class Execution {
     const [before, delayMs] = [this.interrupt, cause instanceof RetryLater ? cause.delayMs : -1];
     if (before === undefined || (before instanceof RetryLater && delayMs < before.delayMs)) this.interrupt = cause;
     this.closed.abort();
+  }
+
+  /** Returns whether an interrupt may be the cause of an error or an abort in a region. */
+  isUnwinding(region = regions.getStore()!): boolean {
+    return this.interrupt !== undefined || region.isLeft;
+  }
+
+  /** Notes a wait that found no message. The attempt will end with a postponement, but is not closed yet. */
+  pause(resumesAt: number): void {
+    if (this.#resumesAt === Infinity) {
+      const close = (): void => this.closed.abort();
+      onAbort(
+        this.closed.signal,
+        detach(() => startTimer(this.settings.stallMs, close)),
+      );
+    }
+    this.#resumesAt = Math.min(this.#resumesAt, resumesAt);
+  }
+
+  /** Postpones the job until the earliest deadline, if a wait has found no message. */
+  stopForWaits(): void {
+    if (this.#resumesAt === Infinity) return;
+    this.stop(new RetryLater(`${clamp(Math.ceil(this.#resumesAt - now()), 0, DELAY_MS_MAX)}ms`));
+  }
+
+  /** Lets the attempt end as if its waits had not begun. */
+  forgetWaits(): void {
+    this.#resumesAt = Infinity;
+  }
+
+  /** Whether the attempt ends only because a wait has found no message. */
+  get isPausing(): boolean {
+    return this.#resumesAt < Infinity && this.interrupt === undefined && !this.job.signal.aborted;
   }
 }
 
@@ -108,9 +145,24 @@ export class Scope {
   /** Runs the scope's own function in the current region. It returns only after all its records have been replayed. */
   async run<T>(fn: () => Promise<T>): Promise<T> {
     this.#beginTurn(0);
-    const value = await regions.getStore()!.waitFor(scopes.run(this, fn));
+    const [region, result] = [regions.getStore()!, scopes.run(this, fn)];
+    void Promise.resolve(result).then(
+      () => this.#warnIfRaced(region),
+      () => {},
+    );
+    const value = await region.waitFor(result);
     await this.#waitForTurn(undefined);
     return value;
+  }
+
+  /** A wait that found no message never settles, so code that returns has not awaited it. */
+  #warnIfRaced({ wait }: Region): void {
+    const { job } = this.execution;
+    if (wait === undefined) return;
+    job.space.session.warn(
+      `job ${job.taskId} sleeps until its wait for '${wait}' ends, although the code around that wait has returned. ` +
+        'Nothing wins a race against a wait. Use `receiveAny(topics, { timeout })` for the first of several messages.',
+    );
   }
 
   #beginTurn(number: number): void {
@@ -195,7 +247,10 @@ export class Scope {
     const { closed, settings, store } = this.execution;
     await this.#waitForTurn(undefined, call);
     if (afterResponses) await Promise.allSettled(this.responses);
-    if (this.execution.job.delivery.lease.isLost || closed.signal.aborted) throw this.interrupt();
+    if (this.execution.job.delivery.lease.isLost || closed.signal.aborted || this.execution.isUnwinding()) {
+      if (call && this.execution.isPausing) this.#warnLeftBehind(call);
+      throw this.interrupt();
+    }
     if (settings.isStopping()) throw this.interrupt(new RetryLater(0));
     try {
       store.requireRoom();
@@ -203,6 +258,15 @@ export class Scope {
       throw this.interrupt(error);
     }
     return regions.getStore()!.track(work());
+  }
+
+  #warnLeftBehind({ name }: NotedCall): void {
+    const { job, settings } = this.execution;
+    job.space.session.warn(
+      `job ${job.taskId} pauses for a message, so its parallel call of '${name}' starts only at its next wake. Other ` +
+        `branches can continue for ${settings.stallMs / 1000} s after a wait, while they run steps or model calls. ` +
+        'Set a longer replayTimeout, or do that work before the wait.',
+    );
   }
 
   /** Records something in the scope. */

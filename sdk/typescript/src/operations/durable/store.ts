@@ -9,6 +9,7 @@ import { deflateSync, inflateSync } from 'node:zlib';
 import { isTransient } from '../../codes.js';
 import { InternalError, isRunstateError, LeaseLostError, NonRetryableError } from '../../errors.js';
 import { parse, wellFormed } from '../../json.js';
+import { now } from '../../runtime/clock.js';
 import { backoff, retry } from '../../runtime/retry.js';
 import { drained } from '../../runtime/turns.js';
 import type { Space } from '../../session/space.js';
@@ -33,6 +34,12 @@ type Query = RequestParts<'GET /tasks/{taskId}/steps'>['query'];
 
 /** The fields of a record that the cluster can read. */
 export type Fields = Omit<Wire<'NewRecord'>, 'number' | 'body'>;
+
+/** A message that a wait has received. */
+export interface JobMessage<T = unknown, Topic extends string = string> {
+  topic: Topic;
+  data: T;
+}
 
 /** A record or part of one, or else numbers to discard. */
 interface Write {
@@ -80,8 +87,8 @@ export class Store {
   flushed: Promise<unknown> = Promise.resolve();
   readonly #delivery: LeasedMessage;
   readonly #workerVersion: number;
-  /** The data of the messages that are pending, or whose receipts may be replayed. */
-  readonly #messages = new Map<number, unknown>();
+  /** The messages that are pending, or whose receipts may be replayed. */
+  readonly #messages = new Map<number, Wire<'SentView'>>();
   /** The numbers of pending messages, by topic. */
   readonly #pending = new Map<string, number[]>();
   readonly #writes: Write[] = [];
@@ -123,34 +130,43 @@ export class Store {
     if (child !== undefined) notes.set(child, [...(notes.get(child) ?? []), record]);
   }
 
-  /** Reads new messages, unless the topic has one. Returns the cluster's time, in seconds since the epoch. */
-  async poll(topic: string): Promise<number> {
-    if (!this.#pending.get(topic)?.length) {
+  /**
+   * Reads new messages, unless a topic has one. Returns the cluster's time in seconds, and `now()`.
+   *
+   * Both are from before the read. Otherwise a slow read could time out a wait whose message came in time.
+   */
+  async poll(topics: readonly string[]): Promise<[number, number]> {
+    const times: [number, number] = [(await this.#delivery.space.connection.transport.clusterTime()) / 1000, now()];
+    if (!topics.some((topic) => this.#pending.get(topic)?.length)) {
       await this.#read({ afterRecord: this.#lastRecord, afterMessage: this.#lastMessage });
     }
-    return (await this.#delivery.space.connection.transport.clusterTime()) / 1000;
+    return times;
   }
 
   async #read(after: Query): Promise<Wire<'Steps'>[]> {
     const { space, message, lease } = this.#delivery;
     const query = { ...after, bodies: true, token: lease.proof.token };
     const pages = await this.retry(() => readPages(space, message.taskId!, query));
-    for (const { number, topic, state, data } of pages.flatMap(({ messages }) => messages)) {
+    for (const sent of pages.flatMap(({ messages }) => messages)) {
+      const { number, topic, state } = sent;
       if (number <= this.#lastMessage) continue; // two waits may have read at once
-      this.#messages.set((this.#lastMessage = number), data);
+      this.#messages.set((this.#lastMessage = number), sent);
       if (state === 'pending') this.#pending.set(topic, [...(this.#pending.get(topic) ?? []), number]);
     }
     return pages;
   }
 
-  /** Returns the number of a topic's next message, if there is one. The caller appends its receipt. */
-  takeMessage(topic: string): number | undefined {
-    return this.#pending.get(topic)?.shift();
+  /** Returns the number of the topics' earliest message, if it was sent in time. The caller appends its receipt. */
+  takeMessage(topics: readonly string[], sentBy: number): number | undefined {
+    const earliest = this.#messages.get(Math.min(...topics.map((topic) => this.#pending.get(topic)?.[0] ?? Infinity)));
+    if (earliest === undefined || Date.parse(earliest.at) / 1000 > sentBy) return undefined;
+    return this.#pending.get(earliest.topic)!.shift();
   }
 
   /** Returns the message that a wait received, or `null`. */
-  dataOf({ receives }: HistoryRecord): unknown {
-    return receives ? structuredClone(this.#messages.get(receives)) : null;
+  messageOf({ receives }: HistoryRecord): JobMessage | null {
+    const message = receives ? this.#messages.get(receives)! : undefined;
+    return message ? { topic: message.topic, data: structuredClone(message.data) } : null;
   }
 
   /** Throws `NonRetryableError` unless the history can take more. The defaults are what any call needs. */

@@ -1,4 +1,4 @@
-/** What the handler of a durable job calls: `step`, `receive` and `jobVersion`. */
+/** What the handler of a durable job calls: `step`, `receive`, `receiveAny` and `jobVersion`. */
 
 import { checkCallback, checkName, checkOptions, show } from '../../arguments.js';
 import { delayMs, type Duration } from '../../durations.js';
@@ -9,6 +9,7 @@ import { type AnyFunction, Call, registerWrapper } from '../../operations/call.j
 import { runStep, runWait } from '../../operations/durable/flows.js';
 import { interruptible } from '../../operations/durable/regions.js';
 import { scopes } from '../../operations/durable/scopes.js';
+import type { JobMessage } from '../../operations/durable/store.js';
 import type { Stored } from '../../operations/payloads.js';
 import { describeError } from '../../runtime/log.js';
 import { contexts } from '../context.js';
@@ -18,6 +19,7 @@ import { type Backoff, type ErrorClass, isErrorClass, parseBackoff } from '../qu
 import { checkFunction, keyArguments } from '../wrapper.js';
 
 const NAMED_PARTS_MAX = 16;
+const TOPICS_MAX = 64; // the cluster's limit
 const IDENTIFIER = /^[\p{ID_Start}$_][\p{ID_Continue}$]*$/u;
 
 export interface StepOptions<This = unknown, Args extends unknown[] = unknown[]> {
@@ -110,14 +112,24 @@ export function jobVersion(): number {
 }
 
 export function receive(topic: string, options: ReceiveMessageOptions): Promise<unknown> {
-  return interruptible(async () => {
-    const [scope, { timeout = Infinity }] = [scopes.getStore(), checkOptions(options, ['timeout'], 'receive')];
-    if (scope === undefined) {
-      throw new ConfigError(
-        'receive: only the handler of a durable job can wait for a message. Pass durable: true to its queue, and do ' +
-          'not call this in a `once` function.',
-      );
-    }
-    return runWait(scope, checkName(topic, 'topic'), timeout === Infinity ? Infinity : delayMs(timeout, 'timeout'));
-  });
+  return interruptible(async () => (await waitFor('receive', [topic], options))?.data ?? null);
+}
+
+export function receiveAny(topics: readonly string[], options: ReceiveMessageOptions): Promise<JobMessage | null> {
+  return interruptible(async () => waitFor('receiveAny', topics, options));
+}
+
+function waitFor(verb: string, topics: readonly string[], options: ReceiveMessageOptions): Promise<JobMessage | null> {
+  const [scope, { timeout = Infinity }] = [scopes.getStore(), checkOptions(options, ['timeout'], verb)];
+  if (scope === undefined) {
+    throw new ConfigError(
+      `${verb}: only the handler of a durable job can wait for a message. Pass durable: true to its queue, and do ` +
+        'not call this in a `once` function.',
+    );
+  }
+  if (!Array.isArray(topics) || topics.length < 1 || topics.length > TOPICS_MAX) {
+    throw new ConfigError(`topics: must be an array of 1 to ${TOPICS_MAX} names, not ${show(topics)}`);
+  }
+  const names = topics.map((topic: string) => checkName(topic, 'topic'));
+  return runWait(scope, names, timeout === Infinity ? Infinity : delayMs(timeout, 'timeout'));
 }
