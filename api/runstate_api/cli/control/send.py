@@ -20,12 +20,13 @@ def register(commands: "Commands") -> None:
     send = commands.add_parser(
         "send",
         help="send a message to a durable task",
-        description="Store a message for a durable task, and wake the task. Its handler gets the message from "
-        "`receive`, now or later. A failed or cancelled task keeps the message for its retry. `runstate explain TASK` "
-        "shows the topic on which a task waits. Requires feature level 4.",
+        description="Store a message for a durable task. Its handler gets the message from `receive` or `receive_any`, "
+        "now or later. A task that waits on the topic resumes. From feature level 5, a message ends no other delay; "
+        "`runstate wake` does. A failed or cancelled task keeps the message for its retry. `runstate explain TASK` "
+        "shows the topics on which a task waits. Requires feature level 4.",
     )
     send.add_argument("task", metavar="TASK", help=TASK_HELP)
-    send.add_argument("topic", metavar="TOPIC", help="topic that the handler passes to `receive`")
+    send.add_argument("topic", metavar="TOPIC", help="topic that the handler passes to `receive` or `receive_any`")
     send.add_argument("message", metavar="JSON", help="the message's data, or - to read it from standard input")
     send.add_argument("--key", metavar="KEY", help="send nothing if the topic already had a message with this key")
     configure_command(send, _run)

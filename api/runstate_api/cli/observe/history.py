@@ -21,9 +21,10 @@ DEPTH_MAX = 8  # deeper calls are not indented further
 
 
 def fetch_history(space: SpaceReader, task: Row) -> Row | None:
-    """Return a task's `records`, `messages` and `totals`, or None if it has no history.
+    """Return a task's `records`, `messages`, `discards` and `totals`, or None if it has no history.
 
-    A record has `restart` if an earlier delivery appended the one before it.
+    A record has `restart` if an earlier delivery appended the one before it. `discards` counts the discarded records,
+    including the kinds that are not listed.
     """
     if "steps" not in task:
         return None
@@ -37,7 +38,8 @@ def fetch_history(space: SpaceReader, task: Row) -> Row | None:
     for before, record in pairwise(records):
         if (before["generation"], before["delivery"]) != (record["generation"], record["delivery"]):
             record["restart"] = True
-    return {"records": records, "messages": messages, "totals": _totals(records)}
+    discards = page["lastRecord"] - page["recordCount"]
+    return {"records": records, "messages": messages, "discards": discards, "totals": _totals(records)}
 
 
 def _totals(records: list[Row]) -> Row:
@@ -66,7 +68,7 @@ def history_lines(history: Row, task: Row, now: datetime, limit: int) -> Iterato
             yield f"The last {limit} of {len(records)} model calls, steps and waits; raise --limit to see more"
         yield from _table_lines(records, limit)
         yield from _total_lines(history["totals"])
-    if advice := list(_advice(history, task, now)):
+    if advice := [*_message_lines(history, task), *_advice(history, task, now)]:
         yield from ("", *map(sanitize, advice))
 
 
@@ -119,19 +121,51 @@ def _total_lines(totals: Row) -> Iterator[str]:
         yield f"Cost: {totals['cost']} USD" + f", including {of_which}" * bool(of_which)
 
 
+def _message_lines(history: Row, task: Row) -> Iterator[str]:
+    """Yield the messages that are pending or discarded, by topic.
+
+    Success discards the pending messages. A retry from a step also discards those that the later steps had received,
+    and the API does not tell the two apart.
+    """
+    if pending := _count_by_topic(history, "pending"):
+        if task["state"] in UNFINISHED:
+            yield f"Pending messages: {pending}"
+        else:
+            yield f"Unread messages: {pending}" + ". A retry can still receive them" * _can_retry(task)
+    if discarded := _count_by_topic(history, "discarded"):
+        if task["state"] == "SUCCEEDED" and not (history["discards"] and "originId" in task):
+            yield f"Unread messages: {discarded}. The task succeeded without receiving them"
+        else:
+            yield f"Discarded messages: {discarded}. They were never read, or read only by steps that were discarded"
+
+
+def _count_by_topic(history: Row, state: str) -> str:
+    counts = Counter(message["topic"] for message in history["messages"] if message["state"] == state)
+    topics = ", ".join(f"{number} on {topic!r}" for topic, number in counts.most_common(SHOWN_NAMES_MAX))
+    more = len(counts) - SHOWN_NAMES_MAX
+    return topics + f", and {pluralize(more, 'more topic')}" * (more > 0)
+
+
 def _advice(history: Row, task: Row, now: datetime) -> Iterator[str]:
-    pending = Counter(message["topic"] for message in history["messages"] if message["state"] == "pending")
-    if pending:
-        topics = ", ".join(f"{number} on {topic!r}" for topic, number in pending.most_common(SHOWN_NAMES_MAX))
-        more = len(pending) - SHOWN_NAMES_MAX
-        yield f"Pending messages: {topics}" + f", and {pluralize(more, 'more topic')}" * (more > 0)
     live = [record for record in history["records"] if not record.get("discarded")]
     if task["state"] in UNFINISHED:
+        pending = {message["topic"] for message in history["messages"] if message["state"] == "pending"}
         waits = [one for one in live if one["kind"] == "wait" and one["state"] == "started" and "name" in one]
-        for wait in [one for one in waits if one["name"] not in pending][:SHOWN_NAMES_MAX]:
+        for wait in [one for one in waits if pending.isdisjoint(_topics(one))][:SHOWN_NAMES_MAX]:
+            named = " or ".join(map(repr, _topics(wait)))
             deadline = f"its deadline is {relative(wait['until'], now)}" if "until" in wait else "it has no deadline"
-            yield f"Step {wait['number']} waits for a message on {wait['name']!r}; {deadline}. To send one:"
-            yield f"  runstate send {task['id']} {shlex.quote(wait['name'])} JSON"
-    elif live and task["state"] in ("FAILED", "CANCELLED") and "input" in task and "retriedAs" not in task:
+            yield f"Step {wait['number']} waits for a message on {named}; {deadline}. To send one:"
+            for topic in _topics(wait)[:SHOWN_NAMES_MAX]:
+                yield f"  runstate send {task['id']} {shlex.quote(topic)} JSON"
+    elif live and _can_retry(task):
         yield "A plain retry replays the recorded steps. To run a step and all later ones again:"
         yield f"  runstate retry {task['id']} --from-step STEP"
+
+
+def _topics(wait: Row) -> list[str]:
+    """Return a wait's topics. If it has several, its name is only a label."""
+    return list(wait.get("topics") or [wait["name"]])
+
+
+def _can_retry(task: Row) -> bool:
+    return task["state"] in ("FAILED", "CANCELLED") and "input" in task and "retriedAs" not in task

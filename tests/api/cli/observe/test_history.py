@@ -81,6 +81,47 @@ def test_a_waiting_task_gives_a_command_that_sends_its_message(space, job):
     assert steps(space, job)[-1] == """Pending messages: 2 on 'chat', 1 on "approval: it's $5\""""
 
 
+def test_a_wait_on_several_topics_names_them_all_until_one_has_a_message(space, job):
+    job.append("wait", name="approval, cancel", topics=["approval", "cancel"])
+    job.send("approval, cancel")
+    assert steps(space, job)[-3:] == [
+        "Step 1 waits for a message on 'approval' or 'cancel'; it has no deadline. To send one:",
+        f" runstate send {job.id} approval JSON",
+        f" runstate send {job.id} cancel JSON",
+    ]
+    job.send("cancel")
+    assert steps(space, job)[-1].startswith("Pending messages")
+
+
+def receive_one_of_two(job):
+    job.send("approval")
+    job.send("correction")
+    job.append("outcome", ends=job.append("wait", name="approval"), receives=1)
+
+
+def test_a_finished_task_lists_the_messages_that_it_never_read(space, job):
+    receive_one_of_two(job)
+    job.fail()
+    assert "Unread messages: 1 on 'correction'. A retry can still receive them" in steps(space, job)
+    space.do("POST", f"/tasks/{job.id}/retry", {})
+    job.start().settle("complete")
+    assert steps(space, job)[-1] == "Unread messages: 1 on 'correction'. The task succeeded without receiving them"
+
+
+@pytest.mark.parametrize("from_step", [1, 2], ids=["wait", "unlisted_outcome"])
+def test_messages_that_a_retry_from_a_step_discarded_are_not_called_unread(space, job, from_step):
+    receive_one_of_two(job)
+    job.fail()
+    space.do("POST", f"/tasks/{job.id}/retry", {"fromStep": from_step})
+    line = (
+        "Discarded messages: 1 on 'approval', 1 on 'correction'. "
+        "They were never read, or read only by steps that were discarded"
+    )
+    assert line in steps(space, job)
+    job.start().settle("complete")
+    assert steps(space, job)[-1] == line
+
+
 def test_only_a_task_that_can_be_retried_gives_the_command(space, job):
     job.append("wait", name="approval")
     job.fail()
