@@ -103,6 +103,51 @@ def test_sends_valid_json_on_the_topic_of_the_open_wait(console, job):
     assert [message["data"] for message in job.messages()] == [{"order": 9007199254740993}]
 
 
+def test_a_wait_on_several_topics_names_them_all_until_one_has_a_message(console, job):
+    job.append("wait", name="approval, cancel", topics=["approval", "cancel"])
+    console.open("tasks", job.id)
+    expect(console.main).to_contain_text("Step 1 waits for a message on approval or cancel, without a deadline.")
+    console.button("Send message…").click()
+    expect(console.dialog).to_contain_text("Step 1 takes a message on approval or cancel.")
+    expect(console.dialog.get_by_label("Topic")).to_have_value("approval")
+    console.dialog.get_by_label("Topic").fill("cancel")
+    console.dialog.get_by_label("Data").fill("true")
+    console.dialog_button("Send message").click()
+    expect(console.main).not_to_contain_text("waits for a message")
+
+
+def test_an_open_page_follows_messages_that_become_unread_or_discarded(console, job):
+    def expect_note(text):
+        refresh(console)
+        expect(console.main.locator(".calls .note.lines")).to_have_text([text])
+
+    job.send("approval")
+    job.append("outcome", ends=job.append("wait", name="approval"), receives=1)
+    job.send("correction")
+    console.open("tasks", job.id)
+    expect_note("Pending messages: 1 on “correction”.")
+    job.fail()
+    expect_note("Unread messages: 1 on “correction”. A retry can still receive them.")
+    retried = job.do("POST", f"/tasks/{job.id}/retry", {"fromStep": 1})["taskId"]
+    discarded = (
+        "Discarded messages: 1 on “approval” and 1 on “correction”. "
+        "They were never read, or read only by steps that were discarded."
+    )
+    expect_note(discarded)
+    job.start().settle("complete")
+    console.open("tasks", retried)
+    expect(console.main.locator("h1")).to_contain_text("Succeeded", ignore_case=True)
+    expect_note(discarded)
+
+
+def test_success_turns_pending_messages_into_unread_ones(console, job):
+    job.send("correction")
+    console.open("tasks", job.id)
+    expect(console.main).to_contain_text("Pending messages: 1 on “correction”.")
+    job.settle("complete")
+    expect(console.main).to_contain_text("Unread messages: 1 on “correction”. The task succeeded without receiving")
+
+
 def test_retries_from_a_step_after_confirmation(console, job):
     job.model(count=3)
     job.send("approval")

@@ -1,8 +1,8 @@
-// The model calls, steps and waits of a durable task, with their totals and the task's pending messages.
+// The model calls, steps and waits of a durable task, with their totals and the messages that it has not read.
 import { hasPermission } from '../lib/api.js';
 import { span, time } from '../lib/clock.js';
 import { amountOf, joinNames, num, pluralize } from '../lib/format.js';
-import { openWaits, pendingMessages } from '../lib/history.js';
+import { messagesIn, openWaits, topicsOf } from '../lib/history.js';
 import { h } from '../lib/html.js';
 import { pageOf } from './lists.js';
 import { add } from './spending.js';
@@ -87,20 +87,36 @@ function totals(placed) {
     priced.length > 0 && h`Cost: <b>${cost(priced)} USD</b>${parts[0] && `, including ${joinNames(parts)}`}.`}</p>`;
 }
 
-function pendingNote(history) {
-  const topics = [...Map.groupBy(pendingMessages(history), (message) => message.topic)];
-  return topics.length > 0 && h`<p class="note lines">Pending messages: ${
-    joinNames(topics.map(([topic, messages]) => `${num(messages.length)} on “${topic}”`), NAMED_MAX)}.</p>`;
+function messageNote(title, messages, remark) {
+  const topics = [...Map.groupBy(messages, (message) => message.topic)];
+  return topics.length > 0 && h`<p class="note lines">${title} messages: ${
+    joinNames(topics.map(([topic, { length }]) => `${num(length)} on “${topic}”`), NAMED_MAX)}.${remark}</p>`;
 }
 
+/** An earlier generation shows the history of its successor, which may still receive the messages. */
+const pendingNote = (history, task) =>
+  messageNote(isUnfinished(task) || task.retriedAs ? 'Pending' : 'Unread', messagesIn(history, 'pending'),
+    canRetry(task) && ' A retry can still receive them.');
+
+/** Success discards the pending messages. A retry from a step also discards those that the later steps had received,
+ *  and the API does not tell the two apart. */
+function discardedNote(history, task) {
+  const messages = messagesIn(history, 'discarded');
+  return task.state === 'SUCCEEDED' && !(history.discards && task.originId)
+    ? messageNote('Unread', messages, ' The task succeeded without receiving them.')
+    : messageNote('Discarded', messages, ' They were never read, or read only by steps that were discarded.');
+}
+
+export const topicList = (wait) => topicsOf(wait).map((topic, i) => h`${i > 0 && ' or '}${id(topic)}`);
+
 export const waitBanners = (history, task) =>
-  isUnfinished(task) && openWaits(history).slice(0, NAMED_MAX).map(({ number, name, until }) =>
-    banner(h`<b>Step ${number} waits for a message</b> on ${id(name)}${
-      until ? h` until ${time(until)}` : ', without a deadline'}.`, 'pause'));
+  isUnfinished(task) && openWaits(history).slice(0, NAMED_MAX).map((wait) =>
+    banner(h`<b>Step ${wait.number} waits for a message</b> on ${topicList(wait)}${
+      wait.until ? h` until ${time(wait.until)}` : ', without a deadline'}.`, 'pause'));
 
 export function historySection(history, task, query) {
   const placed = place(history.records);
   const send = (isUnfinished(task) || canRetry(task)) && workButton('sendMessage', 'Send message…', 'more', [task.id]);
   const records = placed.length > 0 && h`${recordTable(placed, task, query)}${totals(placed)}`;
-  return section('Steps', h`${records}${pendingNote(history)}`, send, 'calls');
+  return section('Steps', h`${records}${pendingNote(history, task)}${discardedNote(history, task)}`, send, 'calls');
 }

@@ -1,9 +1,11 @@
 // The actions that send a message to a durable task, and retry one from a step.
 import { at, change, exactNumbers, get } from '../lib/api.js';
 import { pluralize } from '../lib/format.js';
-import { loadHistory, openWaits, pendingMessages } from '../lib/history.js';
+import { loadHistory, messagesIn, openWaits, topicsOf } from '../lib/history.js';
+import { h } from '../lib/html.js';
 import { taskName } from '../lib/names.js';
 import { confirmAction } from './dialog.js';
+import { topicList } from './history.js';
 import { isUnfinished } from './task_actions.js';
 
 function checkJson(text) {
@@ -18,14 +20,18 @@ function checkJson(text) {
 async function sendMessage(taskId) {
   const task = await get(at`tasks/${taskId}`);
   const [wait] = openWaits(await loadHistory(task));
+  const [suggested] = wait ? topicsOf(wait) : [];
   confirmAction({
     title: `Send a message to ${taskName(task)}?`,
     what: [
-      isUnfinished(task) ? 'The task is woken.' : 'The task has ended, and keeps the message for its retry.',
+      wait?.topics && h`Step ${wait.number} takes a message on ${topicList(wait)}.`,
+      isUnfinished(task)
+        ? 'If the task waits on this topic, it resumes.'
+        : 'The task has ended, and keeps the message for its retry.',
       'Its handler gets the message when it receives on this topic. A message cannot be withdrawn.',
     ],
     fields: [
-      { label: 'Topic', value: wait?.name, mode: 'text', check: (text) => (text ? null : 'Enter a topic.') },
+      { label: 'Topic', value: suggested, mode: 'text', check: (text) => (text ? null : 'Enter a topic.') },
       { label: 'Data, as JSON', mode: 'text', check: checkJson },
     ],
     verb: 'Send message',
@@ -46,7 +52,7 @@ async function retryFromStep(taskId, fromStep) {
     title: `Retry ${taskName(task)} from step ${fromStep}?`,
     what: [
       `This discards ${pluralize(steps.length, 'step')}, from step ${fromStep} on, and ${
-        pluralize(pendingMessages(history).length, 'pending message')}. This cannot be undone.`,
+        pluralize(messagesIn(history, 'pending').length, 'pending message')}. This cannot be undone.`,
       'The retry pays for those model calls again, repeats those steps’ side effects with new keys, and needs new ' +
         'messages for those waits.',
       'Earlier steps are replayed from the history.',

@@ -14,8 +14,9 @@ function skipSettled(entries, open, after) {
   return after;
 }
 
-/** Return {records, messages} in order, or null if the task has no history. A repeated call reads only the pages with
- *  new or open entries. A discard can change any record, so it causes one full read. */
+/** Return the `records` and `messages` in order, and the number of `discards`, or null if the task has no history.
+ *  A repeated call reads only the pages with new or open entries. A discard can change any record or received message,
+ *  so it causes one full read. */
 export async function loadHistory(task) {
   if (!('steps' in task)) return null;
   let history = known.taskId === task.id ? known : empty(task.id);
@@ -34,14 +35,19 @@ export async function loadHistory(task) {
     for (const list of ['records', 'messages']) for (const entry of page[list]) history[list].set(entry.number, entry);
   }
   known = history;
-  return { records: [...history.records.values()], messages: [...history.messages.values()] };
+  const { records, messages, discards } = history;
+  return { records: [...records.values()], messages: [...messages.values()], discards };
 }
 
-export const pendingMessages = ({ messages }) => messages.filter((message) => message.state === 'pending');
+export const messagesIn = ({ messages }, state) => messages.filter((message) => message.state === state);
+
+/** A wait's topics. If it has several, its name is only a label. */
+export const topicsOf = ({ topics, name }) => topics ?? [name];
 
 /** The waits that have neither ended nor a pending message. */
 export function openWaits(history) {
-  const topics = new Set(pendingMessages(history).map((message) => message.topic));
-  return history.records.filter(({ kind, state, discarded, name }) =>
-    kind === 'wait' && state === 'started' && !discarded && !topics.has(name));
+  const pending = new Set(messagesIn(history, 'pending').map((message) => message.topic));
+  return history.records
+    .filter(({ kind, state, discarded }) => kind === 'wait' && state === 'started' && !discarded)
+    .filter((wait) => !topicsOf(wait).some((topic) => pending.has(topic)));
 }
