@@ -3,7 +3,7 @@
 The first line of an export gives the number of lines. Exports of earlier builds have no such count. For those, a cut is
 detected only inside a line, or between a queue and its settings.
 
-Format 2 adds lines that an earlier importer would turn into new work. Formats 3 and 4 add the fields of those
+Format 2 adds lines that an earlier importer would turn into new work. Formats 3 to 5 add the fields of those
 feature levels, which it would drop. An export has the lowest format that its lines need.
 """
 
@@ -19,7 +19,7 @@ from runstate_api.cli.core.errors import CommandError
 from runstate_statemachine.primitives.tasks import options
 from runstate_statemachine.primitives.tasks.submission import JSON_NAMES
 
-FORMATS = (1, 2, 3, 4)
+FORMATS = (1, 2, 3, 4, 5)
 LINE_CHARACTERS_MAX = 1 << 20
 HEAD = {"id", "name", "settings", "takenAt"}
 NAMES = ("type", "id", "name")  # fields that must be strings
@@ -45,6 +45,9 @@ Line = dict[str, Any]
 
 def format_of(line: Line) -> int:
     """Return the lowest format that has this line."""
+    records = line.get("records")
+    if isinstance(records, list) and any(isinstance(record, dict) and "topics" in record for record in records):
+        return 5
     if line.keys() & LEVEL_4_FIELDS:
         return 4
     if line["type"] in ("task", "schedule") and (level := max(OPTION_LEVELS.get(name, 1) for name in line)) >= 3:

@@ -356,6 +356,26 @@ async def test_histories_keep_their_ids_numbers_and_messages(api, move):
     assert [(one["number"], one["duplicate"]) for one in sent] == [(3, True), (4, False)]
 
 
+@pytest.mark.parametrize(
+    ("wait", "format_"), [({"name": "cancel"}, 4), ({"name": "approval, cancel", "topics": ["approval", "cancel"]}, 5)]
+)
+@served
+async def test_a_waiting_job_is_woken_only_by_a_message_on_its_topics(api, move, wait, format_):
+    where = await locate(api)
+    await post(api, "/tasks", where, taskKey="booking")
+    taken = await admit(api, where)
+    await end(api, taken, "steps", format=1, records=[{"number": 1, "kind": "wait", "body": "b"} | wait])
+    await end(api, taken, "postpone", delayMs=HOUR_MS)
+    before = await history(api, taken["taskId"])
+    await move(api, format_=format_)
+
+    task, worker = (await tasks(api))["booking"]["id"], await locate(api) | HOLDER
+    assert await history(api, task) == before
+    for topic, status in (("chat", 204), ("approval, cancel", 204), ("cancel", 200)):
+        await post(api, f"/tasks/{task}/send", topic=topic, data=True)
+        assert (await post(api, "/tasks/admit", worker, historyFormat=1)).status == status, topic
+
+
 @served
 async def test_a_resent_member_keeps_the_history_that_it_inherited(api, move):
     where = await locate(api)
