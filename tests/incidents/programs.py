@@ -7,15 +7,20 @@ through an endpoint, and returns a partial answer if that refuses.
 The request of `durable` is a durable job. `app.stream` is a streamed model call, and `app.step(name)` is a step with a
 side effect, which then asks the model, or calls the function that it is given.
 
-So is that of `waiting`, whose approver gets a link from `app.email`. Version 2 edits its prompt, and version 3 undoes
-that. `app.version` is the worker's version, and the code of version 1 has no branch.
+So is that of `waiting`, whose parallel steps each send an approver a link with `app.email`, and wait for the answer.
+Version 2 edits its prompt, and version 3 undoes that. `app.version` is the worker's version, and the code of version 1
+has no branch.
 """
 
 import asyncio
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
 
 import runstate
+
+# The seconds that it takes to prepare each approver's question. Finance is asked after the wait for legal has begun.
+APPROVERS = {"legal": 0, "finance": 0.3}
 
 
 def by_text(job):
@@ -91,7 +96,8 @@ class Sync:
 
         def request(question):
             notes = app.step("research", research)(app.ask("plan", question))
-            facts = read(["lookup", runstate.receive("approval")])
+            _, answer = runstate.receive_any(["rejection", "approval"])
+            facts = read(["lookup", answer])
             pages = read.gather([[page, facts] for page in "xy"], need=2)
             return app.step("publish", lambda text: text)(app.stream("write", notes, *pages))
 
@@ -99,12 +105,20 @@ class Sync:
 
     @staticmethod
     def waiting(app):
+        @runstate.step
+        def consult(approver):
+            time.sleep(APPROVERS[approver])
+            app.step(f"email-{approver}", app.email)(approver)
+            runstate.receive(approver)
+
         look_up = app.queue("steps", lambda draft: app.ask("lookup", draft))
 
         def request(question):
             facts = look_up(app.ask("draft", prompt(app, question)))
-            app.step("email", app.email)(runstate.context().job_id)
-            runstate.receive("approval")
+            with ThreadPoolExecutor() as threads:
+                answers = [threads.submit(copy_context().run, consult, approver) for approver in APPROVERS]
+            for answer in answers:
+                answer.result()
             return app.step("publish")(facts)
 
         return request
@@ -195,7 +209,8 @@ class Async:
 
         async def request(question):
             notes = await app.step("research", research)(await app.ask("plan", question))
-            facts = await read.acall(["lookup", await runstate.areceive("approval")])
+            _, answer = await runstate.areceive_any(["rejection", "approval"])
+            facts = await read.acall(["lookup", answer])
             pages = await read.agather([[page, facts] for page in "xy"], need=2)
             return await app.step("publish", publish)(await app.stream("write", notes, *pages))
 
@@ -203,15 +218,20 @@ class Async:
 
     @staticmethod
     def waiting(app):
-        async def email(job_id):
-            app.email(job_id)
+        async def email(approver):
+            app.email(approver)
+
+        @runstate.step
+        async def consult(approver):
+            await asyncio.sleep(APPROVERS[approver])
+            await app.step(f"email-{approver}", email)(approver)
+            await runstate.areceive(approver)
 
         look_up = app.queue("steps", lambda draft: app.ask("lookup", draft))
 
         async def request(question):
             facts = await look_up.acall(await app.ask("draft", prompt(app, question)))
-            await app.step("email", email)(runstate.context().job_id)
-            await runstate.areceive("approval")
+            await asyncio.gather(*map(consult, APPROVERS))
             return await app.step("publish")(facts)
 
         return request

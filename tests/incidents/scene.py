@@ -13,6 +13,7 @@ import runstate.testing
 from chaos.harness import http
 from chaos.harness.waiting import eventually
 from chaos.testbed.llm_provider import Provider
+from tests.incidents.programs import APPROVERS
 
 WAIT_SECONDS = 30
 POLL_SECONDS = 0.5
@@ -168,7 +169,9 @@ class Scene(ExitStack):
         elif self.row.program == "waiting":
             if customer not in self._approved:  # a second approval would hide the loss of the first
                 self._approved.add(customer)
-                self.requests.job((self.folder / f"link-{customer}").read_text()).send("approval", customer)
+                links = {name: (self.folder / f"link-{customer}-{name}").read_text() for name in APPROVERS}
+                for approver, job_id in links.items():  # all were asked before any has answered
+                    self.requests.job(job_id).send(approver, customer)
         else:
             (self.folder / f"approved-{customer}").touch()
             job.wake()

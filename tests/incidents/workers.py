@@ -72,8 +72,8 @@ class App:
     def is_approved(self, customer):
         return (self.folder / f"approved-{customer}").exists()
 
-    def email(self, job_id):
-        (self.folder / f"link-{ATTEMPT.get().split()[0]}").write_text(job_id)
+    def email(self, approver):
+        (self.folder / f"link-{ATTEMPT.get().split()[0]}-{approver}").write_text(runstate.context().job_id)
 
     def call(self, step, inputs, **fields):
         """Return the arguments of a model call. Its attempt is in a header, so that a replay has the same body."""

@@ -4,11 +4,24 @@ import { AsyncLocalStorage } from 'node:async_hooks';
 import { appendFileSync, existsSync, writeFileSync } from 'node:fs';
 import { createServer } from 'node:http';
 import { json } from 'node:stream/consumers';
+import { setTimeout as sleep } from 'node:timers/promises';
 import OpenAI from 'openai';
-import { context, jobVersion, Meter, receive, RetryLater, Runstate, step, TaskFailedError } from 'runstate-cluster-sdk';
+import {
+  context,
+  jobVersion,
+  Meter,
+  receive,
+  receiveAny,
+  RetryLater,
+  Runstate,
+  step,
+  TaskFailedError,
+} from 'runstate-cluster-sdk';
 import { currentJob } from '../../dist/operations/job-context.js';
 import { renewLeases, timeOut } from './incident-clock.js';
 import { report } from './output.js';
+
+const APPROVERS = { legal: 0, finance: 300 }; // milliseconds
 
 const byText = (job) => job[1];
 const prompt = (app, question) => (app.version >= 2 && jobVersion() === 2 ? `${question} briefly` : question);
@@ -67,7 +80,7 @@ const PROGRAMS = {
     const read = app.queue('steps', (job) => app.ask(...job));
     return async (question) => {
       const notes = await app.step('research', research)(await app.ask('plan', question));
-      const facts = await read(['lookup', await receive('approval')]);
+      const facts = await read(['lookup', (await receiveAny(['rejection', 'approval'])).data]);
       const jobs = [...'xy'].map((page) => [page, facts]);
       const pages = await read.gather(jobs, { need: 2 });
       return app.step('publish', (text) => text)(await app.stream('write', notes, ...pages));
@@ -75,11 +88,16 @@ const PROGRAMS = {
   },
 
   waiting(app) {
+    async function askAndWait(approver) {
+      await sleep(APPROVERS[approver]);
+      await app.step(`email-${approver}`, app.email)(approver);
+      await receive(approver);
+    }
+    const consult = step(askAndWait, { name: 'consult' });
     const lookUp = app.queue('steps', (draft) => app.ask('lookup', draft));
     return async (question) => {
       const facts = await lookUp(await app.ask('draft', prompt(app, question)));
-      await app.step('email', app.email)(context().jobId);
-      await receive('approval');
+      await Promise.all(Object.keys(APPROVERS).map((approver) => consult(approver)));
       return app.step('publish')(facts);
     };
   },
@@ -167,7 +185,7 @@ function start({ server, provider, folder, program, options, bug, ...settings })
     onceAgent: rs.once(runAgent, { name: 'agent' }),
     queue: (name, handler, more) => rs.queue(name, logged(name, handler), { concurrency: 8, ...options, ...more }),
     isApproved: (customer) => existsSync(`${folder}/approved-${customer}`),
-    email: (jobId) => writeFileSync(`${folder}/link-${attempt.getStore().split(' ')[0]}`, jobId),
+    email: (to) => writeFileSync(`${folder}/link-${attempt.getStore().split(' ')[0]}-${to}`, context().jobId),
   };
   app.queue('requests', PROGRAMS[program](app), { nonRetryable: [TaskFailedError], ...requestOptions });
 
