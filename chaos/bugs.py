@@ -31,6 +31,7 @@ from runstate_statemachine.primitives.budgets import reservations
 from runstate_statemachine.primitives.budgets.reservation_handlers import Settle
 from runstate_statemachine.primitives.calls import end_handlers
 from runstate_statemachine.primitives.groups import state as groups
+from runstate_statemachine.primitives.histories import waits
 from runstate_statemachine.primitives.once import state as once
 from runstate_statemachine.primitives.once.state import ONCE, Once
 from runstate_statemachine.primitives.pools import state as pools
@@ -420,6 +421,12 @@ def submit_a_time_twice() -> None:
 def ignore_an_early_wake() -> None:
     """A wake has no effect while the job's handler is running."""
     replace(lifecycle, "wake", lambda old: lambda context, task: task if task.state == "LEASED" else old(context, task))
+
+
+@bug
+def ignore_a_late_message() -> None:
+    """A postponement overlooks the messages that were sent during the delivery."""
+    replace(waits, "has_answer", lambda old: lambda *given: False)
 
 
 @bug

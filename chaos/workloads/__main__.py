@@ -17,6 +17,7 @@ from chaos.workloads import (
     gather,
     groups,
     holds,
+    late_messages,
     partitions,
     pool,
     quota,
@@ -30,7 +31,7 @@ from chaos.workloads.worker import EXPECTED_ERRORS, RUN, Worker
 
 # Concurrent loops per worker. The default is 2.
 LANES = dict.fromkeys(("forget", "once-ttl", "task-ttl", "children", "gather", "groups", "timers"), 1)
-LANES |= dict.fromkeys(("ledgers", "tenants", "schedules", "wakes", "durable"), 1)
+LANES |= dict.fromkeys(("ledgers", "tenants", "schedules", "wakes", "durable", "late-messages"), 1)
 PAUSE_SECONDS = 0.15
 
 
@@ -55,7 +56,8 @@ async def main(name: str, folder: str, resource_address: str, seed: str, feature
         for workload in (partitions, schedules, wakes):
             workload.declare_queues(worker)
     if int(feature_level) >= 4:
-        durable.declare_queues(worker)
+        for workload in (durable, late_messages):
+            workload.declare_queues(worker)
     await prepare(worker)
     always = [asyncio.create_task(worker.verbs.aserve()), asyncio.create_task(watch.watch(worker))]
     rounds = [

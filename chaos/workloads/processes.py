@@ -33,7 +33,8 @@ class WorkerProcesses:
         """Start `size` Python workers and, if `with_node` is true, one Node worker."""
         folder.mkdir(parents=True)
         self._space = space
-        self._folder = folder
+        self.folder = folder
+        self._feature_level = feature_level
         self._arguments = (str(folder), resource_address, seed, str(feature_level))
         self._rng = random.Random(seed)
         self._names: list[str] = []
@@ -54,10 +55,10 @@ class WorkerProcesses:
         name = f"{node_worker.NAME_PREFIX if in_node else 'w'}{len(self._names) + 1}"
         self._names.append(name)
         if in_node:
-            command = node_worker.command(name, history_path(self._folder, name))
+            command = node_worker.command(name, history_path(self.folder, name), self._feature_level)
         else:
             command = [sys.executable, "-m", "chaos.workloads", name, *self._arguments]
-        return Program(name, command, self._folder / f"{name}.log", environ={**tree_environ(), **self._space.environ()})
+        return Program(name, command, self.folder / f"{name}.log", environ={**tree_environ(), **self._space.environ()})
 
     def pick(self) -> Program:
         """Return a random worker, and assert that it has not crashed."""
@@ -79,5 +80,5 @@ class WorkerProcesses:
 
     def facts(self) -> list[Observation]:
         """Return the observations of all workers, including killed ones."""
-        paths = [history_path(self._folder, name) for name in self._names]
+        paths = [history_path(self.folder, name) for name in self._names]
         return [fact for path in paths if path.exists() for fact in read_history(path)]

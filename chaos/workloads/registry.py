@@ -16,6 +16,7 @@ from chaos.workloads import (
     gather,
     groups,
     holds,
+    late_messages,
     limit_keys,
     node_worker,
     once,
@@ -60,11 +61,13 @@ ROUNDS: dict[str, Callable[[Worker], Awaitable[None]]] = {
     "schedules": schedules.work,
     "wakes": wakes.work,
     "durable": durable.work,
+    "late-messages": late_messages.work,
 }
 # The feature level of the rounds and workloads that need more than level 2.
 LEVELS = dict.fromkeys(("once-ttl", "task-ttl", "expiry", "children", "caps"), 3)
 LEVELS |= dict.fromkeys(("ledgers", "tenants", "partitions", "schedules", "wakes"), 3)
-LEVELS |= dict.fromkeys(("durable", "durable-messages", "durable-steps"), 4)
+LEVELS |= dict.fromkeys(("durable", "durable-messages", "durable-steps", "late-messages"), 4)
+LEVELS |= dict.fromkeys(("durable in Node", "late-messages in Node"), 4)
 RECOVERY_SECONDS = 15.0  # how long the clients continue after the last fault
 ROUND_SECONDS = 10.0  # the maximum duration of a round during recovery, on an idle machine
 
@@ -94,6 +97,7 @@ INVARIANTS: dict[str, tuple[str, Callable[[Evidence], Iterator[str]]]] = {
     "durable": ("a replaced worker cannot append to a job's history", durable.check_fencing),
     "durable-messages": ("a durable job receives each message once, in its topic's order", durable.check_messages),
     "durable-steps": ("a step never runs again after its outcome is recorded", durable.check_steps),
+    "late-messages": ("a message between a poll and the postponement wakes a durable job", late_messages.check),
 }
 # What a workload must have exercised. Otherwise its checker would pass without evidence.
 COVERAGE: dict[str, tuple[str, Callable[[Evidence], Iterator[str]]]] = {
@@ -101,7 +105,14 @@ COVERAGE: dict[str, tuple[str, Callable[[Evidence], Iterator[str]]]] = {
     "partitions": ("jobs wait for their partitions in every way", partitions.check_coverage),
     "schedules": ("schedules skip times, are updated and outlive the faults", schedules.check_coverage),
     "wakes": ("workers wake both delayed and running jobs", wakes.check_coverage),
-    "durable": ("durable jobs are replaced and replayed, and try stale tokens", durable.check_coverage),
+    "durable": (
+        "durable jobs are replaced and replayed, and try stale tokens",
+        partial(node_worker.check_each_sdk, durable.check_coverage),
+    ),
+    "late-messages": (
+        "messages arrive between a poll and the postponement",
+        partial(node_worker.check_each_sdk, late_messages.check_coverage),
+    ),
 }
 
 
@@ -124,7 +135,8 @@ def check_liveness(evidence: Evidence) -> Iterator[str]:
     longest_s = ROUND_SECONDS + 4 * (spent[len(spent) // 2] / 1e9 if spent else 0.0)
     if not any(fact.at_ns >= evidence.healed_ns for fact in evidence.of("watch.saw")):
         yield "watch: no worker received an event after the last fault"
-    for kind in (*at_level(ROUNDS, evidence.feature_level), *(node_worker.ROUNDS if evidence.with_node else ())):
+    kinds = (*ROUNDS, *(node_worker.ROUNDS if evidence.with_node else ()))
+    for kind in at_level(dict.fromkeys(kinds), evidence.feature_level):
         mine = [fact for fact in after if fact["kind"] == kind]
         if not any(not fact["trouble"] for fact in mine):
             yield f"{kind}: no round succeeded after the last fault"

@@ -59,9 +59,9 @@ async def work(worker: Worker) -> None:
 # ---------------------------------------------------------------------- checker
 
 
-def _steps(evidence: Evidence) -> dict[str, str]:
-    """Return the events of each task whose wake was acknowledged, as words. `slept` is a postponement with a delay."""
-    steps = {fact["task"]: "" for fact in evidence.of("wakes.woke")}
+def steps_of(evidence: Evidence, kind: str) -> dict[str, str]:
+    """Return the events of the tasks that `kind` observed, as words. `slept` is a postponement with a delay."""
+    steps = {fact["task"]: "" for fact in evidence.of(kind)}
     for event in evidence.events:
         if (task := event["aggregate"]["id"]) in steps:
             slept = event["type"] == "task.postponed" and event["payload"]["delayMs"]
@@ -71,7 +71,7 @@ def _steps(evidence: Evidence) -> dict[str, str]:
 
 def check(evidence: Evidence) -> Iterator[str]:
     """Check that each woken job succeeded, and that no delay ended without a wake."""
-    for task, steps in _steps(evidence).items():
+    for task, steps in steps_of(evidence, "wakes.woke").items():
         if "succeeded" not in steps:
             yield f"the wake of {task} was lost:{steps}"
         if "slept started" in steps:
@@ -80,7 +80,7 @@ def check(evidence: Evidence) -> Iterator[str]:
 
 def check_coverage(evidence: Evidence) -> Iterator[str]:
     """Check that wakes reached both a delayed job and a handler that was about to postpone its job."""
-    found = _steps(evidence).values()
+    found = steps_of(evidence, "wakes.woke").values()
     for state, pattern in (("delayed", "slept woken"), ("running", "started woken postponed")):
         if not any(pattern in steps for steps in found):
             yield f"no wake took effect on a {state} job"

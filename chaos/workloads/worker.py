@@ -41,7 +41,7 @@ class Worker:
 
     Attributes:
         folder: The directory that all workers share.
-        queues: The queues of the partition, schedule, wake and durable workloads, by name.
+        queues: The queues of the partition, schedule, wake, durable and late message workloads, by name.
         run: The handle of the run that all workers share.
         verbs: A client of the same run, for the decorator API.
         flaky_queue: A queue whose jobs often fail or time out.

@@ -95,4 +95,4 @@ def test_a_run_must_exercise_the_workloads_of_its_feature_level():
         {one.invariant for one in check_workers(evidence(feature_level=level)) if not one.passed} for level in (2, 3, 4)
     )
     assert at_4 - at_2 == {invariant for invariant, _ in COVERAGE.values()}
-    assert at_4 - at_3 == {COVERAGE["durable"][0]}
+    assert at_4 - at_3 == {COVERAGE["durable"][0], COVERAGE["late-messages"][0]}
