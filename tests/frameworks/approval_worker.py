@@ -12,7 +12,6 @@ import os
 import sys
 import time
 from collections import Counter
-from concurrent.futures import ThreadPoolExecutor
 
 import recipe
 
@@ -21,9 +20,6 @@ import runstate
 FRAMEWORK, ROLE = sys.argv[1:]
 LOOK_UP_SECONDS = {"17": 0, "18": 0.2, "19": 0.4}
 payments = Counter()
-# `ainvoke` runs the synchronous tools of all jobs in the loop's default executor, which has six threads on two cores.
-# The payments that never return would fill it, and the other jobs could not be replayed.
-tool_threads = ThreadPoolExecutor(18)
 
 
 def report(kind, **fields):
@@ -96,7 +92,6 @@ def invoke(question: str) -> str:
 
 async def ask(question: str) -> str:
     report("started")
-    asyncio.get_running_loop().set_default_executor(tool_threads)
     return await recipe.ask(question)
 
 

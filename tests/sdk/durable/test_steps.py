@@ -387,7 +387,7 @@ def test_a_restart_does_not_extend_a_wait(client, name, memory_server):
     job = start(client, name, lambda _: runstate.receive("ok", timeout="3d"))
     pause(client, job)
     memory_server.advance("2d")
-    job.send("other", True)
+    job.wake()
     pause(client, job)
     memory_server.advance("1d")
     assert finish(client, job) is None

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+import sys
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from typing import Any, TypeVar
 
@@ -129,6 +130,17 @@ class Call:
         if self.execution.closed.is_set():
             raise self.interrupt()
 
+    async def let_replays_finish(self) -> None:
+        """Wait while other steps make progress in their replays, which took place before this call's outcome.
+
+        A step that sends reminders until a wait ends would otherwise stop early, and diverge.
+        """
+        execution = self.execution
+        while execution.is_replaying() and clock.monotonic() < execution.progress_at + CERTAIN_STALL_SECONDS:
+            await self.wait(execution.closed, IDLE_SECONDS / 10)
+            if self.scope.is_closed:
+                return
+
     def _note_returned(self, record: Record) -> None:
         scope = self.scope
         with self.store.lock:
@@ -197,14 +209,23 @@ class Call:
             raise self.interrupt(error) from None
 
     def _warn_if_left_behind(self) -> None:
-        """Report a call that is refused only because it came too late after a wait. Clean-up code stays quiet."""
-        execution = self.execution
-        is_late = clock.monotonic() >= execution.closes_at and execution.interrupt is None
-        if is_late and self._made is not None and not (self.scope.is_left or execution.job.has_ended):
+        """Report a call that is refused only because it came too late after a wait.
+
+        Clean-up code stays quiet, and so does a framework that has swallowed the interrupt and calls the model again.
+        """
+        execution, made = self.execution, self._made
+        if made is None or execution.resumes_at == math.inf or execution.interrupt or execution.job.has_ended:
+            return
+        if self.scope.is_left:
+            is_late = made.kind != "model" and sys.exc_info()[1] is None
+        else:
+            is_late = self.scope.is_unwinding or clock.monotonic() >= execution.closes_at
+        if is_late:
             report(
                 f"job {execution.job.delivery.message['taskId']} pauses for a message, so its parallel call of "
-                f"{self._made.name!r} starts only at its next wake. Other branches can continue for "
-                f"{execution.stall_seconds:g} s after a wait. Raise replay_timeout=, or do that work before the wait."
+                f"{made.name!r} starts only at its next wake. After a wait, other branches continue only while they "
+                f"run steps or model calls, and for {execution.stall_seconds:g} s. Make each tool a step, give each a "
+                "thread or make it async, or raise replay_timeout=."
             )
 
     async def append(self, kind: Kind, body: Mapping[str, Any], **fields: Any) -> Record:

@@ -226,6 +226,7 @@ async def _replay_or_wait(call: Call, topics: Sequence[str], seconds: float | No
         return outcome
     if several:
         await call.request(call.execution.job.delivery.space.require_feature_level(5, "receive_any"))
+    await call.let_replays_finish()
     now, polled_at = await call.request(call.store.poll(topics))
     sent_by = math.inf
     if start is None:

@@ -72,6 +72,13 @@ class History:
     def outcome_of(self, start: Record) -> Record | None:
         return self._outcomes.get(start.number)
 
+    def open_steps(self, scope: int = HANDLER) -> Iterator[int]:
+        """Yield the numbers of the steps, at any depth, that will run again and have records to replay."""
+        for record in self.records_in(scope):
+            if record.kind == "step" and record.number not in self._outcomes and self._scopes.get(record.number):
+                yield record.number
+                yield from self.open_steps(record.number)
+
     def newest_call(self) -> Record | None:
         """Return the newest start or model call of any scope."""
         return self._newest_with("key")

@@ -53,6 +53,7 @@ class Execution:
         has_read_version: Whether the handler has called `job_version`.
         has_dropped_thinking: Whether a request has been sent again without its stale thinking.
         secrets: The credentials of its model requests. A client may quote them in an error that a step records.
+        replays: The passes through the scopes that have begun, by their numbers.
         progress_at: When a record was last returned, or will be, by `clock.monotonic`.
     """
 
@@ -75,6 +76,7 @@ class Execution:
         self.closes_at = self.resumes_at = math.inf
         self.unanswered = self.has_guessed = self.has_read_version = self.has_dropped_thinking = False
         self.secrets = frozenset[str]()
+        self.replays: dict[int, Replay] = {}
         self.progress_at = clock.monotonic()
 
     def stop(self, cause: BaseException) -> None:
@@ -85,6 +87,12 @@ class Execution:
             if before is None or (isinstance(before, RetryLater) and seconds < before.seconds):
                 self.interrupt = cause
         self.closed.set()
+
+    def is_replaying(self) -> bool:
+        """Return whether an unfinished step has records that it has yet to get."""
+        with self.store.lock:
+            replays = map(self.replays.get, self.store.history.open_steps())
+            return any(replay is None or replay.awaited is not None for replay in replays)
 
     def stop_for_waits(self) -> None:
         """Postpone the job until the earliest deadline, if a wait has found no message."""
@@ -117,7 +125,7 @@ class Scope:
         self.number = number
         self.key = key
         with execution.store.lock:
-            self.replay = Replay(execution.store.history, number)
+            self.replay = execution.replays[number] = Replay(execution.store.history, number)
         self.task: asyncio.Task[Any] | None = None
         self.runner: object = None
         self.unmatched: list[Unmatched] = []

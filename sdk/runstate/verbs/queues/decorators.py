@@ -18,7 +18,7 @@ from runstate.verbs.queues.options import JobOptions
 from runstate.verbs.queues.queue import AsyncQueue, BlockingQueue, OpenQueue, Queue, Settings, with_handler
 from runstate.verbs.queues.redefinitions import ServedQueue
 from runstate.verbs.queues.retries import Backoff, ErrorTypes, RetryPolicy
-from runstate.verbs.queues.worker import serve
+from runstate.verbs.queues.worker import enlarge_executor, serve
 from runstate.verbs.requirements import JobRequirements, Resource
 from runstate.verbs.runs import Verbs
 
@@ -123,8 +123,8 @@ class QueueVerbs(Verbs):
             durable: Whether each job keeps a history of its model responses, steps and messages, from which it resumes
                 after any restart. The cluster then stores that content. Only workers need to declare it. Requires
                 feature level 4.
-            replay_timeout: How long a durable job may wait for its handler to repeat the next call of its history.
-                Defaults to 30 seconds.
+            replay_timeout: How long a durable job may wait for its handler to repeat the next call of its history,
+                and how long its other branches may continue after a wait. Defaults to 30 seconds.
             version: The version of a durable queue's code. Raise it with a change that the jobs in progress cannot
                 replay, and branch on `job_version()`. A worker leaves the jobs of later versions to others.
 
@@ -192,7 +192,9 @@ class QueueVerbs(Verbs):
         """
         stop = Flag()
         with handle_shutdown_signals(stop, replace=True) if handle_signals else nullcontext():
-            run_coroutine(self._serve(concurrency, queues, stop, signal, shutdown_timeout, reuse_threads))
+            run_coroutine(
+                self._serve(concurrency, queues, stop, signal, shutdown_timeout, reuse_threads, own_loop=True)
+            )
 
     async def aserve(
         self,
@@ -221,6 +223,8 @@ class QueueVerbs(Verbs):
         signal: Event | None,
         shutdown_timeout: Duration | None,
         reuse_threads: bool,
+        *,
+        own_loop: bool = False,
     ) -> None:
         chosen = list(self._run.space.session.served.values() if queues is None else queues)
         if not chosen:
@@ -233,6 +237,8 @@ class QueueVerbs(Verbs):
             queue.codecs.check()
             await payloads.acheck_store(queue.run.space.session.config.payload_store)
             queue.run.current().raise_if_stopped()
+        if own_loop:
+            enlarge_executor(chosen, concurrency)
         with ExitStack() as stack:
             served = [stack.enter_context(ServedQueue(queue, follows=queues is None)) for queue in chosen]
             async with forward_event(signal, stop):

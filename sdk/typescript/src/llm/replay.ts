@@ -115,9 +115,10 @@ export class RecordedCall {
   async #send(): Promise<Response> {
     const [{ execution }, request] = [this.#scope, this.#request];
     const controller = new LinkedController([execution.job.signal]);
-    // After an interrupt the call finishes, because the next attempt would pay for it again.
-    const region = regions.getStore()!;
-    const remove = onAbort(request.signal, (reason) => execution.isUnwinding(region) || controller.abort(reason));
+    // After a wait or an interrupt the call finishes, because the next attempt would pay for it again.
+    const remove = onAbort(request.signal, (reason) => {
+      if (execution.interrupt === undefined && !execution.isPausing) controller.abort(reason);
+    });
     const release = (): void => (remove(), controller.unlink());
     this.#beganAt = now();
     let response: Response, refusal: RunstateError | undefined;
@@ -212,7 +213,7 @@ export class RecordedCall {
       if (job.signal.aborted) throw scope.interrupt();
       if (endsAttempt(error) || error instanceof StoppedError || error instanceof LeaseLostError)
         throw scope.interrupt(error);
-      if (scope.execution.isUnwinding()) throw scope.interrupt();
+      if (scope.execution.isUnwinding) throw scope.interrupt();
       Object.assign(body, { error: describe(error, [], this.#request.secrets), aborted: signal?.aborted || undefined });
     }
     failed ||= thrown !== undefined;

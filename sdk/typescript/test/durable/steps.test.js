@@ -4,10 +4,18 @@ import assert from 'node:assert/strict';
 import { randomBytes } from 'node:crypto';
 import { describe, it } from 'node:test';
 import * as sdk from 'runstate-cluster-sdk';
-import { ConfigError, ConflictError, context, NonRetryableError, receive, step } from 'runstate-cluster-sdk';
+import {
+  ConfigError,
+  ConflictError,
+  context,
+  NonRetryableError,
+  receive,
+  RetryLater,
+  step,
+} from 'runstate-cluster-sdk';
 import { start } from '../queues/helpers.js';
 import { json, nextRequest, operations } from '../support/proxy.js';
-import { deferred, eventually, range } from '../support/server.js';
+import { aborted, deferred, eventually, range } from '../support/server.js';
 import { test } from './scene.js';
 
 class Declined extends RangeError {
@@ -223,11 +231,11 @@ describe('messages', () => {
     await assert.rejects(job.send('a', null), ConfigError);
   });
 
-  test('of another topic do not extend a wait', async (scene) => {
+  test('keep their deadline through a restart', async (scene) => {
     await scene.start(() => receive('ok', { timeout: '3d' }));
     await scene.pause();
     await scene.server.advance(2 * 86_400);
-    await scene.job.send('other', true);
+    await scene.job.wake();
     await scene.pause();
     await scene.server.advance(86_400);
     assert.equal(await scene.finish(), null);
@@ -245,9 +253,11 @@ describe('messages', () => {
 describe('an interrupt', () => {
   test('lets a running step finish, and starts no other', async (scene) => {
     const slow = step(() => scene.interrupted.promise.then(() => scene.effects.push('slow')), { name: 'slow' });
-    const program = () => Promise.all([slow().then(() => scene.act('next')), scene.approval()]);
-    assert.deepEqual(await scene.restart(program, { approve: true }), ['did next', true]);
-    assert.deepEqual(scene.effects, ['slow', '|', 'next']);
+    const later = () => (aborted(context().signal).then(scene.interrupted.resolve), throwing(new RetryLater('1h'))());
+    const poll = scene.rs.slots('polls', later, { max: 1 });
+    await scene.start(() => Promise.all([slow().then(() => scene.act('next')), poll()]));
+    await scene.pause();
+    assert.deepEqual([scene.effects, scene.server.warnings], [['slow'], []]);
   });
 
   test('aborts the signal, and runs no catch or finally block', async (scene) => {

@@ -12,7 +12,7 @@ import { classify } from '../failures.js';
 import { RetryLater } from '../queues/retry-later.js';
 import type { Made } from './divergence.js';
 import { nextTry } from './identity.js';
-import { Region, regions } from './regions.js';
+import { Interrupted, Region, regions } from './regions.js';
 import { type CallMatch, HANDLER, type HistoryRecord } from './rules.js';
 import { evidenceOf, type Execution, type NotedCall, Scope } from './scopes.js';
 import type { JobMessage } from './store.js';
@@ -30,15 +30,15 @@ export function endsAttempt(error: unknown): boolean {
 /** Runs a handler from its first line. Returns its result, or throws what the attempt ends with. */
 export async function runHandler(execution: Execution, handler: () => Promise<unknown>): Promise<unknown> {
   const { job, store, settings } = execution;
-  const [scope, region] = [
-    new Scope(execution, HANDLER),
-    new Region(job.signal, execution.closed.signal, settings.stallMs),
-  ];
+  const scope = new Scope(execution, HANDLER);
+  const region = new Region(job.signal, execution.closed.signal, settings.stallMs);
   const cancelWarning = warnIfHeldUp(execution);
   const [outcome] = await Promise.allSettled([regions.run(region, () => scope.run(handler))]);
   const succeeded = outcome.status === 'fulfilled' && execution.interrupt === undefined && !region.wait;
   // A failure of another branch counts as if it had come before the wait, or nobody would learn of it for days.
-  const hasFailed = outcome.status === 'rejected' && !region.isLeft && !endsAttempt(outcome.reason);
+  const hasFailed =
+    outcome.status === 'rejected' &&
+    !(region.isLeft || outcome.reason instanceof Interrupted || endsAttempt(outcome.reason));
   if (hasFailed) execution.forgetWaits();
   execution.closed.abort();
   await region.drain();
@@ -148,7 +148,7 @@ async function tryStep(scope: Scope, step: Step, start: HistoryRecord, tries: nu
   if (outcome.status === 'fulfilled') return scope.append(fields, resultBody(scope, step, outcome.value));
   const error: unknown = outcome.reason;
   if (endsAttempt(error)) throw scope.interrupt(error);
-  if (execution.isUnwinding()) throw scope.interrupt();
+  if (execution.isUnwinding) throw scope.interrupt();
   const ms = step.retryDelayMs?.(error, tries);
   if (ms === undefined) {
     // The rebuilt error may lack the class that makes it final.
@@ -181,6 +181,7 @@ export async function runWait(scope: Scope, given: readonly string[], ms: number
   const fail = (error: unknown): Promise<never> => Promise.reject(scope.interrupt(error));
   const receipt = await replayOr(scope, { kind: 'wait', name }, topics, async ({ key, start }, call) => {
     if (several) await job.space.requireLevel(5, 'receiveAny').catch(fail);
+    await scope.execution.letReplaysFinish();
     const [now, polledAt] = await store.poll(topics).catch(fail);
     let [seconds, sentBy] = [ms / 1000, Infinity];
     if (start === undefined) {

@@ -92,6 +92,13 @@ export class History {
     return this.#outcomes.get(start.number);
   }
 
+  /** Returns the numbers of the steps, at any depth, that will run again and have records to replay. */
+  openSteps(scope = HANDLER): number[] {
+    return this.recordsIn(scope)
+      .filter(({ kind, number }) => kind === 'step' && !this.#outcomes.has(number) && this.recordsIn(number).length > 0)
+      .flatMap(({ number }) => [number, ...this.openSteps(number)]);
+  }
+
   /** Returns the newest start or model call of any scope. */
   newestCall(): HistoryRecord | undefined {
     return this.#newestWith('key');

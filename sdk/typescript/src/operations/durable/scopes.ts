@@ -15,6 +15,7 @@ import { type Body, type HistoryRecord, isStart, Replay } from './rules.js';
 import { type Fields, Store } from './store.js';
 
 const EVIDENT_STALL_MS = 1000; // replaces `stallMs` if the awaited call has evidently changed
+const POLL_MS = 10;
 
 export const scopes = callStorage<Scope>();
 
@@ -68,10 +69,13 @@ export class Execution {
   hasDroppedThinking = false;
   /** The credentials of its model requests. A client may add them to an error, which a step then records. */
   readonly secrets = new Set<string>();
+  /** The passes through the scopes that have begun, by their numbers. */
+  readonly replays = new Map<number, Replay>();
   /** When a record was last returned. */
   progressAt = now();
   /** The earliest deadline of the waits that found no message. */
   #resumesAt = Infinity;
+  #postponement: RetryLater | undefined;
 
   constructor(
     readonly job: JobContext,
@@ -88,19 +92,29 @@ export class Execution {
     this.closed.abort();
   }
 
-  /** Returns whether an interrupt may be the cause of an error or an abort in a region. */
-  isUnwinding(region = regions.getStore()!): boolean {
-    return this.interrupt !== undefined || region.isLeft;
+  /** Whether an interrupt may be the cause of an error in the current region. */
+  get isUnwinding(): boolean {
+    return this.interrupt !== undefined || regions.getStore()!.isLeft;
+  }
+
+  /**
+   * Waits while steps make progress in their replays, which took place before the outcome that is recorded next.
+   *
+   * A step that sends reminders until a wait ends would otherwise stop early, and diverge.
+   */
+  async letReplaysFinish(): Promise<void> {
+    const isReplaying = (step: number): boolean => !this.replays.has(step) || !!this.replays.get(step)!.awaited;
+    while (now() < this.progressAt + EVIDENT_STALL_MS && this.store.history.openSteps().some(isReplaying)) {
+      if (this.closed.signal.aborted) return;
+      await sleep(POLL_MS);
+    }
   }
 
   /** Notes a wait that found no message. The attempt will end with a postponement, but is not closed yet. */
   pause(resumesAt: number): void {
     if (this.#resumesAt === Infinity) {
-      const close = (): void => this.closed.abort();
-      onAbort(
-        this.closed.signal,
-        detach(() => startTimer(this.settings.stallMs, close)),
-      );
+      const cancel = detach(() => startTimer(this.settings.stallMs, () => this.closed.abort()));
+      onAbort(this.closed.signal, cancel);
     }
     this.#resumesAt = Math.min(this.#resumesAt, resumesAt);
   }
@@ -108,7 +122,8 @@ export class Execution {
   /** Postpones the job until the earliest deadline, if a wait has found no message. */
   stopForWaits(): void {
     if (this.#resumesAt === Infinity) return;
-    this.stop(new RetryLater(`${clamp(Math.ceil(this.#resumesAt - now()), 0, DELAY_MS_MAX)}ms`));
+    this.#postponement = new RetryLater(`${clamp(Math.ceil(this.#resumesAt - now()), 0, DELAY_MS_MAX)}ms`);
+    this.stop(this.#postponement);
   }
 
   /** Lets the attempt end as if its waits had not begun. */
@@ -118,7 +133,8 @@ export class Execution {
 
   /** Whether the attempt ends only because a wait has found no message. */
   get isPausing(): boolean {
-    return this.#resumesAt < Infinity && this.interrupt === undefined && !this.job.signal.aborted;
+    if (this.interrupt !== undefined) return this.interrupt === this.#postponement;
+    return this.#resumesAt < Infinity && !this.job.signal.aborted;
   }
 }
 
@@ -140,6 +156,7 @@ export class Scope {
     readonly key = '',
   ) {
     this.replay = new Replay(execution.store.history, number);
+    execution.replays.set(number, this.replay);
   }
 
   /** Runs the scope's own function in the current region. It returns only after all its records have been replayed. */
@@ -247,7 +264,7 @@ export class Scope {
     const { closed, settings, store } = this.execution;
     await this.#waitForTurn(undefined, call);
     if (afterResponses) await Promise.allSettled(this.responses);
-    if (this.execution.job.delivery.lease.isLost || closed.signal.aborted || this.execution.isUnwinding()) {
+    if (this.execution.job.delivery.lease.isLost || closed.signal.aborted || this.execution.isUnwinding) {
       if (call && this.execution.isPausing) this.#warnLeftBehind(call);
       throw this.interrupt();
     }
@@ -263,9 +280,9 @@ export class Scope {
   #warnLeftBehind({ name }: NotedCall): void {
     const { job, settings } = this.execution;
     job.space.session.warn(
-      `job ${job.taskId} pauses for a message, so its parallel call of '${name}' starts only at its next wake. Other ` +
-        `branches can continue for ${settings.stallMs / 1000} s after a wait, while they run steps or model calls. ` +
-        'Set a longer replayTimeout, or do that work before the wait.',
+      `job ${job.taskId} pauses for a message, so its parallel call of '${name}' starts only at its next wake. After ` +
+        `a wait, other branches continue only while they run steps or model calls, and for ${settings.stallMs / 1000} s. ` +
+        'Make each tool a step, or set a longer replayTimeout.',
     );
   }
 

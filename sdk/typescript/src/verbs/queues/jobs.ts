@@ -171,7 +171,7 @@ export class Job<R = unknown> {
   }
 
   /**
-   * Sends a message to a durable job, and wakes it. Its handler gets it from `receive`. Needs feature level 4.
+   * Sends a message to a durable job, which ends its `receive` on that topic. Needs feature level 4.
    *
    * The message is kept until it is received, also through a failure and a plain retry.
    *

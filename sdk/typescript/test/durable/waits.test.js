@@ -1,0 +1,147 @@
+// Deadlines of waits, waits for several topics, and the branches that run beside a wait.
+
+import assert from 'node:assert/strict';
+import { describe, it } from 'node:test';
+import { context, receive, receiveAny, step } from 'runstate-cluster-sdk';
+import { start } from '../queues/helpers.js';
+import { aborted, range } from '../support/server.js';
+import { test } from './scene.js';
+
+const IMPATIENT = { replayTimeout: 0.5 };
+
+describe('a late worker', () => {
+  for (const [hours, result] of [
+    [71, ['yes', null]],
+    [73, [null, 'yes']],
+  ]) {
+    test(`${result[0] ? 'takes' : 'leaves'} a message that was sent after ${hours} of 72 hours`, async (scene) => {
+      await scene.start(async () => [await receive('ok', { timeout: '3d' }), await receive('ok', { timeout: 0 })]);
+      await scene.pause();
+      await scene.server.advance(hours * 3600);
+      await scene.job.send('ok', 'yes');
+      await scene.server.advance(86_400);
+      assert.deepEqual(await scene.finish(), result);
+    });
+  }
+});
+
+describe('receiveAny', () => {
+  test('returns the earliest message, also in a replay', async (scene) => {
+    const topics = ['confirmed', 'cancelled'];
+    await scene.start(async () => {
+      topics.reverse(); // their order does not identify the wait
+      const first = await receiveAny(topics, { timeout: '1h' });
+      await receive('closed');
+      return [first, await receiveAny(topics), await receiveAny(topics, { timeout: 0 })];
+    });
+    await scene.pause();
+    await scene.job.send('unrelated', 0);
+    assert.equal((await scene.job.status()).state, 'delayed');
+    await scene.job.send('confirmed', 7);
+    await scene.job.send('cancelled', { by: 'customer' });
+    await scene.pause();
+    await scene.job.send('closed', true);
+    const messages = [{ topic: 'confirmed', data: 7 }, { topic: 'cancelled', data: { by: 'customer' } }, null];
+    assert.deepEqual(await scene.finish(), messages);
+    assert.equal((await scene.job.steps())[0].name, 'cancelled, confirmed');
+  });
+
+  test('rejects invalid topics', async (scene) => {
+    const program = async () => {
+      for (const topics of ['ok', [], [''], range(65).map(String), undefined]) {
+        await assert.rejects(receiveAny(topics), { name: 'ConfigError', message: /topic/ });
+      }
+    };
+    assert.equal(await scene.run(program), null);
+  });
+
+  it('needs feature level 5', async (t) => {
+    const { rs, serve } = await start(t, { featureLevel: 4 });
+    const queue = rs.queue('tickets', () => receiveAny(['a', 'b']), { durable: true, attempts: 1 });
+    serve();
+    await assert.rejects(queue(1), /receiveAny needs feature level 5/);
+  });
+
+  for (const inStep of [false, true]) {
+    test(`is named by the warning about a race in ${inStep ? 'a step' : 'the handler'}`, async (scene) => {
+      const race = () =>
+        Promise.race([receive('transcribed'), receive('rejected')]).then(() => scene.work('save', 300));
+      await scene.start(inStep ? step(race, { name: 'race' }) : race);
+      await scene.pause();
+      assert.deepEqual(scene.server.warnings, []);
+      await scene.job.send('transcribed', 'the text');
+      await scene.pause();
+      assert.deepEqual([scene.warned("wait for 'rejected'"), scene.warned('receiveAny')], [1, 1]);
+    });
+  }
+});
+
+describe('a branch beside a wait', () => {
+  for (const isStep of [true, false]) {
+    test(`asks, and acts on its own answer, as a ${isStep ? 'step' : 'plain function'}`, async (scene) => {
+      const refund = async (order) => {
+        await scene.work(`look up ${order}`, 200 * order);
+        await scene.act(`ask ${order}`);
+        await receive(String(order), { timeout: '3d' });
+        return scene.act(`pay ${order}`);
+      };
+      const tool = isStep ? step(refund, { name: 'refund' }) : refund;
+      await scene.start(() => Promise.all(range(3).map((order) => tool(order))));
+      await scene.pause();
+      assert.deepEqual(scene.effects.toSorted(), ['ask 0', 'ask 1', 'ask 2']);
+      for (const order of ['2', '0', '1']) {
+        await scene.job.send(order, true);
+        await (order === '1' ? scene.finish() : scene.pause());
+      }
+      assert.deepEqual([scene.effects.slice(3), scene.server.warnings], [['pay 2', 'pay 0', 'pay 1'], []]);
+    });
+  }
+
+  test('warns if it loops, and does not keep the answer from the wait', async (scene) => {
+    const program = async () => {
+      let answered = false;
+      const remind = async () => {
+        while (!answered) await scene.work('reminder', 0);
+      };
+      await Promise.all([
+        step(() => receive('ok').then(() => (answered = true)), { name: 'ask' })(),
+        step(remind, { name: 'remind' })(),
+      ]);
+    };
+    assert.equal(await scene.restart(program, { approve: true, ...IMPATIENT }), null);
+    assert.equal(scene.warned("call of 'work' starts only at its next wake"), 1);
+  });
+
+  test('warns if it is no step, and makes its next call after the pause', async (scene) => {
+    const late = () => aborted(context().signal).then(() => scene.act('ask'));
+    await scene.start(() => Promise.all([receive('ok'), late()]));
+    await scene.pause();
+    assert.deepEqual([scene.effects, scene.warned("call of 'act' starts only at its next wake")], [[], 1]);
+  });
+
+  test('starts no call in a wrapper that has released its slot', async (scene) => {
+    const late = () => scene.interrupted.promise.then(() => scene.act('in the slot'));
+    const both = () => (
+      aborted(context().signal).then(scene.interrupted.resolve),
+      Promise.all([receive('ok'), late()])
+    );
+    await scene.start(() => Promise.all([scene.rs.slots('browser', both, { max: 1 })(), scene.work('slow', 500)]));
+    await scene.pause();
+    assert.deepEqual(scene.effects, []);
+  });
+
+  for (const isCaught of [true, false]) {
+    test(`${isCaught ? 'records' : 'fails the attempt with'} its error`, async (scene) => {
+      const lookUp = async () => {
+        await scene.work('slow', 300);
+        scene.effects.push('look up');
+        throw new RangeError('order-17');
+      };
+      const program = () =>
+        Promise[isCaught ? 'allSettled' : 'all']([receive('ok'), step(lookUp, { name: 'lookUp' })()]);
+      if (isCaught) await scene.restart(program, { approve: true });
+      else assert.match(await scene.run(program, { attempts: 1 }), /order-17/);
+      assert.deepEqual(scene.effects, isCaught ? ['look up', '|'] : ['look up']);
+    });
+  }
+});

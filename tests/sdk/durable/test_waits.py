@@ -1,0 +1,261 @@
+"""Deadlines of waits, waits for several topics, and the branches that run beside a wait."""
+
+import asyncio
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextvars import copy_context
+
+import pytest
+
+import runstate
+from runstate import ConfigError, RetryLater, areceive, areceive_any, step
+from runstate._operations.durable.scopes import SCOPE
+from runstate.testing import server
+from tests.sdk.durable.test_steps import finish, pause, start
+
+IMPATIENT = {"replay_timeout": 0.5}
+
+
+def warned(caplog, text=""):
+    return [each.getMessage() for each in caplog.records if each.levelname == "WARNING" and text in each.getMessage()]
+
+
+# ---------------------------------------------------------------------- deadlines
+
+
+@pytest.mark.parametrize(("sent_after", "result"), [("71h", ["yes", None]), ("73h", [None, "yes"])])
+def test_a_late_worker_takes_only_a_message_that_was_sent_in_time(scene, memory_server, sent_after, result):
+    async def program():
+        return [await areceive("ok", timeout="3d"), await areceive("ok", timeout=0)]
+
+    scene.start(program)
+    scene.pause()
+    memory_server.advance(sent_after)
+    scene.job.send("ok", "yes")
+    memory_server.advance("1d")
+    assert scene.finish() == result
+
+
+# ---------------------------------------------------------------------- several topics
+
+
+def test_receive_any_returns_the_earliest_message_also_in_a_replay(client, name):
+    topics = ["confirmed", "cancelled"]
+
+    def book(_):
+        topics.reverse()  # their order does not identify the wait
+        first = runstate.receive_any(topics, timeout="1h")
+        runstate.receive("closed")
+        return [first, runstate.receive_any(topics), runstate.receive_any(topics, timeout=0)]
+
+    job = start(client, name, book)
+    pause(client, job)
+    job.send("unrelated", 0)
+    assert job.status().state == "delayed"
+    job.send("confirmed", 7)
+    job.send("cancelled", {"by": "customer"})
+    pause(client, job)
+    job.send("closed", True)
+    assert finish(client, job) == [["confirmed", 7], ["cancelled", {"by": "customer"}], None]
+    assert job.steps()[0].name == "cancelled, confirmed"
+
+
+@pytest.mark.parametrize("topics", ["ok", [], [""], [str(number) for number in range(65)], None])
+def test_receive_any_rejects_invalid_topics(scene, topics):
+    async def program():
+        with pytest.raises(ConfigError, match="topic"):
+            await areceive_any(topics)
+
+    assert scene.run(program) is None
+
+
+def test_receive_any_needs_feature_level_5(name):
+    with server(feature_level=4) as old:
+        client = old.client(run=name)
+        job = start(client, name, lambda _: runstate.receive_any(["a", "b"]), attempts=1)
+        with pytest.raises(runstate.TaskFailedError, match="receive_any needs feature level 5"):
+            finish(client, job)
+
+
+@pytest.mark.parametrize("cancels", [False, True])
+@pytest.mark.parametrize("in_step", [False, True])
+def test_a_race_of_two_waits_warns(scene, caplog, in_step, cancels):
+    async def race():
+        waits = [asyncio.create_task(areceive(topic)) for topic in ("transcribed", "rejected")]
+        _, losers = await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
+        while not SCOPE.get().waits:  # a loser that has not paused yet is simply abandoned
+            await asyncio.sleep(0.01)
+        for loser in losers if cancels else ():
+            loser.cancel()
+
+    scene.start(step(race) if in_step else race)
+    scene.pause()
+    assert not warned(caplog)
+    scene.job.send("transcribed", "the text")
+    scene.pause()
+    [warning] = warned(caplog)
+    assert "wait for 'rejected'" in warning
+    assert "receive_any" in warning
+
+
+# ---------------------------------------------------------------------- parallel branches
+
+
+@pytest.mark.parametrize("is_step", [True, False], ids=["steps", "plain functions"])
+@pytest.mark.parametrize("blocking", [False, True], ids=["tasks", "threads"])
+def test_each_branch_asks_and_acts_on_its_own_answer(client, name, caplog, blocking, is_step):
+    effects = []
+    act = step(lambda note, seconds=0: (time.sleep(seconds), effects.append(note)), name="act")
+
+    @step
+    async def aact(note, seconds=0):
+        await asyncio.sleep(seconds)
+        effects.append(note)
+
+    def refund(order):
+        act(f"ask {order}", 0.2 * order)
+        act(f"remind {order}")
+        runstate.receive(str(order), timeout="3d")
+        act(f"pay {order}")
+
+    async def arefund(order):
+        await aact(f"ask {order}", 0.2 * order)
+        await aact(f"remind {order}")
+        await areceive(str(order), timeout="3d")
+        await aact(f"pay {order}")
+
+    def in_threads(_):
+        tool = step(refund) if is_step else refund
+        with ThreadPoolExecutor(3) as pool:
+            for future in [pool.submit(copy_context().run, tool, order) for order in range(3)]:
+                future.result()
+
+    async def in_tasks(_):
+        await asyncio.gather(*map(step(arefund) if is_step else arefund, range(3)))
+
+    job = start(client, name, in_threads if blocking else in_tasks)
+    pause(client, job)
+    assert sorted(effects) == [f"{what} {order}" for what in ("ask", "remind") for order in range(3)]
+    job.send("2", True)
+    pause(client, job)
+    job.send("0", True)
+    pause(client, job)
+    job.send("1", True)
+    finish(client, job)
+    assert (effects[6:], warned(caplog)) == (["pay 2", "pay 0", "pay 1"], [])
+
+
+def test_a_reminder_loop_warns_and_does_not_keep_the_answer_from_its_wait(scene, caplog):
+    async def program():
+        answered = asyncio.Event()
+
+        async def ask():
+            await areceive("ok")
+            answered.set()
+
+        @step
+        async def remind():
+            while not answered.is_set():
+                await scene.work("reminder", 0)
+
+        await asyncio.gather(step(ask)(), remind())
+
+    assert scene.restart(program, approve=True, **IMPATIENT) is None
+    [warning] = warned(caplog)
+    assert "_work' starts only at its next wake" in warning
+
+
+def test_a_slow_branch_never_acts_on_a_connection_that_the_handler_has_closed(scene):
+    async def program():
+        is_open = True
+
+        @step
+        async def read(number):  # as a tool does, it returns its error as text
+            await asyncio.sleep(0 if scene.again else 0.2)
+            return "row" if is_open else "closed"
+
+        @step
+        async def report():
+            await scene.act(sorted({await read(number) for number in range(8)}))
+
+        try:
+            await asyncio.gather(step(areceive)("ok"), report())
+        finally:
+            is_open = False
+
+    scene.restart(program, approve=True, **IMPATIENT)
+    assert scene.effects == ["|", ["row"]]
+
+
+def test_a_tool_that_gets_no_thread_before_the_pause_warns(client, name, caplog):
+    ask = step(lambda topic: runstate.receive(topic), name="ask")
+
+    def handle(_):
+        with ThreadPoolExecutor(1) as pool:
+            futures = [pool.submit(copy_context().run, ask, topic) for topic in "ab"]
+        return [future.result() for future in futures]
+
+    pause(client, start(client, name, handle))
+    assert len(warned(caplog, "call of 'ask' starts only at its next wake")) == 1
+
+
+def test_the_worker_has_threads_for_many_synchronous_tools_of_an_async_handler(scene):
+    look_up = step(lambda: all_started.wait(10), name="look up")
+    all_started = threading.Barrier(40)
+    scene.start(lambda: asyncio.gather(*[asyncio.to_thread(look_up) for _ in range(40)]), concurrency=2)
+    assert sorted(scene.finish()) == list(range(40))
+
+
+def test_clean_up_after_a_wait_is_refused_quietly(scene, caplog):
+    @step
+    async def tool():
+        try:
+            await areceive("ok")
+        finally:
+            await scene.act("clean up")
+
+    async def program():
+        await asyncio.gather(tool(), scene.work("sibling", 0.3))
+
+    scene.restart(program, approve=True)
+    assert (scene.effects, warned(caplog)) == (["|", "clean up"], [])
+
+
+def test_retry_later_lets_no_other_branch_continue(scene):
+    @step
+    async def poll():
+        raise RetryLater("1h")
+
+    async def branch():
+        await scene.work("slow", 0.3)
+        await scene.act("next")
+
+    scene.start(lambda: asyncio.gather(poll(), step(branch)()))
+    scene.pause()
+    assert scene.effects == []
+
+
+@pytest.mark.parametrize("is_caught", [True, False])
+def test_an_error_beside_a_wait_counts_as_if_it_had_come_first(scene, is_caught):
+    @step
+    async def look_up():
+        await asyncio.sleep(0.3)
+        scene.effects.append("look up")
+        raise KeyError("order-17")
+
+    async def program():
+        await asyncio.gather(areceive("ok"), look_up(), return_exceptions=is_caught)
+
+    if is_caught:
+        scene.restart(program, approve=True)
+        assert scene.effects == ["look up", "|"]
+    else:
+        assert "order-17" in scene.run(program, attempts=1)
+
+
+def test_the_time_of_other_branches_does_not_extend_a_wait(scene):
+    events = scene.client.events(types="task.postponed")
+    scene.start(lambda: asyncio.gather(areceive("ok", timeout="1h"), scene.work("slow", 0.5)))
+    scene.pause()
+    assert 3_540_000 < next(events).data["delayMs"] <= 3_599_500
