@@ -130,8 +130,10 @@ def _message_lines(history: Row, task: Row) -> Iterator[str]:
     if pending := _count_by_topic(history, "pending"):
         if task["state"] in UNFINISHED:
             yield f"Pending messages: {pending}"
+        elif _can_retry(task):
+            yield f"Unread messages: {pending}. A retry can still receive them"
         else:
-            yield f"Unread messages: {pending}" + ". A retry can still receive them" * _can_retry(task)
+            yield f"Unread messages: {pending}"
     if discarded := _count_by_topic(history, "discarded"):
         if task["state"] == "SUCCEEDED" and not (history["discards"] and "originId" in task):
             yield f"Unread messages: {discarded}. The task succeeded without receiving them"
