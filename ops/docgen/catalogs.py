@@ -153,6 +153,7 @@ def limits() -> str:
             "Records in a job's history": f"{histories.RECORDS_MAX:,}, or {histories.NUMBER_MAX:,} with discarded ones",
             "Bodies and received messages in a job's history": f"{histories.BYTES_MAX >> 20} MiB",
             "Pending messages per job": f"{histories.PENDING_MAX:,}",
+            "Topics of one `receive_any`": f"{history_handlers.TOPICS_MAX}",
             "Distinct sets of task requirements per queue, in one run tree": f"{dispatch.BUCKETS_MAX:,}",
             "Unacknowledged firings per timer": f"{recurrence.CATCH_UP_MAX}",
             "Partial settlements per reservation": f"{reservations.PARTS_MAX:,}",
