@@ -136,7 +136,7 @@ class Call:
         A step that sends reminders until a wait ends would otherwise stop early, and diverge.
         """
         execution = self.execution
-        while execution.is_replaying() and clock.monotonic() < execution.progress_at + CERTAIN_STALL_SECONDS:
+        while clock.monotonic() < execution.progress_at + CERTAIN_STALL_SECONDS and execution.is_replaying():
             await self.wait(execution.closed, IDLE_SECONDS / 10)
             if self.scope.is_closed:
                 return
