@@ -59,7 +59,8 @@ class Options:
         timeout: The timeout of one request including its retries, in seconds or as a string such as `"2m"`. Defaults to
             30 seconds, or to `request_timeout_ms` if that is longer.
         request_timeout_ms: The maximum timeout of one attempt, in milliseconds. Defaults to 10,000. The first attempt
-            gets at most 2.5 seconds, and each retry gets twice as long, up to this maximum.
+            gets at most 2.5 seconds, and each retry gets twice as long, up to this maximum. With `retries=0`, the only
+            attempt gets all of it.
         retries: The maximum number of retries of one request. By default, only `timeout` limits them.
         payload_store: Where to keep inputs and results that are too large for the cluster: an fsspec URL such as
             `"s3://bucket/prefix"`, or the path of a directory. Every process of the run must be able to read and write

@@ -111,7 +111,7 @@ class Transport:
         idempotency_key: str | None = None,
         long_poll_seconds: float = 0.0,
         within_seconds: float | None = None,
-        attempt_seconds: float = FIRST_ATTEMPT_SECONDS,
+        attempt_seconds: float | None = None,
         busy_until: float = math.inf,
         read_only: bool = False,
     ) -> Reply:
@@ -129,6 +129,7 @@ class Transport:
             long_poll_seconds: How long the server may hold a long poll. Added to both timeouts.
             within_seconds: The timeout for all attempts together. Defaults to the client's `timeout`.
             attempt_seconds: The timeout of the first attempt. Slow attempts double it, up to `Config.attempt_seconds`.
+                The default is short, to leave time for another node, unless the client makes no retries.
             busy_until: The loop time after which a shed request is not retried, for a caller with its own deadline.
             read_only: Whether a POST only reads. Like a GET, it then has no key and joins no batch.
 
@@ -160,6 +161,8 @@ class Transport:
         )
         if within_seconds is None:
             within_seconds = self._config.timeout
+        if attempt_seconds is None:
+            attempt_seconds = self._config.attempt_seconds if self._config.retries == 0 else FIRST_ATTEMPT_SECONDS
         key, kind = headers.get("Idempotency-Key"), new_work_kind(path)
         # A key that is in doubt is resent to learn its outcome, usually to release what it acquired.
         if key is None or kind is None or long_poll_seconds or self.keys.attempt(key) > 1:
@@ -175,7 +178,8 @@ class Transport:
         try:
             self._require_open()
             left = within_seconds - stalled
-            if left < min(attempt_seconds, within_seconds / 2):  # a hurried attempt would leave its outcome unknown
+            # A hurried attempt would leave its outcome unknown.
+            if left < min(FIRST_ATTEMPT_SECONDS, within_seconds / 2):
                 raise UnavailableError(
                     "the request was not sent (nothing was changed): it waited behind this client's earlier writes, "
                     f"and no node served any of them for {stalled:.1f} s. "

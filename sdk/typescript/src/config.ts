@@ -70,7 +70,10 @@ export interface RunstateOptions {
   holder?: string | undefined;
   /** The timeout of one request including its retries. Defaults to 30 seconds, or `requestTimeoutMs` if longer. */
   timeout?: Duration | undefined;
-  /** The maximum timeout of one attempt. The first gets 2,500, and each retry twice as long. Defaults to 10,000. */
+  /**
+   * The maximum timeout of one attempt. Defaults to 10,000. The first gets 2,500, and each retry twice as long. With
+   * `retries: 0`, the only attempt gets all of it.
+   */
   requestTimeoutMs?: number | undefined;
   /** The maximum number of retries of one request. By default, only `timeout` limits them. */
   retries?: number | undefined;

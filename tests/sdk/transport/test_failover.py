@@ -246,3 +246,14 @@ def test_attempts_that_fail_at_once_do_not_lengthen_the_next_one(shared_cluster:
     with patch.object(_RetryLoop, "_attempt", refuse_three), Runstate(**options(space)) as client:
         client.scopes.create()
     assert timeouts[:4] == [FIRST_ATTEMPT_SECONDS] * 4
+
+
+def test_only_attempt_gets_the_full_request_timeout(shared_cluster: Cluster) -> None:
+    """A short first attempt leaves time to fail over. Without retries, it would only fail a slow request."""
+    space = shared_cluster.space("no-retries")
+    with (
+        patch.object(_RetryLoop, "_attempt", autospec=True, side_effect=_RetryLoop._attempt) as attempt,
+        Runstate(**options(space, retries=0, request_timeout_ms=8000)) as client,
+    ):
+        client.scopes.create()
+    assert {call.args[2] for call in attempt.call_args_list} == {8.0}

@@ -172,6 +172,8 @@ export class Transport {
       ...(data !== undefined && { 'content-type': 'application/json' }),
     };
 
+    // A short first attempt leaves time for another node. Without retries, it would only fail a slow request.
+    const firstMs = options.attemptMs ?? (this.#config.retries === 0 ? this.#config.attemptMs : FIRST_ATTEMPT_MS);
     let sentAt = instant();
     const [tried, permanent] = [new Set<Endpoint>(), new Map<Endpoint, Error>()];
     let leftMs = withinMs + holdMs;
@@ -191,7 +193,7 @@ export class Transport {
       endpoint ??= this.#endpoints.soonest();
       tried.add(endpoint);
 
-      const attemptMs = Math.min((options.attemptMs ?? FIRST_ATTEMPT_MS) * 2 ** slowAttempts, this.#config.attemptMs);
+      const attemptMs = Math.min(firstMs * 2 ** slowAttempts, this.#config.attemptMs);
       // Only requests with equal timeouts share a batch.
       const timeoutMs = Math.max(Math.min(attemptMs + holdMs, shed ? leftMs - (leftMs % RETRY_GRID_MS) : leftMs), 50);
       // Retries are sent individually, so that calls fail independently. In a burst, the first ones are not, because

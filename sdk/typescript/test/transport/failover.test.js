@@ -2,6 +2,7 @@ import assert from 'node:assert/strict';
 import { once } from 'node:events';
 import http from 'node:http';
 import { describe, it } from 'node:test';
+import { setTimeout as sleep } from 'node:timers/promises';
 import { Endpoints } from '../../dist/transport/endpoints.js';
 import { startNode, stoppedNode, transportTo } from '../support/nodes.js';
 import { json } from '../support/proxy.js';
@@ -42,6 +43,11 @@ describe('failover', { concurrency: true }, () => {
     // Doubled five times, the attempt would outlast the request.
     const transport = transportTo(t, [node], { timeout: '30s', requestTimeoutMs: 30_000 });
     assert.equal((await transport.request(WRITE, { attemptMs: 1000 })).status, 200);
+  });
+
+  it('gives the only attempt the full request timeout', async (t) => {
+    const node = await startNode(t, () => sleep(2700, json(200, {})));
+    assert.equal((await transportTo(t, [node], { retries: 0 }).request(WRITE)).status, 200);
   });
 
   for (const [statuses, expected] of [
