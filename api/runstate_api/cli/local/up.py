@@ -85,7 +85,8 @@ def _run(arguments: argparse.Namespace) -> int:
     local = LocalCluster(_directory(arguments.data), arguments.nodes, arguments.port, https=arguments.https)
     try:
         _check_ports(local, arguments.port)
-        _check_wals(local)
+        if arguments.restore is None:  # a restore needs a directory without a cluster, which has no WALs to miss
+            _check_wals(local)
         local.write_node_files()
         if arguments.restore is not None:
             _restore(local, arguments.restore)

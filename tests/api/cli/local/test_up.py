@@ -80,6 +80,7 @@ def test_existing_cluster_rejects_a_second_up_a_resize_and_a_restore(tmp_path: P
             assert grown.terminate() == 0
         finally:
             grown.close()
+        shutil.rmtree(tmp_path / "three" / "n3" / "data", ignore_errors=True)  # as if it had not joined in time
         again = run(tmp_path, "up", *restoring, "--port", port)
         assert (again.status, again.err) == (
             64,
