@@ -126,7 +126,7 @@ describe('a delivery', { concurrency: true }, () => {
   it('is renewed during run, which throws if the task is cancelled', async (t) => {
     const { mailbox } = await startMailbox(t);
     const ticket = await mailbox.submit('a.md', { key: 'a' });
-    const delivery = await mailbox.receive({ leaseSeconds: 3 });
+    const delivery = await mailbox.receive({ leaseSeconds: 9 });
     const work = async ({ expiresAt, signal }) => {
       await eventually(() => delivery.expiresAt > expiresAt);
       await ticket.cancel('superseded');

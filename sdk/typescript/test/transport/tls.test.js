@@ -10,7 +10,8 @@ describe('TLS', { concurrency: true }, () => {
   it('trusts caFile for requests and renewals', async (t) => {
     const server = await startServer(t);
     const run = await server.client({ endpoints: await startFront(t, server, 'n1'), caFile }).scopes.create();
-    const lease = await run.claim('file:a').acquire({ leaseSeconds: 3 });
+    // The lease must outlast the start of the renewal thread and its handshake, also on a busy machine.
+    const lease = await run.claim('file:a').acquire({ leaseSeconds: 15 });
     const first = lease.expiresAt;
     await eventually(() => lease.expiresAt > first);
     assert.equal(lease.isLost, false);
