@@ -29,6 +29,7 @@ class Permission(StrEnum):
     WORK = "work"
     RESOURCE_CONFIG = "resource_config"
     READ = "read"
+    CONTENT = "content"
     ADMIN = "admin"
 
 
@@ -55,6 +56,7 @@ WORK = frozenset({Permission.WORK})
 READ = frozenset({Permission.READ})
 WORK_OR_READ = frozenset({Permission.WORK, Permission.READ})
 ADMIN = frozenset({Permission.ADMIN})
+CONTENT_OR_ADMIN = frozenset({Permission.CONTENT, Permission.ADMIN})
 ANY = frozenset(Permission)
 NONE: frozenset[Permission] = frozenset()
 
@@ -165,7 +167,8 @@ class Operation:
         items_field: The list in the response of a bulk operation. Each of its items counts against API rate limits.
         since: The feature level that introduced the operation.
         later_fields: The feature level of each request field that was added later. These fields need defaults. A nested
-            field continues with JSON names, as in `requirements.budgets.reserve`.
+            field continues with JSON names, as in `requirements.budgets.reserve`. The last name can also be a new value
+            of an enum.
     """
 
     name: str

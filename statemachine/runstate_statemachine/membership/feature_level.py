@@ -25,7 +25,7 @@ from runstate_statemachine.schema.types import COUNT_MAX, Request, Response
 from runstate_statemachine.store.tables import Store
 
 _split = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
-_split_nested = msgspec.json.Decoder(dict[str, msgspec.Raw] | list[msgspec.Raw] | None).decode
+_split_nested = msgspec.json.Decoder(dict[str, msgspec.Raw] | list[msgspec.Raw] | str | None).decode
 _LATER = "requires a higher feature level; upgrade all nodes, then raise it with `runstate cluster feature-level`"
 
 
@@ -71,11 +71,13 @@ def require_fields(declared: Operation, given: bytes | Request, store: Store) ->
 def _has(value: msgspec.Raw, path: list[str]) -> bool:
     """Return whether a JSON value has a field at the path, in any item of the lists on the way.
 
-    A path that ends in a number asks for the item of a list at that index.
+    A path that ends in a number asks for the item of a list at that index. One that ends at a string names its value.
     """
     if not path:
         return True
     parts = _split_nested(value)
+    if isinstance(parts, str):
+        return path == [parts]
     if isinstance(parts, list):
         return len(parts) > int(path[0]) if path[0].isdigit() else any(_has(item, path) for item in parts)
     return parts is not None and path[0] in parts and _has(parts[path[0]], path[1:])

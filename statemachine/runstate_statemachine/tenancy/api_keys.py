@@ -219,6 +219,7 @@ def _revoke(context: Context, space_id: str, request: RevokeKey) -> Revoked:
 # ---------------------------------------------------------------------- with an admin key of the space
 
 _CREATE_ERRORS = (CONFLICT, RESOURCE_EXHAUSTED)
+_LATER_PERMISSIONS = {"permissions.content": 5}
 
 
 @operation(
@@ -229,6 +230,7 @@ _CREATE_ERRORS = (CONFLICT, RESOURCE_EXHAUSTED)
     statuses=(201,),
     errors=_CREATE_ERRORS,
     server_fields=("hash",),
+    later_fields=_LATER_PERMISSIONS,
 )
 def create(context: Context, request: CreateKey) -> KeyView:
     """Create an API key for this space. The secret appears only in this response."""
@@ -257,6 +259,7 @@ def revoke(context: Context, request: RevokeKey) -> Revoked:
     statuses=(201,),
     errors=(NOT_FOUND, *_CREATE_ERRORS),
     server_fields=("hash",),
+    later_fields=_LATER_PERMISSIONS,
 )
 def create_of(context: Context, request: CreateKeyOf) -> KeyView:
     """Create an API key for a space. The secret appears only in this response."""

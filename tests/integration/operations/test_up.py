@@ -156,6 +156,8 @@ def test_up_creates_new_key_when_env_file_is_missing(tmp_path: Path) -> None:
         with up(tmp_path, block.ports[0], "--nodes", "1") as first:
             before = first.wait_ready()
             run = _do(before, before["RUNSTATE_BASE_URL"], "PUT", "/runs/kept", {})
+            me = call(before["RUNSTATE_BASE_URL"], "GET", "/v1/whoami", key=before["RUNSTATE_API_KEY"]).body
+            assert me["permissions"] == ["content", "read", "resource_config", "work"]
             first.press_ctrl_c()
             first.program.wait(20)
         (first.data / "env").unlink()

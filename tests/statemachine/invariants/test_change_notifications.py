@@ -61,6 +61,7 @@ SILENT = {
     "messages.append-steps": "an event per record would turn over the event log",
     "tasks.restore-steps": "an import restores what happened elsewhere",
     "histories.sweep": BOOKKEEPING,
+    "histories.drop-content": BOOKKEEPING,
     "waits.report": BOOKKEEPING,
     "holds.take": "a client fetches its token; the resources emitted events when the hold took them",
     "holds.probe": BOOKKEEPING,

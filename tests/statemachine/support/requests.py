@@ -31,7 +31,7 @@ SMALL: dict[str, list[Any]] = {
     "maxTasks": [1, 2, 64],
     "childLimit": [0, 1, 2],
     "generation": [1, 2, 3],
-    "permissions": [["work"], ["read", "work"], ["admin"], ["resource_config"]],
+    "permissions": [["work"], ["read", "work"], ["admin"], ["resource_config"], ["content", "work"]],
     "state": ["ACTIVE", "CANCELLED", "COMPLETED", "EXPIRED", "PENDING", "RUNNING"],
     "maxRecords": [5, 30, 1000],
     "maxBytes": [2_000, 200_000],
@@ -156,6 +156,7 @@ OWN: dict[str, dict[str, list[Any]]] = {
     },
     "messages.append-steps": {
         "format": [1, 1, 2],
+        "keepMs": [1, 60_000, 86_400_000],
         "discard": [[], [], [1], [2, 1]],
         "records": [RECORDS[:1], RECORDS[:2], RECORDS, RECORDS[2:], [{**RECORDS[1], "receives": 1}]],
     },

@@ -47,10 +47,18 @@ def test_create_returns_the_key(driver: Driver) -> None:
     assert made["id"].startswith("key_")
 
 
-def test_default_key_has_all_permissions_but_admin(driver: Driver) -> None:
+def test_default_key_has_all_permissions_but_admin_and_content(driver: Driver) -> None:
     made = make(driver, "s1", space_id=driver.space)
     assert (made["name"], made["permissions"], made["expiresAt"]) == (None, ["read", "resource_config", "work"], None)
     assert driver.do("scopes.create", actor=digest("s1")).status == 201
+
+
+@pytest.mark.parametrize(("level", "status"), [(4, 400), (5, 201)])
+def test_permission_content_needs_level_5(level: int, status: int) -> None:
+    driver = Driver(feature_level=level)
+    asked = {"permissions": ["read", "content"]}
+    assert make(driver, "s1", space_id=driver.space, **asked).status == status
+    assert make(driver, "s2", actor=driver.key("admin", "admin"), **asked).status == status
 
 
 def test_hash_is_a_required_server_field(driver: Driver) -> None:

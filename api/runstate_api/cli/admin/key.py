@@ -33,7 +33,7 @@ def register(commands: "Commands") -> None:
     create.add_argument(
         "--permissions",
         metavar="LIST",
-        help=f"comma-separated list of {', '.join(PERMISSIONS)} (default: all but admin)",
+        help=f"comma-separated list of {', '.join(PERMISSIONS)} (default: work, resource_config and read)",
     )
     create.add_argument(
         "--expires-at", metavar="TIME", help="expiry time in RFC 3339 format, such as 2030-01-31T12:00:00Z"

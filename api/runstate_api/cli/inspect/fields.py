@@ -62,7 +62,7 @@ _KINDS = {
 _HISTORY_NAMES = """
 appender cost cuts delivery delivery_floor discard discarded ended_by ending ends failed format from_step history_format
 key last_message last_record messages_cut parent received_by received_bytes receives rewound sizes swept topic until
-first_arrival topics worker_format
+first_arrival keep kept_until topics worker_format
 """
 _HISTORY_KINDS = {**dict.fromkeys(_HISTORY_NAMES.split(), Kind.PUBLIC), "body": Kind.PAYLOAD}
 

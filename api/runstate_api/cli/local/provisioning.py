@@ -23,7 +23,9 @@ from runstate_api.cli.client.readiness import probe
 from runstate_api.cli.client.settings import Connection
 from runstate_api.cli.core.errors import CommandError
 from runstate_api.cli.local.directory import LocalCluster
+from runstate_statemachine.core.declarations import Permission
 from runstate_statemachine.schema.log_entry import FEATURE_LEVEL
+from runstate_statemachine.tenancy.api_keys import PERMISSIONS_DEFAULT
 
 SPACE_NAME = "default"
 
@@ -106,7 +108,11 @@ def _ensure_environment(local: LocalCluster) -> dict[str, str]:
     key, space_id = old.get(API_KEY), old.get(SPACE_ID)
     if not key or not space_id or not _is_valid_key(endpoints, key, space_id):
         space_id = _ensure_space(local, operator)
-        created = new_key(operator, f"/admin/v1/spaces/{space_id}/keys", {"name": "runstate up"})
+        permissions = list(PERMISSIONS_DEFAULT)
+        if operator_call(operator, "GET", "/admin/v1/cluster")["featureLevel"] >= 5:  # the raise can fail
+            permissions.append(Permission.CONTENT)
+        settings = {"name": "runstate up", "permissions": permissions}
+        created = new_key(operator, f"/admin/v1/spaces/{space_id}/keys", settings)
         key = str(created["key"])
     values = {
         BASE_URL: endpoints[0],

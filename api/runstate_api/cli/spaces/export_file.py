@@ -48,6 +48,8 @@ def format_of(line: Line) -> int:
     records = line.get("records")
     if isinstance(records, list) and any(isinstance(record, dict) and "topics" in record for record in records):
         return 5
+    if "keptUntil" in line:
+        return 5
     if line.keys() & LEVEL_4_FIELDS:
         return 4
     if line["type"] in ("task", "schedule") and (level := max(OPTION_LEVELS.get(name, 1) for name in line)) >= 3:

@@ -42,7 +42,7 @@ def with_histories(view: View, lines: Iterable[Line]) -> Iterator[Line]:
         exported.add(history.id)
         yield line | {"hasHistory": True}
         head = {"type": "history", "taskId": task.id, "historyId": history.public_id}
-        head |= without_none(format=history.format or None)
+        head |= without_none(format=history.format or None, keptUntil=_kept_until(history))
         for batch in _batches(_messages(view, history)):
             yield head | {"lastRecord": 0, "messages": batch}
         last = 0
@@ -53,6 +53,10 @@ def with_histories(view: View, lines: Iterable[Line]) -> Iterator[Line]:
             yield head | {"lastRecord": history.last_record}
     if view.feature_level >= 5:
         _refuse_omitted(view, exported)
+
+
+def _kept_until(history: History) -> str | None:
+    return None if history.kept_until_ms is msgspec.UNSET else time_text(history.kept_until_ms)
 
 
 def _refuse_omitted(view: View, exported: set[str]) -> None:

@@ -988,6 +988,7 @@ export interface components {
             format: number;
             records?: components["schemas"]["NewRecord"][];
             discard?: number[];
+            keepMs?: number | null;
         };
         MessagesCancellationsRequest: {
             messageIds: string[];
@@ -1240,7 +1241,7 @@ export interface components {
             running: number;
             perPartition?: number;
         };
-        Permission: "admin" | "read" | "resource_config" | "work";
+        Permission: "admin" | "content" | "read" | "resource_config" | "work";
         PermitWaiterView: {
             waiterId: string;
             permitId: string;
@@ -1758,6 +1759,8 @@ export interface components {
             historyId: string;
             format?: number;
             importedDelivery?: number;
+            keepMs?: number;
+            keptUntil?: string;
             lastRecord: number;
             recordCount: number;
             bytes: number;
@@ -1926,6 +1929,7 @@ export interface components {
             format?: number | null;
             records?: components["schemas"]["RestoredRecord"][];
             messages?: components["schemas"]["RestoredMessage"][];
+            keptUntil?: string | null;
         };
         TasksRetryManyRequest: {
             scopeId?: string | null;
@@ -2793,6 +2797,7 @@ export interface components {
                     afterMessage?: number;
                     bodies?: boolean;
                     token?: string;
+                    number?: number;
                 };
                 response: components["schemas"]["Steps"];
             };

@@ -24,7 +24,8 @@ LISTED = ("model", *STARTS)  # the other kinds serve only the replay
 
 FORMAT_MAX = 16  # each format has its own dispatch buckets
 
-OPEN, SUCCEEDED, DELETED = "OPEN", "SUCCEEDED", "DELETED"
+# A KEPT history is that of a job that has succeeded, and still has its content.
+OPEN, KEPT, SUCCEEDED, DELETED = "OPEN", "KEPT", "SUCCEEDED", "DELETED"
 
 
 class History(Record, frozen=True):
@@ -46,6 +47,8 @@ class History(Record, frozen=True):
         messages_cut: Messages up to this number are no longer pending.
         swept: The number up to which the sweep has updated records and messages.
         sweep_at_ms: The lease time of the sweep's next step, or None if nothing is left to do.
+        keep_ms: From feature level 5, how long its content outlasts the job's success, as the last append asked.
+        kept_until_ms: While it is KEPT, the wall time at which its content is deleted.
     """
 
     id: str
@@ -69,6 +72,8 @@ class History(Record, frozen=True):
     messages_cut: int = 0
     swept: int = 0
     sweep_at_ms: int | None = None
+    keep_ms: int | UnsetType = UNSET
+    kept_until_ms: int | UnsetType = UNSET
 
     def is_cut(self, number: int) -> bool:
         return bisect_right(self.cuts, number) % 2 == 1

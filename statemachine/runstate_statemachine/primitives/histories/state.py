@@ -23,6 +23,7 @@ from runstate_statemachine.core.cleanup_hooks import BYTES_PER_RECORD
 from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.primitives.histories.records import (
     DELETED,
+    KEPT,
     RECORDS,
     SENT,
     STARTS,
@@ -181,10 +182,23 @@ def rewind(context: Context, history: History, first: int) -> History:
 
 
 def succeed(context: Context, history_id: str) -> None:
-    """Drop what only a replay needs: bodies, the data of messages, and the records that are not listed."""
+    """End the history of a task that has succeeded. Its content is kept for as long as its worker asked."""
     if (history := find(context, history_id)) is not None:
-        history = replace(history, state=SUCCEEDED, sizes=(0,) * len(history.sizes))
-        context.rows(HISTORIES).put(_start_sweep(context, history))
+        keep_content(context, history, context.wall_now_ms + (history.keep_ms or 0))
+
+
+def keep_content(context: Context, history: History, until_ms: int) -> None:
+    """Store the history of a task that has succeeded, with its content if `until_ms` is still to come."""
+    if until_ms > context.wall_now_ms:
+        context.rows(HISTORIES).put(_start_sweep(context, replace(history, state=KEPT, kept_until_ms=until_ms)))
+    else:
+        _drop_content(context, history)
+
+
+def _drop_content(context: Context, history: History) -> None:
+    """Drop bodies, the data of messages, and the records that are not listed."""
+    history = replace(history, state=SUCCEEDED, sizes=(0,) * len(history.sizes), kept_until_ms=UNSET)
+    context.rows(HISTORIES).put(_start_sweep(context, history))
 
 
 def delete_with(context: Context, history_id: str, message_id: str) -> None:
@@ -242,6 +256,11 @@ def _remove(context: Context, scope_id: str, budget: int) -> int:
     return budget - left
 
 
+def _kept_until_ms(history: History) -> int | None:
+    """A deleted history has no deadline, or `_drop_content` would bring it back while its sweep is in progress."""
+    return (history.kept_until_ms or None) if history.state == KEPT else None
+
+
 IN_RUN: Ordered[History] = Ordered(group=lambda h: h.scope_id, order=lambda h: h.id, key=order_is_key)
 
 HISTORIES = Table(
@@ -251,8 +270,11 @@ HISTORIES = Table(
     space=lambda h: h.space,
     weight=lambda _: 512,
     indexes=(IN_RUN,),
-    due=(Due("histories.sweep", "lease", at=lambda h: h.sweep_at_ms, run=_on_sweep_due),),
-    settled=lambda h: h.state == SUCCEEDED,
+    due=(
+        Due("histories.sweep", "lease", at=lambda h: h.sweep_at_ms, run=_on_sweep_due),
+        Due("histories.drop-content", "wall", at=_kept_until_ms, run=_drop_content),
+    ),
+    settled=lambda h: h.state in (KEPT, SUCCEEDED),
     segments_since=4,
 )
 

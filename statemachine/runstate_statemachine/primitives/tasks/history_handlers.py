@@ -52,6 +52,7 @@ from runstate_statemachine.tenancy import spaces
 APPENDED_MAX = 64
 BODY_LENGTH_MAX = 60_000
 TOPICS_MAX = 64
+KEEP_MS_MAX = 365 * 86_400_000
 LATER_FIELDS = {"records.topics": 5}
 
 Number: TypeAlias = Annotated[int, Meta(ge=1, le=COUNT_MAX)]
@@ -91,6 +92,7 @@ class AppendSteps(Request, frozen=True):
     format: Format
     records: Annotated[tuple[NewRecord, ...], Meta(max_length=APPENDED_MAX)] = ()
     discard: Annotated[tuple[Number, ...], Meta(max_length=ITEMS_MAX)] = ()
+    keep_ms: Annotated[int, Meta(ge=1, le=KEEP_MS_MAX)] | None = None
 
 
 class StepsAppended(Response, frozen=True):
@@ -119,7 +121,7 @@ class SentToTask(Response, frozen=True):
     audit=Audit.NONE,
     errors=(STALE_CLAIM, CONFLICT, RESOURCE_EXHAUSTED),
     since=4,
-    later_fields=LATER_FIELDS,
+    later_fields=LATER_FIELDS | {"keep_ms": 5},
 )
 def append(context: Context, request: AppendSteps) -> StepsAppended:
     """Discard records of a running task's history, and then append others, all or nothing.
@@ -127,6 +129,8 @@ def append(context: Context, request: AppendSteps) -> StepsAppended:
     Numbers are consecutive, from the history's `lastRecord` + 1. A record that this delivery has already appended is
     skipped, and any other number is a CONFLICT. From then on, the task is delivered only to workers whose
     `historyFormat` is at least `format`.
+
+    Success deletes the history's content, after the `keepMs` of the last append if that has one.
 
     A history holds 10,000 records and 16 MiB. Beyond that, the error is RESOURCE_EXHAUSTED with `historyFull`. A full
     space rejects only a request with a `step` or `wait`, because the other records store work that is already done.
@@ -157,7 +161,7 @@ def append(context: Context, request: AppendSteps) -> StepsAppended:
     if new:
         history = replace(history, format=max(history.format, request.format), appender=(delivery, first_own))
     if history.last_record:
-        task_histories.store(context, task, history)
+        task_histories.store(context, task, replace(history, keep_ms=request.keep_ms or UNSET))
     return StepsAppended(history.last_record)
 
 

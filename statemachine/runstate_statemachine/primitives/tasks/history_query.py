@@ -1,19 +1,22 @@
-"""The API query that reads a task's history. Only the task's worker and an administrator get its content."""
+"""The API query that reads a task's history. Its content needs the task's lease or a permission."""
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from itertools import chain, count, islice
 from typing import Literal
 
 from msgspec import UNSET, Raw, UnsetType
 
 from runstate_statemachine.core.context import View
-from runstate_statemachine.core.declarations import ADMIN, WORK, WORK_OR_READ, query
+from runstate_statemachine.core.declarations import CONTENT_OR_ADMIN, WORK, WORK_OR_READ, query
 from runstate_statemachine.primitives.histories import state as histories
 from runstate_statemachine.primitives.histories.records import (
     LISTED,
     RECORDS,
     SENT,
     STARTS,
+    History,
     HistoryMessage,
     HistoryRecord,
     Kind,
@@ -24,7 +27,7 @@ from runstate_statemachine.primitives.histories.records import (
 from runstate_statemachine.primitives.queues import lifecycle
 from runstate_statemachine.primitives.queues.message_handlers import find_leased
 from runstate_statemachine.primitives.tasks import task_histories
-from runstate_statemachine.primitives.tasks.history_handlers import Count
+from runstate_statemachine.primitives.tasks.history_handlers import Count, Number
 from runstate_statemachine.schema.errors import CONFLICT, FORBIDDEN, NOT_FOUND, STALE_CLAIM, ApiError
 from runstate_statemachine.schema.types import Id, Request, Response, Token, time_text
 from runstate_statemachine.tenancy.api_keys import BY_HASH, KEYS
@@ -39,6 +42,7 @@ class GetSteps(Request, frozen=True):
     after_message: Count = 0
     bodies: bool = False
     token: Token | None = None
+    number: Number | None = None
 
 
 class StepView(Response, frozen=True, kw_only=True):
@@ -88,13 +92,16 @@ class Steps(Response, frozen=True, kw_only=True):
 
     `historyId` is the same for all generations and after an import, and differs between clusters. `recordCount` and
     `bytes` count against the limits. Records with a `delivery` up to `importedDelivery` were appended before an import,
-    so the IDs in their bodies are invalid.
+    so the IDs in their bodies are invalid. `keepMs` is that of the last append. A task that has succeeded has its
+    content only if there is a `keptUntil`.
     While `more` is true, continue after `nextRecord` and `nextMessage`, even if this page is empty.
     """
 
     history_id: str
     format: int | UnsetType = UNSET
     imported_delivery: int | UnsetType = UNSET
+    keep_ms: int | UnsetType = UNSET
+    kept_until: str | UnsetType = UNSET
     last_record: int
     record_count: int
     bytes: int
@@ -108,63 +115,99 @@ class Steps(Response, frozen=True, kw_only=True):
 @query(
     "tasks.steps",
     "GET /tasks/{taskId}/steps",
-    permissions=WORK_OR_READ | ADMIN,
+    permissions=WORK_OR_READ | CONTENT_OR_ADMIN,
     errors=(NOT_FOUND, CONFLICT, STALE_CLAIM),
 )
 def get(view: View, request: GetSteps) -> Steps:
     """List the model calls, steps, waits and messages of a task and its other generations.
 
-    `bodies` adds the other kinds of records, all bodies and the data of messages. It needs the permission `work` and
-    the `token` of the task's current delivery, or the permission `admin`. Success deletes all that `bodies` adds.
+    `bodies` adds the other kinds of records, all bodies and the data of messages. It needs the permission `content` or
+    `admin`, or else `work` and the `token` of the task's current delivery. Success deletes all that `bodies` adds,
+    unless the worker asked to keep it.
+
+    `number` selects one record, its outcome, their parts and the message that it received.
     """
     for task in task_histories.generations(view, lifecycle.find_task(view, request.task_id)):
         if (history := histories.find(view, task.history_id)) is not None:
             break
     if request.bodies:
         _require_access(view, task.id if history is None else history.message_id, request.token)
-    last_record, last_message = (0, 0) if history is None else (history.last_record, history.last_message)
+    if history is None:
+        empty = {"last_record": 0, "record_count": 0, "bytes": 0, "next_record": 0, "next_message": 0}
+        return Steps(history_id=task_histories.public_id(view, task), records=[], messages=[], more=False, **empty)
+    at_record = min(request.after_record, history.last_record)
+    at_message = min(request.after_message, history.last_message)
+    record_numbers: Iterator[int] = iter(range(at_record + 1, history.last_record + 1))
+    message_numbers: Iterator[int] = iter(range(at_message + 1, history.last_message + 1))
+    if request.number is not None:
+        record_numbers, message_numbers = _selected(view, history, request.number, at_record, at_message)
     records, messages, size = list[StepView](), list[SentView](), 0
-    at_record, at_message = min(request.after_record, last_record), min(request.after_message, last_message)
-    while history and at_record < min(last_record, request.after_record + PAGE_ROWS) and size < PAGE_BYTES:
-        at_record += 1
-        if (stored := view.rows(RECORDS).get((history.id, at_record))) is not None:
+    for number in islice(record_numbers, PAGE_ROWS):
+        at_record = number
+        if (stored := view.rows(RECORDS).get((history.id, number))) is not None:
             size += RECORDS.size(stored)
             if (record := effective_record(history, stored)) and (request.bodies or record.kind in LISTED):
                 records.append(step_view(record, bodies=request.bodies))
-    while history and at_message < min(last_message, request.after_message + PAGE_ROWS) and size < PAGE_BYTES:
-        at_message += 1
-        sent = view.rows(SENT)[history.id, at_message]
+        if size >= PAGE_BYTES:
+            break
+    for number in islice(message_numbers, PAGE_ROWS if size < PAGE_BYTES else 0):
+        at_message, sent = number, view.rows(SENT)[history.id, number]
         size += SENT.size(sent)
         if message := effective_message(history, sent):
             messages.append(_sent_view(message, bodies=request.bodies))
+        if size >= PAGE_BYTES:
+            break
     return Steps(
-        history_id=history.public_id if history else task_histories.public_id(view, task),
-        format=history.format if history and history.format else UNSET,
-        imported_delivery=(history and history.delivery_floor) or UNSET,
-        last_record=last_record,
-        record_count=sum(history.counts) if history else 0,
-        bytes=sum(history.sizes) if history else 0,
+        history_id=history.public_id,
+        format=history.format or UNSET,
+        imported_delivery=history.delivery_floor or UNSET,
+        keep_ms=history.keep_ms,
+        kept_until=UNSET if history.kept_until_ms is UNSET else time_text(history.kept_until_ms),
+        last_record=history.last_record,
+        record_count=sum(history.counts),
+        bytes=sum(history.sizes),
         records=records,
         messages=messages,
         next_record=at_record,
         next_message=at_message,
-        more=at_record < last_record or at_message < last_message,
+        more=any(record_numbers) or any(message_numbers),
     )
 
 
+def _selected(
+    view: View, history: History, number: int, after_record: int, after_message: int
+) -> tuple[Iterator[int], Iterator[int]]:
+    """Return the numbers of the records and of the message that belong to one record, and that follow the cursors."""
+    if (start := histories.find_record(view, history, number)) is None:
+        return iter(()), iter(())
+    outcome = None if start.ended_by is UNSET else histories.find_record(view, history, start.ended_by)
+    heads = [start] if outcome is None else [outcome] if after_record >= outcome.number else [start, outcome]
+
+    def with_parts(head: HistoryRecord) -> Iterator[int]:
+        if head.number > after_record:
+            yield head.number
+        for part in count(max(head.number, after_record) + 1):
+            if (found := histories.find_record(view, history, part)) is None or found.kind != "part":
+                return
+            yield part
+
+    received = heads[-1].receives or 0
+    return chain.from_iterable(map(with_parts, heads)), iter([received] if received > after_message else [])
+
+
 def _require_access(view: View, message_id: str, token: str | None) -> None:
-    """A token is checked even for an administrator's key, because a worker that uses one must be fenced too."""
+    """A token is checked even for a key that needs none, because a worker that uses such a key must be fenced too."""
     key = view.rows(KEYS).find(BY_HASH, view.actor)
-    if key is None or (WORK | ADMIN).isdisjoint(key.permissions):
-        text = "failed to read the history's bodies: the API key lacks the permission admin or work; omit `bodies`"
-        raise ApiError(FORBIDDEN, text)
+    if key is None or (WORK | CONTENT_OR_ADMIN).isdisjoint(key.permissions):
+        text = "failed to read the history's bodies: the API key lacks the permission content, admin or work"
+        raise ApiError(FORBIDDEN, f"{text}; omit `bodies`")
     if token is not None:
         find_leased(view, message_id, token)
-    elif ADMIN.isdisjoint(key.permissions):
+    elif CONTENT_OR_ADMIN.isdisjoint(key.permissions):
         raise ApiError(
             STALE_CLAIM,
             "failed to read the history's bodies: there is no token; pass that of the task's current delivery, or use "
-            "an API key with the permission admin",
+            "an API key with the permission content",
         )
 
 

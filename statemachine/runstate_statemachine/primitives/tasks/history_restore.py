@@ -11,6 +11,7 @@ from runstate_statemachine.core.context import Context
 from runstate_statemachine.core.declarations import Audit, operation
 from runstate_statemachine.primitives.histories import state as histories
 from runstate_statemachine.primitives.histories.records import Ending, History, HistoryRecord, MessageState
+from runstate_statemachine.primitives.histories.state import HISTORIES
 from runstate_statemachine.primitives.queues import lifecycle
 from runstate_statemachine.primitives.queues.records import LEASED, SUCCEEDED
 from runstate_statemachine.primitives.tasks import task_histories
@@ -65,6 +66,7 @@ class RestoreSteps(Request, frozen=True):
     format: Format | None = None
     records: Annotated[tuple[RestoredRecord, ...], Meta(max_length=APPENDED_MAX)] = ()
     messages: Annotated[tuple[RestoredMessage, ...], Meta(max_length=APPENDED_MAX)] = ()
+    kept_until: Time | None = None
 
 
 @operation(
@@ -75,14 +77,14 @@ class RestoreSteps(Request, frozen=True):
     audit=Audit.NONE,
     errors=(NOT_FOUND, CONFLICT, RESOURCE_EXHAUSTED),
     since=4,
-    later_fields=LATER_FIELDS,
+    later_fields=LATER_FIELDS | {"kept_until": 5},
 )
 def restore(context: Context, request: RestoreSteps) -> StepsAppended:
     """Give a task the history that it had in another space, as an import does.
 
     To add more, repeat the request with the next records or messages. Those that exist are skipped. `lastRecord` is the
-    number up to which the records are then complete. Fails with CONFLICT if the task is running, was retried, or has
-    a history of its own.
+    number up to which the records are then complete. A task that has succeeded keeps their content only until
+    `keptUntil`. Fails with CONFLICT if the task is running, was retried, or has a history of its own.
     """
     task = lifecycle.find_task(context, request.task_id)
     found = histories.find(context, task.history_id)
@@ -113,7 +115,8 @@ def restore(context: Context, request: RestoreSteps) -> StepsAppended:
     )
     task_histories.store(context, task, history)
     if task.state == SUCCEEDED and history != found:
-        histories.succeed(context, history.id)
+        until_ms = 0 if request.kept_until is None else time_ms(request.kept_until)
+        histories.keep_content(context, context.rows(HISTORIES)[history.id], until_ms)
     return StepsAppended(history.last_record)
 
 

@@ -326,7 +326,7 @@ async def history(api, task_id):
         page = await api.call("GET", f"/tasks/{task_id}/steps?bodies=true{after}", key=admin)
         rows += page["records"] + page["messages"]
         if not page["more"]:
-            return page["historyId"], page["lastRecord"], page["bytes"], page.body.get("format"), rows
+            return [page.body.get(name) for name in ("historyId", "lastRecord", "bytes", "format", "keptUntil")], rows
         after = f"&afterRecord={page['nextRecord']}&afterMessage={page['nextMessage']}"
 
 
@@ -354,6 +354,19 @@ async def test_histories_keep_their_ids_numbers_and_messages(api, move):
     assert (await admit(api, where)).status == 204
     sent = [await post(api, f"/tasks/{found['waiting']['id']}/send", topic="chat", key=key, data=1) for key in "cd"]
     assert [(one["number"], one["duplicate"]) for one in sent] == [(3, True), (4, False)]
+
+
+@served
+async def test_kept_content_moves_with_its_deadline(api, move):
+    where = await locate(api)
+    await post(api, "/tasks", where, taskKey="kept")
+    await record_steps(api, taken := await admit(api, where))
+    await post(api, f"/messages/{taken['messageId']}/steps", token=taken["token"], format=1, keepMs=HOUR_MS)
+    await end(api, taken)
+    before = await history(api, taken["taskId"])
+    assert before[1][0]["body"] == "b"
+    await move(api, format_=5)
+    assert await history(api, (await tasks(api))["kept"]["id"]) == before
 
 
 @pytest.mark.parametrize(

@@ -30,9 +30,9 @@ class Job:
         task = self.driver.do("tasks.admit", scope_id=self.run, mailbox_id=self.queue, history_format=1, **WORKER)
         self.id, self.delivery = task["taskId"], {"message_id": task["messageId"], "token": task["token"]}
 
-    def append(self, *records, discard=()):
+    def append(self, *records, **fields):
         numbered = [{"number": self.last + n, "body": "", **one} for n, one in enumerate(records, 1)]
-        result = self.driver.do("messages.append-steps", format=1, records=numbered, discard=discard, **self.delivery)
+        result = self.driver.do("messages.append-steps", format=1, records=numbered, **fields, **self.delivery)
         self.last += 0 if result.code else len(records)
         return result
 
@@ -46,10 +46,10 @@ class Job:
     def fail(self):
         assert self.driver.do("messages.nack", retry=False, **self.delivery)["state"] == "FAILED"
 
-    def pages(self):
+    def pages(self, **query):
         after = {}
         while True:
-            page = self.driver.ask("tasks.steps", task_id=self.id, bodies=True, **after)
+            page = self.driver.ask("tasks.steps", task_id=self.id, bodies=True, **query, **after)
             yield page.body
             if not page["more"]:
                 return
@@ -175,6 +175,60 @@ def test_success_frees_the_storage_of_bodies_and_data(driver):
     assert (consumers()["STEPS"], consumers()["SENT"]) == (("tickets", 10), ("tickets", 0))
 
 
+def test_kept_content_counts_as_storage_until_its_deadline(driver):
+    def stored_kb():
+        return sum(one["bytes"] for one in driver.ask("ops.storage")["consumers"] if one["kind"] == "STEPS") // 1_000
+
+    job = Job(driver)
+    job.fill(1_500, "x" * 1_000)
+    job.send("approved")
+    job.send("unread")
+    job.append({"kind": "wait"}, {"kind": "outcome", "ends": 1_501, "receives": 1}, keep_ms=DAY_MS)
+    before = job.read()
+    driver.do("messages.complete", **job.delivery)
+    finish_sweeps(driver)
+    driver.advance(DAY_MS - 1_000)
+    kept = job.read()
+    assert (kept["records"], stored_kb()) == (before["records"], 1_889)
+    assert [(one["state"], one.get("data")) for one in kept["messages"]] == [
+        ("received", "approved"),
+        ("discarded", None),
+    ]
+
+    driver.apply(advance_ms=1_000)
+    after = job.read()
+    assert (after["bytes"], "keptUntil" in kept, "keptUntil" in after) == (0, True, False)
+    assert not any({"body", "data"} & one.keys() for one in after["records"] + after["messages"])
+    assert 0 < finish_sweeps(driver) <= histories.STEP_RECORDS + 3
+    assert (job.read(), stored_kb()) == (after, 388)
+
+
+def test_deadline_of_kept_content_does_not_bring_back_a_deleted_history(driver):
+    job = Job(driver)
+    job.fill(1_500)
+    job.append(keep_ms=DAY_MS)
+    driver.do("messages.complete", **job.delivery)
+    driver.advance(DAY_MS - 3)
+    driver.do("purges.create", scope_id=job.run, results_older_than_seconds=0)
+    finish_sweeps(driver)
+    assert stored(driver) == [0, 0, 0]
+
+
+def test_one_step_is_read_with_its_parts_and_outcome_in_bounded_pages(driver):
+    job, part = Job(driver), {"kind": "part", "body": "x" * 60_000}
+    job.append({"kind": "step"}, *[part] * 20, {"kind": "model"}, part, {"kind": "wait"})
+    job.send("other")
+    job.send("approved")
+    job.append({"kind": "outcome", "ends": 1}, *[part] * 20, {"kind": "outcome", "ends": 24, "receives": 2})
+
+    def selected(number, name="records"):
+        return [[one["number"] for one in page[name]] for page in job.pages(number=number)]
+
+    assert selected(1) == [[*range(1, 20)], [20, 21, *range(25, 42)], [*range(42, 46)]]
+    assert (selected(22), selected(24), selected(47)) == ([[22, 23]], [[24, 46]], [[]])
+    assert (selected(22, "messages"), selected(24, "messages")) == ([[]], [[2]])
+
+
 def end_run(driver, job):
     driver.do("scopes.cancel", scope_id=job.run)
 
@@ -189,10 +243,13 @@ DELETIONS = {
 
 
 @pytest.mark.parametrize("how", DELETIONS)
-@pytest.mark.parametrize("ending", ["messages.complete", "tasks.cancel"])
-def test_history_is_deleted_with_its_task_in_bounded_steps(driver, how, ending):
+@pytest.mark.parametrize(
+    ("ending", "keep_ms"), [("messages.complete", None), ("messages.complete", 365 * DAY_MS), ("tasks.cancel", None)]
+)
+def test_history_is_deleted_with_its_task_in_bounded_steps(driver, how, ending, keep_ms):
     job = Job(driver)
     job.fill(1_500)
+    job.append(keep_ms=keep_ms)
     job.send()
     driver.do(ending, **(job.delivery if ending == "messages.complete" else {"task_id": job.id}))
     DELETIONS[how](driver, job)
