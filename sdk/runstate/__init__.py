@@ -84,7 +84,7 @@ from runstate.verbs.budget import BudgetContext
 from runstate.verbs.capacity.limit import LimitContext
 from runstate.verbs.context import RunContext, RunInfo, context
 from runstate.verbs.events import RunEvent
-from runstate.verbs.job_steps import JobStep
+from runstate.verbs.job_steps import JobStep, StepContent, ToolCall
 from runstate.verbs.jobs import Job, JobStatus
 from runstate.verbs.once import OnceFunction
 from runstate.verbs.queues.queue import Queue
@@ -222,6 +222,7 @@ __all__ = [
     "ScopeCancelledError",
     "ScopeHandle",
     "Signal",
+    "StepContent",
     "StoppedError",
     "TaskFailedError",
     "TaskRequirements",
@@ -229,6 +230,7 @@ __all__ = [
     "TimeoutError",
     "TimerHandle",
     "TimersAPI",
+    "ToolCall",
     "UnavailableError",
     "UnitsRequirement",
     "UnsupportedError",

@@ -21,7 +21,7 @@ NEED_APPROVAL = ("approval", "durable", "waiting")  # only these programs are po
 FEE = Decimal("0.25")  # what a finished request of `waiting` costs, besides its model calls
 # The options of a program's queue of requests. With one attempt, a job fails if anything uses that up.
 REQUEST_OPTIONS = {
-    "durable": {"durable": True},
+    "durable": {"durable": True, "keep_history": "30d"},
     "waiting": {"durable": True, "attempts": 1, "budget": {"name": "per-customer", "reserve": str(FEE)}},
 }
 # Test servers change the environment and visit all clients of the process, so rows take turns to use either.

@@ -342,6 +342,13 @@ def check_no_effect_repeated(scene):
     assert {run[:2] for run, count in runs.items() if count > 1} <= struck
 
 
+def check_history_explains_the_result(scene):
+    contents = [step.content for step in scene.job("acme").steps(content=True)]
+    result = scene.expected_result("acme")
+    assert (contents[-2].text, contents[-1].result) == (result, result), "the last reply, and the step that used it"
+    assert [(each.topic, each.result) for each in contents if each.topic] == [("approval", "acme")]
+
+
 def check_ended_attempts_paid_no_more(scene):
     calls = enumerate(scene.provider.calls)
     assert [call for number, call in calls if number >= scene.ended.get(call.attempt, math.inf)] == [], "a late call"
@@ -372,6 +379,8 @@ def play(row, folder, start_worker):
             check_no_step_repeated(scene)
             check_no_effect_repeated(scene)
             check_charges(scene)
+            if row.program == "durable":
+                check_history_explains_the_result(scene)
         except Exception as error:
             error.add_note("\n".join([*map(" | ".join, scene.journal()), *map(str, scene.provider.calls)]))
             raise

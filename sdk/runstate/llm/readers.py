@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import base64
 import re
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
 from runstate.llm.formats import FORMATS
-from runstate.llm.formats.fields import object_at, objects_at, parse, text_at
+from runstate.llm.formats.fields import Json, object_at, objects_at, parse, text_at
 from runstate.llm.formats.rate_limits import failure
 from runstate.llm.usage import Api, Outcome, Progress
 
@@ -34,6 +35,7 @@ class BodyReader:
 
     Attributes:
         streams: The body consists of server-sent events or frames.
+        on_event: If set, it gets each event, or the whole response if that is one JSON object.
     """
 
     streams = False
@@ -43,6 +45,7 @@ class BodyReader:
         self._stream = self._format.stream(self._format.read)
         self._buffer = bytearray()
         self._id = ""
+        self.on_event: Callable[[Json], None] | None = None
         # An array is charged only when it is whole, so its end is found with a stream of its own.
         self._ending = self._stream if self.streams else self._format.stream(self._format.read)
         self._elements = _ArraySplitter()
@@ -81,7 +84,7 @@ class BodyReader:
         self._buffer += chunk
         if _ARRAY_START.match(self._buffer):
             for element in self._elements.split(self._buffer):
-                self._ending.add(object_at(parse(element)))
+                self._ending.add(self._observed(object_at(parse(element))))
         return chunk
 
     def finish(self) -> bytes:
@@ -89,7 +92,7 @@ class BodyReader:
         body = parse(self._take(len(self._buffer)))
         for event in objects_at(body):
             self._stream.add(event)
-        response = object_at(body)
+        response = self._observed(object_at(body))
         self._id = text_at(response, "id")
         if isinstance(body, dict):
             self._ending.failed = _reports_error(body)
@@ -99,6 +102,11 @@ class BodyReader:
         elif response.get("error") and not any(map(response.get, ("choices", "output", "candidates"))):
             self._stream.outcome = failure(response["error"])
         return b""
+
+    def _observed(self, event: dict[str, Any]) -> dict[str, Any]:
+        if self.on_event is not None:
+            self.on_event(event)
+        return event
 
     def _take(self, size: int) -> bytes:
         taken = bytes(self._buffer[:size])
@@ -151,7 +159,7 @@ class _StreamReader(BodyReader):
 
     def _pass(self, raw: bytes, event: dict[str, Any]) -> bytes:
         self._has_events |= bool(event)
-        role = self._stream.add(event) if event else "pass"
+        role = self._stream.add(self._observed(event)) if event else "pass"
         earlier, self._waiting = self._waiting, raw if role == "wait" else b""
         return earlier if role == "wait" or (role == "usage" and self._hide_usage) else earlier + raw
 

@@ -1,15 +1,57 @@
-"""List the history of a durable job, without its content."""
+"""List the history of a durable job, with or without its content."""
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, Literal
 
+from runstate._operations.durable.content import read_contents
 from runstate._operations.durable.store import read_pages
+from runstate._runtime.reporting import report_once
 from runstate._runtime.timestamps import from_rfc3339
 from runstate._session.session import Space
+from runstate.errors import AuthError, RunstateError
+
+
+@dataclass(frozen=True)
+class ToolCall:
+    """A tool call that a model asked for.
+
+    Attributes:
+        name: The tool's name.
+        arguments: Its arguments as the model wrote them, usually JSON, up to 2,000 characters.
+    """
+
+    name: str
+    arguments: str
+
+
+@dataclass(frozen=True)
+class StepContent:
+    """What a model call, a step or a wait has recorded. Models and users wrote it, so treat it as untrusted.
+
+    Attributes:
+        text: The text of a model's reply, up to 4,000 characters.
+        tool_calls: The first 32 tool calls of that reply.
+        response: The body of its response, if the call failed or the two fields above do not have the whole reply.
+        arguments: A preview of a step's arguments, if its queue has `keep_history`.
+        result: The result of a step, or the data of the message that a wait received, as JSON data.
+        topic: The topic of that message.
+        error: Why a step or a model call failed.
+        omitted: Why the content could not be read, such as its size.
+    """
+
+    text: str | None = None
+    tool_calls: tuple[ToolCall, ...] = ()
+    response: str | None = None
+    arguments: str | None = None
+    result: Any = None
+    topic: str | None = None
+    error: str | None = None
+    omitted: str | None = None
 
 
 @dataclass(frozen=True)
@@ -27,6 +69,7 @@ class JobStep:
         input_tokens: The input tokens of a model call that reported them, or `None`.
         output_tokens: Its output tokens, or `None`.
         cost: What a model call was charged in dollars, such as `"0.0004"`. `None` unless its meter has a budget.
+        content: What it has recorded. `None` without `content=True`, or if the job's success has deleted it.
     """
 
     number: int
@@ -39,15 +82,40 @@ class JobStep:
     input_tokens: int | None
     output_tokens: int | None
     cost: str | None
+    content: StepContent | None = None
 
 
-async def read_steps(space: Space, task_id: str) -> list[JobStep]:
+async def read_steps(space: Space, task_id: str, *, content: bool) -> list[JobStep]:
     """Return the records that have not been discarded. Runs on the private loop."""
-    rows = [row async for page in read_pages(space, task_id) for row in page["records"]]
-    return [_job_step(row) for row in rows if not row.get("discarded")]
+    try:
+        pages = [page async for page in read_pages(space, task_id, bodies="true" if content else None)]
+    except RunstateError as error:
+        if not content or error.code not in ("FORBIDDEN", "STALE_CLAIM"):  # a key with `work` is asked for a token
+            raise
+        raise AuthError(
+            f"failed to read the content of job {task_id}: the API key lacks the permission `content`. Create one that "
+            "has it, with `runstate key create --permissions work,read,content`.",
+            code="FORBIDDEN",
+            status=403,
+        ) from None
+    rows, messages = ([row for page in pages for row in page[name]] for name in ("records", "messages"))
+    contents = await asyncio.to_thread(read_contents, rows, messages) if content else {}  # this loop renews leases
+    listed = [row for row in rows if "state" in row and not row.get("discarded")]
+    if content and listed and not contents:
+        report_once(
+            f"job {task_id} has succeeded, and its content has been deleted. To keep that of later jobs, pass "
+            "keep_history= to their queue.",
+            "deleted content",
+        )
+    return [_job_step(row, contents.get(row["number"])) for row in listed]
 
 
-def _job_step(row: Mapping[str, Any]) -> JobStep:
+def _content(fields: Mapping[str, Any]) -> StepContent:
+    calls = tuple(ToolCall(**call) for call in fields.get("toolCalls", ()))
+    return StepContent(tool_calls=calls, **{name: value for name, value in fields.items() if name != "toolCalls"})
+
+
+def _job_step(row: Mapping[str, Any], content: Mapping[str, Any] | None) -> JobStep:
     return JobStep(
         number=row["number"],
         kind=row["kind"],
@@ -59,4 +127,5 @@ def _job_step(row: Mapping[str, Any]) -> JobStep:
         input_tokens=row.get("inputTokens"),
         output_tokens=row.get("outputTokens"),
         cost=row.get("cost"),
+        content=None if content is None else _content(content),
     )

@@ -147,7 +147,17 @@ class _Steps:
             identity, given = self._keys.identity(args, kwargs)
         except ConfigError as error:
             await self._refuse(scope, error)
-        one = Step(self._keys.name, identity, work, self._encode, self._retry_delay, arguments=given)
+        name = self._keys.name
+        one = Step(
+            name,
+            identity,
+            work,
+            self._encode,
+            self._retry_delay,
+            arguments=given,
+            key=identity.removeprefix(f"{name}:") if self._keys.is_custom else None,
+            is_pause=frameworks.is_pause,
+        )
         data = await run_step(scope, one, blocking=self.blocking)
         try:
             return self._codec.decode(data)

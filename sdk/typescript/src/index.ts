@@ -53,6 +53,7 @@ export type { OptionalBudget } from './verbs/budget-settings.js';
 export type { LimitOptions, SlotsOptions, TakeOptions } from './verbs/capacity.js';
 export type { LimitDeclaration, SlotsDeclaration } from './verbs/declarations.js';
 export type { JobStep } from './verbs/durable/job-steps.js';
+export type { StepContent, ToolCall } from './operations/durable/content.js';
 export type { JobMessage } from './operations/durable/store.js';
 export type { ReceiveMessageOptions, StepOptions, StepResult } from './verbs/durable/steps.js';
 export type { FailedOptions } from './verbs/queues/failed-jobs.js';
@@ -62,6 +63,7 @@ export {
   type ResultOptions,
   type RetryJobOptions,
   type SendMessageOptions,
+  type StepsOptions,
   TaskFailedError,
   type TaskFailedFields,
 } from './verbs/queues/jobs.js';

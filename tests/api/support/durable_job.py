@@ -1,6 +1,15 @@
 """Write a task's history with plain requests, as a durable worker would."""
 
+import base64
+import json
+import zlib
+
 BATCH = 64
+PART_CHARACTERS = 60_000
+
+
+def encode_body(body):
+    return base64.b64encode(zlib.compress(json.dumps(body).encode())).decode()
 
 
 class DurableJob:
@@ -28,6 +37,20 @@ class DurableJob:
             self.settle("steps", format=1, records=records[first : first + BATCH])
         self.last += count
         return self.last
+
+    def record(self, kind, body, **fields):
+        """Append a body as the SDKs encode it, in parts if it is long, and return the number of its first record."""
+        text = encode_body(body)
+        first, *parts = (text[at : at + PART_CHARACTERS] for at in range(0, len(text), PART_CHARACTERS))
+        number = self.append(kind, body=first, **fields)
+        for part in parts:
+            self.append("part", body=part)
+        return number
+
+    def step(self, name, outcome, **start):
+        number = self.record("step", start, name=name)
+        self.record("outcome", outcome, ends=number, failed="error" in outcome)
+        return number
 
     def model(self, cost="0.0004", **fields):
         usage = {"durationMs": 1250, "inputTokens": 1200, "outputTokens": 80, "cost": cost}

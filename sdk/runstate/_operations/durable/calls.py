@@ -16,6 +16,7 @@ from typing import Any, TypeVar
 from runstate._operations.billing.charges import note_paused
 from runstate._operations.call_tracking import setting
 from runstate._operations.consuming.delays import RetryLater
+from runstate._operations.durable.content import failure_text, shorten
 from runstate._operations.durable.divergence import BLOCKED_LOOP, Made, Unmatched, describe, digest, explain
 from runstate._operations.durable.rules import STARTS, Kind, Match, Record
 from runstate._operations.durable.scopes import SCOPE, Scope, current_runner
@@ -31,6 +32,7 @@ T = TypeVar("T")
 TIMEOUT_MARGIN_SECONDS = 1.0  # by which a caller's timeout may fire later than it did the first time
 CERTAIN_STALL_SECONDS = 1.0  # replaces `stall_seconds` if the task or thread that made the awaited call is waiting
 IDLE_SECONDS = 0.1  # that a branch may take between two calls, while another waits for a message
+LOGGED_CHARACTERS = 500  # of an error
 
 logger = logging.getLogger("runstate")
 
@@ -228,17 +230,29 @@ class Call:
                 "thread or make it async, or raise replay_timeout=."
             )
 
-    async def append(self, kind: Kind, body: Mapping[str, Any], **fields: Any) -> Record:
-        """Record something in the scope. The write continues if the caller is cancelled."""
+    async def append(self, kind: Kind, body: Mapping[str, Any], level: int = logging.WARNING, **fields: Any) -> Record:
+        """Record something in the scope, and log it at `level` if it is a failure.
+
+        The write continues if the caller is cancelled.
+        """
         try:
             with self.store.lock:
                 record, written = self.store.append(kind, self.scope.number, body, **fields)
         except RunstateError as error:
             raise self.interrupt(error) from None
+        if record.failed:  # before the write ends, or a crash could leave a record that no log has
+            self._report_failure(record, level)
         await (self.wait(written) if self.blocking or kind in STARTS else self._wait_in_order(written))
         if written.reason is not None or not written.is_set():
             raise self.interrupt(written.reason)
         return record
+
+    def _report_failure(self, record: Record, level: int) -> None:
+        """A framework may pass the error only to the model. It can quote a model or a user, so it is escaped."""
+        job_id, number = self.execution.job.delivery.message["taskId"], record.ends or record.number
+        what = "the call of model" if record.kind == "model" else "step"
+        error = repr(shorten(failure_text(record.body), LOGGED_CHARACTERS))[1:-1]
+        report(f"job {job_id}: {what} {record.name!r} (record {number}) failed: {error}", level=level)
 
     async def _wait_in_order(self, written: Flag) -> None:
         """Return records one at a time, as `play` does. Callers that resumed together could overtake each other."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import json
+import logging
 import math
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
@@ -16,17 +17,19 @@ from runstate._operations.consuming.delays import DELAY_SECONDS_MAX, RetryLater
 from runstate._operations.consuming.verdicts import classify, mark_final
 from runstate._operations.durable import exceptions
 from runstate._operations.durable.calls import Call, Interrupted
+from runstate._operations.durable.content import shorten
 from runstate._operations.durable.divergence import Made
 from runstate._operations.durable.identity import next_try
 from runstate._operations.durable.rules import HANDLER, Record
 from runstate._operations.durable.scopes import RUNNING, Execution, Scope
 from runstate._runtime.reporting import report, report_once
 from runstate.errors import DivergedError, NonRetryableError
-from runstate.keys import hash_args
+from runstate.keys import canonical_json, hash_args
 
 T = TypeVar("T")
 
 CLOCK_ERROR_SECONDS = 1.0  # the estimate of the cluster's time can be this far ahead
+ARGUMENT_CHARACTERS, PREVIEW_CHARACTERS = 100, 500  # of one argument, and of all
 
 
 def ends_attempt(error: BaseException) -> bool:
@@ -92,7 +95,8 @@ async def _note_failure(call: Call, error: BaseException) -> None:
     if is_failure:
         report(
             f"job {job_id} failed after it had only replayed its history. A response or an error that a step follows "
-            f"is final. If one is the cause, find it with `runstate explain {job_id}`, and retry with --from-step."
+            f"is final. If one is the cause, find it with `runstate explain {job_id} --content`, and retry with "
+            "--from-step."
         )
     elif isinstance(error, RetryLater):
         report_once(
@@ -117,6 +121,8 @@ class Step:
         retry_delay: Returns the seconds until the next try, given an error and the number of tries so far, or None.
         after_import: Corrects the JSON data of a result that has IDs, if an import has changed those.
         arguments: Those that identify it, by name.
+        key: What identifies it in their place.
+        is_pause: Returns whether an error only asks a framework to pause or to hand over.
     """
 
     name: str
@@ -126,6 +132,8 @@ class Step:
     retry_delay: Callable[[Exception, int], float | None] = lambda error, tries: None
     after_import: Callable[[Any], Awaitable[Any]] | None = None
     arguments: Mapping[str, object] = field(default_factory=dict)
+    key: str | None = None
+    is_pause: Callable[[Exception], bool] = lambda error: False
 
 
 async def run_step(scope: Scope, step: Step, *, blocking: bool) -> Any:
@@ -162,8 +170,18 @@ async def _replay_or_run(call: Call, step: Step) -> tuple[Record, Exception | No
     if start is None:
         # After a restore from a backup, another call can get the same number.
         suffix = f"-{hash_args([call.scope.key, body['key']])[:8]}"
+        if call.store.keep_ms and (preview := _preview(step, call.execution.secrets)):
+            body["arguments"] = preview
         start = await call.append("step", {**body, "suffix": suffix}, name=step.name)
     return await call.start(_run(call, step, start))
+
+
+def _preview(step: Step, secrets: frozenset[str]) -> str:
+    """Return the beginning of each argument that identifies a step. A cut secret could no longer be redacted."""
+    named = step.arguments if step.key is None else {"key": step.key}
+    texts = {name: exceptions.redact(canonical_json(value), secrets) for name, value in named.items()}
+    shown = (f"{name}={shorten(text, ARGUMENT_CHARACTERS)}" for name, text in texts.items())
+    return shorten(", ".join(shown), PREVIEW_CHARACTERS)
 
 
 async def _run(call: Call, step: Step, start: Record) -> tuple[Record, Exception | None]:
@@ -186,7 +204,8 @@ async def _run(call: Call, step: Step, start: Record) -> tuple[Record, Exception
                 # The rebuilt error may lack the class that makes it final.
                 is_final = classify(error, non_retryable=execution.non_retryable).job == "fail"
                 body = {"error": exceptions.describe(error, execution.secrets)}
-                return await _end(call, start, {**body, "listed": True} if is_final else body), error
+                level = logging.INFO if step.is_pause(error) else logging.WARNING
+                return await _end(call, start, {**body, "listed": True} if is_final else body, level), error
         await inner.drain()
         await inner.discard_tails()
         await call.wait(execution.closed, seconds)
@@ -202,10 +221,10 @@ async def _run(call: Call, step: Step, start: Record) -> tuple[Record, Exception
     return await _end(call, start, {"value": text}), None
 
 
-async def _end(call: Call, start: Record, body: dict[str, Any]) -> Record:
+async def _end(call: Call, start: Record, body: dict[str, Any], level: int = logging.WARNING) -> Record:
     if call.abandoned_after is not None:
         body["abandonedAfter"] = call.abandoned_after
-    return await call.append("outcome", body, name=start.name, ends=start.number, failed="error" in body or None)
+    return await call.append("outcome", body, level, name=start.name, ends=start.number, failed="error" in body or None)
 
 
 # ---------------------------------------------------------------------- waits

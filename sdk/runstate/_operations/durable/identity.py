@@ -29,6 +29,7 @@ async def open_history(execution: Execution) -> None:
         )
         raise RetryLater(LATER_VERSION_SECONDS)
     store.job_id = await _find_job_id(execution)
+    await store.update_keep_ms()
 
 
 async def _find_job_id(execution: Execution) -> str:

@@ -64,9 +64,10 @@ class Execution:
         stopping: Signal,
         version: int,
         non_retryable: tuple[type[Exception], ...],
+        keep_ms: int | None,
     ) -> None:
         self.job = job
-        self.store = Store(job, version)
+        self.store = Store(job, version, keep_ms)
         self.stall_seconds = stall_seconds
         self.stopping = stopping
         self.version = version

@@ -75,9 +75,10 @@ class Store:
         has_appended: Whether this attempt has added a record other than a note.
         version: The version under which the job runs.
         job_id: The ID that its handler sees.
+        keep_ms: How long the content is kept after the job has succeeded, or None.
     """
 
-    def __init__(self, job: JobContext, worker_version: int) -> None:
+    def __init__(self, job: JobContext, worker_version: int, keep_ms: int | None) -> None:
         self.lock = _native.Lock()
         self.id = ""
         self.history = History()
@@ -86,12 +87,14 @@ class Store:
         self.imported_children: dict[str, list[Record]] = {}
         self.is_resumed = self.has_appended = False
         self.version, self.job_id = 1, ""
+        self.keep_ms = keep_ms
         self._worker_version, self._format = worker_version, 1
         self._job = job
         self._last_record = self._last_message = self._count = self._bytes = 0
         self._messages: dict[int, Fields] = {}  # those that are pending, or whose receipts may be replayed
         self._pending: dict[str, deque[int]] = {}  # by topic
         self._writes: deque[_Write] = deque()
+        self._stored_keep_ms: int | None = None
         self._failure: Exception | None = None
 
     # ------------------------------------------------------------------ reading
@@ -102,7 +105,7 @@ class Store:
         first = pages[0]
         self.id, self._last_record = first["historyId"], first["lastRecord"]
         self._count, self._bytes = first["recordCount"], first["bytes"]
-        self.is_resumed = self._count > 0
+        self.is_resumed, self._stored_keep_ms = self._count > 0, first.get("keepMs")
         for row in (row for page in pages for row in page["records"] if not row.get("discarded")):
             if row["kind"] != "part":
                 heads.append((row, [row["body"]]))
@@ -160,6 +163,11 @@ class Store:
         return None if message is None else (message["topic"], json.loads(json.dumps(message["data"])))
 
     # ------------------------------------------------------------------ writing
+
+    async def update_keep_ms(self) -> None:
+        """Store a `keep_ms` that a deploy has changed. Every append does so too, but a replay may need none."""
+        if self._last_record and self._stored_keep_ms != self.keep_ms:
+            await self._write([_Write()])
 
     def require_room(self, records: int = 2, characters: int = 1_000) -> None:
         """Raise NonRetryableError unless the history can take more. The defaults are what any call needs."""
@@ -246,7 +254,7 @@ class Store:
         delivery = self._job.delivery
         path, records = f"/messages/{delivery.message['id']}/steps", [each.record for each in batch if each.record]
         changes = {"records": records} if records else {"discard": batch[0].discard}
-        body = {**delivery.lease.body, "format": self._format, **changes}
+        body = {**delivery.lease.body, "format": self._format, **changes, **drop_none(keepMs=self.keep_ms)}
         try:
             await self.retry(lambda: delivery.space.request("POST", path, body))
         except RunstateError as error:

@@ -27,7 +27,8 @@ from runstate.llm.adapters.bodies import derive, with_body
 from runstate.llm.adapters.recorded_form import recorded_headers, replayed_headers, secrets_of
 from runstate.llm.adapters.request_identity import identify
 from runstate.llm.adapters.thinking import without_stale_thinking
-from runstate.llm.formats.fields import Json, text_at
+from runstate.llm.formats.fields import Json, object_at, parse, text_at
+from runstate.llm.formats.summaries import Summary
 from runstate.llm.readers import BodyReader, reader_for
 from runstate.llm.refusals import before_sending, was_not_sent
 from runstate.llm.usage import Api
@@ -47,6 +48,7 @@ class RecordedCall:
         self._tickets: list[Ticket] = []
         self._began_at = 0.0
         self._content = bytearray()
+        self._summary = Summary(api)
         self._passed = 0
         identity = identify(api, request.url.path, body)
         tools = identity.conversation.tools
@@ -95,8 +97,11 @@ class RecordedCall:
             kind = response.headers.get("content-type", "")
             reader = reader_for(self._api, kind, streams=self._streams, hide_usage=False)
             if response.is_success and (reader.streams or self._streams):
+                reader.on_event = self._summary.add
                 return with_body(self._http, self._request, response, self._read_ahead(response, reader))
             await self._read(response, None, lambda _: None)
+            if response.is_success:
+                self._summary.add(object_at(parse(bytes(self._content))))
         except asyncio.CancelledError:
             call.execution.unanswered = True
             raise
@@ -202,6 +207,8 @@ class RecordedCall:
                 self._content[:] = content.encode("latin-1")
             headers = recorded_headers(response.headers, self._secrets)
             body |= {"status": response.status_code, "headers": headers, "content": content}
+            if (summary := self._summary.stored()) is not None:
+                body["summary"] = summary
         if error is not None:
             if ends_attempt(error) or isinstance(error, (StoppedError, LeaseLostError)):
                 raise call.interrupt(error)

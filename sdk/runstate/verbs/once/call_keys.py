@@ -64,6 +64,11 @@ class KeyMaker:
             return CallKey(self.name, shared_key, fingerprint(self.name, self._definition, (), {}, self._class(args)))
         return self._key_without(self._ignored, args, kwargs)
 
+    @property
+    def is_custom(self) -> bool:
+        """Whether the user's function computes the keys."""
+        return self._custom is not None
+
     def identity(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[str, dict[str, Any]]:
         """Return what identifies a step's call, and the arguments that count, by name. Raises ConfigError.
 

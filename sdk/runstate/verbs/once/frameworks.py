@@ -18,11 +18,9 @@ _CONTEXTS = {
     ("langchain_core", "BaseCallbackManager"): "",
     ("langchain_core", "BaseRunManager"): "",
 }
-_CONTROL_FLOW = {
-    # These pause the agent or hand over to another one.
-    ("langgraph", "GraphBubbleUp"),
-    ("pydantic_ai", "ApprovalRequired"),
-    ("pydantic_ai", "CallDeferred"),
+# These pause the agent or hand over to another one.
+_PAUSES = {("langgraph", "GraphBubbleUp"), ("pydantic_ai", "ApprovalRequired"), ("pydantic_ai", "CallDeferred")}
+_CONTROL_FLOW = _PAUSES | {
     # These are replies to the model. OnceFailedError in their place would end the agent.
     ("pydantic_ai", "ModelRetry"),
     ("pydantic_ai", "ToolFailed"),
@@ -50,6 +48,11 @@ def names_context(annotation: object) -> bool:
 def is_control_flow(error: BaseException) -> bool:
     """Return whether an exception is addressed to the framework, and so does not count as a failed attempt."""
     return not _CONTROL_FLOW.isdisjoint(_classes(error))
+
+
+def is_pause(error: BaseException) -> bool:
+    """Return whether an exception pauses the agent or hands over to another one, which is no failure."""
+    return not _PAUSES.isdisjoint(_classes(error))
 
 
 def _classes(value: object) -> list[tuple[str, str]]:

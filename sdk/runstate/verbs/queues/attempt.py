@@ -92,7 +92,8 @@ class Attempt(CallHooks):
         self.progress = call_tracking.Progress()
         self._durable: Execution | None = None
         if (seconds := queue.settings.replay_seconds) is not None:
-            self._durable = Execution(job, seconds, stopping, queue.settings.version, self._policy.non_retryable)
+            version, keep_ms = queue.settings.version, queue.settings.keep_ms
+            self._durable = Execution(job, seconds, stopping, version, self._policy.non_retryable, keep_ms)
         # The consumer renews the lease. Only a history, budgets, a timer and a lost lease need the private loop.
         has_budget = task["reservations"] or queue.settings.requirements.budget is not None
         self.begun = not (self._durable or has_budget or self._policy.timeout_seconds or received.lease.is_lost)

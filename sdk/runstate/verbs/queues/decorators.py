@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from contextlib import ExitStack, nullcontext
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
 
+from runstate._operations.consuming.delays import parse_delay
 from runstate._operations.lookup import Key
 from runstate._runtime.shutdown import Event, forward_event, handle_shutdown_signals
 from runstate._runtime.sync_bridge import run_coroutine
@@ -48,6 +50,7 @@ if TYPE_CHECKING:
         durable: bool
         replay_timeout: Duration | None
         version: int
+        keep_history: Duration | None
 
 
 class QueueVerbs(Verbs):
@@ -86,6 +89,7 @@ class QueueVerbs(Verbs):
         durable: bool = False,
         replay_timeout: Duration | None = None,
         version: int = 1,
+        keep_history: Duration | None = None,
     ) -> Any:
         """Define a job queue. Workers run its handler with `serve`, and producers call the returned `Queue`.
 
@@ -127,6 +131,9 @@ class QueueVerbs(Verbs):
                 and how long its other branches may continue after a wait. Defaults to 30 seconds.
             version: The version of a durable queue's code. Raise it with a change that the jobs in progress cannot
                 replay, and branch on `job_version()`. A worker leaves the jobs of later versions to others.
+            keep_history: How long a durable job keeps its history's content after it has succeeded, such as `"7d"`, but
+                no longer than the job itself is kept. Steps then also record a preview of their arguments. By default,
+                success deletes the content. Requires feature level 5.
 
         Raises:
             ConfigError: An argument is invalid, `handler` is a generator function, or it cannot be called with
@@ -146,6 +153,7 @@ class QueueVerbs(Verbs):
             JobOptions(key, label, parse_ttl_ms(ttl), partition, per_partition),
             _replay_seconds(durable, replay_timeout),
             check_count(version, "version"),
+            _keep_ms(durable, keep_history),
         )
         if version != 1 and not durable:
             raise ConfigError("version: has no effect without durable=True; pass both, or neither")
@@ -254,3 +262,11 @@ def _replay_seconds(durable: bool, timeout: Duration | None) -> float | None:
     if seconds == 0:
         raise ConfigError("replay_timeout: must be more than 0")
     return seconds if durable else None
+
+
+def _keep_ms(durable: bool, duration: Duration | None) -> int | None:
+    if duration is None:
+        return None
+    if not durable:
+        raise ConfigError("keep_history: has no effect without durable=True; pass both, or neither")
+    return math.ceil(1000 * parse_delay(duration, "keep_history")) or None

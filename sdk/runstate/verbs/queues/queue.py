@@ -87,6 +87,7 @@ class Settings:
     options: JobOptions
     replay_seconds: float | None
     version: int = 1
+    keep_ms: int | None = None
 
 
 class Queue(Generic[I, R]):

@@ -112,6 +112,8 @@ class _QueueConsumer(Consumer):
         if self._queue.settings.replay_seconds is None:
             return source
         await space.require_feature_level(4, f"durable=True of queue {self._queue.name!r}")
+        if self._queue.settings.keep_ms:
+            await space.require_feature_level(5, f"keep_history= of queue {self._queue.name!r}")
         return replace(source, history_format=store.FORMAT)
 
     async def process(self, received: LeasedMessage, job: JobContext) -> None:

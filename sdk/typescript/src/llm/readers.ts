@@ -27,6 +27,8 @@ export abstract class Reader {
   /** The stream that says where the reply ends. */
   protected abstract readonly ending: Stream;
   protected id = '';
+  /** Gets each event, or the whole response if that is one JSON object. */
+  onEvent: ((event: Json) => void) | undefined;
 
   constructor(protected readonly api: Api) {
     this.stream = new FORMATS[api].Stream(FORMATS[api].read);
@@ -67,6 +69,11 @@ export abstract class Reader {
 
   /** Reads the end of the body, and returns the remaining bytes to pass on. */
   abstract finish(): Uint8Array;
+
+  protected observed(event: Json): Json {
+    this.onEvent?.(event);
+    return event;
+  }
 }
 
 /** Reads a JSON response, or a JSON array of events, as Gemini streams them. */
@@ -81,14 +88,14 @@ export class JsonReader extends Reader {
   feed(chunk: Uint8Array): Uint8Array {
     const text = this.#decoder.decode(chunk, { stream: true });
     this.#text += text;
-    for (const element of this.#elements.split(text)) this.ending.add(objectAt(parse(element)));
+    for (const element of this.#elements.split(text)) this.ending.add(this.observed(objectAt(parse(element))));
     return chunk;
   }
 
   finish(): Uint8Array {
     const body = parse(this.#text);
     for (const event of objectsAt(body)) this.stream.add(event);
-    const response = objectAt(body);
+    const response = this.observed(objectAt(body));
     this.id = textAt(response, 'id');
     if (isObject(body)) {
       this.ending.failed = reportsError(body);
@@ -162,7 +169,7 @@ abstract class StreamReader extends Reader {
 
   protected pass(raw: string, event: Json = {}): string {
     this.#hasEvents ||= isSet(event);
-    const [earlier, role] = [this.#waiting, isSet(event) ? this.stream.add(event) : 'pass'];
+    const [earlier, role] = [this.#waiting, isSet(event) ? this.stream.add(this.observed(event)) : 'pass'];
     this.#waiting = role === 'wait' ? raw : '';
     return role === 'wait' || (role === 'usage' && this.#hideUsage) ? earlier : earlier + raw;
   }

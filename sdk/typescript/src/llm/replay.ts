@@ -18,7 +18,8 @@ import { now } from '../runtime/clock.js';
 import { redact } from '../runtime/log.js';
 import { LinkedController, onAbort } from '../runtime/signals.js';
 import { withBody } from './bodies.js';
-import { type Json, textAt } from './formats/fields.js';
+import { type Json, objectAt, parse as tryParse, textAt } from './formats/fields.js';
+import { Summary } from './formats/summaries.js';
 import { type Reader, readerFor } from './readers.js';
 import { recordedHeaders, replayedHeaders } from './recorded-form.js';
 import { refuse } from './refusals.js';
@@ -49,6 +50,7 @@ export class RecordedCall {
   readonly #call: NotedCall;
   readonly #streams: boolean;
   readonly #chunks: Uint8Array[] = [];
+  readonly #summary: Summary;
   #ticket: Ticket | undefined;
   #beganAt = 0;
 
@@ -56,6 +58,7 @@ export class RecordedCall {
     const body = parse(request.content) as Json;
     this.#scope = scope;
     this.#request = request;
+    this.#summary = new Summary(request.api);
     const { request: hash, conversations, tools, parts } = identify(request.api, request.path, body);
     this.#match = scope.replay.matchRequest(hash, conversations, tools);
     this.#call = scope.noteCall({ kind: 'model', name: textAt(body, 'model'), parts, tools }, this.#match.record);
@@ -129,6 +132,7 @@ export class RecordedCall {
       if (response.ok && response.body && (reader.streams || this.#streams))
         return this.#readAhead(response, reader, release);
       this.#chunks.push(new Uint8Array(await response.arrayBuffer()));
+      if (response.ok) this.#summary.add(objectAt(tryParse(new TextDecoder().decode(this.#chunks[0]))));
     } catch (error) {
       release();
       return this.#withoutResponse(await this.#record({}, { error }));
@@ -166,6 +170,7 @@ export class RecordedCall {
   /** Passes a stream on up to the event that finishes the reply, and the rest once it is recorded. */
   #readAhead(response: Response, reader: Reader, release: () => void): Response {
     let [passed, recorded] = [0, {} as Body];
+    reader.onEvent = (event) => this.#summary.add(event);
     const read = async (ahead: ReadableStreamDefaultController<Uint8Array>): Promise<void> => {
       let thrown: { error: unknown } | undefined;
       try {
@@ -203,6 +208,7 @@ export class RecordedCall {
       statusText: redact(statusText, secrets) || undefined,
       headers: recordedHeaders(headers, secrets),
       content: ok ? content : redact(content, secrets), // a reply could contain a placeholder key as an ordinary word
+      summary: this.#summary.stored(),
     };
   }
 

@@ -1,9 +1,10 @@
-// What identifies a turn and where a reply ends, with the values that the Python SDK is tested with.
+// What identifies a turn, what a reply says and where it ends, with the values that the Python SDK is tested with.
 
 import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
 import { canonicalJson } from '../../dist/keys.js';
 import { FORMATS } from '../../dist/llm/formats/index.js';
+import { Summary } from '../../dist/llm/formats/summaries.js';
 import { readerFor } from '../../dist/llm/readers.js';
 import { cases } from '../support/fixtures.js';
 import { frame } from '../support/providers.js';
@@ -73,4 +74,49 @@ describe('a body finishes or fails at its end', () => {
       assert.deepEqual([reader.finished, reader.failed], [finished, failed]);
     });
   }
+});
+
+describe("a response's summary", () => {
+  const summaries = cases('content', 'summaries');
+  const summarize = (api, ...events) => {
+    const summary = new Summary(api);
+    events.forEach((event) => summary.add(event));
+    return summary.stored();
+  };
+
+  for (const { name, api, json, summary: expected, ...streamed } of summaries) {
+    it(name, () => {
+      const [type, chunks] = json ? ['application/json', [JSON.stringify(json)]] : encodedEvents(streamed);
+      const [summary, reader] = [new Summary(api), readerFor(api, type, !json, false)];
+      reader.onEvent = (event) => summary.add(event);
+      for (const chunk of [...chunks, streamed.array ? ']' : '']) reader.feed(Buffer.from(chunk));
+      reader.finish();
+      assert.deepEqual(summary.stored() ?? null, expected);
+    });
+  }
+
+  it('has only texts although a value has the wrong type', () => {
+    for (const odd of [null, true, 7, 'text', [], [null, [1]], {}, { type: {}, index: [] }]) {
+      for (const { api, json, sse, array } of summaries) {
+        for (const events of withOneValueReplaced(sse ?? array ?? [json], odd)) {
+          const given = [events].flat().filter((event) => event?.constructor === Object);
+          const { text = '', calls = [] } = summarize(api, ...given) ?? {};
+          assert.ok([text, ...calls.flatMap(Object.values)].every((each) => typeof each === 'string'));
+        }
+      }
+    }
+  });
+
+  it('is shortened and says so', () => {
+    const text = { type: 'text', text: '😀'.repeat(4000) };
+    const call = { type: 'tool_use', name: 'save', input: 'x'.repeat(2000) };
+    assert.ok(!('shortened' in summarize('messages', { content: [text, ...Array(32).fill(call)] })));
+    for (const [content, expected] of [
+      [[text, text], { text: `${text.text}…`, calls: [] }],
+      [[{ ...call, input: 'x'.repeat(2001) }], { text: '', calls: [{ name: 'save', arguments: `${call.input}…` }] }],
+      [Array(33).fill(call), { text: '', calls: Array(32).fill({ name: 'save', arguments: call.input }) }],
+    ]) {
+      assert.deepEqual(summarize('messages', { content }), { ...expected, shortened: true });
+    }
+  });
 });

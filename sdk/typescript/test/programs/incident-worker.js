@@ -110,7 +110,8 @@ const attempt = new AsyncLocalStorage();
 
 /** Starts a worker, and returns the functions that begin and finish its shutdown. */
 function start({ server, provider, folder, program, options, bug, ...settings }) {
-  const { request_options: requestOptions, shutdown_timeout: shutdownTimeout } = settings;
+  const { request_options: given, shutdown_timeout: shutdownTimeout } = settings;
+  const { keep_history: keepHistory, ...requestOptions } = given;
   const { api_key: apiKey, space_id: spaceId, endpoints } = server;
   const rs = new Runstate({ apiKey, spaceId, endpoints, proxy: 'none', run: 'service', logger: { warn() {} } });
   const prices = { 'gpt-4o': { input: '2.50', output: '10' } };
@@ -187,7 +188,7 @@ function start({ server, provider, folder, program, options, bug, ...settings })
     isApproved: (customer) => existsSync(`${folder}/approved-${customer}`),
     email: (to) => writeFileSync(`${folder}/link-${attempt.getStore().split(' ')[0]}-${to}`, context().jobId),
   };
-  app.queue('requests', PROGRAMS[program](app), { nonRetryable: [TaskFailedError], ...requestOptions });
+  app.queue('requests', PROGRAMS[program](app), { nonRetryable: [TaskFailedError], keepHistory, ...requestOptions });
 
   const stopping = new AbortController();
   const serving = rs.serve({ signal: stopping.signal, shutdownTimeout, handleSignals: false });

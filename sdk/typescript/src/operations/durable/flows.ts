@@ -3,13 +3,14 @@
 import { DELAY_MS_MAX } from '../../durations.js';
 import { DivergedError, LeaseLostError, NonRetryableError } from '../../errors.js';
 import { NotJson, parse } from '../../json.js';
-import { hashArguments } from '../../keys.js';
+import { canonicalJson, hashArguments } from '../../keys.js';
 import { sleep, startTimer } from '../../runtime/clock.js';
 import { detach } from '../../runtime/detached.js';
-import { describeError } from '../../runtime/log.js';
+import { describeError, redact } from '../../runtime/log.js';
 import { onAbort } from '../../runtime/signals.js';
 import { classify } from '../failures.js';
 import { RetryLater } from '../queues/retry-later.js';
+import { shorten } from './content.js';
 import type { Made } from './divergence.js';
 import { nextTry } from './identity.js';
 import { Interrupted, Region, regions } from './regions.js';
@@ -20,6 +21,7 @@ import { describe, type Description, listedErrors, rebuild, toJson } from './thr
 
 const ENDED = 'the attempt has ended, and the next one resumes from the history';
 const CLOCK_ERROR_SECONDS = 1; // the estimate of the cluster's time can be this far ahead
+const [ARGUMENT_CHARACTERS, PREVIEW_CHARACTERS] = [100, 500]; // of one argument, and of all
 
 /** Returns whether an error is a wait or a refusal. It is never recorded, and it discards nothing. */
 export function endsAttempt(error: unknown): boolean {
@@ -66,7 +68,8 @@ async function noteFailure(scope: Scope, error: unknown): Promise<void> {
   if (isFailure) {
     job.space.session.warn(
       `job ${job.taskId} failed after it had only replayed its history. A response or an error that a step follows is ` +
-        `final. If one is the cause, find it with \`runstate explain ${job.taskId}\`, and retry with --from-step.`,
+        `final. If one is the cause, find it with \`runstate explain ${job.taskId} --content\`, and retry with ` +
+        '--from-step.',
     );
   } else if (error instanceof RetryLater) {
     job.space.session.warnOnce(
@@ -96,6 +99,8 @@ export interface Step {
   identity: string;
   /** Returns the arguments that identify it, by name. */
   parts?: Made['parts'];
+  /** What identifies it in their place. */
+  key?: string | undefined;
   /** Does the work, given its idempotency key. */
   run(key: string): Promise<unknown>;
   /** The program's error classes that are rebuilt. */
@@ -112,7 +117,10 @@ export async function runStep(scope: Scope, step: Step): Promise<unknown> {
   const { number, failed, body } = await replayOr(scope, made, [step.identity], async ({ key, start }, call) => {
     // After a restore from a backup, another call can get the same number.
     const suffix = `-${hashArguments([scope.key, key]).slice(0, 8)}`;
-    start ??= await scope.append({ kind: 'step', name: step.name }, { key, ...evidenceOf(call), suffix });
+    start ??= await scope.append(
+      { kind: 'step', name: step.name },
+      { key, ...evidenceOf(call), suffix, arguments: preview(step, scope.execution) },
+    );
     return tryStep(scope, step, start, 1);
   });
   if (!failed) {
@@ -122,6 +130,15 @@ export async function runStep(scope: Scope, step: Step): Promise<unknown> {
   const error = rebuild(body.error as Description, step.errors);
   if (body.listed && error instanceof Error) listedErrors.add(error);
   throw error;
+}
+
+/** Returns the beginning of each argument that identifies a step. A cut secret could no longer be redacted. */
+function preview({ key, parts }: Step, { store, secrets }: Execution): string | undefined {
+  if (store.keepMs === undefined) return undefined;
+  const shown = Object.entries(key === undefined ? (parts?.() ?? {}) : { key })
+    .filter(([, value]) => value !== undefined)
+    .map(([name, value]) => `${name}=${shorten(redact(canonicalJson(value), secrets), ARGUMENT_CHARACTERS)}`);
+  return shorten(shown.join(', '), PREVIEW_CHARACTERS) || undefined;
 }
 
 /** Replays what the history has of a step or a wait. If that is no outcome, `finish` records one. */

@@ -24,6 +24,7 @@ export async function openHistory(execution: Execution): Promise<void> {
     throw new RetryLater(LATER_VERSION_SECONDS);
   }
   job.jobId = store.jobId = await findJobId(execution);
+  await store.updateKeepMs();
 }
 
 async function findJobId(execution: Execution): Promise<string> {

@@ -31,6 +31,8 @@ export interface ExecutionSettings {
   mayEndEarly: boolean;
   /** The version of the worker's code. */
   version: number;
+  /** How long the content is kept after the job has succeeded. */
+  keepMs: number | undefined;
   /** Returns whether the worker is shutting down. */
   isStopping(): boolean;
   /** Returns whether the queue's `nonRetryable` matches an error. */
@@ -81,7 +83,7 @@ export class Execution {
     readonly job: JobContext,
     readonly settings: ExecutionSettings,
   ) {
-    this.store = new Store(job.delivery, settings.version);
+    this.store = new Store(job.delivery, settings.version, settings.keepMs);
     this.closed = new LinkedController([job.signal]);
   }
 

@@ -15,6 +15,7 @@ import { drained } from '../../runtime/turns.js';
 import type { Space } from '../../session/space.js';
 import type { RequestParts, Wire } from '../../transport/routes.js';
 import type { LeasedMessage } from '../queues/deliveries.js';
+import { failureText, shorten } from './content.js';
 import { type Body, History, type HistoryRecord, isStart } from './rules.js';
 import { toJson } from './thrown.js';
 
@@ -29,6 +30,7 @@ const PART_CHARACTERS = 60_000;
 const RECORDS_PER_REQUEST = 64;
 const DISCARDS_PER_REQUEST = 256;
 const CHARACTERS_PER_REQUEST = 4 * PART_CHARACTERS;
+const LOGGED_CHARACTERS = 500; // of an error
 
 type Query = RequestParts<'GET /tasks/{taskId}/steps'>['query'];
 
@@ -85,6 +87,8 @@ export class Store {
   jobId = '';
   /** Resolves when all writes so far have ended. */
   flushed: Promise<unknown> = Promise.resolve();
+  /** How long the content is kept after the job has succeeded. */
+  readonly keepMs: number | undefined;
   readonly #delivery: LeasedMessage;
   readonly #workerVersion: number;
   /** The messages that are pending, or whose receipts may be replayed. */
@@ -97,9 +101,11 @@ export class Store {
   #lastMessage = 0;
   #count = 0;
   #bytes = 0;
+  #storedKeepMs: number | undefined;
   #failure: unknown;
 
-  constructor(delivery: LeasedMessage, workerVersion: number) {
+  constructor(delivery: LeasedMessage, workerVersion: number, keepMs: number | undefined) {
+    this.keepMs = keepMs;
     this.#workerVersion = workerVersion;
     this.#delivery = delivery;
   }
@@ -108,7 +114,7 @@ export class Store {
   async load(): Promise<void> {
     const pages = await this.#read({});
     ({ historyId: this.id, lastRecord: this.#lastRecord, recordCount: this.#count, bytes: this.#bytes } = pages[0]!);
-    this.isResumed = this.#count > 0;
+    [this.isResumed, this.#storedKeepMs] = [this.#count > 0, pages[0]!.keepMs];
     const heads: { row: Wire<'StepView'>; parts: string[] }[] = [];
     for (const row of pages.flatMap(({ records }) => records).filter(({ discarded }) => !discarded)) {
       const last = heads.at(-1);
@@ -169,6 +175,11 @@ export class Store {
     return message ? { topic: message.topic, data: structuredClone(message.data) } : null;
   }
 
+  /** Stores a `keepMs` that a deploy has changed. Every append does so too, but a replay may need none. */
+  async updateKeepMs(): Promise<void> {
+    if (this.#lastRecord > 0 && this.#storedKeepMs !== this.keepMs) await this.#write([{ discard: [], settle() {} }]);
+  }
+
   /** Throws `NonRetryableError` unless the history can take more. The defaults are what any call needs. */
   requireRoom(records = 2, characters = 1000): void {
     if (this.#count + records <= RECORDS_MAX && this.#bytes + characters <= BYTES_MAX) return;
@@ -180,7 +191,7 @@ export class Store {
     return 2 * this.#count > RECORDS_MAX || 2 * this.#bytes > BYTES_MAX;
   }
 
-  /** Adds a record now, and resolves with it once it is written. */
+  /** Adds a record now, logs it if it is a failure, and resolves with it once it is written. */
   async append(fields: Fields, body: Body): Promise<HistoryRecord> {
     // Any call can be discarded, so each has these.
     if ('key' in body) {
@@ -201,9 +212,19 @@ export class Store {
     this.#count += 1 + parts.length;
     this.#bytes += text.length;
     const errors = [head, ...parts].map((record) => this.#enqueue({ record }));
+    if (record.failed) this.#reportFailure(record); // before the write ends, or a crash could leave it in no log
     const error = await errors.at(-1);
     if (error !== undefined) throw error as Error;
     return record;
+  }
+
+  /** A framework may pass the error only to the model. It can quote a model or a user, so it is escaped. */
+  #reportFailure({ kind, name = '', number, ends = number, body }: HistoryRecord): void {
+    const { space, message } = this.#delivery;
+    const what = `${kind === 'model' ? 'the call of model' : 'step'} '${name}' (record ${ends})`;
+    const text = `job ${message.taskId}: ${what} failed: ${shorten(failureText(body), LOGGED_CHARACTERS)}`;
+    const escape = (mark: string): string => (mark === '\n' ? '\\n' : `\\u{${mark.codePointAt(0)!.toString(16)}}`);
+    space.session.warn(text.replace(/[\p{C}\p{Zl}\p{Zp}]/gu, escape));
   }
 
   /** Removes records. `flushed` includes the write. */
@@ -247,7 +268,7 @@ export class Store {
     const { space, message, lease } = this.#delivery;
     const { discard } = batch[0]!;
     const records = discard ? undefined : batch.map(({ record }) => record!);
-    const body = { token: lease.proof.token, format: this.#format, records, discard };
+    const body = { token: lease.proof.token, format: this.#format, records, discard, keepMs: this.keepMs };
     try {
       await this.retry(() =>
         space.call('POST /messages/{messageId}/steps', { params: { messageId: message.id }, body }),

@@ -1,5 +1,8 @@
-/** Lists the history of a durable job, without its content. */
+/** Lists the history of a durable job, with or without its content. */
 
+import { hasCode } from '../../codes.js';
+import { AuthError } from '../../errors.js';
+import { readContents, type StepContent } from '../../operations/durable/content.js';
 import { readPages } from '../../operations/durable/store.js';
 import type { Space } from '../../session/space.js';
 
@@ -23,23 +26,45 @@ export interface JobStep {
   outputTokens: number | null;
   /** What a model call was charged in dollars, such as `'0.0004'`, if its meter has a budget. */
   cost: string | null;
+  /** What it has recorded. Only with `content: true`, and unless the job's success has deleted it. */
+  content?: StepContent;
 }
 
 /** Returns the records that have not been discarded. */
-export async function readSteps(space: Space, taskId: string, signal: AbortSignal | undefined): Promise<JobStep[]> {
-  const rows = (await readPages(space, taskId, {}, signal)).flatMap(({ records }) => records);
-  return rows
-    .filter(({ discarded }) => !discarded)
-    .map((row) => ({
-      number: row.number,
-      kind: row.kind as JobStep['kind'],
-      name: row.name ?? '',
-      state: row.state!,
-      parent: row.parent ?? null,
-      at: new Date(row.at),
-      seconds: row.durationMs === undefined ? null : row.durationMs / 1000,
-      inputTokens: row.inputTokens ?? null,
-      outputTokens: row.outputTokens ?? null,
-      cost: row.cost ?? null,
-    }));
+export async function readSteps(
+  space: Space,
+  taskId: string,
+  content: boolean,
+  signal: AbortSignal | undefined,
+): Promise<JobStep[]> {
+  const pages = await readPages(space, taskId, content ? { bodies: true } : {}, signal).catch((error: unknown) => {
+    if (!content || !hasCode(error, 'FORBIDDEN', 'STALE_CLAIM')) throw error; // a key with `work` is asked for a token
+    throw new AuthError(
+      `failed to read the content of job ${taskId}: the API key lacks the permission \`content\`. Create one that has ` +
+        'it, with `runstate key create --permissions work,read,content`.',
+      { code: 'FORBIDDEN', status: 403 },
+    );
+  });
+  const [rows, messages] = [pages.flatMap(({ records }) => records), pages.flatMap(({ messages }) => messages)];
+  const [contents, listed] = [readContents(rows, messages), rows.filter(({ state, discarded }) => state && !discarded)];
+  if (content && listed.length > 0 && contents.size === 0) {
+    space.session.warnOnce(
+      `job ${taskId} has succeeded, and its content has been deleted. To keep that of later jobs, pass keepHistory to ` +
+        'their queue.',
+      'deleted content',
+    );
+  }
+  return listed.map((row) => ({
+    number: row.number,
+    kind: row.kind as JobStep['kind'],
+    name: row.name ?? '',
+    state: row.state!,
+    parent: row.parent ?? null,
+    at: new Date(row.at),
+    seconds: row.durationMs === undefined ? null : row.durationMs / 1000,
+    inputTokens: row.inputTokens ?? null,
+    outputTokens: row.outputTokens ?? null,
+    cost: row.cost ?? null,
+    ...(contents.has(row.number) && { content: contents.get(row.number)! }),
+  }));
 }

@@ -74,7 +74,7 @@ export function step(fn: AnyFunction, options: StepOptions<never, never>): AnyFu
     const run = (key: string): Promise<unknown> =>
       contexts.run({ context: { ...outer.context, key }, call, outer }, () => call.invoke(fn, receiver, args));
     const parts = key ? undefined : () => partsOf(keyArguments(args));
-    return runStep(scope, { name, identity: `${name}:${id}`, parts, run, errors, retryDelayMs });
+    return runStep(scope, { name, identity: `${name}:${id}`, parts, key: key && id, run, errors, retryDelayMs });
   };
   function wrapper(this: unknown, ...args: unknown[]): Promise<unknown> {
     return interruptible(() => entry(new Call(), this, args));

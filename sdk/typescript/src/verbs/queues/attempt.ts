@@ -71,9 +71,13 @@ export class Attempt {
   }
 
   async #handle(isStopping: () => boolean): Promise<void> {
-    const [{ handler, retries, replayMs, version }, { message }, call] = [this.#queue, this.#received, this.#call];
+    const [{ handler, retries, replayMs, version, keepMs }, { message }, call] = [
+      this.#queue,
+      this.#received,
+      this.#call,
+    ];
     const isListed = (error: unknown): boolean => this.#isListed(error);
-    const settings = { mayEndEarly: !this.#queue.hasReplayTimeout, version, isStopping, isListed };
+    const settings = { mayEndEarly: !this.#queue.hasReplayTimeout, version, keepMs, isStopping, isListed };
     const durable = replayMs === undefined ? undefined : new Execution(this.#job, { ...settings, stallMs: replayMs });
     const timeout = retries.timeoutMs === Infinity ? undefined : new LinkedController();
     let cancelTimer = (): void => {};

@@ -62,6 +62,11 @@ export function jobFields(
   return { ...job, label, requirements, useRun, retriedAt, ...(featureLevel >= 4 && trace) };
 }
 
+export interface StepsOptions extends Abortable {
+  /** Whether to add each one's reply, result, error or message. This needs the permission `content`. */
+  content?: boolean | undefined;
+}
+
 export interface ResultOptions extends Abortable {
   /** The maximum wait. By default, there is no limit. */
   timeout?: Duration | undefined;
@@ -201,11 +206,11 @@ export class Job<R = unknown> {
    *
    * Those that a failure or `retry({ fromStep })` has discarded are omitted.
    */
-  async steps(options: Abortable = {}): Promise<JobStep[]> {
-    const { signal } = checkOptions(options, ['signal'], 'steps');
+  async steps(options: StepsOptions = {}): Promise<JobStep[]> {
+    const { content = false, signal } = checkOptions(options, ['content', 'signal'], 'steps');
     await this.#space.requireLevel(4, 'job.steps()', signal);
     await this.#mailboxId(signal);
-    return readSteps(this.#space, this.id, signal);
+    return readSteps(this.#space, this.id, content, signal);
   }
 
   /** Returns the job's current state, without waiting. */

@@ -54,6 +54,12 @@ export interface QueueOptions<I = unknown, R = unknown> extends RequirementOptio
    * `jobVersion()`. A worker leaves the jobs of later versions to others. Defaults to 1.
    */
   version?: number | undefined;
+  /**
+   * How long a durable job keeps its history's content after it has succeeded, such as `'7d'`, but no longer than the job
+   * itself is kept. Steps then also record a preview of their arguments. By default, success deletes the content. Needs
+   * feature level 5.
+   */
+  keepHistory?: Duration | undefined;
 }
 
 /** These options have no effect on a job that already exists. */
@@ -126,6 +132,7 @@ export class QueueDefinition {
   readonly replayMs: number | undefined;
   readonly hasReplayTimeout: boolean;
   readonly version: number;
+  readonly keepMs: number | undefined;
   readonly #attempts: number | undefined;
 
   constructor(
@@ -152,6 +159,7 @@ export class QueueDefinition {
         'durable',
         'replayTimeout',
         'version',
+        'keepHistory',
       ],
       'queue',
     );
@@ -163,6 +171,7 @@ export class QueueDefinition {
     this.leaseSeconds = leaseSeconds(options.lease);
     this.replayMs = replayMs(options);
     this.hasReplayTimeout = options.replayTimeout !== undefined;
+    this.keepMs = keepMs(options);
     this.version = checkCount(options.version ?? 1, 'version');
     if (this.version !== 1 && !options.durable) {
       throw new ConfigError('version: has no effect without durable: true; pass both, or neither');
@@ -274,6 +283,12 @@ function replayMs({ durable = false, replayTimeout }: QueueOptions<never, never>
   const ms = durationMs(replayTimeout ?? REPLAY_SECONDS, 'replayTimeout');
   if (ms === 0) throw new ConfigError('replayTimeout: must be more than 0');
   return durable ? ms : undefined;
+}
+
+function keepMs({ durable, keepHistory }: QueueOptions<never, never>): number | undefined {
+  if (keepHistory === undefined) return undefined;
+  if (!durable) throw new ConfigError('keepHistory: has no effect without durable: true; pass both, or neither');
+  return Math.ceil(delayMs(keepHistory, 'keepHistory')) || undefined;
 }
 
 const definitions = new WeakMap<object, QueueDefinition>();

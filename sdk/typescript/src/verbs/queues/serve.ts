@@ -116,6 +116,7 @@ function serveQueue(
     async receive(max, signal) {
       try {
         if (historyFormat) await run.space.requireLevel(4, `queue '${queue.name}' with durable`, signal);
+        if (queue.keepMs) await run.space.requireLevel(5, `queue '${queue.name}' with keepHistory`, signal);
         await loadTracing();
         address = await queue.address(run, signal);
         worker.notePoll(address);

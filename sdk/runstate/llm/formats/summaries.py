@@ -1,0 +1,174 @@
+"""Summarize a response as its text and its tool calls, so that the readers of a history need to know no API format.
+
+Each reader takes a whole response or one event of a stream, and accepts any JSON. Reasoning and media are left out.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Hashable
+from dataclasses import dataclass, field
+from typing import Any
+
+from runstate._operations.durable.content import shorten
+from runstate.llm.formats.conversations import listed
+from runstate.llm.formats.fields import Json, at, count_at, object_at, objects_at, text_at
+from runstate.llm.usage import Api
+
+TEXT_CHARACTERS = 4_000
+ARGUMENT_CHARACTERS = 2_000
+NAME_CHARACTERS = 256
+CALLS_MAX = 32
+
+
+@dataclass
+class _ToolCall:
+    """`pieces` are the arguments that a stream sends later. They replace the placeholder in `arguments`."""
+
+    name: str
+    arguments: Any
+    id: str
+    pieces: list[str] = field(default_factory=list)
+
+
+class Summary:
+    """Collects what one response says."""
+
+    def __init__(self, api: Api) -> None:
+        self._read = _READERS[api]
+        self.clear()
+
+    def add(self, event: Json) -> None:
+        """Read a whole response, or the next event of a stream."""
+        self._read(self, event)
+
+    def stored(self) -> dict[str, Any] | None:
+        """Return the field `summary` of a record, or None if the response has neither text nor a tool call."""
+        is_shortened = len(self._calls) > CALLS_MAX
+
+        def cut(text: str, limit: int) -> str:
+            nonlocal is_shortened
+            is_shortened |= len(text) > limit
+            return shorten(text, limit)
+
+        text = cut("\n\n".join("".join(pieces) for _, pieces in sorted(self._texts.items())), TEXT_CHARACTERS)
+        calls = [
+            {"name": cut(call.name, NAME_CHARACTERS), "arguments": cut(_arguments(call), ARGUMENT_CHARACTERS)}
+            for call in self._calls[:CALLS_MAX]
+        ]
+        marks = {"shortened": True} if is_shortened else {}
+        return {"text": text, "calls": calls, **marks} if text or calls else None
+
+    def clear(self) -> None:
+        self._texts: dict[int, list[str]] = {}  # by choice
+        self._calls: list[_ToolCall] = []
+        self._latest: dict[Hashable, _ToolCall] = {}  # by their position in the response
+
+    def add_text(self, text: Any, choice: int = 0) -> None:
+        if text and isinstance(text, str):
+            self._texts.setdefault(choice, []).append(text)
+
+    def add_call(self, position: Hashable, name: str, arguments: Any, call_id: str = "") -> None:
+        """Begin a call. Some servers repeat its name and ID in every event, and others give all calls one position."""
+        latest = self._latest.get(position)
+        if name and not (call_id and latest and latest.id == call_id):
+            self._latest[position] = _ToolCall(name, arguments, call_id)
+            self._calls.append(self._latest[position])
+
+    def add_arguments(self, position: Hashable, text: Any) -> None:
+        if isinstance(text, str) and position in self._latest:
+            self._latest[position].pieces.append(text)
+
+
+def _arguments(call: _ToolCall) -> str:
+    value = "".join(call.pieces) or call.arguments or {}
+    return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False, separators=(",", ":"))
+
+
+def _add_blocks(summary: Summary, blocks: Any, position: int = 0) -> None:
+    """Read content blocks, items or steps that have a `type`."""
+    for block in listed(blocks):
+        kind = text_at(block, "type")
+        if kind in ("message", "model_output"):
+            for part in listed(block.get("content")):
+                summary.add_text(at(part, "text") or at(part, "refusal"))
+        elif kind == "text":
+            summary.add_text(block.get("text"))
+        elif kind.endswith(("tool_use", "_call")):
+            arguments = block.get("arguments") or block.get("input") or block.get("action")
+            summary.add_call(position, text_at(block, "name") or kind, arguments)
+
+
+def _read_chat(summary: Summary, event: Json) -> None:
+    for choice in objects_at(event, "choices"):
+        number, message = count_at(choice, "index"), object_at(choice, "message") or object_at(choice, "delta")
+        for part in (choice.get("text"), *listed(message.get("content")), message.get("refusal")):
+            summary.add_text(at(part, "text") or part, number)
+        for call in listed(message.get("tool_calls")) + listed(message.get("function_call")):
+            called = object_at(call, "function") or object_at(call, "custom") or object_at(call)
+            position, arguments = (number, count_at(call, "index")), called.get("arguments") or called.get("input")
+            call_id = text_at(call, "id") if "delta" in choice else ""
+            summary.add_call(position, text_at(called, "name"), arguments, call_id)
+            summary.add_arguments(position, arguments)
+
+
+def _read_responses(summary: Summary, event: Json) -> None:
+    kind, position = text_at(event, "type"), count_at(event, "output_index")
+    if output := objects_at(event, "output") or objects_at(event, "response", "output"):
+        summary.clear()  # the last event of a stream repeats everything
+        _add_blocks(summary, output)
+    elif kind == "response.output_item.added":
+        _add_blocks(summary, event.get("item"), position)
+    elif kind in ("response.output_text.delta", "response.refusal.delta"):
+        summary.add_text(event.get("delta"))
+    elif kind.endswith(("_arguments.delta", "_input.delta")):
+        summary.add_arguments(position, event.get("delta"))
+
+
+def _read_messages(summary: Summary, event: Json) -> None:
+    position = count_at(event, "index")
+    _add_blocks(summary, event.get("content") or event.get("content_block"), position)
+    summary.add_text(at(event, "delta", "text"))
+    summary.add_arguments(position, at(event, "delta", "partial_json"))
+
+
+def _read_gemini(summary: Summary, event: Json) -> None:
+    for candidate in objects_at(event, "candidates"):
+        for part in objects_at(candidate, "content", "parts"):
+            if not part.get("thought"):
+                summary.add_text(part.get("text"), count_at(candidate, "index"))
+            summary.add_call(0, text_at(part, "functionCall", "name"), at(part, "functionCall", "args"))
+
+
+def _read_interactions(summary: Summary, event: Json) -> None:
+    position, delta = count_at(event, "index"), object_at(event, "delta")
+    _add_blocks(summary, event.get("steps") or event.get("outputs") or event.get("step"), position)
+    if delta.get("type") == "text":
+        summary.add_text(delta.get("text"))
+    summary.add_arguments(position, delta.get("arguments"))
+
+
+def _read_converse(summary: Summary, event: Json) -> None:
+    position = count_at(event, "contentBlockIndex")
+    for block in (*objects_at(event, "output", "message", "content"), object_at(event, "start")):
+        summary.add_text(block.get("text"))
+        summary.add_call(position, text_at(block, "toolUse", "name"), at(block, "toolUse", "input"))
+    summary.add_text(at(event, "delta", "text"))
+    summary.add_arguments(position, at(event, "delta", "toolUse", "input"))
+
+
+def _read_embeddings(summary: Summary, event: Json) -> None:
+    if count := sum(len(listed(event.get(name))) for name in ("data", "embedding", "embeddings", "predictions")):
+        summary.add_text("1 embedding" if count == 1 else f"{count} embeddings")
+
+
+_READERS: dict[Api, Callable[[Summary, Json], None]] = {
+    "chat": _read_chat,
+    "responses": _read_responses,
+    "embeddings": _read_embeddings,
+    "messages": _read_messages,
+    "gemini": _read_gemini,
+    "gemini_embeddings": _read_embeddings,
+    "interactions": _read_interactions,
+    "converse": _read_converse,
+}

@@ -1,0 +1,182 @@
+/**
+ * Summarizes a response as its text and its tool calls, so that the readers of a history need to know no API format.
+ *
+ * Each reader takes a whole response or one event of a stream, and accepts any JSON. Reasoning and media are left out.
+ */
+
+import { shorten, type StoredSummary } from '../../operations/durable/content.js';
+import type { Api } from '../usage.js';
+import { listed } from './conversations.js';
+import { at, countAt, isSet, type Json, objectAt, objectsAt, sum, textAt } from './fields.js';
+
+const TEXT_CHARACTERS = 4000;
+const ARGUMENT_CHARACTERS = 2000;
+const NAME_CHARACTERS = 256;
+const CALLS_MAX = 32;
+
+interface ToolCall {
+  name: string;
+  given: unknown;
+  id: string;
+  /** The arguments that a stream sends later. They replace the placeholder in `given`. */
+  streamed: string;
+}
+
+/** Collects what one response says. */
+export class Summary {
+  readonly #api: Api;
+  /** By choice. */
+  #texts = new Map<number, string>();
+  #calls: ToolCall[] = [];
+  /** By their position in the response. */
+  #latest = new Map<number | string, ToolCall>();
+
+  constructor(api: Api) {
+    this.#api = api;
+  }
+
+  /** Reads a whole response, or the next event of a stream. */
+  add(event: Json): void {
+    READERS[this.#api](this, event);
+  }
+
+  /** Returns the field `summary` of a record, unless the response has neither text nor a tool call. */
+  stored(): StoredSummary | undefined {
+    let shortened = this.#calls.length > CALLS_MAX;
+    const cut = (text: string, limit: number): string => {
+      const short = shorten(text, limit);
+      shortened ||= short !== text;
+      return short;
+    };
+    const texts = [...this.#texts].sort(([a], [b]) => a - b).map(([, text]) => text);
+    const text = cut(texts.join('\n\n'), TEXT_CHARACTERS);
+    const calls = this.#calls.slice(0, CALLS_MAX).map((call) => ({
+      name: cut(call.name, NAME_CHARACTERS),
+      arguments: cut(argumentsOf(call), ARGUMENT_CHARACTERS),
+    }));
+    return text || calls.length > 0 ? { text, calls, ...(shortened && { shortened }) } : undefined;
+  }
+
+  clear(): void {
+    [this.#texts, this.#calls, this.#latest] = [new Map<number, string>(), [], new Map<number | string, ToolCall>()];
+  }
+
+  addText(text: unknown, choice = 0): void {
+    if (text && typeof text === 'string') this.#texts.set(choice, (this.#texts.get(choice) ?? '') + text);
+  }
+
+  /** Begins a call. Some servers repeat its name and ID in every event, and others give all calls one position. */
+  addCall(position: number | string, name: string, given: unknown, id = ''): void {
+    if (!name || (id && this.#latest.get(position)?.id === id)) return;
+    const call = { name, given, id, streamed: '' };
+    this.#latest.set(position, call);
+    this.#calls.push(call);
+  }
+
+  addArguments(position: number | string, text: unknown): void {
+    const call = this.#latest.get(position);
+    if (call && typeof text === 'string') call.streamed += text;
+  }
+}
+
+function argumentsOf({ streamed, given }: ToolCall): string {
+  const value = firstSet(streamed, given) ?? {};
+  return typeof value === 'string' ? value : JSON.stringify(value);
+}
+
+function firstSet(...values: unknown[]): unknown {
+  return values.find(isSet);
+}
+
+/** Reads content blocks, items or steps that have a `type`. */
+function addBlocks(summary: Summary, blocks: unknown, position = 0): void {
+  for (const block of objectsAt(listed(blocks))) {
+    const kind = textAt(block, 'type');
+    if (kind === 'message' || kind === 'model_output') {
+      for (const part of listed(block.content)) summary.addText(firstSet(at(part, 'text'), at(part, 'refusal')));
+    } else if (kind === 'text') {
+      summary.addText(block.text);
+    } else if (/(tool_use|_call)$/.test(kind)) {
+      summary.addCall(position, textAt(block, 'name') || kind, firstSet(block.arguments, block.input, block.action));
+    }
+  }
+}
+
+function readChat(summary: Summary, event: Json): void {
+  for (const choice of objectsAt(event, 'choices')) {
+    const [number, message] = [countAt(choice, 'index'), objectAt(firstSet(choice.message, choice.delta))];
+    for (const part of [choice.text, ...listed(message.content), message.refusal]) {
+      summary.addText(at(part, 'text') ?? part, number);
+    }
+    for (const call of [...listed(message.tool_calls), ...listed(message.function_call)]) {
+      const called = objectAt(firstSet(at(call, 'function'), at(call, 'custom'), call));
+      const [position, given] = [`${number} ${countAt(call, 'index')}`, firstSet(called.arguments, called.input)];
+      summary.addCall(position, textAt(called, 'name'), given, 'delta' in choice ? textAt(call, 'id') : '');
+      summary.addArguments(position, given);
+    }
+  }
+}
+
+function readResponses(summary: Summary, event: Json): void {
+  const [kind, position] = [textAt(event, 'type'), countAt(event, 'output_index')];
+  const output = firstSet(objectsAt(event, 'output'), objectsAt(event, 'response', 'output'));
+  if (output) {
+    summary.clear(); // the last event of a stream repeats everything
+    addBlocks(summary, output);
+  } else if (kind === 'response.output_item.added') {
+    addBlocks(summary, event.item, position);
+  } else if (kind === 'response.output_text.delta' || kind === 'response.refusal.delta') {
+    summary.addText(event.delta);
+  } else if (/_(arguments|input)\.delta$/.test(kind)) {
+    summary.addArguments(position, event.delta);
+  }
+}
+
+function readMessages(summary: Summary, event: Json): void {
+  const position = countAt(event, 'index');
+  addBlocks(summary, firstSet(event.content, event.content_block), position);
+  summary.addText(at(event, 'delta', 'text'));
+  summary.addArguments(position, at(event, 'delta', 'partial_json'));
+}
+
+function readGemini(summary: Summary, event: Json): void {
+  for (const candidate of objectsAt(event, 'candidates')) {
+    for (const part of objectsAt(candidate, 'content', 'parts')) {
+      if (!part.thought) summary.addText(part.text, countAt(candidate, 'index'));
+      summary.addCall(0, textAt(part, 'functionCall', 'name'), at(part, 'functionCall', 'args'));
+    }
+  }
+}
+
+function readInteractions(summary: Summary, event: Json): void {
+  const [position, delta] = [countAt(event, 'index'), objectAt(event, 'delta')];
+  addBlocks(summary, firstSet(event.steps, event.outputs, event.step), position);
+  if (delta.type === 'text') summary.addText(delta.text);
+  summary.addArguments(position, delta.arguments);
+}
+
+function readConverse(summary: Summary, event: Json): void {
+  const position = countAt(event, 'contentBlockIndex');
+  for (const block of [...objectsAt(event, 'output', 'message', 'content'), objectAt(event, 'start')]) {
+    summary.addText(block.text);
+    summary.addCall(position, textAt(block, 'toolUse', 'name'), at(block, 'toolUse', 'input'));
+  }
+  summary.addText(at(event, 'delta', 'text'));
+  summary.addArguments(position, at(event, 'delta', 'toolUse', 'input'));
+}
+
+function readEmbeddings(summary: Summary, event: Json): void {
+  const count = sum(['data', 'embedding', 'embeddings', 'predictions'].map((name) => listed(event[name]).length));
+  if (count > 0) summary.addText(count === 1 ? '1 embedding' : `${count} embeddings`);
+}
+
+const READERS: Record<Api, (summary: Summary, event: Json) => void> = {
+  chat: readChat,
+  responses: readResponses,
+  embeddings: readEmbeddings,
+  messages: readMessages,
+  gemini: readGemini,
+  gemini_embeddings: readEmbeddings,
+  interactions: readInteractions,
+  converse: readConverse,
+};

@@ -1,0 +1,61 @@
+"""What a response says, with the values that the TypeScript SDK is tested with."""
+
+import json
+
+import pytest
+
+from runstate.llm.formats import FORMATS
+from runstate.llm.formats.summaries import Summary
+from runstate.llm.readers import reader_for
+from tests.sdk.llm.test_conversations import encoded_events, with_one_value_replaced
+from tests.sdk.support.fixtures import cases
+
+SUMMARIES = cases("content", "summaries")
+
+
+def summarize(api, *events):
+    summary = Summary(api)
+    for event in events:
+        summary.add(event)
+    return summary.stored()
+
+
+@pytest.mark.parametrize("case", SUMMARIES, ids=lambda case: case["name"])
+def test_a_response_shows_its_text_and_tool_calls(case):
+    is_whole, summary = "json" in case, Summary(case["api"])
+    content_type, chunks = (
+        ("application/json", [json.dumps(case["json"]).encode()]) if is_whole else encoded_events(case)
+    )
+    reader = reader_for(case["api"], content_type, streams=not is_whole, hide_usage=False)
+    reader.on_event = summary.add
+    for chunk in [*chunks, b"]" * ("array" in case)]:
+        reader.feed(chunk)
+    reader.finish()
+    assert summary.stored() == case["summary"]
+
+
+def test_every_format_has_a_case_with_and_without_streaming():
+    assert {case["api"] for case in SUMMARIES if "json" in case} == set(FORMATS)
+    assert {case["api"] for case in SUMMARIES if "json" not in case} == {api for api in FORMATS if "embed" not in api}
+
+
+@pytest.mark.parametrize("odd", [None, True, 7, "text", [], [None, [1]], {}, {"type": {}, "index": []}], ids=repr)
+def test_a_value_of_the_wrong_type_still_gives_a_summary(odd):
+    for case in SUMMARIES:
+        for events in with_one_value_replaced(case.get("sse") or case.get("array") or [case.get("json")], odd):
+            given = [event for event in events if isinstance(event, dict)] if isinstance(events, list) else []
+            stored = summarize(case["api"], *given) or {"text": "", "calls": []}
+            assert all(
+                isinstance(text, str) for call in [{"": stored["text"]}, *stored["calls"]] for text in call.values()
+            )
+
+
+def test_a_long_reply_is_shortened_and_says_so():
+    text, call = {"type": "text", "text": "😀" * 4_000}, {"type": "tool_use", "name": "save", "input": "x" * 2_000}
+    assert "shortened" not in summarize("messages", {"content": [text, *[call] * 32]})
+    for content, expected in (
+        ([text, text], {"text": f"{text['text']}…", "calls": []}),
+        ([call | {"input": "x" * 2_001}], {"text": "", "calls": [{"name": "save", "arguments": f"{call['input']}…"}]}),
+        ([call] * 33, {"text": "", "calls": [{"name": "save", "arguments": call["input"]}] * 32}),
+    ):
+        assert summarize("messages", {"content": content}) == expected | {"shortened": True}
