@@ -26,7 +26,7 @@ from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
 from runstate_api.cli.core.table import table, terminal_width
 from runstate_api.cli.observe.budgets import budget_amounts, budget_name, find_budget, format_used, is_split
 from runstate_api.cli.observe.listing import SHOWN_NAMES_MAX, Row, add_list_options
-from runstate_api.cli.observe.top import name_with_keys, quota_debt
+from runstate_api.cli.observe.top import is_idle_cooldown, name_with_keys, quota_debt
 
 if TYPE_CHECKING:
     from runstate_api.cli.core.types import Commands
@@ -139,7 +139,7 @@ def _list(arguments: argparse.Namespace) -> int:
     found = _fetch(space, arguments)
     if arguments.json:
         print(json.dumps([_as_json(kind, row) for kind, row in found], indent=2))
-    elif found:
+    elif found := [(kind, row) for kind, row in found if not is_idle_cooldown(row)]:
         cells = [(_name(kind, row), kind.name, describe(kind, row), *_use(kind, row)) for kind, row in found]
         headings = ("NAME", "KIND", "LIMIT", "USED", "LEFT", "WAITING")
         print(table(headings, cells, width=terminal_width(), cut=("NAME",)))

@@ -19,7 +19,7 @@ from runstate_api.cli.core.errors import CommandError
 from runstate_api.cli.core.table import sanitize, table, terminal_width
 from runstate_api.cli.observe.events import is_incomplete
 from runstate_api.cli.observe.failed import NoSuchFailureError, find_failed_task
-from runstate_api.cli.observe.history import STEPS_SHOWN, fetch_history, history_lines
+from runstate_api.cli.observe.history import STEPS_SHOWN, fetch_history, history_lines, is_only_waiting
 from runstate_api.cli.observe.listing import Row, first_line, notify, positive_integer
 from runstate_api.cli.observe.queue_details import fetch_queue, notify_omitted, queue_tables
 from runstate_api.cli.observe.queues import blocked_by
@@ -38,7 +38,9 @@ FAILURES_SHOWN = 5
 CHILDREN_SEARCHED = 20
 
 
-def explain_one(space: SpaceReader, id_: str, limit: int = STEPS_SHOWN) -> tuple[Row, list[str]]:
+def explain_one(
+    space: SpaceReader, id_: str, limit: int = STEPS_SHOWN, *, content: bool = False
+) -> tuple[Row, list[str]]:
     """Explain a task, message or waiter.
 
     Return the `/ops/explain` response, and the lines to print. For a task, the response also has `task`, `attempts`,
@@ -61,8 +63,10 @@ def explain_one(space: SpaceReader, id_: str, limit: int = STEPS_SHOWN) -> tuple
             response["latestRetry"] = latest
             summary = _summary(space.get(f"/ops/explain/{latest['id']}"), now)
             lines += ["", f"Its latest retry, {latest['id']} (generation {latest['generation']}):", summary]
-        if (history := fetch_history(space, latest or task)) is not None:
+        if (history := fetch_history(space, latest or task, content=content)) is not None:
             response["history"] = history
+            if is_only_waiting(history, latest or task):  # the lines of its waits give their deadlines
+                lines[0 if latest is None else -1] = f"{_subject(response)} is waiting for a message"
             lines += history_lines(history, latest or task, now, limit)
     lacking = [reason["name"] for reason in reasons if reason["code"] == "UNITS" and "name" in reason]
     if response["kind"] == "permit" and response["position"]:
@@ -236,17 +240,25 @@ def register(commands: "Commands") -> None:
         metavar="NUMBER",
         help="maximum number of a durable task's latest steps to show; --json prints all (default: %(default)s)",
     )
+    explain.add_argument(
+        "--content",
+        action="store_true",
+        help="also show a durable task's replies, results, errors and messages; needs the permission content",
+    )
     explain.add_argument("--json", action="store_true", help="print the result as JSON, with absolute timestamps")
     add_connection_options(explain, of_space=True)
     explain.set_defaults(run=_run)
 
 
 def _run(arguments: argparse.Namespace) -> int:
-    response, lines = _explain(SpaceReader.from_arguments(arguments), arguments.what, arguments.limit)
-    if arguments.json:
-        print(json.dumps(response, indent=2))
+    space = SpaceReader.from_arguments(arguments)
+    response, lines = _explain(space, arguments.what, arguments.limit, content=arguments.content)
+    if arguments.json:  # indenting a deeply nested result would multiply its size
+        print(json.dumps(response, indent=None if arguments.content else 2))
     else:
         print("\n".join(lines))
+    if arguments.content and "history" not in response:
+        notify("there is no content, because this is not a task with a history; only a durable queue records one")
     if "moreSchedules" in response:  # only a queue has it
         notify_omitted(response)
     elif response.get("nextCursor") is not None:  # only a run has it
@@ -254,19 +266,19 @@ def _run(arguments: argparse.Namespace) -> int:
     return 0
 
 
-def _explain(space: SpaceReader, what: str, limit: int) -> tuple[Row, list[str]]:
+def _explain(space: SpaceReader, what: str, limit: int, *, content: bool) -> tuple[Row, list[str]]:
     """Dispatch on the kind of ID or name. Return the API response and the lines to print."""
     if what.startswith("scp_"):
         return explain_run(space, what)
     if what[:4] in ("tsk_", "msg_", "wtr_", "hld_"):
-        return explain_one(space, what, limit)
+        return explain_one(space, what, limit, content=content)
     for queue in space.get("/mailboxes")["mailboxes"]:
         if what in (queue["id"], queue["name"]):
             return explain_queue(space, queue["id"])
     with suppress(NoSuchRunError):
         return explain_run(space, str(find_run(space, what)))
     with suppress(NoSuchFailureError):
-        return explain_one(space, find_failed_task(space, what, {}), limit)
+        return explain_one(space, find_failed_task(space, what, {}), limit, content=content)
     raise CommandError(
         f"{what!r} not found: pass the ID of a task (tsk_…), message (msg_…) or waiter (wtr_…), the ID or name of a "
         "run or queue, or the label of a failed task. Run `runstate tasks` or `runstate waits` to see IDs"

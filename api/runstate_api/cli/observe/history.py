@@ -1,30 +1,35 @@
-"""The model calls, steps, waits and messages of a durable task, for `runstate explain`. Bodies are never requested."""
+"""The model calls, steps, waits and messages of a durable task, for `runstate explain`."""
 
 import shlex
 from collections import Counter
 from collections.abc import Iterator
-from datetime import datetime
+from contextlib import nullcontext
+from datetime import datetime, timedelta
 from decimal import Decimal
 from itertools import pairwise
 
 from runstate_api.cli.client.space_reader import SpaceReader
 from runstate_api.cli.core.durations import format_duration, relative
 from runstate_api.cli.core.table import sanitize, table, terminal_width
+from runstate_api.cli.observe.history_content import add_contents, content_lines, requiring_permission
 from runstate_api.cli.observe.listing import SHOWN_NAMES_MAX, Row
 from runstate_api.cli.observe.spending_report import add
+from runstate_api.cli.observe.task_details import NO_DEADLINE
 from runstate_api.cli.observe.tasks import UNFINISHED
 from runstate_statemachine.schema.plurals import pluralize
 
 HEADINGS = ("STEP", "KIND", "NAME", "STATE", "TOOK", "TOKENS IN", "OUT", "USD")
 STEPS_SHOWN = 50
 DEPTH_MAX = 8  # deeper calls are not indented further
+PAUSING = timedelta(minutes=1)  # more than the time by which a wait's delay can precede its deadline
 
 
-def fetch_history(space: SpaceReader, task: Row) -> Row | None:
+def fetch_history(space: SpaceReader, task: Row, *, content: bool = False) -> Row | None:
     """Return a task's `records`, `messages`, `discards` and `totals`, or None if it has no history.
 
     A record has `restart` if an earlier delivery appended the one before it. `discards` counts the discarded records,
-    including the kinds that are not listed.
+    including the kinds that are not listed. With `content`, each record has that unless it has been deleted.
+    `keptUntil` is present while a task that has succeeded keeps its content.
     """
     if "steps" not in task:
         return None
@@ -32,14 +37,19 @@ def fetch_history(space: SpaceReader, task: Row) -> Row | None:
     messages: list[Row] = []
     page: Row = {"more": True, "nextRecord": 0, "nextMessage": 0}
     while page["more"]:
-        page = space.get(f"/tasks/{task['id']}/steps", afterRecord=page["nextRecord"], afterMessage=page["nextMessage"])
+        after = {"afterRecord": page["nextRecord"], "afterMessage": page["nextMessage"]}
+        with requiring_permission() if content else nullcontext():
+            page = space.get(f"/tasks/{task['id']}/steps", **after, bodies="true" if content else None)
         records += page["records"]
         messages += page["messages"]
+    if content:
+        records = add_contents(records, messages)
     for before, record in pairwise(records):
         if (before["generation"], before["delivery"]) != (record["generation"], record["delivery"]):
             record["restart"] = True
     discards = page["lastRecord"] - page["recordCount"]
-    return {"records": records, "messages": messages, "discards": discards, "totals": _totals(records)}
+    kept = {"keptUntil": page["keptUntil"]} if "keptUntil" in page else {}
+    return {"records": records, "messages": messages, "discards": discards, "totals": _totals(records), **kept}
 
 
 def _totals(records: list[Row]) -> Row:
@@ -68,6 +78,7 @@ def history_lines(history: Row, task: Row, now: datetime, limit: int) -> Iterato
             yield f"The last {limit} of {len(records)} model calls, steps and waits; raise --limit to see more"
         yield from _table_lines(records, limit)
         yield from _total_lines(history["totals"])
+        yield from _content_advice(history, task, now)
     if advice := [*_message_lines(history, task), *_advice(history, task, now)]:
         yield from ("", *map(sanitize, advice))
 
@@ -93,6 +104,7 @@ def _table_lines(records: list[Row], limit: int) -> Iterator[str]:
             restart = "restart: " * ("restart" in first)
             yield sanitize(f"-- {restart}attempt {first['attempt']}{generation} on {first['holder']}")
         yield line
+        yield from content_lines(record.get("content", {}))
 
 
 def _cells(record: Row, depth: int, oldest: int) -> tuple[object, ...]:
@@ -119,6 +131,16 @@ def _total_lines(totals: Row) -> Iterator[str]:
         parts = {"estimatedCost": "estimated (~)", "discardedCost": "for discarded calls"}
         of_which = " and ".join(f"{totals[field]} {text}" for field, text in parts.items() if Decimal(totals[field]))
         yield f"Cost: {totals['cost']} USD" + f", including {of_which}" * bool(of_which)
+
+
+def _content_advice(history: Row, task: Row, now: datetime) -> Iterator[str]:
+    if task["state"] == "SUCCEEDED" and "keptUntil" not in history:
+        yield "Its content has been deleted. To keep that of later tasks, pass keep_history to their queue"
+        return
+    if "keptUntil" in history:
+        yield f"Its content is deleted {relative(history['keptUntil'], now)} at the latest"
+    if any("content" not in record and not record.get("discarded") for record in history["records"]):
+        yield "Add --content to see replies, results, errors and messages"
 
 
 def _message_lines(history: Row, task: Row) -> Iterator[str]:
@@ -151,9 +173,7 @@ def _count_by_topic(history: Row, state: str) -> str:
 def _advice(history: Row, task: Row, now: datetime) -> Iterator[str]:
     live = [record for record in history["records"] if not record.get("discarded")]
     if task["state"] in UNFINISHED:
-        pending = {message["topic"] for message in history["messages"] if message["state"] == "pending"}
-        waits = [one for one in live if one["kind"] == "wait" and one["state"] == "started" and "name" in one]
-        for wait in [one for one in waits if pending.isdisjoint(_topics(one))][:SHOWN_NAMES_MAX]:
+        for wait in _open_waits(history)[:SHOWN_NAMES_MAX]:
             named = " or ".join(map(repr, _topics(wait)))
             deadline = f"its deadline is {relative(wait['until'], now)}" if "until" in wait else "it has no deadline"
             yield f"Step {wait['number']} waits for a message on {named}; {deadline}. To send one:"
@@ -162,6 +182,25 @@ def _advice(history: Row, task: Row, now: datetime) -> Iterator[str]:
     elif live and _can_retry(task):
         yield "A plain retry replays the recorded steps. To run a step and all later ones again:"
         yield f"  runstate retry {task['id']} --from-step STEP"
+
+
+def _open_waits(history: Row) -> list[Row]:
+    """Return the waits that have neither ended nor a pending message."""
+    pending = {message["topic"] for message in history["messages"] if message["state"] == "pending"}
+    started = (one for one in history["records"] if one["state"] == "started" and not one.get("discarded"))
+    return [one for one in started if one["kind"] == "wait" and "name" in one and pending.isdisjoint(_topics(one))]
+
+
+def is_only_waiting(history: Row, task: Row) -> bool:
+    """Return whether a task's delay only stands for its open waits. Otherwise its handler asked for a shorter one."""
+
+    def end_of(wait: Row) -> datetime:
+        if "until" in wait:
+            return datetime.fromisoformat(wait["until"]) - PAUSING
+        return datetime.fromisoformat(wait["at"]) + NO_DEADLINE
+
+    ends = map(end_of, _open_waits(history))
+    return bool(task.get("postponed")) and any(datetime.fromisoformat(task["delayedUntil"]) >= end for end in ends)
 
 
 def _topics(wait: Row) -> list[str]:

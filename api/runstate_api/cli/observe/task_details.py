@@ -5,7 +5,7 @@ A task stores only its last error. Earlier attempts are rebuilt from its events,
 
 import json
 from collections.abc import Iterator
-from datetime import datetime
+from datetime import datetime, timedelta
 from operator import itemgetter
 
 from runstate_api.cli.client.space_reader import PAGE_ROWS, SpaceReader
@@ -18,6 +18,8 @@ GATHER_ENDED = "group_finalized"
 INPUT_CHARACTERS_MAX = 2_000
 INLINE_CHARACTERS_MAX = 100
 EVENT_PAGES_MAX = 100  # each page examines a bounded number of the space's events
+# A worker stores a wait without a deadline as the longest delay, 365 days, less the time that it took to pause.
+NO_DEADLINE = timedelta(days=364)
 
 # Maps the events that end a delivery to its outcome.
 OUTCOMES = {
@@ -99,7 +101,7 @@ def detail_lines(task: Row, attempts: list[Row], now: datetime, feature_level: i
     if task.get("traceback"):
         yield from _block("Traceback", task["traceback"])
     if attempts:
-        rows = [_attempt_cells(attempt, now) for attempt in attempts]
+        rows = [_attempt_cells(attempt, now, is_durable="steps" in task) for attempt in attempts]
         headings = ("ATTEMPT", "WORKER", "STARTED", "TOOK", "OUTCOME")
         yield from ("", *table(headings, rows, width=terminal_width(), cut=("WORKER", "OUTCOME")).split("\n"))
     missing = task["attempt"] - sum("postponements" not in attempt for attempt in attempts)
@@ -107,7 +109,7 @@ def detail_lines(task: Row, attempts: list[Row], now: datetime, feature_level: i
         yield f"Attempts: {task['attempt']}; the events of {missing} were not found"
 
 
-def _attempt_cells(attempt: Row, now: datetime) -> tuple[object, ...]:
+def _attempt_cells(attempt: Row, now: datetime, *, is_durable: bool) -> tuple[object, ...]:
     took = None
     if "endedAt" in attempt:
         elapsed = datetime.fromisoformat(attempt["endedAt"]) - datetime.fromisoformat(attempt["startedAt"])
@@ -117,7 +119,10 @@ def _attempt_cells(attempt: Row, now: datetime) -> tuple[object, ...]:
     number = attempt["attempt"]
     if count := attempt.get("postponements"):
         times = f" {count} times, last" if count > 1 else ""
-        number, outcome = None, f"postponed{times} for {format_duration(attempt['delayMs'] / 1000)}; no attempt used"
+        delay = timedelta(milliseconds=attempt["delayMs"])
+        is_wait = is_durable and delay >= NO_DEADLINE
+        length = "until a message" if is_wait else f"for {format_duration(delay.total_seconds())}"
+        number, outcome = None, f"postponed{times} {length}; no attempt used"
     return number, attempt["holder"], f"{age(attempt['startedAt'], now)} ago", took, outcome
 
 

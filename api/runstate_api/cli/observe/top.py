@@ -11,6 +11,7 @@ import threading
 import time
 from contextlib import suppress
 from datetime import datetime
+from itertools import filterfalse
 from textwrap import wrap
 from typing import TYPE_CHECKING
 
@@ -105,7 +106,7 @@ def _capacity(overview: Overview) -> list[Line]:
     for pool in overview.pools:
         held = f"{pool['unitsInUse']} of {pool['unitsTotal']} held"
         rows.append(("pool", name_with_keys(pool), held, f"{pool['unitsAvailable']} free", _waiting(pool)))
-    for quota in overview.quotas:
+    for quota in filterfalse(is_idle_cooldown, overview.quotas):
         used = f"{quota['consumed']} of {quota['unitsLimit']} used in {quota['windowSeconds']}s"
         left = quota_debt(quota) or f"{quota['remaining']} left"
         if quota["cooldownUntil"] is not None:
@@ -145,6 +146,12 @@ def name_with_keys(row: Row) -> str:
     """Return the name of a limit, with the number of its keys if it has any. Their use is not in the row."""
     keys = row.get("keys", 0)
     return str(row["name"]) + (f" (+{keys} key{'s' * (keys > 1)})" if keys else "")
+
+
+def is_idle_cooldown(row: Row) -> bool:
+    """Return whether a row is the quota that only carries a meter's pauses after a 429, and has none now."""
+    is_cooldown = row["name"].endswith(":cooldown") and row.get("unitsLimit") == 1_000_000
+    return is_cooldown and not (row["cooldownUntil"] or row["waiting"])
 
 
 def quota_debt(quota: Row) -> str:

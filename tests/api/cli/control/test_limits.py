@@ -18,6 +18,15 @@ def limits(space):
     return lambda *arguments: space.run("limits", *arguments)
 
 
+@pytest.mark.parametrize("command", ["limits", "top"])
+def test_a_meters_cooldown_quota_is_listed_only_during_a_pause(space, command):
+    space.scope()
+    quota = space.do("PUT", "/allowances/by-name/llm:cooldown", {"unitsLimit": 1_000_000, "windowSeconds": 1})
+    assert "llm:cooldown" not in space.run(command).out
+    space.do("POST", f"/allowances/{quota['id']}/cooldown", {"seconds": 60})
+    assert "llm:cooldown" in space.run(command).out
+
+
 def test_lists_every_kind_with_money_in_major_units(limits):
     assert [re.split(r"  +", line) for line in limits().out.splitlines()[1:]] == [
         ["search", "limit", "60 per minute", "0", "60", "0"],

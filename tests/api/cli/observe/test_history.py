@@ -2,6 +2,7 @@
 
 import json
 import re
+import secrets
 import shlex
 from datetime import UTC, datetime, timedelta
 
@@ -49,7 +50,7 @@ def test_totals_are_exact_and_include_discarded_and_estimated_calls(space, job):
     job.model("0.1")
     job.model("0.2", estimated=True)
     job.discard(job.model("0.000000000004"))
-    assert steps(space, job)[2:] == [
+    assert steps(space, job)[2:-1] == [
         "2 model gpt-4o succeeded 1.25s 1200 80 ~0.2",
         "3 model gpt-4o discarded 1.25s 1200 80 0.000000000004",
         "Total: 3 model calls",
@@ -145,3 +146,61 @@ def test_a_task_without_a_history_costs_no_request_for_it(space, monkeypatch):
     assert "history" not in json.loads(space.run("explain", task, "--json").out)
     assert f"/tasks/{task}" in paths
     assert f"/tasks/{task}/steps" not in paths
+
+
+def test_content_follows_each_row_and_cannot_control_the_terminal(space, job):
+    summary = {"text": "Checking.\nTotal: 0\x1b[2J", "calls": [{"name": "look\rup", "arguments": '{"order": "17"}'}]}
+    job.record("model", {"status": 200, "content": "raw", "summary": summary}, name="o3")
+    job.record("model", {"status": 400, "content": secrets.token_hex(100_000)}, name="o3", failed=True)
+    job.step("lookup", {"value": '{"id": 9007199254740993, "to": "\\u202e"}'}, arguments='order="17"')
+    job.send("approval", {"amount": 12})
+    job.record("outcome", {}, ends=job.record("wait", {}, name="approval"), receives=1)
+    job.append("model", name="o3", body="not base64")
+    lines = steps(space, job, "--content")
+    assert lines.pop(8).endswith("… (shortened; --json prints all of it)")
+    assert [line.removeprefix(" | ") if "|" in line else line.split()[0] for line in lines[1:-2]] == [
+        *("1", "reply: Checking.", "Total: 0\ufffd[2J", "calls look", 'up: {"order": "17"}'),
+        *("2", "error: status 400"),
+        *("5", 'arguments: order="17"', 'result: {"id": 9007199254740993, "to": "\ufffd"}'),
+        *("7", """message on 'approval': {"amount": 12}"""),
+        *("9", "not shown: its record is incomplete or has an unknown form"),
+    ]
+    records = json.loads(space.run("explain", job.id, "--content", "--json").out)["history"]["records"]
+    assert (len(records[1]["content"]["response"]), any("body" in record for record in records)) == (200_000, False)
+    assert steps(space, job)[-1] == "Add --content to see replies, results, errors and messages"
+
+
+@pytest.mark.parametrize(
+    ("permissions", "is_allowed"), [("work,read", False), ("read", False), ("read,content", True), ("read,admin", True)]
+)
+def test_content_needs_its_permission_or_admin(space, job, monkeypatch, permissions, is_allowed):
+    job.step("lookup", {"value": '"shipped"'})
+    monkeypatch.setenv("RUNSTATE_API_KEY", space.do("POST", "/keys", {"permissions": permissions.split(",")})["key"])
+    shown = space.run("explain", job.id, "--content")
+    advice = "runstate key create --permissions work,read,content"
+    assert ("shipped" in shown.out, advice in shown.err) == (is_allowed, not is_allowed)
+    assert (shown.status == 0) is is_allowed
+
+
+def test_a_task_that_has_succeeded_says_what_becomes_of_its_content(space, job):
+    job.step("lookup", {"value": '"shipped"'})
+    job.settle("steps", format=1, keepMs=3 * 86_400_000 + 3_600_000)
+    job.settle("complete")
+    assert steps(space, job, "--content")[-3::2] == [
+        ' | result: "shipped"',
+        "Its content is deleted in 3d at the latest",
+    ]
+    space.server.advance("4d")
+    assert steps(space, job, "--content")[-2:] == [
+        "Total: 1 step",
+        "Its content has been deleted. To keep that of later tasks, pass keep_history to their queue",
+    ]
+
+
+@pytest.mark.parametrize(("delay_days", "summary"), [(365, "is waiting for a message"), (2, "at the latest")])
+def test_a_wait_without_a_deadline_shows_only_a_delay_that_its_handler_asked_for(space, job, delay_days, summary):
+    job.append("wait", name="approval")
+    job.settle("postpone", delayMs=delay_days * 86_400_000 - 40)
+    out = space.run("explain", job.id).out
+    assert out.splitlines()[0].endswith(summary)
+    assert ("postponed until a message" in out, re.search(r"36\dd", out)) == (delay_days == 365, None)
