@@ -1,12 +1,18 @@
 """The steps of a durable job. This uses the in-memory server."""
 
+import json
+import re
+import secrets
+
 import pytest
 from playwright.sync_api import expect
 
 import runstate.testing
+from runstate_api import cli
 from tests.api.support.durable_job import DurableJob
 from tests.console.screen import PHONE, screen
 from tests.console.swarm import HOSTILE, empty_swarm
+from tests.sdk.support.fixtures import cases
 
 
 @pytest.fixture
@@ -149,16 +155,21 @@ def test_success_turns_pending_messages_into_unread_ones(console, job):
 
 
 def test_retries_from_a_step_after_confirmation(console, job):
-    job.model(count=3)
+    job.model()
+    job.record("model", {"status": 200, "summary": {"text": HOSTILE, "calls": []}}, name="o3")
+    job.step("refund", {"value": "400"}, arguments='order="17"')
     job.send("approval")
     job.fail()
     console.open("tasks", job.id)
     console.button("Retry from here…").nth(1).click()
     expect(console.dialog).to_contain_text("This discards 2 steps, from step 2 on, and 1 pending message.")
+    expect(console.dialog.locator("ul ul li")).to_contain_text(
+        [f"2: model o3 Reply: {HOSTILE[:100]}", '3: step refund order="17" → Result: 400']
+    )
     console.dialog_button("Discard and retry").click()
     console.expect_toast("Retrying ticket-17 from step 2 as generation 2.")
     expect(rows(console).locator(".st")).to_have_text(["succeeded", "discarded", "discarded"])
-    expect(console.main.locator(".calls button")).to_have_count(0)
+    expect(console.main.locator(".calls .btn")).to_have_count(0)
 
 
 def test_a_read_only_key_sees_the_steps_but_cannot_act(browser, cluster):
@@ -172,3 +183,131 @@ def test_a_read_only_key_sees_the_steps_but_cannot_act(browser, cluster):
         console.open("tasks", job.id)
         expect(console.button("Send message…")).to_be_disabled()
         expect(console.button("Retry from here…")).to_be_disabled()
+
+
+def open_row(console, number):
+    """Open a record's row, and return its content."""
+    console.main.locator(f'tr[data-key="{number}"] .opens').click()
+    return console.main.locator(f'tr[data-key="{number}"] + tr .content')
+
+
+def test_a_row_opens_to_its_content_and_loads_only_that(console, job):
+    job.model(count=2_000)
+    summary = {"text": HOSTILE, "calls": [{"name": HOSTILE, "arguments": '{"order": 9007199254740993}'}]}
+    reply = job.record("model", {"status": 200, "content": secrets.token_hex(1 << 20), "summary": summary})
+    lookup, wait = job.record("step", {"arguments": 'order="17"'}, name="lookup"), job.append("wait", name="approval")
+    job.send("approval", {"id": 2**63 + 1})
+    job.append("outcome", ends=wait, receives=1)
+    console.open("tasks", job.id)
+    read = []
+    console.page.on(
+        "request", lambda sent: "bodies" in sent.url and read.append(re.search(r"number=(\d+)", sent.url)[1])
+    )
+    expect(open_row(console, reply).locator("dt, dd")).to_have_text(
+        ["Reply", HOSTILE, f"Calls {HOSTILE}", '{"order": 9007199254740993}']
+    )
+    expect(open_row(console, wait)).to_have_text(f'Message on approval{{"id":{2**63 + 1}}}')
+    content = open_row(console, lookup)
+    expect(content).to_have_text('Argumentsorder="17"')
+    job.record("outcome", {"value": '"shipped\\non Tuesday"'}, ends=lookup)
+    refresh(console)
+    expect(content.locator("pre").last).to_have_text("shipped\non Tuesday")
+    assert read == [str(number) for number in (reply, reply, wait, lookup, lookup)]  # the reply has two pages
+    console.page.set_viewport_size(PHONE)
+    assert console.overflow() <= 0
+    expect(open_row(console, lookup)).to_have_count(0)
+
+
+def test_reads_the_records_of_both_sdks_as_they_do(console, job):
+    records = cases("content", "records")
+    records.append(
+        {"kind": "model", "body": {"content": "x" * (16 << 20)}, "content": {"omitted": "it is larger than 16 MiB"}}
+    )
+    for case in records:
+        number = job.record(case["kind"], case["body"], failed=case.get("failed", False))
+        if case.get("outcome"):
+            job.record("outcome", case["outcome"], ends=number)
+        script = "async (args) => JSON.stringify(await (await import('./console/lib/content.js')).loadContent(...args))"
+        found = json.loads(console.page.evaluate(script, [job.id, number]))
+        assert found | {name: json.loads(found[name]) for name in found.keys() & {"result"}} == case["content"]
+
+
+def test_kept_content_is_shown_until_its_deadline(console, server, job):
+    job.step("lookup", {"value": '"shipped"'})
+    job.settle("steps", format=1, keepMs=86_400_000)
+    job.settle("complete")
+    console.open("tasks", job.id)
+    expect(content := open_row(console, 1)).to_have_text("Resultshipped")
+    expect(console.main).to_contain_text("Its content is deleted by")
+    server.advance("2d")
+    refresh(console)
+    expect(content).to_contain_text("its content has been deleted")
+
+
+def test_content_needs_its_permission_or_admin(browser, server, job):
+    job.step("lookup", {"value": '"shipped"'})
+    job.fail()
+    with screen(browser, server.url) as console:
+        for permissions in (["admin"], ["resource_config"], ["content"]):
+            console.sign_in(job.do("POST", "/keys", {"permissions": ["read", "work", *permissions]})["key"])
+            console.open("tasks", job.id, query="open=1")
+            expected = "runstate key create --permissions" if "resource_config" in permissions else "shipped"
+            expect(console.main.locator(".content")).to_contain_text(expected)
+            console.button("Retry from here…").click()
+            expect(console.dialog).to_contain_text(expected)
+            console.dialog_button("Cancel").click()
+            console.page.locator("[data-act=signOut]").first.click()
+
+
+@pytest.mark.parametrize("delay_days", [365, 2])
+def test_a_wait_without_a_deadline_shows_only_a_delay_that_its_handler_asked_for(console, job, delay_days):
+    job.append("wait", name="approval")
+    job.settle("postpone", delayMs=delay_days * 86_400_000 - 40)
+    console.open("tasks", job.id)
+    expect(console.main.locator(".banner").last).to_contain_text("without a deadline")
+    found = re.findall("postponed it until|Wakes|Postponed for|until a message", console.main.inner_text())
+    assert found == (["until a message"] if delay_days == 365 else ["postponed it until", "Postponed for", "Wakes"])
+
+
+def test_a_date_in_another_year_has_its_year(console):
+    script = "async () => (await import('./console/lib/clock.js')).clock(new Date(2099, 11, 30, 8, 11, 1))"
+    assert console.page.evaluate(script) == "12/30/2099 08:11:01"
+
+
+def test_attempts_and_totals_are_those_of_the_cli(console, job, capsys):
+    job.model("0.1", estimated=True)
+    job.settle("nack", retry=True, error="TimeoutError: no answer")
+    job.start("worker-2").settle("take-back")
+    for _ in range(2):
+        job.start("worker-3").discard(job.model("0.2"))
+        job.settle("postpone", delayMs=0)
+    job.start("worker-4").step("refund", {"value": "1"})
+    job.settle("take-back")
+    job.start("worker-5").settle("complete")
+    assert cli.main(["explain", job.id, "--json"]) == 0
+    explained = json.loads(capsys.readouterr().out)
+    attempts = [(one["holder"], one["outcome"]) for one in explained["attempts"]]
+    assert attempts == [("worker-1", "failed"), ("worker-3", "postponed"), ("worker-5", "succeeded")]
+    totals = explained["history"]["totals"]
+    assert [totals[name] for name in ("modelCalls", "steps", "restarts", "cost")] == [3, 1, 3, "0.5"]
+
+    console.open("tasks", job.id)
+    entries = console.main.locator(".history .entry")
+    expect(entries.locator("b.id")).to_have_text([holder for holder, _ in reversed(attempts)])
+    expect(entries).to_contain_text(["succeeded", "Postponed 2 times", "TimeoutError: no answer"])
+    note = (
+        "{modelCalls} model calls, {steps} step and {restarts} restarts. 3 600 input and {outputTokens} output tokens. "
+        "Cost: {cost} USD, including {estimatedCost} estimated (~) and {discardedCost} for discarded calls."
+    )
+    expect(console.main.locator(".calls .note")).to_have_text(note.format(**totals))
+
+
+@pytest.mark.parametrize("view", ["", "capacity"])
+def test_a_meters_cooldown_quota_is_listed_only_during_a_pause(console, job, view):
+    job.do("PUT", "/allowances/by-name/search", {"unitsLimit": 60, "windowSeconds": 1})
+    quota = job.do("PUT", "/allowances/by-name/llm:cooldown", {"unitsLimit": 1_000_000, "windowSeconds": 1})
+    console.open(view)
+    expect(console.main).to_contain_text("search")
+    expect(console.main).not_to_contain_text("llm:cooldown")
+    job.do("POST", f"/allowances/{quota['id']}/cooldown", {"seconds": 600})
+    expect(console.main.locator(".mini, .cap").filter(has_text="llm:cooldown")).to_have_count(1)

@@ -8,6 +8,9 @@ import { bar, emptyState, link, mut, slots, to } from './widgets.js';
 const windows = { 1: 'second', 60: 'minute', 3600: 'hour', 86400: 'day' };
 export const perWindow = (quota) => windows[quota.windowSeconds] ?? `${quota.windowSeconds} s`;
 export const inCooldown = (quota) => Boolean(quota.cooldownUntil);
+/** A meter without a rate limit has a quota that only carries its pauses after a 429. It matters only during one. */
+export const isIdleCooldown = (quota) =>
+  quota.name.endsWith(':cooldown') && quota.unitsLimit === 1e6 && !inCooldown(quota) && !quota.waiting;
 export const debtOf = (quota) => Math.max(0, quota.consumed - quota.unitsLimit);
 /** The number of keys of a pool or quota, as a clause. Their usage is not in its other fields. */
 export const keyCount = ({ keys }) => keys > 0 && `, ${pluralize(keys, 'key')}`;
@@ -57,7 +60,8 @@ function budgetWords(budget) {
 }
 
 /** The most utilized pools, quotas and budgets, for the overview. A split budget needs `largest`, its largest key. */
-export function gaugeSummary({ permits, allowances, budgets }) {
+export function gaugeSummary({ permits, allowances: all, budgets }) {
+  const allowances = all.filter((quota) => !isIdleCooldown(quota));
   const full = (pool) => (pool.waiting ? 2 : 0) + pool.unitsInUse / pool.unitsTotal;
   const used = (quota) => (inCooldown(quota) ? 2 : 0) + (quota.waiting ? 1 : 0) + quota.consumed / quota.unitsLimit;
   const share = (total) => (total ? budgetShare(total, 'spent', 'reserved') : 0);

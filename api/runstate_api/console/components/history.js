@@ -6,6 +6,7 @@ import { messagesIn, openWaits, topicsOf } from '../lib/history.js';
 import { h } from '../lib/html.js';
 import { pageOf } from './lists.js';
 import { add } from './spending.js';
+import { contentPanel, rowToggle } from './step_content.js';
 import { canRetry, isUnfinished } from './task_actions.js';
 import { banner, button, id, mut, section, state, table } from './widgets.js';
 
@@ -46,12 +47,13 @@ function recordState(record, task) {
 }
 
 /** oldest: the first number under the same title. A record names its step if that is older. */
-function cells(record, task, oldest) {
+function cells(record, task, oldest, query) {
   const { number, kind, name, parent, path, discarded, durationMs: ms } = record;
   const retry = !discarded && workButton('retryFromStep', 'Retry from here…', 'quiet', [task.id, number]);
   return [
     number,
-    h`<span data-d="${path.length - 1}">${mut(kind)} ${discarded ? h`<s>${id(name)}</s>` : id(name)} ${
+    h`<span data-d="${path.length - 1}">${
+      discarded ? h`${mut(kind)} <s>${id(name)}</s>` : rowToggle(record, h`${mut(kind)} ${id(name)}`, query)} ${
       parent < oldest && mut(`in step ${parent}`)}</span>`,
     recordState(record, task),
     ms != null && (ms < 10000 ? `${(ms / 1000).toFixed(2)} s` : span(ms)),
@@ -61,13 +63,15 @@ function cells(record, task, oldest) {
   ];
 }
 
-function recordTable(placed, task, query) {
+function recordTable(placed, contents, task, query) {
   const { rows, pager } = pageOf(placed, PAGE, { stepsPage: placed.length, ...query }, 'stepsPage'); // the last page
   const lines = rows.toSorted(nested).flatMap((record, i, sorted) => {
     const { first, number } = record;
-    const line = [number, cells(record, task, Math.max(first.number, rows[0].number))];
-    if (first === sorted[i - 1]?.first) return [line];
-    return [[`delivery-${first.number}`, deliveryTitle(first, first !== placed[0].first)], line];
+    return [
+      first !== sorted[i - 1]?.first && [`delivery-${first.number}`, deliveryTitle(first, first !== placed[0].first)],
+      [number, cells(record, task, Math.max(first.number, rows[0].number), query)],
+      contents.has(number) && [`${number}/opened`, contentPanel(contents.get(number), record)],
+    ].filter(Boolean);
   });
   return h`${table(canRetry(task) ? [...COLUMNS, '!Action'] : COLUMNS, lines)}${pager}`;
 }
@@ -114,9 +118,10 @@ export const waitBanners = (history, task) =>
     banner(h`<b>Step ${wait.number} waits for a message</b> on ${topicList(wait)}${
       wait.until ? h` until ${time(wait.until)}` : ', without a deadline'}.`, 'pause'));
 
-export function historySection(history, task, query) {
+export function historySection(history, contents, task, query) {
   const placed = place(history.records);
   const send = (isUnfinished(task) || canRetry(task)) && workButton('sendMessage', 'Send message…', 'more', [task.id]);
-  const records = placed.length > 0 && h`${recordTable(placed, task, query)}${totals(placed)}`;
+  const kept = history.keptUntil && h`<p class="note">Its content is deleted by ${time(history.keptUntil)}.</p>`;
+  const records = placed.length > 0 && h`${recordTable(placed, contents, task, query)}${totals(placed)}${kept}`;
   return section('Steps', h`${records}${pendingNote(history, task)}${discardedNote(history, task)}`, send, 'calls');
 }

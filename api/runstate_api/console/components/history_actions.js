@@ -1,12 +1,17 @@
 // The actions that send a message to a durable task, and retry one from a step.
 import { at, change, exactNumbers, get } from '../lib/api.js';
+import { canReadContent, loadContent } from '../lib/content.js';
 import { pluralize } from '../lib/format.js';
 import { loadHistory, messagesIn, openWaits, topicsOf } from '../lib/history.js';
 import { h } from '../lib/html.js';
 import { taskName } from '../lib/names.js';
 import { confirmAction } from './dialog.js';
 import { topicList } from './history.js';
+import { gist, NEEDS_PERMISSION } from './step_content.js';
 import { isUnfinished } from './task_actions.js';
+import { id, mut } from './widgets.js';
+
+const LISTED_MAX = 5; // of the steps that a retry discards
 
 function checkJson(text) {
   try {
@@ -44,6 +49,14 @@ async function sendMessage(taskId) {
   });
 }
 
+/** The first of the steps that a retry discards, each with a line of its content. */
+async function discardedList(taskId, steps) {
+  const items = steps.slice(0, LISTED_MAX).map(async ({ number, kind, name }) => h`<li>${number}: ${mut(kind)} ${
+    id(name)} ${canReadContent() && mut(gist(await loadContent(taskId, number)))}</li>`);
+  const more = steps.length > LISTED_MAX && h`<li>and ${steps.length - LISTED_MAX} more</li>`;
+  return h`<ul>${await Promise.all(items)}${more}</ul>${!canReadContent() && mut(NEEDS_PERMISSION)}`;
+}
+
 async function retryFromStep(taskId, fromStep) {
   const task = await get(at`tasks/${taskId}`);
   const history = await loadHistory(task);
@@ -51,11 +64,12 @@ async function retryFromStep(taskId, fromStep) {
   confirmAction({
     title: `Retry ${taskName(task)} from step ${fromStep}?`,
     what: [
-      `This discards ${pluralize(steps.length, 'step')}, from step ${fromStep} on, and ${
-        pluralize(messagesIn(history, 'pending').length, 'pending message')}. This cannot be undone.`,
+      h`This discards ${pluralize(steps.length, 'step')}, from step ${fromStep} on, and ${
+        pluralize(messagesIn(history, 'pending').length, 'pending message')}. This cannot be undone.${
+        await discardedList(taskId, steps)}`,
       'The retry pays for those model calls again, repeats those steps’ side effects with new keys, and needs new ' +
         'messages for those waits.',
-      'Earlier steps are replayed from the history.',
+      'Steps that ended before it are replayed from the history.',
     ],
     verb: 'Discard and retry',
     keep: 'Cancel',

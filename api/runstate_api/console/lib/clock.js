@@ -31,11 +31,13 @@ export const exactSpan = (s) =>
     .filter(([n]) => n >= 1).map(([n, unit]) => `${Math.floor(n)} ${unit}`).join(' ');
 
 const two = (n) => String(n).padStart(2, '0');
-/** Format a local time of day, with the date unless it is today. */
+/** Format a local time of day, with the date unless it is today, and the year unless it is this year. */
 export function clock(ms) {
   const t = new Date(ms);
   const time = `${two(t.getHours())}:${two(t.getMinutes())}:${two(t.getSeconds())}`;
-  return t.toDateString() === new Date(now()).toDateString() ? time : `${t.getMonth() + 1}/${t.getDate()} ${time}`;
+  const today = new Date(now());
+  const year = t.getFullYear() === today.getFullYear() ? '' : `/${t.getFullYear()}`;
+  return t.toDateString() === today.toDateString() ? time : `${t.getMonth() + 1}/${t.getDate()}${year} ${time}`;
 }
 
 const iso = (ms) => new Date(ms).toISOString();

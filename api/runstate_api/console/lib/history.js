@@ -14,7 +14,7 @@ function skipSettled(entries, open, after) {
   return after;
 }
 
-/** Return the `records` and `messages` in order, and the number of `discards`, or null if the task has no history.
+/** Return the `records` and `messages` in order, the number of `discards` and `keptUntil`, or null without a history.
  *  A repeated call reads only the pages with new or open entries. A discard can change any record or received message,
  *  so it causes one full read. */
 export async function loadHistory(task) {
@@ -32,11 +32,12 @@ export async function loadHistory(task) {
       [history, page] = [empty(task.id, discards), { more: true, nextRecord: 0, nextMessage: 0 }];
       continue;
     }
+    history.keptUntil = page.keptUntil;
     for (const list of ['records', 'messages']) for (const entry of page[list]) history[list].set(entry.number, entry);
   }
   known = history;
-  const { records, messages, discards } = history;
-  return { records: [...records.values()], messages: [...messages.values()], discards };
+  const { records, messages, discards, keptUntil } = history;
+  return { records: [...records.values()], messages: [...messages.values()], discards, keptUntil };
 }
 
 export const messagesIn = ({ messages }, state) => messages.filter((message) => message.state === state);
@@ -50,4 +51,14 @@ export function openWaits(history) {
   return history.records
     .filter(({ kind, state, discarded }) => kind === 'wait' && state === 'started' && !discarded)
     .filter((wait) => !topicsOf(wait).some((topic) => pending.has(topic)));
+}
+
+// A worker stores a wait without a deadline as the longest delay, 365 days, less the time that it took to pause.
+export const NO_DEADLINE_MS = 364 * 86_400_000;
+const PAUSING_MS = 60_000;
+
+/** Whether a task's delay only stands for its open waits. Otherwise its handler has asked for a shorter one. */
+export function isOnlyWaiting(history, task) {
+  const endOf = (wait) => (wait.until ? Date.parse(wait.until) - PAUSING_MS : Date.parse(wait.at) + NO_DEADLINE_MS);
+  return Boolean(task.postponed) && openWaits(history).some((wait) => Date.parse(task.delayedUntil) >= endOf(wait));
 }

@@ -44,9 +44,10 @@ function children(old, fresh) {
   const known = new Map();
   [...old.childNodes].forEach((node, index) => keyOf(node) && known.set(keyOf(node), { node, index }));
   const wanted = [...fresh.childNodes];
-  // While a list is hovered or focused, existing rows keep their order and new rows are appended.
+  // While a list is hovered or focused, existing rows keep their order and new rows are appended. A row that the user
+  // has opened stays below the one that it belongs to.
   if (known.size && old.matches?.('ol:hover, ul:hover, tbody:hover, :is(ol, ul, tbody):focus-within')) {
-    const index = (node) => known.get(keyOf(node))?.index ?? 1e9;
+    const index = (node) => (known.get(keyOf(node)) ?? known.get(keyOf(node)?.replace(/\/opened$/, '')))?.index ?? 1e9;
     wanted.sort((a, b) => index(a) - index(b));
   }
   let at = old.firstChild;

@@ -7,8 +7,8 @@ import { keyName, loadRuns, runName } from '../lib/names.js';
 import { contains } from '../lib/scan.js';
 import { keyList, loadKeys } from '../components/budget_keys.js';
 import {
-  atCapCount, budgetGauge, budgetLimit, debtOf, inCooldown, isSplit, keyCount, largestClause, largestGauge, nearlySpent,
-  perPeriod, perWindow, poolGauge, quotaGauge,
+  atCapCount, budgetGauge, budgetLimit, debtOf, inCooldown, isIdleCooldown, isSplit, keyCount, largestClause,
+  largestGauge, nearlySpent, perPeriod, perWindow, poolGauge, quotaGauge,
 } from '../components/gauges.js';
 import { limitButtons } from '../components/limit_actions.js';
 import { filters, pageOf, textFilter } from '../components/lists.js';
@@ -32,7 +32,8 @@ async function load(_, query) {
     find('ops/storage'),
   ]);
   const pools = select(permits, query, 'poolPage', (one) => one.unitsInUse || one.keys);
-  const quotas = select(allowances, query, 'quotaPage', (one) => one.consumed || one.keys || inCooldown(one));
+  const listed = allowances.filter((one) => !isIdleCooldown(one) || [one.id, one.name].includes(query.find));
+  const quotas = select(listed, query, 'quotaPage', (one) => one.consumed || one.keys || inCooldown(one));
   const budgets = select(all.budgets, query, 'budgetPage', (one) => budgetSum(one, 'spent', 'reserved') > 0);
   const limits = select(workLimits, query, 'limitPage', (one) => one.outstanding);
   const budgetId = budgets.rows.length === 1 ? budgets.rows[0].id : null;

@@ -2,13 +2,14 @@
 import { at, exactNumbers, find, get, hasLevel4, hasPermission } from '../lib/api.js';
 import { ago, left, ms, span, time } from '../lib/clock.js';
 import { amountOf, capitalize, pluralize } from '../lib/format.js';
-import { loadHistory } from '../lib/history.js';
+import { isOnlyWaiting, loadHistory, NO_DEADLINE_MS } from '../lib/history.js';
 import { h } from '../lib/html.js';
 import { ancestors, loadQueues, loadRuns, queueName, runName, taskName } from '../lib/names.js';
 import { eventLog } from '../lib/scan.js';
 import { fetchAlerts } from '../components/alerts.js';
 import { applicationType } from '../components/event_row.js';
 import { historySection, waitBanners } from '../components/history.js';
+import { loadOpenRows } from '../components/step_content.js';
 import { taskButtons } from '../components/task_actions.js';
 import {
   banner, button, crumbs, detailList, emptyState, head, historyList, icon, id, link, mut, section, state, to,
@@ -19,7 +20,7 @@ const OPEN = ['PENDING', 'RUNNING', 'READY', 'DELAYED', 'LEASED'];
 
 const load =
   (kind) =>
-  async ([workId]) => {
+  async ([workId], query) => {
     const work = await get(kind === 'task' ? at`tasks/${workId}` : at`messages/${workId}`, {}, exactNumbers);
     const [why, past, message, needed, queue, budgets, successor, history] = await Promise.all([
       find(at`ops/explain/${workId}`),
@@ -47,6 +48,7 @@ const load =
       budgets: budgets.budgets,
       successor,
       history,
+      contents: history && (await loadOpenRows(history, work, query)),
     };
   };
 
@@ -70,10 +72,11 @@ const ENDS = {
 
 /** End the last delivery as postponed. It gives up its number, and replaces a postponement that directly precedes it,
  *  so that a job that polls does not fill the page. */
-function postpone(found, to, delayMs) {
+function postpone(found, to, delayMs, work) {
   const { number, who, from } = found.pop();
   const count = found.at(-1)?.state === 'POSTPONED' ? found.pop().count + 1 : 1;
-  const why = `Postponed ${count > 1 ? `${count} times, last ` : ''}for ${span(delayMs)}. This used no attempt.`;
+  const length = 'steps' in work && delayMs >= NO_DEADLINE_MS ? 'until a message' : `for ${span(delayMs)}`;
+  const why = `Postponed ${count > 1 ? `${count} times, last ` : ''}${length}. This used no attempt.`;
   found.push({ key: `before-${number}`, who, from, to, state: 'POSTPONED', why, count });
 }
 
@@ -91,7 +94,9 @@ function attempts(events, work, alert) {
         word: 'running',
       });
     } else if (verb === 'postponed' && found.length) {
-      postpone(found, createdAt, payload.delayMs);
+      postpone(found, createdAt, payload.delayMs, work);
+    } else if (payload.undelivered) {
+      found.pop(); // the worker never got it, so it used no attempt
     } else if (verb === 'woken' && found.at(-1)?.state === 'POSTPONED') {
       found.at(-1).word = 'postponed, then woken';
     } else if (ENDS[verb] && found.length && !found.at(-1).to) {
@@ -99,7 +104,7 @@ function attempts(events, work, alert) {
       Object.assign(found.at(-1), { to: createdAt, state, word, why: why(payload) });
     }
   }
-  if (!found.length && work.startedAt && (work.endedAt || work.holder)) {
+  if (!found.length && work.attempt && work.startedAt && (work.endedAt || work.holder)) {
     const [who, from, state] = [work.lastHolder, work.startedAt, work.holder ? 'HELD' : work.state];
     found.push({ number: work.attempt, who, from, to: work.endedAt, state, why: 'Its events are no longer retained.' });
   }
@@ -126,7 +131,7 @@ function requirementList({ pools, quotas, budgets }, workLimit, known) {
     : emptyState('No resource requirements.');
 }
 
-function statusBanner({ work, why, alert, queue }) {
+function statusBanner({ work, why, alert, queue }, onlyWaits) {
   if (alert) return banner(h`<b>Possibly stuck:</b> ${alert.message}`);
   if (work.holder) {
     const usual =
@@ -134,10 +139,12 @@ function statusBanner({ work, why, alert, queue }) {
       ` An attempt in this queue typically takes ${queue.usualMs < 1000 ? 'less than a second' : span(queue.usualMs)}.`;
     return banner(h`<b>Running:</b> ${work.holder} holds the lease.${usual}`, 'run');
   }
-  const reasons = why?.reasons.map(({ code, message, until }) =>
+  const shown = why?.reasons.filter(({ code }) => !(onlyWaits && code === 'POSTPONED'));
+  const reasons = shown?.map(({ code, message, until }) =>
     code === 'POSTPONED'
       ? h`Its handler postponed it until ${time(until)}, or until it is woken. `
       : h`${capitalize(message)}. `);
+  if (onlyWaits && !reasons?.length) return null; // each wait has its own banner
   const title = work.postponed ? 'Waiting' : 'Not started';
   return banner(
     h`<b>${title}:</b> ${reasons?.length ? reasons : 'Ready for the next worker that polls the queue.'}`,
@@ -176,7 +183,8 @@ const latestEvent = ({ type, data, createdAt }) =>
   json('Latest event', data, mut(h`${applicationType(type)}, ${ago(createdAt)} ago`));
 
 function show(data, _, query) {
-  const { kind, work, events, message, alert, queue, history } = data;
+  const { kind, work, events, message, alert, queue, history, contents } = data;
+  const onlyWaits = history && isOnlyWaiting(history, work);
   const open = OPEN.includes(work.state);
   const key = work.taskKey ?? work.workKey;
   const sub = work.holder
@@ -189,11 +197,11 @@ function show(data, _, query) {
     runName(run.id))))}
 ${head(h`<span class="kind">${kind === 'task' ? 'Task' : 'Message'}</span> ${taskName(work)} ${
   state(alert ? 'STUCK' : work.postponed ? 'POSTPONED' : work.state)}`, sub, actions(data))}
-${open && statusBanner(data)}
+${open && statusBanner(data, onlyWaits)}
 ${history && waitBanners(history, work)}
 ${outcomeBanner(work)}
 ${generations(data)}
-${history && historySection(history, work, query)}
+${history && historySection(history, contents, work, query)}
 <div class="split"><div>${work.lastEvent && latestEvent(work.lastEvent)}
 ${json('Input', input)}${json('Result', work.outcome)}
 ${work.traceback && section('Traceback', h`<pre tabindex="0">${work.traceback}</pre>`, mut('last failed attempt'))}
@@ -207,7 +215,7 @@ ${section('Attempts', h`${entries.length ? historyList('Attempt', entries,
     detailList([
       ['Submitted', h`${ago(work.createdAt)} ago`],
       work.leaseExpiresAt && ['Lease expires', h`in ${left(work.leaseExpiresAt)}`],
-      work.delayedUntil && [work.postponed ? 'Wakes' : 'Ready', time(work.delayedUntil)],
+      work.delayedUntil && !onlyWaits && [work.postponed ? 'Wakes' : 'Ready', time(work.delayedUntil)],
       work.deadline && open && ['Deadline', h`in ${left(work.deadline)}`],
       work.endedAt && ['Ended', h`${ago(work.endedAt)} ago`],
       queue?.usualMs != null && ['Typical duration', span(queue.usualMs)],
