@@ -51,6 +51,7 @@ class Question(BaseModel):
 @runstate.queue(
     "research",
     durable=True,
+    keep_history="7d",  # to investigate a wrong report
     attempts=10,  # outlasts an outage of four minutes
     concurrency=50,
     key=lambda question: "report",  # one job per request, whatever a browser resends
