@@ -18,7 +18,7 @@ import { now } from '../runtime/clock.js';
 import { redact } from '../runtime/log.js';
 import { LinkedController, onAbort } from '../runtime/signals.js';
 import { withBody } from './bodies.js';
-import { type Json, objectAt, parse as tryParse, textAt } from './formats/fields.js';
+import { type Json, textAt } from './formats/fields.js';
 import { Summary } from './formats/summaries.js';
 import { type Reader, readerFor } from './readers.js';
 import { recordedHeaders, replayedHeaders } from './recorded-form.js';
@@ -132,7 +132,7 @@ export class RecordedCall {
       if (response.ok && response.body && (reader.streams || this.#streams))
         return this.#readAhead(response, reader, release);
       this.#chunks.push(new Uint8Array(await response.arrayBuffer()));
-      if (response.ok) this.#summary.add(objectAt(tryParse(new TextDecoder().decode(this.#chunks[0]))));
+      if (response.ok) this.#summary.addBody(new TextDecoder().decode(this.#chunks[0]));
     } catch (error) {
       release();
       return this.#withoutResponse(await this.#record({}, { error }));

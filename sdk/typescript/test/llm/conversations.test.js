@@ -107,6 +107,12 @@ describe("a response's summary", () => {
     }
   });
 
+  it('keeps a 64-bit ID in the arguments of a whole response', () => {
+    const summary = new Summary('messages');
+    summary.addBody('{"content": [{"type": "tool_use", "name": "refund", "input": {"order": 9007199254740993}}]}');
+    assert.equal(summary.stored().calls[0].arguments, '{"order":9007199254740993}');
+  });
+
   it('is shortened and says so', () => {
     const text = { type: 'text', text: '😀'.repeat(4000) };
     const call = { type: 'tool_use', name: 'save', input: 'x'.repeat(2000) };

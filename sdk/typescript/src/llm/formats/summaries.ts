@@ -4,7 +4,9 @@
  * Each reader takes a whole response or one event of a stream, and accepts any JSON. Reasoning and media are left out.
  */
 
+import { parse } from '../../json.js';
 import { shorten, type StoredSummary } from '../../operations/durable/content.js';
+import { tryJson } from '../../operations/durable/thrown.js';
 import type { Api } from '../usage.js';
 import { listed } from './conversations.js';
 import { at, countAt, isSet, type Json, objectAt, objectsAt, sum, textAt } from './fields.js';
@@ -35,7 +37,16 @@ export class Summary {
     this.#api = api;
   }
 
-  /** Reads a whole response, or the next event of a stream. */
+  /** Reads a whole response, in whose arguments 64-bit IDs stay exact. */
+  addBody(text: string): void {
+    try {
+      this.add(objectAt(parse(text)));
+    } catch {
+      // It is not JSON, so readers show the body itself.
+    }
+  }
+
+  /** Reads the next event of a stream. */
   add(event: Json): void {
     READERS[this.#api](this, event);
   }
@@ -81,7 +92,7 @@ export class Summary {
 
 function argumentsOf({ streamed, given }: ToolCall): string {
   const value = firstSet(streamed, given) ?? {};
-  return typeof value === 'string' ? value : JSON.stringify(value);
+  return typeof value === 'string' ? value : (tryJson(() => value) ?? '…');
 }
 
 function firstSet(...values: unknown[]): unknown {

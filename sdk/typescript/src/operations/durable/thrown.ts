@@ -42,7 +42,8 @@ export function toJson(value: unknown): string {
   return stringify(value, 'result', { ...WIRE, allowsLoneSurrogates: true });
 }
 
-function tryJson(read: () => unknown): string | undefined {
+/** Like `toJson`, but returns `undefined` if the value cannot be read or serialized. */
+export function tryJson(read: () => unknown): string | undefined {
   try {
     return toJson(read());
   } catch {
