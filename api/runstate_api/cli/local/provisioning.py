@@ -111,7 +111,7 @@ def _ensure_environment(local: LocalCluster) -> dict[str, str]:
         permissions = list(PERMISSIONS_DEFAULT)
         if operator_call(operator, "GET", "/admin/v1/cluster")["featureLevel"] >= 5:  # the raise can fail
             permissions.append(Permission.CONTENT)
-        settings = {"name": "runstate up", "permissions": permissions}
+        settings: dict[str, object] = {"name": "runstate up", "permissions": permissions}
         created = new_key(operator, f"/admin/v1/spaces/{space_id}/keys", settings)
         key = str(created["key"])
     values = {

@@ -133,8 +133,17 @@ def get(view: View, request: GetSteps) -> Steps:
     if request.bodies:
         _require_access(view, task.id if history is None else history.message_id, request.token)
     if history is None:
-        empty = {"last_record": 0, "record_count": 0, "bytes": 0, "next_record": 0, "next_message": 0}
-        return Steps(history_id=task_histories.public_id(view, task), records=[], messages=[], more=False, **empty)
+        return Steps(
+            history_id=task_histories.public_id(view, task),
+            last_record=0,
+            record_count=0,
+            bytes=0,
+            records=[],
+            messages=[],
+            next_record=0,
+            next_message=0,
+            more=False,
+        )
     at_record = min(request.after_record, history.last_record)
     at_message = min(request.after_message, history.last_message)
     record_numbers: Iterator[int] = iter(range(at_record + 1, history.last_record + 1))
