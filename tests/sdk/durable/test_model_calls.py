@@ -11,7 +11,7 @@ import httpx2
 import pytest
 
 import runstate
-from runstate import RetryLater, TaskFailedError, step
+from runstate import RetryLater, StepContent, TaskFailedError, step
 from runstate._operations.durable import store
 from runstate.llm import Meter
 from tests.sdk.llm.test_formats import response_of
@@ -98,7 +98,7 @@ class World:
         with serving(self.client):
             return self.job.result(20)
 
-    def run_twice(self, program):
+    def run_twice(self, program, **options):
         """Return what a program saw when it ran, which must be what it saw when it was replayed."""
 
         async def restart_once():
@@ -106,7 +106,7 @@ class World:
             if len(self.seen) == 1:
                 raise RetryLater(0)
 
-        self.run(restart_once)
+        self.run(restart_once, **options)
         assert self.seen[0] == self.seen[1]
         return self.seen[0]
 
@@ -137,13 +137,14 @@ def test_replays_every_format_byte_for_byte(world):
 
 
 @pytest.mark.parametrize("streams", [False, True])
-def test_a_replay_is_free_and_the_history_has_the_cost(world, streams):
+def test_a_replay_is_free_and_the_history_has_the_cost_and_a_summary(world, streams):
     world.connect(lambda _: stream_of(*EVENTS) if streams else httpx2.Response(200, json=REPLY), budget="5", rpm=1)
-    world.run_twice(lambda: world.post(body=STREAMED if streams else REQUEST))
-    (call,) = world.job.steps()
+    world.run_twice(lambda: world.post(body=STREAMED if streams else REQUEST), keep_history="1d")
+    (call,) = world.job.steps(content=True)
     assert (call.kind, call.name, call.state, call.parent) == ("model", "gpt-4o", "succeeded", None)
     assert (call.input_tokens, call.output_tokens, call.cost) == (1000, 10, "0.0026")
     assert (world.sent, world.spent()) == (1, Decimal("0.0026"))
+    assert call.content == StepContent(text="Hi")
 
 
 def test_a_stream_passes_through_and_ends_once_it_is_recorded(world):

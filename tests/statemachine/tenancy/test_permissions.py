@@ -8,6 +8,7 @@ import runstate_statemachine.registry  # noqa: F401
 from runstate_statemachine.core.declarations import (
     ADMIN,
     ANY,
+    CONTENT_OR_ADMIN,
     OPERATIONS,
     QUERIES,
     READ,
@@ -48,7 +49,7 @@ def test_query_requires_its_documented_permission(name: str) -> None:
         assert declared.permissions == ADMIN
     elif name.startswith(("events.", "ops.")):
         assert declared.permissions == READ
-    elif name == "tasks.steps":  # `admin` alone can read bodies
-        assert declared.permissions == WORK_OR_READ | ADMIN
+    elif name == "tasks.steps":  # `content` or `admin` alone can read bodies
+        assert declared.permissions == WORK_OR_READ | CONTENT_OR_ADMIN
     else:
         assert declared.permissions == WORK_OR_READ

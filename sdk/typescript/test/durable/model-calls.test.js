@@ -74,10 +74,11 @@ describe('a replay', () => {
     ['a response', REQUEST, () => Response.json(REPLY)],
     ['a stream', STREAMED, () => streamOf(...EVENTS)],
   ]) {
-    test(`of ${what} takes no quota or money, and the history has its cost`, async (scene) => {
+    test(`of ${what} takes no quota or money, and the history has its cost and a summary`, async (scene) => {
       const post = connect(scene, respond, { budget: '5', rpm: 1 });
-      await scene.runTwice(async () => (await post(request)).text());
-      const [{ kind, name, inputTokens, outputTokens, cost }] = await scene.job.steps();
+      await scene.runTwice(async () => (await post(request)).text(), { keepHistory: '1d' });
+      const [{ kind, name, inputTokens, outputTokens, cost, content }] = await scene.job.steps({ content: true });
+      assert.deepEqual(content, { text: 'Hi', toolCalls: [] });
       assert.deepEqual([kind, name, inputTokens, outputTokens, cost], ['model', 'gpt-4o', 1000, 10, '0.0026']);
       const { spent } = await scene.rs
         .scope(await scene.rs.runId())

@@ -127,7 +127,13 @@ describe('a retry', () => {
       };
       const space = { call, featureLevel: () => level };
       const job = { taskId: '4', originId: '1', delivery: { message: { retryOf: '3' } }, space };
-      const store = { load() {}, retry: (send) => send(), history: new History(), imported: new Set() };
+      const store = {
+        load() {},
+        updateKeepMs() {},
+        retry: (send) => send(),
+        history: new History(),
+        imported: new Set(),
+      };
       store.history.add({ number: 1, kind: 'step', parent: 0, body: { key: 's#1' }, generation });
       await openHistory({ job, store, settings: { version: 1 } });
       return job.jobId;

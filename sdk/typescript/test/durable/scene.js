@@ -163,12 +163,12 @@ class Scene {
   }
 
   /** Returns what a program saw when it ran, which must be what it saw when it was replayed. */
-  async runTwice(program) {
+  async runTwice(program, options = {}) {
     const seen = [];
     const restartOnce = async () => {
       if (seen.push(await program()) === 1) throw new RetryLater(0);
     };
-    assert.equal(await this.run(restartOnce, { attempts: 1 }), null);
+    assert.equal(await this.run(restartOnce, { attempts: 1, ...options }), null);
     assert.deepEqual(seen[1], seen[0]);
     return seen[0];
   }
