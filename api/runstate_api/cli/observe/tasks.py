@@ -2,6 +2,7 @@
 
 import argparse
 from collections.abc import Iterator
+from datetime import datetime
 from itertools import islice
 from typing import TYPE_CHECKING
 
@@ -16,6 +17,7 @@ from runstate_api.cli.observe.listing import (
     show,
 )
 from runstate_api.cli.observe.run_lookup import find_run
+from runstate_api.cli.observe.task_details import NO_DEADLINE
 
 if TYPE_CHECKING:
     from runstate_api.cli.core.types import Commands
@@ -97,7 +99,10 @@ def _details(task: Row, space: SpaceReader) -> str:
     if "leaseExpiresAt" in task:
         details.append(f"lease expires {relative(task['leaseExpiresAt'], space.now)}")
     elif task.get("postponed"):
-        details.append(f"postponed, wakes {relative(task['delayedUntil'], space.now)}")
+        wakes = task["delayedUntil"]
+        delay = datetime.fromisoformat(wakes) - datetime.fromisoformat(task.get("startedAt", wakes))
+        is_wait = "steps" in task and delay >= NO_DEADLINE
+        details.append("waiting for a message" if is_wait else f"postponed, wakes {relative(wakes, space.now)}")
     else:
         if "delayedUntil" in task:
             details.append(f"ready {relative(task['delayedUntil'], space.now)}")

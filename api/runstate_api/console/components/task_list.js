@@ -1,6 +1,7 @@
 // The tasks of a run or queue, newest first, with paging and a filter by state.
 import { ago, ms, span, time } from '../lib/clock.js';
 import { capitalize, num, shorten } from '../lib/format.js';
+import { NO_DEADLINE_MS } from '../lib/history.js';
 import { h } from '../lib/html.js';
 import { loadQueues, loadRuns, nearestRunName, queueName, taskName } from '../lib/names.js';
 import { scan } from '../lib/scan.js';
@@ -20,6 +21,10 @@ export async function loadTasks(filter, { state, cursor }) {
   return { ...found, filter };
 }
 
+function endOfDelay({ postponed, steps, startedAt, delayedUntil }) {
+  return postponed && steps && ms(delayedUntil) - ms(startedAt) >= NO_DEADLINE_MS ? 'a message' : time(delayedUntil);
+}
+
 function row(task, { scopeId }) {
   const [run, worker] = [nearestRunName(task.scopeId), task.holder ?? task.lastHolder];
   const elsewhere = !scopeId || run !== nearestRunName(scopeId);
@@ -30,7 +35,7 @@ function row(task, { scopeId }) {
         elsewhere && h`<small>in ${link(to('runs', task.scopeId), run)}</small>`}${
         task.partition && h`<small>partition ${shorten(task.partition, PARTITION_LENGTH)}</small>`}`,
       h`${state(task.postponed ? 'POSTPONED' : task.state)}${task.retriedAs && h`<small>retried</small>`}${
-        task.delayedUntil && h`<small>until ${time(task.delayedUntil)}</small>`}`,
+        task.delayedUntil && h`<small>until ${endOfDelay(task)}</small>`}`,
       task.attempt || '–',
       worker ? id(worker) : '–',
       link(to('queues', task.mailboxId), queueName(task.mailboxId)),
