@@ -238,7 +238,8 @@ def test_kept_content_is_shown_until_its_deadline(console, server, job):
     job.settle("complete")
     console.open("tasks", job.id)
     expect(content := open_row(console, 1)).to_have_text("Resultshipped")
-    expect(console.main).to_contain_text("Its content is deleted by")
+    expect(content.locator("pre")).to_have_css("text-align", "left")
+    expect(console.main).to_contain_text("Its content is kept until")
     server.advance("2d")
     refresh(console)
     expect(content).to_contain_text("its content has been deleted")
@@ -267,6 +268,8 @@ def test_a_wait_without_a_deadline_shows_only_a_delay_that_its_handler_asked_for
     expect(console.main.locator(".banner").last).to_contain_text("without a deadline")
     found = re.findall("postponed it until|Wakes|Postponed for|until a message", console.main.inner_text())
     assert found == (["until a message"] if delay_days == 365 else ["postponed it until", "Postponed for", "Wakes"])
+    console.open("queues", job.do("GET", f"/tasks/{job.id}")["mailboxId"])
+    expect(console.main).to_contain_text(re.compile("until a message" if delay_days == 365 else r"until \d+/\d+"))
 
 
 def test_a_date_in_another_year_has_its_year(console):

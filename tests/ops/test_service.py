@@ -139,7 +139,7 @@ def test_every_request_of_three_customers_finishes_through_six_incidents_and_is_
             with requests_in_progress("failover", FAILOVER):
                 cluster.kill_leader()
 
-            with quiet(running, FAILOVER, "failed on attempt .*503"):
+            with quiet(running, FAILOVER, "failed on attempt .*503", "failed: status 503"):
                 provider.fails = lambda call: call[1] in LATE
                 questions = customers.ask("outage")
                 calls = [(question, topic) for question in questions for topic in LATE]

@@ -103,8 +103,8 @@ async def read_steps(space: Space, task_id: str, *, content: bool) -> list[JobSt
     listed = [row for row in rows if "state" in row and not row.get("discarded")]
     if content and listed and not contents:
         report_once(
-            f"job {task_id} has succeeded, and its content has been deleted. To keep that of later jobs, pass "
-            "keep_history= to their queue.",
+            f"job {task_id} has succeeded, and its content has been deleted. To keep that of later jobs, set or "
+            "raise their queue's keep_history.",
             "deleted content",
         )
     return [_job_step(row, contents.get(row["number"])) for row in listed]

@@ -97,7 +97,7 @@ def test_by_default_no_argument_is_recorded_and_success_deletes_the_content(scen
     scene.job.send("ok", True)
     scene.finish()
     assert contents(scene.job) == [None, None]
-    assert "pass keep_history= to their queue" in caplog.text
+    assert "set or raise their queue's keep_history" in caplog.text
 
 
 @pytest.mark.parametrize(("before", "after", "expected"), [(None, "1d", [7]), ("1d", None, [])])

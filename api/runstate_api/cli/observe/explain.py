@@ -58,7 +58,7 @@ def explain_one(
             lines = [f"{_subject(response)} failed {age(task['endedAt'], now)} ago, after {count}"]
         lines += detail_lines(task, response["attempts"], now, space.feature_level)
         if is_incomplete(space, f"task:{task['id']}"):
-            lines.append("Its history is incomplete: older events are no longer retained")
+            lines.append("Its older events are no longer retained")
         if (latest := _latest_retry(space, task)) is not None:
             response["latestRetry"] = latest
             summary = _summary(space.get(f"/ops/explain/{latest['id']}"), now)

@@ -135,10 +135,10 @@ def _total_lines(totals: Row) -> Iterator[str]:
 
 def _content_advice(history: Row, task: Row, now: datetime) -> Iterator[str]:
     if task["state"] == "SUCCEEDED" and "keptUntil" not in history:
-        yield "Its content has been deleted. To keep that of later tasks, pass keep_history to their queue"
+        yield "Its content has been deleted. To keep that of later tasks, set or raise their queue's keep_history"
         return
     if "keptUntil" in history:
-        yield f"Its content is deleted {relative(history['keptUntil'], now)} at the latest"
+        yield f"Its content is deleted {relative(history['keptUntil'], now)}, or earlier with the task"
     if any("content" not in record and not record.get("discarded") for record in history["records"]):
         yield "Add --content to see replies, results, errors and messages"
 

@@ -121,7 +121,8 @@ export const waitBanners = (history, task) =>
 export function historySection(history, contents, task, query) {
   const placed = place(history.records);
   const send = (isUnfinished(task) || canRetry(task)) && workButton('sendMessage', 'Send message…', 'more', [task.id]);
-  const kept = history.keptUntil && h`<p class="note">Its content is deleted by ${time(history.keptUntil)}.</p>`;
+  const kept = history.keptUntil &&
+    h`<p class="note">Its content is kept until ${time(history.keptUntil)}, unless the task is deleted first.</p>`;
   const records = placed.length > 0 && h`${recordTable(placed, contents, task, query)}${totals(placed)}${kept}`;
   return section('Steps', h`${records}${pendingNote(history, task)}${discardedNote(history, task)}`, send, 'calls');
 }

@@ -74,7 +74,7 @@ export function contentPanel(content, record) {
   if (content === undefined) return h`<p class="content">${NEEDS_PERMISSION}</p>`;
   if (content === null) {
     return h`<p class="content">The task has succeeded, and its content has been deleted. To keep that of later tasks,
-      pass <code>keep_history</code> to their queue.</p>`;
+      set or raise their queue’s <code>keep_history</code>.</p>`;
   }
   const rest = (count) => count > 0 &&
     mut(h`${num(count)} more characters. <code>runstate explain --content --json</code> prints all of them.`);

@@ -67,7 +67,7 @@ describe("a history's content", { concurrency: true }, () => {
     await s.job.send('ok', true);
     await s.finish();
     assert.deepEqual(await contents(s.job), [undefined, undefined]);
-    assert.match(s.server.warnings.join(), /pass keepHistory to their queue/);
+    assert.match(s.server.warnings.join(), /set or raise their queue's keepHistory/);
   });
 
   for (const [before, after, expected] of [

@@ -64,7 +64,7 @@ def test_says_when_a_task_or_run_has_lost_events(space: Space) -> None:
     for run, task in (("old", old), ("new", new)):
         shown = [space.run("events", "--run", run).err, space.run("events", "--about", f"task:{task}").err]
         shown.append(space.run("explain", task).out)
-        assert ["history is incomplete" in text for text in shown] == [run == "old"] * 3
+        assert ["older events are no longer retained" in text for text in shown] == [run == "old"] * 3
 
 
 def test_application_events_are_marked_and_their_data_is_inert(space: Space) -> None:

@@ -94,6 +94,13 @@ def test_a_wait_on_several_topics_names_them_all_until_one_has_a_message(space, 
     assert steps(space, job)[-1].startswith("Pending messages")
 
 
+@pytest.mark.parametrize(("days", "expected"), [(365, "waiting for a message"), (3, "postponed, wakes in")])
+def test_the_list_of_tasks_has_no_date_for_a_wait_without_a_deadline(space, job, days, expected):
+    job.append("wait", name="approval")
+    job.settle("postpone", delayMs=days * 86_400_000 - 40)
+    assert expected in space.run("tasks").out
+
+
 def receive_one_of_two(job):
     job.send("approval")
     job.send("correction")
@@ -188,12 +195,12 @@ def test_a_task_that_has_succeeded_says_what_becomes_of_its_content(space, job):
     job.settle("complete")
     assert steps(space, job, "--content")[-3::2] == [
         ' | result: "shipped"',
-        "Its content is deleted in 3d at the latest",
+        "Its content is deleted in 3d, or earlier with the task",
     ]
     space.server.advance("4d")
     assert steps(space, job, "--content")[-2:] == [
         "Total: 1 step",
-        "Its content has been deleted. To keep that of later tasks, pass keep_history to their queue",
+        "Its content has been deleted. To keep that of later tasks, set or raise their queue's keep_history",
     ]
 
 

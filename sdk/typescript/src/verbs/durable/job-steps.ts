@@ -49,8 +49,8 @@ export async function readSteps(
   const [contents, listed] = [readContents(rows, messages), rows.filter(({ state, discarded }) => state && !discarded)];
   if (content && listed.length > 0 && contents.size === 0) {
     space.session.warnOnce(
-      `job ${taskId} has succeeded, and its content has been deleted. To keep that of later jobs, pass keepHistory to ` +
-        'their queue.',
+      `job ${taskId} has succeeded, and its content has been deleted. To keep that of later jobs, set or raise ` +
+        "their queue's keepHistory.",
       'deleted content',
     );
   }
