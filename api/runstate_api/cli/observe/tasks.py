@@ -100,7 +100,7 @@ def _details(task: Row, space: SpaceReader) -> str:
         details.append(f"lease expires {relative(task['leaseExpiresAt'], space.now)}")
     elif task.get("postponed"):
         wakes = task["delayedUntil"]
-        delay = datetime.fromisoformat(wakes) - datetime.fromisoformat(task.get("startedAt", wakes))
+        delay = datetime.fromisoformat(wakes) - datetime.fromisoformat(task.get("startedAt") or wakes)
         is_wait = "steps" in task and delay >= NO_DEADLINE
         details.append("waiting for a message" if is_wait else f"postponed, wakes {relative(wakes, space.now)}")
     else:
