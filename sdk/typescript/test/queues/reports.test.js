@@ -2,6 +2,7 @@
 
 import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
+import { setTimeout as sleep } from 'node:timers/promises';
 import { inspect } from 'node:util';
 import { context, RetryLater } from 'runstate-cluster-sdk';
 import { eventually } from '../support/server.js';
@@ -56,6 +57,17 @@ describe("a job's final failure", { concurrency: true }, () => {
     await rs.queue('crawl', crash, { attempts: 1 }).send('a');
     serve({}, rs);
     assert.match(await eventually(() => lines[0]), /will not be retried: RangeError: no such page\n +at crash /);
+  });
+
+  it('is not called a return if the worker shuts down while reporting it', async (t) => {
+    const { proxied, serve, warned } = await start(t);
+    const { proxy, client } = await proxied();
+    proxy.fault = ({ path, body }) => ((path + body).includes('nack') ? sleep(300) : undefined);
+    const job = await client.queue('crawl', crash, { attempts: 1 }).send('a');
+    const { stop } = serve({}, client);
+    await eventually(() => proxy.requests.some(({ path, body }) => (path + body).includes('nack')));
+    await stop();
+    assert.deepEqual([(await job.status()).state, warned('returning job')], ['failed', 0]);
   });
 
   it('has no stack if its cap is spent', async (t) => {

@@ -203,8 +203,8 @@ export class Consumer {
     const unpaid = [...this.#working.keys()].flatMap((job) => [...job.unpaid]);
     await waitAtMost(Promise.all(unpaid.map((bill) => bill.payUnknown())), CHARGE_WAIT_MS);
     const returns = [...this.#working.keys()].map((job) => {
-      const { lease, description } = job.delivery;
-      if (!lease.ended && !lease.isLost) {
+      const { lease, description, isGivingUp } = job.delivery;
+      if (!lease.ended && !lease.isLost && !isGivingUp) {
         this.#space.session.warn(`returning ${description} to ${label}, because ${because}`);
       }
       const reason = new LeaseLostError('the worker shut down, and returned it to its queue');

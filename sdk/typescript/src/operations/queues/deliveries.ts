@@ -119,6 +119,11 @@ export class LeasedMessage {
     ));
   }
 
+  /** Whether a failure, a postponement or a return is being reported. It is then the outcome. */
+  get isGivingUp(): boolean {
+    return this.#givingUp !== undefined;
+  }
+
   /** Returns the message without using an attempt. Never throws. */
   takeBack(): Promise<void> {
     const request = { params: this.#params, body: { token: this.#token } };
