@@ -117,7 +117,8 @@ describe('idempotency keys', { concurrency: true }, () => {
     const { body } = await eventually(() => proxy.requests.find(({ path }) => path.endsWith('/acknowledge')));
     const used = proxy.requests.flatMap((request) => JSON.parse(request.body).operations ?? []);
     const acknowledged = new Set(JSON.parse(body).keys);
-    assert.equal(used.filter(({ idempotencyKey }) => acknowledged.has(idempotencyKey)).length, 256);
+    const keys = new Set(used.map(({ idempotencyKey }) => idempotencyKey)); // a slow batch is sent again
+    assert.equal([...keys].filter((key) => acknowledged.has(key)).length, 256);
   });
 
   it('are not acknowledged at feature level 1', async (t) => {
