@@ -27,7 +27,7 @@ from tests.sdk.support.pythons import SDK
 
 NOT_RUN_MAX = 3  # blocks that cannot run in a test, across all pages
 OWN_CLUSTER = "runs: with its own cluster"  # marks the blocks of the word-by-word quickstart test
-DEFAULT_PERMISSIONS = ("work", "resource_config", "read")  # of the key that `make up` creates
+DEFAULT_PERMISSIONS = ("work", "resource_config", "read", "content")  # of the key that `make up` creates
 README = pages.ROOT / "README.md"
 GENERATED = {f"reference/{name}" for name in ("client", "commands", "http-reference", "node-options")}
 

@@ -118,7 +118,11 @@ def _variants(service, made, key):
             {"task_id": made["failed durable"]["taskId"], "from_step": 2},
         ],
         "tasks.send": [{"topic": "chat", "data": 1}, {"task_id": durable["taskId"], "topic": "chat", "data": 1}],
-        "tasks.steps": [{}, {"task_id": durable["taskId"], "bodies": True}],
+        "tasks.steps": [
+            {},
+            {"task_id": durable["taskId"], "bodies": True},
+            {"task_id": durable["taskId"], "number": 1},
+        ],
         "tasks.restore-steps": [{"history_id": "tsk_imported", "last_record": 1}],
         "messages.append-steps": [leased | {"format": 1, "discard": [1]}],
         "messages.complete": [{}, leased],
