@@ -88,6 +88,7 @@ from runstate.verbs.job_steps import JobStep, StepContent, ToolCall
 from runstate.verbs.jobs import Job, JobStatus
 from runstate.verbs.once import OnceFunction
 from runstate.verbs.queues.queue import Queue
+from runstate.verbs.queues.replay_check import ReplayProblem, ReplayReport
 from runstate.verbs.queues.retries import Backoff
 from runstate.verbs.steps import areceive, areceive_any, job_version, receive, receive_any, step
 from runstate.verbs.watching import RunState, RunStatus, Waiting, WorkerStatus
@@ -104,6 +105,8 @@ budget = _default.budget
 queue = _default.queue
 serve = _default.serve
 aserve = _default.aserve
+check_replay = _default.check_replay
+acheck_replay = _default.acheck_replay
 sleep = _default.sleep
 asleep = _default.asleep
 together = _default.together
@@ -209,6 +212,8 @@ __all__ = [
     "PoolRef",
     "Queue",
     "RateLimitError",
+    "ReplayProblem",
+    "ReplayReport",
     "ResourceExhaustedError",
     "ResultTooLargeError",
     "RetryLater",
@@ -239,6 +244,7 @@ __all__ = [
     "Waiting",
     "WorkerStatus",
     "__version__",
+    "acheck_replay",
     "aemit",
     "aevents",
     "afinish",
@@ -254,6 +260,7 @@ __all__ = [
     "atake",
     "atogether",
     "budget",
+    "check_replay",
     "child",
     "configure",
     "context",

@@ -13,6 +13,8 @@ from collections.abc import Hashable, Mapping
 from contextlib import suppress
 from types import TracebackType
 
+from runstate._runtime.checking import is_checking
+
 _CALLERS = ("runstate", "asyncio", "concurrent", "contextlib")  # packages whose frames lead to a handler
 
 logger = logging.getLogger("runstate")
@@ -30,8 +32,10 @@ def report(
 ) -> None:
     """Log a message with the error's traceback. With `brief`, the traceback goes to log handlers but not to stderr.
 
-    `fields` become attributes of the log record.
+    `fields` become attributes of the log record. A replay check logs nothing, because what it sees does not happen.
     """
+    if is_checking():
+        return
     raised = None if error is None else (type(error), error, user_frames(error))
     logger.log(level, "%s", message, exc_info=raised, extra=fields)
     if logger.isEnabledFor(level) and not _has_handler() and sys.stderr is not None:
@@ -43,7 +47,7 @@ def report(
 
 def report_once(message: str, topic: Hashable = None) -> None:
     """Like `report`, unless this process has already reported the same topic, which defaults to the message."""
-    if (topic := topic or message) not in _reported:
+    if (topic := topic or message) not in _reported and not is_checking():
         _reported.add(topic)
         report(message)
 

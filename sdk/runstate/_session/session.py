@@ -16,6 +16,7 @@ from typing import Any
 
 from runstate import _native
 from runstate._runtime import loop, tracing
+from runstate._runtime.checking import refuse_in_check
 from runstate._runtime.single_flight import SingleFlightCache
 from runstate._session.lease_renewer import LeaseRenewer
 from runstate._session.retry import BUSY_CODES, retry_busy
@@ -178,6 +179,8 @@ class Space:
     async def request(self, method: str, path: str, body: Body | None = None, **options: Any) -> Reply:
         """Call `Transport.request` with a path relative to the space."""
         key = None
+        if method != "GET" and not options.get("read_only"):
+            refuse_in_check(f"sends {method} {path}")
         if method != "GET" and options.get("idempotency_key") is None:
             key = options["idempotency_key"] = self.new_key()
         with tracing.call_span(method, path):

@@ -16,6 +16,7 @@ from runstate._operations.durable.scopes import SCOPE
 from runstate._operations.job_context import raise_if_attempt_ended
 from runstate._operations.lookup import Resource, forget, put_by_name
 from runstate._runtime import clock, money
+from runstate._runtime.checking import refuse_in_check
 from runstate._runtime.loop import private_loop, run_async, run_sync, spawn_threadsafe
 from runstate._runtime.reporting import report
 from runstate._transport.retrying import drop_none
@@ -57,9 +58,13 @@ class Account:
             report(f"{self.label}: {message}")
 
     def warn_if_unrecorded(self, what: str) -> None:
-        """Warn if the handler of a durable job makes calls outside a step that its history cannot record."""
+        """Warn if the handler of a durable job makes calls outside a step that its history cannot record.
+
+        Raises ConfigError in a replay check.
+        """
+        refuse_in_check(f"uses {what}")
         if (scope := SCOPE.get()) is not None and scope.number == HANDLER:
-            message = f"a durable job does not record {what}, so each restart pays again; move it into a @runstate.step"
+            message = f"a durable job does not record {what}, so each restart repeats it; move it into a @runstate.step"
             self.warn_once(("unrecorded", what), message)
 
 

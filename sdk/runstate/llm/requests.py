@@ -31,9 +31,11 @@ _ROUTES: list[tuple[str, Api, str | None]] = [
     (r"/interactions", "interactions", "google"),
     (r"/models/([^/]*embedding[^/]*):predict", "gemini_embeddings", "google"),
 ]
+_HARMLESS = re.compile(
+    r"/(count_tokens|input_tokens|tokenize|moderations|token)$|(/count-tokens(:rawPredict)?|:countTokens|:computeTokens)$"
+)
 _FREE = re.compile(
-    r"/(count_tokens|input_tokens|tokenize|moderations|cancel|token|threads|threads/[^/]+/messages)$"
-    r"|(/count-tokens(:rawPredict)?|:countTokens|:computeTokens|:cancel)$"
+    _HARMLESS.pattern + r"|/(cancel|threads|threads/[^/]+/messages)$|:cancel$"
     # A deployment or a gateway's prefix can have one of these names.
     r"|/(files|uploads|conversations|assistants)"
     r"(?!.*/(completions|responses|compact|embeddings|interactions|v1/messages)/?$|.*/models?/)(/|$)"
@@ -65,6 +67,12 @@ def _route(path: str) -> tuple[Api | None, str | None, str]:
 def paid_endpoint(path: str) -> str | None:
     """Return an unmetered path without its IDs, or None if a POST to it is known to be free."""
     return None if _FREE.search(path) else _ID.sub("{id}", path)
+
+
+def effect_of(method: str, path: str) -> str | None:
+    """Return a request without its IDs, or None if it is known to change nothing at the provider."""
+    is_safe = method in ("GET", "HEAD", "OPTIONS") or _HARMLESS.search(path)
+    return None if is_safe else f"{method} {_ID.sub('{id}', path)}"
 
 
 def measure(api: Api, url: str, body: Json, content: bytes, headers: Mapping[str, str] | None = None) -> Demand:

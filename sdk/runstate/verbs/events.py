@@ -13,6 +13,7 @@ from typing import Any
 
 from runstate._operations.event_stream import WatchedEvent
 from runstate._operations.job_context import Delivery, job_in
+from runstate._runtime.checking import is_checking
 from runstate._runtime.timestamps import from_rfc3339
 from runstate._values.codec import EVENT_DATA
 from runstate.errors import ConfigError, LeaseLostError
@@ -79,6 +80,8 @@ def event_fields(type: str, data: object) -> dict[str, Any]:
 
 async def emit(run: Run, fields: Mapping[str, Any]) -> str:
     """Add an event to the run, and return its cursor. Runs on the private loop."""
+    if is_checking():
+        return ""
     space = run.space
     await space.require_feature_level(3, "emit")
     body = {"scopeId": (await run.join()).id, **fields}

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, Literal
@@ -85,12 +86,13 @@ class JobStep:
     content: StepContent | None = None
 
 
-async def read_steps(space: Space, task_id: str, *, content: bool) -> list[JobStep]:
-    """Return the records that have not been discarded. Runs on the private loop."""
+@contextmanager
+def requiring_content(task_id: str) -> Iterator[None]:
+    """Turn the refusal of a request for bodies into advice. A key with `work` is asked for a lease's token."""
     try:
-        pages = [page async for page in read_pages(space, task_id, bodies="true" if content else None)]
+        yield
     except RunstateError as error:
-        if not content or error.code not in ("FORBIDDEN", "STALE_CLAIM"):  # a key with `work` is asked for a token
+        if error.code not in ("FORBIDDEN", "STALE_CLAIM"):
             raise
         raise AuthError(
             f"failed to read the content of job {task_id}: the API key lacks the permission `content`. Create one that "
@@ -98,6 +100,12 @@ async def read_steps(space: Space, task_id: str, *, content: bool) -> list[JobSt
             code="FORBIDDEN",
             status=403,
         ) from None
+
+
+async def read_steps(space: Space, task_id: str, *, content: bool) -> list[JobStep]:
+    """Return the records that have not been discarded. Runs on the private loop."""
+    with requiring_content(task_id) if content else nullcontext():
+        pages = [page async for page in read_pages(space, task_id, bodies="true" if content else None)]
     rows, messages = ([row for page in pages for row in page[name]] for name in ("records", "messages"))
     contents = await asyncio.to_thread(read_contents, rows, messages) if content else {}  # this loop renews leases
     listed = [row for row in rows if "state" in row and not row.get("discarded")]

@@ -24,6 +24,7 @@ from runstate import _native
 from runstate._operations.call_tracking import call_variable
 from runstate._operations.job_context import job_in
 from runstate._operations.purges import is_missing_run, purge_run
+from runstate._runtime.checking import is_checking
 from runstate._runtime.loop import PrivateLoop, private_loop, run_sync
 from runstate._runtime.reporting import report_once
 from runstate._runtime.single_flight import SingleFlightCache
@@ -293,7 +294,7 @@ class Run:
     async def end(self, action: str) -> None:
         """End the run, unless the client has already seen it end. `action` is "cancel" or "complete"."""
         cached = self._cached()
-        if not cached.flag.is_set():
+        if not (cached.flag.is_set() or is_checking()):
             cached.end_requested = True
             try:
                 run_id = (await self.info()).id

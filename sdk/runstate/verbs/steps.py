@@ -10,6 +10,7 @@ from typing import Any, TypeVar, overload
 
 from runstate._operations import call_tracking
 from runstate._operations.consuming.delays import parse_delay
+from runstate._operations.durable import tools
 from runstate._operations.durable.calls import Call, run_blocking
 from runstate._operations.durable.flows import Step, run_step, run_wait
 from runstate._operations.durable.scopes import SCOPE, Scope
@@ -20,6 +21,7 @@ from runstate.keys import check_name
 from runstate.units import Duration
 from runstate.verbs import stray_threads
 from runstate.verbs.context import context, use_context
+from runstate.verbs.context_changes import warning_of_changes
 from runstate.verbs.once import frameworks
 from runstate.verbs.once.call_keys import KeyMaker
 from runstate.verbs.once.decorator import check_attempts
@@ -122,6 +124,7 @@ class _Steps:
         self._codec = result_codec(function)
         self._attempts = attempts
         self._backoff = backoff
+        tools.declare(keys.name, getattr(function, "__name__", ""))
 
     def scope(self) -> Scope | None:
         """Return the scope that records a call. Warn if the caller seems to be a handler's thread that has lost it."""
@@ -136,6 +139,7 @@ class _Steps:
             with (
                 use_context(dataclasses.replace(outer, key=key), self._keys.name),
                 progress.watching(outer.signal),
+                warning_of_changes(self._keys.name, (*args, *kwargs.values())),
                 call_tracking.RUNNING,
                 call_tracking.calling(self._function) as returned,
             ):

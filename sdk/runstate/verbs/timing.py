@@ -20,6 +20,7 @@ from typing import Any
 
 from runstate._operations.barriers import arrive, create_barrier, wait_released
 from runstate._operations.timers import arm, wait_fired
+from runstate._runtime.checking import is_checking
 from runstate._runtime.loop import run_async, run_sync
 from runstate._runtime.timestamps import parse_moment
 from runstate.errors import ConfigError, ConflictError
@@ -40,6 +41,8 @@ async def _sleep(run: Run, name: str, duration: Duration | None, until: datetime
         when = {"at": until.astimezone(timezone.utc).isoformat()}  # a naive datetime is in local time
     else:
         when = {"at": parse_moment(until, "until").isoformat()}
+    if is_checking():  # it ends at the last record, so the job has slept already
+        return
     timer = await arm(run.space, (await run.join()).id, name, when)
     await wait_fired(run.space, timer["id"], math.inf)
 

@@ -12,10 +12,12 @@ from typing import Any, TypeVar, cast
 
 from runstate._operations import call_tracking
 from runstate._operations.lease_guard import is_async
+from runstate._runtime.checking import is_checking
 from runstate._runtime.loop import run_async, run_sync
 from runstate._runtime.sync_bridge import in_a_loop
 from runstate.errors import ConfigError
 from runstate.verbs.calls.deferred import Deferred
+from runstate.verbs.calls.free import FreeHooks
 from runstate.verbs.calls.hooks import ALONE, CallHooks, Unfinished, call_with_hooks, call_with_hooks_async
 from runstate.verbs.calls.open_call import OpenCall
 from runstate.verbs.calls.prediction import FORWARDING, Predictor, Returns, expected_by
@@ -89,7 +91,7 @@ class _Calls:
 
     def call_plain(self, args: Args, kwargs: Kwargs, in_loop: bool) -> Any:
         """Make a blocking call of a plain function. Inner wrappers are merged if each of them would block too."""
-        if not self._inner or any(each.predicts_async(args, kwargs, in_loop) for each in self._inner):
+        if not self._inner or is_checking() or any(each.predicts_async(args, kwargs, in_loop) for each in self._inner):
             return self.blocking(args, kwargs, in_loop)
         with call_tracking.PREPARING:
             stack = Stack(self._run.current(), self._layers, args, kwargs)
@@ -101,7 +103,7 @@ class _Calls:
 
     async def call_async(self, args: Args, kwargs: Kwargs) -> Any:
         """Call an async function."""
-        if not self._inner:
+        if not self._inner or is_checking():
             return await self.waiting(args, kwargs, _invoke, awaited=True)
         with call_tracking.PREPARING:
             stack = Stack(self._run.current(), self._layers, args, kwargs)
@@ -121,6 +123,8 @@ class _Calls:
             if stack is not None:
                 return stack.run, stack.enter()
             run = self._run.current()
+            if is_checking() and not self._layers[0].stores_result:
+                return run, FreeHooks(run)
             return run, self._make(run, args, kwargs)
 
     def blocking(self, args: Args, kwargs: Kwargs, in_loop: bool, stack: Stack | None = None) -> Any:

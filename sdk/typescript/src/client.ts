@@ -37,6 +37,7 @@ import { emit, runEvents, type RunEvents } from './verbs/events.js';
 import { once, type OnceFunction, type OnceOptions } from './verbs/once.js';
 import { queue, type Queue, type QueueOptions } from './verbs/queues/queues.js';
 import { register } from './verbs/queues/registry.js';
+import { checkReplay, type CheckReplayOptions, type ReplayReport } from './verbs/queues/replay-check.js';
 import { Run, usedRun } from './verbs/run.js';
 import { childOrigin, type ChildOptions, runOrigin, type RunOptions } from './verbs/run-origins.js';
 import { serve, type ServeOptions } from './verbs/queues/serve.js';
@@ -269,6 +270,22 @@ export class Runstate implements AsyncDisposable {
    */
   serve(options: ServeOptions = {}): Promise<void> {
     return serve(this.#space.session, options);
+  }
+
+  /**
+   * Replays the unfinished jobs of durable queues with this program's code, to learn whether they would resume.
+   *
+   * Call it before a deploy. It needs the permissions `read` and `content`, takes no lease and changes nothing in the
+   * cluster. It calls no model, and runs no step that has ended or that is new.
+   *
+   * **The handler's own code runs,** as it does at each wake. That includes tools that are not steps, and the code of an
+   * unfinished step up to its last recorded call.
+   *
+   * @example
+   * process.exit((await runstate.checkReplay()).ok ? 0 : 1);
+   */
+  checkReplay(options: CheckReplayOptions = {}): Promise<ReplayReport> {
+    return checkReplay(this.#space.session, options);
   }
 
   /**

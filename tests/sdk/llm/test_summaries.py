@@ -45,9 +45,8 @@ def test_a_value_of_the_wrong_type_still_gives_a_summary(odd):
         for events in with_one_value_replaced(case.get("sse") or case.get("array") or [case.get("json")], odd):
             given = [event for event in events if isinstance(event, dict)] if isinstance(events, list) else []
             stored = summarize(case["api"], *given) or {"text": "", "calls": []}
-            assert all(
-                isinstance(text, str) for call in [{"": stored["text"]}, *stored["calls"]] for text in call.values()
-            )
+            texts = [stored["text"], *(call[field] for call in stored["calls"] for field in ("name", "arguments"))]
+            assert all(isinstance(text, str) for text in texts)
 
 
 def test_a_long_reply_is_shortened_and_says_so():

@@ -15,6 +15,7 @@ from typing import Any, Protocol
 from runstate._operations import call_tracking
 from runstate._operations.job_context import JOB
 from runstate._runtime import money
+from runstate._runtime.checking import is_checking
 from runstate.errors import ConfigError
 from runstate.units import Amount, check_count
 
@@ -209,7 +210,7 @@ def report_units(units: int, *, limit: str | None = None) -> None:
 def _report(kind: type[Bill], amount: Any, name: str | None, where: str) -> None:
     exact = kind.parse(amount, kind.reporter)
     bills = [bill for bill in _reporting.get() if type(bill) is kind and name in (None, bill.name) and not bill.ended]
-    if not bills:
+    if not bills and not is_checking():
         under = f"a {kind.verb}" if name is None else f"{kind.verb} {name!r}"
         raise ConfigError(
             f"{kind.reporter}: no call under {under} is running in this thread or task. "

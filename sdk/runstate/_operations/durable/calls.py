@@ -11,11 +11,11 @@ import logging
 import math
 import sys
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any, NoReturn, TypeVar
 
 from runstate._operations.billing.charges import note_paused
 from runstate._operations.call_tracking import setting
-from runstate._operations.consuming.delays import RetryLater
+from runstate._operations.consuming.delays import DELAY_SECONDS_MAX, RetryLater
 from runstate._operations.durable.content import failure_text, shorten
 from runstate._operations.durable.divergence import BLOCKED_LOOP, Made, Unmatched, describe, digest, explain
 from runstate._operations.durable.rules import STARTS, Kind, Match, Record
@@ -112,8 +112,12 @@ class Call:
             raise self.interrupt(RetryLater(0))
 
     async def play(self, *records: Record | None) -> None:
-        """Wait until each record may be returned. A caller that is cancelled meanwhile was so the first time too."""
+        """Wait until each record may be returned. A caller that is cancelled meanwhile was so the first time too.
+
+        The check of an unfinished job withholds a scope's last result, because the code after it may never have run.
+        """
         left = [record for record in records if record is not None]
+        has_result = bool(left) and left[-1].kind not in STARTS
         try:
             while left:
                 await self._wait_for_turn(left[0])
@@ -123,6 +127,8 @@ class Call:
         finally:
             for record in left:
                 self._note_returned(record)
+        if self.execution.check == "history" and has_result and self.scope.replay.awaited is None:
+            await self._stop_checking()
 
     async def outlast(self, seconds: float) -> None:
         """Let a caller that was cancelled after `seconds` be cancelled again, instead of taking another branch."""
@@ -175,7 +181,7 @@ class Call:
         cause = explain(awaited, self.scope.unmatched, self._made)
         if self.blocking and in_a_loop() and not is_certain:
             cause += f" {BLOCKED_LOOP}"
-        if tail := replay.to_discard_if_stuck():
+        if self.execution.check != "result" and (tail := replay.to_discard_if_stuck()):
             self.store.discard(tail)
             report(
                 f"job {job_id} restarts and pays again from {describe(tail[0])} on, because its handler did not "
@@ -185,8 +191,11 @@ class Call:
         then = replay.next_start(awaited.number)
         within = "" if is_certain else f" within {self.execution.stall_seconds:g} s"
         after = "" if then is None else f", and {describe(then)} comes after it"
+        problem = f"the handler did not repeat {describe(awaited)}{within}{after}. {cause}"
+        if self.execution.check is not None:
+            return DivergedError(problem)
         return DivergedError(
-            f"the handler did not repeat {describe(awaited)}{within}{after}. {cause} If its code has changed, raise "
+            f"{problem} If its code has changed, raise "
             f"the queue's version=, keep the old code for `runstate.job_version() <= {self.store.version}`, and retry "
             "the job. Otherwise it may depend on a value that no step returned, such as the time. To repeat all work "
             f"from there, including side effects and approvals, run `runstate retry {job_id} --from-step "
@@ -195,9 +204,14 @@ class Call:
 
     # ------------------------------------------------------------------ live work
 
-    async def go_live(self, *, after_responses: bool = False) -> None:
-        """Wait until new work may start. With `after_responses`, the decision to start it is recorded first."""
+    async def go_live(self, start: Record | None = None, *, after_responses: bool = False) -> None:
+        """Wait until new work may start. With `after_responses`, the decision to start it is recorded first.
+
+        A check goes on only into a step that has a `start` and records of its own.
+        """
         await self._wait_for_turn(None)
+        if self.execution.check is not None and not (start and self.store.history.has_calls(start.number)):
+            await self._stop_checking()
         if after_responses:
             await self._wait_for(list(self.scope.responses))
         if self.scope.is_closed:
@@ -209,6 +223,18 @@ class Call:
             self.store.require_room()
         except RunstateError as error:
             raise self.interrupt(error) from None
+
+    async def _stop_checking(self) -> NoReturn:
+        """End a branch of a check that has nothing left to replay. Like a wait, it lets the others continue."""
+        execution = self.execution
+        if execution.check == "history":
+            self.scope.pause("", clock.monotonic() + DELAY_SECONDS_MAX)
+            raise self.interrupt()
+        if not self.blocking:  # a call that was cancelled the first time has no record, and is cancelled again
+            await self.wait(execution.closed, execution.stall_seconds)
+        if execution.closed.is_set() or self._made is None:
+            raise self.interrupt()
+        raise self.interrupt(DivergedError(f"the handler comes to {describe(self._made)}, which has no record."))
 
     def _warn_if_left_behind(self) -> None:
         """Report a call that is refused only because it came too late after a wait.

@@ -18,7 +18,7 @@ from runstate._operations.consuming.verdicts import classify, mark_final
 from runstate._operations.durable import exceptions
 from runstate._operations.durable.calls import Call, Interrupted
 from runstate._operations.durable.content import shorten
-from runstate._operations.durable.divergence import Made
+from runstate._operations.durable.divergence import Made, describe
 from runstate._operations.durable.identity import next_try
 from runstate._operations.durable.rules import HANDLER, Record
 from runstate._operations.durable.scopes import RUNNING, Execution, Scope
@@ -79,7 +79,8 @@ async def _conclude(call: Call, work: Awaitable[T]) -> T:
             return value
         execution.stop_for_waits()
     assert execution.interrupt is not None
-    if isinstance(execution.interrupt, DivergedError) and (note := next_try(execution)) is not None:
+    may_retry = isinstance(execution.interrupt, DivergedError) and execution.check != "result"
+    if may_retry and (note := next_try(execution)) is not None:
         with suppress(Interrupted):
             await call.append("note", note)
             raise RetryLater(0)
@@ -139,6 +140,7 @@ class Step:
 async def run_step(scope: Scope, step: Step, *, blocking: bool) -> Any:
     """Return the JSON data of a step's result, or raise its error: the recorded one, or else after running it."""
     call = Call(scope, blocking=blocking)
+    scope.note_work(step.name)
     outcome, cause = await call.guard(_replay_or_run(call, step))
     if outcome.failed:
         error = exceptions.rebuild(outcome.body["error"])
@@ -157,7 +159,7 @@ async def _replay(call: Call, made: Made, *identity: str) -> tuple[dict[str, Any
     body = {"key": key, **call.note_match(made, start)}
     await call.play(start, outcome)
     if outcome is None:
-        await call.go_live(after_responses=True)
+        await call.go_live(start, after_responses=True)
     return body, start, outcome
 
 
@@ -200,9 +202,12 @@ async def _run(call: Call, step: Step, start: Record) -> tuple[Record, Exception
                 raise call.interrupt(error) from None
             if call.scope.is_unwinding:
                 raise call.interrupt() from None
+            if execution.check is not None:
+                problem = f"{describe(start)} raises {type(error).__name__} before its last record: {error}"
+                raise call.interrupt(DivergedError(problem)) from None
             if (seconds := step.retry_delay(error, tries)) is None:
                 # The rebuilt error may lack the class that makes it final.
-                is_final = classify(error, non_retryable=execution.non_retryable).job == "fail"
+                is_final = classify(error, non_retryable=execution.settings.non_retryable).job == "fail"
                 body = {"error": exceptions.describe(error, execution.secrets)}
                 level = logging.INFO if step.is_pause(error) else logging.WARNING
                 return await _end(call, start, {**body, "listed": True} if is_final else body, level), error

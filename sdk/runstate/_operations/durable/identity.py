@@ -8,6 +8,8 @@ from typing import Any
 
 from runstate._operations.consuming.delays import RetryLater
 from runstate._operations.durable.scopes import Execution
+from runstate._operations.durable.store import Store
+from runstate._operations.job_context import JobContext
 from runstate._runtime.reporting import report, report_once
 from runstate._transport.retrying import quote_segment
 from runstate.errors import NotFoundError
@@ -18,43 +20,50 @@ CONSECUTIVE_TRIALS_MAX = 10  # each can take `replay_timeout`, and versions may 
 
 async def open_history(execution: Execution) -> None:
     """Read the history, and set the store's `version` and `job_id`. Raises RetryLater for a job of a later version."""
-    store, task_id = execution.store, execution.job.delivery.message["taskId"]
+    job, store, version = execution.job, execution.store, execution.settings.version
     await store.load()
-    _, store.version = store.history.versions(task_id, execution.version)
-    if (needed := max(store.version, store.history.needed_worker())) > execution.version:
+    if (needed := choose_version(job, store, version)) > version:
         report_once(
-            f"job {task_id} has run under version {needed}, so it waits for a worker with at least that version. This "
-            f"one has {execution.version}. To undo a change for good, deploy the old behaviour as a new version.",
-            ("later version", execution.job.delivery.queue_id),
+            f"job {job.delivery.message['taskId']} has run under version {needed}, so it waits for a worker with at "
+            f"least that version. This one has {version}. To undo a change for good, deploy the old behaviour as a new "
+            "version.",
+            ("later version", job.delivery.queue_id),
         )
         raise RetryLater(LATER_VERSION_SECONDS)
-    store.job_id = await _find_job_id(execution)
+    store.job_id = await find_job_id(job, store)
     await store.update_keep_ms()
 
 
-async def _find_job_id(execution: Execution) -> str:
-    store, message = execution.store, execution.job.delivery.message
-    if await execution.job.delivery.space.feature_level() < 5:  # which may delete a retried task while its job waits
+def choose_version(job: JobContext, store: Store, worker_version: int) -> int:
+    """Set the store's `version`, and return the lowest that a worker needs."""
+    _, store.version = store.history.versions(job.delivery.message["taskId"], worker_version)
+    return max(store.version, store.history.needed_worker())
+
+
+async def find_job_id(job: JobContext, store: Store) -> str:
+    """Return the ID that the handler must see."""
+    message = job.delivery.message
+    if await job.delivery.space.feature_level() < 5:  # which may delete a retried task while its job waits
         return str(message["taskId"])
     newest = store.history.newest_call()
     if newest is None or newest.number in store.imported:  # an import invalidates the recorded IDs
-        return str((await _trace_back(execution, 1))["id"] if "retryOf" in message else message["taskId"])
+        return str((await _trace_back(job, store, 1))["id"] if "retryOf" in message else message["taskId"])
     if "job" in newest.body or "retryOf" not in message:
         return str(newest.body.get("job", message["taskId"]))
     # SDK 0.2.0 gave each generation its own ID, so only the last one that recorded a call can have passed it to one.
-    task = await _trace_back(execution, newest.generation)
+    task = await _trace_back(job, store, newest.generation)
     if task["generation"] <= newest.generation or "retryOf" not in task:
         return str(task["id"])
     return str(message["originId"] if newest.generation == 1 else task["retryOf"])
 
 
-async def _trace_back(execution: Execution, generation: int) -> Mapping[str, Any]:
+async def _trace_back(job: JobContext, store: Store, generation: int) -> Mapping[str, Any]:
     """Return the task of a generation, or else the oldest that can be reached."""
-    delivery = execution.job.delivery
+    delivery = job.delivery
 
     async def read(task_id: str) -> Mapping[str, Any]:
         path = f"/tasks/{quote_segment(task_id)}"
-        task: Mapping[str, Any] = (await execution.store.retry(lambda: delivery.space.request("GET", path))).body
+        task: Mapping[str, Any] = (await store.retry(lambda: delivery.space.request("GET", path))).body
         return task
 
     task = await read(delivery.message["taskId"])
@@ -71,14 +80,14 @@ def next_try(execution: Execution) -> dict[str, Any] | None:
     versions, because its code may have been deployed before it got one. That is no guess: the whole history must still
     match. After the worker's version, the job returns to its own, so that it fails with the error of that.
     """
-    store, task_id = execution.store, execution.job.delivery.message["taskId"]
-    (own, _), newest = store.history.versions(task_id, execution.version), store.history.newest_call()
-    if newest is not None and newest.body.get("worker", 0) > execution.version:
+    store, task_id, version = execution.store, execution.job.delivery.message["taskId"], execution.settings.version
+    (own, _), newest = store.history.versions(task_id, version), store.history.newest_call()
+    if newest is not None and newest.body.get("worker", 0) > version:
         return {"needsWorker": newest.body["worker"]}
     if store.has_appended or (store.version == own and store.history.trial(task_id) is not None):
         return None
-    if store.version < execution.version and execution.has_read_version:
-        version = store.version + 1 if store.version < own + CONSECUTIVE_TRIALS_MAX else execution.version
-        report(f"job {task_id} has diverged under version {store.version}, and tries version {version}")
-        return {"version": version, "triedBy": task_id}
+    if store.version < version and execution.has_read_version:
+        later = store.version + 1 if store.version < own + CONSECUTIVE_TRIALS_MAX else version
+        report(f"job {task_id} has diverged under version {store.version}, and tries version {later}")
+        return {"version": later, "triedBy": task_id}
     return None if store.version == own else {"version": own, "triedBy": task_id}

@@ -72,6 +72,10 @@ class History:
     def outcome_of(self, start: Record) -> Record | None:
         return self._outcomes.get(start.number)
 
+    def has_calls(self, scope: int) -> bool:
+        """Return whether a scope has anything to replay."""
+        return any(each.kind != "note" for each in self._scopes.get(scope, {}).values())
+
     def open_steps(self, scope: int = HANDLER) -> Iterator[int]:
         """Yield the numbers of the steps, at any depth, that will run again and have records to replay."""
         for record in self.records_in(scope):
@@ -180,6 +184,10 @@ class Replay:
         key = self._count(identity)
         start = self._by_key.pop(key, None)
         return key, start, start and self._history.outcome_of(start)
+
+    def has_request(self, request: str) -> bool:
+        """Return whether a request that starts now would match a record by its hash."""
+        return f"{request}#{self._occurrences[request] + 1}" in self._by_key
 
     def match_request(self, request: str, conversations: Sequence[str], tools: Sequence[str]) -> Match:
         """Return the match of a request that starts now, given its hash and those of its conversation."""

@@ -8,16 +8,20 @@ import threading
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, nullcontext
 from contextvars import ContextVar
-from typing import Any
+from dataclasses import dataclass
+from typing import Any, Literal
 
 from runstate._operations.call_tracking import call_variable, setting
 from runstate._operations.consuming.delays import DELAY_SECONDS_MAX, RetryLater
 from runstate._operations.durable.divergence import Unmatched
 from runstate._operations.durable.rules import Record, Replay
 from runstate._operations.durable.store import Store
+from runstate._operations.durable.tools import ToolWatch
 from runstate._operations.job_context import JobContext
 from runstate._runtime import clock
 from runstate.signals import Flag, Signal, call_in
+
+CheckMode = Literal["history", "result"]
 
 SCOPE: ContextVar[Scope | None] = call_variable("runstate_scope", None)
 RUNNING: set[Execution] = set()  # the attempts of this process
@@ -36,14 +40,32 @@ def current_runner() -> object:
         return threading.current_thread()
 
 
+@dataclass(frozen=True)
+class ExecutionSettings:
+    """The settings of a durable queue.
+
+    Attributes:
+        stall_seconds: How long a replay may be stuck, and how long other branches may continue after a wait.
+        version: The version of the worker's code.
+        keep_ms: How long the content is kept after a job has succeeded, or None.
+        non_retryable: The queue's further final errors.
+        repeatable_tools: The patterns of the tools that need not be steps.
+    """
+
+    stall_seconds: float
+    version: int
+    keep_ms: int | None
+    non_retryable: tuple[type[Exception], ...]
+    repeatable_tools: tuple[str, ...]
+
+
 class Execution:
     """What all scopes of an attempt share. The store's lock guards their state too.
 
     Attributes:
-        stall_seconds: How long a replay may be stuck, and how long other branches may continue after a wait.
         stopping: Set when the worker shuts down.
-        version: The version of the worker's code.
-        non_retryable: The queue's further final errors.
+        check: None, unless this is a replay check. Then it is what the handler must reach: the last record of its
+            "history", or its "result".
         interrupt: What the attempt ends with, whatever the handler makes of it.
         closed: Set when no further call may start: after an interrupt, at `closes_at`, or once the handler has ended.
         closes_at: Until when other branches may continue after a wait, by `clock.monotonic`.
@@ -60,18 +82,17 @@ class Execution:
     def __init__(
         self,
         job: JobContext,
-        stall_seconds: float,
+        store: Store,
+        settings: ExecutionSettings,
         stopping: Signal,
-        version: int,
-        non_retryable: tuple[type[Exception], ...],
-        keep_ms: int | None,
+        check: CheckMode | None = None,
     ) -> None:
         self.job = job
-        self.store = Store(job, version, keep_ms)
-        self.stall_seconds = stall_seconds
+        self.store = store
+        self.settings = settings
+        self.stall_seconds = settings.stall_seconds
         self.stopping = stopping
-        self.version = version
-        self.non_retryable = non_retryable
+        self.check = check
         self.interrupt: BaseException | None = None
         self.closed = Flag()
         self.closes_at = self.resumes_at = math.inf
@@ -109,6 +130,7 @@ class Scope:
         task: The task that runs it, or None if it is synchronous.
         runner: That task or its thread, until a call in it is cancelled. Such a call may have left no record.
         unmatched: Its calls that had no record although records were left.
+        tools: Follows the tool calls of its responses.
         is_cut_short: Whether a call in it was interrupted, so that its result may be incomplete.
         is_left: Whether an interrupt has reached its code, which may then close what its calls use.
         waits: The names of the waits in it, at any depth, that found no message.
@@ -130,6 +152,7 @@ class Scope:
         self.task: asyncio.Task[Any] | None = None
         self.runner: object = None
         self.unmatched: list[Unmatched] = []
+        self.tools = ToolWatch(execution.settings.repeatable_tools)
         self.is_cut_short = self.is_left = self.has_branches = False
         self.waits: list[str] = []
         self.busy: set[object] = set()
@@ -160,10 +183,16 @@ class Scope:
         """Note a wait that found no message. The attempt will end with a postponement, but is not closed yet."""
         execution = self.execution
         with execution.store.lock:
-            execution.closes_at = min(execution.closes_at, clock.monotonic() + execution.stall_seconds)
+            if execution.check is None:  # a check must see a stuck branch diverge
+                execution.closes_at = min(execution.closes_at, clock.monotonic() + execution.stall_seconds)
             execution.resumes_at = min(execution.resumes_at, resumes_at)
         for scope in self.lineage():
             scope.waits.append(name)
+
+    def note_work(self, name: str) -> None:
+        """Note the call of a step or a `once` function, which may be a tool."""
+        with self.execution.store.lock:
+            self.tools.note_work(name)
 
     def track(self, task: asyncio.Task[Any] | None = None, *, is_response: bool = False) -> Flag:
         """Count work as running until its task ends or, without one, until the returned flag is set."""

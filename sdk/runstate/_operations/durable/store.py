@@ -76,9 +76,10 @@ class Store:
         version: The version under which the job runs.
         job_id: The ID that its handler sees.
         keep_ms: How long the content is kept after the job has succeeded, or None.
+        dropped_writes: The number of writes that a read-only store has applied only to `history`.
     """
 
-    def __init__(self, job: JobContext, worker_version: int, keep_ms: int | None) -> None:
+    def __init__(self, job: JobContext, worker_version: int, keep_ms: int | None, *, read_only: bool = False) -> None:
         self.lock = _native.Lock()
         self.id = ""
         self.history = History()
@@ -88,6 +89,7 @@ class Store:
         self.is_resumed = self.has_appended = False
         self.version, self.job_id = 1, ""
         self.keep_ms = keep_ms
+        self.dropped_writes, self._read_only = 0, read_only
         self._worker_version, self._format = worker_version, 1
         self._job = job
         self._last_record = self._last_message = self._count = self._bytes = 0
@@ -106,7 +108,7 @@ class Store:
         self.id, self._last_record = first["historyId"], first["lastRecord"]
         self._count, self._bytes = first["recordCount"], first["bytes"]
         self.is_resumed, self._stored_keep_ms = self._count > 0, first.get("keepMs")
-        for row in (row for page in pages for row in page["records"] if not row.get("discarded")):
+        for row in (row for page in pages for row in page["records"] if "body" in row):
             if row["kind"] != "part":
                 heads.append((row, [row["body"]]))
                 if row["delivery"] <= first.get("importedDelivery", 0):
@@ -217,6 +219,8 @@ class Store:
         return self._enqueue([])
 
     def _enqueue(self, writes: Sequence[_Write]) -> Flag:
+        if self._read_only:
+            self.dropped_writes, writes = self.dropped_writes + len(writes), ()
         if writes and not self._writes:
             private_loop().post(lambda: private_loop().spawn(self._write_all()))
         self._writes.extend(writes)
@@ -277,7 +281,8 @@ class Store:
 
         def can_retry(error: RunstateError) -> bool:
             is_full = error.details.get("spaceFull") or error.details.get("historyFull")
-            return is_transient(error) and not is_full and not isinstance(error, InternalError)
+            # A check has no lease whose expiry would end the retries.
+            return is_transient(error) and not (is_full or self._read_only or isinstance(error, InternalError))
 
         def warn(error: RunstateError) -> None:
             logger.warning("failed to reach the history of %s, retrying: %s", lease.label, error)
@@ -307,6 +312,7 @@ def _decode(text: str) -> Fields | None:
 
 def _full_error(cause: str) -> NonRetryableError:
     return NonRetryableError(
-        f"the job's history is full: {cause}. The limits are {RECORDS_MAX} records and 16 MiB. Return references to "
-        "large data from steps, or split the work into several jobs."
+        f"the job's history is full: {cause}. The limits are {RECORDS_MAX} records and 16 MiB. Model responses count "
+        "too, also inside a finished step, unless a `once` function or another job makes the call. Return references "
+        "to large data from steps, or split the work into several jobs."
     )

@@ -17,45 +17,66 @@ from runstate._operations.durable import exceptions
 from runstate._operations.durable.calls import Call, run_blocking
 from runstate._operations.durable.divergence import Made
 from runstate._operations.durable.flows import ends_attempt
-from runstate._operations.durable.rules import Record
+from runstate._operations.durable.rules import HANDLER, Record
 from runstate._operations.durable.scopes import Scope, outside_history
 from runstate._runtime import clock
-from runstate._runtime.reporting import report
+from runstate._runtime.reporting import report, report_once
 from runstate.errors import LeaseLostError, StoppedError
 from runstate.llm.accounting import Ticket
 from runstate.llm.adapters.bodies import derive, with_body
 from runstate.llm.adapters.recorded_form import recorded_headers, replayed_headers, secrets_of
-from runstate.llm.adapters.request_identity import identify
+from runstate.llm.adapters.request_identity import Identity
 from runstate.llm.adapters.thinking import without_stale_thinking
 from runstate.llm.formats.fields import Json, object_at, parse, text_at
 from runstate.llm.formats.summaries import Summary
 from runstate.llm.readers import BodyReader, reader_for
 from runstate.llm.refusals import before_sending, was_not_sent
-from runstate.llm.usage import Api
 
 Send = Callable[[Any, list[Ticket]], Any]  # sends a request through the meter, and adds its ticket to the list
 Item = bytes | BaseException | None  # a chunk, or the end of a stream
 
 
+def is_left_out(scope: Scope, identity: Identity) -> bool:
+    """Return whether a call is for embeddings in a step, which would fill the history. SDK 0.2.0 recorded those."""
+    if scope.number == HANDLER or not identity.api.endswith("embeddings"):
+        return False
+    with scope.execution.store.lock:
+        if scope.replay.has_request(identity.request):
+            return False
+        is_repeated = scope.replay.awaited is not None
+    if is_repeated:
+        report_once(
+            f"job {scope.execution.job.delivery.message['taskId']} pays again for embeddings, because they are not "
+            "recorded inside a step, and that step is unfinished. Give them a step of their own.",
+            ("repeated embeddings", scope.execution.job.delivery.queue_id),
+        )
+    return True
+
+
 class RecordedCall:
     """One model call of a durable job, through httpx2 or httpx."""
 
-    def __init__(self, scope: Scope, http: Any, api: Api, request: Any, body: Json, *, blocking: bool) -> None:
+    def __init__(
+        self, scope: Scope, http: Any, identity: Identity, request: Any, body: Json, *, blocking: bool
+    ) -> None:
         self._call = Call(scope, blocking=blocking)
-        self._http, self._api, self._request = http, api, request
+        self._http, self._api, self._request = http, identity.api, request
         self._streams = bool(body.get("stream")) or ":stream" in request.url.path
         self._model = text_at(body, "model")
         self._tickets: list[Ticket] = []
         self._began_at = 0.0
         self._content = bytearray()
-        self._summary = Summary(api)
+        self._summary = Summary(identity.api)
         self._passed = 0
-        identity = identify(api, request.url.path, body)
         tools = identity.conversation.tools
         self._secrets = secrets_of(request)
         with self._call.store.lock:
             scope.execution.secrets |= self._secrets
             self._match = scope.replay.match_request(identity.request, identity.conversations, tools)
+            unrecorded = list(scope.tools.unrecorded(identity.returns))
+            self._mark = scope.tools.note_request(tools)
+        for names in unrecorded:
+            _warn_of_tools(scope, names)
         self._fields = self._call.note_match(Made("model", self._model, identity.parts, tools), self._match.record)
 
     async def run(self, send: Send) -> Any:
@@ -71,7 +92,13 @@ class RecordedCall:
         await call.play(match.record)
         if match.record.failed:
             self._note_failed()
+        else:
+            self._note_response(match.record.body)
         return self._replayed(match.record)
+
+    def _note_response(self, body: Json) -> None:
+        with self._call.store.lock:
+            self._call.scope.tools.note_response(self._mark, body.get("summary"))
 
     def _note_failed(self) -> None:
         with self._call.store.lock:
@@ -218,6 +245,8 @@ class RecordedCall:
             replacement = None if body["error"] == exceptions.describe(error) else exceptions.rebuild(body["error"])
         if failed:
             self._note_failed()
+        else:
+            self._note_response(body)
         ticket, call.execution.unanswered = next(iter(self._tickets), None), False
         await call.append(
             "model",
@@ -233,6 +262,17 @@ class RecordedCall:
         if self._call.blocking:
             return derive(_SyncStream, self._http.SyncByteStream)(self._call, items)
         return derive(_AsyncStream, self._http.AsyncByteStream)(self._call, items)
+
+
+def _warn_of_tools(scope: Scope, names: list[str]) -> None:
+    delivery, listed = scope.execution.job.delivery, ", ".join(map(repr, names))
+    which = f"tool {listed}" if len(names) == 1 else f"at least one of the tools {listed}"
+    report_once(
+        f"job {delivery.message['taskId']}: {which} is not a step, so it runs again at every wake and restart. Make it "
+        "a @runstate.step; the guide to frameworks has recipes for MCP tools. If it has no effect and its result "
+        "cannot change, list it in the queue's repeatable_tools= instead.",
+        ("tools", delivery.queue_id, *names),
+    )
 
 
 class _Items:

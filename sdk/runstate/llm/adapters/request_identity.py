@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from dataclasses import dataclass
+from itertools import takewhile
 
 from runstate._operations.durable.divergence import ALL_MESSAGES
 from runstate.keys import canonical_json, hash_args, hash_json
@@ -41,6 +43,15 @@ class Identity:
             **{f"message {at} ({each.get('role')})": each for at, each in messages},
             ALL_MESSAGES: self.conversations[1],  # which saves hashing all of them again
         }
+
+    def returns(self, tools: Collection[str]) -> bool:
+        """Return whether the request follows calls of these tools, or continues a conversation that may have them."""
+        said = self.conversation.said
+        if said.keys() != {"messages"}:
+            return bool(self.conversation.tools)
+        latest = takewhile(lambda message: message.get("role") != "user", reversed(objects_at(said, "messages")))
+        called = {text_at(part, "tool") for message in latest for part in objects_at(message, "content")}
+        return called.issuperset(tools)
 
 
 def identify(api: Api, path: str, body: Json) -> Identity:

@@ -17,7 +17,8 @@ from runstate.llm.accounting import Ticket
 from runstate.llm.adapters.background import retrieval_of
 from runstate.llm.adapters.bodies import AsyncBody, SyncBody, derive, with_body, without
 from runstate.llm.adapters.metering import Metering
-from runstate.llm.adapters.replay import RecordedCall
+from runstate.llm.adapters.replay import RecordedCall, is_left_out
+from runstate.llm.adapters.request_identity import identify
 from runstate.llm.formats import rate_limits
 from runstate.llm.formats.fields import object_at, parse
 from runstate.llm.readers import reader_for
@@ -92,7 +93,15 @@ class _Transport:
         stray_threads.warn_if_unrecorded(f"a call of {self._metering.account.label}")
         if (scope := SCOPE.get()) is None or (api := requests.api_of(request.url.path, request.content)) is None:
             return None
-        return RecordedCall(scope, self._http, api, request, object_at(parse(request.content)), blocking=blocking)
+        body = object_at(parse(request.content))
+        identity = identify(api, request.url.path, body)
+        if is_left_out(scope, identity):
+            return None
+        return RecordedCall(scope, self._http, identity, request, body, blocking=blocking)
+
+    def _note_unrecorded(self, request: Any) -> None:
+        if SCOPE.get() is not None and (effect := requests.effect_of(request.method, request.url.path)):
+            self._metering.account.warn_if_unrecorded(effect)
 
     def _attempt(self, request: Any, tickets: list[Ticket]) -> _Attempt | None:
         if request.method != "POST":
@@ -123,6 +132,7 @@ class MeteredTransport(_Transport):
             request.read()
             if (recorded := self._recorded(request, blocking=True)) is not None:
                 return run_blocking(recorded.run(self._send))
+        self._note_unrecorded(request)
         return self._send(request, [])
 
     def _send(self, request: Any, tickets: list[Ticket]) -> Any:
@@ -165,6 +175,7 @@ class AsyncMeteredTransport(_Transport):
             await request.aread()
             if (recorded := self._recorded(request, blocking=False)) is not None:
                 return await recorded.run(self._send)
+        self._note_unrecorded(request)
         return await self._send(request, [])
 
     async def _send(self, request: Any, tickets: list[Ticket]) -> Any:

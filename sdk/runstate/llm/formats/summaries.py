@@ -28,6 +28,7 @@ class _ToolCall:
     name: str
     arguments: Any
     id: str
+    is_hosted: bool
     pieces: list[str] = field(default_factory=list)
 
 
@@ -54,6 +55,7 @@ class Summary:
         text = cut("\n\n".join("".join(pieces) for _, pieces in sorted(self._texts.items())), TEXT_CHARACTERS)
         calls = [
             {"name": cut(call.name, NAME_CHARACTERS), "arguments": cut(_arguments(call), ARGUMENT_CHARACTERS)}
+            | ({"hosted": True} if call.is_hosted else {})
             for call in self._calls[:CALLS_MAX]
         ]
         marks = {"shortened": True} if is_shortened else {}
@@ -68,11 +70,16 @@ class Summary:
         if text and isinstance(text, str):
             self._texts.setdefault(choice, []).append(text)
 
-    def add_call(self, position: Hashable, name: str, arguments: Any, call_id: str = "") -> None:
-        """Begin a call. Some servers repeat its name and ID in every event, and others give all calls one position."""
+    def add_call(
+        self, position: Hashable, name: str, arguments: Any, call_id: str = "", *, is_hosted: bool = False
+    ) -> None:
+        """Begin a call. Some servers repeat its name and ID in every event, and others give all calls one position.
+
+        `is_hosted` marks a tool that the provider runs although the request offers it by name.
+        """
         latest = self._latest.get(position)
         if name and not (call_id and latest and latest.id == call_id):
-            self._latest[position] = _ToolCall(name, arguments, call_id)
+            self._latest[position] = _ToolCall(name, arguments, call_id, is_hosted)
             self._calls.append(self._latest[position])
 
     def add_arguments(self, position: Hashable, text: Any) -> None:
@@ -96,7 +103,7 @@ def _add_blocks(summary: Summary, blocks: Any, position: int = 0) -> None:
             summary.add_text(block.get("text"))
         elif kind.endswith(("tool_use", "_call")):
             arguments = block.get("arguments") or block.get("input") or block.get("action")
-            summary.add_call(position, text_at(block, "name") or kind, arguments)
+            summary.add_call(position, text_at(block, "name") or kind, arguments, is_hosted=kind == "server_tool_use")
 
 
 def _read_chat(summary: Summary, event: Json) -> None:

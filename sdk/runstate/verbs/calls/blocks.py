@@ -8,7 +8,9 @@ from types import TracebackType
 from typing import Any, Generic, TypeVar, cast
 
 from runstate._operations.lease_guard import ContextStack, is_async
+from runstate._runtime.checking import is_checking
 from runstate.errors import ConfigError
+from runstate.verbs.calls.free import FreeHooks
 from runstate.verbs.calls.hooks import CallHooks, block_with_hooks, block_with_hooks_async
 from runstate.verbs.context import RunContext
 from runstate.verbs.runs import Run
@@ -60,7 +62,7 @@ class BlockVerb(Generic[C]):
 
     def __enter__(self) -> C:
         run = self._run.current()
-        block = block_with_hooks(run, self._block_hooks(run))
+        block = block_with_hooks(run, FreeHooks(run) if is_checking() else self._block_hooks(run))
         context = block.__enter__()
         self._blocks.push(block)
         return cast(C, context)
@@ -72,7 +74,7 @@ class BlockVerb(Generic[C]):
 
     async def __aenter__(self) -> C:
         run = self._run.current()
-        block = block_with_hooks_async(run, self._block_hooks(run))
+        block = block_with_hooks_async(run, FreeHooks(run) if is_checking() else self._block_hooks(run))
         context = await block.__aenter__()
         self._async_blocks.push(block)
         return cast(C, context)

@@ -15,6 +15,7 @@ from runstate._operations.call_tracking import Progress
 from runstate._operations.capacity.quotas import HeldUnits, estimate_requirements, hold_units, wait_and_take
 from runstate._operations.lease_guard import is_async
 from runstate._operations.lookup import OMITTED, Key, ResourceRef, parse_key
+from runstate._runtime.checking import is_checking
 from runstate._runtime.loop import run_async, run_sync
 from runstate._session.lease import Lease
 from runstate._session.session import Space
@@ -113,6 +114,8 @@ class Limit(BlockVerb[LimitContext]):
 
     async def take(self, run: Run, units: int, key: str | None) -> None:
         """Wait for the units and take them. Runs on the private loop."""
+        if is_checking():
+            return
         space, run_id = run.space, (await run.join()).id
 
         async def take(found: Mapping[str, Any]) -> None:

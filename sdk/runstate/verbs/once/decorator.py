@@ -15,8 +15,11 @@ from dataclasses import dataclass
 from typing import Any, Concatenate, NoReturn, ParamSpec, Protocol, TypeVar, overload
 
 from runstate._operations.consuming.verdicts import classify
+from runstate._operations.durable import tools
+from runstate._operations.durable.scopes import SCOPE
 from runstate._operations.job_context import JOB
 from runstate._operations.once import ATTEMPTS_MAX, HeldKey, acquire, parse_last_error, wait_while_held
+from runstate._runtime.checking import is_checking, refuse_in_check
 from runstate._runtime.loop import private_loop, run_async, run_sync
 from runstate._session.lease import Lease
 from runstate._session.retry import retry_transient
@@ -112,6 +115,8 @@ def once(
     tries = None if attempts is None else check_attempts(attempts)
     settings = _Settings(keys.name, tries, lease_seconds(lease), result_codec(function), parse_ttl_ms(ttl))
 
+    tools.declare(keys.name, getattr(function, "__name__", ""))
+
     def forgetting(args: tuple[Any, ...], kwargs: dict[str, Any]) -> Coroutine[Any, Any, bool]:
         return _forget(run.current(), keys.key_to_forget(args, kwargs))
 
@@ -122,6 +127,8 @@ def once(
         return await run_async(forgetting(args, kwargs))
 
     def make(current: Run, args: tuple[Any, ...], kwargs: dict[str, Any]) -> StackableHooks:
+        if (scope := SCOPE.get()) is not None:
+            scope.note_work(keys.name)
         return _OnceHooks(current.check_thread(f"once {keys.name!r}"), settings, keys.key(args, kwargs))
 
     wrapper = wrap_function(run, function, Layer(make, has_callbacks=key is not None, stores_result=True))
@@ -212,6 +219,11 @@ class _OnceHooks(StackableHooks):
         return f"once {self._key.text!r}"
 
     async def _acquire(self) -> HeldKey | Mapping[str, Any]:
+        if is_checking():
+            stored = (await self._space.request("GET", "/once", query=self._target)).body
+            if stored["state"] in ("DONE", "FAILED"):
+                return stored
+            refuse_in_check(f"needs a new result of once {self._settings.name!r}")
         fingerprint = self._key.fingerprint if self._level >= 2 else None
         seconds, ttl_ms = self._settings.lease_seconds, self._settings.ttl_ms
         return await acquire(self._space, self._target, self._label, seconds, fingerprint, ttl_ms)

@@ -12,12 +12,15 @@ _CONTEXTS = {
     ("agents", "RunContextWrapper"): "context",
     ("agents", "ToolContext"): "context",
     ("pydantic_ai", "RunContext"): "deps",
+    ("google", "ReadonlyContext"): "state",  # the base of ADK's ToolContext
     ("langgraph", "Runtime"): "context",
     ("langgraph", "ToolRuntime"): "context",
     ("langgraph", "BaseStore"): "",
     ("langchain_core", "BaseCallbackManager"): "",
     ("langchain_core", "BaseRunManager"): "",
 }
+# What a tool may write to, if that is not just its data. ADK collects the changes of each call in `actions`.
+_WRITABLE = {("pydantic_ai", "RunContext"): ("deps", "usage.requests"), ("google", "ReadonlyContext"): ("actions",)}
 # These pause the agent or hand over to another one.
 _PAUSES = {("langgraph", "GraphBubbleUp"), ("pydantic_ai", "ApprovalRequired"), ("pydantic_ai", "CallDeferred")}
 _CONTROL_FLOW = _PAUSES | {
@@ -38,6 +41,12 @@ def data_attribute(context: object) -> str | None:
     """Return the name of the attribute in which a context carries the application's data, or None if it has none."""
     names = (_CONTEXTS.get(each) for each in _classes(context))
     return next((name for name in names if name and getattr(context, name, None) is not None), None)
+
+
+def writable(value: object) -> tuple[str, ...]:
+    """Return the paths of the attributes through which a tool can change its agent's run, if it is given this value."""
+    kind = next((each for each in _classes(value) if _CONTEXTS.get(each)), None)
+    return () if kind is None else _WRITABLE.get(kind, (_CONTEXTS[kind],))
 
 
 def names_context(annotation: object) -> bool:

@@ -28,21 +28,25 @@ from runstate._operations.durable.calls import run_blocking
 from runstate._operations.durable.flows import run_handler
 from runstate._operations.durable.identity import open_history
 from runstate._operations.durable.scopes import Execution
+from runstate._operations.durable.store import Store
 from runstate._operations.job_context import JobContext
 from runstate._operations.lease_guard import is_async
 from runstate._runtime import clock, tracing
 from runstate._runtime.loop import private_loop, run_async
 from runstate._runtime.reporting import report
+from runstate._runtime.sync_bridge import resolve_awaitable
 from runstate._runtime.threads import ReusedThreads, start_in_thread
 from runstate._session.lease import Lease
 from runstate._values import payloads
 from runstate.errors import StoppedError, TaskFailedError, TimeoutError, ValidationError
+from runstate.keys import canonical_json
 from runstate.signals import AnyOf, Signal, call_in
 from runstate.verbs.calls.hooks import CallHooks, call_with_hooks, call_with_hooks_async
 from runstate.verbs.context import RunContext
 from runstate.verbs.jobs import Address
 from runstate.verbs.queues.job_bills import open_bills
 from runstate.verbs.queues.queue import Queue
+from runstate.verbs.queues.replay_check import check_result
 from runstate.verbs.queues.retries import delay_fields
 from runstate.verbs.runs import Run
 
@@ -53,6 +57,7 @@ class Attempt(CallHooks):
     """Runs a queue's handler on one delivery, then charges its budgets and records the outcome."""
 
     lease: Lease
+    _loop: asyncio.AbstractEventLoop  # the worker's, if the handler is synchronous
     span_name = None  # `run` traces the whole attempt
 
     def __init__(
@@ -64,6 +69,8 @@ class Attempt(CallHooks):
         run: Run,
         worker_ended: Signal,
         stopping: Signal,
+        *,
+        check_replay: bool,
     ) -> None:
         """The handler works in `run`, which `address` names too.
 
@@ -91,9 +98,9 @@ class Attempt(CallHooks):
         self.context = RunContext(address.run, signal, task["attempt"], task["taskKey"], task["taskId"])
         self.progress = call_tracking.Progress()
         self._durable: Execution | None = None
-        if (seconds := queue.settings.replay_seconds) is not None:
-            version, keep_ms = queue.settings.version, queue.settings.keep_ms
-            self._durable = Execution(job, seconds, stopping, version, self._policy.non_retryable, keep_ms)
+        if (durable := queue.settings.durable) is not None:
+            self._durable = Execution(job, Store(job, durable.version, durable.keep_ms), durable, stopping)
+        self._checks_replay = check_replay and durable is not None
         # The consumer renews the lease. Only a history, budgets, a timer and a lost lease need the private loop.
         has_budget = task["reservations"] or queue.settings.requirements.budget is not None
         self.begun = not (self._durable or has_budget or self._policy.timeout_seconds or received.lease.is_lost)
@@ -132,7 +139,7 @@ class Attempt(CallHooks):
 
     async def _run_in_thread(self, ending: Signal, threads: ReusedThreads | None) -> None:
         """Wait for the handler's thread, unless the worker is `ending` and the lease is lost. It may never return."""
-        loop = asyncio.get_running_loop()
+        loop = self._loop = asyncio.get_running_loop()
         call = partial(call_with_hooks, self._run, self, partial(self._call, loop))
         outcome = start_in_thread(partial(call_and_close, call), threads)
 
@@ -190,12 +197,21 @@ class Attempt(CallHooks):
             )
 
     def prepare_result(self, value: Any) -> Any:
+        if self._checks_replay:
+            resolve_awaitable(self._check_replay(value), self._loop)
         with self._storing(value) as data:
             return payloads.pack(self._store, data, "the result", self._stop_storing)
 
     async def aprepare_result(self, value: Any) -> Any:
+        if self._checks_replay:
+            await self._check_replay(value)
         with self._storing(value) as data:
             return await payloads.apack(self._store, data, "the result", self._stop_storing)
+
+    async def _check_replay(self, value: Any) -> None:
+        with self._storing(value) as data:
+            expected = canonical_json(data)  # now, because the replay may change an object that it has
+        await check_result(self._queue, self._received, self.context.run, expected)
 
     @contextmanager
     def _storing(self, value: Any) -> Iterator[Any]:

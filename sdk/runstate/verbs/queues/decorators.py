@@ -1,13 +1,14 @@
-"""The `queue` decorator, which defines a job queue, and `serve`, which runs a worker."""
+"""The `queue` decorator, which defines a job queue, and `serve` and `check_replay`, which run its handler."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Coroutine, Iterable, Mapping
+from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping
 from contextlib import ExitStack, nullcontext
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
 
 from runstate._operations.consuming.delays import parse_delay
+from runstate._operations.durable.scopes import ExecutionSettings
 from runstate._operations.lookup import Key
 from runstate._runtime.shutdown import Event, forward_event, handle_shutdown_signals
 from runstate._runtime.sync_bridge import run_coroutine
@@ -19,6 +20,7 @@ from runstate.verbs.once.decorator import check_attempts, lease_seconds, parse_t
 from runstate.verbs.queues.options import JobOptions
 from runstate.verbs.queues.queue import AsyncQueue, BlockingQueue, OpenQueue, Queue, Settings, with_handler
 from runstate.verbs.queues.redefinitions import ServedQueue
+from runstate.verbs.queues.replay_check import DeployCheck, ReplayReport
 from runstate.verbs.queues.retries import Backoff, ErrorTypes, RetryPolicy
 from runstate.verbs.queues.worker import enlarge_executor, serve
 from runstate.verbs.requirements import JobRequirements, Resource
@@ -51,10 +53,11 @@ if TYPE_CHECKING:
         replay_timeout: Duration | None
         version: int
         keep_history: Duration | None
+        repeatable_tools: Collection[str]
 
 
 class QueueVerbs(Verbs):
-    """Mixin that adds `queue` and `serve` to `Runstate`."""
+    """Mixin that adds `queue`, `serve` and `check_replay` to `Runstate`."""
 
     @overload
     def queue(  # type: ignore[overload-overlap]
@@ -90,6 +93,7 @@ class QueueVerbs(Verbs):
         replay_timeout: Duration | None = None,
         version: int = 1,
         keep_history: Duration | None = None,
+        repeatable_tools: Collection[str] = (),
     ) -> Any:
         """Define a job queue. Workers run its handler with `serve`, and producers call the returned `Queue`.
 
@@ -134,6 +138,8 @@ class QueueVerbs(Verbs):
             keep_history: How long a durable job keeps its history's content after it has succeeded, such as `"7d"`, but
                 no longer than the job itself is kept. Steps then also record a preview of their arguments. By default,
                 success deletes the content. Requires feature level 5.
+            repeatable_tools: The names of the tools that need not be steps, because they may run again at each replay.
+                The worker warns about any other. In a name, `*` matches any text.
 
         Raises:
             ConfigError: An argument is invalid, `handler` is a generator function, or it cannot be called with
@@ -144,19 +150,16 @@ class QueueVerbs(Verbs):
             @runstate.queue("review", slots="gpu", concurrency=4)
             def review(document: str) -> dict: ...
         """
+        retries = RetryPolicy.from_arguments(backoff, timeout, non_retryable)
         settings = Settings(
             JobRequirements.from_arguments(slots, limit, budget),
             None if attempts is None else check_attempts(attempts),
             lease_seconds(lease),
             check_count(1 if concurrency is None else concurrency, "concurrency"),
-            RetryPolicy.from_arguments(backoff, timeout, non_retryable),
+            retries,
             JobOptions(key, label, parse_ttl_ms(ttl), partition, per_partition),
-            _replay_seconds(durable, replay_timeout),
-            check_count(version, "version"),
-            _keep_ms(durable, keep_history),
+            _durable_settings(durable, replay_timeout, version, keep_history, repeatable_tools, retries),
         )
-        if version != 1 and not durable:
-            raise ConfigError("version: has no effect without durable=True; pass both, or neither")
         queue = OpenQueue(self._run, name, settings)
         return queue if handler is None else with_handler(queue, handler)
 
@@ -169,6 +172,7 @@ class QueueVerbs(Verbs):
         shutdown_timeout: Duration | None = None,
         handle_signals: bool = True,
         reuse_threads: bool = False,
+        check_replay: bool = False,
     ) -> None:
         """Run a worker until the run ends, `signal` is set, or the process receives SIGTERM or Ctrl-C.
 
@@ -193,6 +197,9 @@ class QueueVerbs(Verbs):
             handle_signals: Whether SIGTERM and Ctrl-C stop the worker. Only the main thread can handle signals.
             reuse_threads: Whether a synchronous handler may run in the thread of an earlier job of its queue. That is
                 faster for very short jobs, but thread-local state then reaches the next job.
+            check_replay: Whether to replay each durable job once before it succeeds, for tests and staging. The job
+                fails with `DivergedError` if that replay diverges or returns another result. It calls no model and no
+                step, but the handler's own code runs twice, including tools that are not steps.
 
         Raises:
             ConfigError: There is no queue to serve, or one of `queues` has no handler.
@@ -201,7 +208,9 @@ class QueueVerbs(Verbs):
         stop = Flag()
         with handle_shutdown_signals(stop, replace=True) if handle_signals else nullcontext():
             run_coroutine(
-                self._serve(concurrency, queues, stop, signal, shutdown_timeout, reuse_threads, own_loop=True)
+                self._serve(
+                    concurrency, queues, stop, signal, shutdown_timeout, reuse_threads, check_replay, own_loop=True
+                )
             )
 
     async def aserve(
@@ -213,6 +222,7 @@ class QueueVerbs(Verbs):
         shutdown_timeout: Duration | None = None,
         handle_signals: bool = True,
         reuse_threads: bool = False,
+        check_replay: bool = False,
     ) -> None:
         """Async version of `serve`. It handles SIGTERM only if the program, or a server such as uvicorn, does not.
 
@@ -221,7 +231,7 @@ class QueueVerbs(Verbs):
         """
         stop = Flag()
         with handle_shutdown_signals(stop, replace=False) if handle_signals else nullcontext():
-            await self._serve(concurrency, queues, stop, signal, shutdown_timeout, reuse_threads)
+            await self._serve(concurrency, queues, stop, signal, shutdown_timeout, reuse_threads, check_replay)
 
     async def _serve(
         self,
@@ -231,42 +241,101 @@ class QueueVerbs(Verbs):
         signal: Event | None,
         shutdown_timeout: Duration | None,
         reuse_threads: bool,
+        check_replay: bool,
         *,
         own_loop: bool = False,
     ) -> None:
-        chosen = list(self._run.space.session.served.values() if queues is None else queues)
-        if not chosen:
-            raise ConfigError('serve: no queue has a handler; define one with @runstate.queue("name")')
+        chosen = await self._choose("serve", queues)
         for queue in chosen:
-            if not isinstance(queue, Queue) or queue.handler is None:
-                raise ConfigError(
-                    f"serve: {queue!r:.80} has no handler; queues= takes functions decorated with @runstate.queue"
-                )
-            queue.codecs.check()
-            await payloads.acheck_store(queue.run.space.session.config.payload_store)
             queue.run.current().raise_if_stopped()
         if own_loop:
             enlarge_executor(chosen, concurrency)
         with ExitStack() as stack:
             served = [stack.enter_context(ServedQueue(queue, follows=queues is None)) for queue in chosen]
             async with forward_event(signal, stop):
-                await serve(served, concurrency, stop, shutdown_timeout, reuse_threads)
+                await serve(served, concurrency, stop, shutdown_timeout, reuse_threads, check_replay)
+
+    def check_replay(
+        self, *, queues: Iterable[Queue[Any, Any]] | None = None, concurrency: int = 20, progress: bool = True
+    ) -> ReplayReport:
+        """Replay the unfinished jobs of durable queues with this program's code, to learn whether they would resume.
+
+        Call it before a deploy. It needs the permissions `read` and `content`, takes no lease and changes nothing in
+        the cluster. It calls no model, and runs no step that has ended or that is new.
+
+        **The handler's own code runs,** as it does at each wake. That includes tools that are not steps, and the code
+        of an unfinished step up to its last recorded call.
+
+        Args:
+            queues: The queues whose jobs to check, in all runs. Defaults to all durable ones that were defined with a
+                handler through this client.
+            concurrency: The number of jobs to replay at once. One that diverges can take its `replay_timeout`.
+            progress: Whether to print the progress, each problem and the totals to stderr.
+
+        Raises:
+            ConfigError: There is no durable queue to check.
+            AuthError: The API key lacks a permission.
+
+        Example:
+            sys.exit(0 if runstate.check_replay().ok else 1)
+        """
+        return run_coroutine(self._check_replay(queues, concurrency, progress=progress, own_loop=True))
+
+    async def acheck_replay(
+        self, *, queues: Iterable[Queue[Any, Any]] | None = None, concurrency: int = 20, progress: bool = True
+    ) -> ReplayReport:
+        """Async version of `check_replay`."""
+        return await self._check_replay(queues, concurrency, progress=progress, own_loop=False)
+
+    async def _check_replay(
+        self, queues: Iterable[Queue[Any, Any]] | None, concurrency: int, *, progress: bool, own_loop: bool
+    ) -> ReplayReport:
+        check_count(concurrency, "concurrency")
+        chosen = [queue for queue in await self._choose("check_replay", queues) if queue.settings.durable is not None]
+        if not chosen:
+            raise ConfigError("check_replay: no queue has durable=True; import the module that defines the handler")
+        if own_loop:
+            enlarge_executor(chosen, concurrency)
+        return await DeployCheck(chosen, progress=progress).run(concurrency)
+
+    async def _choose(self, verb: str, queues: Iterable[Queue[Any, Any]] | None) -> list[Queue[Any, Any]]:
+        """Return the queues whose handlers will run. Raises ConfigError."""
+        chosen = list(self._run.space.session.served.values() if queues is None else queues)
+        if not chosen:
+            raise ConfigError(f'{verb}: no queue has a handler; define one with @runstate.queue("name")')
+        for queue in chosen:
+            if not isinstance(queue, Queue) or queue.handler is None:
+                raise ConfigError(
+                    f"{verb}: {queue!r:.80} has no handler; queues= takes functions decorated with @runstate.queue"
+                )
+            queue.codecs.check()
+            await payloads.acheck_store(queue.run.space.session.config.payload_store)
+        return chosen
 
 
-def _replay_seconds(durable: bool, timeout: Duration | None) -> float | None:
+def _durable_settings(
+    durable: bool,
+    timeout: Duration | None,
+    version: int,
+    keep: Duration | None,
+    tools: Collection[str],
+    retries: RetryPolicy,
+) -> ExecutionSettings | None:
     if not isinstance(durable, bool):
         raise ConfigError(f"durable: must be True or False, not {durable!r:.80}")
-    if timeout is not None and not durable:
-        raise ConfigError("replay_timeout: has no effect without durable=True; pass both, or neither")
-    seconds = parse_duration(REPLAY_SECONDS if timeout is None else timeout, "replay_timeout")
-    if seconds == 0:
-        raise ConfigError("replay_timeout: must be more than 0")
-    return seconds if durable else None
-
-
-def _keep_ms(durable: bool, duration: Duration | None) -> int | None:
-    if duration is None:
-        return None
+    if isinstance(tools, str) or not isinstance(tools, Collection) or not all(isinstance(one, str) for one in tools):
+        raise ConfigError(f'repeatable_tools: must be a list of names, such as ["search"], not {tools!r:.80}')
+    given = {
+        "replay_timeout": timeout is not None,
+        "version": check_count(version, "version") != 1,
+        "keep_history": keep is not None,
+        "repeatable_tools": bool(tools),
+    }
     if not durable:
-        raise ConfigError("keep_history: has no effect without durable=True; pass both, or neither")
-    return math.ceil(1000 * parse_delay(duration, "keep_history")) or None
+        if name := next(filter(given.get, given), None):
+            raise ConfigError(f"{name}: has no effect without durable=True; pass both, or neither")
+        return None
+    if (seconds := parse_duration(REPLAY_SECONDS if timeout is None else timeout, "replay_timeout")) == 0:
+        raise ConfigError("replay_timeout: must be more than 0")
+    keep_ms = None if keep is None else math.ceil(1000 * parse_delay(keep, "keep_history"))
+    return ExecutionSettings(seconds, version, keep_ms or None, retries.non_retryable, tuple(tools))

@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, overload
 
 from runstate._operations.consuming.delays import parse_delay
 from runstate._operations.durable import children
-from runstate._operations.durable.scopes import SCOPE, Scope
+from runstate._operations.durable.scopes import SCOPE, ExecutionSettings, Scope
 from runstate._operations.job_context import job_in, raise_if_attempt_ended
 from runstate._operations.lease_guard import is_async
 from runstate._operations.lookup import OMITTED, Omitted
@@ -76,7 +76,7 @@ if TYPE_CHECKING:
 class Settings:
     """The validated settings of a queue.
 
-    `attempts` is None if this definition does not declare it, and `replay_seconds` unless the queue is durable.
+    `attempts` is None if this definition does not declare it, and `durable` unless the queue is durable.
     """
 
     requirements: JobRequirements
@@ -85,9 +85,7 @@ class Settings:
     concurrency: int
     retries: RetryPolicy
     options: JobOptions
-    replay_seconds: float | None
-    version: int = 1
-    keep_ms: int | None = None
+    durable: ExecutionSettings | None
 
 
 class Queue(Generic[I, R]):
@@ -532,7 +530,7 @@ class OpenQueue(Queue[Any, Any]):
 def with_handler(queue: Queue[Any, Any], handler: Callable[[Any], Any]) -> Queue[Any, Any]:
     """Return a copy of the queue with a handler, and register it for `serve`."""
     check_function(handler, "queue")
-    if queue.settings.replay_seconds is not None and hasattr(handler, "aforget"):
+    if queue.settings.durable is not None and hasattr(handler, "aforget"):
         raise ConfigError(
             f"queue {queue.name!r}: durable=True has no effect on a handler under `once`, whose work is not recorded; "
             "remove `once`, since the queue already shares the result of an input"

@@ -30,7 +30,7 @@ class ServedQueue:
             return
         follows, before, after = self._follows and new.run is self.queue.run, self.queue.settings, new.settings
         kept = None
-        if follows and (before.replay_seconds is None) == (after.replay_seconds is None):
+        if follows and (before.durable is None) == (after.durable is None):
             self.queue = new
             if (before.concurrency, before.lease_seconds) != (after.concurrency, after.lease_seconds):
                 kept = "its concurrency= and lease="

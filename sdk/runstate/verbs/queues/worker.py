@@ -39,7 +39,7 @@ def enlarge_executor(queues: Sequence[Queue[Any, Any]], concurrency: int | None)
     A tool that waits keeps its thread while its siblings run. With asyncio's few threads, further tools would not get
     to ask, and the replays of other jobs would stall until they count as diverged.
     """
-    durable = [queue.settings for queue in queues if queue.settings.replay_seconds is not None]
+    durable = [queue.settings for queue in queues if queue.settings.durable is not None]
     if durable:
         jobs = sum(
             check_count(each.concurrency if concurrency is None else concurrency, "concurrency") for each in durable
@@ -53,6 +53,7 @@ async def serve(
     stop: Flag,
     shutdown_timeout: Duration | None,
     reuse_threads: bool,
+    check_replay: bool,
 ) -> None:
     """Serve queues until all their runs have ended or `stop` is set.
 
@@ -60,7 +61,9 @@ async def serve(
     keeps one queue from being served stops all of them and is raised.
     """
     loop, served, entered = running_loop(), set[str](), Entered()
-    consumers = [_QueueConsumer(queue, concurrency, stop, served, entered, reuse_threads) for queue in queues]
+    consumers = [
+        _QueueConsumer(queue, concurrency, stop, served, entered, reuse_threads, check_replay) for queue in queues
+    ]
     serving = [loop.create_task(consumer.run(stop, shutdown_timeout)) for consumer in consumers]
     try:
         await asyncio.wait(serving, return_when=asyncio.FIRST_EXCEPTION)
@@ -90,6 +93,7 @@ class _QueueConsumer(Consumer):
         served: set[str],
         entered: Entered,
         reuse_threads: bool,
+        check_replay: bool,
     ) -> None:
         """The consumer adds its queue's ID to `served`."""
         queue, self._definition = definition.queue, definition
@@ -101,7 +105,7 @@ class _QueueConsumer(Consumer):
         )
         self._queue, self._run, self._ending, self._add_served = queue, queue.run.current(), stop, served.add
         self._use = USE.get() if queue.run.follows_use else None  # for jobs without a run of their own
-        self._entered = entered
+        self._entered, self._check_replay = entered, check_replay
         self._warned: set[str] = set()
 
     async def locate(self) -> Source:
@@ -109,10 +113,10 @@ class _QueueConsumer(Consumer):
         self._add_served(address.mailbox_id)
         space, seconds = self._run.space.pin(), self._queue.settings.lease_seconds
         source = Source(space, address.run.id, address.mailbox_id, True, seconds, WAIT_MS, descendants=True)
-        if self._queue.settings.replay_seconds is None:
+        if (durable := self._queue.settings.durable) is None:
             return source
         await space.require_feature_level(4, f"durable=True of queue {self._queue.name!r}")
-        if self._queue.settings.keep_ms:
+        if durable.keep_ms:
             await space.require_feature_level(5, f"keep_history= of queue {self._queue.name!r}")
         return replace(source, history_format=store.FORMAT)
 
@@ -127,7 +131,9 @@ class _QueueConsumer(Consumer):
             address, use = replace(address, run=info), Use(run, None)
         USE.set(self._use)  # each job has its own task, and so its own context
         job.own_runs = frozenset({self._address.run.id, address.run.id, received.message["scopeId"]})
-        attempt = Attempt(queue, received, job, address, run, self._run.signal, self._ending)
+        attempt = Attempt(
+            queue, received, job, address, run, self._run.signal, self._ending, check_replay=self._check_replay
+        )
         with use:
             await attempt.run(AnyOf([self._ending, self._run.signal]), self._threads)
 

@@ -6,6 +6,7 @@ import { HANDLER } from '../operations/durable/rules.js';
 import { scopes } from '../operations/durable/scopes.js';
 import { currentJob } from '../operations/job-context.js';
 import { getByName } from '../operations/lookup.js';
+import { refuseInCheck } from '../runtime/checking.js';
 import { now } from '../runtime/clock.js';
 import type { Space } from '../session/space.js';
 import { currentRun } from '../verbs/current-run.js';
@@ -64,8 +65,9 @@ export class Accountant {
 
   /** Warns if the handler of a durable job makes calls outside a step that its history cannot record. */
   warnIfUnrecorded(what: string): void {
+    refuseInCheck(`uses ${what}`);
     if (scopes.getStore()?.number !== HANDLER) return;
-    this.warnOnce(`a durable job does not record ${what}, so each restart pays again; move it into a step`);
+    this.warnOnce(`a durable job does not record ${what}, so each restart repeats it; move it into a step`);
   }
 
   /** Returns the tools and options of a request that would make its charge an estimate. */

@@ -17,8 +17,9 @@ import { remedyFor } from './guesses.js';
 import { readerFor } from './readers.js';
 import { secretsOf } from './recorded-form.js';
 import { refuse, unsent, wasNotSent } from './refusals.js';
-import { type ModelRequest, RecordedCall } from './replay.js';
-import { apiOf, isSigned, lacksStreamUsage, measure, paidEndpoint, withStreamUsage } from './requests.js';
+import { isLeftOut, type ModelRequest, RecordedCall } from './replay.js';
+import { identify } from './request-identity.js';
+import { apiOf, effectOf, isSigned, lacksStreamUsage, measure, paidEndpoint, withStreamUsage } from './requests.js';
 import type { Ticket } from './ticket.js';
 import { type Api, type Demand, NOT_SENT, type Outcome, REJECTED, UNKNOWN } from './usage.js';
 
@@ -47,7 +48,10 @@ export function meteredFetch(accountant: Accountant, settings: FetchSettings): t
     secrets.forEach((secret) => scope!.execution.secrets.add(secret));
     const watch = (response: Response): Response =>
       watchRetrieval(accountant.label, method, url, response, signalOf(init, request));
-    if (method !== 'POST') return watch(await (settings.send ?? fetch)(input, init));
+    if (method !== 'POST') {
+      if (scope && URL.canParse(url)) noteUnrecorded(accountant, method, unescape(new URL(url).pathname));
+      return watch(await (settings.send ?? fetch)(input, init));
+    }
     const attempt = new Attempt(accountant, settings, input, init, request);
     try {
       return watch(
@@ -58,6 +62,11 @@ export function meteredFetch(accountant: Accountant, settings: FetchSettings): t
       throw error;
     }
   };
+}
+
+function noteUnrecorded(accountant: Accountant, method: string, path: string): void {
+  const effect = effectOf(method, path);
+  if (effect !== undefined) accountant.warnIfUnrecorded(effect);
 }
 
 /** The response to an interrupted call has a body that never arrives. Without one, a client's timer would keep running. */
@@ -127,14 +136,19 @@ class Attempt {
   async runRecorded(scope: Scope, secrets: string[]): Promise<Response> {
     const content = await this.#readContent();
     const api = apiOf(this.#path, content);
-    if (api === undefined || !isSet(objectAt(parse(content)))) return this.run();
+    const body = objectAt(parse(content));
+    const identity = api !== undefined && isSet(body) ? identify(api, this.#path, body) : undefined;
+    if (api === undefined || identity === undefined || isLeftOut(scope, api, identity)) {
+      noteUnrecorded(this.accountant, 'POST', this.#path);
+      return this.run();
+    }
     const send: ModelRequest['send'] = (signal, onAdmitted, changes) => {
       [this.#signal, this.init] = [signal, { ...this.init, ...changes, signal }];
       if (changes) [this.#headers, this.#content] = [changes.headers, changes.body];
       return this.run(onAdmitted);
     };
     const [url, path, headers, signal] = [this.#url, this.#path, this.#headers, this.#signal];
-    return new RecordedCall(scope, { api, url, path, headers, secrets, content, signal, send }).run();
+    return new RecordedCall(scope, { api, url, path, headers, secrets, content, body, identity, signal, send }).run();
   }
 
   async #readContent(): Promise<string> {

@@ -7,10 +7,10 @@
 
 import { refusalOf } from '../codes.js';
 import { LeaseLostError, type RunstateError, StoppedError } from '../errors.js';
-import { parse } from '../json.js';
+import type { StoredSummary } from '../operations/durable/content.js';
 import { endsAttempt } from '../operations/durable/flows.js';
 import { regions } from '../operations/durable/regions.js';
-import type { Body, RequestMatch } from '../operations/durable/rules.js';
+import { type Body, HANDLER, type RequestMatch } from '../operations/durable/rules.js';
 import { evidenceOf, type NotedCall, outsideHistory, type Scope } from '../operations/durable/scopes.js';
 import { describe, type Description, rebuild } from '../operations/durable/thrown.js';
 import { RetryLater } from '../operations/queues/retry-later.js';
@@ -23,7 +23,7 @@ import { Summary } from './formats/summaries.js';
 import { type Reader, readerFor } from './readers.js';
 import { recordedHeaders, replayedHeaders } from './recorded-form.js';
 import { refuse } from './refusals.js';
-import { identify } from './request-identity.js';
+import type { Identity } from './request-identity.js';
 import { type Changes, withoutStaleThinking } from './thinking.js';
 import type { Ticket } from './ticket.js';
 import type { Api } from './usage.js';
@@ -37,9 +37,35 @@ export interface ModelRequest {
   secrets: readonly string[];
   /** A JSON object. */
   content: string;
+  body: Json;
+  identity: Identity;
   signal: AbortSignal | undefined;
   /** Sends the request through the meter, and passes its ticket to `admitted`. */
   send(signal: AbortSignal, admitted: (ticket: Ticket) => void, changes?: Changes): Promise<Response>;
+}
+
+/** Returns whether a call is for embeddings in a step, which would fill the history. SDK 0.2.0 recorded those. */
+export function isLeftOut({ number, replay, execution: { job } }: Scope, api: Api, { request }: Identity): boolean {
+  if (number === HANDLER || !api.endsWith('embeddings') || replay.hasRequest(request)) return false;
+  if (replay.awaited) {
+    job.space.session.warnOnce(
+      `job ${job.taskId} pays again for embeddings, because they are not recorded inside a step, and that step is ` +
+        'unfinished. Give them a step of their own.',
+      `repeated embeddings ${job.delivery.mailboxId}`,
+    );
+  }
+  return true;
+}
+
+function warnOfTools({ execution: { job } }: Scope, names: readonly string[]): void {
+  const listed = names.map((name) => `'${name}'`).join(', ');
+  const which = names.length === 1 ? `tool ${listed}` : `at least one of the tools ${listed}`;
+  job.space.session.warnOnce(
+    `job ${job.taskId}: ${which} is not a step, so it runs again at every wake and restart. Make it a step; the guide ` +
+      "to frameworks has recipes for MCP tools. If it has no effect and its result cannot change, list it in the queue's " +
+      'repeatableTools instead.',
+    `tools ${job.delivery.mailboxId} ${listed}`,
+  );
 }
 
 /** One model call of a durable job. */
@@ -49,17 +75,20 @@ export class RecordedCall {
   readonly #match: RequestMatch;
   readonly #call: NotedCall;
   readonly #streams: boolean;
+  readonly #mark: number;
   readonly #chunks: Uint8Array[] = [];
   readonly #summary: Summary;
   #ticket: Ticket | undefined;
   #beganAt = 0;
 
   constructor(scope: Scope, request: ModelRequest) {
-    const body = parse(request.content) as Json;
+    const { body, identity } = request;
     this.#scope = scope;
     this.#request = request;
     this.#summary = new Summary(request.api);
-    const { request: hash, conversations, tools, parts } = identify(request.api, request.path, body);
+    const { request: hash, conversations, tools, parts } = identity;
+    scope.tools.unrecorded(identity.returns).forEach((names) => warnOfTools(scope, names));
+    this.#mark = scope.tools.noteRequest(tools);
     this.#match = scope.replay.matchRequest(hash, conversations, tools);
     this.#call = scope.noteCall({ kind: 'model', name: textAt(body, 'model'), parts, tools }, this.#match.record);
     this.#streams = Boolean(body.stream) || request.path.includes(':stream');
@@ -78,7 +107,7 @@ export class RecordedCall {
     if (restart) throw scope.interrupt(new RetryLater(0));
     if (record === undefined) return scope.live(() => this.#send(), this.#call);
     await scope.play(record, this.#call);
-    if (record.failed) scope.replay.noteFailed(this.#match);
+    this.#noteEnd(record.body, record.failed);
     const { body } = record;
     if (body.status === undefined) return this.#withoutResponse(body);
     const headers = replayedHeaders(
@@ -91,6 +120,11 @@ export class RecordedCall {
     const head = { status: body.status, statusText: body.statusText as string, headers };
     const response = new Response(content.length > 0 || body.error ? stream : null, head);
     return Object.defineProperty(response, 'url', { value: this.#request.url.href }); // not recorded: it may have a key
+  }
+
+  #noteEnd({ summary }: Body, failed: boolean | undefined): void {
+    if (failed) this.#scope.replay.noteFailed(this.#match);
+    else this.#scope.tools.noteResponse(this.#mark, summary as StoredSummary | undefined);
   }
 
   #withoutResponse(body: Body): Response {
@@ -223,7 +257,7 @@ export class RecordedCall {
       Object.assign(body, { error: describe(error, [], this.#request.secrets), aborted: signal?.aborted || undefined });
     }
     failed ||= thrown !== undefined;
-    if (failed) scope.replay.noteFailed(this.#match);
+    this.#noteEnd(body, failed);
     const fields = { name: this.#call.name, durationMs: Math.round(now() - this.#beganAt), ...this.#ticket?.summary };
     await scope.append({ kind: 'model', ...fields, failed: failed || undefined }, body);
     return body;

@@ -16,6 +16,8 @@ export interface Identity {
   tools: string[];
   /** Returns the parts that a divergence can name. */
   parts: () => Json;
+  /** Returns whether it follows calls of these tools, or continues a conversation that may have them. */
+  returns: (names: readonly string[]) => boolean;
 }
 
 export function identify(api: Api, path: string, body: Json): Identity {
@@ -41,5 +43,12 @@ export function identify(api: Api, path: string, body: Json): Identity {
       [ALL_MESSAGES]: second, // which saves hashing all of them again
     };
   };
-  return { request, conversations: [hash(path), second], tools, parts };
+  const returns = (names: readonly string[]): boolean => {
+    if (Object.keys(said).join() !== 'messages') return tools.length > 0;
+    const messages = objectsAt(said, 'messages');
+    const latest = messages.slice(messages.findLastIndex(({ role }) => role === 'user') + 1);
+    const called = new Set(latest.flatMap((message) => objectsAt(message, 'content')).map(({ tool }) => tool));
+    return names.every((name) => called.has(name));
+  };
+  return { request, conversations: [hash(path), second], tools, parts, returns };
 }

@@ -25,9 +25,11 @@ const ROUTES: [RegExp, Api, string?][] = [
   [/\/interactions\/?$/, 'interactions', 'google'],
   [/\/models\/([^/]*embedding[^/]*):predict\/?$/, 'gemini_embeddings', 'google'],
 ];
+const HARMLESS =
+  /(\/(count_tokens|input_tokens|tokenize|moderations|token|count-tokens(:rawPredict)?)|:countTokens|:computeTokens)$/;
 const FREE = [
-  /\/(count_tokens|input_tokens|tokenize|moderations|cancel|token|threads|threads\/[^/]+\/messages)$/,
-  /(\/count-tokens(:rawPredict)?|:countTokens|:computeTokens|:cancel)$/,
+  HARMLESS,
+  /(\/(cancel|threads|threads\/[^/]+\/messages)|:cancel)$/,
   // A deployment or a gateway's prefix can have one of these names.
   /\/(files|uploads|conversations|assistants)(?!.*\/(completions|responses|compact|embeddings|interactions|v1\/messages)\/?$|.*\/models?\/)(\/|$)/,
 ];
@@ -35,6 +37,12 @@ const ID = /(?<=\/)(?=[^/]*[0-9])[^/:]{12,}/g;
 const DEPLOYMENT = /\/deployments\/([^/]+)\//;
 const MODEL_ARN = /^arn:[^/]*:(foundation-model|inference-profile)\//;
 const TIER_HEADERS = ['x-vertex-ai-llm-shared-request-type', 'x-amzn-bedrock-service-tier'];
+
+/** Returns a request without its IDs, or `undefined` if it is known to change nothing at the provider. */
+export function effectOf(method: string, path: string): string | undefined {
+  const isSafe = ['GET', 'HEAD', 'OPTIONS'].includes(method) || HARMLESS.test(path);
+  return isSafe ? undefined : `${method} ${path.replace(ID, '{id}')}`;
+}
 
 function isFree(path: string): boolean {
   return FREE.some((pattern) => pattern.test(path));

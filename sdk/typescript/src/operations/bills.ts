@@ -4,6 +4,7 @@ import { checkCount, checkOptions } from '../arguments.js';
 import { ConfigError } from '../errors.js';
 import { type Amount, parseAmount } from '../money.js';
 import { callStorage } from '../runtime/call-state.js';
+import { isChecking } from '../runtime/checking.js';
 import { describeError } from '../runtime/log.js';
 import type { Space } from '../session/space.js';
 import { type Call, interrupts } from './call.js';
@@ -164,7 +165,7 @@ function report(kind: Account['kind'], name: string | undefined, amount: Amount)
   const bills = (reporting.getStore() ?? []).filter(
     (bill) => bill.kind === kind && !bill.ended && (name ?? bill.name) === bill.name,
   );
-  if (bills.length === 0) {
+  if (bills.length === 0 && !isChecking()) {
     throw new ConfigError(
       `${reporter}: no call under ${name === undefined ? `a ${kind}` : `${kind} '${name}'`} is running here. ` +
         `Call it in a function ${where}, before that returns.`,

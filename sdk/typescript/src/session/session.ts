@@ -5,6 +5,7 @@ import { type Config, type JobFailure, mergeOptions, resolveConfig, type Runstat
 import { UnavailableError } from '../errors.js';
 import { Leases } from '../leases/leases.js';
 import { Background } from '../runtime/background.js';
+import { isChecking } from '../runtime/checking.js';
 import { attach } from '../runtime/detached.js';
 import { debug, describeError, errorRecord, errorReport } from '../runtime/log.js';
 import { SingleFlightCache } from '../runtime/single-flight.js';
@@ -57,6 +58,7 @@ export class Session {
   }
 
   warn(message: string): void {
+    if (isChecking()) return; // what a replay check sees does not happen
     this.#log(() => (this.#options.logger ?? console).warn(`runstate: ${message}`));
   }
 
@@ -90,7 +92,7 @@ export class Session {
   }
 
   warnOnce(message: string, topic = message): void {
-    if (this.#warned.has(topic)) return;
+    if (this.#warned.has(topic) || isChecking()) return;
     this.#warned.add(topic);
     this.warn(message);
   }

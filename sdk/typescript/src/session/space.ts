@@ -1,6 +1,7 @@
 /** A session bound to one space. Every handle and verb sends its requests through one. */
 
 import { ConfigError } from '../errors.js';
+import { refuseInCheck } from '../runtime/checking.js';
 import { detach } from '../runtime/detached.js';
 import { debug } from '../runtime/log.js';
 import {
@@ -62,6 +63,7 @@ export class Space {
 
   /** Sends a prepared request. A caller that passes its own idempotency key also acknowledges it. */
   async send<Body>(request: Operation, options: SendOptions = {}): Promise<Reply<Body>> {
+    if (request.method !== 'GET') refuseInCheck(`sends ${request.method} ${request.path}`);
     const ownKey = request.method === 'GET' || options.idempotencyKey !== undefined ? undefined : this.newKey();
     const idempotencyKey = options.idempotencyKey ?? ownKey;
     const reply = await this.connection.transport.request(inSpace(this.id, request), { ...options, idempotencyKey });

@@ -12,6 +12,7 @@ import { checkKey, type Keyed, keyOption, type LimitKey, requireKeys, withKey } 
 import type { SettingsOf } from '../operations/lookup.js';
 import { poolSlots } from '../operations/pools.js';
 import { waitAndTake } from '../operations/quotas.js';
+import { isChecking } from '../runtime/checking.js';
 import type { Space } from '../session/space.js';
 import type { Wire } from '../transport/routes.js';
 import {
@@ -119,7 +120,7 @@ export async function take(run: Run, name: string, options: TakeOptions): Promis
   const { units = 1, timeout, signal } = checkOptions(options, ['units', 'key', 'timeout', 'signal'], 'take');
   const key = keyOption(options);
   const request = { units: checkCount(units, 'units'), key, timeoutMs: timeoutMs(timeout, TIMEOUT_MS), signal };
-  await run.monitor(() => takeUnits(run, checkName(name, 'take'), {}, request));
+  if (!isChecking()) await run.monitor(() => takeUnits(run, checkName(name, 'take'), {}, request));
 }
 
 export function limit(

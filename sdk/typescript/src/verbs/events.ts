@@ -6,6 +6,7 @@ import { eventsApi, type EventsAPI, watch, type WatchedEvent, type WatchOptions 
 import { isPlainObject } from '../json.js';
 import { copyPayload } from '../operations/payloads.js';
 import { callingJob } from '../operations/job-context.js';
+import { isChecking } from '../runtime/checking.js';
 import { currentRun } from './current-run.js';
 import type { Run } from './run.js';
 
@@ -96,6 +97,7 @@ export async function emit(run: Run, type: string, data: object | undefined, opt
   if (!isPlainObject(payload)) {
     throw new ConfigError(`emit: the data must be a plain object, such as { done: 3 }, not ${show(data)}`);
   }
+  if (isChecking()) return '';
   const space = run.space.pin();
   return run.monitor(async () => {
     await space.requireLevel(3, 'emit', signal);

@@ -14,11 +14,14 @@ import type { Lease } from '../leases/lease.js';
 import { ignoreLoss, sendWithRetries } from '../operations/background-retry.js';
 import { type AnyFunction, type Call, unwrap } from '../operations/call.js';
 import { waiting } from '../operations/deadlocks/tracking.js';
+import { scopes } from '../operations/durable/scopes.js';
+import { declareTool } from '../operations/durable/tools.js';
 import { currentJob } from '../operations/job-context.js';
 import { classify } from '../operations/failures.js';
 import { ALONE, sendAlone, type SendEnd } from '../operations/endings.js';
 import { type Poll, pollWhile } from '../operations/long-poll.js';
 import { copyPayload, pack, unpack } from '../operations/payloads.js';
+import { isChecking, refuseInCheck } from '../runtime/checking.js';
 import type { Instant } from '../runtime/clock.js';
 import { describeError } from '../runtime/log.js';
 import { withController } from '../runtime/signals.js';
@@ -93,6 +96,7 @@ export function once(home: Run, fn: AnyFunction, options: OnceOptions<never, nev
   if (key !== undefined && name.includes(':')) {
     throw new ConfigError(`once: with key, the name '${name}' must not contain a colon, which separates the two`);
   }
+  declareTool(name);
   const ownAttempts = options.attempts == null ? undefined : checkAttempts(options.attempts);
   const settings = { leaseSeconds: leaseSeconds(options.lease), ttlMs: ttlMs(options.ttl) };
   const adapt = (args: unknown[]): unknown[] => {
@@ -112,6 +116,7 @@ export function once(home: Run, fn: AnyFunction, options: OnceOptions<never, nev
     decidesOutcome: true,
     prepare(run, call, receiver, args) {
       const id = identify(receiver, args);
+      scopes.getStore()?.tools.noteWork(name);
       const checkArguments = (): void => {
         // Otherwise the result for the new arguments would be stored under the key of the old ones.
         if (key !== undefined || identify(receiver, args) === id) return;
@@ -198,7 +203,8 @@ class OnceCall {
   async begin(signal: AbortSignal | undefined, known?: Wire<'OnceAcquired'>): Promise<Begun> {
     const space = this.#space;
     const awaited = { ...this.#target, includeExpired: this.#settings.ttlMs !== undefined || undefined };
-    await space.connection.leases.ready(signal);
+    if (isChecking()) known = await this.#stored(signal);
+    else await space.connection.leases.ready(signal);
     for (; ; known = undefined) {
       const acquired = known ?? (await this.#acquire(signal));
       if (!('state' in acquired)) return this.#checked(acquired);
@@ -211,6 +217,13 @@ class OnceCall {
         throw new OnceFailedError(message, found.attempts - unstarted);
       }
     }
+  }
+
+  async #stored(signal: AbortSignal | undefined): Promise<Wire<'OnceAcquired'>> {
+    const found = await this.#space.call('GET /once', { query: this.#target, signal });
+    if (found.state !== 'DONE' && found.state !== 'FAILED')
+      refuseInCheck(`needs a new result of once '${this.#target.key.split(':')[0]}'`);
+    return found as Wire<'OnceAcquired'>;
   }
 
   step(signal: AbortSignal | undefined): Step {

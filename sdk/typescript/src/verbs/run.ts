@@ -9,6 +9,7 @@ import { ConflictError, StoppedError } from '../errors.js';
 import { callingJob } from '../operations/job-context.js';
 import { isMissingRun, purgeRun } from '../operations/purges.js';
 import { callStorage } from '../runtime/call-state.js';
+import { isChecking } from '../runtime/checking.js';
 import { sleep } from '../runtime/clock.js';
 import { detach } from '../runtime/detached.js';
 import { debug } from '../runtime/log.js';
@@ -32,7 +33,7 @@ interface Joined {
   endRequested?: true;
 }
 
-function runInfo({ id, name, key, tags }: Wire<'HandlerRun'> | Wire<'ScopeView'>): RunInfo {
+function runInfo({ id, name, key, tags }: Wire<'HandlerRun'> | Wire<'ScopeView'> | RunInfo): RunInfo {
   return { id, name: name ?? '', key: key ?? undefined, tags: Object.freeze({ ...tags }) };
 }
 
@@ -82,7 +83,7 @@ export class Run {
   }
 
   /** Returns the run that an admission has described, without a request. */
-  static admitted(space: Space, described: Wire<'HandlerRun'>): Run {
+  static admitted(space: Space, described: Parameters<typeof runInfo>[0]): Run {
     const run = new Run(space, { kind: 'id', id: described.id });
     run.#joined.info = runInfo(described);
     return run;
@@ -118,7 +119,7 @@ export class Run {
   /** Ends the run, unless the client has already seen it end. A handler finishes its own when its attempt ends. */
   async end(how: 'cancel' | 'complete'): Promise<void> {
     const [space, joined] = [this.space.pin(), this.#joined];
-    if (joined.ended.signal.aborted) return;
+    if (joined.ended.signal.aborted || isChecking()) return;
     joined.endRequested = true;
     try {
       const { id: scopeId } = await this.info();

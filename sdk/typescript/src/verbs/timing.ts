@@ -7,6 +7,7 @@ import { ConfigError } from '../errors.js';
 import { BarriersAPI } from '../handles/barriers.js';
 import { TimersAPI } from '../handles/timers.js';
 import { currentJob } from '../operations/job-context.js';
+import { isChecking } from '../runtime/checking.js';
 import { now } from '../runtime/clock.js';
 import type { Run } from './run.js';
 
@@ -35,6 +36,7 @@ export async function sleep(
   }
   const afterSeconds = duration === undefined ? undefined : Math.ceil(durationMs(duration, 'duration') / 1000);
   const at = timestamp(until, 'until');
+  if (isChecking()) return; // it ends at the last record, so the job has slept already
   await run.monitor(async () => {
     const timer = await new TimersAPI(run.space, (await run.join(signal)).id).create({
       name,

@@ -12,6 +12,7 @@ import { interruptible, regions } from '../operations/durable/regions.js';
 import { outsideHistory } from '../operations/durable/scopes.js';
 import { ALONE } from '../operations/endings.js';
 import { currentJob } from '../operations/job-context.js';
+import { isChecking } from '../runtime/checking.js';
 import { withController } from '../runtime/signals.js';
 import { context, contexts, isOwnSignal, type RunContext } from './context.js';
 import { currentRun } from './current-run.js';
@@ -91,8 +92,10 @@ export function wrap(home: Run, fn: AnyFunction, verb: Verb): AnyFunction {
     }
     // `once` can still return a stored result.
     if (!verb.decidesOutcome) currentJob()?.throwIfEnded();
+    // A replay check takes no capacity and no money.
+    if (isChecking() && !verb.decidesOutcome) return call.invoke(fn, receiver, args);
     const plan = verb.prepare(run, call, receiver, args);
-    const stack = outer ?? (inner && new Stack(run, call));
+    const stack = isChecking() ? undefined : (outer ?? (inner && new Stack(run, call)));
     const begin: Begin = stack ? (signal) => stack.begin(layer, plan, signal) : plan.begin;
     const work = (): Promise<unknown> => inner?.entry(call, receiver, args, stack) ?? call.invoke(fn, receiver, args);
     try {

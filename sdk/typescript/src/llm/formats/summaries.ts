@@ -20,6 +20,7 @@ interface ToolCall {
   name: string;
   given: unknown;
   id: string;
+  hosted: boolean;
   /** The arguments that a stream sends later. They replace the placeholder in `given`. */
   streamed: string;
 }
@@ -64,6 +65,7 @@ export class Summary {
     const calls = this.#calls.slice(0, CALLS_MAX).map((call) => ({
       name: cut(call.name, NAME_CHARACTERS),
       arguments: cut(argumentsOf(call), ARGUMENT_CHARACTERS),
+      ...(call.hosted && { hosted: true }),
     }));
     return text || calls.length > 0 ? { text, calls, ...(shortened && { shortened }) } : undefined;
   }
@@ -77,9 +79,9 @@ export class Summary {
   }
 
   /** Begins a call. Some servers repeat its name and ID in every event, and others give all calls one position. */
-  addCall(position: number | string, name: string, given: unknown, id = ''): void {
+  addCall(position: number | string, name: string, given: unknown, id = '', hosted = false): void {
     if (!name || (id && this.#latest.get(position)?.id === id)) return;
-    const call = { name, given, id, streamed: '' };
+    const call = { name, given, id, hosted, streamed: '' };
     this.#latest.set(position, call);
     this.#calls.push(call);
   }
@@ -108,7 +110,8 @@ function addBlocks(summary: Summary, blocks: unknown, position = 0): void {
     } else if (kind === 'text') {
       summary.addText(block.text);
     } else if (/(tool_use|_call)$/.test(kind)) {
-      summary.addCall(position, textAt(block, 'name') || kind, firstSet(block.arguments, block.input, block.action));
+      const given = firstSet(block.arguments, block.input, block.action);
+      summary.addCall(position, textAt(block, 'name') || kind, given, '', kind === 'server_tool_use');
     }
   }
 }

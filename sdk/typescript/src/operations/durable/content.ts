@@ -31,7 +31,8 @@ export interface ToolCall {
 /** The field `summary` of a model call's body. */
 export interface StoredSummary {
   text: string;
-  calls: ToolCall[];
+  /** `hosted` marks a tool that the provider runs although the request offers it by name. */
+  calls: (ToolCall & { hosted?: boolean })[];
   shortened?: boolean;
 }
 
@@ -61,6 +62,12 @@ class TooLarge extends Error {}
 export function shorten(text: string, limit: number): string {
   const kept = [...text.slice(0, 2 * limit)].slice(0, limit).join('');
   return kept === text ? text : `${kept}…`;
+}
+
+/** Escapes the control characters of a text that can quote a model or a user. */
+export function printable(text: string): string {
+  const escape = (mark: string): string => (mark === '\n' ? '\\n' : `\\u{${mark.codePointAt(0)!.toString(16)}}`);
+  return text.replace(/[\p{C}\p{Zl}\p{Zp}]/gu, escape);
 }
 
 /**

@@ -11,7 +11,7 @@ import { onAbort } from '../../runtime/signals.js';
 import { classify } from '../failures.js';
 import { RetryLater } from '../queues/retry-later.js';
 import { shorten } from './content.js';
-import type { Made } from './divergence.js';
+import { describe as describeCall, type Made } from './divergence.js';
 import { nextTry } from './identity.js';
 import { Interrupted, Region, regions } from './regions.js';
 import { type CallMatch, HANDLER, type HistoryRecord } from './rules.js';
@@ -50,7 +50,7 @@ export async function runHandler(execution: Execution, handler: () => Promise<un
   job.signal.throwIfAborted();
   if (!hasFailed) execution.stopForWaits();
   if (execution.interrupt !== undefined) {
-    const note = execution.interrupt instanceof DivergedError && nextTry(execution);
+    const note = execution.interrupt instanceof DivergedError && execution.check !== 'result' && nextTry(execution);
     const isNoted = note && (await store.append({ kind: 'note' }, note).catch(() => {}));
     job.interrupt(new LeaseLostError(ENDED), ENDED);
     throw isNoted ? new RetryLater(0) : (execution.interrupt as Error);
@@ -114,6 +114,7 @@ export interface Step {
 /** Returns a step's result, or throws its error: the recorded one, or else after running it. */
 export async function runStep(scope: Scope, step: Step): Promise<unknown> {
   const made = { kind: 'step', name: step.name, parts: step.parts } as const;
+  scope.tools.noteWork(step.name);
   const { number, failed, body } = await replayOr(scope, made, [step.identity], async ({ key, start }, call) => {
     // After a restore from a backup, another call can get the same number.
     const suffix = `-${hashArguments([scope.key, key]).slice(0, 8)}`;
@@ -152,7 +153,9 @@ async function replayOr(
   const call = scope.noteCall(made, match.start);
   if (match.start) await scope.play(match.start, call);
   if (match.outcome) await scope.play(match.outcome, call);
-  return match.outcome ?? scope.live(() => finish(match, call), call, { afterResponses: true });
+  if (match.outcome) return match.outcome;
+  const resumes = match.start !== undefined && scope.execution.store.history.hasCalls(match.start.number);
+  return scope.live(() => finish(match, call), call, { afterResponses: true, resumes });
 }
 
 async function tryStep(scope: Scope, step: Step, start: HistoryRecord, tries: number): Promise<HistoryRecord> {
@@ -166,10 +169,14 @@ async function tryStep(scope: Scope, step: Step, start: HistoryRecord, tries: nu
   const error: unknown = outcome.reason;
   if (endsAttempt(error)) throw scope.interrupt(error);
   if (execution.isUnwinding) throw scope.interrupt();
+  if (execution.check) {
+    const problem = `${describeCall(start)} throws before its last record: ${describeError(error)}`;
+    throw scope.interrupt(new DivergedError(problem));
+  }
   const ms = step.retryDelayMs?.(error, tries);
   if (ms === undefined) {
     // The rebuilt error may lack the class that makes it final.
-    const isFinal = classify(error, { listed: (each) => execution.settings.isListed(each) }).job === 'fail';
+    const isFinal = classify(error, { listed: (each) => execution.settings.isListed!(each) }).job === 'fail';
     const body = { error: describe(error, step.errors, execution.secrets), listed: isFinal || undefined };
     return scope.append({ ...fields, failed: true }, body);
   }

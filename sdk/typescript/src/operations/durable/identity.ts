@@ -1,10 +1,12 @@
 /** Finds the version and the ID under which a job began. Its calls may depend on both, so each record repeats them. */
 
 import { NotFoundError } from '../../errors.js';
+import type { JobContext } from '../job-context.js';
 import { RetryLater } from '../queues/retry-later.js';
 import type { Task } from '../queues/tasks.js';
 import type { Body } from './rules.js';
 import type { Execution } from './scopes.js';
+import type { Store } from './store.js';
 
 const LATER_VERSION_SECONDS = 5; // for which a worker postpones a job that it cannot run
 const CONSECUTIVE_TRIALS_MAX = 10; // each can take `replayTimeout`, and versions may be dates
@@ -13,8 +15,7 @@ const CONSECUTIVE_TRIALS_MAX = 10; // each can take `replayTimeout`, and version
 export async function openHistory(execution: Execution): Promise<void> {
   const { job, store, settings } = execution;
   await store.load();
-  store.version = store.history.versions(job.taskId!, settings.version).runs;
-  const needed = Math.max(store.version, store.history.neededWorker());
+  const needed = chooseVersion(job, store, settings.version);
   if (needed > settings.version) {
     job.space.session.warnOnce(
       `job ${job.taskId} has run under version ${needed}, so it waits for a worker with at least that version. This ` +
@@ -23,26 +24,32 @@ export async function openHistory(execution: Execution): Promise<void> {
     );
     throw new RetryLater(LATER_VERSION_SECONDS);
   }
-  job.jobId = store.jobId = await findJobId(execution);
+  job.jobId = store.jobId = await findJobId(job, store);
   await store.updateKeepMs();
 }
 
-async function findJobId(execution: Execution): Promise<string> {
-  const { job, store } = execution;
+/** Sets the store's `version`, and returns the lowest that a worker needs. */
+export function chooseVersion(job: JobContext, store: Store, workerVersion: number): number {
+  store.version = store.history.versions(job.taskId!, workerVersion).runs;
+  return Math.max(store.version, store.history.neededWorker());
+}
+
+/** Returns the ID that the handler must see. */
+export async function findJobId(job: JobContext, store: Store): Promise<string> {
   const [taskId, isRetry, newest] = [job.taskId!, Boolean(job.delivery.message.retryOf), store.history.newestCall()];
   if ((await job.space.featureLevel()) < 5) return taskId; // which may delete a retried task while its job waits
   // An import invalidates the recorded IDs.
-  if (!newest || store.imported.has(newest.number)) return isRetry ? (await traceBack(execution, 1)).id : taskId;
+  if (!newest || store.imported.has(newest.number)) return isRetry ? (await traceBack(job, store, 1)).id : taskId;
   if (newest.body.job !== undefined || !isRetry) return newest.body.job ?? taskId;
   // SDK 0.2.0 gave each generation its own ID, so only the last one that recorded a call can have passed it to one.
   const generation = newest.generation!;
-  const task = await traceBack(execution, generation);
+  const task = await traceBack(job, store, generation);
   if (task.generation! <= generation || !task.retryOf) return task.id;
   return generation === 1 ? job.originId! : task.retryOf;
 }
 
 /** Returns the task of a generation, or else the oldest that can be reached. */
-async function traceBack({ job, store }: Execution, generation: number): Promise<Task> {
+async function traceBack(job: JobContext, store: Store, generation: number): Promise<Task> {
   const read = (taskId: string): Promise<Task> =>
     store.retry(() => job.space.call('GET /tasks/{taskId}', { params: { taskId } }));
   let task = await read(job.taskId!);

@@ -92,6 +92,11 @@ export class History {
     return this.#outcomes.get(start.number);
   }
 
+  /** Returns whether a scope has anything to replay. */
+  hasCalls(scope: number): boolean {
+    return this.recordsIn(scope).some(({ kind }) => kind !== 'note');
+  }
+
   /** Returns the numbers of the steps, at any depth, that will run again and have records to replay. */
   openSteps(scope = HANDLER): number[] {
     return this.recordsIn(scope)
@@ -222,6 +227,11 @@ export class Replay {
     const key = this.#count(identity);
     const start = this.#take(key);
     return { key, start, outcome: start && this.#history.outcomeOf(start) };
+  }
+
+  /** Returns whether a request that starts now would match a record by its hash. */
+  hasRequest(request: string): boolean {
+    return this.#byKey.has(`${request}#${(this.#occurrences.get(request) ?? 0) + 1}`);
   }
 
   /** Returns the match of a request that starts now, given its hash and those of its conversation. */

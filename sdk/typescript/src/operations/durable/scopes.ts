@@ -12,7 +12,8 @@ import { RetryLater } from '../queues/retry-later.js';
 import { describe, digest, explain, type Made, resembles, type Unmatched } from './divergence.js';
 import { type Interrupted, type Region, regions } from './regions.js';
 import { type Body, type HistoryRecord, isStart, Replay } from './rules.js';
-import { type Fields, Store } from './store.js';
+import type { Fields, Store } from './store.js';
+import { ToolWatch } from './tools.js';
 
 const EVIDENT_STALL_MS = 1000; // replaces `stallMs` if the awaited call has evidently changed
 const POLL_MS = 10;
@@ -24,6 +25,10 @@ export function outsideHistory<T>(task: () => T): T {
   return scopes.getStore() === undefined ? task() : scopes.run(undefined!, () => regions.run(undefined!, task));
 }
 
+/** What the handler must reach in a replay check: the last record of its history, or its result. */
+export type CheckMode = 'history' | 'result';
+
+/** The settings of a durable queue. */
 export interface ExecutionSettings {
   /** How long a replay may be stuck, and how long other branches may continue after a wait. */
   stallMs: number;
@@ -33,10 +38,12 @@ export interface ExecutionSettings {
   version: number;
   /** How long the content is kept after the job has succeeded. */
   keepMs: number | undefined;
+  /** The tools that need not be steps. */
+  repeatableTools: readonly RegExp[];
   /** Returns whether the worker is shutting down. */
-  isStopping(): boolean;
+  isStopping?(): boolean;
   /** Returns whether the queue's `nonRetryable` matches an error. */
-  isListed(error: unknown): boolean;
+  isListed?(error: unknown): boolean;
 }
 
 /** Begins when a scope starts or returns a record, whose number it has, and ends at the next `setImmediate`. */
@@ -58,7 +65,6 @@ export function evidenceOf({ digests = {}, turn }: NotedCall): Body {
 
 /** What all scopes of an attempt share. */
 export class Execution {
-  readonly store: Store;
   /** Aborts when no further call may start: after an interrupt, `stallMs` after a wait, or once the handler has ended. */
   readonly closed: LinkedController;
   /** What the attempt ends with, whatever the handler makes of it. */
@@ -81,9 +87,10 @@ export class Execution {
 
   constructor(
     readonly job: JobContext,
+    readonly store: Store,
     readonly settings: ExecutionSettings,
+    readonly check?: CheckMode,
   ) {
-    this.store = new Store(job.delivery, settings.version, settings.keepMs);
     this.closed = new LinkedController([job.signal]);
   }
 
@@ -114,7 +121,8 @@ export class Execution {
 
   /** Notes a wait that found no message. The attempt will end with a postponement, but is not closed yet. */
   pause(resumesAt: number): void {
-    if (this.#resumesAt === Infinity) {
+    // A check must see a stuck branch diverge.
+    if (this.#resumesAt === Infinity && !this.check) {
       const cancel = detach(() => startTimer(this.settings.stallMs, () => this.closed.abort()));
       onAbort(this.closed.signal, cancel);
     }
@@ -143,6 +151,7 @@ export class Execution {
 /** The handler or one step call, while it runs. Its methods throw `Interrupted`. */
 export class Scope {
   readonly replay: Replay;
+  readonly tools: ToolWatch;
   /** Its own responses that are still being read. */
   readonly responses = new Set<Promise<unknown>>();
   /** Wakes its calls: by the record that each waits to return, or `undefined` for live ones. */
@@ -158,6 +167,7 @@ export class Scope {
     readonly key = '',
   ) {
     this.replay = new Replay(execution.store.history, number);
+    this.tools = new ToolWatch(execution.settings.repeatableTools);
     execution.replays.set(number, this.replay);
   }
 
@@ -199,7 +209,11 @@ export class Scope {
     return call;
   }
 
-  /** Waits until a record may be returned. */
+  /**
+   * Waits until a record may be returned.
+   *
+   * The check of an unfinished job withholds a scope's last result, because the code after it may never have run.
+   */
   async play(record: HistoryRecord, call: NotedCall): Promise<void> {
     await this.#waitForTurn(record, call);
     await setImmediate(); // the caller of the previous record makes its next call first
@@ -209,6 +223,7 @@ export class Scope {
     const { awaited } = this.replay;
     this.#waiting.get(awaited)?.abort();
     this.#waiting.delete(awaited);
+    if (this.execution.check === 'history' && !awaited && !isStart(record)) throw this.#stopChecking(call);
   }
 
   /** Waits until the earlier records of the scope have been returned. Without a record, that is all of them. */
@@ -239,7 +254,8 @@ export class Scope {
   }
 
   #endStuckReplay(call: NotedCall | undefined, stallMs: number): Error {
-    const [{ store, job }, tail] = [this.execution, this.replay.toDiscardIfStuck()];
+    const { store, job, check } = this.execution;
+    const tail = check === 'result' ? [] : this.replay.toDiscardIfStuck();
     const [awaited, then] = [this.replay.awaited!, this.replay.nextStart()];
     const cause = explain(awaited, this.#unmatched, call);
     store.discard(tail);
@@ -251,8 +267,10 @@ export class Scope {
       return new RetryLater(0);
     }
     const after = then ? `, and ${describe(then)} comes after it` : '';
+    const problem = `the handler did not repeat ${describe(awaited)} within ${stallMs / 1000} s${after}. ${cause}`;
+    if (check) return new DivergedError(problem);
     return new DivergedError(
-      `the handler did not repeat ${describe(awaited)} within ${stallMs / 1000} s${after}. ${cause} If its code ` +
+      `${problem} If its code ` +
         `has changed, raise the queue's version, keep the old code for \`jobVersion() <= ${store.version}\`, and retry ` +
         'the job. Otherwise it may depend on a value that no step returned, such as the time. To repeat all work from ' +
         'there, including side effects and approvals, run ' +
@@ -261,22 +279,42 @@ export class Scope {
     );
   }
 
-  /** Runs new work once that may start. With `afterResponses`, the decision to start it is recorded first. */
-  async live<T>(work: () => Promise<T>, call?: NotedCall, { afterResponses = false } = {}): Promise<T> {
-    const { closed, settings, store } = this.execution;
+  /**
+   * Runs new work once that may start. With `afterResponses`, the decision to start it is recorded first.
+   *
+   * A check goes on only into a step that `resumes` with records of its own.
+   */
+  async live<T>(
+    work: () => Promise<T>,
+    call?: NotedCall,
+    { afterResponses = false, resumes = false } = {},
+  ): Promise<T> {
+    const { closed, settings, store, check } = this.execution;
     await this.#waitForTurn(undefined, call);
+    if (check && !resumes) throw this.#stopChecking(call!);
     if (afterResponses) await Promise.allSettled(this.responses);
     if (this.execution.job.delivery.lease.isLost || closed.signal.aborted || this.execution.isUnwinding) {
       if (call && this.execution.isPausing) this.#warnLeftBehind(call);
       throw this.interrupt();
     }
-    if (settings.isStopping()) throw this.interrupt(new RetryLater(0));
+    if (settings.isStopping?.()) throw this.interrupt(new RetryLater(0));
     try {
       store.requireRoom();
     } catch (error) {
       throw this.interrupt(error);
     }
     return regions.getStore()!.track(work());
+  }
+
+  /** Ends a branch of a check that has nothing left to replay. Like a wait, it lets the others continue. */
+  #stopChecking(call: NotedCall): Interrupted {
+    const { execution } = this;
+    if (execution.closed.signal.aborted) return this.interrupt();
+    if (execution.check === 'result') {
+      return this.interrupt(new DivergedError(`the handler comes to ${describe(call)}, which has no record.`));
+    }
+    execution.pause(now() + DELAY_MS_MAX);
+    return regions.getStore()!.cut(call.kind);
   }
 
   #warnLeftBehind({ name }: NotedCall): void {

@@ -15,7 +15,7 @@ import { drained } from '../../runtime/turns.js';
 import type { Space } from '../../session/space.js';
 import type { RequestParts, Wire } from '../../transport/routes.js';
 import type { LeasedMessage } from '../queues/deliveries.js';
-import { failureText, shorten } from './content.js';
+import { failureText, printable, shorten } from './content.js';
 import { type Body, History, type HistoryRecord, isStart } from './rules.js';
 import { toJson } from './thrown.js';
 
@@ -89,6 +89,9 @@ export class Store {
   flushed: Promise<unknown> = Promise.resolve();
   /** How long the content is kept after the job has succeeded. */
   readonly keepMs: number | undefined;
+  /** The number of writes that a read-only store has applied only to `history`. */
+  droppedWrites = 0;
+  readonly #readOnly: boolean;
   readonly #delivery: LeasedMessage;
   readonly #workerVersion: number;
   /** The messages that are pending, or whose receipts may be replayed. */
@@ -104,7 +107,8 @@ export class Store {
   #storedKeepMs: number | undefined;
   #failure: unknown;
 
-  constructor(delivery: LeasedMessage, workerVersion: number, keepMs: number | undefined) {
+  constructor(delivery: LeasedMessage, workerVersion: number, keepMs: number | undefined, { readOnly = false } = {}) {
+    this.#readOnly = readOnly;
     this.keepMs = keepMs;
     this.#workerVersion = workerVersion;
     this.#delivery = delivery;
@@ -116,7 +120,7 @@ export class Store {
     ({ historyId: this.id, lastRecord: this.#lastRecord, recordCount: this.#count, bytes: this.#bytes } = pages[0]!);
     [this.isResumed, this.#storedKeepMs] = [this.#count > 0, pages[0]!.keepMs];
     const heads: { row: Wire<'StepView'>; parts: string[] }[] = [];
-    for (const row of pages.flatMap(({ records }) => records).filter(({ discarded }) => !discarded)) {
+    for (const row of pages.flatMap(({ records }) => records).filter(({ body }) => body !== undefined)) {
       const last = heads.at(-1);
       if (row.delivery <= (pages[0]!.importedDelivery ?? 0)) this.imported.add(row.number);
       if (row.kind !== 'part') heads.push({ row, parts: [row.body!] });
@@ -218,13 +222,12 @@ export class Store {
     return record;
   }
 
-  /** A framework may pass the error only to the model. It can quote a model or a user, so it is escaped. */
+  /** A framework may pass the error only to the model. */
   #reportFailure({ kind, name = '', number, ends = number, body }: HistoryRecord): void {
     const { space, message } = this.#delivery;
     const what = `${kind === 'model' ? 'the call of model' : 'step'} '${name}' (record ${ends})`;
     const text = `job ${message.taskId}: ${what} failed: ${shorten(failureText(body), LOGGED_CHARACTERS)}`;
-    const escape = (mark: string): string => (mark === '\n' ? '\\n' : `\\u{${mark.codePointAt(0)!.toString(16)}}`);
-    space.session.warn(text.replace(/[\p{C}\p{Zl}\p{Zp}]/gu, escape));
+    space.session.warn(printable(text));
   }
 
   /** Removes records. `flushed` includes the write. */
@@ -242,6 +245,7 @@ export class Store {
 
   /** Resolves with the error of the write, if there is one. */
   #enqueue(change: Omit<Write, 'settle'>): Promise<unknown> {
+    if (this.#readOnly) return Promise.resolve(void this.droppedWrites++);
     if (this.#writes.length === 0) void drained().then(() => this.#writeAll());
     // Each caller resumes in a turn of its own, as at a replay, so that its next call precedes that of the next caller.
     return (this.flushed = new Promise((resolve) =>
@@ -289,6 +293,7 @@ export class Store {
   async retry<T>(send: () => Promise<T>): Promise<T> {
     const { space, lease } = this.#delivery;
     const isFinal = (error: unknown): unknown =>
+      this.#readOnly || // a check has no lease whose expiry would end the retries
       error instanceof InternalError ||
       (isRunstateError(error) && (error.details.spaceFull ?? error.details.historyFull));
     try {
@@ -331,7 +336,8 @@ export function decode(text: string): Body | undefined {
 
 function fullError(cause: string): NonRetryableError {
   return new NonRetryableError(
-    `the job's history is full: ${cause}. The limits are ${RECORDS_MAX} records and 16 MiB. Return references to ` +
+    `the job's history is full: ${cause}. The limits are ${RECORDS_MAX} records and 16 MiB. Model responses count ` +
+      'too, also inside a finished step, unless a `once` function or another job makes the call. Return references to ' +
       'large data from steps, or split the work into several jobs.',
   );
 }

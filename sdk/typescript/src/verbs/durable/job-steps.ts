@@ -30,6 +30,16 @@ export interface JobStep {
   content?: StepContent;
 }
 
+/** Turns the refusal of a request for bodies into advice. A key with `work` is asked for a lease's token. */
+export function lacksContent(taskId: string, error: unknown): Error {
+  if (!hasCode(error, 'FORBIDDEN', 'STALE_CLAIM')) return error as Error;
+  return new AuthError(
+    `failed to read the content of job ${taskId}: the API key lacks the permission \`content\`. Create one that has ` +
+      'it, with `runstate key create --permissions work,read,content`.',
+    { code: 'FORBIDDEN', status: 403 },
+  );
+}
+
 /** Returns the records that have not been discarded. */
 export async function readSteps(
   space: Space,
@@ -38,12 +48,7 @@ export async function readSteps(
   signal: AbortSignal | undefined,
 ): Promise<JobStep[]> {
   const pages = await readPages(space, taskId, content ? { bodies: true } : {}, signal).catch((error: unknown) => {
-    if (!content || !hasCode(error, 'FORBIDDEN', 'STALE_CLAIM')) throw error; // a key with `work` is asked for a token
-    throw new AuthError(
-      `failed to read the content of job ${taskId}: the API key lacks the permission \`content\`. Create one that has ` +
-        'it, with `runstate key create --permissions work,read,content`.',
-      { code: 'FORBIDDEN', status: 403 },
-    );
+    throw content ? lacksContent(taskId, error) : error;
   });
   const [rows, messages] = [pages.flatMap(({ records }) => records), pages.flatMap(({ messages }) => messages)];
   const [contents, listed] = [readContents(rows, messages), rows.filter(({ state, discarded }) => state && !discarded)];

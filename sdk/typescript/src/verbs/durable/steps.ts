@@ -4,19 +4,21 @@ import { checkCallback, checkName, checkOptions, show } from '../../arguments.js
 import { delayMs, type Duration } from '../../durations.js';
 import { ConfigError, NonRetryableError } from '../../errors.js';
 import { isPlainObject } from '../../json.js';
-import { checkKey, hashArguments } from '../../keys.js';
+import { checkKey } from '../../keys.js';
 import { type AnyFunction, Call, registerWrapper } from '../../operations/call.js';
 import { runStep, runWait } from '../../operations/durable/flows.js';
 import { interruptible } from '../../operations/durable/regions.js';
 import { scopes } from '../../operations/durable/scopes.js';
 import type { JobMessage } from '../../operations/durable/store.js';
+import { declareTool } from '../../operations/durable/tools.js';
 import type { Stored } from '../../operations/payloads.js';
 import { describeError } from '../../runtime/log.js';
 import { contexts } from '../context.js';
 import { checkAttempts } from '../declarations.js';
 import { TaskFailedError } from '../queues/jobs.js';
 import { type Backoff, type ErrorClass, isErrorClass, parseBackoff } from '../queues/retries.js';
-import { checkFunction, keyArguments } from '../wrapper.js';
+import { checkFunction } from '../wrapper.js';
+import { identifyCall, warningOfChanges } from './contexts.js';
 
 const NAMED_PARTS_MAX = 16;
 const TOPICS_MAX = 64; // the cluster's limit
@@ -54,6 +56,7 @@ export function step(fn: AnyFunction, options: StepOptions<never, never>): AnyFu
   const { name, key, backoff = {} } = checkOptions(options, ['name', 'key', 'attempts', 'backoff', 'errors'], 'step');
   checkName(name, 'name');
   checkCallback(key, 'key');
+  declareTool(name);
   const [attempts, delayAfter] = [checkAttempts(options.attempts ?? 1), parseBackoff(backoff)];
   const errors = [TaskFailedError, ...checkErrors(options.errors ?? [])];
   const retryDelayMs = (error: unknown, tries: number): number | undefined =>
@@ -63,17 +66,19 @@ export function step(fn: AnyFunction, options: StepOptions<never, never>): AnyFu
   const entry = async (call: Call, receiver: unknown, args: unknown[]): Promise<unknown> => {
     const [scope, outer] = [scopes.getStore(), contexts.getStore()!];
     if (scope === undefined) return call.invoke(fn, receiver, args);
-    let id: string;
+    let id: string, given: readonly unknown[];
     try {
-      id = key ? checkKey(Reflect.apply(key, receiver, args)) : hashArguments(keyArguments(args));
+      ({ id, given } = key ? { id: checkKey(Reflect.apply(key, receiver, args)), given: [] } : identifyCall(args));
     } catch (cause) {
       // A framework would pass the error of a tool only to the model.
       const problem = cause instanceof ConfigError ? cause.message : `its key function threw ${describeError(cause)}`;
       throw scope.interrupt(new NonRetryableError(`step '${name}': ${problem}`, { cause }));
     }
+    const invoke = (): Promise<unknown> =>
+      warningOfChanges(scope.execution.job.space.session, name, args, () => call.invoke(fn, receiver, args));
     const run = (key: string): Promise<unknown> =>
-      contexts.run({ context: { ...outer.context, key }, call, outer }, () => call.invoke(fn, receiver, args));
-    const parts = key ? undefined : () => partsOf(keyArguments(args));
+      contexts.run({ context: { ...outer.context, key }, call, outer }, invoke);
+    const parts = key ? undefined : () => partsOf(given);
     return runStep(scope, { name, identity: `${name}:${id}`, parts, key: key && id, run, errors, retryDelayMs });
   };
   function wrapper(this: unknown, ...args: unknown[]): Promise<unknown> {

@@ -13,6 +13,7 @@ import { type Call, interrupts } from '../../operations/call.js';
 import { runHandler } from '../../operations/durable/flows.js';
 import { openHistory } from '../../operations/durable/identity.js';
 import { Execution } from '../../operations/durable/scopes.js';
+import { Store } from '../../operations/durable/store.js';
 import { listedErrors } from '../../operations/durable/thrown.js';
 import { classify } from '../../operations/failures.js';
 import type { JobContext } from '../../operations/job-context.js';
@@ -27,6 +28,7 @@ import { abortable, LinkedController, onAbort } from '../../runtime/signals.js';
 import type { Wire } from '../../transport/routes.js';
 import type { Address } from './jobs.js';
 import type { QueueDefinition } from './queues.js';
+import { resultCheck } from './replay-check.js';
 import type { BudgetRequirement } from './requirements.js';
 import { delayField } from './retries.js';
 import type { Hold } from '../plan.js';
@@ -56,7 +58,7 @@ export class Attempt {
   }
 
   /** Runs the handler and reports the outcome. After a timeout it does not wait for the handler. Throws only a refusal. */
-  run(isStopping: () => boolean): Promise<void> {
+  run(isStopping: () => boolean, checkReplay: boolean): Promise<void> {
     const { lease, message } = this.#received;
     return traceAttempt(this.#queue.name, message, (span) => {
       this.#span = span;
@@ -66,19 +68,16 @@ export class Attempt {
         if (this.#job.wasReplaced) span.fail(this.#job.signal.reason);
         span.end();
       });
-      return this.#handle(isStopping);
+      return this.#handle(isStopping, checkReplay);
     });
   }
 
-  async #handle(isStopping: () => boolean): Promise<void> {
-    const [{ handler, retries, replayMs, version, keepMs }, { message }, call] = [
-      this.#queue,
-      this.#received,
-      this.#call,
-    ];
+  async #handle(isStopping: () => boolean, checkReplay: boolean): Promise<void> {
+    const [{ handler, retries, durable: settings }, { message }, call] = [this.#queue, this.#received, this.#call];
     const isListed = (error: unknown): boolean => this.#isListed(error);
-    const settings = { mayEndEarly: !this.#queue.hasReplayTimeout, version, keepMs, isStopping, isListed };
-    const durable = replayMs === undefined ? undefined : new Execution(this.#job, { ...settings, stallMs: replayMs });
+    const store = settings && new Store(this.#received, settings.version, settings.keepMs);
+    const durable = store && new Execution(this.#job, store, { ...settings, isStopping, isListed });
+    const check = durable && checkReplay ? resultCheck(this.#queue, this.#received, this.#run) : undefined;
     const timeout = retries.timeoutMs === Infinity ? undefined : new LinkedController();
     let cancelTimer = (): void => {};
     if (timeout !== undefined) {
@@ -94,7 +93,11 @@ export class Attempt {
     }
     try {
       const invoke = (): Promise<unknown> => call.invoke(handler!, undefined, [unpack(message.payload, 'the input')]);
-      const work = (): Promise<unknown> => this.#received.start(durable ? () => runHandler(durable, invoke) : invoke);
+      const runDurably = async (): Promise<unknown> => {
+        const value = await runHandler(durable!, invoke);
+        return check ? check(value) : value;
+      };
+      const work = (): Promise<unknown> => this.#received.start(durable ? runDurably : invoke);
       await abortable(
         runCall(this.#run, call, () => this.#begin(durable), work),
         timeout?.signal,

@@ -14,6 +14,8 @@ import type { AnyFunction } from '../../operations/call.js';
 import { rename } from '../../operations/durable/children.js';
 import { interruptible } from '../../operations/durable/regions.js';
 import { scopes } from '../../operations/durable/scopes.js';
+import type { ExecutionSettings } from '../../operations/durable/scopes.js';
+import { toolPattern } from '../../operations/durable/tools.js';
 import { callingJob, duringAttempt } from '../../operations/job-context.js';
 import { traceSend } from '../../operations/queues/tracing.js';
 import { currentRun, followsUse } from '../current-run.js';
@@ -60,6 +62,11 @@ export interface QueueOptions<I = unknown, R = unknown> extends RequirementOptio
    * feature level 5.
    */
   keepHistory?: Duration | undefined;
+  /**
+   * The names of the tools that need not be steps, because they may run again at each replay. The worker warns about any
+   * other. In a name, `*` matches any text.
+   */
+  repeatableTools?: readonly string[] | undefined;
 }
 
 /** These options have no effect on a job that already exists. */
@@ -129,10 +136,7 @@ export class QueueDefinition {
   readonly concurrency: number;
   readonly leaseSeconds: number;
   /** `undefined` unless the queue is durable. */
-  readonly replayMs: number | undefined;
-  readonly hasReplayTimeout: boolean;
-  readonly version: number;
-  readonly keepMs: number | undefined;
+  readonly durable: ExecutionSettings | undefined;
   readonly #attempts: number | undefined;
 
   constructor(
@@ -160,6 +164,7 @@ export class QueueDefinition {
         'replayTimeout',
         'version',
         'keepHistory',
+        'repeatableTools',
       ],
       'queue',
     );
@@ -169,13 +174,7 @@ export class QueueDefinition {
     this.jobs = new JobSettings(name, options);
     this.concurrency = checkCount(options.concurrency ?? 1, 'concurrency');
     this.leaseSeconds = leaseSeconds(options.lease);
-    this.replayMs = replayMs(options);
-    this.hasReplayTimeout = options.replayTimeout !== undefined;
-    this.keepMs = keepMs(options);
-    this.version = checkCount(options.version ?? 1, 'version');
-    if (this.version !== 1 && !options.durable) {
-      throw new ConfigError('version: has no effect without durable: true; pass both, or neither');
-    }
+    this.durable = durableSettings(options);
     if (options.durable && handler && 'forget' in handler) {
       throw new ConfigError(
         `queue '${name}': durable has no effect on a handler under once, whose work is not recorded; ` +
@@ -186,8 +185,8 @@ export class QueueDefinition {
 
   /** The options that a worker applies when it polls, as opposed to during an attempt. */
   get pollSettings(): Record<string, unknown> {
-    const { concurrency, leaseSeconds: lease, replayMs, requirements } = this;
-    return { concurrency, lease, durable: replayMs !== undefined, attempts: this.#attempts, ...requirements.byOption };
+    const { concurrency, leaseSeconds: lease, durable, requirements } = this;
+    return { concurrency, lease, durable: durable !== undefined, attempts: this.#attempts, ...requirements.byOption };
   }
 
   /** Joins the run and declares the queue. Only a definition with a handler declares the default requirements. */
@@ -275,20 +274,36 @@ export class QueueDefinition {
   }
 }
 
-function replayMs({ durable = false, replayTimeout }: QueueOptions<never, never>): number | undefined {
+function durableSettings(options: QueueOptions<never, never>): ExecutionSettings | undefined {
+  const { durable = false, replayTimeout, keepHistory, repeatableTools = [] } = options;
   if (typeof durable !== 'boolean') throw new ConfigError(`durable: must be true or false, not ${show(durable)}`);
-  if (replayTimeout !== undefined && !durable) {
-    throw new ConfigError('replayTimeout: has no effect without durable: true; pass both, or neither');
+  if (!Array.isArray(repeatableTools) || repeatableTools.some((name) => typeof name !== 'string')) {
+    throw new ConfigError(
+      `repeatableTools: must be an array of names, such as ['search'], not ${show(repeatableTools)}`,
+    );
   }
-  const ms = durationMs(replayTimeout ?? REPLAY_SECONDS, 'replayTimeout');
-  if (ms === 0) throw new ConfigError('replayTimeout: must be more than 0');
-  return durable ? ms : undefined;
-}
-
-function keepMs({ durable, keepHistory }: QueueOptions<never, never>): number | undefined {
-  if (keepHistory === undefined) return undefined;
-  if (!durable) throw new ConfigError('keepHistory: has no effect without durable: true; pass both, or neither');
-  return Math.ceil(delayMs(keepHistory, 'keepHistory')) || undefined;
+  const version = checkCount(options.version ?? 1, 'version');
+  if (!durable) {
+    const given = {
+      replayTimeout,
+      keepHistory,
+      version: version === 1 ? undefined : version,
+      repeatableTools: options.repeatableTools?.[0],
+    };
+    const [name] = Object.entries(given).find(([, value]) => value !== undefined) ?? [];
+    if (name === undefined) return undefined;
+    throw new ConfigError(`${name}: has no effect without durable: true; pass both, or neither`);
+  }
+  const stallMs = durationMs(replayTimeout ?? REPLAY_SECONDS, 'replayTimeout');
+  if (stallMs === 0) throw new ConfigError('replayTimeout: must be more than 0');
+  const keepMs = Math.ceil(delayMs(keepHistory ?? 0, 'keepHistory')) || undefined;
+  return {
+    stallMs,
+    mayEndEarly: replayTimeout === undefined,
+    version,
+    keepMs,
+    repeatableTools: repeatableTools.map(toolPattern),
+  };
 }
 
 const definitions = new WeakMap<object, QueueDefinition>();

@@ -1,6 +1,8 @@
 /** The queues that have a handler, and what a new definition of one changes for the workers that are running. */
 
 import { isDeepStrictEqual } from 'node:util';
+import { isList, show } from '../../arguments.js';
+import { ConfigError } from '../../errors.js';
 import { type AnyFunction, unwrap } from '../../operations/call.js';
 import type { Session } from '../../session/session.js';
 import type { Address } from './jobs.js';
@@ -16,7 +18,7 @@ const polled = ((globalThis as Record<symbol, unknown>)[Symbol.for('runstate.pol
 >;
 
 /** Returns the newest definition of each queue that has a handler, through a client and its views. */
-export function registered(session: Session): QueueDefinition[] {
+function registered(session: Session): QueueDefinition[] {
   return withHandlers.get(session) ?? [];
 }
 
@@ -111,4 +113,19 @@ export class ServedQueue {
         'development server, so its earlier handler still gets jobs. Run the worker as its own process.',
     );
   }
+}
+
+/** Returns the queues whose handlers will run: the given ones, or else all that have one. Throws `ConfigError`. */
+export function chooseQueues(session: Session, given: Iterable<object> | undefined, verb: string): QueueDefinition[] {
+  if (given !== undefined && !isList(given)) {
+    throw new ConfigError(`${verb}: queues must be an array, such as [review], not ${show(given)}`);
+  }
+  const withHandler = (queue: object): QueueDefinition => {
+    const definition = definitionOf(queue);
+    if (definition?.handler !== undefined) return definition;
+    throw new ConfigError(`${verb}: ${show(queue)} has no handler; queues takes the results of queue('name', handler)`);
+  };
+  const queues = given === undefined ? registered(session) : [...given].map(withHandler);
+  if (queues.length > 0) return queues;
+  throw new ConfigError(`${verb}: no queue has a handler; define one with queue('name', handler)`);
 }

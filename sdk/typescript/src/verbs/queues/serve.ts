@@ -1,8 +1,8 @@
 /** The `serve` verb: runs a worker for queues, until their runs end or the process is asked to stop. */
 
-import { checkCount, checkOptions, isList, show } from '../../arguments.js';
+import { checkCount, checkOptions } from '../../arguments.js';
 import { type Duration, timeoutMs } from '../../durations.js';
-import { ConfigError, StoppedError } from '../../errors.js';
+import { StoppedError } from '../../errors.js';
 import { Consumer, type ConsumerSettings, StopRequest } from '../../operations/queues/consumer.js';
 import { receive } from '../../operations/queues/receive.js';
 import { loadTracing } from '../../operations/queues/tracing.js';
@@ -15,8 +15,8 @@ import type { Run } from '../run.js';
 import { Attempt } from './attempt.js';
 import { JobRuns } from './job-runs.js';
 import type { Address } from './jobs.js';
-import { definitionOf, type Queue, type QueueDefinition } from './queues.js';
-import { registered, ServedQueue } from './registry.js';
+import type { Queue } from './queues.js';
+import { chooseQueues, ServedQueue } from './registry.js';
 
 export interface ServeOptions {
   /**
@@ -32,13 +32,21 @@ export interface ServeOptions {
   shutdownTimeout?: Duration | undefined;
   /** Whether SIGTERM and SIGINT stop the worker. Defaults to true. Turn it off if the program handles them itself. */
   handleSignals?: boolean | undefined;
+  /**
+   * Whether to replay each durable job once before it succeeds, for tests and staging. The job fails with `DivergedError`
+   * if that replay diverges or returns another result. It calls no model and no step, but the handler's own code runs
+   * twice, including tools that are not steps.
+   */
+  checkReplay?: boolean | undefined;
 }
 
 export async function serve(session: Session, options: ServeOptions): Promise<void> {
-  checkOptions(options, ['queues', 'concurrency', 'signal', 'shutdownTimeout', 'handleSignals'], 'serve');
-  const queues = options.queues === undefined ? registered(session) : servable(options.queues);
-  if (queues.length === 0)
-    throw new ConfigError("serve: no queue has a handler; define one with queue('name', handler)");
+  checkOptions(
+    options,
+    ['queues', 'concurrency', 'signal', 'shutdownTimeout', 'handleSignals', 'checkReplay'],
+    'serve',
+  );
+  const queues = chooseQueues(session, options.queues, 'serve');
   const served = queues.map((queue) => ({ queue, run: currentRun(queue.run), isUsed: followsUse(queue.run) }));
   served.forEach(({ run }) => run.signal.throwIfAborted());
   const concurrency = options.concurrency === undefined ? undefined : checkCount(options.concurrency, 'concurrency');
@@ -58,7 +66,7 @@ export async function serve(session: Session, options: ServeOptions): Promise<vo
           concurrency: concurrency ?? queue.concurrency,
         };
         return worker
-          .during(() => serveQueue(worker, run, new JobRuns(run, isUsed), settings))
+          .during(() => serveQueue(worker, run, new JobRuns(run, isUsed), settings, Boolean(options.checkReplay)))
           .catch((error: unknown) => {
             stop.abort(new StopRequest(`queue '${queue.name}' cannot be served`));
             throw error;
@@ -71,17 +79,6 @@ export async function serve(session: Session, options: ServeOptions): Promise<vo
     for (const outcome of outcomes) if (outcome.status === 'rejected') throw outcome.reason;
   };
   await outsideUse(() => withController([options.signal], work));
-}
-
-function servable(queues: Iterable<object>): QueueDefinition[] {
-  if (!isList(queues)) {
-    throw new ConfigError(`serve: queues must be an array, such as [review], not ${show(queues)}`);
-  }
-  return [...queues].map((queue) => {
-    const definition = definitionOf(queue);
-    if (definition?.handler !== undefined) return definition;
-    throw new ConfigError(`serve: ${show(queue)} has no handler; queues takes the results of queue('name', handler)`);
-  });
 }
 
 /** Makes SIGTERM and Ctrl-C abort `stop`, and a second Ctrl-C abort `force`. Returns a function that undoes this. */
@@ -103,10 +100,11 @@ function serveQueue(
   run: Run,
   runs: JobRuns,
   settings: Omit<ConsumerSettings, 'label' | 'receive' | 'work'>,
+  checkReplay: boolean,
 ): Promise<void> {
   const queue = worker.first;
   const { leaseSeconds } = queue;
-  const historyFormat = queue.replayMs === undefined ? undefined : FORMAT;
+  const historyFormat = queue.durable && FORMAT;
   const isStopping = (): boolean => settings.stop.some((signal) => signal?.aborted);
   let address: Address; // as of the last poll
   return new Consumer(run.space, {
@@ -116,7 +114,7 @@ function serveQueue(
     async receive(max, signal) {
       try {
         if (historyFormat) await run.space.requireLevel(4, `queue '${queue.name}' with durable`, signal);
-        if (queue.keepMs) await run.space.requireLevel(5, `queue '${queue.name}' with keepHistory`, signal);
+        if (queue.durable?.keepMs) await run.space.requireLevel(5, `queue '${queue.name}' with keepHistory`, signal);
         await loadTracing();
         address = await queue.address(run, signal);
         worker.notePoll(address);
@@ -133,7 +131,9 @@ function serveQueue(
     work(job, call) {
       const { current } = worker;
       current.jobs.checkAdmitted(job.delivery);
-      return runs.enter(job.delivery, (jobRun) => new Attempt(current, jobRun, address, job, call).run(isStopping));
+      return runs.enter(job.delivery, (jobRun) =>
+        new Attempt(current, jobRun, address, job, call).run(isStopping, checkReplay),
+      );
     },
   }).run();
 }

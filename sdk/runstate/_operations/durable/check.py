@@ -1,0 +1,142 @@
+"""Replay a job without a lease, a live call or a write, to learn whether its handler repeats its history.
+
+The check is the worker's own replay, with a store that keeps its writes in memory. So it tries versions and discards
+tails as a worker would.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from runstate._operations.consuming.delays import RetryLater
+from runstate._operations.durable.divergence import describe
+from runstate._operations.durable.identity import choose_version, find_job_id
+from runstate._operations.durable.rules import HANDLER, Record, Replay
+from runstate._operations.durable.scopes import CheckMode, Execution, ExecutionSettings
+from runstate._operations.durable.store import Store
+from runstate._operations.job_context import JOB, JobContext, State
+from runstate._runtime import clock
+from runstate._runtime.checking import REFUSE
+from runstate._runtime.loop import run_async
+from runstate._session.lease import Lease
+from runstate._session.session import Space
+from runstate.errors import ConfigError, DivergedError, LeaseLostError
+from runstate.signals import Flag
+
+_FOREVER = 10**9  # seconds
+
+
+@dataclass(frozen=True)
+class Finding:
+    """How a check has ended. Without a `cause`, the handler has repeated its history.
+
+    Attributes:
+        cause: Why the job would not resume, or why the check could not tell.
+        is_certain: Whether it is the former.
+        result: What the handler returned.
+    """
+
+    cause: str | None = None
+    is_certain: bool = True
+    result: Any = None
+
+
+@dataclass
+class _NoDelivery:
+    """Stands for a job's delivery and its slot. Nobody renews the lease, and the cluster does not know it."""
+
+    space: Space
+    message: Mapping[str, Any]
+    lease: Lease
+    queue_id: str = ""
+    state: State = State.RUNNING
+    is_reporting: bool = False
+
+    def advance(self, state: State) -> State:
+        return self.state
+
+    def vacate(self, received: Any, reason: object, vacated: bool) -> None:
+        pass
+
+    def release(self, received: Any) -> None:
+        pass
+
+
+class Check:
+    """One check of one job. Call `load`, and then `run` in a task of its own."""
+
+    def __init__(
+        self, space: Space, message: Mapping[str, Any], settings: ExecutionSettings, proof: Mapping[str, Any]
+    ) -> None:
+        """`proof` has the job's token, unless the API key can read its content without one."""
+        self._lease = Lease(f"job {message['taskId']}", space.id, "", proof, _FOREVER, clock.now(), "", ("", 0))
+        delivery = _NoDelivery(space, message, self._lease)
+        self.job = JobContext(delivery, delivery, set())
+        self.store = Store(self.job, settings.version, None, read_only=True)
+        self._settings = settings
+        self._refused: str | None = None
+
+    async def load(self) -> None:
+        await run_async(self.store.load())
+        self.store.job_id = await run_async(find_job_id(self.job, self.store))
+
+    async def run(self, mode: CheckMode, handler: Callable[[Execution], Awaitable[Any]]) -> Finding:
+        """Replay the history, and start again whenever a worker would do so at once."""
+        JOB.set(self.job)
+        try:
+            while True:
+                if (needed := choose_version(self.job, self.store, self._settings.version)) > self._settings.version:
+                    return Finding(f"it waits for a worker with at least version {needed}.")
+                execution = Execution(self.job, self.store, self._settings, Flag(), mode)
+                if (finding := await self._replay(execution, handler)) is not None:
+                    return finding
+        finally:
+            self._lease.lose(LeaseLostError("the replay check has ended"))  # this stops the code that is still running
+
+    async def _replay(self, execution: Execution, handler: Callable[[Execution], Awaitable[Any]]) -> Finding | None:
+        def refuse(action: str) -> Exception:
+            self._refused = self._refused or f"its handler {action} outside a step, which a check must not do."
+            execution.stop(error := ConfigError(f"the replay check has ended, because {self._refused}"))
+            return error
+
+        history, changes = self.store.history, self.store.dropped_writes
+        replays = {number: Replay(history, number) for number in (HANDLER, *history.open_steps())}
+        REFUSE.set(refuse)
+        task = asyncio.ensure_future(handler(execution))
+        has_ended = await _wait_while_in_progress(task, execution)
+        error = task.exception() if has_ended else None
+        left = (execution.replays.get(number, unstarted).awaited for number, unstarted in replays.items())
+        awaited = next(filter(None, left), None)
+        if isinstance(error, RetryLater) and error.seconds == 0 and self.store.dropped_writes > changes:
+            return None
+        if isinstance(error, DivergedError):
+            return Finding(error.message)
+        if error is not None and not (self._refused or isinstance(error, RetryLater)):
+            return Finding(f"its handler raises {type(error).__name__}: {error}")
+        if execution.check == "history" and awaited is None:
+            return Finding()
+        if has_ended and error is None:
+            return Finding(result=task.result())
+        return Finding(self._refused or _unfinished(awaited, has_ended=has_ended), is_certain=False)
+
+
+async def _wait_while_in_progress(task: asyncio.Future[Any], execution: Execution) -> bool:
+    """Wait for a handler, and return whether it has ended. A stuck replay ends by itself in half of this time."""
+    try:
+        while (seconds := execution.progress_at + 2 * execution.stall_seconds + 1 - clock.monotonic()) > 0:
+            if (await asyncio.wait([task], timeout=seconds))[0]:
+                return True
+        return False
+    finally:
+        task.add_done_callback(lambda done: done.cancelled() or done.exception())
+        task.cancel()
+
+
+def _unfinished(awaited: Record | None, *, has_ended: bool) -> str:
+    before = "its end" if awaited is None else describe(awaited)
+    if has_ended:
+        return f"its handler pauses before {before}."
+    return f"its handler makes no progress before {before}. If it is only slow, raise replay_timeout=."

@@ -1,0 +1,69 @@
+"""Notice a tool that has run outside the history, and so runs again at every restart.
+
+The SDK sees no tool, only a response that calls it and a later request that returns its result. A tool is suspect if no
+step has its name, and the scope has recorded nothing in between.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import deque
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from fnmatch import fnmatchcase
+from typing import Any
+
+NAMES_MAX = 10_000  # a program may compute the names of its steps
+TURNS_MAX = 64  # no request ever returns the result of an output tool
+
+# The handoffs and output tools of agent frameworks, which only steer the agent.
+_STEERING = re.compile(
+    r"transfer_(back_)?to_.*|handoff(_to_agent)?|exit_loop|final_(result.*|answer)|set_model_response|extract-\d+"
+)
+
+_declared: set[str] = set()
+
+
+def declare(*names: str) -> None:
+    """Note the names of a step or a `once` function. Its tool is safe even if it was denied, and so never started."""
+    if len(_declared) < NAMES_MAX:
+        _declared.update(names)
+
+
+class ToolWatch:
+    """Follows the tool calls of one scope. Hold the store's lock."""
+
+    def __init__(self, repeatable: Sequence[str]) -> None:
+        self._repeatable = repeatable
+        self._offered: set[str] = set()
+        self._work = 0  # the steps, `once` calls and model calls that no tool's name explains
+        self._turns: deque[tuple[list[str], int]] = deque(maxlen=TURNS_MAX)  # suspects, and `_work` at their request
+
+    def note_work(self, name: str) -> None:
+        """Note the call of a step or a `once` function."""
+        self._work += name not in self._offered
+
+    def note_request(self, tools: Sequence[str]) -> int:
+        """Note a model call, which a tool that is an agent may have made. Return the mark for its response."""
+        self._offered.update(tools)
+        self._work += 1
+        return self._work
+
+    def note_response(self, mark: int, summary: Mapping[str, Any] | None) -> None:
+        called = (call["name"] for call in (summary or {}).get("calls", ()) if not call.get("hosted"))
+        if suspects := sorted(set(filter(self._is_suspect, called))):
+            self._turns.append((suspects, mark))
+
+    def _is_suspect(self, name: str) -> bool:
+        is_safe = name in _declared or _STEERING.fullmatch(name)
+        return name in self._offered and not (is_safe or any(fnmatchcase(name, each) for each in self._repeatable))
+
+    def unrecorded(self, is_returned: Callable[[Collection[str]], bool]) -> Iterator[list[str]]:
+        """Yield groups of tools of which at least one is no step, given a test for the results that a request has."""
+        for turn in [each for each in self._turns if is_returned(each[0])]:
+            self._turns.remove(turn)
+            suspects = list(filter(self._is_suspect, turn[0]))  # again, because a tool may define its own step
+            work = self._work - turn[1]
+            if work == 0:
+                yield from ([name] for name in suspects)
+            elif work < len(suspects):
+                yield suspects

@@ -1,0 +1,120 @@
+/**
+ * Replays a job without a lease, a live call or a write, to learn whether its handler repeats its history.
+ *
+ * The check is the worker's own replay, with a store that keeps its writes in memory. So it tries versions and discards
+ * tails as a worker would.
+ */
+
+import { ConfigError, DivergedError, LeaseLostError } from '../../errors.js';
+import { refusals } from '../../runtime/checking.js';
+import { now, sleep } from '../../runtime/clock.js';
+import { describeError } from '../../runtime/log.js';
+import { withController } from '../../runtime/signals.js';
+import type { Space } from '../../session/space.js';
+import { JobContext } from '../job-context.js';
+import type { LeasedMessage } from '../queues/deliveries.js';
+import { RetryLater } from '../queues/retry-later.js';
+import { describe } from './divergence.js';
+import { chooseVersion, findJobId } from './identity.js';
+import { HANDLER, Replay } from './rules.js';
+import { type CheckMode, Execution, type ExecutionSettings } from './scopes.js';
+import { Store } from './store.js';
+
+/** How a check has ended. Without a `cause`, the handler has repeated its history. */
+export interface Finding {
+  /** Why the job would not resume, or why the check could not tell. */
+  cause?: string;
+  /** Whether it is the latter. */
+  isUncertain?: boolean;
+  /** What the handler returned. */
+  result?: unknown;
+}
+
+type Handler = (execution: Execution) => Promise<unknown>;
+
+/** One check of one job. Call `load`, and then `run`. */
+export class Check {
+  readonly store: Store;
+  readonly #delivery: LeasedMessage;
+  #refused: string | undefined;
+
+  /** `token` is the job's, unless the API key can read its content without one. */
+  constructor(
+    space: Space,
+    message: Partial<LeasedMessage['message']>,
+    private readonly settings: ExecutionSettings,
+    token?: string,
+  ) {
+    // It has what a handler's calls read of a delivery. Nobody renews the lease, and the cluster does not know it.
+    const lease = { signal: new AbortController().signal, proof: { token }, throwIfLost() {}, lose() {} };
+    this.#delivery = { space, message, lease, description: `job ${message.taskId}` } as unknown as LeasedMessage;
+    this.store = new Store(this.#delivery, settings.version, undefined, { readOnly: true });
+  }
+
+  async load(): Promise<void> {
+    await this.store.load();
+    this.store.jobId = await findJobId(this.#newJob(), this.store);
+  }
+
+  #newJob(): JobContext {
+    return Object.assign(new JobContext(this.#delivery, () => {}), { jobId: this.store.jobId });
+  }
+
+  /** Replays the history, and starts again whenever a worker would do so at once. */
+  async run(mode: CheckMode, handler: Handler): Promise<Finding> {
+    for (const { store, settings } = this; ;) {
+      const job = this.#newJob();
+      const needed = chooseVersion(job, store, settings.version);
+      if (needed > settings.version) return { cause: `it waits for a worker with at least version ${needed}.` };
+      const finding = await this.#replay(new Execution(job, store, settings, mode), handler);
+      job.interrupt(new LeaseLostError('the replay check has ended')); // this stops the code that is still running
+      if (finding !== undefined) return finding;
+    }
+  }
+
+  async #replay(execution: Execution, handler: Handler): Promise<Finding | undefined> {
+    const refuse = (action: string): Error => {
+      this.#refused ??= `its handler ${action} outside a step, which a check must not do.`;
+      const error = new ConfigError(`the replay check has ended, because ${this.#refused}`);
+      execution.stop(error);
+      return error;
+    };
+    const { history, droppedWrites } = this.store;
+    const unstarted = [HANDLER, ...history.openSteps()].map((number) => [number, new Replay(history, number)] as const);
+    const work = refusals.run(refuse, () => execution.job.enter(() => handler(execution)));
+    const outcome = await whileInProgress(work, execution);
+    const awaited = unstarted
+      .map(([number, replay]) => (execution.replays.get(number) ?? replay).awaited)
+      .find(Boolean);
+    if (outcome?.status === 'rejected') {
+      const error: unknown = outcome.reason;
+      if (error instanceof RetryLater && error.delayMs === 0 && this.store.droppedWrites > droppedWrites)
+        return undefined;
+      if (error instanceof DivergedError) return { cause: error.message };
+      if (!(this.#refused || error instanceof RetryLater))
+        return { cause: `its handler throws ${describeError(error)}` };
+    }
+    if (execution.check === 'history' && awaited === undefined) return {};
+    if (outcome?.status === 'fulfilled') return { result: outcome.value };
+    const before = awaited ? describe(awaited) : 'its end';
+    const stalled = `makes no progress before ${before}. If it is only slow, set a longer replayTimeout.`;
+    return {
+      cause: this.#refused ?? `its handler ${outcome ? `pauses before ${before}.` : stalled}`,
+      isUncertain: true,
+    };
+  }
+}
+
+/** Returns the outcome of a handler, unless it hangs. A stuck replay ends by itself in half of this time. */
+function whileInProgress(
+  work: Promise<unknown>,
+  execution: Execution,
+): Promise<PromiseSettledResult<unknown> | undefined> {
+  const left = (): number => execution.progressAt + 2 * execution.settings.stallMs + 1000 - now();
+  return withController([], async (ended) => {
+    let outcome: PromiseSettledResult<unknown> | undefined;
+    void Promise.allSettled([work]).then((all) => ([outcome] = all) && ended.abort());
+    while (outcome === undefined && left() > 0) await sleep(left(), ended.signal).catch(() => {});
+    return outcome;
+  });
+}

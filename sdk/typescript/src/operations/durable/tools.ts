@@ -1,0 +1,71 @@
+/**
+ * Notices a tool that has run outside the history, and so runs again at every restart.
+ *
+ * The SDK sees no tool, only a response that calls it and a later request that returns its result. A tool is suspect if no
+ * step has its name, and the scope has recorded nothing in between.
+ */
+
+import type { StoredSummary } from './content.js';
+
+const NAMES_MAX = 10_000; // a program may compute the names of its steps
+const TURNS_MAX = 64; // no request ever returns the result of an output tool
+/** The handoffs and output tools of agent frameworks, which only steer the agent. */
+const STEERING =
+  /^(transfer_(back_)?to_.*|handoff(_to_agent)?|exit_loop|final_(result.*|answer)|set_model_response|extract-\d+)$/;
+
+const declared = new Set<string>();
+
+/** Notes the name of a step or a `once` function. Its tool is safe even if it was denied, and so never started. */
+export function declareTool(name: string): void {
+  if (declared.size < NAMES_MAX) declared.add(name);
+}
+
+/** Returns the test for a name in which `*` matches any text. */
+export function toolPattern(name: string): RegExp {
+  return new RegExp(`^${name.replace(/[^\w]/g, (mark) => (mark === '*' ? '.*' : `\\${mark}`))}$`);
+}
+
+/** Follows the tool calls of one scope. */
+export class ToolWatch {
+  readonly #offered = new Set<string>();
+  /** The steps, `once` calls and model calls that no tool's name explains. */
+  #work = 0;
+  /** The suspects of each response, and `#work` at its request. */
+  #turns: { names: string[]; mark: number }[] = [];
+
+  constructor(private readonly repeatable: readonly RegExp[]) {}
+
+  /** Notes the call of a step or a `once` function. */
+  noteWork(name: string): void {
+    if (!this.#offered.has(name)) this.#work++;
+  }
+
+  /** Notes a model call, which a tool that is an agent may have made. Returns the mark for its response. */
+  noteRequest(tools: readonly string[]): number {
+    tools.forEach((name) => this.#offered.add(name));
+    return ++this.#work;
+  }
+
+  noteResponse(mark: number, summary: StoredSummary | undefined): void {
+    const called = (summary?.calls ?? []).filter(({ hosted }) => !hosted).map(({ name }) => name);
+    const names = this.#suspects([...new Set(called)].sort());
+    if (names.length > 0) this.#turns = [...this.#turns.slice(1 - TURNS_MAX), { names, mark }];
+  }
+
+  #suspects(names: readonly string[]): string[] {
+    const patterns = [STEERING, ...this.repeatable];
+    return names.filter(
+      (name) => this.#offered.has(name) && !declared.has(name) && !patterns.some((each) => each.test(name)),
+    );
+  }
+
+  /** Returns groups of tools of which at least one is no step, given a test for the results that a request has. */
+  unrecorded(isReturned: (names: readonly string[]) => boolean): string[][] {
+    const returned = this.#turns.filter(({ names }) => isReturned(names));
+    this.#turns = this.#turns.filter((turn) => !returned.includes(turn));
+    return returned.flatMap(({ names, mark }) => {
+      const [suspects, work] = [this.#suspects(names), this.#work - mark]; // again, because a tool may define its own step
+      return work === 0 ? suspects.map((name) => [name]) : work < suspects.length ? [suspects] : [];
+    });
+  }
+}

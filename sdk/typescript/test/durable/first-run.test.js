@@ -1,0 +1,194 @@
+// The first run reports what a replay would get wrong.
+
+import assert from 'node:assert/strict';
+import { describe, it } from 'node:test';
+import { Meter, receive, step } from 'runstate-cluster-sdk';
+import { identify } from '../../dist/llm/request-identity.js';
+import { cases } from '../support/fixtures.js';
+import { test } from './scene.js';
+
+const USAGE = { prompt_tokens: 5, completion_tokens: 5 };
+
+/** Returns a function that sends a request through a meter, to a provider that `respond` plays. */
+function metered(scene, respond) {
+  const meter = new Meter('other', {
+    runstate: scene.rs,
+    fetch: (_, { body }) => Response.json(respond(JSON.parse(body ?? '{}'))),
+  });
+  return async (path, body, method = 'POST') =>
+    (await meter.fetch(`http://provider.test/v1${path}`, { method, body: body && JSON.stringify(body) })).json();
+}
+
+const replying =
+  (message) =>
+  ({ tools }) => ({ choices: [{ message: tools ? message : { content: 'Done.' } }], usage: USAGE });
+
+describe('the first run', { concurrency: true }, () => {
+  step(() => {}, { name: 'declared_but_denied' });
+  for (const { name, calls, offered = calls, between = [], then = [], repeatable, reported } of cases(
+    'first-run',
+    'tools',
+  )) {
+    test(`reports ${reported.length} tools once, given ${name}`, async (s) => {
+      const reply = {
+        role: 'assistant',
+        tool_calls: calls.map((name) => ({ id: name, function: { name, arguments: '{}' } })),
+      };
+      const [post, tools] = [
+        metered(s, replying(reply)),
+        offered.map((name) => ({ type: 'function', function: { name } })),
+      ];
+      const actions = {
+        step: (name) => step(() => {}, { name })(),
+        once: (name) => s.rs.once(() => 1, { name })(),
+        model: (name) => s.ask(name),
+      };
+      const program = async () => {
+        for (const content of ['one', 'two']) {
+          const messages = [{ role: 'user', content }];
+          await post('/chat/completions', { messages, tools });
+          for (const [kind, name] of between) await actions[kind](name);
+          await post('/chat/completions', {
+            messages: [...messages, reply, { role: 'tool', content: 'done' }, ...then],
+          });
+        }
+      };
+      assert.equal(await s.run(program, { repeatableTools: repeatable }), null);
+      assert.deepEqual(
+        s.server.warnings.map((text) => /: ([^:]*) is not a step/.exec(text)?.[1]),
+        reported,
+      );
+    });
+  }
+
+  it('knows the results that a request returns', () => {
+    for (const { name, api, body, returns } of cases('first-run', 'requests')) {
+      assert.equal(identify(api, '/', body).returns(['create_issue']), returns, name);
+    }
+  });
+
+  test('reports a tool beside a wait when its result is sent', async (s) => {
+    const reply = { role: 'assistant', tool_calls: [{ id: '1', function: { name: 'create_issue', arguments: '{}' } }] };
+    const [post, messages] = [metered(s, replying(reply)), [{ role: 'user', content: 'ticket' }]];
+    const program = async () => {
+      await post('/chat/completions', { messages, tools: reply.tool_calls });
+      await receive('ok');
+      await post('/chat/completions', { messages: [...messages, reply] });
+    };
+    await s.restart(program, { approve: true });
+    assert.match(
+      s.server.warnings.join(),
+      new RegExp(`job ${s.job.id}: tool 'create_issue' is not a step.*repeatableTools`),
+    );
+  });
+
+  test('needs an array of repeatable tools on a durable queue', ({ rs }) => {
+    assert.throws(
+      () => rs.queue('q', () => {}, { repeatableTools: ['search'] }),
+      /repeatableTools: has no effect without/,
+    );
+    assert.throws(
+      () => rs.queue('q', () => {}, { durable: true, repeatableTools: 'search' }),
+      /must be an array of names/,
+    );
+  });
+
+  class RunContext {
+    constructor(context) {
+      this.context = context;
+    }
+
+    isToolApproved() {}
+  }
+  class Client {
+    requests = 0;
+  }
+  const FRAMEWORKS = {
+    'the Agents SDK': (data) => [new RunContext(data), { toolCall: { callId: `${Math.random()}` } }],
+    LangChain: (data) => [{ toolCall: { id: `${Math.random()}` }, writer() {}, context: data }],
+    'the AI SDK': (data) => [{ toolCallId: `${Math.random()}`, messages: [], experimental_context: data }],
+  };
+  for (const [framework, contextOf] of Object.entries(FRAMEWORKS)) {
+    test(`leaves the context of ${framework} out of a step's identity, and reports a change of it`, async (s) => {
+      const tool = (name, change) =>
+        step((_, { context, experimental_context: data = context }) => (s.effects.push(name), void change(data)), {
+          name,
+        });
+      const tools = [
+        tool('read', () => {}),
+        tool('use_client', (data) => data.client.requests++),
+        tool('hold_seat', (data) => data.booking.seats.push('12A')),
+      ];
+      const program = async () => {
+        const data = { booking: { seats: [], share: NaN }, client: new Client() };
+        for (const each of [...tools, tools[2]]) await each({ flight: 'LH1' }, ...contextOf(data));
+        return receive('ok');
+      };
+      assert.equal(await s.restart(program, { approve: true }), true);
+      assert.deepEqual(s.effects, ['read', 'use_client', 'hold_seat', 'hold_seat', '|']);
+      assert.deepEqual(
+        s.server.warnings.map((text) => /context has changed while step '(\w+)' ran/.exec(text)?.[1]),
+        ['hold_seat'],
+      );
+    });
+  }
+
+  test("keeps a context that is plain data in a step's identity, as SDK 0.2.0 did", async (s) => {
+    const tool = step(() => {}, { name: 'tool' });
+    const program = async () => (await tool({}, { toolCall: { id: s.today } }), receive('ok'));
+    assert.match(await s.restart(program, { approve: true, replayTimeout: 0.5 }), /differs in: argument 2/);
+  });
+
+  for (const {
+    request: [method, path],
+    reported,
+  } of cases('first-run', 'unrecorded')) {
+    test(`${reported ? 'reports' : 'allows'} ${method} ${path} outside a step`, async (s) => {
+      const post = metered(s, () => ({}));
+      const send = async () => void (await post(path, method === 'POST' ? {} : undefined, method));
+      const program = async () => {
+        await step(send, { name: 'send' })();
+        assert.equal(s.warned('does not record'), 0);
+        await send();
+        await send();
+      };
+      assert.equal(await s.run(program), null);
+      assert.deepEqual(
+        s.server.warnings.flatMap((text) => /does not record ([^,]*)/.exec(text)?.[1] ?? []),
+        reported ? [reported] : [],
+      );
+    });
+  }
+
+  function embedder(scene) {
+    const post = metered(scene, ({ input }) => ({
+      data: [{ embedding: [scene.effects.push(input)] }],
+      usage: { prompt_tokens: 1 },
+    }));
+    return async (input) => (await post('/embeddings', { model: 'small', input })).data[0].embedding;
+  }
+
+  test('records embeddings only outside steps', async (s) => {
+    const embed = embedder(s);
+    const program = async () => [
+      await step(embed, { name: 'index' })('passage'),
+      await embed('question'),
+      await receive('ok'),
+    ];
+    assert.deepEqual(await s.restart(program, { approve: true }), [[1], [2], true]);
+    assert.deepEqual(
+      (await s.job.steps()).map(({ kind, parent }) => parent ?? kind),
+      ['step', 'model', 'wait'],
+    );
+    assert.deepEqual([s.effects, s.server.warnings], [['passage', 'question', '|'], []]);
+  });
+
+  test('reports embeddings that an unfinished step pays for again', async (s) => {
+    const embed = embedder(s);
+    await s.restart(
+      step(async () => [await embed('question'), await receive('ok')], { name: 'answer' }),
+      { approve: true },
+    );
+    assert.deepEqual([s.effects, s.warned('pays again for embeddings')], [['question', '|', 'question'], 1]);
+  });
+});

@@ -1,0 +1,213 @@
+"""The first run reports what a replay would get wrong."""
+
+import asyncio
+import dataclasses
+import json
+import logging
+import threading
+from types import SimpleNamespace
+
+import httpx2
+import pytest
+
+import runstate
+from runstate import ConfigError, areceive, step
+from runstate.llm.adapters.request_identity import identify
+from tests.sdk.durable.scene import opening
+from tests.sdk.support.fixtures import cases
+
+
+@pytest.fixture
+def warned(caplog, monkeypatch):
+    monkeypatch.setattr("runstate._runtime.reporting._reported", set())
+    monkeypatch.setattr("runstate._operations.durable.tools._declared", set())
+    return lambda: [each.message for each in caplog.records if each.levelno >= logging.WARNING]
+
+
+def replying(message):
+    def respond(request):
+        choices = [{"message": message if b'"tools"' in request.content else {"content": "Done."}}]
+        return httpx2.Response(200, json={"choices": choices, "usage": {"prompt_tokens": 5, "completion_tokens": 5}})
+
+    return respond
+
+
+def metered(scene, respond):
+    meter = runstate.llm.Meter(f"{scene.name}-other", runstate=scene.client)
+    return meter.async_client(transport=httpx2.MockTransport(respond), base_url="http://provider.test/v1")
+
+
+@pytest.mark.parametrize("case", cases("first-run", "tools"), ids=lambda case: case["name"])
+def test_a_tool_that_is_no_step_is_reported_once(scene, warned, case):
+    calls = [{"id": name, "type": "function", "function": {"name": name, "arguments": "{}"}} for name in case["calls"]]
+    reply = {"role": "assistant", "tool_calls": calls}
+    http = metered(scene, replying(reply))
+    tools = [{"type": "function", "function": {"name": name}} for name in case.get("offered", case["calls"])]
+    actions = {
+        "step": lambda name: step(scene._act, name=name)("note"),
+        "once": lambda name: scene.client.once(scene._act, name=name)("note"),
+        "model": scene.ask,
+    }
+    step(print, name="declared_but_denied")
+
+    async def program():
+        for ticket in ("one", "two"):
+            messages = opening("support", ticket)
+            await http.post("/chat/completions", json={"messages": messages, "tools": tools})
+            for kind, name in case.get("between", ()):
+                await actions[kind](name)
+            messages += [reply, {"role": "tool", "content": "done"}, *case.get("then", ())]
+            await http.post("/chat/completions", json={"messages": messages})
+
+    assert scene.run(program, repeatable_tools=case.get("repeatable", ())) is None
+    assert [text.split(": ")[1].split(" is not a step")[0] for text in warned()] == case["reported"]
+
+
+@pytest.mark.parametrize("case", cases("first-run", "requests"), ids=lambda case: case["name"])
+def test_a_request_returns_the_results_of_the_calls_at_its_end(case):
+    assert identify(case["api"], "/", case["body"]).returns(["create_issue"]) == case["returns"]
+
+
+def test_a_tool_beside_a_wait_is_reported_when_its_result_is_sent(scene, warned):
+    async def program():
+        messages = opening("draft", "ticket")
+        call = {"id": "1", "function": {"name": "create_issue", "arguments": "{}"}}
+        http = metered(scene, replying({"tool_calls": [call]}))
+        await http.post("/chat/completions", json={"messages": messages, "tools": [call]})
+        await areceive("ok")
+        messages += [{"role": "assistant", "tool_calls": [call]}]
+        await http.post("/chat/completions", json={"messages": messages, "tools": [call]})
+
+    scene.restart(program, approve=True)
+    (text,) = warned()
+    assert text.startswith(f"job {scene.job.id}: tool 'create_issue' is not a step")
+    assert "repeatable_tools=" in text
+
+
+def test_repeatable_tools_is_a_list_on_a_durable_queue(client):
+    with pytest.raises(ConfigError, match="repeatable_tools: has no effect without durable=True"):
+        client.queue("tickets", print, repeatable_tools=["search"])
+    with pytest.raises(ConfigError, match="repeatable_tools: must be a list of names"):
+        client.queue("tickets", print, durable=True, repeatable_tools="search")
+
+
+def framework_context(package, name, **attributes):
+    return type(name, (SimpleNamespace,), {"__module__": package})(**attributes)
+
+
+@dataclasses.dataclass
+class Booking:
+    seats: list = dataclasses.field(default_factory=list)
+    client: object = dataclasses.field(default_factory=threading.Event)
+    share: float = float("nan")
+    _cache: dict = dataclasses.field(default_factory=dict)
+
+
+class Plain:
+    seat = None
+
+
+@pytest.mark.parametrize(
+    ("data", "change", "is_reported"),
+    [
+        (dict, lambda data: data.update(seat="12A"), True),
+        (Booking, lambda data: data.seats.append("12A"), True),
+        (Plain, lambda data: setattr(data, "seat", "12A"), True),
+        (Booking, lambda data: None, False),
+        (Booking, lambda data: data.client.set(), False),
+        (Booking, lambda data: data._cache.update(seat="12A"), False),
+    ],
+    ids=["dict", "nested", "plain object", "unchanged", "used client", "private"],
+)
+def test_a_step_that_changes_its_context_is_reported_once(scene, warned, data, change, is_reported):
+    @step
+    async def hold_seat(ctx):
+        change(ctx.context)
+
+    async def program():
+        for _ in range(2):
+            await hold_seat(framework_context("agents", "RunContextWrapper", context=data()))
+
+    assert scene.run(program) is None
+    expected = ["RunContextWrapper.context has changed while step 'hold_seat' ran"] * is_reported
+    assert [text.split(". ")[0] for text in warned()] == expected
+
+
+def test_the_usage_of_pydantic_ai_and_the_actions_of_adk_count_as_context(scene, warned):
+    run = framework_context("pydantic_ai", "RunContext", deps=None, usage=SimpleNamespace(requests=1, tool_calls=0))
+    adk = framework_context("google.adk", "ReadonlyContext", state=object(), actions=SimpleNamespace(state_delta={}))
+
+    @step
+    def tool(ctx, change):
+        {
+            "count": lambda: setattr(ctx.usage, "tool_calls", 1),  # as the framework does for a parallel tool
+            "delegate": lambda: setattr(ctx.usage, "requests", 2),
+            "store": lambda: ctx.actions.state_delta.update(cart=["tea"]),
+        }[change]()
+
+    async def program():
+        await asyncio.to_thread(tool, run, "count")
+        assert not warned()
+        await asyncio.to_thread(lambda: (tool(run, "delegate"), tool(adk, "store")))
+
+    assert scene.run(program) is None
+    assert [text.split()[0] for text in warned()] == ["RunContext.usage.requests", "ReadonlyContext.actions"]
+
+
+@pytest.mark.parametrize("case", cases("first-run", "unrecorded"), ids=lambda case: " ".join(case["request"]))
+def test_an_unrecorded_request_with_an_effect_is_reported_unless_it_is_in_a_step(scene, warned, case):
+    http = metered(scene, lambda _: httpx2.Response(200, json={}))
+
+    async def send():
+        await http.request(*case["request"], json={})
+
+    async def program():
+        await step(send)()
+        assert not any("does not record" in text for text in warned())
+        await send()
+        await send()
+
+    assert scene.run(program) is None
+    found = [text.split("does not record ")[1].split(",")[0] for text in warned() if "does not record" in text]
+    assert found == [case["reported"]] * bool(case["reported"])
+
+
+def embedder(scene, paid):
+    def respond(request):
+        paid.append(json.loads(request.content)["input"])
+        return httpx2.Response(200, json={"data": [{"embedding": [len(paid)]}], "usage": {"prompt_tokens": 1}})
+
+    async def embed(text):
+        return (await http.post("/embeddings", json={"model": "small", "input": text})).json()["data"][0]["embedding"]
+
+    http = metered(scene, respond)
+    return embed
+
+
+def test_embeddings_are_recorded_only_outside_steps(scene, warned):
+    embed = embedder(scene, paid := [])
+
+    async def program():
+        return [await step(embed)("passage"), await embed("question"), await areceive("ok")]
+
+    assert scene.restart(program, approve=True) == [[1], [2], True]
+    assert [(each.kind, each.parent) for each in scene.job.steps()] == [("step", None), ("model", None), ("wait", None)]
+    assert (paid, warned()) == (["passage", "question"], [])
+
+
+@pytest.mark.parametrize("was_recorded", [True, False], ids=["as by 0.2.0", "today"])
+def test_embeddings_in_an_unfinished_step_are_replayed_or_else_reported(scene, warned, monkeypatch, was_recorded):
+    embed = embedder(scene, paid := [])
+
+    @step
+    async def answer():
+        return [await embed("question"), await areceive("ok")]
+
+    scene.start(answer)
+    with monkeypatch.context() as patch:
+        if was_recorded:
+            patch.setattr("runstate.llm.adapters.transports.is_left_out", lambda *_: False)
+        scene.pause()
+    scene.job.send("ok", True)
+    assert scene.finish() == [[1 if was_recorded else 2], True]
+    assert ["pays again for embeddings" in text for text in warned()] == [True] * (len(paid) - 1)
