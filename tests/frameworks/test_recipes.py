@@ -113,7 +113,8 @@ def test_every_block_of_the_pages_is_run() -> None:
     agents = (*CALLS, f"{PYDANTIC} with Anthropic", f"{LANGGRAPH} with Anthropic")
     clients = ("Gemini", "Claude on Bedrock and Vertex", "boto3", "LiteLLM")  # in test_clients.py
     others = ("Tenants", "AI SDK")  # in test_tools.py, and in tests/typescript/test_provider_examples.py
-    assert counts == dict.fromkeys((*agents, *clients, *others), 1)
+    durable = ("MCP in the Agents SDK", "MCP in pydantic-ai", "MCP in the AI SDK", "A tool that writes to the context")
+    assert counts == dict.fromkeys((*agents, *clients, *others, *durable, "Sessions"), 1)  # in test_durable_recipes.py
 
 
 @pytest.mark.parametrize(("framework", "api"), MODELS)
@@ -175,7 +176,8 @@ def test_a_durable_agent_waits_for_approval_in_a_tool_and_pays_once(recipe, prov
 
     async def approve():
         job = await recipe.solve.asend("Refund order 17.")
-        worker = asyncio.ensure_future(runstate.aserve(queues=[recipe.solve], signal=(stop := asyncio.Event())))
+        stop = asyncio.Event()
+        worker = asyncio.ensure_future(runstate.aserve(queues=[recipe.solve], signal=stop, check_replay=True))
         await asyncio.to_thread(eventually, lambda: job.status().state == "delayed", within_seconds=30, what="the wait")
         await job.asend("approval:17", {"amount": 12})
         result = await job.aresult(30)

@@ -3,6 +3,7 @@
 import re
 import shutil
 import signal
+import subprocess
 import sys
 from collections import Counter
 from contextlib import contextmanager
@@ -17,6 +18,7 @@ from chaos.harness.ports import PortBlock
 from chaos.harness.processes import Program
 from chaos.testbed.llm_provider import Provider
 from chaos.testbed.service import TOPICS, AgentProvider, service
+from ops.docgen.pages import DOCS
 from tests.integration.support.doc_examples import Block, blocks, reader, run
 from tests.ops.services import AT_CAP, Browser, Recording, charges, command, quiet, wait
 from tests.quiet import FAILOVER, MOCK_HOST
@@ -24,6 +26,8 @@ from tests.quiet import FAILOVER, MOCK_HOST
 CUSTOMERS = ("acme", "globex", "initech")
 EARLY, LATE = TOPICS[:2], TOPICS[2:]  # an incident strikes when a request has read the first, and is reading the others
 PROMPTS = {'instructions="Take': 'instructions="Briefly: take', 'instructions="Study': 'instructions="Briefly: study'}
+CHECKED = {"runstate.serve(": "runstate.serve(check_replay=True, "}
+NEW_MESSAGE = {"writer.run(question.text)": 'writer.run(f"Question: {question.text}")'}
 BUGS = {
     "    article = ": "    if topic.startswith('causes') and '/bad' in topic: raise KeyError('secret')\n    article = ",
     '    print(f"publishing': "    raise KeyError('secret')\n    print(f\"publishing",
@@ -93,9 +97,25 @@ def edited(directory, edits):
     return directory
 
 
+def check_before_deploy(running, safe, breaking):
+    """Run the script of durable.md on two versions of the service, while two requests of each customer wait."""
+    (script,) = (block for block in blocks(DOCS / "durable.md") if "check_replay()" in block.text)
+
+    def check(directory):
+        line, text = [sys.executable, "-c", script.text], {"capture_output": True, "text": True}
+        return subprocess.run(line, cwd=directory, env=running.environ, check=False, **text)
+
+    done = check(safe)
+    assert (done.returncode, done.stderr.splitlines()[-1]) == (0, "check_replay: 6 passed, 0 diverged, 0 unchecked")
+    done = check(breaking)
+    assert done.returncode == 1
+    for line in script.printed.splitlines():
+        assert re.search(re.escape(line).replace("…", ".+"), done.stderr), done.stderr
+
+
 @pytest.mark.timeout(900)
 def test_every_request_of_three_customers_finishes_through_six_incidents_and_is_paid_once(tmp_path):
-    provider, second_version = RecordingProvider(), edited(tmp_path / "second", PROMPTS)
+    provider, second_version = RecordingProvider(), edited(tmp_path / "second", PROMPTS | CHECKED)
 
     def spending():
         rows = command(running, "spending", "--by=tag:customer", "--budget=per-customer")
@@ -135,6 +155,8 @@ def test_every_request_of_three_customers_finishes_through_six_incidents_and_is_
             assert old.wait(60) == 0, old.log_tail()
             for question in deployed:
                 assert [provider.instructions[question, task][:5] for task in ("plan", "write")] == ["Study", "Brief"]
+
+            check_before_deploy(running, second_version, edited(tmp_path / "third", NEW_MESSAGE))
 
             with requests_in_progress("failover", FAILOVER):
                 cluster.kill_leader()
@@ -210,7 +232,7 @@ def test_readme_agent_refunds_once_and_pays_once_although_its_handler_restarts(t
     (shown,) = (block for block in blocks(ROOT / "README.md") if "durable=True" in block.text)
     main = """
 async def main():
-    worker = asyncio.create_task(runstate.aserve())
+    worker = asyncio.create_task(runstate.aserve(check_replay=True))
     job = await support.asend("Refund order 17")
     while (await job.astatus()).state != "delayed":
         await asyncio.sleep(0.05)

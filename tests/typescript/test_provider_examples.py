@@ -18,6 +18,7 @@ pytestmark = pytest.mark.slow
 
 NOTE = "runs: by tests/typescript/test_provider_examples.py"
 ANSWER = "The Nile."
+CHECKED = ("runstate.serve()", "runstate.serve({ checkReplay: true })")
 STAND_IN_FOR_CLAUDE = """#!/usr/bin/env node
 const body = JSON.stringify({ model: 'claude-haiku-4-5', max_tokens: 128_000, messages: [] });
 fetch(`${process.env.ANTHROPIC_BASE_URL}/v1/messages`, { method: 'POST', body })
@@ -60,7 +61,7 @@ def programs() -> dict[str, list[Block]]:
     (endpoint,) = examples_in("endpoint.md")
     (prices,) = (block for block in blocks(DOCS / "llm.md") if "updatePrices" in block.text)
     return {
-        "answers": [replace(block, printed=ANSWER) for block in answering],
+        "answers": [replace(block, text=block.text.replace(*CHECKED), printed=ANSWER) for block in answering],
         **{name: [with_failing_tool(recipe, *failure)] for name, failure in TOOL_ERRORS.items()},
         "endpoint": [replace(endpoint, printed=ANSWER)],
         "prices": [replace(prices, text=f"{DOWNLOAD}{prices.text}{CALL_OF_A_NEW_MODEL}")],
