@@ -74,7 +74,9 @@ def test_a_value_in_the_context_survives_only_by_the_recipe(load, resume, provid
         return "held"
 
     async def book(question):
-        agent = recipe.Agent(name="seats", model=recipe.model, tools=[recipe.hold_seat if follows_recipe else assign_seat])
+        agent = recipe.Agent(
+            name="seats", model=recipe.model, tools=[recipe.hold_seat if follows_recipe else assign_seat]
+        )
         await recipe.Runner.run(agent, question, context=(booking := {}))
         return booking.get("confirmation")
 

@@ -128,14 +128,14 @@ class Scene(ExitStack):
         self.enter_context(self._worker)
         self.callback(self.provider.release)
 
-    def deploy(self, *, bug=None, url=None, shutdown_timeout="1s", version=None, **options):
+    def deploy(self, *, bug=None, url=None, shutdown_timeout="1s", version=None, check_replay=False, **options):
         """Replace the worker. It reaches the server at `url`, and `options` are those of its queues."""
         self.stop_worker()
         server = {"api_key": self.server.api_key, "space_id": self.server.space_id, "endpoints": url or self.server.url}
         settings = {"server": server, "provider": f"{self.provider.url}/v1", "folder": str(self.folder), "bug": bug}
         settings |= {"program": self.row.program, "options": {"backoff": 0, **options}}
         settings |= {"request_options": self._request_options | ({"version": version} if version else {})}
-        settings |= {"shutdown_timeout": shutdown_timeout}
+        settings |= {"shutdown_timeout": shutdown_timeout, "check_replay": check_replay}
         with _shared:
             self.worker = self._worker.enter_context(self._start_worker(settings))
 

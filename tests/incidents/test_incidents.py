@@ -147,7 +147,7 @@ def stopped_worker(scene):
     scene.provider.release()
     scene.stop_worker()
     assert scene.provider.calls[calls:] == [], "a call began during the shutdown"
-    scene.deploy()
+    scene.deploy(check_replay=True)
 
 
 def cancelled_request(scene):
@@ -184,6 +184,18 @@ def versioned_deploy(scene):
     scene.deploy(version=2)
     scene.edited.add("globex")
     scene.park("globex")
+
+
+def checked_deploy(scene):
+    scene.deploy()
+    scene.park("acme")
+    scene.deploy(version=2, check_replay=True)
+    scene.edited.add("globex")
+    scene.park("globex")
+    before = scene.api("GET", "/events"), scene.effects(), len(scene.provider.calls)
+    report = scene.worker.check_replay()
+    assert (report["passed"], report["versions"]) == (2, {"requests": {"1": 1, "2": 1}}), report
+    assert (scene.api("GET", "/events"), scene.effects(), len(scene.provider.calls)) == before
 
 
 def rollback(scene):
@@ -244,6 +256,7 @@ FAILING = [{"remedy": name} for name in RETRIES]
 ENDING = [{"mid_step": True}, {"mid_step": False}]
 DURING_WAIT = {
     versioned_deploy: [{}],
+    checked_deploy: [{}],
     rollback: [{"remedy": 2}, {"remedy": 3}],  # the version that is deployed next
     purge: [{}],
 }

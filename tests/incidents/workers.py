@@ -1,8 +1,8 @@
 """Workers that serve one program for the duration of a `with` block. Each logs its attempts to a journal file.
 
 Their `settings` are `server` (the client's options), `provider` (a URL), `folder`, `program`, `options` (of every
-queue), `request_options` (of the queue of requests), `shutdown_timeout` and `bug`, a step that fails for acme after it
-has paid. The block gets a `Worker`.
+queue), `request_options` (of the queue of requests), `shutdown_timeout`, `check_replay` and `bug`, a step that fails
+for acme after it has paid. The block gets a `Worker`.
 """
 
 import asyncio
@@ -14,7 +14,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
 from contextvars import ContextVar
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from functools import partial
 from itertools import count
 from pathlib import Path
@@ -26,6 +26,7 @@ import runstate
 import runstate.llm
 from chaos.harness import http, node_sdk
 from runstate._operations.job_context import JOB
+from runstate._runtime.checking import is_checking
 from runstate._runtime.loop import run_sync
 from runstate.signals import Flag
 from runstate.verbs.queues.attempt import Attempt
@@ -42,6 +43,7 @@ _timeout_seconds = count(3_600)
 class Worker:
     signal: Callable  # begins the shutdown
     time_out: Callable  # ends the running attempts, if the queues have a `unique_timeout`
+    check_replay: Callable  # returns the fields of a `ReplayReport`, as JSON has them
     renew_leases: Callable = lambda: None  # `Server.advance` does that for the clients in this process
 
 
@@ -68,6 +70,12 @@ class App:
 
     def queue(self, name, handler, **options):
         return self.rs.queue(name, self.logged(name, handler), concurrency=8, **self.settings["options"], **options)
+
+    def serving(self, stop):
+        return {"signal": stop, **{name: self.settings[name] for name in ("shutdown_timeout", "check_replay")}}
+
+    def check_replay(self):
+        return json.loads(json.dumps(asdict(self.check())))
 
     def is_approved(self, customer):
         return (self.folder / f"approved-{customer}").exists()
@@ -103,14 +111,15 @@ class App:
 
     @contextmanager
     def attempt(self, queue):
-        context = runstate.context()
+        context, is_check = runstate.context(), is_checking()
         # All generations of a durable job see the same `job_id`, and each counts its attempts from 1.
         task_id = JOB.get().delivery.message["taskId"]
         name = f"{context.run.tags['customer']} {queue} {task_id} {context.attempt}"
 
         def log(event, detail=""):
-            with (self.folder / "journal").open("a") as journal:
-                journal.write(json.dumps([name, event, detail]) + "\n")
+            if not is_check:
+                with (self.folder / "journal").open("a") as journal:
+                    journal.write(json.dumps([name, event, detail]) + "\n")
 
         ATTEMPT.set(name)
         log("started")
@@ -163,7 +172,10 @@ class SyncApp(App):
     def serve(self, stop):
         self.define(programs.Sync)
         with self.rs, self.meter.client(**self.connection) as self.http:
-            self.rs.serve(signal=stop, shutdown_timeout=self.settings["shutdown_timeout"])
+            self.rs.serve(**self.serving(stop))
+
+    def check(self):
+        return self.rs.check_replay(progress=False)
 
 
 class AsyncApp(App):
@@ -201,11 +213,15 @@ class AsyncApp(App):
     def serve(self, stop):
         async def main():
             async with self.meter.async_client(**self.connection) as self.http:
-                await self.rs.aserve(signal=stop, shutdown_timeout=self.settings["shutdown_timeout"])
+                self.loop = asyncio.get_running_loop()
+                await self.rs.aserve(**self.serving(stop))
 
         self.define(programs.Async)
         with self.rs:
             asyncio.run(main())
+
+    def check(self):
+        return asyncio.run_coroutine_threadsafe(self.rs.acheck_replay(progress=False), self.loop).result()
 
 
 def unique_timeout():
@@ -234,9 +250,9 @@ def manual_timeouts():
 @contextmanager
 def python_worker(app, time_out, settings):
     with ThreadPoolExecutor(1) as thread:
-        serving = thread.submit(app(settings).serve, stop := Flag())
+        serving = thread.submit((started := app(settings)).serve, stop := Flag())
         try:
-            yield Worker(stop.set, lambda: time_out(settings["options"]["timeout"]))
+            yield Worker(stop.set, lambda: time_out(settings["options"]["timeout"]), started.check_replay)
         finally:
             stop.set()
             serving.result()
@@ -249,10 +265,11 @@ def node_worker(url, settings):
     def post(path):
         reply = http.call(url, "POST", path, settings)
         assert reply.status == 200, reply.body
+        return reply.body
 
     post("/start")
     try:
-        yield Worker(*(partial(post, path) for path in ("/signal", "/timeOut", "/renewLeases")))
+        yield Worker(*(partial(post, path) for path in ("/signal", "/timeOut", "/checkReplay", "/renewLeases")))
     finally:
         post("/stop")
 

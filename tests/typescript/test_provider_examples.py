@@ -11,6 +11,7 @@ import runstate.testing
 from chaos.harness.node_sdk import PACKAGE
 from chaos.testbed.llm_provider import Provider
 from ops.docgen.pages import DOCS
+from tests.frameworks import mcp_server
 from tests.integration.support.doc_examples import Block, blocks, compile_typescript, reader, run
 from tests.quiet import MOCK_HOST
 
@@ -56,13 +57,15 @@ def with_failing_tool(recipe: Block, options: str, error: str) -> Block:
 @pytest.fixture(scope="module")
 def programs() -> dict[str, list[Block]]:
     """The programs of each test, by the name of their folder in `project`."""
-    answering = [block for block in examples_in("llm.md", "frameworks.md") if "updatePrices" not in block.text]
-    (recipe,) = examples_in("frameworks.md")
+    recipe, mcp = examples_in("frameworks.md")
+    answering = [*(block for block in examples_in("llm.md") if "updatePrices" not in block.text), recipe]
+    with_mcp = recipe.text.replace(*CHECKED).replace("model, tools,", "model, tools: mcpTools,") + "await mcp.close();"
     (endpoint,) = examples_in("endpoint.md")
     (prices,) = (block for block in blocks(DOCS / "llm.md") if "updatePrices" in block.text)
     return {
         "answers": [replace(block, text=block.text.replace(*CHECKED), printed=ANSWER) for block in answering],
         **{name: [with_failing_tool(recipe, *failure)] for name, failure in TOOL_ERRORS.items()},
+        "mcp": [replace(recipe, text=f"{mcp.text}\n{with_mcp}", printed="opened")],
         "endpoint": [replace(endpoint, printed=ANSWER)],
         "prices": [replace(prices, text=f"{DOWNLOAD}{prices.text}{CALL_OF_A_NEW_MODEL}")],
     }
@@ -96,6 +99,13 @@ def test_ai_sdk_recipe_passes_the_error_of_a_tool_on_to_its_job(programs, projec
         mock = {"OPENAI_BASE_URL": f"{provider.url}/v1", "OPENAI_API_KEY": "test"}
         run(programs[name], reader({**server.environ(), **mock}, "default"), project / name, warns=[MOCK_HOST, "bug"])
         assert len(provider.requests) == 3
+
+
+def test_an_mcp_tool_of_the_ai_sdk_acts_once_although_its_job_is_replayed(programs, project, tmp_path):
+    with runstate.testing.server() as server, Provider() as provider, mcp_server.serve(tmp_path) as (url, opened):
+        mock = {"OPENAI_BASE_URL": f"{provider.url}/v1", "OPENAI_API_KEY": "test", "MCP_URL": url}
+        run(programs["mcp"], reader({**server.environ(), **mock}, "default"), project / "mcp", warns=[MOCK_HOST])
+        assert (opened(), len(provider.requests)) == (1, 2)
 
 
 def test_endpoint_example_meters_a_subprocess(programs, project, tmp_path):

@@ -18,6 +18,7 @@ import {
   TaskFailedError,
 } from 'runstate-cluster-sdk';
 import { currentJob } from '../../dist/operations/job-context.js';
+import { isChecking } from '../../dist/runtime/checking.js';
 import { renewLeases, timeOut } from './incident-clock.js';
 import { report } from './output.js';
 
@@ -110,7 +111,7 @@ const attempt = new AsyncLocalStorage();
 
 /** Starts a worker, and returns the functions that begin and finish its shutdown. */
 function start({ server, provider, folder, program, options, bug, ...settings }) {
-  const { request_options: given, shutdown_timeout: shutdownTimeout } = settings;
+  const { request_options: given, shutdown_timeout: shutdownTimeout, check_replay: checkReplay } = settings;
   const { keep_history: keepHistory, ...requestOptions } = given;
   const { api_key: apiKey, space_id: spaceId, endpoints } = server;
   const rs = new Runstate({ apiKey, spaceId, endpoints, proxy: 'none', run: 'service', logger: { warn() {} } });
@@ -152,8 +153,9 @@ function start({ server, provider, folder, program, options, bug, ...settings })
   const logged = (queue, handler) => async (job) => {
     const { run, attempt: number, signal } = context();
     const name = `${run.tags.customer} ${queue} ${currentJob().taskId} ${number}`;
+    const isCheck = isChecking();
     const log = (event, detail = '') =>
-      appendFileSync(`${folder}/journal`, `${JSON.stringify([name, event, detail])}\n`);
+      isCheck || appendFileSync(`${folder}/journal`, `${JSON.stringify([name, event, detail])}\n`);
     const onSignal = () => {
       const { message } = signal.reason;
       if (!message.includes('resumes from the history')) log('signal', message);
@@ -191,10 +193,11 @@ function start({ server, provider, folder, program, options, bug, ...settings })
   app.queue('requests', PROGRAMS[program](app), { nonRetryable: [TaskFailedError], keepHistory, ...requestOptions });
 
   const stopping = new AbortController();
-  const serving = rs.serve({ signal: stopping.signal, shutdownTimeout, handleSignals: false });
+  const serving = rs.serve({ signal: stopping.signal, shutdownTimeout, checkReplay, handleSignals: false });
   return {
     signal: () => stopping.abort(),
     timeOut: () => timeOut(options.timeout),
+    checkReplay: () => rs.checkReplay({ progress: false }),
     renewLeases,
     async stop() {
       stopping.abort();
@@ -207,8 +210,9 @@ function start({ server, provider, folder, program, options, bug, ...settings })
 const workers = new Map();
 const control = createServer(async (request, response) => {
   const settings = await json(request);
+  let result;
   if (request.url === '/start') workers.set(settings.folder, start(settings));
-  else await workers.get(settings.folder)[request.url.slice(1)]();
-  response.end('{}');
+  else result = await workers.get(settings.folder)[request.url.slice(1)]();
+  response.end(JSON.stringify(result ?? {}));
 });
 control.listen(0, '127.0.0.1', () => report('listening', { url: `http://127.0.0.1:${control.address().port}` }));
