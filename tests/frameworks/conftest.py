@@ -74,7 +74,7 @@ def load(loop, monkeypatch, warns):
         module = ModuleType("recipe")
         monkeypatch.setitem(sys.modules, "recipe", module)
         for title in titles:
-            (block,) = BLOCKS[title]
+            (block,) = (each for each in BLOCKS[title] if each.language == "python")
             exec(block.text, vars(module))
         return module
 

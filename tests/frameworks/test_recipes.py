@@ -113,8 +113,10 @@ def test_every_block_of_the_pages_is_run() -> None:
     agents = (*CALLS, f"{PYDANTIC} with Anthropic", f"{LANGGRAPH} with Anthropic")
     clients = ("Gemini", "Claude on Bedrock and Vertex", "boto3", "LiteLLM")  # in test_clients.py
     others = ("Tenants", "AI SDK")  # in test_tools.py, and in tests/typescript/test_provider_examples.py
-    durable = ("MCP in the Agents SDK", "MCP in pydantic-ai", "MCP in the AI SDK", "A tool that writes to the context")
-    assert counts == dict.fromkeys((*agents, *clients, *others, *durable, "Sessions"), 1)  # in test_durable_recipes.py
+    # Their Python blocks run in test_durable_recipes.py.
+    mcp = ("MCP in the Agents SDK", "MCP in pydantic-ai", "MCP in the AI SDK")
+    in_both_languages = {"A tool that writes to the context": 2, "Sessions": 2}
+    assert counts == dict.fromkeys((*agents, *clients, *others, *mcp), 1) | in_both_languages
 
 
 @pytest.mark.parametrize(("framework", "api"), MODELS)

@@ -38,6 +38,32 @@ TOOL_ERRORS = {
     "postponed": ("attempts: 1", "RetryLater(0)"),
     "failed": ("durable: true, backoff: 0", "TypeError('bug')"),
 }
+# The program that serves each extension of the AI SDK's recipe, and what it prints.
+EXTENSIONS = {
+    "mcp": (
+        """const handle = async (prompt: string) =>
+          (await generateText({ model, tools: mcpTools, prompt, stopWhen })).text;
+        const use = async () => [await solve('Open an issue.'), await mcp.close()][0];""",
+        "opened",
+    ),
+    "context": (
+        """async function handle(prompt: string) {
+          const [booking, tools] = [{}, { holdSeat } as ToolSet];
+          await generateText({ model, tools, prompt, stopWhen, experimental_context: booking });
+          return Object.values(booking).join();
+        }
+        const use = () => solve('Seat 12A.');""",
+        "confirmation of …",
+    ),
+    "session": (
+        """const handle = (text: string) => answer({ chat: 'acme', text });
+        async function use() {
+          for (const text of ['Hello', 'And then?']) await solve(text);
+          return load('acme').flatMap(({ role, content }) => (role === 'user' ? [content] : [])).join();
+        }""",
+        "Hello,And then?",
+    ),
+}
 
 
 def examples_in(*pages: str) -> list[Block]:
@@ -54,18 +80,24 @@ def with_failing_tool(recipe: Block, options: str, error: str) -> Block:
     return replace(recipe, text=text, printed="acme has 120 employees")
 
 
+def extended(recipe: Block, extension: Block, program: str, printed: str) -> Block:
+    definitions, serving, rest = recipe.text.partition("const solve =")
+    rest = rest.replace(*CHECKED).replace(", ask,", ", handle,").replace("solve('How large is acme?')", "use()")
+    return replace(recipe, text="\n".join([definitions, extension.text, program, serving + rest]), printed=printed)
+
+
 @pytest.fixture(scope="module")
 def programs() -> dict[str, list[Block]]:
     """The programs of each test, by the name of their folder in `project`."""
-    recipe, mcp = examples_in("frameworks.md")
+    recipe, *others = examples_in("frameworks.md")
+    extensions = dict(zip(EXTENSIONS, others, strict=True))
     answering = [*(block for block in examples_in("llm.md") if "updatePrices" not in block.text), recipe]
-    with_mcp = recipe.text.replace(*CHECKED).replace("model, tools,", "model, tools: mcpTools,") + "await mcp.close();"
     (endpoint,) = examples_in("endpoint.md")
     (prices,) = (block for block in blocks(DOCS / "llm.md") if "updatePrices" in block.text)
     return {
         "answers": [replace(block, text=block.text.replace(*CHECKED), printed=ANSWER) for block in answering],
         **{name: [with_failing_tool(recipe, *failure)] for name, failure in TOOL_ERRORS.items()},
-        "mcp": [replace(recipe, text=f"{mcp.text}\n{with_mcp}", printed="opened")],
+        **{name: [extended(recipe, block, *EXTENSIONS[name])] for name, block in extensions.items()},
         "endpoint": [replace(endpoint, printed=ANSWER)],
         "prices": [replace(prices, text=f"{DOWNLOAD}{prices.text}{CALL_OF_A_NEW_MODEL}")],
     }
@@ -106,6 +138,13 @@ def test_an_mcp_tool_of_the_ai_sdk_acts_once_although_its_job_is_replayed(progra
         mock = {"OPENAI_BASE_URL": f"{provider.url}/v1", "OPENAI_API_KEY": "test", "MCP_URL": url}
         run(programs["mcp"], reader({**server.environ(), **mock}, "default"), project / "mcp", warns=[MOCK_HOST])
         assert (opened(), len(provider.requests)) == (1, 2)
+
+
+@pytest.mark.parametrize("name", ["context", "session"])
+def test_the_state_of_an_ai_sdk_agent_is_the_same_in_a_replay(programs, project, name):
+    with runstate.testing.server() as server, Provider() as provider:
+        mock = {"OPENAI_BASE_URL": f"{provider.url}/v1", "OPENAI_API_KEY": "test"}
+        run(programs[name], reader({**server.environ(), **mock}, "default"), project / name, warns=[MOCK_HOST])
 
 
 def test_endpoint_example_meters_a_subprocess(programs, project, tmp_path):

@@ -30,6 +30,7 @@ def warning_of_changes(step: str, arguments: Iterable[object]) -> Iterator[None]
                 "loses a change that the step has made. Return the value from the step, and assign it in a tool that "
                 "calls the step."
             )
+            return
 
 
 def _snapshot(context: object, path: str) -> list[object] | None:

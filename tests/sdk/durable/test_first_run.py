@@ -151,7 +151,10 @@ def test_the_usage_of_pydantic_ai_and_the_actions_of_adk_count_as_context(scene,
         await asyncio.to_thread(lambda: (tool(run, "delegate"), tool(adk, "store")))
 
     assert scene.run(program) is None
-    assert [text.split()[0] for text in warned()] == ["RunContext.usage.requests", "ReadonlyContext.actions"]
+    assert [text.split()[0] for text in warned()] == [
+        "RunContext.usage.requests",
+        "ReadonlyContext.actions.state_delta",
+    ]
 
 
 @pytest.mark.parametrize("case", cases("first-run", "unrecorded"), ids=lambda case: " ".join(case["request"]))

@@ -269,8 +269,8 @@ def _warn_of_tools(scope: Scope, names: list[str]) -> None:
     which = f"tool {listed}" if len(names) == 1 else f"at least one of the tools {listed}"
     report_once(
         f"job {delivery.message['taskId']}: {which} is not a step, so it runs again at every wake and restart. Make it "
-        "a @runstate.step; the guide to frameworks has recipes for MCP tools. If it has no effect and its result "
-        "cannot change, list it in the queue's repeatable_tools= instead.",
+        "a @runstate.step; the guide to frameworks has recipes for MCP tools. If it has no effect outside the agent "
+        "and its result cannot change, list it in the queue's repeatable_tools= instead.",
         ("tools", delivery.queue_id, *names),
     )
 

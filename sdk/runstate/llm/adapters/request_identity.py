@@ -48,7 +48,7 @@ class Identity:
         """Return whether the request follows calls of these tools, or continues a conversation that may have them."""
         said = self.conversation.said
         if said.keys() != {"messages"}:
-            return bool(self.conversation.tools)
+            return bool(self.conversation.tools) or "thread" in said  # which stores the tools too
         latest = takewhile(lambda message: message.get("role") != "user", reversed(objects_at(said, "messages")))
         called = {text_at(part, "tool") for message in latest for part in objects_at(message, "content")}
         return called.issuperset(tools)

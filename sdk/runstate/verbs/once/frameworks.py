@@ -20,7 +20,10 @@ _CONTEXTS = {
     ("langchain_core", "BaseRunManager"): "",
 }
 # What a tool may write to, if that is not just its data. ADK collects the changes of each call in `actions`.
-_WRITABLE = {("pydantic_ai", "RunContext"): ("deps", "usage.requests"), ("google", "ReadonlyContext"): ("actions",)}
+_WRITABLE = {
+    ("pydantic_ai", "RunContext"): ("deps", "usage.requests"),
+    ("google", "ReadonlyContext"): ("actions.state_delta", "actions"),
+}
 # These pause the agent or hand over to another one.
 _PAUSES = {("langgraph", "GraphBubbleUp"), ("pydantic_ai", "ApprovalRequired"), ("pydantic_ai", "CallDeferred")}
 _CONTROL_FLOW = _PAUSES | {

@@ -46,7 +46,7 @@ export interface ModelRequest {
 
 /** Returns whether a call is for embeddings in a step, which would fill the history. SDK 0.2.0 recorded those. */
 export function isLeftOut({ number, replay, execution: { job } }: Scope, api: Api, { request }: Identity): boolean {
-  if (number === HANDLER || !api.endsWith('embeddings') || replay.hasRequest(request)) return false;
+  if (number === HANDLER || !api.endsWith('embeddings') || replay.wouldMatch(request)) return false;
   if (replay.awaited) {
     job.space.session.warnOnce(
       `job ${job.taskId} pays again for embeddings, because they are not recorded inside a step, and that step is ` +
@@ -62,8 +62,8 @@ function warnOfTools({ execution: { job } }: Scope, names: readonly string[]): v
   const which = names.length === 1 ? `tool ${listed}` : `at least one of the tools ${listed}`;
   job.space.session.warnOnce(
     `job ${job.taskId}: ${which} is not a step, so it runs again at every wake and restart. Make it a step; the guide ` +
-      "to frameworks has recipes for MCP tools. If it has no effect and its result cannot change, list it in the queue's " +
-      'repeatableTools instead.',
+      'to frameworks has recipes for MCP tools. If it has no effect outside the agent and its result cannot change, ' +
+      "list it in the queue's repeatableTools instead.",
     `tools ${job.delivery.mailboxId} ${listed}`,
   );
 }

@@ -44,7 +44,7 @@ export function identify(api: Api, path: string, body: Json): Identity {
     };
   };
   const returns = (names: readonly string[]): boolean => {
-    if (Object.keys(said).join() !== 'messages') return tools.length > 0;
+    if (Object.keys(said).join() !== 'messages') return tools.length > 0 || 'thread' in said; // which stores them
     const messages = objectsAt(said, 'messages');
     const latest = messages.slice(messages.findLastIndex(({ role }) => role === 'user') + 1);
     const called = new Set(latest.flatMap((message) => objectsAt(message, 'content')).map(({ tool }) => tool));

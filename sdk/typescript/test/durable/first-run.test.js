@@ -3,7 +3,9 @@
 import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
 import { Meter, receive, step } from 'runstate-cluster-sdk';
+import { hashArguments } from '../../dist/keys.js';
 import { identify } from '../../dist/llm/request-identity.js';
+import { Replay } from '../../dist/operations/durable/rules.js';
 import { cases } from '../support/fixtures.js';
 import { test } from './scene.js';
 
@@ -106,14 +108,21 @@ describe('the first run', { concurrency: true }, () => {
   const FRAMEWORKS = {
     'the Agents SDK': (data) => [new RunContext(data), { toolCall: { callId: `${Math.random()}` } }],
     LangChain: (data) => [{ toolCall: { id: `${Math.random()}` }, writer() {}, context: data }],
+    LangGraph: (data) => [{ writer() {}, configurable: data }],
     'the AI SDK': (data) => [{ toolCallId: `${Math.random()}`, messages: [], experimental_context: data }],
   };
   for (const [framework, contextOf] of Object.entries(FRAMEWORKS)) {
     test(`leaves the context of ${framework} out of a step's identity, and reports a change of it`, async (s) => {
       const tool = (name, change) =>
-        step((_, { context, experimental_context: data = context }) => (s.effects.push(name), void change(data)), {
-          name,
-        });
+        step(
+          (_, { context, configurable = context, experimental_context: data = configurable }) => (
+            s.effects.push(name),
+            void change(data)
+          ),
+          {
+            name,
+          },
+        );
       const tools = [
         tool('read', () => {}),
         tool('use_client', (data) => data.client.requests++),
@@ -127,16 +136,30 @@ describe('the first run', { concurrency: true }, () => {
       assert.equal(await s.restart(program, { approve: true }), true);
       assert.deepEqual(s.effects, ['read', 'use_client', 'hold_seat', 'hold_seat', '|']);
       assert.deepEqual(
-        s.server.warnings.map((text) => /context has changed while step '(\w+)' ran/.exec(text)?.[1]),
+        s.server.warnings.map((text) => /has changed while step '(\w+)' ran/.exec(text)?.[1]),
         ['hold_seat'],
       );
     });
   }
 
-  test("keeps a context that is plain data in a step's identity, as SDK 0.2.0 did", async (s) => {
-    const tool = step(() => {}, { name: 'tool' });
-    const program = async () => (await tool({}, { toolCall: { id: s.today } }), receive('ok'));
+  test("leaves LangChain's config out of a step's identity although it is plain data", async (s) => {
+    const program = async () => (
+      await s.act('a', { configurable: { id: s.today }, recursionLimit: 25 }),
+      receive('ok')
+    );
+    assert.deepEqual([await s.restart(program, { approve: true }), s.effects], [true, ['a', '|']]);
+  });
+
+  test("keeps other plain data in a step's identity", async (s) => {
+    const program = async () => (await s.act('a', { configurable: true, date: s.today }), receive('ok'));
     assert.match(await s.restart(program, { approve: true, replayTimeout: 0.5 }), /differs in: argument 2/);
+  });
+
+  test("replays a step whose identity has LangChain's config, as SDK 0.2.0 recorded it", async (s) => {
+    const args = ['a', { configurable: { id: 'chat' }, recursionLimit: 25 }];
+    const asBefore = step(() => 'recorded', { name: 'act', key: () => hashArguments(args) });
+    const program = async () => [await (s.again ? s.act : asBefore)(...args), await receive('ok')];
+    assert.deepEqual(await s.restart(program, { approve: true }), ['recorded', true]);
   });
 
   for (const {
@@ -159,7 +182,9 @@ describe('the first run', { concurrency: true }, () => {
       );
     });
   }
+});
 
+describe('embeddings', () => {
   function embedder(scene) {
     const post = metered(scene, ({ input }) => ({
       data: [{ embedding: [scene.effects.push(input)] }],
@@ -168,7 +193,7 @@ describe('the first run', { concurrency: true }, () => {
     return async (input) => (await post('/embeddings', { model: 'small', input })).data[0].embedding;
   }
 
-  test('records embeddings only outside steps', async (s) => {
+  test('are recorded only outside steps', async (s) => {
     const embed = embedder(s);
     const program = async () => [
       await step(embed, { name: 'index' })('passage'),
@@ -183,12 +208,22 @@ describe('the first run', { concurrency: true }, () => {
     assert.deepEqual([s.effects, s.server.warnings], [['passage', 'question', '|'], []]);
   });
 
-  test('reports embeddings that an unfinished step pays for again', async (s) => {
+  test('are reported if an unfinished step pays for them again', async (s) => {
     const embed = embedder(s);
     await s.restart(
       step(async () => [await embed('question'), await receive('ok')], { name: 'answer' }),
       { approve: true },
     );
     assert.deepEqual([s.effects, s.warned('pays again for embeddings')], [['question', '|', 'question'], 1]);
+  });
+
+  test('are replayed in a step if SDK 0.2.0 has recorded them', async (s, t) => {
+    const embed = embedder(s);
+    await s.start(step(async () => [await embed('question'), await receive('ok')], { name: 'answer' }));
+    const recordingAll = t.mock.method(Replay.prototype, 'wouldMatch', () => true);
+    await s.pause();
+    recordingAll.mock.restore();
+    await s.job.send('ok', true);
+    assert.deepEqual([await s.finish(), s.effects, s.server.warnings], [[[1], true], ['question'], []]);
   });
 });

@@ -101,7 +101,9 @@ describe("a response's summary", () => {
         for (const events of withOneValueReplaced(sse ?? array ?? [json], odd)) {
           const given = [events].flat().filter((event) => event?.constructor === Object);
           const { text = '', calls = [] } = summarize(api, ...given) ?? {};
-          assert.ok([text, ...calls.flatMap(Object.values)].every((each) => typeof each === 'string'));
+          assert.ok(
+            [text, ...calls.flatMap((call) => [call.name, call.arguments])].every((each) => typeof each === 'string'),
+          );
         }
       }
     }

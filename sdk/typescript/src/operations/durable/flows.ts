@@ -226,3 +226,8 @@ export async function runWait(scope: Scope, given: readonly string[], ms: number
   });
   return store.messageOf(receipt);
 }
+
+/** Returns whether a step with this identity would match a record if it started now. */
+export function hasStep(scope: Scope, identity: string): boolean {
+  return scope.replay.wouldMatch(hashArguments(['step', identity]));
+}

@@ -229,9 +229,9 @@ export class Replay {
     return { key, start, outcome: start && this.#history.outcomeOf(start) };
   }
 
-  /** Returns whether a request that starts now would match a record by its hash. */
-  hasRequest(request: string): boolean {
-    return this.#byKey.has(`${request}#${(this.#occurrences.get(request) ?? 0) + 1}`);
+  /** Returns whether a call that starts now would match a record by its hash. */
+  wouldMatch(hash: string): boolean {
+    return this.#byKey.has(`${hash}#${(this.#occurrences.get(hash) ?? 0) + 1}`);
   }
 
   /** Returns the match of a request that starts now, given its hash and those of its conversation. */

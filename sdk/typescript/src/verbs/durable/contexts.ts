@@ -7,32 +7,38 @@ import type { Session } from '../../session/session.js';
 import { keyArguments } from '../wrapper.js';
 
 const VALUES_MAX = 10_000; // that are compared, nearest first
-/** A property that marks the context of the Agents SDK, LangChain or the AI SDK, and the one that has the program's data. */
-const CONTEXTS = [
+/** A property that marks the context of the Agents SDK, LangChain or the AI SDK, and those that have the program's data. */
+const CONTEXTS: readonly [mark: string, ...data: string[]][] = [
   ['isToolApproved', 'context'],
-  ['toolCall', 'context'],
-  ['configurable', 'context'],
+  ['toolCall', 'context', 'configurable'],
+  ['configurable', 'context', 'configurable'],
   ['toolCallId', 'experimental_context'],
-] as const;
+];
 
-function dataProperty(value: unknown): string | undefined {
-  return typeof value === 'object' && value !== null ? CONTEXTS.find(([mark]) => mark in value)?.[1] : undefined;
+function dataProperties(value: unknown): string[] {
+  return (typeof value === 'object' && value !== null && CONTEXTS.find(([mark]) => mark in value)?.slice(1)) || [];
 }
 
 /**
  * Returns the arguments that identify a step's call, and their hash. Throws `ConfigError`.
  *
- * Some contexts are plain data, and histories have hashes that include them. So one is left out only if it has no hash.
+ * A second argument that is plain data may be the caller's, so it counts unless it has LangChain's `recursionLimit` too.
+ * SDK 0.2.0 counted even that one, so it does if the history has the resulting hash.
  */
-export function identifyCall(args: readonly unknown[]): { id: string; given: readonly unknown[] } {
+export function identifyCall(
+  args: readonly unknown[],
+  isRecorded: (id: string) => boolean,
+): { id: string; given: readonly unknown[] } {
+  const hasContext = dataProperties(args[1]).length > 0;
   let given = keyArguments(args);
   try {
-    return { id: hashArguments(given), given };
+    const id = hashArguments(given);
+    if (!(hasContext && 'recursionLimit' in (args[1] as object)) || isRecorded(id)) return { id, given };
   } catch (error) {
-    if (!(error instanceof ConfigError && dataProperty(args[1]))) throw error;
-    given = args.slice(0, 1);
-    return { id: hashArguments(given), given };
+    if (!(error instanceof ConfigError && hasContext)) throw error;
   }
+  given = args.slice(0, 1);
+  return { id: hashArguments(given), given };
 }
 
 /** Runs the function of a step, and warns if the data of its context differs afterwards. */
@@ -42,11 +48,12 @@ export async function warningOfChanges<T>(
   [, context]: unknown[],
   run: () => Promise<T>,
 ): Promise<T> {
-  const property = dataProperty(context);
-  if (property === undefined) return run();
-  const read = (): unknown[] => snapshot(Reflect.get(context as object, property));
-  const [before, result, after] = [read(), await run(), read()];
-  if (before.length !== after.length || before.some((value, at) => !Object.is(value, after[at]))) {
+  const read = (property: string): unknown[] => snapshot(Reflect.get(context as object, property));
+  const watched = dataProperties(context).map((property) => [property, read(property)] as const);
+  const result = await run();
+  for (const [property, before] of watched) {
+    const after = read(property);
+    if (before.length === after.length && before.every((value, at) => Object.is(value, after[at]))) continue;
     session.warnOnce(
       `the agent's ${property} has changed while step '${step}' ran. A replay skips the step, so it loses a change that ` +
         'the step has made. Return the value from the step, and assign it in a tool that calls the step.',

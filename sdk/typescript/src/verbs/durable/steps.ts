@@ -6,7 +6,7 @@ import { ConfigError, NonRetryableError } from '../../errors.js';
 import { isPlainObject } from '../../json.js';
 import { checkKey } from '../../keys.js';
 import { type AnyFunction, Call, registerWrapper } from '../../operations/call.js';
-import { runStep, runWait } from '../../operations/durable/flows.js';
+import { hasStep, runStep, runWait } from '../../operations/durable/flows.js';
 import { interruptible } from '../../operations/durable/regions.js';
 import { scopes } from '../../operations/durable/scopes.js';
 import type { JobMessage } from '../../operations/durable/store.js';
@@ -68,7 +68,8 @@ export function step(fn: AnyFunction, options: StepOptions<never, never>): AnyFu
     if (scope === undefined) return call.invoke(fn, receiver, args);
     let id: string, given: readonly unknown[];
     try {
-      ({ id, given } = key ? { id: checkKey(Reflect.apply(key, receiver, args)), given: [] } : identifyCall(args));
+      if (key) [id, given] = [checkKey(Reflect.apply(key, receiver, args)), []];
+      else ({ id, given } = identifyCall(args, (each) => hasStep(scope, `${name}:${each}`)));
     } catch (cause) {
       // A framework would pass the error of a tool only to the model.
       const problem = cause instanceof ConfigError ? cause.message : `its key function threw ${describeError(cause)}`;
