@@ -131,7 +131,8 @@ async def check_result(queue: Queue[Any, Any], received: LeasedMessage, run: Run
         cause = f"it returns {shorten(again, RESULT_CHARACTERS)} instead of {shorten(expected, RESULT_CHARACTERS)}."
     raise DivergedError(
         f"check_replay: the job could not resume after a restart: {cause} Make every tool a step, read changing values "
-        "such as the time in steps, and do not let a step change the agent's context."
+        "such as the time in steps, and do not let a step change the agent's context. For sessions and parallel calls, "
+        'see "Write a handler that can be replayed" in the guide to durable jobs.'
     )
 
 
