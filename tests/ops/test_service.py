@@ -19,7 +19,7 @@ from chaos.harness.processes import Program
 from chaos.testbed.llm_provider import Provider
 from chaos.testbed.service import TOPICS, AgentProvider, service
 from ops.docgen.pages import DOCS
-from tests.integration.support.doc_examples import Block, blocks, reader, run, sections
+from tests.integration.support.doc_examples import Block, blocks, reader, run
 from tests.ops.services import AT_CAP, Browser, Recording, charges, command, quiet, wait
 from tests.quiet import FAILOVER, MOCK_HOST
 
@@ -99,7 +99,7 @@ def edited(directory, edits):
 
 def check_before_deploy(running, safe, breaking):
     """Run the script of durable.md on two versions of the service, while two requests of each customer wait."""
-    (script,) = next(found for title, found in sections((DOCS / "durable.md").read_text()) if title.startswith("Check"))
+    (script,) = (block for block in blocks(DOCS / "durable.md") if "check_replay()" in block.text)
 
     def check(directory):
         line, text = [sys.executable, "-c", script.text], {"capture_output": True, "text": True}

@@ -75,7 +75,7 @@ def sections(text: str) -> Iterator[tuple[str, list[Block]]]:
             yield title, blocks
             title, blocks = part["title"], []
         elif part["language"] == "text":
-            for block in blocks[-2:] if side_by_side else [blocks[-1]]:
+            for block in blocks[-2:] if side_by_side else blocks[-1:]:
                 block.printed = part["text"]
         elif not part["language"].startswith("{"):  # skip the site generator's directives
             adjacent = bool(blocks) and text.endswith(f"{blocks[-1].text}```\n\n", 0, part.start())
