@@ -44,6 +44,7 @@ ipFamily: IPv4
 options: {}
 
 storage:
+  # Kubernetes rejects a change of this in an upgrade. To enlarge a disk, edit its PersistentVolumeClaim instead.
   size: 20Gi
   class: "" # empty for the default class; must provide local or block storage, not a network file system
 

@@ -242,6 +242,11 @@ def test_an_upgrade_that_restarts_no_pod_needs_no_spare_voter(value: Spec, strat
     assert manifests["StatefulSet/runstate"]["spec"]["updateStrategy"] == strategy
 
 
+def test_the_default_strategy_has_a_partition() -> None:
+    strategy = rendered({})["StatefulSet/runstate"]["spec"]["updateStrategy"]
+    assert strategy == {"type": "RollingUpdate", "rollingUpdate": {"partition": 0}}
+
+
 def test_only_an_unfinished_installation_has_a_bootstrap_job(tmp_path: Path) -> None:
     (job,) = (manifest for name, manifest in rendered({}).items() if name.startswith("Job/"))
     foreign = json.loads(json.dumps(job).replace('instance": "runstate', 'instance": "other'))

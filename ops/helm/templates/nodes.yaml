@@ -13,8 +13,9 @@ spec:
   minReadySeconds: 5
   {{- if include "runstate.isOnDelete" . }}
   updateStrategy: {type: OnDelete, rollingUpdate: null} # null removes the default that the API server added
-  {{- else if (.Values.updateStrategy).partition }}
-  updateStrategy: {type: RollingUpdate, rollingUpdate: {partition: {{ int .Values.updateStrategy.partition }}}}
+  {{- else }}
+  # Helm must own the partition even if it is 0, or the API server rejects a later switch to OnDelete.
+  updateStrategy: {type: RollingUpdate, rollingUpdate: {partition: {{ int (.Values.updateStrategy).partition }}}}
   {{- end }}
   selector: {{- toYaml $nodes | nindent 4 }}
   template:
