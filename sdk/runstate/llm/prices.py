@@ -242,7 +242,7 @@ def _custom_cost(given: Rates, usage: Usage) -> Bill:
     plain = given["input"]
     rates = {"cache_read": plain, "cache_write": plain, "cache_write_1h": given.get("cache_write", plain), **given}
     amount = -(-sum(count * rates[name] for name, count in tokens.items()) // 1_000_000)
-    unpriced = [name for name, count in tokens.items() if count and name not in given]
+    unpriced = [name for name, count in tokens.items() if count and name not in given and rates[name]]  # else free
     for name, count in usage.counts().items():
         # One rate cannot be right for both text and pictures.
         mixed = name in ("output_image_tokens", "output_video_tokens") and count < usage.output_tokens

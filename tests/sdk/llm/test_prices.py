@@ -31,6 +31,12 @@ def test_custom_prices_are_exact(rates, usage, dollars):
     assert cost(demand("m"), Usage(**usage), {"m": rates}) == dollars
 
 
+@pytest.mark.parametrize(("rate", "unpriced"), [(0, ()), (1, ("cache_read", "cache_write"))])
+def test_the_cache_of_a_free_model_is_no_guess(rate, unpriced):
+    usage = Usage(13, 3, cache_read_tokens=10, cache_write_tokens=2)
+    assert Prices({"m": {"input": rate, "output": 0}}, None).bill(demand("m"), usage).unpriced == unpriced
+
+
 def test_the_model_and_tier_of_the_response_are_billed():
     million = Usage(1_000_000, model="gpt-4o-mini-2024-07-18")
     assert cost(demand("gpt-4o"), million) == "0.15"

@@ -220,9 +220,10 @@ function parse(prices: ModelPrices, what: string): Itemize {
       const mixed = /^output_(image|video)_tokens$/.test(name) && count < counts.output_tokens;
       return mixed || Object.hasOwn(FEES, name) || name.includes('audio') ? [name] : [];
     });
-    if (read > 0 && prices.cacheRead === undefined) unpriced.push('cache_read');
-    if (written > long && prices.cacheWrite === undefined) unpriced.push('cache_write');
-    if (long > 0 && prices.cacheWrite1h === undefined) unpriced.push('cache_write_1h');
+    // A model whose input is free has a free cache.
+    if (read > 0 && prices.cacheRead === undefined && cacheRead) unpriced.push('cache_read');
+    if (written > long && prices.cacheWrite === undefined && cacheWrite) unpriced.push('cache_write');
+    if (long > 0 && prices.cacheWrite1h === undefined && cacheWrite1h) unpriced.push('cache_write_1h');
     if (optionsOf(variant)) unpriced.push(optionsOf(variant));
     return { items: [...items], unpriced };
   };

@@ -179,6 +179,12 @@ describe('prices', () => {
     }
   });
 
+  it('of a free model cover its cache', async () => {
+    const counts = { input_tokens: 13, output_tokens: 3, cache_read_tokens: 10, cache_write_tokens: 2 };
+    const unpriced = async (input) => (await quote('m', {}, { m: { input, output: 0 } })).bill({ counts }).unpriced;
+    assert.deepEqual([await unpriced(0), await unpriced(1)], [[], ['cache_read', 'cache_write']]);
+  });
+
   it('follow the model and tier of the response', async () => {
     const mini = { ...million, model: 'gpt-4o-mini-2024-07-18' };
     assert.equal(await cost(quote('gpt-4o'), mini), '0.15');
