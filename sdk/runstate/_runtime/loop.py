@@ -26,7 +26,7 @@ from functools import partial
 from typing import Any, Generic, TypeVar
 
 from runstate import _native
-from runstate._runtime import clock, holds, worker_loop
+from runstate._runtime import clock, holds, reporting, worker_loop
 from runstate._runtime.wakeups import Inbox, Outbox
 from runstate.errors import UnavailableError
 from runstate.signals import call_in
@@ -155,6 +155,7 @@ class PrivateLoop:
 
     async def _shut_down(self) -> None:
         await self.drain(EXIT_SECONDS)
+        reporting.note_exit()
         others = asyncio.all_tasks() - {asyncio.current_task()}
         for task in others:
             task.cancel()

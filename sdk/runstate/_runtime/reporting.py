@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 import sys
+import threading
 import traceback
 from collections.abc import Hashable, Mapping
 from contextlib import suppress
@@ -20,6 +21,18 @@ _CALLERS = ("runstate", "asyncio", "concurrent", "contextlib")  # packages whose
 logger = logging.getLogger("runstate")
 
 _reported: set[Hashable] = set()
+_is_exiting = False
+
+
+def note_exit() -> None:
+    """Note that the process's calls are about to be cancelled, because it exits."""
+    global _is_exiting
+    _is_exiting = True
+
+
+def is_cut_off() -> bool:
+    """Return whether the caller is a daemon thread of a process that exits, so that its failures mean nothing."""
+    return _is_exiting and threading.current_thread().daemon
 
 
 def report(
@@ -34,7 +47,7 @@ def report(
 
     `fields` become attributes of the log record. A replay check logs nothing, because what it sees does not happen.
     """
-    if is_checking():
+    if is_checking() or is_cut_off():
         return
     raised = None if error is None else (type(error), error, user_frames(error))
     logger.log(level, "%s", message, exc_info=raised, extra=fields)

@@ -5,13 +5,14 @@ import asyncio
 import multiprocessing
 import os
 import signal
+import subprocess
 import sys
 import threading
 import time
 
 import pytest
 
-import runstate
+import runstate.testing
 from runstate import ConfigError, TaskFailedError
 from runstate._operations.consuming.deliveries import LeasedMessage
 from tests.sdk.support.settings import options
@@ -229,3 +230,21 @@ def test_error_of_a_job_whose_last_lease_expired_says_that_its_worker_died(clien
     with pytest.raises(TaskFailedError, match="the worker died") as caught:
         job.result(10)
     assert caught.value.reason == "attempts_exhausted"
+
+
+DAEMON_WORKER = """
+import atexit, threading
+atexit.register(lambda: worker.join(2))  # after the SDK's own handler, so that the thread has time to complain
+import runstate as rs
+busy = threading.Event()
+double, slow = rs.queue("double", lambda n: 2 * n), rs.queue("slow", lambda _: (busy.set(), rs.sleep("1h")))
+(worker := threading.Thread(target=rs.serve, daemon=True)).start()
+print(double(2), slow.send(1) and busy.wait())
+"""
+
+
+@pytest.mark.slow
+def test_worker_in_a_daemon_thread_ends_quietly():
+    with runstate.testing.server():
+        done = subprocess.run([sys.executable, "-c", DAEMON_WORKER], capture_output=True)
+    assert (done.returncode, done.stdout, done.stderr) == (0, b"4 True\n", b"")
