@@ -5,6 +5,9 @@ import contextlib
 import json
 import logging
 import socket
+import ssl
+import sys
+import traceback
 from decimal import Decimal
 from http.client import HTTPConnection
 from urllib.parse import urlsplit
@@ -92,6 +95,14 @@ def test_request_that_cannot_be_forwarded_is_refused(meter, provider, agent, mon
     assert (reply.status_code, cause in reply.json()["error"]["message"], len(provider.requests)) == (status, True, 0)
 
 
+def test_version_of_gemini_is_not_doubled(meter, agent):
+    network, paths = mock(lambda _: httpx2.Response(200)), ["models", "v1beta/files", "upload/v1beta/files"]
+    with meter.endpoint("https://provider.test/v1beta", transport=network) as url:
+        for path in paths:
+            agent.get(f"{url}/{path}")
+    assert [each.url.path for each in network.seen] == ["/v1beta/models", "/v1beta/files", "/upload/v1beta/files"]
+
+
 def test_redirect_is_neither_followed_nor_passed_on(meter, agent):
     network = mock(lambda _: httpx2.Response(307, headers={"location": "https://other.test/v1/chat/completions"}))
     with meter.endpoint("https://provider.test", transport=network) as url:
@@ -132,6 +143,27 @@ def test_broken_response_does_not_look_complete(meter, provider, agent):
     provider.enqueue(cut_after=2)
     with meter.endpoint(provider.url) as url, pytest.raises(httpx2.RemoteProtocolError):
         ask(agent, url, stream=True)
+
+
+def test_rejected_certificate_is_explained(cluster, meter, agent, caplog):
+    def reject(request):
+        rejection = ssl.SSLCertVerificationError()
+        rejection.verify_message = "self-signed certificate"
+        raise httpx2.ConnectError("failed") from rejection
+
+    with meter.endpoint("https://provider.test", transport=mock(reject)) as url:
+        message = ask(agent, url).json()["message"].removeprefix("runstate: ")
+    assert "self-signed certificate. To trust a private CA, set SSL_CERT_FILE" in message
+    assert (message in caplog.text, cluster.money()) == (True, (0, 0))
+
+
+@pytest.mark.parametrize("proxy", ["socks5://ann:s3cret@127.0.0.1:1", "socks4://127.0.0.1:1", "http://ann:s3cret@:x"])
+def test_unusable_proxy_is_named_without_its_password(meter, monkeypatch, proxy):
+    monkeypatch.setitem(sys.modules, "socksio", None)
+    monkeypatch.setenv("ALL_PROXY", proxy)
+    with pytest.raises(runstate.ConfigError, match="ALL_PROXY") as raised, meter.endpoint("https://provider.test"):
+        pass
+    assert "s3cret" not in "".join(traceback.format_exception(raised.value))
 
 
 def test_no_key_is_logged_or_returned(cluster, meter, agent, caplog):

@@ -74,11 +74,16 @@ def _connect(http: Any, options: Mapping[str, Any], *, sync: bool) -> Any:
     limits = http.Limits(max_connections=1000, max_keepalive_connections=100)
     options = {"limits": limits, "socket_options": _KEEP_ALIVE, "proxy": None, "trust_env": True, **options}
     proxies = urllib.request.getproxies() if options["trust_env"] and options["proxy"] is None else {}
-    proxied = {
-        scheme: kind(**{**options, "proxy": url if "://" in url else f"http://{url}"})
-        for scheme in ("http", "https")
-        if (url := proxies.get(scheme) or proxies.get("all"))
-    }
+    proxied: dict[str, Any] = {}
+    for scheme in ("http", "https"):
+        if url := proxies.get(name := scheme if proxies.get(scheme) else "all"):
+            try:
+                proxied[scheme] = kind(**{**options, "proxy": url if "://" in url else f"http://{url}"})
+            except (ImportError, ValueError, http.InvalidURL):  # their messages may quote a password
+                raise ConfigError(
+                    f"{name.upper()}_PROXY: the meter cannot use this proxy. Set HTTP_PROXY and HTTPS_PROXY to URLs "
+                    "such as http://proxy:3128, unset it, or for socks5:// install the Python package socksio"
+                ) from None
     direct = kind(**options)
     return derive(_ProxyRouter, _base(http, sync=sync))(direct, proxied, proxies) if proxied else direct
 

@@ -9,6 +9,7 @@ import asyncio
 import logging
 import re
 import secrets
+import ssl
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager, suppress
 from typing import Any
@@ -30,7 +31,10 @@ _NOT_IN_REQUESTS = _HOP_BY_HOP | _FRAMING | {"host", "expect", "accept-encoding"
 _NOT_IN_RESPONSES = _HOP_BY_HOP | _FRAMING | {"content-encoding"}
 _FINAL = (errors.BudgetExceededError, errors.StoppedError, errors.LeaseLostError)
 _VERSIONED = re.compile(r"/v\d|/deployments/|/model/")  # clients differ in whether they add the version
+_OWN_VERSION = re.compile(r"((up|down)load/)?v1beta/")  # LiteLLM adds Gemini's version for files, but not for calls
 _SILENT = logging.Logger(__name__, logging.CRITICAL)  # aiohttp quotes a malformed request, which may contain a key
+
+logger = logging.getLogger("runstate.endpoint")  # `runstate meter` prints its records
 
 
 class Forwarder:
@@ -45,6 +49,7 @@ class Forwarder:
         self.calls = 0
         self.refusal: errors.RunstateError | None = None
         self._account = account
+        self._used: set[str] = set()
         self._forwarding: set[asyncio.Future[None]] = set()
         self._providers = {secrets.token_hex(16): url for url in providers}
 
@@ -90,11 +95,14 @@ class Forwarder:
         headers = [pair for pair in request.raw_headers if pair[0].decode("latin-1").lower() not in _NOT_IN_REQUESTS]
         outgoing = self._http.Request(
             request.method,
-            provider + slash + rest + mark + query,
+            (provider.removesuffix("/v1beta") if _OWN_VERSION.match(rest) else provider) + slash + rest + mark + query,
             headers=headers,
             content=content,
             extensions={"timeout": {"connect": CONNECT_SECONDS}},
         )
+        if provider not in self._used:
+            self._used.add(provider)
+            logger.info("forwarding to %s", provider)
         self._forwarding.add(ended := asyncio.get_running_loop().create_future())
         try:
             return await self._forward(request, outgoing)
@@ -110,8 +118,8 @@ class Forwarder:
         except errors.RunstateError as error:
             self._note_refusal(error, is_call=is_call)
             return _refusal(error)
-        except self._http.HTTPError as error:  # its message may quote a header
-            return _error(502, f"failed to get a response from {outgoing.url.host}: {type(error).__name__}")
+        except self._http.HTTPError as error:
+            return _error(502, self._explain(error, outgoing.url.host))
         try:
             if is_call and not isinstance(self.refusal, _FINAL):
                 self.refusal = None
@@ -122,6 +130,20 @@ class Forwarder:
             return await self._relay(request, reply)
         finally:
             await reply.aclose()
+
+    def _explain(self, error: BaseException, host: str) -> str:
+        """Describe a failure without its message, which may quote a header."""
+        cause: BaseException | None = error
+        while cause is not None and not isinstance(cause, ssl.SSLCertVerificationError):
+            cause = cause.__cause__ or cause.__context__
+        if cause is None:
+            return f"failed to get a response from {host}: {type(error).__name__}"
+        message = (
+            f"the certificate of {host} was rejected: {cause.verify_message}. To trust a private CA, set SSL_CERT_FILE "
+            "to a file that has its certificate, in the environment of the meter"
+        )
+        self._account.warn_once(("certificate", host), message)
+        return message
 
     def _note_refusal(self, error: errors.RunstateError, *, is_call: bool) -> None:
         if not isinstance(error, _FINAL):

@@ -27,6 +27,7 @@ const HOP_BY_HOP = ['connection', 'keep-alive', 'proxy-authorization', 'proxy-co
 const FRAMING = ['content-length', 'transfer-encoding'];
 const NOT_IN_REQUESTS = new Set([...HOP_BY_HOP, ...FRAMING, 'host', 'expect', 'accept-encoding']);
 const NOT_IN_RESPONSES = new Set([...HOP_BY_HOP, ...FRAMING, 'content-encoding']);
+const UNTRUSTED = /CERT|^UNABLE_TO_VERIFY/;
 const VERSIONED = /\/v\d|\/deployments\/|\/model\//; // clients differ in whether they add the version
 
 /** The base URL of one provider, or of several by any names. */
@@ -146,11 +147,11 @@ class Forwarder {
       reply = await this.send(url, init);
     } catch (error) {
       const code = at(error, 'cause', 'code'); // its message may quote a header
-      return fail(
-        response,
-        502,
-        `failed to get a response from ${url.hostname}: ${typeof code === 'string' ? code : 'fetch failed'}`,
-      );
+      const cause = `failed to get a response from ${url.hostname}: ${typeof code === 'string' ? code : 'fetch failed'}`;
+      if (!UNTRUSTED.test(String(code))) return fail(response, 502, cause);
+      const message = `${cause}. To trust a private CA, set NODE_EXTRA_CA_CERTS to its certificate before Node starts`;
+      this.accountant.warnOnce(message);
+      return fail(response, 502, message);
     }
     const refusal = refusalOf(reply);
     if (!isFinal(this.refusal) && (isCall || isFinal(refusal))) this.refusal = refusal;

@@ -13,6 +13,7 @@ import { observeBody, withBody } from './bodies.js';
 import type { TokenEstimate } from './estimates.js';
 import { at, isSet, type Json, objectAt, parse } from './formats/fields.js';
 import { exhaustedSeconds, rateLimited } from './formats/rate-limits.js';
+import { NotConnected } from './forwarding.js';
 import { remedyFor } from './guesses.js';
 import { readerFor } from './readers.js';
 import { secretsOf } from './recorded-form.js';
@@ -301,6 +302,7 @@ async function rejection(response: Response): Promise<Outcome> {
 
 /** Returns whether the cause of a failed `fetch` shows that the provider got no request. */
 function neverConnected(cause: unknown): boolean {
+  if (cause instanceof NotConnected) return true;
   const { errors, syscall, code } = objectAt(cause);
   if (Array.isArray(errors)) return errors.every(neverConnected); // one for each address
   return syscall === 'connect' || syscall === 'getaddrinfo' || (typeof code === 'string' && NOT_CONNECTED.test(code));

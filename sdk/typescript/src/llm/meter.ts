@@ -12,6 +12,7 @@ import { type MeteredCall, type MeteredCallOptions, runMetered } from './calls.j
 import { type ProviderUrls, withEndpoint } from './endpoint.js';
 import type { TokenEstimate } from './estimates.js';
 import { defaultTimeoutMs, meteredFetch } from './fetch.js';
+import { forwardingFetch } from './forwarding.js';
 import { LIMIT_OPTIONS, Limits, type MeterBudget, type MeterLimits } from './limits.js';
 import { type ModelPrices, Prices } from './prices.js';
 import { unsent } from './refusals.js';
@@ -72,7 +73,7 @@ export interface MeterOptions extends MeterLimits {
    * Defaults to half of the client's timeout if the request states it, and otherwise to 5 minutes.
    */
   timeout?: Duration | undefined;
-  /** The function that sends the requests. Defaults to the global `fetch`. */
+  /** The function that sends the requests. Defaults to the global `fetch`, and to `node:http` for an `endpoint`. */
   fetch?: typeof fetch | undefined;
   /** The client whose cluster and run to use. Defaults to the default export, which follows `use`. */
   runstate?: Runstate | undefined;
@@ -98,6 +99,7 @@ export class Meter {
   /** A metered `fetch`. If a call cannot start, it returns an error response that `refusalOf` recognizes. */
   readonly fetch: typeof fetch;
   readonly #accountant: Accountant;
+  readonly #forward: typeof fetch;
   readonly #timeoutMs: number | undefined;
 
   constructor(name: string, options: MeterOptions = {}) {
@@ -121,13 +123,10 @@ export class Meter {
     const policy = { refund, reserve, estimateStopped: stoppedStreams === 'estimate' };
     this.#accountant = new Accountant(`meter '${name}'`, run, limits, prices, policy);
     this.#timeoutMs = timeout === undefined ? undefined : timeoutMs(timeout);
-    this.fetch = meteredFetch(this.#accountant, {
-      send: options.fetch,
-      estimate,
-      streamUsage,
-      refuseUnmetered: unmetered === 'error',
-      timeoutMs: this.#timeoutMs,
-    });
+    const settings = { estimate, streamUsage, refuseUnmetered: unmetered === 'error', timeoutMs: this.#timeoutMs };
+    this.fetch = meteredFetch(this.#accountant, { ...settings, send: options.fetch });
+    const send = options.fetch ?? forwardingFetch((message) => this.#accountant.warnOnce(message));
+    this.#forward = meteredFetch(this.#accountant, { ...settings, send });
   }
 
   /**
@@ -154,7 +153,7 @@ export class Meter {
   async endpoint<T>(providerUrl: ProviderUrls, fn: (local: never) => T): Promise<Awaited<T>> {
     checkWork(fn, 'meter.endpoint');
     return interruptible(() =>
-      withEndpoint(this.#accountant, this.fetch, providerUrl, fn as (local: ProviderUrls) => T),
+      withEndpoint(this.#accountant, this.#forward, providerUrl, fn as (local: ProviderUrls) => T),
     );
   }
 

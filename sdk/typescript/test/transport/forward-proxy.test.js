@@ -1,48 +1,16 @@
 import assert from 'node:assert/strict';
-import { once } from 'node:events';
-import http from 'node:http';
-import net from 'node:net';
 import { afterEach, describe, it } from 'node:test';
 import { inspect } from 'node:util';
 import { ConfigError } from 'runstate-cluster-sdk';
 import { chooseProxies } from '../../dist/proxy.js';
 import { cases } from '../support/fixtures.js';
+import { basic, startForwardProxy as startProxy } from '../support/forward-proxy.js';
 import { stoppedNode } from '../support/nodes.js';
 import { startProgram } from '../support/program.js';
 import { eventually, startServer } from '../support/server.js';
 import { caFile, startFront } from '../support/tls.js';
 
-const basic = (credentials) => `Basic ${Buffer.from(credentials).toString('base64')}`;
 const rejection = (promise) => promise.then(assert.fail, (thrown) => thrown);
-
-/** Starts a proxy for `ann:s3cret`. `statuses` maps a target's port to an error status, or to 0 for silence. */
-async function startProxy(t, statuses = {}) {
-  const [seen, sockets] = [[], []];
-  const refusal = (request, port) => {
-    seen.push(request);
-    return request.headers['proxy-authorization'] === basic('ann:s3cret') ? statuses[port] : 407;
-  };
-  const server = http.createServer((request, response) => {
-    const status = refusal(request, new URL(request.url).port);
-    if (status) return void response.writeHead(status).end('<html>');
-    const relayed = http.request(request.url, { method: request.method, headers: request.headers, agent: false });
-    relayed.on('response', (answer) => answer.pipe(response.writeHead(answer.statusCode, answer.headers)));
-    request.pipe(relayed.on('error', () => response.destroy()));
-  });
-  server.on('connection', (socket) => sockets.push(socket.on('error', () => {})));
-  server.on('connect', (request, outer) => {
-    const port = request.url.split(':')[1];
-    const status = refusal(request, port);
-    if (status === 0) return void outer.resume();
-    if (status) return void outer.end(`HTTP/1.1 ${status} No\r\n\r\n<html>`);
-    const inner = net.connect(port, '127.0.0.1', () => outer.write('HTTP/1.1 200 OK\r\n\r\n'));
-    sockets.push(inner.on('error', () => {}));
-    outer.pipe(inner).pipe(outer);
-  });
-  await once(server.listen(0, '127.0.0.1'), 'listening');
-  t.after(() => server.close() && sockets.forEach((socket) => socket.destroy()));
-  return { url: `http://ann:s3cret@127.0.0.1:${server.address().port}`, seen };
-}
 
 describe('the proxy setting', () => {
   const original = process.env;
