@@ -3,6 +3,8 @@
 Commands raise `CommandError`, and `runstate_api.cli.main` prints it. A traceback that reaches the user is a bug.
 """
 
+import sys
+
 # The values are from sysexits.h. `runstate status` uses 1 and 2 to report the cluster's health.
 EXIT_FAILED = 70
 EXIT_REMOVED = 69  # the node was removed from its cluster, and should not be restarted
@@ -15,3 +17,13 @@ class CommandError(Exception):
     def __init__(self, message: str, exit_status: int = EXIT_FAILED) -> None:
         super().__init__(message)
         self.exit_status = exit_status
+
+
+def missing_extra_error(action: str, package: str | None, extra: str) -> CommandError:
+    """Return the error for a missing extra, with installation commands for pip and uv."""
+    return CommandError(
+        f"failed to {action}: the Python package {package} is not installed. Install the `{extra}` extra of "
+        "runstate-cluster from a clone of its repository:\n"
+        f"  with pip: {sys.executable} -m pip install '.[{extra}]'\n"
+        f"  with uv:  uv tool install '.[{extra}]'"
+    )

@@ -1,6 +1,7 @@
 """The directory of a local cluster.
 
-    DIR/lock            locked by the running `runstate up`
+    DIR/                locked by each `runstate up -- COMMAND` that uses the cluster
+    DIR/lock            locked by the `runstate up` that runs it
     DIR/cluster.json    the number of nodes, and the cluster and space IDs once they exist
     DIR/operator.key    the operator key for all nodes (0600)
     DIR/env             endpoints and keys (0600); recreated if deleted
@@ -18,6 +19,8 @@ import json
 import os
 import secrets
 import socket
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
@@ -25,7 +28,7 @@ import msgspec
 
 from runstate_api.cli.client.env_file import CA_FILE, write_private
 from runstate_api.cli.client.settings import read_key_file
-from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
+from runstate_api.cli.core.errors import EXIT_USAGE, CommandError, missing_extra_error
 from runstate_cluster.runtime.text_files import EncodingError, decode_text
 
 HOSTS = ("127.0.0.1", "localhost")
@@ -43,13 +46,11 @@ class LocalHttps(NamedTuple):
 
 def local_https(directory: Path) -> LocalHttps:
     """Create the HTTPS files if they are missing, and make this process trust the CA. Raises CommandError."""
-    from runstate_api.cli.node.certs import missing_extra_error
-
     folder = directory.resolve() / "certs"
     try:
         from runstate_cluster.tls.ca import CLIENTS, Authority, AuthorityError
     except ModuleNotFoundError as error:
-        raise missing_extra_error(error) from None
+        raise missing_extra_error("create certificates", error.name, "certs") from None
     found = LocalHttps(folder / f"{CLIENTS}.pem", folder / f"{_FILE}.pem", folder / f"{_FILE}.key")
     if not found.certificate.exists():
         try:
@@ -105,6 +106,35 @@ class State(msgspec.Struct, rename="camel", omit_defaults=True):
     nodes: int
     cluster_id: str | None = None
     space_id: str | None = None
+
+
+class AlreadyRunningError(CommandError):
+    """Another `up` has the directory."""
+
+
+@contextmanager
+def opening(directory: Path) -> Iterator[None]:
+    """Create the directory if it is missing, and turn an OSError of that or of the block into CommandError."""
+    try:
+        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        yield
+    except OSError as error:
+        raise CommandError(
+            f"failed to open {directory}: {error.strerror}; pass a writable directory with --data"
+        ) from None
+
+
+def read_state(directory: Path) -> State | None:
+    """Return the contents of `cluster.json`, or None if it does not exist. Raises CommandError."""
+    path = directory / "cluster.json"
+    try:
+        return msgspec.json.decode(decode_text(path.read_bytes()), type=State)
+    except (FileNotFoundError, NotADirectoryError):
+        return None
+    except EncodingError as error:
+        raise CommandError(f"failed to read {path}: it {error}") from None
+    except (OSError, msgspec.MsgspecError) as error:
+        raise CommandError(f"failed to read {path}: {error}") from None
 
 
 class LocalCluster:
@@ -180,8 +210,7 @@ class LocalCluster:
         return [port for port in ports if not _is_free(port)]
 
     def _open(self) -> int:
-        try:
-            self.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        with opening(self.directory):
             other_files = [
                 entry.name for entry in self.directory.iterdir() if not entry.name.startswith(("lock", "cluster.json"))
             ]
@@ -191,16 +220,12 @@ class LocalCluster:
                     f"({', '.join(sorted(other_files)[:3])}); pass an empty or new directory with --data"
                 )
             descriptor = os.open(self.directory / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-        except OSError as error:
-            raise CommandError(
-                f"failed to open {self.directory}: {error.strerror}; pass a writable directory with --data"
-            ) from None
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError:
             owner = os.read(descriptor, 20).decode().strip() or "unknown"
             os.close(descriptor)
-            raise CommandError(
+            raise AlreadyRunningError(
                 f"`runstate up` is already running in {self.directory} (process {owner}); stop it, or pass another "
                 "directory with --data"
             ) from None
@@ -209,20 +234,13 @@ class LocalCluster:
         return descriptor
 
     def _read_state(self) -> State:
-        path = self.directory / "cluster.json"
-        try:
-            state = msgspec.json.decode(decode_text(path.read_bytes()), type=State)
-        except FileNotFoundError:
+        if (state := read_state(self.directory)) is None:
             self.state = State(nodes=self.nodes)
             self.save()
             return self.state
-        except EncodingError as error:
-            raise CommandError(f"failed to read {path}: it {error}") from None
-        except (OSError, msgspec.MsgspecError) as error:
-            raise CommandError(f"failed to read {path}: {error}") from None
         if state.nodes != self.nodes:
             raise CommandError(
-                f"{self.directory} holds a {state.nodes}-node cluster: pass --nodes {state.nodes}, or start a new "
+                f"{self.directory} holds a {state.nodes}-node cluster: omit --nodes, or start a new "
                 f"{self.nodes}-node cluster with another --data directory. Add --restore to start it from a backup of "
                 "this one"
             )

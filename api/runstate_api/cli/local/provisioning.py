@@ -5,6 +5,7 @@ idempotent, so the next start completes an interrupted one.
 """
 
 import asyncio
+import math
 import time
 from collections.abc import Callable
 
@@ -38,13 +39,17 @@ _CONNECTED_SECONDS = 5.0  # two ready followers may not be connected to each oth
 Report = Callable[[str], None]
 
 
-async def prepare(local: LocalCluster, report: Report) -> dict[str, str]:
-    """Prepare the cluster and return the variables to export, without the operator key. Raises CommandError."""
+async def prepare(local: LocalCluster, report: Report, *, patience_seconds: float = 0) -> dict[str, str]:
+    """Prepare the cluster and return the variables to export, without the operator key. Raises CommandError.
+
+    It waits for the nodes without a limit, because a busy machine can take minutes to start them. It says so after
+    `patience_seconds`.
+    """
     if local.state.cluster_id is None:
         report("bootstrapping")
         local.state.cluster_id = await _bootstrap(local)
         local.save()
-    await _wait_until_ready(local, report)
+    await _wait_until_ready(local, report, patience_seconds)
     await asyncio.to_thread(_raise_feature_level, local, report)
     values = await asyncio.to_thread(_ensure_environment, local)
     return {name: value for name, value in values.items() if name != OPERATOR_KEY}
@@ -55,12 +60,13 @@ async def _bootstrap(local: LocalCluster) -> str:
 
     try:
         # A new directory has a new operator key and no API keys, so no client of another cluster can use this one.
-        return await bootstrap({member.id: member.peer_address for member in local.members}, quiet_seconds=0)
+        peers = {member.id: member.peer_address for member in local.members}
+        return await bootstrap(peers, timeout_seconds=math.inf, quiet_seconds=0)
     except BootstrapError as error:
         raise CommandError(str(error)) from None
 
 
-async def _wait_until_ready(local: LocalCluster, report: Report) -> None:
+async def _wait_until_ready(local: LocalCluster, report: Report, patience_seconds: float) -> None:
     began = time.monotonic()
     last_line, reported_at = "", began
     while True:
@@ -77,7 +83,8 @@ async def _wait_until_ready(local: LocalCluster, report: Report) -> None:
                 report(f"continuing without {', '.join(waiting)}; check progress with `runstate status`")
             return
         line = f"waiting for {', '.join(waiting)}"
-        if line != last_line or time.monotonic() - reported_at > _REMIND_SECONDS:
+        is_news = line != last_line or time.monotonic() - reported_at > _REMIND_SECONDS
+        if is_news and time.monotonic() - began >= patience_seconds:
             report(line)
             last_line, reported_at = line, time.monotonic()
         await asyncio.sleep(_PROBE_PAUSE_SECONDS)
@@ -106,7 +113,7 @@ def _ensure_environment(local: LocalCluster) -> dict[str, str]:
     operator = Connection(endpoints, local.operator_key)
     old = read_environment_file(local.environment_path)
     key, space_id = old.get(API_KEY), old.get(SPACE_ID)
-    if not key or not space_id or not _is_valid_key(endpoints, key, space_id):
+    if not key or not space_id or not is_valid_key(endpoints, key, space_id):
         space_id = _ensure_space(local, operator)
         permissions = list(PERMISSIONS_DEFAULT)
         if operator_call(operator, "GET", "/admin/v1/cluster")["featureLevel"] >= 5:  # the raise can fail
@@ -126,7 +133,7 @@ def _ensure_environment(local: LocalCluster) -> dict[str, str]:
     return values
 
 
-def _is_valid_key(endpoints: tuple[str, ...], key: str, space_id: str) -> bool:
+def is_valid_key(endpoints: tuple[str, ...], key: str, space_id: str) -> bool:
     """Return whether the key is valid for the space. Raises CommandError if no node is available."""
     failures = []
     for endpoint in endpoints:

@@ -24,6 +24,8 @@ INITIAL_BACKOFF_SECONDS = 0.2
 MAX_BACKOFF_SECONDS = 15.0
 # The backoff resets after a process has run for this long.
 BACKOFF_RESET_SECONDS = 30.0
+# A program whose backoff has grown to this has died five times in a row.
+CRASH_LOOP_SECONDS = 3.0
 # A larger log is rotated when its program starts.
 LOG_BYTES = 16 << 20
 
@@ -47,6 +49,8 @@ class Supervisor:
         self._stopping = asyncio.Event()
         self._processes: dict[str, asyncio.subprocess.Process] = {}
         self._tasks: list[asyncio.Task[None]] = []
+        self._crashing: dict[str, Path] = {}
+        self._crashed = asyncio.Event()
 
     def start(self) -> None:
         """Start all programs and keep them running.
@@ -59,6 +63,13 @@ class Supervisor:
     def pids(self) -> dict[str, int]:
         """Return the PIDs of the running programs by name."""
         return {name: process.pid for name, process in self._processes.items()}
+
+    async def wait_for_crash_loops(self, count: int) -> dict[str, Path]:
+        """Wait until this many programs keep dying, and return their log files by name."""
+        while len(self._crashing) < count:
+            self._crashed.clear()
+            await self._crashed.wait()
+        return self._crashing
 
     async def stop(self, bound_seconds: float) -> None:
         """Send SIGTERM to all children, then SIGKILL after `bound_seconds`. Return when all have exited."""
@@ -94,6 +105,9 @@ class Supervisor:
             if time.monotonic() - began >= BACKOFF_RESET_SECONDS:
                 pause = INITIAL_BACKOFF_SECONDS
             self._report(f"{program.name} died: {ended}; restarting in {pause:g} s")
+            if pause >= CRASH_LOOP_SECONDS:
+                self._crashing[program.name] = program.log_path
+                self._crashed.set()
             try:
                 await asyncio.wait_for(self._stopping.wait(), pause)
             except TimeoutError:

@@ -2,7 +2,7 @@
 
 The command creates the directory, starts and bootstraps the nodes, creates a space and an API key, and then restarts
 any node that exits. Ctrl-C, SIGTERM or SIGHUP stops the nodes gracefully, and a second signal kills them. Progress goes
-to standard error. Standard output has only the `export` lines.
+to standard error. Standard output has only the `export` lines. `command.py` has the form that runs a command.
 """
 
 import argparse
@@ -12,6 +12,7 @@ import shlex
 import signal
 import sys
 import time
+import zlib
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -19,7 +20,9 @@ from typing import TYPE_CHECKING
 from runstate_api.cli.client.env_file import BASE_URL
 from runstate_api.cli.client.settings import DEFAULT_DIRECTORY
 from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
-from runstate_api.cli.local.directory import LocalCluster, free_block
+from runstate_api.cli.core.messages import report
+from runstate_api.cli.local.command import run_on_cluster, stop_when_unused
+from runstate_api.cli.local.directory import AlreadyRunningError, LocalCluster, free_block, read_state
 from runstate_api.cli.local.provisioning import prepare
 from runstate_api.cli.local.supervisor import Program, Supervisor
 from runstate_api.cli.node.restore import restore
@@ -37,6 +40,9 @@ STOP_SECONDS = 12.0
 # How long to wait for busy ports. The nodes of a killed `up` take a moment to exit.
 PORTS_SECONDS = 2.0
 
+# How long the start for a command may take before it says what it waits for.
+QUIET_SECONDS = 5.0
+
 # How long a restore listens for members that were added by hand. On loopback, they call once a second without fail.
 RESTORE_QUIET_SECONDS = 2.0
 
@@ -44,16 +50,20 @@ RESTORE_QUIET_SECONDS = 2.0
 def register(commands: "Commands") -> None:
     up = commands.add_parser(
         "up",
-        help="run a local cluster",
+        usage="%(prog)s [OPTIONS] [-- COMMAND [ARGUMENT ...]]",
+        help="run a local cluster, or a program on it",
         description="Run a local cluster in the foreground and print the environment variables that clients need. "
-        "Ctrl-C stops it. Run `runstate up` again to resume it with the same data.",
+        "Ctrl-C stops it. Run `runstate up` again to resume it with the same data. With COMMAND, run that with the "
+        "variables instead, and exit with its status. A cluster that is not running is started for it, and stops when "
+        "the last such command has ended.",
     )
+    up.add_argument("command", metavar="COMMAND", nargs=argparse.REMAINDER, help="a program and its arguments")
+    up.add_argument("--on-demand", action="store_true", help=argparse.SUPPRESS)
     up.add_argument(
         "--nodes",
         type=int,
-        default=DEFAULT_NODES,
         metavar="N",
-        help="number of nodes: 1, 3, 5 or 7 (default: %(default)s)",
+        help=f"number of nodes of a new cluster: 1, 3, 5 or 7 (default: {DEFAULT_NODES}, or 1 with COMMAND)",
     )
     up.add_argument(
         "--data",
@@ -64,9 +74,9 @@ def register(commands: "Commands") -> None:
     up.add_argument(
         "--port",
         type=int,
-        default=DEFAULT_PORT,
         metavar="PORT",
-        help="first port; N ports are used for HTTP and the next N for peer traffic (default: %(default)s)",
+        help=f"first port; N ports are used for HTTP and the next N for peer traffic (default: {DEFAULT_PORT}, or with "
+        "COMMAND a free one)",
     )
     up.add_argument(
         "--https",
@@ -82,19 +92,47 @@ def register(commands: "Commands") -> None:
 
 
 def _run(arguments: argparse.Namespace) -> int:
-    local = LocalCluster(_directory(arguments.data), arguments.nodes, arguments.port, https=arguments.https)
+    directory, on_demand = _directory(arguments.data), arguments.on_demand
+    if arguments.command:
+        return run_on_cluster(_command_to_run(arguments), directory, _flags(arguments, "nodes", "data", "port"))
+    nodes, port = arguments.nodes, arguments.port
+    if nodes is None:
+        nodes = state.nodes if (state := read_state(directory)) else 1 if on_demand else DEFAULT_NODES
+    if port is None:
+        port = (on_demand and free_block(_own_port(directory), nodes)) or DEFAULT_PORT
     try:
-        _check_ports(local, arguments.port)
+        local = LocalCluster(directory, nodes, port, https=arguments.https)
+    except AlreadyRunningError:
+        if on_demand:
+            return 0
+        raise
+    try:
+        _check_ports(local, port)
         if arguments.restore is None:  # a restore needs a directory without a cluster, which has no WALs to miss
             _check_wals(local)
         local.write_node_files()
         if arguments.restore is not None:
             _restore(local, arguments.restore)
-        asyncio.run(_supervise(local))
+        asyncio.run(_supervise(local, on_demand=on_demand))
     finally:
         local.close()
-    _report(f"stopped; run `{_command(arguments)}` to resume")
+    if not on_demand:
+        report(f"stopped; run `{shlex.join(['runstate', 'up', *_flags(arguments, 'data', 'port')])}` to resume")
     return 0
+
+
+def _command_to_run(arguments: argparse.Namespace) -> list[str]:
+    separator, *command = arguments.command
+    if separator != "--" or not command or not command[0]:
+        raise CommandError("a command must follow `--`, as in `runstate up -- python agent.py`", EXIT_USAGE)
+    if arguments.restore is not None:
+        raise CommandError("--restore takes no command; restore first, and then run the command", EXIT_USAGE)
+    return command
+
+
+def _own_port(directory: Path) -> int:
+    """Return a port that depends on the directory, so that clusters which start at once do not choose the same."""
+    return 20_000 + 10 * (zlib.crc32(bytes(directory.resolve())) % 1000)
 
 
 def _directory(text: str) -> Path:
@@ -110,12 +148,11 @@ def _directory(text: str) -> Path:
     return path
 
 
-def _command(arguments: argparse.Namespace) -> str:
-    """Return the command line that resumes this cluster."""
-    defaults = {"nodes": DEFAULT_NODES, "data": DEFAULT_DIRECTORY, "port": DEFAULT_PORT}
-    given = {name: getattr(arguments, name) for name in defaults}
-    flags = [f"--{name} {shlex.quote(str(value))}" for name, value in given.items() if value != defaults[name]]
-    return " ".join(["runstate up", *flags, *(["--https"] if arguments.https else [])])
+def _flags(arguments: argparse.Namespace, *names: str) -> list[str]:
+    """Return those of these flags that were given, and `--https`."""
+    given = {name: getattr(arguments, name) for name in names}
+    pairs = [(f"--{name}", str(value)) for name, value in given.items() if value not in (None, DEFAULT_DIRECTORY)]
+    return [*(word for pair in pairs for word in pair), *(["--https"] if arguments.https else [])]
 
 
 def _check_ports(local: LocalCluster, port: int) -> None:
@@ -151,7 +188,7 @@ def _check_wals(local: LocalCluster) -> None:
         how = (
             "it becomes a voter automatically" if recovered else f"run `runstate node admit {name}` to make it a voter"
         )
-        _report(f"{name} has no WAL and joins as a learner: when it has caught up, {how}")
+        report(f"{name} has no WAL and joins as a learner: when it has caught up, {how}")
 
 
 def _adopt_recovery(local: LocalCluster) -> bool:
@@ -178,7 +215,7 @@ def _adopt_recovery(local: LocalCluster) -> bool:
             "join the new cluster with an empty data directory"
         )
     _, cluster_id = recovered.popitem()
-    _report(f"the cluster was recovered: its ID is now {cluster_id}")
+    report(f"the cluster was recovered: its ID is now {cluster_id}")
     local.state.cluster_id = cluster_id
     local.save()
     return True
@@ -193,7 +230,7 @@ def _has_quorum(local: LocalCluster, lost: list[str]) -> bool:
             try:
                 found = asyncio.run(inspect_replica(member.data, member.id))
             except RecoveryError as error:
-                _report(str(error))
+                report(str(error))
                 continue
             left = found.members.keys() - lost
             if found.counted and 2 * len(left) > len(found.members):
@@ -211,33 +248,41 @@ def _restore(local: LocalCluster, file: str) -> None:
     cluster_id = local.cluster_ids().get(first.id)  # set if an earlier `up` was interrupted after the restore
     if cluster_id is None:
         cluster_id = restore(file, load(first.config_path, {}, {}), RESTORE_QUIET_SECONDS).cluster_id
-    _report(f"restored as cluster {cluster_id}")
+    report(f"restored as cluster {cluster_id}")
     local.state.cluster_id = cluster_id
     local.save()
 
 
-async def _supervise(local: LocalCluster) -> None:
+async def _supervise(local: LocalCluster, *, on_demand: bool) -> None:
     supervisor = Supervisor(
-        [node_program(member.id, member.config_path, member.log_path) for member in local.members], _report
+        [node_program(member.id, member.config_path, member.log_path) for member in local.members], report
     )
     stop = asyncio.Event()
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         asyncio.get_running_loop().add_signal_handler(number, _on_signal, stop, supervisor)
-    _report(f"starting {local.nodes} node{'s' * (local.nodes > 1)} in {local.directory}")
+    report(f"starting {local.nodes} node{'s' * (local.nodes > 1)} in {local.directory}")
+    # A new cluster needs all nodes. An existing one in the foreground waits for its operator to repair them.
+    fatal = 1 if local.state.cluster_id is None else local.nodes // 2 + 1 if on_demand else local.nodes + 1
     supervisor.start()
-    preparing = asyncio.create_task(prepare(local, _report))
+    preparing = asyncio.create_task(prepare(local, report, patience_seconds=QUIET_SECONDS if on_demand else 0))
+    crashing = asyncio.create_task(supervisor.wait_for_crash_loops(fatal))
     stopping = asyncio.create_task(stop.wait())
+    watching = [asyncio.create_task(stop_when_unused(local.directory, stop))] if on_demand else []
     try:
-        await asyncio.wait((preparing, stopping), return_when=asyncio.FIRST_COMPLETED)
+        await asyncio.wait((preparing, crashing, stopping), return_when=asyncio.FIRST_COMPLETED)
+        if crashing.done():
+            name, log = next(iter(crashing.result().items()))
+            raise CommandError(f"failed to start the cluster, because {name} keeps dying; see {log}")
         if not stop.is_set():
-            _print_ready(local, preparing.result())
+            (_signal_ready if on_demand else _print_ready)(local, preparing.result())
             await stopping
-        _report("stopping")
+        if not on_demand:
+            report("stopping")
     finally:
-        preparing.cancel()
+        for task in (preparing, crashing, stopping, *watching):
+            task.cancel()
         await supervisor.stop(STOP_SECONDS)
         await asyncio.gather(preparing, return_exceptions=True)
-        stopping.cancel()
 
 
 def node_program(name: str, config_path: Path, log_path: Path) -> Program:
@@ -252,20 +297,20 @@ def _on_signal(stop: asyncio.Event, supervisor: Supervisor) -> None:
     stop.set()
 
 
+def _signal_ready(local: LocalCluster, environment: dict[str, str]) -> None:
+    report(f"web console: {environment[BASE_URL]}/console (the API key is in {local.environment_path})")
+    with suppress(BrokenPipeError):  # the command that waited has been interrupted
+        os.write(sys.stdout.fileno(), b"ready\n")
+
+
 def _print_ready(local: LocalCluster, environment: dict[str, str]) -> None:
     if local.directory.resolve() == Path(DEFAULT_DIRECTORY).resolve():
-        _report(
-            "ready. Commands and Python programs in this directory find the cluster. For others, paste these lines:"
-        )
+        report("ready. Commands and Python programs in this directory find the cluster. For others, paste these lines:")
     else:
         data = shlex.quote(str(local.directory.resolve()))
-        _report(f"ready. Pass `--data {data}` to commands. For programs, paste these lines:")
+        report(f"ready. Pass `--data {data}` to commands. For programs, paste these lines:")
     for name, value in environment.items():
         print(f"export {name}={shlex.quote(value)}")
     sys.stdout.flush()
-    _report(f"web console: {environment[BASE_URL]}/console (sign in with the API key above)")
-    _report("Ctrl-C stops the cluster")
-
-
-def _report(line: str) -> None:
-    print(f"runstate: {line}", file=sys.stderr, flush=True)
+    report(f"web console: {environment[BASE_URL]}/console (sign in with the API key above)")
+    report("Ctrl-C stops the cluster")

@@ -6,11 +6,10 @@ the keys can impersonate a member or the cluster.
 """
 
 import argparse
-import sys
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
+from runstate_api.cli.core.errors import EXIT_USAGE, CommandError, missing_extra_error
 from runstate_cluster.config.node_config import is_node_id
 
 if TYPE_CHECKING:
@@ -61,7 +60,7 @@ def _run(arguments: argparse.Namespace) -> int:
     try:
         from runstate_cluster.tls.ca import CLIENTS, MEMBERS, Authority, AuthorityError
     except ModuleNotFoundError as error:
-        raise missing_extra_error(error) from None
+        raise missing_extra_error("create certificates", error.name, "certs") from None
     for path in (folder / f"{_file(node_id, https)}{suffix}" for node_id in nodes for suffix in (".pem", ".key")):
         if path.exists():
             raise CommandError(f"{path} already exists; move it aside to issue a new certificate, or omit that node")
@@ -82,16 +81,6 @@ def _run(arguments: argparse.Namespace) -> int:
     except AuthorityError as error:
         raise CommandError(str(error)) from None
     return 0
-
-
-def missing_extra_error(error: ModuleNotFoundError) -> CommandError:
-    """Return the error for a missing `certs` extra, with installation commands for pip and uv."""
-    return CommandError(
-        f"failed to create certificates: the Python package {error.name} is not installed. Install the `certs` extra "
-        "of runstate-cluster from a clone of its repository:\n"
-        f"  with pip: {sys.executable} -m pip install '.[certs]'\n"
-        "  with uv:  uv tool install '.[certs]'"
-    )
 
 
 def _hosts(node_id: str, given: str, hosts: str, https: bool) -> list[str]:

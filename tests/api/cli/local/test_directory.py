@@ -69,7 +69,7 @@ def test_rejects_a_different_node_count(tmp_path: Path) -> None:
     LocalCluster(tmp_path / "d", 3, 7070).close()
     said = refusal(tmp_path / "d", nodes=1)
     assert said.startswith(
-        f"{tmp_path}/d holds a 3-node cluster: pass --nodes 3, or start a new 1-node cluster with another"
+        f"{tmp_path}/d holds a 3-node cluster: omit --nodes, or start a new 1-node cluster with another"
     )
     # A failure releases the directory.
     LocalCluster(tmp_path / "d", 3, 7070).close()

@@ -1,9 +1,12 @@
 """The errors of `runstate up`. Its normal operation is tested in tests/integration/operations/test_up.py."""
 
+import asyncio
 import json
 import shutil
 import socket
 import sys
+import time
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -12,6 +15,8 @@ from chaos.harness.builds import tree_environ
 from chaos.harness.ports import PortBlock
 from chaos.harness.processes import Program
 from chaos.harness.waiting import eventually
+from runstate_api.cli.local.directory import LocalCluster
+from runstate_api.cli.local.provisioning import prepare
 from tests.api.support.cli import run
 
 pytestmark = pytest.mark.slow
@@ -50,7 +55,7 @@ def test_reports_an_unusable_directory(tmp_path: Path) -> None:
     assert ran.err.startswith("runstate: failed to open file: ")
 
 
-def test_existing_cluster_rejects_a_second_up_a_resize_and_a_restore(tmp_path: Path) -> None:
+def test_existing_cluster_keeps_its_size_and_rejects_a_second_up_a_resize_and_a_restore(tmp_path: Path) -> None:
     with PortBlock() as block:
         port = str(block.ports[0])
         command = [sys.executable, "-m", "runstate_api.cli", "up", "--nodes", "1", "--port", port]
@@ -62,14 +67,18 @@ def test_existing_cluster_rejects_a_second_up_a_resize_and_a_restore(tmp_path: P
             assert f"`runstate up` is already running in .runstate (process {first.pid})" in second.err
             assert run(tmp_path, "backup", "one").status == 0
             assert first.terminate() == 0
-            assert f"stopped; run `runstate up --nodes 1 --port {port}` to resume" in first.output()
+            assert f"stopped; run `runstate up --port {port}` to resume" in first.output()
         finally:
             first.close()
-        larger = run(tmp_path, "up", "--port", port)
-        assert larger.status == 70
-        assert larger.err.startswith(
-            "runstate: .runstate holds a 1-node cluster: pass --nodes 1, or start a new 3-node"
+        resumed = Program(
+            "up", [*command[:4], "--port", port], tmp_path / "2", environ=tree_environ(), directory=tmp_path
         )
+        with closing(resumed):
+            eventually(lambda: "Ctrl-C stops" in resumed.output(), within_seconds=40, what=resumed.log_tail)
+            assert ("starting 1 node in" in resumed.output(), resumed.terminate()) == (True, 0)
+        larger = run(tmp_path, "up", "--nodes", "3", "--port", port)
+        assert larger.status == 70
+        assert larger.err.startswith("runstate: .runstate holds a 1-node cluster: omit --nodes, or start a new 3-node")
         restoring = ["--nodes", "3", "--data", "three", "--restore", "one"]
         grown = Program(
             "up", [*command[:4], *restoring, "--port", port], tmp_path / "3", environ=tree_environ(), directory=tmp_path
@@ -86,6 +95,13 @@ def test_existing_cluster_rejects_a_second_up_a_resize_and_a_restore(tmp_path: P
             64,
             "runstate: three already holds a cluster; to restore, pass a new directory with --data\n",
         )
+
+
+def test_bootstrap_waits_for_nodes_that_take_minutes_to_start(tmp_path: Path) -> None:
+    with asyncio.Runner() as runner, PortBlock() as block, closing(LocalCluster(tmp_path, 3, block.ports[0])) as local:
+        runner.get_loop().time = lambda: 1000 * time.monotonic()
+        with pytest.raises(TimeoutError):
+            runner.run(asyncio.wait_for(prepare(local, print), 300))
 
 
 def test_reports_why_a_node_cannot_start(tmp_path: Path) -> None:
