@@ -5,6 +5,7 @@ import pty
 import re
 import shlex
 import signal
+import socket
 import subprocess
 import sys
 from decimal import Decimal
@@ -48,14 +49,15 @@ sys.exit(10 + count)
 
 @pytest.fixture
 def rs(monkeypatch):
-    for name in [name for name in os.environ if name.lower().endswith(("_proxy", "_api_base"))]:
+    for name in [name for name in os.environ if name.lower().endswith(("_proxy", "_api_base", "_api_url"))]:
         monkeypatch.delenv(name)
     with runstate.testing.server() as server:
         yield server.client()
 
 
 @pytest.fixture(autouse=True)
-def provider(monkeypatch):
+def provider(monkeypatch, tmp_path):
+    monkeypatch.setenv("HOME", str(tmp_path))  # without the developer's own agents
     with Provider() as made:
         urls = {"OPENAI": f"{made.url}/v1", "ANTHROPIC": made.url, "GOOGLE_GEMINI": made.url}
         for name, url in urls.items():
@@ -104,6 +106,51 @@ def test_each_command_has_its_own_budget_and_fails_at_it(rs, provider):
     assert "too little is left of --budget 0.05" in capped.stderr
     assert provider.stats()["calls"] == 3  # of $0.02 each: the last one's estimate still fitted
     assert meter("--budget", "0.05", calls=2).returncode == 0
+
+
+@pytest.fixture
+def no_cluster(monkeypatch, tmp_path):
+    for name in [name for name in os.environ if name.startswith("RUNSTATE_") or name.lower().endswith("_proxy")]:
+        monkeypatch.delenv(name)
+    monkeypatch.chdir(tmp_path)
+
+
+@pytest.mark.slow
+def test_budget_needs_no_cluster_and_the_command_gets_none(no_cluster, provider, tmp_path):
+    agent = f"{CARELESS_AGENT}\nprint([name for name in os.environ if name.startswith('RUNSTATE')])"
+    done = meter("--budget", "0.05", agent=agent, calls=10)
+    assert (done.returncode, done.stdout, spent(done), provider.stats()["calls"]) == (70, "[]\n", provider.bill, 3)
+    assert done.stderr.splitlines()[:2] == [
+        "runstate: no cluster is configured, so a private in-memory server counts this command's spending",
+        f"runstate: forwarding to {provider.url}/v1",
+    ]
+    assert (done.stderr.count("forwarding"), list(tmp_path.iterdir())) == (1, [])
+
+
+@pytest.mark.parametrize("flag", ["--name=team", "--charge=plan", "--tag=a=b", "--run=agents", "--input-tpm=5"])
+def test_flag_that_promises_sharing_needs_a_cluster(no_cluster, capsys, flag):
+    assert main(["meter", "--budget", "5", flag, "--", "true"]) == 64
+    assert f"{flag.split('=')[0]} needs a cluster" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("setting", ["file", "RUNSTATE_API_KEY", "RUNSTATE_ENDPOINTS"])
+def test_cluster_that_is_unreachable_or_half_configured_is_an_error(no_cluster, monkeypatch, tmp_path, setting):
+    with socket.socket() as unused:
+        unused.bind(("127.0.0.1", 0))
+        if setting == "file":
+            (tmp_path / ".runstate").mkdir()
+            url = f"http://127.0.0.1:{unused.getsockname()[1]}"
+            (tmp_path / ".runstate" / "env").write_text(f"RUNSTATE_ENDPOINTS={url}\nRUNSTATE_API_KEY=key")
+        else:
+            monkeypatch.setenv(setting, "")
+        status = main(["meter", "--budget", "5", "--", "touch", "ran"])
+    assert (status, (tmp_path / "ran").exists()) == (70 if setting == "file" else 64, False)
+
+
+def test_unusable_proxy_is_reported_before_the_command_starts(rs, monkeypatch, capsys):
+    monkeypatch.setenv("ALL_PROXY", "socks4://127.0.0.1:1")
+    assert main(["meter", "--budget", "5", "--", "true"]) == 64
+    assert capsys.readouterr().err.startswith("runstate: ALL_PROXY: the meter cannot use this proxy")
 
 
 @pytest.mark.slow
@@ -166,12 +213,18 @@ def test_mistake_is_reported_before_the_command_starts(rs, capsys, arguments, st
 
 
 def test_variable_that_is_set_decides_where_its_provider_is():
-    urls = provider_urls({"OPENAI_API_BASE": "https://gateway.test/v1"}, ["ANTHROPIC_BASE_URL=https://other.test"])
+    urls, assumed = provider_urls(
+        {"OPENAI_API_BASE": "https://gateway.test/v1"}, ["ANTHROPIC_BASE_URL=https://other.test"]
+    )
     assert urls == {
         **dict.fromkeys(("OPENAI_BASE_URL", "OPENAI_API_BASE"), "https://gateway.test/v1"),
-        **dict.fromkeys(("ANTHROPIC_BASE_URL", "ANTHROPIC_API_BASE"), "https://other.test"),
+        **dict.fromkeys(("ANTHROPIC_BASE_URL", "ANTHROPIC_API_BASE", "ANTHROPIC_API_URL"), "https://other.test"),
         "GOOGLE_GEMINI_BASE_URL": "https://generativelanguage.googleapis.com",
+        "GEMINI_API_BASE": "https://generativelanguage.googleapis.com/v1beta",
     }
+    assert [each.url for each in assumed] == [urls["GOOGLE_GEMINI_BASE_URL"]]
+    urls, _ = provider_urls({"GEMINI_API_BASE": "https://gateway.test/v1beta/"}, [])
+    assert urls["GOOGLE_GEMINI_BASE_URL"] == "https://gateway.test"
 
 
 def test_command_gets_the_local_url_and_no_proxy_for_it():

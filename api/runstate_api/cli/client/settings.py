@@ -104,6 +104,15 @@ def find_connection(arguments: argparse.Namespace, environ: Mapping[str, str] = 
     )
 
 
+def is_configured(arguments: argparse.Namespace, environ: Mapping[str, str] = os.environ) -> bool:
+    """Return whether anything names a cluster or a key, even if `find_connection` would reject it."""
+    return (
+        any(getattr(arguments, flag, None) is not None for flag in ("endpoints", "api_key_file", "data"))
+        or any(name in environ for name in (ENDPOINTS, BASE_URL, API_KEY, SPACE_ID))
+        or os.path.lexists(Path(DEFAULT_DIRECTORY) / NAME)
+    )
+
+
 def validate_endpoint(text: str) -> str:
     """Validate a node URL and strip its trailing slash. Raises CommandError if it is invalid."""
     if parse_url(text) is None:

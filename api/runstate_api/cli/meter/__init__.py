@@ -30,7 +30,8 @@ def register(commands: "Commands") -> None:
         "and print what it spent on standard error. A variable that is already set names the server to forward to. In "
         "an ARGUMENT, a variable's name in braces, such as {OPENAI_BASE_URL}, stands for its local URL. The exit "
         "status is that of COMMAND, or 70 if it succeeded although the meter cut it short. This is not a sandbox: a "
-        "program that ignores the variables is not limited. It needs the `llm` extra.",
+        "program that ignores the variables is not limited. Without a configured cluster, a private in-memory server "
+        "counts the spending, and nothing is shared or kept. It needs the `llm` extra.",
     )
     meter.add_argument("command", metavar="COMMAND", nargs=argparse.REMAINDER, help="the agent and its arguments")
     add = meter.add_argument

@@ -1,22 +1,29 @@
 """Set up the meter and the run of `runstate meter`, run the command, and report what it spent."""
 
 import argparse
+import logging
 import os
 import secrets
 import shlex
-import sys
-from contextlib import suppress
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, nullcontext, suppress
 from decimal import Decimal
+from importlib.util import find_spec
 from typing import Any
 
 import runstate
 from runstate.llm import Meter
+from runstate_api.cli.client.http import ClusterUnavailableError
+from runstate_api.cli.client.settings import Connection, find_connection, is_configured
 from runstate_api.cli.client.space_reader import SpaceReader
-from runstate_api.cli.core.errors import EXIT_FAILED, EXIT_USAGE, CommandError
+from runstate_api.cli.core.errors import EXIT_FAILED, EXIT_USAGE, CommandError, missing_extra_error
+from runstate_api.cli.core.messages import report
+from runstate_api.cli.core.process import exit_status, holding_signals, run_command
 from runstate_api.cli.core.table import sanitize_lines
+from runstate_api.cli.meter.checks import check_command
 from runstate_api.cli.meter.options import meter_options, own_budget
-from runstate_api.cli.meter.process import exit_status, holding_signals, run_command
-from runstate_api.cli.meter.variables import check_command, command_environment, command_line, provider_urls
+from runstate_api.cli.meter.private_server import private_server, refuse_sharing
+from runstate_api.cli.meter.variables import command_environment, command_line, provider_urls
 
 DEFAULT_NAME = "meter"  # of the parent run too, because any script's `runstate.finish()` would end the SDK's default
 
@@ -24,39 +31,88 @@ DEFAULT_NAME = "meter"  # of the parent run too, because any script's `runstate.
 def run(arguments: argparse.Namespace) -> int:
     """Run the command, and return its exit status."""
     command = arguments.command[1:] if arguments.command[:1] == ["--"] else arguments.command
-    check_command(command)
-    providers = provider_urls(os.environ, arguments.base_url)
-    space = SpaceReader.from_arguments(arguments)
-    space.require_feature_level(3, "`runstate meter`")
-    options = meter_options(arguments, space)
+    providers, assumed = provider_urls(os.environ, arguments.base_url)
+    check_command(command, os.environ, providers, assumed)
+    is_private = not is_configured(arguments)
+    if is_private:
+        refuse_sharing(arguments)
     try:
-        with holding_signals(), _connect(space, arguments) as client:
-            label = sanitize_lines(os.path.basename(command[0]))
-            own = client.child(label or None, key=secrets.token_hex(8), tags=dict(arguments.tag) or None)
-            endpoint = Meter(arguments.name or DEFAULT_NAME, runstate=own, **options).endpoint(providers)
-            client.setup(budgets=options["budgets"])
-            run_id, code = own.run_id(), 0
-            try:
-                with endpoint as local_urls:
-                    code = run_command(command_line(command, local_urls), command_environment(os.environ, local_urls))
-            except runstate.RunstateError as refusal:
-                _print(f"the meter refused a call: {_explain(refusal, arguments)}")
-                code = code or EXIT_FAILED
-            finally:
-                with suppress(runstate.RunstateError):
-                    own.finish()
-            if options["budgets"]:
-                _print(_spending(space, run_id))
+        with private_server() if is_private else nullcontext(find_connection(arguments)) as connection:
+            space = _read(connection)
+            space.require_feature_level(3, "`runstate meter`")
+            options = meter_options(arguments, space)
+            _check_prices(options)
+            if is_private:
+                report("no cluster is configured, so a private in-memory server counts this command's spending")
+            with holding_signals(), _connect(space, arguments, is_private=is_private) as client:
+                run_id, code = _run_metered(command, providers, client, options, arguments)
+                if options["budgets"]:
+                    report(_spending(space, run_id) + ("" if is_private else f" (run {run_id})"))
     except runstate.RunstateError as error:
         raise CommandError(str(error), EXIT_USAGE if isinstance(error, runstate.ConfigError) else EXIT_FAILED) from None
     return exit_status(code)
 
 
-def _connect(space: SpaceReader, arguments: argparse.Namespace) -> runstate.Runstate:
+def _read(connection: Connection) -> SpaceReader:
+    try:
+        return SpaceReader(connection)
+    except ClusterUnavailableError as error:
+        remedy = "To start this directory's cluster for the command, run `runstate up -- runstate meter ...`"
+        raise CommandError(f"{error}\n{remedy}") from None
+
+
+def _check_prices(options: Mapping[str, Any]) -> None:
+    if options["budgets"] and options["prices"] is None and find_spec("genai_prices") is None:
+        raise missing_extra_error("find prices", "genai-prices", "llm")
+
+
+def _connect(space: SpaceReader, arguments: argparse.Namespace, *, is_private: bool) -> runstate.Runstate:
     parent = arguments.parent or os.environ.get("RUNSTATE_RUN", "").strip() or DEFAULT_NAME
-    return runstate.Runstate(
-        api_key=space.key, space_id=space.id, endpoints=space.endpoints, proxy=arguments.proxy, run=parent
-    )
+    proxy = "none" if is_private else arguments.proxy
+    return runstate.Runstate(api_key=space.key, space_id=space.id, endpoints=space.endpoints, proxy=proxy, run=parent)
+
+
+def _run_metered(
+    command: list[str],
+    providers: Mapping[str, str],
+    client: runstate.Runstate,
+    options: Mapping[str, Any],
+    arguments: argparse.Namespace,
+) -> tuple[str, int]:
+    """Return the ID of the command's run, and the result of `run_command`."""
+    label = sanitize_lines(os.path.basename(command[0]))
+    own = client.child(label or None, key=secrets.token_hex(8), tags=dict(arguments.tag) or None)
+    endpoint = Meter(arguments.name or DEFAULT_NAME, runstate=own, **options).endpoint(providers)
+    client.setup(budgets=options["budgets"])
+    run_id, code = own.run_id(), None
+    try:
+        with _printing_targets(), endpoint as local_urls:
+            code = run_command(command_line(command, local_urls), command_environment(os.environ, local_urls))
+    except runstate.RunstateError as refusal:
+        if code is None:
+            raise
+        report(f"the meter refused a call: {_explain(refusal, arguments)}")
+        code = code or EXIT_FAILED
+    finally:
+        with suppress(runstate.RunstateError):
+            own.finish()
+    return run_id, code
+
+
+class _Printer(logging.Handler):
+    def emit(self, record: logging.LogRecord) -> None:
+        report(record.getMessage())
+
+
+@contextmanager
+def _printing_targets() -> Iterator[None]:
+    logger = logging.getLogger("runstate.endpoint")
+    logger.setLevel(logging.INFO)
+    logger.addHandler(printer := _Printer())
+    try:
+        yield
+    finally:
+        logger.removeHandler(printer)
 
 
 def _explain(refusal: runstate.RunstateError, arguments: argparse.Namespace) -> str:
@@ -77,9 +133,4 @@ def _spending(space: SpaceReader, run_id: str) -> str:
         return f"failed to read what the command spent: {error}. Try `runstate spending --run {run_id}`."
     row: dict[str, Any] = rows[0] if rows else {"amount": "0.00", "calls": 0}
     estimated = f", of which {row['estimated']} USD is estimated" if Decimal(row.get("estimated", 0)) else ""
-    return f"spent {row['amount']} USD in {row['calls']} call{'s' * (row['calls'] != 1)}{estimated} (run {run_id})"
-
-
-def _print(message: str) -> None:
-    with suppress(OSError):  # the terminal has closed
-        print(sanitize_lines(f"runstate: {message}"), file=sys.stderr, flush=True)
+    return f"spent {row['amount']} USD in {row['calls']} call{'s' * (row['calls'] != 1)}{estimated}"

@@ -1,31 +1,52 @@
 """The environment variables and placeholders that lead a command's provider clients to the endpoint."""
 
-import os
 import re
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from urllib.parse import urlsplit
 
 from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
 
-# The official clients read the first name, and LiteLLM or LangChain the second.
-PROVIDERS = {
-    "https://api.anthropic.com": ("ANTHROPIC_BASE_URL", "ANTHROPIC_API_BASE"),
-    "https://api.openai.com/v1": ("OPENAI_BASE_URL", "OPENAI_API_BASE"),
-    "https://generativelanguage.googleapis.com": ("GOOGLE_GEMINI_BASE_URL",),
-}
+
+@dataclass(frozen=True)
+class Provider:
+    """A public server, and its variables with what each adds to the URL. The official clients read the first."""
+
+    url: str
+    suffixes: Mapping[str, str]
+
+    def is_public(self, url: str) -> bool:
+        """Return whether a URL leads to the public server."""
+        return f"{url}/".startswith(f"https://{urlsplit(self.url).hostname}/")
 
 
-def provider_urls(environ: Mapping[str, str], flags: Sequence[str]) -> dict[str, str]:
-    """Return the URL to forward to for each variable. `flags` are the values of `--base-url`.
+# LiteLLM or LangChain read the further names.
+PROVIDERS = (
+    Provider(
+        "https://api.anthropic.com", {"ANTHROPIC_BASE_URL": "", "ANTHROPIC_API_BASE": "", "ANTHROPIC_API_URL": ""}
+    ),
+    Provider("https://api.openai.com/v1", {"OPENAI_BASE_URL": "", "OPENAI_API_BASE": ""}),
+    Provider("https://generativelanguage.googleapis.com", {"GOOGLE_GEMINI_BASE_URL": "", "GEMINI_API_BASE": "/v1beta"}),
+)
 
-    An unset variable follows the other one of its provider, so that a gateway's key never goes to the provider itself.
+
+def provider_urls(environ: Mapping[str, str], flags: Sequence[str]) -> tuple[dict[str, str], list[Provider]]:
+    """Return the URL to forward to for each variable, and the providers for which nothing has chosen one.
+
+    `flags` are the values of `--base-url`. An unset variable follows another of its provider, so that a gateway's key
+    never goes to the provider itself.
     """
     given = dict(map(_assignment, flags))
     urls: dict[str, str] = {}
-    for default, names in PROVIDERS.items():
-        flagged = [given[name] for name in names if name in given]
-        found = {name: url for name in names if (url := environ.get(name, "").strip()) and not flagged}
-        urls |= dict.fromkeys(names, next(iter([*flagged, *found.values(), default]))) | found
-    return urls | given
+    assumed = []
+    for provider in PROVIDERS:
+        suffixes = provider.suffixes
+        chosen = {name: given[name] for name in suffixes if name in given}
+        chosen = chosen or {name: url for name in suffixes if (url := environ.get(name, "").strip())}
+        base = next((url.rstrip("/").removesuffix(suffixes[name]) for name, url in chosen.items()), provider.url)
+        urls |= {name: base + suffix for name, suffix in suffixes.items()} | chosen
+        assumed += [] if chosen else [provider]
+    return urls | given, assumed
 
 
 def command_environment(environ: Mapping[str, str], local_urls: Mapping[str, str]) -> dict[str, str]:
@@ -42,18 +63,6 @@ def command_line(command: Sequence[str], local_urls: Mapping[str, str]) -> list[
     """Return the command with each `{VARIABLE}` replaced. `${VARIABLE}` is left to the shell that it is meant for."""
     placeholder = re.compile(rf"(?<!\$)\{{({'|'.join(local_urls)})\}}")
     return [placeholder.sub(lambda found: local_urls[found[1]], word) for word in command]
-
-
-def check_command(command: Sequence[str]) -> None:
-    """Raise CommandError for a command that is missing, or known to bypass the endpoint."""
-    if not command or not command[0]:
-        raise CommandError("no command given; add one, as in `runstate meter --budget 5 -- claude`", EXIT_USAGE)
-    if os.path.basename(command[0]) == "codex" and not any("base_url" in word for word in command):
-        raise CommandError(
-            "codex ignores OPENAI_BASE_URL, so it would not be metered. Start it as "
-            "`codex -c 'openai_base_url={OPENAI_BASE_URL}' ...`",
-            EXIT_USAGE,
-        )
 
 
 def _assignment(text: str) -> tuple[str, str]:

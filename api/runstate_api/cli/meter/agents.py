@@ -1,0 +1,198 @@
+"""What is known about each agent: where its settings are, and which of them would bypass the endpoint.
+
+The table was made with Claude Code 2.1.358, Codex 0.177, Gemini CLI 0.72, opencode 1.19 and aider 0.86.
+"""
+
+import os
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+
+from runstate_api.cli.meter.settings import COMMAND, ENVIRONMENT
+
+_LAUNCHERS = ("npx", "bunx", "pnpm", "uv", "uvx", "pipx", "env", "nice", "timeout")
+
+
+@dataclass(frozen=True)
+class Rule:
+    """A reason not to start an agent. Its patterns match the start of `KEY=VALUE`, for the settings that take effect.
+
+    A metered variable has its name in braces as its value, so a URL that bypasses the endpoint starts with `http`.
+
+    Attributes:
+        setting: The pattern of a setting that bypasses the endpoint, or None if the agent always needs `unless`.
+        remedy: What the user should do.
+        unless: The pattern of a setting that repairs it.
+    """
+
+    setting: str | None
+    remedy: str
+    unless: str | None = None
+
+
+@dataclass(frozen=True)
+class Agent:
+    """An agent's command.
+
+    Attributes:
+        names: Those of the command and of its package.
+        places: Where `settings.read` finds its settings. A later one takes precedence.
+        rules: The reasons not to start it.
+        flags: The key that each relevant flag sets.
+        servers: For a provider's variable, the pattern of the agent's own settings that choose another server.
+    """
+
+    names: tuple[str, ...] = ()
+    places: tuple[str, ...] = (ENVIRONMENT,)
+    rules: tuple[Rule, ...] = ()
+    flags: Mapping[str, str] = field(default_factory=dict)
+    servers: Mapping[str, str] = field(default_factory=dict)
+
+
+_VERTEX_IS_METERED = r"GOOGLE_VERTEX_BASE_URL=\{"
+
+AGENTS = (
+    Agent(
+        ("claude", "claude-code"),
+        (
+            ENVIRONMENT,
+            "${CLAUDE_CONFIG_DIR:-~}/.claude.json",
+            "${CLAUDE_CONFIG_DIR:-~/.claude}/settings.json",
+            ".claude/settings.json",
+            ".../.claude/settings.local.json",
+            "${settings}",
+            COMMAND,
+            "/etc/claude-code/managed-settings.json",
+            "/etc/claude-code/managed-settings.d/*.json",
+            "/Library/Application Support/ClaudeCode/managed-settings.json",
+        ),
+        (
+            Rule(
+                "ANTHROPIC_BASE_URL=http",
+                "Pass that URL as `--base-url ANTHROPIC_BASE_URL=URL`, and override the settings with "
+                """`claude --settings '{"env":{"ANTHROPIC_BASE_URL":"{ANTHROPIC_BASE_URL}"}}' ...`. """
+                "Nothing overrides managed settings",
+            ),
+            Rule(
+                "CLAUDE_CODE_USE_(BEDROCK|VERTEX|FOUNDRY|MANTLE|ANTHROPIC_AWS|ANTHROPIC_GOOGLE_CLOUD)=(?i:1|true|yes|on)",
+                "Turn it off, or meter that platform's variable, as in `--base-url ANTHROPIC_BEDROCK_BASE_URL=URL`",
+                unless=r"ANTHROPIC_\w+_BASE_URL=\{",
+            ),
+        ),
+        flags={"--settings": "settings"},
+    ),
+    Agent(
+        ("codex",),
+        (
+            ENVIRONMENT,
+            "/etc/codex/config.toml",
+            "${CODEX_HOME:-~/.codex}/config.toml",
+            "${CODEX_HOME:-~/.codex}/${profile}.config.toml",
+            COMMAND,
+        ),
+        (
+            Rule(
+                "model_provider=(?!openai$)",
+                "Pass that provider's URL as `--base-url OPENAI_BASE_URL=URL`, and start it as "
+                "`codex -c 'model_providers.NAME.base_url={OPENAI_BASE_URL}' ...`",
+                unless=r"model_providers\..+\.base_url=\{",
+            ),
+            Rule(
+                None,
+                "codex ignores OPENAI_BASE_URL, so it would not be metered. Start it as "
+                "`codex -c 'openai_base_url={OPENAI_BASE_URL}' ...`",
+                unless=r"(openai_|model_providers\..+\.)base_url=\{|model_providers\.[^.]+=.*\{\w+\}",
+            ),
+        ),
+        flags={"-p": "profile", "--profile": "profile"},
+        servers={"OPENAI_BASE_URL": "openai_base_url=http|model_provider=(?!openai$)"},
+    ),
+    Agent(
+        ("gemini", "gemini-cli"),
+        (
+            "${GEMINI_CLI_HOME:-~}/.env",
+            "${GEMINI_CLI_HOME:-~}/.gemini/.env",
+            ".../.gemini/.env",
+            ENVIRONMENT,
+            "${GEMINI_CLI_SYSTEM_DEFAULTS_PATH:-/etc/gemini-cli/system-defaults.json}",
+            "${GEMINI_CLI_HOME:-~}/.gemini/settings.json",
+            ".gemini/settings.json",
+            "${GEMINI_CLI_SYSTEM_SETTINGS_PATH:-/etc/gemini-cli/settings.json}",
+        ),
+        (
+            Rule(
+                r"security\.auth\.selectedType=(oauth-personal|vertex-ai|compute-default-credentials|cloud-shell)",
+                'Set it to "gemini-api-key"',
+                unless=_VERTEX_IS_METERED,
+            ),
+            Rule(
+                None,
+                "gemini rejects a base URL unless its kind of login is set. In ~/.gemini/settings.json, set "
+                'security.auth.selectedType: {"security": {"auth": {"selectedType": "gemini-api-key"}}}',
+                unless=rf"security\.auth\.(selectedType=.|useExternal=true)|{_VERTEX_IS_METERED}",
+            ),
+        ),
+    ),
+    Agent(
+        ("opencode", "opencode-ai"),
+        (
+            ENVIRONMENT,
+            "${XDG_CONFIG_HOME:-~/.config}/opencode/config.json",
+            "${XDG_CONFIG_HOME:-~/.config}/opencode/opencode.json*",
+            "${OPENCODE_CONFIG}",
+            ".../opencode.json*",
+            ".../.opencode/opencode.json*",
+            "~/.opencode/opencode.json*",
+            "${OPENCODE_CONFIG_DIR}/opencode.json*",
+            "$OPENCODE_CONFIG_CONTENT",
+            "/etc/opencode/opencode.json*",
+            COMMAND,
+        ),
+        (
+            Rule(
+                r"provider\.(openai|anthropic|google)\.options\.baseURL=http",
+                'Pass that URL as `--base-url VARIABLE=URL`, and set it to "{env:VARIABLE}"',
+            ),
+            Rule(
+                "model=(?!openai/|anthropic/)",
+                "Pass its provider's URL as `--base-url VARIABLE=URL`, and set provider.NAME.options.baseURL to "
+                '"{env:VARIABLE}"',
+                unless=r"provider\..+\.baseURL=\{env:",
+            ),
+        ),
+        flags={"-m": "model", "--model": "model"},
+        servers={
+            "OPENAI_BASE_URL": r"provider\.openai\.options\.baseURL=http",
+            "ANTHROPIC_BASE_URL": r"provider\.anthropic\.options\.baseURL=http",
+            "GOOGLE_GEMINI_BASE_URL": r"provider\.google\.options\.baseURL=http",
+        },
+    ),
+    Agent(
+        ("aider", "aider-chat"),
+        (
+            ENVIRONMENT,
+            "~/.aider.conf.yml",
+            ".../.aider.conf.yml",
+            "${config}",
+            "~/.env",
+            ".../.env",
+            "${env-file}",
+            COMMAND,
+        ),
+        (
+            Rule(
+                "(OPENAI_BASE_URL|ANTHROPIC_API_BASE|GEMINI_API_BASE)=http",
+                "Pass that URL as `--base-url VARIABLE=URL`, and start it as "
+                "`aider --set-env 'VARIABLE={VARIABLE}' ...`",
+            ),
+        ),
+        flags={"-c": "config", "--config": "config", "--env-file": "env-file", "--openai-api-base": "openai-api-base"},
+        servers={"OPENAI_BASE_URL": "(openai-api-base|AIDER_OPENAI_API_BASE)=http"},
+    ),
+)
+
+
+def agent_of(command: Sequence[str]) -> Agent:
+    """Return the agent that a command starts, directly or through a launcher, or an empty one."""
+    names = [os.path.basename(word).partition("@")[0] for word in command]
+    candidates = names if names[0] in _LAUNCHERS else names[:1]
+    return next((agent for name in candidates for agent in AGENTS if name in agent.names), Agent())

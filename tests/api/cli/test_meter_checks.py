@@ -1,0 +1,121 @@
+"""`runstate meter` refuses a command that would leak a gateway's key or bypass it, and accepts each remedy."""
+
+import json
+import os
+import shlex
+
+import pytest
+
+from runstate_api.cli.core.errors import CommandError
+from runstate_api.cli.meter.checks import check_command
+from runstate_api.cli.meter.variables import PROVIDERS, provider_urls
+
+URL = "https://gateway.test/s3cret"
+CLAUDE = json.dumps({"env": {"ANTHROPIC_BASE_URL": URL}})
+OVERRIDE = """--settings '{"env":{"ANTHROPIC_BASE_URL":"{ANTHROPIC_BASE_URL}"}}'"""
+CODEX = "codex -c 'openai_base_url={OPENAI_BASE_URL}'"
+CODEX_GATEWAY = {"~/.codex/config.toml": f'model_provider = "gw"\n[model_providers.gw]\nbase_url = "{URL}"'}
+CODEX_ROUTED = "codex -c 'model_providers.gw.base_url={OPENAI_BASE_URL}'"
+OPENCODE = {"../opencode.jsonc": '{"provider": {"openai": {/* ours */ "options": {"baseURL": "URL",}}}} // end'}
+ROUTED = """OPENCODE_CONFIG_CONTENT='{"provider":{"openai":{"options":{"baseURL":"{env:OPENAI_BASE_URL}"}}}}'"""
+LEAK, BYPASS = "names another server", "would bypass"
+
+
+def gemini(kind):
+    return {"~/.gemini/settings.json": json.dumps({"security": {"auth": {"selectedType": kind}}})}
+
+
+# The files, then `VARIABLES -- BASE_URLS -- COMMAND`, and a part of the refusal.
+CASES = [
+    *(({".env": f"{name}=URL"}, "-- -- python", f"{name} in") for each in PROVIDERS for name in each.suffixes),
+    ({"../.env.local": "export OPENAI_BASE_URL='URL' # ours"}, "-- -- node", LEAK),
+    ({"../crew/.env": "OPENAI_BASE_URL=URL", "../crew/src/main.py": ""}, "-- -- python ../crew/src/main.py", LEAK),
+    ({"prod.env": "OPENAI_BASE_URL=URL"}, "-- -- node --env-file=prod.env", LEAK),
+    ({".env": "OPENAI_BASE_URL=${GATEWAY}/v1"}, "-- -- python", LEAK),
+    ({".env": "OPENAI_BASE_URL=https://api.openai.com.gateway.test"}, "-- -- python", LEAK),
+    ({".env": "OPENAI_BASE_URL=URL"}, "ANTHROPIC_BASE_URL=URL -- -- python", LEAK),
+    ({".env": "OPENAI_BASE_URL=URL"}, "-- OPENAI_BASE_URL=URL -- python", None),
+    ({".env": "OPENAI_BASE_URL=URL"}, "OPENAI_API_BASE=URL -- -- python", None),
+    (
+        {".env": "OPENAI_BASE_URL=https://api.openai.com/v1\nOPENAI_API_BASE=\n#GEMINI_API_BASE=URL"},
+        "-- -- python",
+        None,
+    ),
+    ({".env/pyvenv.cfg": ""}, f"-- -- python {'x' * 5000}", None),
+    ({}, "AZURE_OPENAI_ENDPOINT=URL -- -- node", "For Azure"),
+    ({}, "AZURE_OPENAI_ENDPOINT=URL -- AZURE_OPENAI_ENDPOINT=URL -- node", "For Azure"),
+    ({}, "AZURE_OPENAI_ENDPOINT=URL -- AZURE_OPENAI_ENDPOINT=URL OPENAI_BASE_URL=URL -- node", None),
+    ({"~/.config/anthropic/configs/work.json": '{"base_url": "URL"}'}, "-- -- python", LEAK),
+    ({}, "-- -- claude -p gemini", None),
+    ({"~/.claude/settings.json": CLAUDE}, "ANTHROPIC_BASE_URL=URL -- -- claude", "settings.json"),
+    ({"~/.claude.json": CLAUDE}, "-- -- npx -y @anthropic-ai/claude-code@latest", BYPASS),
+    ({"../.claude/settings.local.json": CLAUDE}, "-- -- /bin/claude", BYPASS),
+    ({"[x]/settings.json": CLAUDE}, "CLAUDE_CONFIG_DIR=[x] -- -- claude", BYPASS),
+    ({"mine.json": CLAUDE}, "-- -- claude --settings=mine.json", BYPASS),
+    ({"~/.claude/settings.json": CLAUDE}, f"-- -- claude {OVERRIDE}", LEAK),
+    ({"~/.claude/settings.json": CLAUDE}, f"-- ANTHROPIC_BASE_URL=URL -- claude {OVERRIDE}", None),
+    ({"~/.claude/settings.json": CLAUDE}, "-- -- python claude", None),
+    ({"~/.claude/settings.json": "{"}, "-- -- claude", None),
+    ({}, "CLAUDE_CODE_USE_BEDROCK=1 -- -- claude", BYPASS),
+    ({}, "CLAUDE_CODE_USE_BEDROCK=0 CLAUDE_CODE_USE_POWERSHELL_TOOL=1 -- -- claude", None),
+    ({}, "CLAUDE_CODE_USE_BEDROCK=1 -- ANTHROPIC_BEDROCK_BASE_URL=URL -- claude", None),
+    ({}, "-- -- codex -c openai_base_url=URL", "codex ignores"),
+    ({}, f"-- -- {CODEX}", None),
+    ({"~/.codex/work.config.toml": 'openai_base_url = "URL"'}, f"-- -- {CODEX} -p work", LEAK),
+    (CODEX_GATEWAY, f"-- OPENAI_BASE_URL=URL -- {CODEX}", BYPASS),
+    (CODEX_GATEWAY, f"-- -- {CODEX_ROUTED}", LEAK),
+    (CODEX_GATEWAY, f"-- OPENAI_BASE_URL=URL -- {CODEX_ROUTED}", None),
+    ({}, "-- -- gemini", "security.auth.selectedType"),
+    (gemini("oauth-personal"), "-- -- gemini", BYPASS),
+    (gemini("gemini-api-key"), "-- -- gemini", None),
+    (gemini("gemini-api-key") | {"../.gemini/.env": "GOOGLE_GEMINI_BASE_URL=URL"}, "-- -- gemini", LEAK),
+    (OPENCODE, "-- -- opencode", BYPASS),
+    (OPENCODE, f"{ROUTED} -- -- opencode", LEAK),
+    (OPENCODE, f"{ROUTED} -- OPENAI_BASE_URL=URL -- opencode", None),
+    ({"opencode.json": '{"model": "google/gemini"}'}, "-- -- opencode", BYPASS),
+    ({"opencode.json": '{"model": "google/gemini"}'}, "-- -- opencode run -m openai/gpt-5", None),
+    ({".aider.conf.yml": "openai-api-base: 'URL'"}, "-- -- aider", LEAK),
+    ({".env": "OPENAI_BASE_URL=URL"}, "-- OPENAI_BASE_URL=URL -- aider", BYPASS),
+    (
+        {".env": "OPENAI_BASE_URL=URL"},
+        "-- OPENAI_BASE_URL=URL -- aider --set-env OPENAI_BASE_URL={OPENAI_BASE_URL}",
+        None,
+    ),
+]
+
+
+def with_url(text):
+    return text.replace("=URL", f"={URL}").replace('"URL"', f'"{URL}"').replace("'URL'", f"'{URL}'")
+
+
+def check(line):
+    variables, flags, command = (shlex.split(part) for part in f" {with_url(line)}".split(" --", 2))
+    environ = dict(each.split("=", 1) for each in variables)
+    check_command(command, environ, *provider_urls(environ, flags))
+
+
+@pytest.fixture(autouse=True)
+def project(tmp_path, monkeypatch):
+    monkeypatch.setenv("HOME", str(tmp_path / "home"))
+    (folder := tmp_path / "repository" / "project").mkdir(parents=True)
+    monkeypatch.chdir(folder)
+    return folder
+
+
+@pytest.mark.parametrize(("files", "line", "refusal"), CASES, ids=[f"{[*case[0]]} {case[1][:60]}" for case in CASES])
+def test_command_is_refused_only_with_a_cause(project, files, line, refusal):
+    for name, text in files.items():
+        (path := project / os.path.expanduser(name)).parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(with_url(text))
+    if refusal is None:
+        check(line)
+    else:
+        with pytest.raises(CommandError, match=refusal) as raised:
+            check(line)
+        assert "s3cret" not in str(raised.value)
+
+
+def test_env_file_that_is_a_pipe_does_not_block_the_check(project):
+    os.mkfifo(project / ".env")
+    with pytest.raises(CommandError, match="For Azure"):
+        check("AZURE_OPENAI_ENDPOINT=URL -- -- python")
