@@ -166,6 +166,12 @@ def test_unusable_proxy_is_named_without_its_password(meter, monkeypatch, proxy)
     assert "s3cret" not in "".join(traceback.format_exception(raised.value))
 
 
+def test_missing_file_of_certificates_is_named(meter, monkeypatch, tmp_path):
+    monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "missing.pem"))
+    with pytest.raises(runstate.ConfigError, match="SSL_CERT_FILE"), meter.endpoint("https://provider.test"):
+        pass
+
+
 def test_no_key_is_logged_or_returned(cluster, meter, agent, caplog):
     def fail(request):
         raise httpx2.ConnectError(f"{request.url} {request.headers['authorization']}")

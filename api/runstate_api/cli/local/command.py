@@ -15,11 +15,12 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from urllib.parse import urlsplit
 
 from runstate_api.cli.client.env_file import API_KEY, ENDPOINTS, NAME, OPERATOR_KEY, SPACE_ID, read_environment_file
 from runstate_api.cli.client.proxy import PROXY
 from runstate_api.cli.client.tls import trust
-from runstate_api.cli.core.errors import EXIT_FAILED, CommandError
+from runstate_api.cli.core.errors import EXIT_FAILED, EXIT_USAGE, CommandError
 from runstate_api.cli.core.messages import report
 from runstate_api.cli.core.process import exit_status, holding_signals, run_command
 from runstate_api.cli.local.directory import opening
@@ -46,6 +47,7 @@ def run_on_cluster(command: list[str], directory: Path, flags: Sequence[str]) ->
                     time.sleep(POLL_SECONDS)
                 elif not _is_ready(up := _start(flags)) and (status := up.wait()):  # with 0, another one is starting
                     return status if status > 0 else EXIT_FAILED  # it has said why
+            _check_flags(flags, values[ENDPOINTS].split(","))
             environment = {name: value for name, value in (os.environ | values).items() if name not in _WITHHELD}
             with holding_signals():
                 code = run_command(command, environment)
@@ -54,6 +56,18 @@ def run_on_cluster(command: list[str], directory: Path, flags: Sequence[str]) ->
                 up.terminate()
                 up.wait()
     return exit_status(code)
+
+
+def _check_flags(flags: Sequence[str], urls: Sequence[str]) -> None:
+    """Raise CommandError if the cluster was already running, and is not what the flags ask for."""
+    first = urlsplit(urls[0])
+    actual = {"--nodes": str(len(urls)), "--port": str(first.port)}
+    differs = any(actual.get(flag, value) != value for flag, value in itertools.pairwise(flags))
+    if differs or ("--https" in flags and first.scheme != "https"):
+        raise CommandError(
+            f"the cluster is already running at {', '.join(urls)}; stop it, or omit --nodes, --port and --https",
+            EXIT_USAGE,
+        )
 
 
 def _start(flags: Sequence[str]) -> subprocess.Popen[bytes]:

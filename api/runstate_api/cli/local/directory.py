@@ -5,6 +5,7 @@
     DIR/cluster.json    the number of nodes, and the cluster and space IDs once they exist
     DIR/operator.key    the operator key for all nodes (0600)
     DIR/env             endpoints and keys (0600); recreated if deleted
+    DIR/log             the messages of an `up` that a command has started, once it is ready
     DIR/certs/          with --https: a private CA and one certificate that all nodes share
     DIR/n1/node.toml    the node's configuration, rewritten at each start
     DIR/n1/data/        the node's data directory

@@ -301,6 +301,8 @@ def _signal_ready(local: LocalCluster, environment: dict[str, str]) -> None:
     report(f"web console: {environment[BASE_URL]}/console (the API key is in {local.environment_path})")
     with suppress(BrokenPipeError):  # the command that waited has been interrupted
         os.write(sys.stdout.fileno(), b"ready\n")
+    with (local.directory / "log").open("w") as log:  # a pipe from that command must not stay open after its end
+        os.dup2(log.fileno(), sys.stderr.fileno())
 
 
 def _print_ready(local: LocalCluster, environment: dict[str, str]) -> None:

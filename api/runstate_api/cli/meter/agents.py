@@ -4,12 +4,14 @@ The table was made with Claude Code 2.1.358, Codex 0.177, Gemini CLI 0.72, openc
 """
 
 import os
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 from runstate_api.cli.meter.settings import COMMAND, ENVIRONMENT
 
-_LAUNCHERS = ("npx", "bunx", "pnpm", "uv", "uvx", "pipx", "env", "nice", "timeout")
+# A launcher, or one of its subcommands, flags, numbers and variables.
+_BEFORE_THE_NAME = re.compile(r"npx|bunx|pnpm|uvx?|pipx|env|nice|timeout|run|tool|dlx|[-\d].*|\w+=.*")
 
 
 @dataclass(frozen=True)
@@ -21,12 +23,12 @@ class Rule:
     Attributes:
         setting: The pattern of a setting that bypasses the endpoint, or None if the agent always needs `unless`.
         remedy: What the user should do.
-        unless: The pattern of a setting that repairs it.
+        unless: The pattern of a setting that repairs it. `<1>` stands for the first group of `setting`.
     """
 
     setting: str | None
     remedy: str
-    unless: str | None = None
+    unless: str = "(?!)"  # nothing
 
 
 @dataclass(frozen=True)
@@ -73,9 +75,9 @@ AGENTS = (
                 "Nothing overrides managed settings",
             ),
             Rule(
-                "CLAUDE_CODE_USE_(BEDROCK|VERTEX|FOUNDRY|MANTLE|ANTHROPIC_AWS|ANTHROPIC_GOOGLE_CLOUD)=(?i:1|true|yes|on)",
+                "CLAUDE_CODE_USE_(?:ANTHROPIC_)?(BEDROCK|VERTEX|FOUNDRY|MANTLE|AWS|GOOGLE_CLOUD)=(?i:1|true|yes|on)",
                 "Turn it off, or meter that platform's variable, as in `--base-url ANTHROPIC_BEDROCK_BASE_URL=URL`",
-                unless=r"ANTHROPIC_\w+_BASE_URL=\{",
+                unless=r"ANTHROPIC_\w*<1>_BASE_URL=\{",
             ),
         ),
         flags={"--settings": "settings"},
@@ -91,16 +93,16 @@ AGENTS = (
         ),
         (
             Rule(
-                "model_provider=(?!openai$)",
+                "model_provider=(?!openai$)(.*)",
                 "Pass that provider's URL as `--base-url OPENAI_BASE_URL=URL`, and start it as "
                 "`codex -c 'model_providers.NAME.base_url={OPENAI_BASE_URL}' ...`",
-                unless=r"model_providers\..+\.base_url=\{",
+                unless=r"model_providers\.<1>(\.base_url=\{|=.*\{\w+\})",
             ),
             Rule(
                 None,
                 "codex ignores OPENAI_BASE_URL, so it would not be metered. Start it as "
                 "`codex -c 'openai_base_url={OPENAI_BASE_URL}' ...`",
-                unless=r"(openai_|model_providers\..+\.)base_url=\{|model_providers\.[^.]+=.*\{\w+\}",
+                unless=r"openai_base_url=\{|model_provider=(?!openai$)",
             ),
         ),
         flags={"-p": "profile", "--profile": "profile"},
@@ -153,17 +155,17 @@ AGENTS = (
                 'Pass that URL as `--base-url VARIABLE=URL`, and set it to "{env:VARIABLE}"',
             ),
             Rule(
-                "model=(?!openai/|anthropic/)",
+                "model=(?!openai/|anthropic/)([^/]*)",
                 "Pass its provider's URL as `--base-url VARIABLE=URL`, and set provider.NAME.options.baseURL to "
                 '"{env:VARIABLE}"',
-                unless=r"provider\..+\.baseURL=\{env:",
+                unless=r"provider\.<1>\.options\.baseURL=\{env:",
             ),
         ),
         flags={"-m": "model", "--model": "model"},
         servers={
-            "OPENAI_BASE_URL": r"provider\.openai\.options\.baseURL=http",
-            "ANTHROPIC_BASE_URL": r"provider\.anthropic\.options\.baseURL=http",
-            "GOOGLE_GEMINI_BASE_URL": r"provider\.google\.options\.baseURL=http",
+            "OPENAI_BASE_URL": r"provider\.(openai\.options\.baseURL=|.*=\{env:OPENAI_(BASE|API_BASE))",
+            "ANTHROPIC_BASE_URL": r"provider\.(anthropic\.options\.baseURL=|.*=\{env:ANTHROPIC_(BASE|API_BASE))",
+            "GOOGLE_GEMINI_BASE_URL": r"provider\.(google\.options\.baseURL=|.*=\{env:\w*GEMINI\w*_BASE)",
         },
     ),
     Agent(
@@ -193,6 +195,6 @@ AGENTS = (
 
 def agent_of(command: Sequence[str]) -> Agent:
     """Return the agent that a command starts, directly or through a launcher, or an empty one."""
-    names = [os.path.basename(word).partition("@")[0] for word in command]
-    candidates = names if names[0] in _LAUNCHERS else names[:1]
-    return next((agent for name in candidates for agent in AGENTS if name in agent.names), Agent())
+    names = (word if "=" in word else os.path.basename(word).partition("@")[0] for word in command)
+    name = next((name for name in names if not _BEFORE_THE_NAME.fullmatch(name)), "")
+    return next((agent for agent in AGENTS if name in agent.names), Agent())

@@ -16,12 +16,10 @@ from runstate_api.cli.meter.settings import Setting
 from runstate_api.cli.meter.variables import Provider
 
 # What the providers' client libraries read, whichever program uses them.
-_LIBRARY_PLACES = (".../.env", ".../.env.local", "${ANTHROPIC_CONFIG_DIR:-~/.config/anthropic}/configs/*.json")
+_ENV_FILES = (".../.env", ".../.env.local")
+_PROFILES = "${ANTHROPIC_CONFIG_DIR:-~/.config/anthropic}/configs/*.json"
 _LIBRARY_SERVERS = {"OPENAI_BASE_URL": "AZURE_OPENAI_ENDPOINT=.", "ANTHROPIC_BASE_URL": "base_url=http"}
-_AZURE = (
-    "For Azure, pass `--base-url AZURE_OPENAI_ENDPOINT=URL`, and for Node's client also "
-    "`--base-url OPENAI_BASE_URL=URL/openai`"
-)
+_AZURE = "For Azure, pass `--base-url AZURE_OPENAI_ENDPOINT=URL --base-url OPENAI_BASE_URL=URL/openai`"
 
 
 def check_command(
@@ -33,20 +31,22 @@ def check_command(
     agent, environ = agent_of(command), {**environ, **{name: f"{{{name}}}" for name in metered}}
     own = list(settings.read(agent.places, environ, command, agent.flags))
     _check_rules(agent, {each.key: each for each in own}.values())
-    found = [*own, *settings.read([*_LIBRARY_PLACES, *_env_files(command)], environ, command, {})]
+    found = [*own, *settings.read([*_ENV_FILES, *_env_files(command), _PROFILES], environ, command, {})]
+    found = [each for each in found if each.key != "base_url" or each.place.endswith(".json")]  # only a profile's
     for provider in assumed:
         _check_target(provider, agent, found)
 
 
 def _check_rules(agent: Agent, effective: Collection[Setting]) -> None:
     for rule in agent.rules:
-        if rule.unless is not None and _find(rule.unless, effective):
-            continue
         if rule.setting is None:
-            raise CommandError(rule.remedy, EXIT_USAGE)
-        if cause := _find(rule.setting, effective):
-            problem = f"{agent.names[0]} would bypass the meter, because of {cause.key} in {cause.place}"
-            raise CommandError(f"{problem}. {rule.remedy}", EXIT_USAGE)
+            if not _find(rule.unless, effective):
+                raise CommandError(rule.remedy, EXIT_USAGE)
+        elif cause := _find(rule.setting, effective):
+            group = next(iter(re.findall(rule.setting, f"{cause.key}={cause.value}")))
+            if not _find(rule.unless.replace("<1>", re.escape(group)), effective):
+                problem = f"{agent.names[0]} would bypass the meter, because of {cause.key} in {cause.place}"
+                raise CommandError(f"{problem}. {rule.remedy}", EXIT_USAGE)
 
 
 def _check_target(provider: Provider, agent: Agent, found: Sequence[Setting]) -> None:

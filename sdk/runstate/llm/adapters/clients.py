@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib
+import os
 import socket
 import sys
 import urllib.request
@@ -74,6 +75,12 @@ def _connect(http: Any, options: Mapping[str, Any], *, sync: bool) -> Any:
     limits = http.Limits(max_connections=1000, max_keepalive_connections=100)
     options = {"limits": limits, "socket_options": _KEEP_ALIVE, "proxy": None, "trust_env": True, **options}
     proxies = urllib.request.getproxies() if options["trust_env"] and options["proxy"] is None else {}
+    try:
+        direct = kind(**options)
+    except OSError as error:
+        if not (os.environ.get("SSL_CERT_FILE") and options.keys().isdisjoint(("verify", "cert"))):
+            raise
+        raise ConfigError(f"SSL_CERT_FILE: failed to load it: {error}. Name a file of PEM certificates") from None
     proxied: dict[str, Any] = {}
     for scheme in ("http", "https"):
         if url := proxies.get(name := scheme if proxies.get(scheme) else "all"):
@@ -84,7 +91,6 @@ def _connect(http: Any, options: Mapping[str, Any], *, sync: bool) -> Any:
                     f"{name.upper()}_PROXY: the meter cannot use this proxy. Set HTTP_PROXY and HTTPS_PROXY to URLs "
                     "such as http://proxy:3128, unset it, or for socks5:// install the Python package socksio"
                 ) from None
-    direct = kind(**options)
     return derive(_ProxyRouter, _base(http, sync=sync))(direct, proxied, proxies) if proxied else direct
 
 

@@ -38,9 +38,9 @@ def start(tmp_path):
     environ |= {"RUNSTATE_OPERATOR_KEY": "of another cluster", "RUNSTATE_ENDPOINTS": "http://other.test"}
     options = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True, "start_new_session": True}
 
-    def start(name):
-        line = [sys.executable, "-m", "runstate_api.cli", "up", "--", sys.executable, "-c", PROGRAM, name]
-        return stack.enter_context(subprocess.Popen(line, cwd=tmp_path, env=environ, **options))
+    def start(name, *flags, **more):
+        line = [sys.executable, "-m", "runstate_api.cli", "up", *flags, "--", sys.executable, "-c", PROGRAM, name]
+        return stack.enter_context(subprocess.Popen(line, cwd=tmp_path, env=environ, **options, **more))
 
     with ExitStack() as stack:
         yield start
@@ -66,9 +66,10 @@ def test_cluster_runs_only_during_the_command_and_keeps_its_data(start, tmp_path
 
 
 def test_cluster_outlives_the_command_that_started_it_until_the_last_has_been_killed(start):
-    first = start("first")
+    first = start("first", stderr=subprocess.PIPE)  # which must close when it ends
     assert ask(first, "a") == "a by first"
-    second = start("second")
+    assert start("refused", "--nodes", "3").wait() == 64
+    second = start("second", "--nodes", "1")
     assert ask(second, "a") == "a by first"
     first.communicate()
     assert ask(second, "b") == "b by second"
