@@ -18,6 +18,7 @@ import asyncio
 import atexit
 import logging
 import os
+import threading
 from _queue import SimpleQueue  # gevent replaces `queue.SimpleQueue`
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
@@ -37,6 +38,7 @@ Call = Coroutine[Any, Any, T]
 logger = logging.getLogger("runstate")
 
 EXIT_SECONDS = 3.0  # time for background requests to finish at process exit
+CUT_OFF_SECONDS = 5.0  # for which the exit hides that from a daemon thread
 CANCEL_SECONDS = 1.0  # how long Ctrl-C waits for a cancelled call to end
 
 
@@ -79,6 +81,7 @@ class PrivateLoop:
     thread_id: int
     inbox: Inbox
     outbox: Outbox
+    cancelled_at: float | None = None  # when the exit of the process cancelled its calls
 
     def __init__(self) -> None:
         self._background: set[asyncio.Task[Any]] = set()
@@ -148,6 +151,14 @@ class PrivateLoop:
         if self._background:
             await asyncio.wait(set(self._background), timeout=within_seconds)
 
+    def closed_error(self) -> UnavailableError:
+        """Return the error of a cancelled call. At exit, a daemon thread first waits, so that it ends unaware of it."""
+        if self.cancelled_at is not None and threading.current_thread().daemon:
+            _native.Latch().wait(max(0, self.cancelled_at + CUT_OFF_SECONDS - clock.monotonic()))
+        error = UnavailableError("the client was closed during the call; the call may have been applied")
+        error.outcome_unknown = True
+        return error
+
     def close(self) -> None:
         """Drain the background tasks, cancel all other tasks and stop the thread."""
         call_in(self.loop, self.loop.create_task, self._shut_down())
@@ -155,6 +166,7 @@ class PrivateLoop:
 
     async def _shut_down(self) -> None:
         await self.drain(EXIT_SECONDS)
+        self.cancelled_at = clock.monotonic()
         reporting.note_exit()
         others = asyncio.all_tasks() - {asyncio.current_task()}
         for task in others:
@@ -238,6 +250,9 @@ class _CrossThreadCall(Generic[T]):
                 "cannot call the client from its background thread, such as in a signal callback, because the thread "
                 "would wait for itself; make the call from another thread"
             )
+        if self._private.cancelled_at is not None:
+            call.close()
+            raise self._private.closed_error()
         self._call = call
         self._undelivered = undelivered
         self._shield = shield
@@ -279,9 +294,7 @@ class _CrossThreadCall(Generic[T]):
         task = self._task
         assert task is not None
         if task.cancelled():
-            error = UnavailableError("the client was closed during the call; the call may have been applied")
-            error.outcome_unknown = True
-            raise error
+            raise self._private.closed_error()
         return task.result()
 
     def abandon(self) -> None:

@@ -25,14 +25,9 @@ _is_exiting = False
 
 
 def note_exit() -> None:
-    """Note that the process's calls are about to be cancelled, because it exits."""
+    """Note that the exit of the process cancels its calls. Daemon threads then report nothing."""
     global _is_exiting
     _is_exiting = True
-
-
-def is_cut_off() -> bool:
-    """Return whether the caller is a daemon thread of a process that exits, so that its failures mean nothing."""
-    return _is_exiting and threading.current_thread().daemon
 
 
 def report(
@@ -47,7 +42,7 @@ def report(
 
     `fields` become attributes of the log record. A replay check logs nothing, because what it sees does not happen.
     """
-    if is_checking() or is_cut_off():
+    if is_checking() or (_is_exiting and threading.current_thread().daemon):
         return
     raised = None if error is None else (type(error), error, user_frames(error))
     logger.log(level, "%s", message, exc_info=raised, extra=fields)

@@ -4,11 +4,14 @@ Commands raise `CommandError`, and `runstate_api.cli.main` prints it. A tracebac
 """
 
 import sys
+from importlib.util import find_spec
 
 # The values are from sysexits.h. `runstate status` uses 1 and 2 to report the cluster's health.
 EXIT_FAILED = 70
 EXIT_REMOVED = 69  # the node was removed from its cluster, and should not be restarted
 EXIT_USAGE = 64
+
+_EXTRAS = {"certs": "cryptography", "llm": "genai_prices", "mcp": "mcp"}
 
 
 class CommandError(Exception):
@@ -21,9 +24,10 @@ class CommandError(Exception):
 
 def missing_extra_error(action: str, package: str | None, extra: str) -> CommandError:
     """Return the error for a missing extra, with installation commands for pip and uv."""
+    kept = [name for name, module in _EXTRAS.items() if name == extra or find_spec(module)]  # uv removes all others
     return CommandError(
         f"failed to {action}: the Python package {package} is not installed. Install the `{extra}` extra of "
         "runstate-cluster from a clone of its repository:\n"
         f"  with pip: {sys.executable} -m pip install '.[{extra}]'\n"
-        f"  with uv:  uv tool install '.[{extra}]'"
+        f"  with uv:  uv tool install '.[{','.join(kept)}]'"
     )

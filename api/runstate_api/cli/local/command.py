@@ -42,7 +42,7 @@ def run_on_cluster(command: list[str], directory: Path, flags: Sequence[str]) ->
                 if values := _running_cluster(directory):
                     break
                 if tries == PATIENT_TRIES:
-                    report(f"waiting for the `runstate up` in {directory}; if it is ready, restart it to renew its key")
+                    report(f"waiting for the `runstate up` in {directory} to be ready; if it already is, restart it")
                 if up is not None and up.poll() is None:
                     time.sleep(POLL_SECONDS)
                 elif not _is_ready(up := _start(flags)) and (status := up.wait()):  # with 0, another one is starting

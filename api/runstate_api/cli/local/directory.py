@@ -4,6 +4,7 @@
     DIR/lock            locked by the `runstate up` that runs it
     DIR/cluster.json    the number of nodes, and the cluster and space IDs once they exist
     DIR/operator.key    the operator key for all nodes (0600)
+    DIR/.gitignore      keeps the keys out of a project's repository
     DIR/env             endpoints and keys (0600); recreated if deleted
     DIR/log             the messages of an `up` that a command has started, once it is ready
     DIR/certs/          with --https: a private CA and one certificate that all nodes share
@@ -185,6 +186,8 @@ class LocalCluster:
 
     def write_node_files(self) -> None:
         """Create each node's directory and write its configuration file."""
+        if not (self.directory / ".gitignore").exists():
+            write_private(self.directory / ".gitignore", "*\n")
         if self.members[0].scheme == "https":
             self.https = local_https(self.directory)
         for member in self.members:

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from runstate_api.cli.meter.settings import COMMAND, ENVIRONMENT
 
 # A launcher, or one of its subcommands, flags, numbers and variables.
-_BEFORE_THE_NAME = re.compile(r"npx|bunx|pnpm|uvx?|pipx|env|nice|timeout|run|tool|dlx|[-\d].*|\w+=.*")
+_BEFORE_THE_NAME = re.compile(r"npx|bunx|pnpm|python3?|uvx?|pipx|env|nice|timeout|run|tool|dlx|[-\d].*|\w+=.*")
 
 
 @dataclass(frozen=True)
@@ -159,6 +159,12 @@ AGENTS = (
                 "Pass its provider's URL as `--base-url VARIABLE=URL`, and set provider.NAME.options.baseURL to "
                 '"{env:VARIABLE}"',
                 unless=r"provider\.<1>\.options\.baseURL=\{env:",
+            ),
+            Rule(
+                r"provider\.[^.]+\.(options\.baseURL|api)=http",
+                "Choose a model of another provider with -m, or pass that URL as `--base-url VARIABLE=URL`, and set "
+                'it to "{env:VARIABLE}"',
+                unless="model=.",
             ),
         ),
         flags={"-m": "model", "--model": "model"},

@@ -56,6 +56,8 @@ def _check_target(provider: Provider, agent: Agent, found: Sequence[Setting]) ->
     others = [each for each in found if not provider.is_public(each.value)]
     if cause := _find("|".join(filter(None, signs)), others):
         remedy = _AZURE if "AZURE" in cause.key else f"To use it, pass its URL as `--base-url {variable}=URL`"
+        if ".env" in os.path.basename(cause.place):
+            remedy += ", and remove it from that file, which some programs prefer to the meter's variable"
         raise CommandError(
             f"{cause.key} in {cause.place} names another server, whose key the meter would send to {provider.url}. "
             f"{remedy}. Otherwise pass `--base-url {variable}={provider.url}`",

@@ -10,11 +10,10 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
 from runstate._operations.consuming.delays import parse_delay
 from runstate._operations.durable.scopes import ExecutionSettings
 from runstate._operations.lookup import Key
-from runstate._runtime.reporting import is_cut_off
 from runstate._runtime.shutdown import Event, forward_event, handle_shutdown_signals
 from runstate._runtime.sync_bridge import run_coroutine
 from runstate._values import payloads
-from runstate.errors import ConfigError, RunstateError
+from runstate.errors import ConfigError
 from runstate.signals import Flag
 from runstate.units import Duration, check_count, parse_duration
 from runstate.verbs.once.decorator import check_attempts, lease_seconds, parse_ttl_ms
@@ -254,11 +253,7 @@ class QueueVerbs(Verbs):
         with ExitStack() as stack:
             served = [stack.enter_context(ServedQueue(queue, follows=queues is None)) for queue in chosen]
             async with forward_event(signal, stop):
-                try:
-                    await serve(served, concurrency, stop, shutdown_timeout, reuse_threads, check_replay)
-                except (RunstateError, RuntimeError):  # the latter, if Python refuses a new thread
-                    if not is_cut_off():
-                        raise
+                await serve(served, concurrency, stop, shutdown_timeout, reuse_threads, check_replay)
 
     def check_replay(
         self, *, queues: Iterable[Queue[Any, Any]] | None = None, concurrency: int = 20, progress: bool = True

@@ -59,7 +59,9 @@ def test_missing_cryptography_error_says_how_to_install_it(tmp_path: Path) -> No
     refused = run_process(tmp_path, "certs", "n1", environ={"PYTHONPATH": f"{tmp_path}:{tree_environ()['PYTHONPATH']}"})
     assert refused.status == 70
     # The advice targets the environment that runs this command, not the one that `pip` would find.
-    install = f"  with pip: {sys.executable} -m pip install '.[certs]'\n  with uv:  uv tool install '.[certs]'\n"
+    install = (
+        f"  with pip: {sys.executable} -m pip install '.[certs]'\n  with uv:  uv tool install '.[certs,llm,mcp]'\n"
+    )
     assert "the Python package cryptography is not installed. Install the `certs` extra" in refused.err
     assert refused.err.endswith(install)
 

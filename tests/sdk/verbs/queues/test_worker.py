@@ -233,13 +233,17 @@ def test_error_of_a_job_whose_last_lease_expired_says_that_its_worker_died(clien
 
 
 DAEMON_WORKER = """
-import atexit, threading
-atexit.register(lambda: worker.join(2))  # after the SDK's own handler, so that the thread has time to complain
+import asyncio, atexit, threading
+atexit.register(lambda: worker.join(1))  # after the SDK's own handler, so that the thread has time to complain
 import runstate as rs
 busy = threading.Event()
 double, slow = rs.queue("double", lambda n: 2 * n), rs.queue("slow", lambda _: (busy.set(), rs.sleep("1h")))
+@rs.queue("waiting")
+async def waiting(_):
+    await slow.asend(1)
+    await asyncio.sleep(60)
 (worker := threading.Thread(target=rs.serve, daemon=True)).start()
-print(double(2), slow.send(1) and busy.wait())
+print(double(2), waiting.send(1) and busy.wait())
 """
 
 
