@@ -83,8 +83,10 @@ def _runnable(name: str, command: argparse.ArgumentParser) -> Iterator[tuple[str
 
 
 def _is_shown(action: argparse.Action, takes_node_options: bool) -> bool:
-    """Hide `--help`, subcommands and the node options, which have their own page."""
-    hidden = action.dest == "help" or (takes_node_options and action.dest in OPTIONS)
+    """Hide `--help`, internal flags, subcommands and the node options, which have their own page."""
+    hidden = (
+        action.dest == "help" or action.help == argparse.SUPPRESS or (takes_node_options and action.dest in OPTIONS)
+    )
     return not hidden and not isinstance(action, argparse._SubParsersAction)
 
 

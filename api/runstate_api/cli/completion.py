@@ -206,7 +206,7 @@ def commands(name: str, parser: argparse.ArgumentParser) -> Iterator[Command]:
         if isinstance(action, argparse._SubParsersAction):
             below |= action.choices
             words += [Word((choice.dest,), _help_text(choice)) for choice in action._choices_actions]
-        elif action.option_strings:
+        elif action.option_strings and action.help != argparse.SUPPRESS:
             takes = action.nargs != 0 and not isinstance(action, argparse.BooleanOptionalAction)
             values = tuple(map(str, action.choices or ()))
             kind = PATH_KINDS.get(str(action.metavar), "") if takes else ""

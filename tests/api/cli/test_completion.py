@@ -22,6 +22,7 @@ OFFERED = [
     ("completion ", "fish"),
     ("node --log-f", "--log-format"),
     ("tasks --limit ", ""),
+    ("up --on", ""),
 ]
 BASH = r"""
 compopt() { :; }  # which only works while a key is pressed

@@ -122,8 +122,8 @@ def _run(arguments: argparse.Namespace) -> int:
 
 
 def _command_to_run(arguments: argparse.Namespace) -> list[str]:
-    separator, *command = arguments.command
-    if separator != "--" or not command or not command[0]:
+    command: list[str] = arguments.command[1:]
+    if arguments.command[0] != "--" or not command or not command[0]:
         raise CommandError("a command must follow `--`, as in `runstate up -- python agent.py`", EXIT_USAGE)
     if arguments.restore is not None:
         raise CommandError("--restore takes no command; restore first, and then run the command", EXIT_USAGE)
