@@ -187,15 +187,19 @@ def versioned_deploy(scene):
 
 
 def checked_deploy(scene):
+    def traces():
+        """The cursor of the events is left out, because the server's own entries advance it."""
+        return scene.api("GET", "/events")["events"], scene.effects(), len(scene.provider.calls)
+
     scene.deploy()
     scene.park("acme")
     scene.deploy(version=2, check_replay=True)
     scene.edited.add("globex")
     scene.park("globex")
-    before = scene.api("GET", "/events"), scene.effects(), len(scene.provider.calls)
+    before = traces()
     report = scene.worker.check_replay()
     assert (report["passed"], report["versions"]) == (2, {"requests": {"1": 1, "2": 1}}), report
-    assert (scene.api("GET", "/events"), scene.effects(), len(scene.provider.calls)) == before
+    assert traces() == before
 
 
 def rollback(scene):
