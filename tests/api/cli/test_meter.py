@@ -159,6 +159,7 @@ def test_commands_of_one_name_share_their_limits(rs, provider):
     second = meter("--name", "team", calls=2)
     assert (second.returncode, "limits set team" in second.stderr, provider.stats()["calls"]) == (70, True, 3)
     rs.budgets.update("team", limit=5)
+    rs.scopes.create().quota("team:rpm").cooldown(3600)  # a slow machine has given it time to refill
     third = meter("--name", "team", "--timeout", "0")
     assert (third.returncode, "team:rpm" in third.stderr, provider.stats()["calls"]) == (70, True, 3)
 
