@@ -18,7 +18,7 @@ from runstate_api.cli.admin import backup, cluster, key, member, org, status, tr
 from runstate_api.cli.control import cancel_and_wake, limits, pause, purge, retry, send, stop, unschedule
 from runstate_api.cli.core.errors import EXIT_FAILED, EXIT_USAGE, CommandError
 from runstate_api.cli.core.help import format_groups
-from runstate_api.cli.core.table import sanitize_lines
+from runstate_api.cli.core.messages import report
 from runstate_api.cli.inspect import command as inspect_command
 from runstate_api.cli.local import up
 from runstate_api.cli.node import bootstrap, certs, config, recover, restore, serve
@@ -79,7 +79,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     try:
         return run(arguments)
     except CommandError as error:
-        print(sanitize_lines(f"runstate: {error}"), file=sys.stderr)
+        report(str(error))
         return error.exit_status
     except MemoryError as error:
         detail = f" ({error})" if error.args else ""
