@@ -36,6 +36,9 @@ _EXACT_MAX = 2**53
 _NESTING = 900  # close to the depth that Python's own JSON encoder supports
 _TAG_DEPTH = 8  # a tagged value counts as this many levels, because it takes more stack frames
 _SURROGATES = {code: f"\\u{code:04x}" for code in range(0xD800, 0xE000)}
+_PLAIN_DEPTH = 16  # bounds how often `_is_plain` visits a value
+_PLAIN_FLOAT_MIN = 1e-4  # Python writes a smaller float with an exponent, and JavaScript may not
+_write_plain = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"), sort_keys=True, check_circular=False).encode
 
 
 def work_key(
@@ -102,11 +105,7 @@ def _encode(value: Any, path: str, depth: int) -> Iterator[str]:
             f"{path[:80]}…: cannot compute a key from a value nested over {_NESTING} levels deep; {_REMEDY}"
         )
     match value:
-        case None:
-            yield "null"
-        case bool():
-            yield "true" if value else "false"
-        case str():
+        case _ if isinstance(value, str) or _is_plain(value, min(_PLAIN_DEPTH, _NESTING - depth)):
             yield _text(value)
         case int() | float():
             yield _number(value, path)
@@ -125,6 +124,21 @@ def _encode(value: Any, path: str, depth: int) -> Iterator[str]:
                 yield from _object(fields, path, depth)
             else:
                 yield _unordered("dict", fields.items(), path, depth)
+
+
+def _is_plain(value: Any, levels: int) -> bool:
+    """Return whether Python's own encoder, which is much faster, writes a value in canonical form."""
+    kind = type(value)
+    if kind is dict:
+        for name in value:
+            if type(name) is not str or not name.isascii():  # other names may sort differently in UTF-16
+                return False
+        value = value.values()
+    elif kind is float:
+        return not value.is_integer() and _PLAIN_FLOAT_MIN <= abs(value) <= _EXACT_MAX
+    elif kind is not list:
+        return value is None or kind is bool or (kind is int and abs(value) <= _EXACT_MAX)
+    return levels > 0 and all(_is_plain(each, levels - 1) for each in value if type(each) is not str)
 
 
 def _fields(value: Any) -> Mapping[Any, Any] | None:
@@ -206,10 +220,14 @@ def _code_units(text: str) -> bytes:
     return text.encode("utf-16-be", "surrogatepass")
 
 
-def _text(text: str) -> str:
-    """Quote a string as `JSON.stringify` does: join surrogate pairs and escape lone surrogates."""
-    written = json.dumps(_code_units(text).decode("utf-16-be", "surrogatepass"), ensure_ascii=False)
-    return written.translate(_SURROGATES)
+def _text(value: Any) -> str:
+    """Write a string or plain data as `JSON.stringify` does: join surrogate pairs and escape lone surrogates."""
+    written = _write_plain(value)
+    try:
+        written.encode()
+    except UnicodeEncodeError:
+        return _code_units(written).decode("utf-16-be", "surrogatepass").translate(_SURROGATES)
+    return written
 
 
 def _number(value: float, path: str) -> str:

@@ -1,11 +1,15 @@
 """Work keys match the released client's, except for the large integers that it rounds."""
 
 import dataclasses
+import enum
 import json
+import math
 import random
+import runpy
 import struct
 import sys
 from collections import namedtuple
+from functools import reduce
 from typing import Any
 
 import pytest
@@ -14,6 +18,7 @@ from runstate import ConfigError
 from runstate._runtime.definitions import define
 from runstate._runtime.fingerprints import Fingerprint, fingerprint
 from runstate.keys import canonical_json, check_name, hash_args, js_number, work_key
+from tests.earlier_build import baseline_tree
 from tests.sdk.support.fixtures import cases
 from tests.sdk.support.released import answers, ours
 
@@ -64,6 +69,37 @@ def test_values_are_written_as_the_released_client_writes_them() -> None:
     values = [value for value in values if value != [object]]
     for value, said in zip(values, theirs, strict=True):
         assert ours(canonical_json, [value]) == said, repr(value)
+
+
+class Color(enum.StrEnum):
+    RED = "red"
+
+
+class Size(enum.IntEnum):
+    LARGE = 3
+
+
+def nearly_plain(rng: random.Random, depth: int = 0) -> Any:
+    """Return JSON data with ASCII names, in which a few values are ones that Python's own encoder writes wrongly."""
+    kind = rng.randrange(6 if depth < 4 else 3)
+    if kind == 0:
+        edge = rng.choice([1e-4, 1e-6, 1.0, 2.0**52, 2.0**53, 1e16])
+        odd = [math.nextafter(edge, 0), edge, -math.nextafter(edge, 1e30), 2**53 + rng.randrange(-1, 3)]
+        return rng.choice([*odd, Color.RED, Size.LARGE, {1: 2}, {Color.RED: 1}, *VALUES, random_value(rng, depth)])
+    if kind < 3:
+        return rng.choice(["text", "é\n", "\ud83d", "\ude00", None, True, rng.randrange(100), rng.random()])
+    items = [nearly_plain(rng, depth + 1) for _ in range(rng.randrange(4))]
+    return items if kind == 3 else {chr(rng.randrange(128)) * rng.randrange(3): item for item in items}
+
+
+@pytest.mark.slow
+def test_plain_data_is_written_as_the_previous_release_wrote_it() -> None:
+    previous = runpy.run_path(str(baseline_tree(4) / "sdk/runstate/keys.py"))["canonical_json"]
+    rng = random.Random(2)
+    values = [nearly_plain(rng) for _ in range(20_000)]
+    values += [reduce(lambda inner, _: [inner], range(levels), 0.5) for levels in (15, 16, 17, 899, 900, 901)]
+    for value in values:
+        assert ours(canonical_json, [value]) == ours(previous, [value]), ascii(value)
 
 
 @pytest.mark.slow
