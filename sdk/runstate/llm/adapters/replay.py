@@ -22,17 +22,18 @@ from runstate._operations.durable.scopes import Scope, outside_history
 from runstate._runtime import clock
 from runstate._runtime.reporting import report, report_once
 from runstate.errors import LeaseLostError, StoppedError
-from runstate.llm.accounting import Ticket
+from runstate.llm.adapters.attempts import Attempt
 from runstate.llm.adapters.bodies import derive, with_body
 from runstate.llm.adapters.recorded_form import recorded_headers, replayed_headers, secrets_of
 from runstate.llm.adapters.request_identity import Identity
 from runstate.llm.adapters.thinking import without_stale_thinking
 from runstate.llm.formats.fields import Json, object_at, parse, text_at
 from runstate.llm.formats.summaries import Summary
-from runstate.llm.readers import BodyReader, reader_for
+from runstate.llm.readers import BodyReader
 from runstate.llm.refusals import before_sending, was_not_sent
 
-Send = Callable[[Any, list[Ticket]], Any]  # sends a request through the meter, and adds its ticket to the list
+Prepare = Callable[[Any, Json], Attempt]  # takes a request and its parsed body
+Send = Callable[[Attempt], Any]  # sends it through the meter
 Item = bytes | BaseException | None  # a chunk, or the end of a stream
 
 
@@ -57,13 +58,14 @@ class RecordedCall:
     """One model call of a durable job, through httpx2 or httpx."""
 
     def __init__(
-        self, scope: Scope, http: Any, identity: Identity, request: Any, body: Json, *, blocking: bool
+        self, scope: Scope, http: Any, identity: Identity, request: Any, body: Json, prepare: Prepare, *, blocking: bool
     ) -> None:
         self._call = Call(scope, blocking=blocking)
         self._http, self._api, self._request = http, identity.api, request
+        self._body, self._prepare = body, prepare
         self._streams = bool(body.get("stream")) or ":stream" in request.url.path
         self._model = text_at(body, "model")
-        self._tickets: list[Ticket] = []
+        self._attempt: Attempt | None = None
         self._began_at = 0.0
         self._content = bytearray()
         self._summary = Summary(identity.api)
@@ -121,14 +123,10 @@ class RecordedCall:
         call, self._began_at = self._call, clock.monotonic()
         try:
             response = await self._respond(send)
-            kind = response.headers.get("content-type", "")
-            reader = reader_for(self._api, kind, streams=self._streams, hide_usage=False)
-            if response.is_success and (reader.streams or self._streams):
-                reader.on_event = self._summary.add
+            reader = self._attempt.reader if self._attempt and response.is_success else None
+            if reader is not None and (reader.streams or self._streams):
                 return with_body(self._http, self._request, response, self._read_ahead(response, reader))
             await self._read(response, None, lambda _: None)
-            if response.is_success:
-                self._summary.add(object_at(parse(bytes(self._content))))
         except asyncio.CancelledError:
             call.execution.unanswered = True
             raise
@@ -143,7 +141,7 @@ class RecordedCall:
 
     async def _respond(self, send: Send) -> Any:
         """Send the request. Send it once more if Claude rejects the thinking that an earlier attempt received."""
-        execution, response = self._call.execution, await self._send_once(send, self._request)
+        execution, response = self._call.execution, await self._send_once(send, self._request, self._body)
         if self._api != "messages" or response.status_code != 400 or not execution.store.is_resumed:
             return response
         rejection = response.read() if self._call.blocking else await response.aread()
@@ -156,12 +154,15 @@ class RecordedCall:
                 "Claude rejects thinking from before its system prompt or its tools changed. To keep that thinking, "
                 "read facts such as the date in a step, and put edits behind `runstate.job_version()`."
             )
-        self._tickets.clear()
-        return await self._send_once(send, changed)
+        self._attempt = None
+        return await self._send_once(send, changed, object_at(parse(changed.content)))
 
-    async def _send_once(self, send: Send, request: Any) -> Any:
+    async def _send_once(self, send: Send, request: Any, body: Json) -> Any:
         with outside_history():  # `send` may lead to another meter
-            response = send(request, self._tickets)
+            with before_sending():
+                self._attempt = attempt = self._prepare(request, body)
+            attempt.on_event = self._summary.add
+            response = send(attempt)
             response = response if self._call.blocking else await response
         response.request = self._request
         return response
@@ -191,7 +192,6 @@ class RecordedCall:
         try:
             try:
                 await self._read(response, reader, put)
-                reader.finish()
             except Exception as error:
                 end = error
             end = await self._record(response, end, failed=reader.failed or not reader.finished) or end
@@ -201,14 +201,13 @@ class RecordedCall:
         put(end)
 
     async def _read(self, response: Any, reader: BodyReader | None, put: Callable[[Item], None]) -> None:
-        """Read a body to its end. With a `reader`, pass it on up to the event that finishes the reply."""
+        """Read a body to its end. With the meter's `reader`, pass it on until that has seen the reply's last event."""
 
         def take(chunk: bytes) -> None:
             self._content += chunk
             if reader is not None:
                 if self._call.execution.job.has_ended:  # any other body is complete, and has the call's exact cost
                     raise self._call.interrupt()
-                reader.feed(chunk)
                 if not (reader.finished or reader.failed):
                     self._passed = len(self._content)
                     put(chunk)
@@ -247,7 +246,7 @@ class RecordedCall:
             self._note_failed()
         else:
             self._note_response(body)
-        ticket, call.execution.unanswered = next(iter(self._tickets), None), False
+        ticket, call.execution.unanswered = None if self._attempt is None else self._attempt.ticket, False
         await call.append(
             "model",
             body,

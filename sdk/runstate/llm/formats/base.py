@@ -18,6 +18,7 @@ BYTES_PER_TOKEN = 4  # typical; a token is never shorter than one byte
 
 _MEDIA = ("image", "image_url", "input_image", "input_audio", "file", "input_file", "document", "computer_screenshot")
 _STORED = ("item_reference", "reasoning", "compaction")
+_OPAQUE = _MEDIA + _STORED
 
 
 @dataclass(frozen=True)
@@ -161,9 +162,9 @@ def _opaque_blocks(value: Any) -> Iterator[Json]:
             if isinstance(item, (list, dict)):
                 yield from _opaque_blocks(item)
     elif isinstance(value, dict):
-        if at(value, "source", "type") in ("text", "content"):
+        if "source" in value and at(value, "source", "type") in ("text", "content"):
             yield from _opaque_blocks(at(value, "source", "content"))
-        elif value.get("type") in _MEDIA + _STORED:
+        elif value.get("type") in _OPAQUE:
             yield value
-        else:
+        elif not isinstance(value.get("content"), str) or "output" in value:  # most messages are only text
             yield from _opaque_blocks([value.get("content"), value.get("output")])
