@@ -27,7 +27,7 @@ from runstate._transport.http import SHED_CODE, HttpClient, NoResponse, NotSent,
 from runstate._transport.paths import may_be_rewritten
 
 GROUP_SIZE_MAX = 32  # every write in a group waits for the slowest one
-LARGE_BYTES = 8_192  # a larger body gains little and delays the others
+GROUP_BYTES_MAX = 130_000  # a node that is short of memory still accepts a request of 128 KiB
 WAKE_GRID_SECONDS = 0.1
 
 _SPACES = "/v1/spaces/"
@@ -39,11 +39,13 @@ class _Group:
 
     def __init__(self) -> None:
         self.members: list[tuple[bytes, asyncio.Future[Response | None]]] = []
+        self.size = 0
         self.task: asyncio.Task[None] | None = None
 
     def join(self, operation: bytes) -> asyncio.Future[Response | None]:
         future: asyncio.Future[Response | None] = asyncio.get_running_loop().create_future()
         self.members.append((operation, future))
+        self.size += len(operation)
         return future
 
     def cancel_if_abandoned(self) -> None:
@@ -94,7 +96,7 @@ class Coalescer:
             and headers["Idempotency-Attempt"] == "1"  # a batch has one number for all its writes
             and target.startswith(_SPACES)
             and rest not in {"", "batch"}
-            and len(data or b"") < LARGE_BYTES
+            and len(data or b"") < GROUP_BYTES_MAX
         ):
             group_key = url, space, within_seconds, headers["X-Max-Queue-Ms"]
             response = await self._send_grouped(group_key, _operation(method, target, headers, data))
@@ -140,7 +142,7 @@ class Coalescer:
     async def _send_grouped(self, group_key: tuple[str, str, float, str], operation: bytes) -> Response | None:
         """Join or start a group. Return the response, or None if the write must be sent individually."""
         group = self._open.get(group_key)
-        if group is not None:
+        if group is not None and group.size + len(operation) <= GROUP_BYTES_MAX:
             future = group.join(operation)
             if len(group.members) == GROUP_SIZE_MAX:
                 del self._open[group_key]

@@ -78,6 +78,7 @@ class Ticket:
         outcome: What the call is charged if it ends now.
         progress: Returns what the response has shown, if it is a stream that has not reached its end.
         background: The provider finishes the call whatever its caller does.
+        is_recorded: A durable job records the response. The settlement of a whole one waits for `send_postponed`.
         idle_since: When the response was last read, by `clock.monotonic`, or None while the caller waits for it.
         reading_loop: The event loop that reads the response. While it runs, the response is not idle.
         pause_until: When a limit resets that a successful response reported as used up, by `clock.monotonic`.
@@ -93,12 +94,12 @@ class Ticket:
         self.demand = demand
         self.outcome = UNKNOWN
         self.progress: Callable[[], Progress | None] | None = None
-        self.background = False
+        self.background = self.is_recorded = False
         self.idle_since: float | None = None
         self.reading_loop: asyncio.AbstractEventLoop | None = None
         self.pause_until = 0.0
         self.timeout_ms = account.timeout_ms
-        self._ended = self._abandoned = False
+        self._ended = self._abandoned = self._is_whole = False
         self._on_charged: Callable[[], object] | None = None  # set if a correction may follow
         self._pid = os.getpid()
         self._limits = account.limits.of(demand.model)
@@ -126,7 +127,7 @@ class Ticket:
 
     def end_response(self, outcome: Outcome) -> None:
         """Set the outcome of a response that was read to its end, and warn if it has no usage."""
-        self.outcome = outcome
+        self.outcome, self._is_whole = outcome, True
         if outcome is UNKNOWN and not self._may_be_corrected():
             charge = "their reservation" if self._stopped_at() is None else "an estimate"
             message = f"a response of model {self.demand.model!r} reported no usage; such calls are charged {charge}"
@@ -211,6 +212,10 @@ class Ticket:
         self.abandon()
 
     # The rest runs on the private loop.
+
+    def send_postponed(self) -> asyncio.Task[None] | None:
+        """See `Hold.send_postponed`."""
+        return self._hold.send_postponed() if self._ended else None
 
     async def _acquire(self) -> None:
         raise_if_attempt_ended()
@@ -334,13 +339,13 @@ class Ticket:
             self.progress = self.reading_loop = None  # the ticket may be kept for days
             await self._hold.let_expire()
         else:
-            await self._charge(self.outcome)
+            await self._charge(self.outcome, postpone=self.is_recorded and self._is_whole)
 
     def _end(self) -> None:
         self._ended = True
         self._idle_timer.cancel()
 
-    async def _charge(self, outcome: Outcome) -> None:
+    async def _charge(self, outcome: Outcome, *, postpone: bool = False) -> None:
         self._end()
         if self._on_charged is not None:
             self._on_charged()
@@ -366,7 +371,10 @@ class Ticket:
             progress = self._stopped_at() if outcome.usage is None else None
             fields = self._settled = terms.settlement(outcome, progress, self.pause_until - clock.monotonic())
         finally:
-            await self._hold.settle(fields)
+            if postpone:
+                self._hold.settle_soon(fields)
+            else:
+                await self._hold.settle(fields)
 
 
 def _version(resource: Resource) -> tuple[str, int | None]:

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import os
 import threading
 import traceback
 from concurrent.futures import ThreadPoolExecutor
@@ -11,11 +12,14 @@ import httpx2
 import pytest
 
 import runstate
-from runstate import RetryLater, StepContent, TaskFailedError, step
+from runstate import RetryLater, Runstate, StepContent, TaskFailedError, step
+from runstate._operations.billing import holds
 from runstate._operations.durable import store
+from runstate._transport.http import HttpClient
 from runstate.llm import Meter
 from tests.sdk.llm.test_formats import response_of
 from tests.sdk.support.fixtures import cases
+from tests.sdk.support.settings import options
 from tests.sdk.support.workers import serving
 
 URL = "https://api.openai.com/v1/chat/completions"
@@ -145,6 +149,44 @@ def test_a_replay_is_free_and_the_history_has_the_cost_and_a_summary(world, stre
     assert (call.input_tokens, call.output_tokens, call.cost) == (1000, 10, "0.0026")
     assert (world.sent, world.spent()) == (1, Decimal("0.0026"))
     assert call.content == StepContent(text="Hi")
+
+
+def long_reply():
+    choice = {"message": {"role": "assistant", "content": os.urandom(40_000).hex()}, "finish_reason": "stop"}
+    return httpx2.Response(200, json={**REPLY, "choices": [choice]})
+
+
+@pytest.mark.parametrize(
+    ("respond", "body"), [(long_reply, REQUEST), (lambda: stream_of(*EVENTS), STREAMED)], ids=["long", "streamed"]
+)
+def test_a_settlement_shares_the_request_of_its_record(world, monkeypatch, respond, body):
+    batches, send = [], HttpClient.send
+
+    async def noting(self, method, url, target, headers, data, *rest):
+        if target.endswith("/batch"):
+            batches.append({each["path"].rpartition("/")[2] for each in json.loads(data)["operations"]})
+        return await send(self, method, url, target, headers, data, *rest)
+
+    async def program():
+        await world.post(body=body)
+        return str(await asyncio.to_thread(world.spent))
+
+    monkeypatch.setattr(HttpClient, "send", noting)
+    monkeypatch.setattr(holds, "POSTPONE_SECONDS", 60)
+    world.connect(lambda _: respond(), budget="5")
+    assert Decimal(world.run(program)) == Decimal("0.0026")
+    assert any(paths >= {"steps", "settle"} for paths in batches)
+
+
+def test_a_settlement_whose_record_fails_arrives_before_the_client_closes(world, shared_space, monkeypatch):
+    monkeypatch.setattr(store, "BYTES_MAX", 10_000)
+    monkeypatch.setattr(holds, "POSTPONE_SECONDS", 0.3)
+    world.connect(lambda _: long_reply(), budget="5")
+    with pytest.raises(TaskFailedError, match="history is full"):
+        world.run(world.post)
+    world.client.close()
+    with Runstate(**options(shared_space)) as world.client:
+        assert world.spent() == Decimal("0.0026")
 
 
 def test_a_stream_passes_through_and_ends_once_it_is_recorded(world):

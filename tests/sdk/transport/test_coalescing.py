@@ -164,6 +164,25 @@ def test_batching_stops_if_the_server_does_not_support_it(memory_server: Server)
     assert (asked.count("batch"), asked.count("claims")) == (1, 2 * MANY)
 
 
+def test_large_writes_share_batches_that_a_node_always_accepts() -> None:
+    sizes = []
+
+    async def note(request: web.Request) -> web.Response:
+        sizes.append(count := len((await request.json()).get("operations", [None])))
+        return web.json_response({"results": [{"status": 200, "body": {}}] * count})
+
+    async def main() -> None:
+        company = Coalescer(wire := HttpClient(), {})
+        async with serving(note) as url:
+            headers = {"Idempotency-Key": "k", "Idempotency-Attempt": "1", "X-Max-Queue-Ms": "1000"}
+            bodies = [json.dumps({"text": "x" * size}).encode() for size in (60_000, 200_000, 60_000, 60_000, 9, 9)]
+            await asyncio.gather(*(company.send("POST", url, "/v1/spaces/s/n", headers, each, 20.0) for each in bodies))
+            await wire.close()
+
+    asyncio.run(main())
+    assert sorted(sizes) == [1, 2, 3]
+
+
 def test_fallback_to_single_requests_uses_the_remaining_timeout() -> None:
     given: dict[str, float] = {}
 

@@ -22,6 +22,8 @@ from runstate._session.session import Space
 from runstate._transport.retrying import drop_none
 from runstate.errors import LeaseLostError, NotFoundError, RunstateError
 
+POSTPONE_SECONDS = 0.05  # how long a settlement waits for a request that may never come
+
 _SHORTAGES = {  # by the kind of resource: its list in the requirements, and the cause of a timeout
     "allowance": ("quotas", "limit {!r} has too few units left or is in a cooldown"),
     "permit": ("pools", "pool {!r} has too few free slots"),
@@ -42,6 +44,8 @@ class Hold:
         self._acquisition = acquisition
         self._request = request
         self._acquired_at = self._ended_at = clock.now()
+        self._sending: asyncio.Task[None] | None = None
+        self._postponed: tuple[asyncio.Future[None], asyncio.TimerHandle] | None = None
         budgets = request["requirements"].get("budgets", ())
         self._reservations = list(zip(budgets, acquisition.response["reservations"], strict=True))
 
@@ -53,6 +57,21 @@ class Hold:
         """
         if (sending := self._end("settle", fields)) is not None:
             await asyncio.shield(sending)
+
+    def settle_soon(self, fields: Mapping[str, Any]) -> None:
+        """Like `settle`, but return at once. The request starts at `send_postponed`, or after POSTPONE_SECONDS."""
+        loop = asyncio.get_running_loop()
+        self._postponed = loop.create_future(), loop.call_later(POSTPONE_SECONDS, self.send_postponed)
+        self._sending = self._end("settle", fields)
+
+    def send_postponed(self) -> asyncio.Task[None] | None:
+        """Let a postponed settlement join the batch of the caller's next write. Return the task that sends it."""
+        if self._postponed is not None:
+            (started, timer), self._postponed = self._postponed, None
+            timer.cancel()
+            if not started.cancelled():  # by the exit of the process
+                started.set_result(None)
+        return self._sending
 
     async def release(self) -> None:
         """Return everything, because nothing was used. See `settle` for failures."""
@@ -84,6 +103,8 @@ class Hold:
         return sending
 
     async def _send(self, action: str, fields: Mapping[str, Any], in_doubt: bool) -> None:
+        if self._postponed is not None:
+            await self._postponed[0]
         space, body = self._acquisition.space, {**fields, "token": self._acquisition.response["token"]}
         body |= await transient_field(space, self._acquired_at)
         path, hold_id = f"{self._acquisition.path}/{action}", self._acquisition.response["holdId"]

@@ -6,12 +6,13 @@ a time, and those that become ready meanwhile share the next one.
 
 from __future__ import annotations
 
+import asyncio
 import base64
 import json
 import logging
 import zlib
 from collections import deque
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -39,6 +40,7 @@ DISCARDS_PER_REQUEST = 256
 CHARACTERS_PER_REQUEST = 4 * PART_CHARACTERS
 
 Fields = Mapping[str, Any]
+Companion = Callable[[], asyncio.Task[None] | None]  # starts a request that shares the log entry of a record
 
 logger = logging.getLogger("runstate")
 
@@ -59,6 +61,7 @@ class _Write:
 
     record: dict[str, Any] | None = None
     discard: Sequence[int] = ()
+    companion: Companion | None = None
     done: Flag = field(default_factory=Flag)
 
 
@@ -181,8 +184,10 @@ class Store:
         """Whether the rest of the history is reserved for the records that a job cannot do without."""
         return 2 * self._count > RECORDS_MAX or 2 * self._bytes > BYTES_MAX
 
-    def append(self, kind: Kind, parent: int, body: Fields, name: str = "", **fields: Any) -> tuple[Record, Flag]:
-        """Add a record, and return it with the flag of its write. Raises NonRetryableError."""
+    def append(
+        self, kind: Kind, parent: int, body: Fields, name: str = "", companion: Companion | None = None, **fields: Any
+    ) -> tuple[Record, Flag]:
+        """Add a record, and return it with the flag of its write and its companion. Raises NonRetryableError."""
         if "key" in body:  # any call can be discarded, so each has these
             worker = None if self._worker_version == self.version else self._worker_version
             body = {
@@ -201,7 +206,7 @@ class Store:
             self._format = 2
         self._count, self._bytes = self._count + len(parts), self._bytes + len(text)
         self.history.add(record := _record(head, body, len(rest)))
-        return record, self._enqueue([_Write(row) for row in (head, *rest)])
+        return record, self._enqueue([_Write(head, companion=companion), *map(_Write, rest)])
 
     def discard(self, records: Sequence[Record]) -> Flag:
         """Remove records, and return the flag of the write."""
@@ -234,12 +239,15 @@ class Store:
         while more:
             with self.lock:
                 batch = self._next_batch()
+            companions = [task for each in batch if each.companion and (task := each.companion())]
             try:
                 if self._failure is None:  # otherwise the numbers have a gap
                     await self._write(batch)
             except Exception as error:
                 is_full = isinstance(error, RunstateError) and error.details.get("historyFull")
                 self._failure = _full_error(str(error)) if is_full else error
+            if companions:
+                await asyncio.wait(companions)
             with self.lock:
                 for _ in batch:
                     self._writes.popleft().done.set(self._failure)

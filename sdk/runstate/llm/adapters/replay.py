@@ -161,7 +161,7 @@ class RecordedCall:
         with outside_history():  # `send` may lead to another meter
             with before_sending():
                 self._attempt = attempt = self._prepare(request, body)
-            attempt.on_event = self._summary.add
+            attempt.on_event, attempt.ticket.is_recorded = self._summary.add, True
             response = send(attempt)
             response = response if self._call.blocking else await response
         response.request = self._request
@@ -250,6 +250,7 @@ class RecordedCall:
         await call.append(
             "model",
             body,
+            companion=None if ticket is None else ticket.send_postponed,
             name=self._model if ticket is None else ticket.demand.model,
             failed=failed or None,
             durationMs=round(1000 * (clock.monotonic() - self._began_at)),
