@@ -18,7 +18,7 @@ import { remedyFor } from './guesses.js';
 import { readerFor } from './readers.js';
 import { secretsOf } from './recorded-form.js';
 import { refuse, unsent, wasNotSent } from './refusals.js';
-import { isLeftOut, type ModelRequest, RecordedCall } from './replay.js';
+import { isLeftOut, type ModelRequest, RecordedCall, type Recorder } from './replay.js';
 import { identify } from './request-identity.js';
 import { apiOf, effectOf, isSigned, lacksStreamUsage, measure, paidEndpoint, withStreamUsage } from './requests.js';
 import type { Ticket } from './ticket.js';
@@ -119,6 +119,8 @@ class Attempt {
   #api: Api | undefined;
   /** The body, if it was read. That of another endpoint, such as an upload, is never buffered. */
   #content: string | Buffer<ArrayBuffer> | undefined;
+  #body: Json | undefined;
+  #recorder: Recorder | undefined;
 
   constructor(
     private readonly accountant: Accountant,
@@ -137,16 +139,16 @@ class Attempt {
   async runRecorded(scope: Scope, secrets: string[]): Promise<Response> {
     const content = await this.#readContent();
     const api = apiOf(this.#path, content);
-    const body = objectAt(parse(content));
+    const body = (this.#body = objectAt(parse(content)));
     const identity = api !== undefined && isSet(body) ? identify(api, this.#path, body) : undefined;
     if (api === undefined || identity === undefined || isLeftOut(scope, api, identity)) {
       noteUnrecorded(this.accountant, 'POST', this.#path);
       return this.run();
     }
-    const send: ModelRequest['send'] = (signal, onAdmitted, changes) => {
-      [this.#signal, this.init] = [signal, { ...this.init, ...changes, signal }];
-      if (changes) [this.#headers, this.#content] = [changes.headers, changes.body];
-      return this.run(onAdmitted);
+    const send: ModelRequest['send'] = (signal, recorder, changes) => {
+      [this.#signal, this.#recorder, this.init] = [signal, recorder, { ...this.init, ...changes, signal }];
+      if (changes) [this.#headers, this.#content, this.#body] = [changes.headers, changes.body, undefined];
+      return this.run();
     };
     const [url, path, headers, signal] = [this.#url, this.#path, this.#headers, this.#signal];
     return new RecordedCall(scope, { api, url, path, headers, secrets, content, body, identity, signal, send }).run();
@@ -157,7 +159,7 @@ class Attempt {
     return this.#content?.toString() ?? '';
   }
 
-  async run(onAdmitted?: (ticket: Ticket) => void): Promise<Response> {
+  async run(): Promise<Response> {
     let admitted: Admitted | undefined;
     try {
       admitted = await this.#admit();
@@ -168,7 +170,7 @@ class Attempt {
     }
     if (admitted === undefined) return this.#send(this.#content);
     const { ticket, changed } = admitted;
-    onAdmitted?.(ticket);
+    this.#recorder?.onAdmitted(ticket);
     try {
       this.#signal?.throwIfAborted();
       const response = await this.#send(changed ?? this.#content);
@@ -188,7 +190,7 @@ class Attempt {
     const content = await this.#readContent();
     const api = (this.#api = apiOf(path, content));
     if (api === undefined) return void this.#checkUnmetered();
-    const body = objectAt(parse(content));
+    const body = this.#body ?? objectAt(parse(content));
     if (!isSet(body)) {
       const failure = `failed to read the body of POST ${path}, so it was not sent`;
       throw new ConfigError(`${accountant.label}: ${failure}; send an uncompressed JSON object`);
@@ -253,7 +255,9 @@ class Attempt {
     ticket.pauseFor(exhaustedSeconds(response.headers) ?? 0);
     if (response.body === null) return ticket.settle(UNKNOWN).then(() => response);
     const reader = readerFor(api, response.headers.get('content-type') ?? '', streams, changed !== undefined);
+    this.#recorder?.onReader(reader);
     const settle = (complete: boolean): Promise<void> => {
+      ticket.awaitsRecord = complete && this.#recorder !== undefined;
       if (reader.outcome !== UNKNOWN) return ticket.settle(reader.outcome);
       const progress = reader.progress();
       if (complete) ticket.warnOfMissingUsage(progress);

@@ -20,13 +20,20 @@ import { LinkedController, onAbort } from '../runtime/signals.js';
 import { withBody } from './bodies.js';
 import { type Json, textAt } from './formats/fields.js';
 import { Summary } from './formats/summaries.js';
-import { type Reader, readerFor } from './readers.js';
+import type { Reader } from './readers.js';
 import { recordedHeaders, replayedHeaders } from './recorded-form.js';
 import { refuse } from './refusals.js';
 import type { Identity } from './request-identity.js';
 import { type Changes, withoutStaleThinking } from './thinking.js';
 import type { Ticket } from './ticket.js';
 import type { Api } from './usage.js';
+
+/** Gets what the meter has for a call, so that its response is parsed once. */
+export interface Recorder {
+  onAdmitted(ticket: Ticket): void;
+  /** Called for a successful response, before any of its body is read. */
+  onReader(reader: Reader): void;
+}
 
 export interface ModelRequest {
   api: Api;
@@ -40,8 +47,8 @@ export interface ModelRequest {
   body: Json;
   identity: Identity;
   signal: AbortSignal | undefined;
-  /** Sends the request through the meter, and passes its ticket to `admitted`. */
-  send(signal: AbortSignal, admitted: (ticket: Ticket) => void, changes?: Changes): Promise<Response>;
+  /** Sends the request through the meter. */
+  send(signal: AbortSignal, recorder: Recorder, changes?: Changes): Promise<Response>;
 }
 
 /** Returns whether a call is for embeddings in a step, which would fill the history. SDK 0.2.0 recorded those. */
@@ -69,7 +76,7 @@ function warnOfTools({ execution: { job } }: Scope, names: readonly string[]): v
 }
 
 /** One model call of a durable job. */
-export class RecordedCall {
+export class RecordedCall implements Recorder {
   readonly #scope: Scope;
   readonly #request: ModelRequest;
   readonly #match: RequestMatch;
@@ -79,6 +86,8 @@ export class RecordedCall {
   readonly #chunks: Uint8Array[] = [];
   readonly #summary: Summary;
   #ticket: Ticket | undefined;
+  /** The meter's reader, if the response is a stream. */
+  #reader: Reader | undefined;
   #beganAt = 0;
 
   constructor(scope: Scope, request: ModelRequest) {
@@ -122,6 +131,16 @@ export class RecordedCall {
     return Object.defineProperty(response, 'url', { value: this.#request.url.href }); // not recorded: it may have a key
   }
 
+  onAdmitted(ticket: Ticket): void {
+    this.#ticket = ticket;
+  }
+
+  onReader(reader: Reader): void {
+    if (!(reader.streams || this.#streams)) return;
+    this.#reader = reader;
+    reader.onEvent = (event) => this.#summary.add(event);
+  }
+
   #noteEnd({ summary }: Body, failed: boolean | undefined): void {
     if (failed) this.#scope.replay.noteFailed(this.#match);
     else this.#scope.tools.noteResponse(this.#mark, summary as StoredSummary | undefined);
@@ -162,9 +181,7 @@ export class RecordedCall {
     try {
       response = await this.#respond(controller.signal);
       refusal = refusalOf(response);
-      const reader = readerFor(request.api, response.headers.get('content-type') ?? '', this.#streams, false);
-      if (response.ok && response.body && (reader.streams || this.#streams))
-        return this.#readAhead(response, reader, release);
+      if (this.#reader) return this.#readAhead(response, this.#reader, release);
       this.#chunks.push(new Uint8Array(await response.arrayBuffer()));
       if (response.ok) this.#summary.addBody(new TextDecoder().decode(this.#chunks[0]));
     } catch (error) {
@@ -184,8 +201,7 @@ export class RecordedCall {
   /** Sends the request. Sends it once more if Claude rejects the thinking that an earlier attempt received. */
   async #respond(signal: AbortSignal): Promise<Response> {
     const [{ execution }, request] = [this.#scope, this.#request];
-    const send = (changes?: Changes): Promise<Response> =>
-      outsideHistory(() => request.send(signal, (ticket) => (this.#ticket = ticket), changes));
+    const send = (changes?: Changes): Promise<Response> => outsideHistory(() => request.send(signal, this, changes));
     const response = await send();
     if (request.api !== 'messages' || response.status !== 400 || !execution.store.isResumed) return response;
     const changes = withoutStaleThinking(request, await response.clone().text());
@@ -204,16 +220,13 @@ export class RecordedCall {
   /** Passes a stream on up to the event that finishes the reply, and the rest once it is recorded. */
   #readAhead(response: Response, reader: Reader, release: () => void): Response {
     let [passed, recorded] = [0, {} as Body];
-    reader.onEvent = (event) => this.#summary.add(event);
     const read = async (ahead: ReadableStreamDefaultController<Uint8Array>): Promise<void> => {
       let thrown: { error: unknown } | undefined;
       try {
         for await (const chunk of response.body as AsyncIterable<Uint8Array>) {
           this.#chunks.push(chunk);
-          reader.feed(chunk);
           if (!(reader.finished || reader.failed)) ahead.enqueue(this.#chunks[passed++]!);
         }
-        reader.finish();
       } catch (error) {
         thrown = { error };
       }
@@ -259,7 +272,9 @@ export class RecordedCall {
     failed ||= thrown !== undefined;
     this.#noteEnd(body, failed);
     const fields = { name: this.#call.name, durationMs: Math.round(now() - this.#beganAt), ...this.#ticket?.summary };
-    await scope.append({ kind: 'model', ...fields, failed: failed || undefined }, body);
+    await scope.append({ kind: 'model', ...fields, failed: failed || undefined }, body, () =>
+      this.#ticket?.sendPostponed(),
+    );
     return body;
   }
 }

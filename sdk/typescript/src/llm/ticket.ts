@@ -48,6 +48,8 @@ export interface Terms {
 export class Ticket {
   /** Whether the provider finishes the call whatever its caller does. */
   background = false;
+  /** Whether a durable job is about to record the whole response. The settlement then waits for `sendPostponed`. */
+  awaitsRecord = false;
   readonly #hold: ResourceHold;
   readonly #terms: Terms;
   /** The units that the hold took from each quota, at most its limit. */
@@ -79,7 +81,12 @@ export class Ticket {
     return (this.#settling ??=
       outcome.kind === 'unknown' && this.#mayBeCorrected
         ? this.#hold.letExpire()
-        : (this.#charging ??= this.#end(outcome, this.#stoppedAt(progress))));
+        : (this.#charging ??= this.#end(outcome, this.#stoppedAt(progress), this.awaitsRecord)));
+  }
+
+  /** See `ResourceHold.sendPostponed`. */
+  sendPostponed(): Promise<void> {
+    return this.#hold.sendPostponed();
   }
 
   /** Notes that a later request may call `correct`. `onCharged` is called once that has no more effect. */
@@ -123,12 +130,13 @@ export class Ticket {
     return this.#terms.estimateStopped && !this.background ? progress : undefined;
   }
 
-  #end(outcome: Outcome, progress?: Progress): Promise<void> {
+  #end(outcome: Outcome, progress?: Progress, postpone = false): Promise<void> {
     this.#onCharged?.();
     if (outcome.kind === 'not-sent') return this.#hold.release();
     if (outcome.kind === 'rate-limited') return this.#hold.settle((this.#settled = this.#rateLimited(outcome)));
     this.#settled = this.#used(outcome, progress);
-    return this.#hold.settle(this.#withPause(this.#settled, this.#pauseUntil - performance.now()));
+    const used = this.#withPause(this.#settled, this.#pauseUntil - performance.now());
+    return postpone ? Promise.resolve(this.#hold.settleSoon(used)) : this.#hold.settle(used);
   }
 
   /** Keeps the units taken if the provider may have fewer left than the quotas say. A refund would keep it so. */

@@ -21,6 +21,7 @@ export type Requirements = Wire<'HoldRequirements'>;
 /** The amounts that were used. A quota or budget that is not listed is charged what was acquired. */
 export type Settlement = Omit<Wire<'HoldsSettleRequest'>, 'token' | 'transient'>;
 
+const POSTPONE_MS = 50; // how long a settlement waits for a request that may never come
 const SHORTAGES = [
   {
     kind: 'allowance',
@@ -58,6 +59,7 @@ export class ResourceHold {
   readonly #granted: Granted;
   readonly #acquiredAt = instant();
   #ending: Promise<void> | undefined;
+  #postponed: Settlement | undefined;
   /** Whether the transport has retried a settlement that may have been applied. */
   #retriedInDoubt = false;
 
@@ -74,6 +76,17 @@ export class ResourceHold {
   /** Reports what was used, and releases the rest. */
   settle(used: Settlement, send: SendEnd = sendAlone): Promise<void> {
     return this.#end('settle', used, send);
+  }
+
+  /** Like `settle`, but the request starts only at `sendPostponed`, after `POSTPONE_MS` or when the client closes. */
+  settleSoon(used: Settlement): void {
+    this.#postponed = used;
+    this.#space.session.background.spawnLater(POSTPONE_MS, () => this.sendPostponed());
+  }
+
+  /** Lets a postponed settlement join the batch of the caller's next write. */
+  async sendPostponed(): Promise<void> {
+    if (this.#postponed) await this.settle(this.#postponed);
   }
 
   /** Returns everything, because nothing was used. */

@@ -18,11 +18,13 @@ import { mayBeRewritten } from './paths.js';
 import { batchResults, isShed, memberResponse } from './responses.js';
 
 const GROUP_SIZE_MAX = 32; // every write in a group waits for the slowest one
-const LARGE_CHARACTERS = 8192; // a larger body gains little and delays the others
+const GROUP_BYTES_MAX = 130_000; // a node that is short of memory still accepts a request of 128 KiB
+const HEAD_BYTES = 150; // of an operation, besides its path and its body
 const SPACE_PATH = /^\/v1\/spaces\/[^/]+(?=\/(?!batch$))/;
 
 interface Group {
   members: Attempt[];
+  bytes: number;
   /** The response of each member. `undefined` means that it must be sent individually. */
   responses: Promise<(Response | undefined)[]>;
   /** The duration of the batch request, which counts against the timeout of each member. */
@@ -40,11 +42,14 @@ export class Coalescer {
   /** Like `HttpClient.send`, for a write that has an idempotency key. */
   async send(attempt: Attempt): Promise<Response> {
     const space = SPACE_PATH.exec(attempt.path)?.[0];
-    if (space === undefined || (attempt.data?.length ?? 0) >= LARGE_CHARACTERS) return this.sendAlone(attempt);
+    const bytes = HEAD_BYTES + attempt.path.length + Buffer.byteLength(attempt.data ?? '');
+    if (space === undefined || bytes >= GROUP_BYTES_MAX) return this.sendAlone(attempt);
     // A batch has the headers of its first member, and is detached if that is, so the others must match.
     const { 'idempotency-attempt': number, 'x-max-queue-ms': queueMs } = attempt.headers;
     const name = `${attempt.url}${space} ${attempt.timeoutMs} ${number} ${queueMs} ${isDetached()}`;
-    const group = this.#open.get(name) ?? this.#startGroup(name, space);
+    const open = this.#open.get(name);
+    const group = open && open.bytes + bytes <= GROUP_BYTES_MAX ? open : this.#startGroup(name, space);
+    group.bytes += bytes;
     const index = group.members.push(attempt) - 1;
     if (group.members.length === GROUP_SIZE_MAX) this.#open.delete(name);
     const response = (await abortable(group.responses, attempt.signal))[index];
@@ -70,7 +75,7 @@ export class Coalescer {
       const began = now();
       return this.#sendBatch(space, members).finally(() => (group.tookMs = now() - began));
     });
-    const group: Group = { members, responses, tookMs: 0 };
+    const group: Group = { members, bytes: 0, responses, tookMs: 0 };
     this.#open.set(name, group);
     return group;
   }

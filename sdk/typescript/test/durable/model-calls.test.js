@@ -1,11 +1,13 @@
 // How the meter records and replays responses.
 
 import assert from 'node:assert/strict';
+import { randomBytes } from 'node:crypto';
 import { describe } from 'node:test';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { inspect } from 'node:util';
 import OpenAI from 'openai';
 import { context, Meter, receive, refusalOf, step } from 'runstate-cluster-sdk';
+import { Background } from '../../dist/runtime/background.js';
 import { cases } from '../support/fixtures.js';
 import { frame } from '../support/providers.js';
 import { aborted, deferred } from '../support/server.js';
@@ -45,6 +47,35 @@ function connect(scene, respond, options = { rpm: 100 }) {
 
 const states = async ({ job }) => (await job.steps()).map(({ kind, state }) => `${kind} ${state}`);
 
+const spent = async (rs) => {
+  const budget = rs.scope(await rs.runId()).budget('openai');
+  return Number((await budget.status()).spent);
+};
+const replyOf = (bytes) => Response.json({ ...REPLY, padding: randomBytes(bytes).toString('base64') });
+
+describe('a settlement', () => {
+  for (const [what, request, respond] of [
+    ['a long response', REQUEST, () => replyOf(40_000)],
+    ['a stream', STREAMED, () => streamOf(...EVENTS)],
+  ]) {
+    test(`shares its request with the record of ${what}`, async (scene, t) => {
+      const { proxy, client } = await scene.proxied();
+      t.mock.method(Background.prototype, 'spawnLater', () => {});
+      scene.rs = client;
+      const post = connect(scene, respond, { budget: '5' });
+      assert.equal(await scene.run(async () => (await (await post(request)).text(), spent(client))), 0.0026);
+      assert.ok(proxy.requests.some(({ body }) => body.includes('/steps"') && body.includes('/settle"')));
+    });
+  }
+
+  test('arrives before the client closes, although its record fails', async (scene) => {
+    const post = connect(scene, () => replyOf(13 << 20), { budget: '5' });
+    assert.match(await scene.run(async () => (await post(REQUEST)).text()), /history is full/);
+    await scene.rs.close();
+    assert.equal(await spent(scene.server.client()), 0.0026);
+  });
+});
+
 describe('a replay', () => {
   test('returns the responses of every format byte for byte, streamed or not', async (scene) => {
     const calls = cases('llm', 'calls').filter(({ charge }) => charge !== 'cooldown');
@@ -80,11 +111,7 @@ describe('a replay', () => {
       const [{ kind, name, inputTokens, outputTokens, cost, content }] = await scene.job.steps({ content: true });
       assert.deepEqual(content, { text: 'Hi', toolCalls: [] });
       assert.deepEqual([kind, name, inputTokens, outputTokens, cost], ['model', 'gpt-4o', 1000, 10, '0.0026']);
-      const { spent } = await scene.rs
-        .scope(await scene.rs.runId())
-        .budget('openai')
-        .status();
-      assert.deepEqual([scene.paid[0], Number(spent)], [1, 0.0026]);
+      assert.deepEqual([scene.paid[0], await spent(scene.rs)], [1, 0.0026]);
     });
   }
 

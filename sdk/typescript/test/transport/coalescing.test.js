@@ -20,11 +20,11 @@ async function sendAll(transport, names) {
 }
 
 describe('concurrent writes', { concurrency: true }, () => {
-  it('share a request, except for a large one', async (t) => {
+  it('share requests that a node always accepts', async (t) => {
     const node = await startNode(t, echo);
-    const names = ['a', 'x'.repeat(60_000), 'b'];
+    const names = [30_000, 100_000, 30_000, 30_000, 9].map((length) => 'é'.repeat(length));
     assert.deepEqual(await sendAll(transportTo(t, [node]), names), names);
-    assert.deepEqual(lastSegments(node).sort(), ['batch', 'scopes']);
+    assert.deepEqual(lastSegments(node).sort(), ['batch', 'batch', 'scopes']);
   });
 
   for (const [name, response] of [

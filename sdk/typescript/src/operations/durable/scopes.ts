@@ -12,7 +12,7 @@ import { RetryLater } from '../queues/retry-later.js';
 import { describe, digest, explain, type Made, resembles, type Unmatched } from './divergence.js';
 import { type Interrupted, type Region, regions } from './regions.js';
 import { type Body, type HistoryRecord, isStart, Replay } from './rules.js';
-import type { Fields, Store } from './store.js';
+import type { Companion, Fields, Store } from './store.js';
 import { ToolWatch } from './tools.js';
 
 const EVIDENT_STALL_MS = 1000; // replaces `stallMs` if the awaited call has evidently changed
@@ -328,9 +328,13 @@ export class Scope {
   }
 
   /** Records something in the scope. */
-  async append(fields: Fields, body: Body): Promise<HistoryRecord> {
+  async append(fields: Fields, body: Body, companion?: Companion): Promise<HistoryRecord> {
     try {
-      const record = await this.execution.store.append({ ...fields, parent: this.number || undefined }, body);
+      const record = await this.execution.store.append(
+        { ...fields, parent: this.number || undefined },
+        body,
+        companion,
+      );
       if (record.kind === 'model' || record.kind === 'outcome') this.#beginTurn(record.number);
       return record;
     } catch (error) {

@@ -43,10 +43,14 @@ export interface JobMessage<T = unknown, Topic extends string = string> {
   data: T;
 }
 
+/** Starts a request that shares the log entry of a record. Its promise never rejects. */
+export type Companion = () => Promise<void> | undefined;
+
 /** A record or part of one, or else numbers to discard. */
 interface Write {
   record?: Wire<'NewRecord'>;
   discard?: number[];
+  companion?: Companion | undefined;
   settle(error: unknown): void;
 }
 
@@ -195,8 +199,8 @@ export class Store {
     return 2 * this.#count > RECORDS_MAX || 2 * this.#bytes > BYTES_MAX;
   }
 
-  /** Adds a record now, logs it if it is a failure, and resolves with it once it is written. */
-  async append(fields: Fields, body: Body): Promise<HistoryRecord> {
+  /** Adds a record now, logs it if it is a failure, and resolves with it once it and its companion are written. */
+  async append(fields: Fields, body: Body, companion?: Companion): Promise<HistoryRecord> {
     // Any call can be discarded, so each has these.
     if ('key' in body) {
       const [{ version }, worker] = [this, this.#workerVersion];
@@ -215,7 +219,9 @@ export class Store {
     this.#lastRecord += 1 + parts.length;
     this.#count += 1 + parts.length;
     this.#bytes += text.length;
-    const errors = [head, ...parts].map((record) => this.#enqueue({ record }));
+    const errors = [{ record: head, companion }, ...parts.map((record) => ({ record }))].map((each) =>
+      this.#enqueue(each),
+    );
     if (record.failed) this.#reportFailure(record); // before the write ends, or a crash could leave it in no log
     const error = await errors.at(-1);
     if (error !== undefined) throw error as Error;
@@ -259,11 +265,13 @@ export class Store {
       const batch = this.#writes
         .slice(0, RECORDS_PER_REQUEST)
         .filter(({ record }) => (size += record?.body.length ?? CHARACTERS_PER_REQUEST) <= CHARACTERS_PER_REQUEST);
+      const companions = batch.flatMap(({ companion }) => companion?.() ?? []);
       try {
         if (this.#failure === undefined) await this.#write(batch); // otherwise the numbers have a gap
       } catch (error) {
         this.#failure = isRunstateError(error) && error.details.historyFull ? fullError(error.message) : error;
       }
+      await Promise.all(companions);
       this.#writes.splice(0, batch.length).forEach((write) => write.settle(this.#failure));
     }
   }
