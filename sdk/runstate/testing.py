@@ -212,7 +212,8 @@ class _ServerProcess:
         self._numbers = count(1)
         # -E and -P keep the modules of the project under test from shadowing the server's imports.
         command = [sys.executable, "-E", "-P", "-m", "runstate_api.testing.server"]
-        self._process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+        environ = {**os.environ, "SSL_CERT_FILE": os.devnull}  # aiohttp would load the system's CAs twice
+        self._process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=environ)
         atexit.register(self._end)
 
     def request(self, what: str, **arguments: Any) -> dict[str, Any]:

@@ -8,22 +8,32 @@ that `--help` is fast and a node starts watching its supervisor before it loads 
 import argparse
 import sys
 from collections.abc import Callable, Sequence
+from importlib import import_module
 from typing import Any, NoReturn
 
 if sys.platform == "win32":  # before the commands import modules that Windows lacks
     sys.exit("runstate: the server and its commands do not run on Windows. Run them in WSL (`wsl --install`).")
 
-from runstate_api.cli import completion, demo, mcp, meter
-from runstate_api.cli.admin import backup, cluster, key, member, org, status, transfer, usage
-from runstate_api.cli.control import cancel_and_wake, limits, pause, purge, retry, send, stop, unschedule
 from runstate_api.cli.core.errors import EXIT_FAILED, EXIT_USAGE, CommandError
 from runstate_api.cli.core.help import format_groups
 from runstate_api.cli.core.messages import report
-from runstate_api.cli.inspect import command as inspect_command
-from runstate_api.cli.local import up
-from runstate_api.cli.node import bootstrap, certs, config, recover, restore, serve
-from runstate_api.cli.observe import events, explain, failed, holders, queues, runs, spending, tail, tasks, top, waits
-from runstate_api.cli.spaces import commands as space_commands
+
+# The module of each command, except `completion`, which needs them all.
+MODULES = {
+    "up": "local.up",
+    **{name: name for name in ("demo", "mcp", "meter")},
+    **{name: f"observe.{name}" for name in ("runs", "tasks", "queues", "holders", "waits", "spending", "events")},
+    **{name: f"observe.{name}" for name in ("explain", "tail", "top", "failed")},
+    **{name: f"control.{name}" for name in ("retry", "send", "stop", "purge", "pause", "unschedule", "limits")},
+    "resume": "control.pause",
+    **dict.fromkeys(("cancel", "wake"), "control.cancel_and_wake"),
+    **{name: f"admin.{name}" for name in ("status", "org", "key", "usage", "cluster", "member", "transfer", "backup")},
+    "verify": "admin.backup",
+    "space": "spaces.commands",
+    "node": "node.serve",
+    **{name: f"node.{name}" for name in ("config", "bootstrap", "restore", "recover", "certs")},
+    "inspect": "inspect.command",
+}
 
 
 class _Parser(argparse.ArgumentParser):
@@ -45,8 +55,8 @@ class _Version(argparse.Action):
         parser.exit()
 
 
-def parser() -> argparse.ArgumentParser:
-    """Build the parser for all commands. The command reference and shell completion are generated from it."""
+def parser(name: str = "") -> argparse.ArgumentParser:
+    """Build the parser for all commands, or only for `name` if that is one, which saves importing the others."""
     command: argparse.ArgumentParser = _Parser(
         prog="runstate",
         usage="%(prog)s [-h] [--version] COMMAND ...",
@@ -55,26 +65,20 @@ def parser() -> argparse.ArgumentParser:
     )
     command.add_argument("--version", action=_Version, nargs=0, help="show the version and exit")
     commands = command.add_subparsers(prog="runstate", metavar="COMMAND", required=True, help=argparse.SUPPRESS)
-    for module in (up, demo, mcp, meter):
-        module.register(commands)
-    for module in (status, runs, tasks, queues, holders, waits, spending, events, explain, tail, top):
-        module.register(commands)
-    for module in (failed, retry, cancel_and_wake, send, stop, purge, pause, unschedule, limits):
-        module.register(commands)
-    for module in (org, space_commands, key, usage):
-        module.register(commands)
-    for module in (serve, cluster, member, config, transfer, bootstrap):
-        module.register(commands)
-    for module in (backup, restore, recover, inspect_command, certs):
-        module.register(commands)
-    completion.register(commands, command)
+    if name in MODULES:
+        import_module(f"{__name__}.{MODULES[name]}").register(commands)
+        return command
+    for module in dict.fromkeys(MODULES.values()):
+        import_module(f"{__name__}.{module}").register(commands)
+    import_module(f"{__name__}.completion").register(commands, command)
     command.description = f"A self-hosted coordination cluster for agent swarms.\n\n{format_groups(commands)}"
     return command
 
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run a command and return its exit status. A `CommandError` is printed to standard error."""
-    arguments = parser().parse_args(argv)
+    words = sys.argv[1:] if argv is None else argv
+    arguments = parser(words[0] if words else "").parse_args(words)
     run: Callable[[argparse.Namespace], int] = arguments.run
     try:
         return run(arguments)

@@ -9,14 +9,13 @@ from pathlib import Path
 import pytest
 
 from runstate.version import __version__
-from runstate_api.cli import main, parser
+from runstate_api.cli import MODULES, main, parser
 from runstate_api.cli.completion import commands
 from runstate_api.cli.core.errors import EXIT_USAGE
+from runstate_api.cli.core.startup import import_aiohttp_without_cas
 
-COMMANDS = ("up", "demo", "status", "space", "key", "node", "bootstrap")
 
-
-@pytest.mark.parametrize("command", COMMANDS)
+@pytest.mark.parametrize("command", [*MODULES, "completion"])
 def test_command_prints_its_help(command: str, capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as ended:
         main([command, "--help"])
@@ -28,7 +27,7 @@ def test_help_lists_each_command_once_under_a_heading() -> None:
     text = parser().format_help()
     listed = re.findall(r"^  ([a-z]+)  ", text, re.MULTILINE)
     declared = [one.name.split()[1] for one in commands("runstate", parser()) if one.name.count(" ") == 1]
-    assert sorted([*listed, "transfer"]) == sorted(declared)
+    assert sorted([*listed, "transfer"]) == sorted(declared) == sorted([*MODULES, "completion"])
     assert "\n\nGet started:\n  up  " in text
 
 
@@ -71,9 +70,22 @@ def test_parsing_and_finding_a_cluster_load_neither_servers_nor_engine_nor_sdk(t
     heavy = "aiohttp", "uvloop", "lmdb", "pysyncobj", "msgpack", "runstate"
     words = ["top", "--every", "5", "--endpoints", "http://n1:7070", "--data", str(tmp_path)]
     code = (
-        "import sys, runstate_api.cli as cli\n"
+        "import sys, runstate_api.cli.client.settings, runstate_api.cli as cli\n"
         f"cli.client.settings.find_connection(cli.parser().parse_args({words!r}))\n"
         f"print([m for m in {heavy!r} if m in sys.modules])"
     )
     ran = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert ran.stdout == "[]\n"
+
+
+def test_a_command_imports_no_other() -> None:
+    others = [f"runstate_api.cli.{module}" for name, module in MODULES.items() if name != "runs"]
+    code = f"import sys, runstate_api.cli as cli; cli.parser('runs'); print(sys.modules.keys() & {others!r})"
+    assert subprocess.check_output([sys.executable, "-c", code], text=True) == "set()\n"
+
+
+@pytest.mark.parametrize("given", [{}, {"SSL_CERT_FILE": "/etc/company.pem"}])
+def test_importing_aiohttp_leaves_the_ca_file_for_later_clients(monkeypatch: pytest.MonkeyPatch, given) -> None:
+    monkeypatch.setattr(os, "environ", dict(given))
+    import_aiohttp_without_cas()
+    assert os.environ == given

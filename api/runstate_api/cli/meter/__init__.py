@@ -5,8 +5,9 @@ import re
 from decimal import Decimal
 from typing import TYPE_CHECKING
 
-from runstate_api.cli.client.settings import add_connection_options
+from runstate_api.cli.client.settings import add_connection_options, is_configured
 from runstate_api.cli.core.durations import duration
+from runstate_api.cli.core.startup import import_aiohttp_without_cas
 from runstate_api.cli.observe.listing import positive_integer, run_tag
 
 if TYPE_CHECKING:
@@ -83,6 +84,8 @@ def _dollars(text: str) -> str:
 
 
 def _run(arguments: argparse.Namespace) -> int:
+    if not is_configured(arguments):  # aiohttp then reaches only the private server
+        import_aiohttp_without_cas()
     from runstate_api.cli.meter.session import run
 
     return run(arguments)

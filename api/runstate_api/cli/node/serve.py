@@ -18,6 +18,7 @@ from collections.abc import Callable, Coroutine, Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
 from runstate_api.cli.core.errors import EXIT_FAILED, EXIT_REMOVED, EXIT_USAGE, CommandError
+from runstate_api.cli.core.startup import import_aiohttp_without_cas
 from runstate_api.cli.node import admit, probe
 from runstate_api.cli.node.log_setup import log_to_stderr
 from runstate_api.cli.node.options import add_node_options, node_config
@@ -108,6 +109,7 @@ def _run(arguments: argparse.Namespace) -> int:
         signal.signal(signal.SIGHUP, signal.SIG_IGN)  # until the reload handler is installed
     config = node_config(arguments)
     log_to_stderr(config.log_level, config.log_format)
+    import_aiohttp_without_cas()
     import uvloop
 
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
