@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from ops.bench.framework.figures import Figure
 from ops.bench.framework.rounds import OURS, Bench, Rounds
 from ops.bench.jobs.programs.protocol import CONCURRENCY
-from ops.bench.jobs.systems import Sizes, celery_turn, large_gather_turn, postgres_turn, runstate_turn
+from ops.bench.jobs.systems import Sizes, celery_turn, gather_turn, postgres_turn, runstate_turn
 from ops.bench.peers.programs import MissingProgram, program_version
 
 _SIZES = Sizes(warm_up=100, gather=1_000, serial_gather=300, large_gather=10_000, calls=30)
@@ -28,6 +28,7 @@ _PACKAGES = {
 }
 
 _LARGE_GATHER = "runstate, large gather"
+_REUSED_THREADS = "runstate, reused threads"
 _PROCRASTINATE = "procrastinate (no results)"
 _DBOS = "DBOS"
 _CELERY_SOLO = "Celery, solo pool"
@@ -52,7 +53,8 @@ def measure(bench: Bench) -> list[Figure]:
     bench.versions.update(peer_versions())
     sizes = _QUICK_SIZES if bench.quick else _SIZES
     turns = {
-        _LARGE_GATHER: partial(large_gather_turn, sizes),
+        _LARGE_GATHER: partial(gather_turn, sizes.warm_up, sizes.large_gather),
+        _REUSED_THREADS: partial(gather_turn, sizes.warm_up, sizes.gather, ["--reuse-threads"]),
         OURS: partial(runstate_turn, sizes),
         **{name: partial(celery_turn, flags, sizes) for name, flags in _CELERY_POOLS.items()},
         _PROCRASTINATE: partial(postgres_turn, "with_procrastinate", sizes),
@@ -70,6 +72,9 @@ def _comparisons(rounds: Rounds) -> list[Figure]:
     others = [_PROCRASTINATE, _DBOS]
     return [
         rounds.figure("Jobs per second", "gather.rate", "/s", peers=[fastest, *others], headline=True),
+        rounds.figure(
+            "Jobs per second, with `reuse_threads`", "gather.rate", "/s", ours=_REUSED_THREADS, peers=[fastest, *others]
+        ),
         rounds.figure("Jobs per second, async handler", "gather_async.rate", "/s", peers=others),
         _serial_rate(rounds),
         rounds.figure("Total CPU per job", "gather.cpu_ms", "ms", peers=[cheapest, *others]),

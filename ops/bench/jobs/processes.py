@@ -83,6 +83,16 @@ def caller_and_worker(
 
 
 @contextmanager
+def ready_worker(
+    module: str, arguments: Sequence[str], environment: Mapping[str, str] | None = None
+) -> Iterator[Program]:
+    """Start a module that has only a worker, wait until it is ready, and kill it on exit."""
+    with start_program(module, "worker", arguments, environment) as worker:
+        worker.read()
+        yield worker
+
+
+@contextmanager
 def start_program(
     module: str, role: str, arguments: Sequence[str] = (), environment: Mapping[str, str] | None = None
 ) -> Iterator[Program]:

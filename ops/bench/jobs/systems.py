@@ -43,10 +43,10 @@ def runstate_turn(sizes: Sizes) -> dict[str, float]:
         return values | workload.latency(sizes.calls)
 
 
-def large_gather_turn(sizes: Sizes) -> dict[str, float]:
-    with _runstate() as (_, workload):
-        workload.warm_up(["gather"], sizes.warm_up)
-        return workload.gather("gather", sizes.large_gather)
+def gather_turn(warm_up: int, jobs: int, worker_flags: Sequence[str] = ()) -> dict[str, float]:
+    with _runstate(worker_flags) as (_, workload):
+        workload.warm_up(["gather"], warm_up)
+        return workload.gather("gather", jobs)
 
 
 def celery_turn(pool_flags: Sequence[str], sizes: Sizes) -> dict[str, float]:
@@ -70,10 +70,10 @@ def _measure_peer(workload: Workload, commands: Sequence[str], sizes: Sizes) -> 
 
 
 @contextmanager
-def _runstate() -> Iterator[tuple[LocalCluster, Workload]]:
+def _runstate(worker_flags: Sequence[str] = ()) -> Iterator[tuple[LocalCluster, Workload]]:
     with (
         local_cluster(3) as cluster,
-        caller_and_worker("with_runstate", environment=cluster.environment) as (caller, worker),
+        caller_and_worker("with_runstate", [], worker_flags, cluster.environment) as (caller, worker),
     ):
         yield cluster, Workload(cluster.pids(), caller, worker, _OUR_SETTLE_SECONDS)
 

@@ -3,6 +3,7 @@
 # Modules by part name, in the order of the published pages. They are imported on demand, because they need the
 # client libraries of other systems.
 PARTS = {
+    "turns": "ops.bench.parts.turns",
     "calls": "ops.bench.parts.calls",
     "jobs": "ops.bench.jobs.part",
     "durable": "ops.bench.parts.durable",

@@ -1,7 +1,7 @@
 """The part `durable`: the time of a step beside DBOS, the time of a replay, and the memory of waiting jobs."""
 
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
 from importlib.metadata import version
@@ -9,13 +9,12 @@ from importlib.metadata import version
 from chaos.harness.local_cluster import LocalCluster, local_cluster
 from ops.bench.framework.figures import Figure, RejectedRun
 from ops.bench.framework.rounds import OURS, Bench
-from ops.bench.jobs.processes import Program, start_program
+from ops.bench.jobs.processes import Program, ready_worker
 from ops.bench.jobs.workload import WrongResult
 from ops.bench.parts.durable_waiting import measure_waiting
-from ops.bench.peers.postgres import postgres_server
+from ops.bench.peers.postgres import DBOS_STANDBYS, postgres_server
 from ops.bench.peers.programs import program_version
 
-_STANDBYS = {"DBOS, with standbys": 2, "DBOS, one server": 0}
 _GROWTH_MAX = 1.5  # of the time per turn, from the short replay to one of ten times its length
 _SETTLE_SECONDS = 0.8  # the nodes write new records to their snapshots up to half a second later
 
@@ -33,10 +32,10 @@ def measure_steps(bench: Bench) -> list[Figure]:
             return _time_steps(worker, steps)
 
     def dbos_turn(standbys: int) -> dict[str, float]:
-        with postgres_server(standbys) as postgres, _worker("steps_with_dbos", [postgres.url]) as worker:
+        with postgres_server(standbys) as postgres, ready_worker("steps_with_dbos", [postgres.url]) as worker:
             return _time_steps(worker, steps)
 
-    peers = {name: partial(dbos_turn, standbys) for name, standbys in _STANDBYS.items()}
+    peers = {name: partial(dbos_turn, standbys) for name, standbys in DBOS_STANDBYS.items()}
     rounds = bench.alternate({OURS: runstate_turn, **peers})
     return [
         rounds.figure("Time per step", "steps", "ms", peers=list(peers)),
@@ -96,12 +95,5 @@ def _run_agent(worker: Program, turns: int, *, paid: int) -> tuple[float, str]:
 
 @contextmanager
 def _runstate() -> Iterator[tuple[LocalCluster, Program]]:
-    with local_cluster(3) as cluster, _worker("steps_with_runstate", [], cluster.environment) as worker:
+    with local_cluster(3) as cluster, ready_worker("steps_with_runstate", [], cluster.environment) as worker:
         yield cluster, worker
-
-
-@contextmanager
-def _worker(module: str, arguments: Sequence[str], environment: Mapping[str, str] | None = None) -> Iterator[Program]:
-    with start_program(module, "worker", arguments, environment) as worker:
-        worker.read()
-        yield worker

@@ -20,6 +20,8 @@ from chaos.harness.ports import PortBlock
 from chaos.harness.scratch import scratch_directory
 from ops.bench.peers.programs import program, program_version
 
+DBOS_STANDBYS = {"DBOS, with standbys": 2, "DBOS, one server": 0}  # by the name in the tables
+
 _READY_SECONDS = 30.0
 _SETTINGS = (
     "listen_addresses=127.0.0.1",

@@ -1,4 +1,4 @@
-"""Jobs through runstate's Python SDK. Every setting but the concurrency has its default."""
+"""Jobs through runstate's Python SDK. Every setting but the concurrency and `--reuse-threads` has its default."""
 
 import threading
 
@@ -38,9 +38,9 @@ def caller() -> None:
     )
 
 
-def worker() -> None:
+def worker(*flags: str) -> None:
     threading.Thread(target=serve_commands, kwargs={"count_requests": RequestCounter().read}, daemon=True).start()
-    runstate.serve()
+    runstate.serve(reuse_threads="--reuse-threads" in flags)
 
 
 if __name__ == "__main__":
