@@ -18,6 +18,8 @@ from msgspec.structs import astuple
 
 from runstate_statemachine.schema.types import Record
 
+SETTLED_FORMS = frozenset({bytes, int})  # the types of a packed record and of a locator
+
 # Encodes UNSET as null. A record has many unset fields, and a dict lookup is faster than a Python function.
 _encode = msgspec.msgpack.Encoder(enc_hook={UNSET: None}.__getitem__).encode
 
@@ -144,7 +146,7 @@ class PackedRecords(dict[Any, Any]):
 
     def is_settled(self, key: Any) -> bool:
         """Return whether the record exists and is finished, without decoding it."""
-        return type(_get(self, key)) in (bytes, int)
+        return type(_get(self, key)) in SETTLED_FORMS
 
     def relocate(self, key: Any, target: int | Record) -> None:
         """Keep an unchanged record as this locator, or in memory."""

@@ -31,7 +31,7 @@ from runstate_statemachine.store.indexes import (
     group_and_order,
     order_is_key,
 )
-from runstate_statemachine.store.packed_records import PackedRecords, packing
+from runstate_statemachine.store.packed_records import SETTLED_FORMS, PackedRecords, packing
 from runstate_statemachine.store.usage_index import Breakdown, BreakdownIndex, Usage, UsageIndex, Usages
 from runstate_statemachine.store.work import EXAMINED_PER_CHANGE, Work
 
@@ -71,8 +71,8 @@ class Rows(Generic[R]):
         return len(self._records)
 
     def __getitem__(self, key: Any) -> R:
-        record: R = self._records[key]
-        return record
+        record: R = _stored_at(self._records, key)  # which saves a call for a record that is not settled
+        return self._records[key] if type(record) in SETTLED_FORMS else record
 
     def __contains__(self, key: Any) -> bool:
         return key in self._records
@@ -89,7 +89,9 @@ class Rows(Generic[R]):
     def put(self, record: R) -> R:
         """Insert or replace a record, and return it."""
         key = self._key(record)
-        old = self.get(key)
+        old = _stored_or_none(self._records, key)
+        if type(old) in SETTLED_FORMS:
+            old = self._records[key]
         self._replace(key, old, record)
         self._log_change((self, key, old, record))
         return record
@@ -221,6 +223,7 @@ class Rows(Generic[R]):
             self._records[key] = stored
 
 
+_stored_at, _stored_or_none = dict.__getitem__, dict.get
 _encoder = msgspec.msgpack.Encoder()  # the snapshot encoding of records
 _encode, _encode_into = _encoder.encode, _encoder.encode_into
 
