@@ -70,7 +70,7 @@ help:
 	@echo "make generate  regenerate the reference pages, benchmark tables, dashboards and TypeScript wire types"
 	@echo "make docs      build the documentation site in build/docs; warnings are errors"
 	@echo "make docs-links  check the site's external links"
-	@echo "make bench     compare with other systems on this machine, in about 40 minutes (one part: BENCH=claims)"
+	@echo "make bench     compare with other systems on this machine, in about an hour (one part: BENCH=claims)"
 	@echo "make bench-publish  the same, and update the figures in the documentation"
 	@echo "make bench-llm  benchmark LLM metering with 200 agents and a leader kill, and update its figures"
 	@echo "make pins      update the pinned dependency versions and hashes (only where needed: UPGRADE=)"
