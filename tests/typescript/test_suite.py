@@ -83,4 +83,6 @@ def run(files: list[Path], log: Path) -> None:
             os.killpg(node.pid, signal.SIGKILL)
         node.wait()
     if failure:
-        pytest.fail(f"node --test {failure}:\n{log.read_text(errors='replace')}", pytrace=False)
+        # A run that has finished repeats its failures at the end. The hundreds of passed tests would bury them.
+        report = log.read_text(errors="replace").rpartition("failing tests:")[2]
+        pytest.fail(f"node --test {failure}:\n{report}", pytrace=False)
