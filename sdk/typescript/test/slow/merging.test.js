@@ -3,7 +3,7 @@
 import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
 import { context, NonRetryableError, reportCost } from 'runstate-cluster-sdk';
-import { json, operations } from '../support/proxy.js';
+import { json, operations, readsRun } from '../support/proxy.js';
 import { BEGIN, END, FOUR, RESULT, startStack } from '../support/stacks.js';
 
 const BEHAVIOURS = {
@@ -22,7 +22,7 @@ const BEHAVIOURS = {
 async function observe(t, verbs, { unmerged, fault = () => {} } = {}) {
   const log = [];
   let during;
-  const { server, rs, run, proxy, wrapper } = await startStack(
+  const { server, rs, run, proxy, wrapper, impatient } = await startStack(
     t,
     verbs,
     async (name) => {
@@ -48,8 +48,8 @@ async function observe(t, verbs, { unmerged, fault = () => {} } = {}) {
     };
   }
 
-  async function call(name, ...rest) {
-    const outcome = await wrapper(name, ...rest).then(
+  async function call(name, { through = wrapper, rest = [] } = {}) {
+    const outcome = await through(name, ...rest).then(
       (value) => JSON.stringify(value).slice(0, 100),
       (error) => `${error.name}: ${error.message}`.replace(/\b[a-z]+_[0-9a-z]{8,}\b/g, 'ID'),
     );
@@ -61,13 +61,13 @@ async function observe(t, verbs, { unmerged, fault = () => {} } = {}) {
 
   const controller = new AbortController();
   during = () => controller.abort(new Error('the user left'));
-  await call('is aborted', controller.signal);
+  await call('is aborted', { rest: [controller.signal] });
   during = undefined;
   await call('is aborted');
 
   if (verbs.includes('slots')) {
     const slot = await run.pool('browser').acquire();
-    await call('finds no slot');
+    await call('finds no slot', { through: impatient });
     await slot.release();
     await call('finds no slot');
   }
@@ -83,8 +83,10 @@ async function observe(t, verbs, { unmerged, fault = () => {} } = {}) {
   }
   if (verbs.includes('limit')) {
     await rs.take('search', { units: (await run.quota('search').status()).remaining });
-    await call('finds no units');
+    await call('finds no units', { through: impatient });
   }
+  // If the client's periodic read saw the run stop, the last call would fail without a request, and with another error.
+  proxy.fault = (request) => (readsRun(request) ? 'hang' : fault(request));
   await rs.stop();
   await call('starts after the run');
   return { log, warnings: server.warnings, sent: operations(proxy) };

@@ -26,7 +26,7 @@ export async function startProxy(t, target) {
     const request = { method, path, headers, body: await text(incoming).catch(() => undefined) };
     if (request.body === undefined) return;
     proxy.requests.push(request);
-    if (method === 'GET' && /\/scopes\/\w+$/.test(path) && performance.now() >= nextPollAt) {
+    if (readsRun(request) && performance.now() >= nextPollAt) {
       runPolls.add(request);
       nextPollAt = performance.now() + RUN_POLL_MS;
     }
@@ -45,6 +45,10 @@ export async function startProxy(t, target) {
   await once(server.listen(0, '127.0.0.1'), 'listening');
   t.after(() => server.close().closeAllConnections());
   return Object.assign(proxy, { url: `http://127.0.0.1:${server.address().port}` });
+}
+
+export function readsRun({ method, path }) {
+  return method === 'GET' && /\/scopes\/\w+$/.test(path);
 }
 
 export function json(status, body, headers = {}) {

@@ -9,9 +9,9 @@ export const DAY = { per: 'day', mode: 'SLIDING' };
 const VERBS = {
   once: (rs, fn) => rs.once(fn, { name: 'research', attempts: 2 }),
   inner: (rs, fn) => rs.once(fn, { name: 'inner', attempts: 2, key: String }),
-  limit: (rs, fn) => rs.limit('search', fn, { max: 100, ...DAY, timeout: 0 }),
-  tokens: (rs, fn) => rs.limit('tokens', fn, { max: 1000, ...DAY, units: 20, cost: (r) => r.tokens, timeout: 0 }),
-  slots: (rs, fn) => rs.slots('browser', fn, { max: 1, timeout: 0 }),
+  limit: (rs, fn, timeout) => rs.limit('search', fn, { max: 100, ...DAY, timeout }),
+  tokens: (rs, fn) => rs.limit('tokens', fn, { max: 1000, ...DAY, units: 20, cost: (r) => r.tokens }),
+  slots: (rs, fn, timeout) => rs.slots('browser', fn, { max: 1, timeout }),
   tenant: (rs, fn) => rs.slots('tenants', fn, { max: 1, key: (name) => (name === 'bad key' ? '' : name) }),
   budget: (rs, fn) => rs.budget('llm', fn, { reserve: 0.004, limit: 1, cost: (r) => r.usd }),
   held: (rs, fn) => rs.budget('team', fn, { reserve: 0.25, limit: 50, onExpiry: 'charge', cost: async (r) => r.usd }),
@@ -20,17 +20,22 @@ export const FOUR = ['once', 'limit', 'slots', 'budget'];
 export const RESULT = { usd: 0.0004, tokens: 7 };
 
 /** Wraps a function, the first verb outermost. `unmerged` gives each wrapper its own view of the run, which prevents merging. */
-export function stack(rs, verbs, fn, unmerged = false) {
-  return verbs.reduceRight((inner, verb) => VERBS[verb](unmerged ? rs.run('default') : rs, inner), fn);
+export function stack(rs, verbs, fn, { unmerged, timeout } = {}) {
+  return verbs.reduceRight((inner, verb) => VERBS[verb](unmerged ? rs.run('default') : rs, inner, timeout), fn);
 }
 
-/** Starts a server, and a stack behind a proxy. A first call has declared its resources. */
+/**
+ * Starts a server, and a stack behind a proxy. A first call has declared its resources.
+ *
+ * `impatient` is the same stack with a timeout of 0. Use it only where a timeout is expected, because it also times out
+ * if a busy machine delays a response by two seconds.
+ */
 export async function startStack(t, verbs, fn, { featureLevel, unmerged, ...clientOptions } = {}) {
   const started = await startClient(t, { featureLevel });
   const { proxy, client } = await started.proxied(clientOptions);
   const work = (name) => (name === 'first' ? { usd: 0, tokens: 0 } : fn(name));
-  const wrapper = stack(client, verbs, work, unmerged);
+  const wrapper = stack(client, verbs, work, { unmerged });
   await wrapper('first');
   proxy.requests.length = 0;
-  return { ...started, proxy, client, wrapper };
+  return { ...started, proxy, client, wrapper, impatient: stack(client, verbs, work, { unmerged, timeout: 0 }) };
 }

@@ -55,13 +55,13 @@ describe('a merged stack', { concurrency: true }, () => {
   });
 
   it('merges less often while its first resource is contended', async (t) => {
-    const { run, wrapper, proxy } = await startStack(t, ['slots', 'budget'], () => RESULT);
+    const { run, impatient, proxy } = await startStack(t, ['slots', 'budget'], () => RESULT);
     const slot = await run.pool('browser').acquire();
-    for (let count = 0; count < 10; count++) await assert.rejects(wrapper('acme'), { name: 'TimeoutError' });
+    for (let count = 0; count < 10; count++) await assert.rejects(impatient('acme'), { name: 'TimeoutError' });
     assert.equal(operations(proxy).filter((route) => route === BEGIN).length, 3);
     await slot.release();
     proxy.requests.length = 0;
-    await wrapper('acme');
+    await impatient('acme');
     assert.deepEqual(operations(proxy), [BEGIN, END]);
   });
 
@@ -121,9 +121,9 @@ describe('a merged request that gets no response', { concurrency: true }, () => 
   });
 
   it('to begin ends with the timeout of an outermost slots wrapper', async (t) => {
-    const { wrapper, proxy } = await startStack(t, ['slots', 'budget'], assert.fail);
+    const { impatient, proxy } = await startStack(t, ['slots', 'budget'], assert.fail);
     proxy.fault = nextRequest('/calls/begin', 'hang');
-    await assert.rejects(wrapper('acme'), { name: 'TimeoutError', message: /pool 'browser' within 0 ms/ });
+    await assert.rejects(impatient('acme'), { name: 'TimeoutError', message: /pool 'browser' within 0 ms/ });
   });
 
   for (const fault of ['reset', 'lose-response']) {

@@ -9,7 +9,7 @@ import pytest
 import runstate
 from chaos.harness.waiting import eventually
 from runstate._runtime.loop import run_sync
-from runstate.verbs import wrapper
+from runstate.verbs import runs, wrapper
 from tests.sdk.verbs.stacks.support import FOUR, World, record_writes, world
 
 pytestmark = pytest.mark.slow
@@ -199,6 +199,8 @@ def cases():
 @pytest.mark.parametrize("name", SCENARIOS)
 @pytest.mark.parametrize(("order", "kind"), list(cases()))
 def test_merging_changes_nothing(order, kind, name, monkeypatch):
+    # On a busy machine, the periodic read could see the run end in only one of the two observations.
+    monkeypatch.setattr(runs, "POLL_INTERVAL_SECONDS", 3600)
     merged = observe(order, kind, name)
     monkeypatch.setattr(wrapper, "LAYERS_MAX", 1)
     writes = record_writes(monkeypatch)
