@@ -13,8 +13,8 @@ import { ScopeHandle, ScopesAPI } from './handles/scopes.js';
 import { WorkLimitsAPI } from './handles/work-limits.js';
 import { isPlainObject } from './json.js';
 import type { Amount } from './money.js';
-import { reportCost, reportUnits } from './operations/bills.js';
-import type { AnyFunction } from './operations/call.js';
+import { reportCost, reportUnits } from './operations/billing/charges.js';
+import type { AnyFunction } from './operations/call-tracking.js';
 import { interruptible } from './operations/durable/regions.js';
 import type { JobMessage } from './operations/durable/store.js';
 import type { Stored } from './operations/payloads.js';
@@ -35,15 +35,15 @@ import {
 } from './verbs/durable/steps.js';
 import { emit, runEvents, type RunEvents } from './verbs/events.js';
 import { once, type OnceFunction, type OnceOptions } from './verbs/once.js';
-import { queue, type Queue, type QueueOptions } from './verbs/queues/queues.js';
-import { register } from './verbs/queues/registry.js';
+import { queue, type Queue, type QueueOptions } from './verbs/queues/queue.js';
+import { register } from './verbs/queues/redefinitions.js';
 import { checkReplay, type CheckReplayOptions, type ReplayReport } from './verbs/queues/replay-check.js';
-import { Run, usedRun } from './verbs/run.js';
+import { serve, type ServeOptions } from './verbs/queues/worker.js';
 import { childOrigin, type ChildOptions, runOrigin, type RunOptions } from './verbs/run-origins.js';
-import { serve, type ServeOptions } from './verbs/queues/serve.js';
+import { Run, usedRun } from './verbs/runs.js';
 import { setup, type SetupOptions } from './verbs/setup.js';
-import { type RunStatus, status } from './verbs/status.js';
 import { sleep, type SleepOptions, together, type TogetherOptions } from './verbs/timing.js';
+import { type RunStatus, status } from './verbs/watching.js';
 import { checkFunction } from './verbs/wrapper.js';
 
 /**

@@ -35,12 +35,12 @@ export const status: Runstate['status'] = runstate.status.bind(runstate);
 export const configure: Runstate['configure'] = runstate.configure.bind(runstate);
 export const emit: Runstate['emit'] = runstate.emit.bind(runstate);
 export const events: Runstate['events'] = runstate.events;
-export { reportCost, reportUnits } from './operations/bills.js';
+export { reportCost, reportUnits } from './operations/billing/charges.js';
 export { context, type RunContext, type RunInfo } from './verbs/context.js';
 
 export { Runstate };
 export * from './errors.js';
-export { RetryLater } from './operations/queues/retry-later.js';
+export { RetryLater } from './operations/consuming/delays.js';
 export { type Amount, decimalToMinor, minorToDecimal } from './money.js';
 export { VERSION } from './version.js';
 export type { Abortable, Moment } from './arguments.js';
@@ -53,7 +53,7 @@ export type { BudgetOptions } from './verbs/budget.js';
 export type { OptionalBudget } from './verbs/budget-settings.js';
 export type { LimitOptions, SlotsOptions, TakeOptions } from './verbs/capacity.js';
 export type { LimitDeclaration, SlotsDeclaration } from './verbs/declarations.js';
-export type { JobStep } from './verbs/durable/job-steps.js';
+export type { JobStep } from './verbs/job-steps.js';
 export type { StepContent, ToolCall } from './operations/durable/content.js';
 export type { JobMessage } from './operations/durable/store.js';
 export type { ReceiveMessageOptions, StepOptions, StepResult } from './verbs/durable/steps.js';
@@ -67,20 +67,20 @@ export {
   type StepsOptions,
   TaskFailedError,
   type TaskFailedFields,
-} from './verbs/queues/jobs.js';
-export type { JobStatus } from './verbs/queues/job-status.js';
+} from './verbs/jobs.js';
+export type { JobStatus } from './verbs/job-status.js';
 export type { OnceFunction, OnceOptions } from './verbs/once.js';
-export type { Queue, QueueOptions, SendOptions } from './verbs/queues/queues.js';
+export type { Queue, QueueOptions, SendOptions } from './verbs/queues/queue.js';
 export type { UnitsOption } from './verbs/queues/requirements.js';
 export type { Backoff, ErrorClass } from './verbs/queues/retries.js';
 export type { ChildOptions, RunOptions } from './verbs/run-origins.js';
 export type { ScheduleOptions } from './verbs/queues/schedules.js';
 export type { CheckReplayOptions, ReplayProblem, ReplayReport } from './verbs/queues/replay-check.js';
-export type { ServeOptions } from './verbs/queues/serve.js';
+export type { ServeOptions } from './verbs/queues/worker.js';
 export type { QueueDeclaration, SetupOptions } from './verbs/setup.js';
 export type { SleepOptions, TogetherOptions } from './verbs/timing.js';
 export type { EventsOptions, RunEvent, RunEvents } from './verbs/events.js';
-export type { RunStatus } from './verbs/status.js';
+export type { RunStatus } from './verbs/watching.js';
 export type { PerCall } from './verbs/wrapper.js';
 
 export type { MeteredCall, MeteredCallOptions, UsageReport } from './llm/calls.js';

@@ -2,7 +2,7 @@ import assert from 'node:assert/strict';
 import { readFileSync } from 'node:fs';
 import { test } from 'node:test';
 import * as sdk from 'runstate-cluster-sdk';
-import { classify } from '../dist/operations/failures.js';
+import { classify } from '../dist/operations/consuming/verdicts.js';
 
 const { errors, verdicts } = JSON.parse(readFileSync(new URL('../../fixtures/failures.json', import.meta.url), 'utf8'));
 

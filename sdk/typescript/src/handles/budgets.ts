@@ -11,6 +11,7 @@
 import { type Abortable, checkCount, checkName, checkOptions, type Moment, show, timestamp } from '../arguments.js';
 import { ConfigError, NotFoundError } from '../errors.js';
 import { type Amount, minorToDecimal, parseAmount } from '../money.js';
+import { amountField, type Budget, type Exact, isSplit, reserve, withExact } from '../operations/billing/budgets.js';
 import {
   BUDGET_OPTIONS,
   type BudgetChanges,
@@ -19,12 +20,16 @@ import {
   type BudgetPeriod,
   changedFields,
   limitField,
-} from '../operations/budget-fields.js';
-import { amountField, type Budget, type Exact, isSplit, reserve, withExact } from '../operations/budgets.js';
+} from '../operations/billing/settings.js';
+import {
+  readReport,
+  type SpendingOptions,
+  type SpendingReport,
+  type SpendingRow,
+} from '../operations/billing/spending.js';
 import { checkKey, keyOption, type LimitKey } from '../operations/limit-keys.js';
 import { putByName, withBudget } from '../operations/lookup.js';
 import { remove, update } from '../operations/resource-settings.js';
-import { readReport, type SpendingOptions, type SpendingReport, type SpendingRow } from '../operations/spending.js';
 import type { Space } from '../session/space.js';
 import type { ResponseOf, Wire } from '../transport/routes.js';
 

@@ -2,10 +2,10 @@
 
 import { checkOptions, checkWork } from '../arguments.js';
 import { ignoreLoss } from '../operations/background-retry.js';
-import { holding } from '../operations/deadlocks/tracking.js';
-import { watchCancellation } from '../operations/queues/cancellations.js';
-import type { LeasedMessage } from '../operations/queues/deliveries.js';
-import { handlerError } from '../operations/queues/retry-later.js';
+import { watchCancellation } from '../operations/consuming/cancellations.js';
+import { handlerError } from '../operations/consuming/delays.js';
+import type { LeasedMessage } from '../operations/consuming/deliveries.js';
+import { holding } from '../operations/deadlocks/waits.js';
 import { copyPayload } from '../operations/payloads.js';
 import { LeaseView } from './leases.js';
 import type { TaskTicket } from './tasks.js';

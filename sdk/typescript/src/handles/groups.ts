@@ -7,7 +7,7 @@
 
 import { checkOptions, type Moment, timestamp } from '../arguments.js';
 import { TimeoutError } from '../errors.js';
-import { waiting } from '../operations/deadlocks/tracking.js';
+import { waiting } from '../operations/deadlocks/waits.js';
 import { type Poll, pollWhile } from '../operations/long-poll.js';
 import { mailboxIdOf } from '../operations/lookup.js';
 import type { Space } from '../session/space.js';

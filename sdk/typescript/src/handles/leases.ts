@@ -4,7 +4,7 @@ import { checkCount, show } from '../arguments.js';
 import { ConfigError } from '../errors.js';
 import type { Lease } from '../leases/lease.js';
 import { type Acquisition, LEASE_SECONDS } from '../operations/acquire.js';
-import { holding } from '../operations/deadlocks/tracking.js';
+import { holding } from '../operations/deadlocks/waits.js';
 import { interruptible, regions, untilInterrupted } from '../operations/durable/regions.js';
 import { onAbort } from '../runtime/signals.js';
 

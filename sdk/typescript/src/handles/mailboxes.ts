@@ -17,11 +17,11 @@ import {
 } from '../arguments.js';
 import { type Duration, timeoutMs } from '../durations.js';
 import { ConflictError } from '../errors.js';
-import type { Call } from '../operations/call.js';
-import { Consumer } from '../operations/queues/consumer.js';
-import type { LeasedMessage } from '../operations/queues/deliveries.js';
-import { receive } from '../operations/queues/receive.js';
-import { RetryLater } from '../operations/queues/retry-later.js';
+import type { Call } from '../operations/call-tracking.js';
+import { Consumer } from '../operations/consuming/consumer.js';
+import { RetryLater } from '../operations/consuming/delays.js';
+import type { LeasedMessage } from '../operations/consuming/deliveries.js';
+import { receive } from '../operations/consuming/receive.js';
 import { HOLD_MS } from '../operations/long-poll.js';
 import { describeRef, mailboxIdOf, type ResourceRef } from '../operations/lookup.js';
 import { copyPayload } from '../operations/payloads.js';

@@ -3,9 +3,9 @@
 import { type Abortable, checkCount, checkMs, checkOptions, checkWork } from '../arguments.js';
 import { hasCode } from '../codes.js';
 import { acquire, type Acquisition } from '../operations/acquire.js';
+import { poolSlots } from '../operations/capacity/pools.js';
 import { type Keyed, keyOption, requireKeys } from '../operations/limit-keys.js';
 import { describeRef, type ResourceRef, withId } from '../operations/lookup.js';
-import { poolSlots } from '../operations/pools.js';
 import { remove, update } from '../operations/resource-settings.js';
 import type { Space } from '../session/space.js';
 import type { Wire } from '../transport/routes.js';

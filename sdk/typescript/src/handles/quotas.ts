@@ -3,10 +3,10 @@
 import { type Abortable, checkCount, checkMs, checkOptions } from '../arguments.js';
 import { hasCode } from '../codes.js';
 import { TimeoutError } from '../errors.js';
+import { waitAndTake } from '../operations/capacity/quotas.js';
+import { currentJob } from '../operations/job-context.js';
 import { type Keyed, keyOption, requireKeys, withKey } from '../operations/limit-keys.js';
 import { describeRef, type ResourceRef, withId } from '../operations/lookup.js';
-import { currentJob } from '../operations/job-context.js';
-import { waitAndTake } from '../operations/quotas.js';
 import { remove, update } from '../operations/resource-settings.js';
 import type { Space } from '../session/space.js';
 import type { Wire } from '../transport/routes.js';

@@ -2,9 +2,9 @@
 
 import { type Abortable, checkMs, checkOptions, type Moment, show, timestamp } from '../arguments.js';
 import { ConfigError, TimeoutError } from '../errors.js';
-import { waiting } from '../operations/deadlocks/tracking.js';
+import { waiting } from '../operations/deadlocks/waits.js';
 import { copyPayload } from '../operations/payloads.js';
-import { isUnfinished, type Task, waitForTask } from '../operations/queues/tasks.js';
+import { isUnfinished, type Task, waitForTask } from '../operations/tasks.js';
 import { now } from '../runtime/clock.js';
 import type { Space } from '../session/space.js';
 import type { Wire } from '../transport/routes.js';

@@ -2,8 +2,8 @@
 
 import { BudgetExceededError } from '../errors.js';
 import { formatAmount, parseAmount } from '../money.js';
+import { scopes } from '../operations/durable/routines.js';
 import { HANDLER } from '../operations/durable/rules.js';
-import { scopes } from '../operations/durable/scopes.js';
 import { currentJob } from '../operations/job-context.js';
 import { getByName } from '../operations/lookup.js';
 import { refuseInCheck } from '../runtime/checking.js';
@@ -11,7 +11,7 @@ import { now } from '../runtime/clock.js';
 import type { Space } from '../session/space.js';
 import { currentRun } from '../verbs/current-run.js';
 import { holdDeclared } from '../verbs/holds.js';
-import type { Run } from '../verbs/run.js';
+import type { Run } from '../verbs/runs.js';
 import { Estimator, type TokenEstimate } from './estimates.js';
 import { type Limits, unitsOf } from './limits.js';
 import { undated } from './model-names.js';

@@ -16,7 +16,7 @@ import {
   TimeoutError,
 } from '../errors.js';
 import { untilInterrupted } from '../operations/durable/regions.js';
-import { outsideHistory } from '../operations/durable/scopes.js';
+import { outsideHistory } from '../operations/durable/routines.js';
 import type { Accountant } from './accounting.js';
 import { at } from './formats/fields.js';
 import { apiOf, isSigned } from './requests.js';

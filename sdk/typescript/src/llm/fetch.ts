@@ -4,7 +4,7 @@ import { unescape } from 'node:querystring';
 import { checkCount } from '../arguments.js';
 import { ConfigError, RunstateError } from '../errors.js';
 import { interruptible } from '../operations/durable/regions.js';
-import { type Scope, scopes } from '../operations/durable/scopes.js';
+import { type Scope, scopes } from '../operations/durable/routines.js';
 import { currentJob } from '../operations/job-context.js';
 import { describeError } from '../runtime/log.js';
 import type { Accountant } from './accounting.js';

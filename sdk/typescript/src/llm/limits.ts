@@ -4,7 +4,7 @@ import { checkCount, checkName, checkOptions, show } from '../arguments.js';
 import { ConfigError, NotFoundError } from '../errors.js';
 import { isPlainObject } from '../json.js';
 import { type Amount, formatAmount, minorUnit, parseAmount } from '../money.js';
-import { budgetFields } from '../operations/budget-fields.js';
+import { budgetFields } from '../operations/billing/settings.js';
 import { putByName } from '../operations/lookup.js';
 import type { Space } from '../session/space.js';
 import { type OptionalBudget, parseBudget } from '../verbs/budget-settings.js';

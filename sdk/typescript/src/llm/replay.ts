@@ -7,13 +7,13 @@
 
 import { refusalOf } from '../codes.js';
 import { LeaseLostError, type RunstateError, StoppedError } from '../errors.js';
+import { RetryLater } from '../operations/consuming/delays.js';
 import type { StoredSummary } from '../operations/durable/content.js';
+import { describe, type Description, rebuild } from '../operations/durable/exceptions.js';
 import { endsAttempt } from '../operations/durable/flows.js';
 import { regions } from '../operations/durable/regions.js';
+import { evidenceOf, type NotedCall, outsideHistory, type Scope } from '../operations/durable/routines.js';
 import { type Body, HANDLER, type RequestMatch } from '../operations/durable/rules.js';
-import { evidenceOf, type NotedCall, outsideHistory, type Scope } from '../operations/durable/scopes.js';
-import { describe, type Description, rebuild } from '../operations/durable/thrown.js';
-import { RetryLater } from '../operations/queues/retry-later.js';
 import { now } from '../runtime/clock.js';
 import { redact } from '../runtime/log.js';
 import { LinkedController, onAbort } from '../runtime/signals.js';

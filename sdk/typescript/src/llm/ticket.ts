@@ -1,8 +1,8 @@
 /** Settles the hold of one call with its outcome. */
 
 import { formatAmount } from '../money.js';
+import type { ResourceHold, Settlement } from '../operations/billing/holds.js';
 import type { Fields } from '../operations/durable/store.js';
-import type { ResourceHold, Settlement } from '../operations/holds.js';
 import { clamp } from '../runtime/clock.js';
 import { describeError } from '../runtime/log.js';
 import type { Estimator, TokenEstimate } from './estimates.js';

@@ -16,8 +16,8 @@ import type { Space } from '../session/space.js';
 import type { Operation, Wire } from '../transport/routes.js';
 import type { Reply, SendOptions } from '../transport/transport.js';
 import { ignoreLoss, sendWithRetries } from './background-retry.js';
-import type { WaitTarget } from './deadlocks/holder.js';
-import { waiting } from './deadlocks/tracking.js';
+import type { WaitTarget } from './deadlocks/reports.js';
+import { waiting } from './deadlocks/waits.js';
 import { duringAttempt } from './job-context.js';
 import { HOLD_MS_MAX, OVERTIME_MS, pauseIfEarly } from './long-poll.js';
 

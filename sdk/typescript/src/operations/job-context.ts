@@ -11,7 +11,7 @@ import { LinkedController, onAbort, withController } from '../runtime/signals.js
 import { isSameSpace, type Space } from '../session/space.js';
 import type { Wire } from '../transport/routes.js';
 import { sendWithRetries } from './background-retry.js';
-import type { LeasedMessage, Nack } from './queues/deliveries.js';
+import type { LeasedMessage, Nack } from './consuming/deliveries.js';
 
 const RUN_ENDED = 'the job was cancelled, because its run has ended';
 const REPLACED = 'the attempt was replaced';

@@ -8,7 +8,7 @@ import {
   type BudgetDeclaration,
   type BudgetFields,
   budgetFields,
-} from '../operations/budget-fields.js';
+} from '../operations/billing/settings.js';
 import type { Space } from '../session/space.js';
 
 /** With `limit`, the budget is created if it does not exist. Without it, the budget must exist. */

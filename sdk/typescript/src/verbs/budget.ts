@@ -5,17 +5,24 @@ import { hasCode } from '../codes.js';
 import { type Duration, timeoutMs } from '../durations.js';
 import { BudgetExceededError, ConfigError, type RunstateError } from '../errors.js';
 import { type Amount, formatAmount, parseAmount } from '../money.js';
-import { type Account, Bill } from '../operations/bills.js';
-import { BUDGET_OPTIONS } from '../operations/budget-fields.js';
-import { type Budget, Charge, chargeable, expiryFields, release, reserveForCall } from '../operations/budgets.js';
-import type { AnyFunction } from '../operations/call.js';
-import type { HoldRequest, ResourceHold } from '../operations/holds.js';
+import {
+  type Budget,
+  Charge,
+  chargeable,
+  expiryFields,
+  release,
+  reserveForCall,
+} from '../operations/billing/budgets.js';
+import { type Account, Bill } from '../operations/billing/charges.js';
+import type { HoldRequest, ResourceHold } from '../operations/billing/holds.js';
+import { BUDGET_OPTIONS } from '../operations/billing/settings.js';
+import type { AnyFunction } from '../operations/call-tracking.js';
 import type { Space } from '../session/space.js';
 import { declaredBudget, type OptionalBudget } from './budget-settings.js';
+import type { Hold } from './calls/hooks.js';
 import { alreadyDeclared, declare, withDeclared } from './declarations.js';
 import { holdDeclared, holdStep, type Named } from './holds.js';
-import type { Hold } from './plan.js';
-import type { Run } from './run.js';
+import type { Run } from './runs.js';
 import { billed, checkFunction, perCall, type PerCall, wrap } from './wrapper.js';
 
 export interface BudgetOptions<This = unknown, Args extends unknown[] = unknown[], R = unknown>

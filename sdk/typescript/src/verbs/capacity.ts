@@ -4,17 +4,18 @@ import { type Abortable, checkCount, checkName, checkOptions, show } from '../ar
 import { type Duration, timeoutMs } from '../durations.js';
 import { ConfigError } from '../errors.js';
 import { acquire, type Acquisition, adopt, giveBack, overtime } from '../operations/acquire.js';
-import { type Account, Bill } from '../operations/bills.js';
-import type { AnyFunction } from '../operations/call.js';
+import { type Account, Bill } from '../operations/billing/charges.js';
+import type { ResourceHold } from '../operations/billing/holds.js';
+import type { AnyFunction } from '../operations/call-tracking.js';
+import { poolSlots } from '../operations/capacity/pools.js';
+import { waitAndTake } from '../operations/capacity/quotas.js';
 import type { Ending } from '../operations/endings.js';
-import type { ResourceHold } from '../operations/holds.js';
 import { checkKey, type Keyed, keyOption, type LimitKey, requireKeys, withKey } from '../operations/limit-keys.js';
 import type { SettingsOf } from '../operations/lookup.js';
-import { poolSlots } from '../operations/pools.js';
-import { waitAndTake } from '../operations/quotas.js';
 import { isChecking } from '../runtime/checking.js';
 import type { Space } from '../session/space.js';
 import type { Wire } from '../transport/routes.js';
+import type { Hold } from './calls/hooks.js';
 import {
   alreadyDeclared,
   leaseSeconds,
@@ -25,8 +26,7 @@ import {
   withDeclared,
 } from './declarations.js';
 import { holdDeclared, holdStep } from './holds.js';
-import type { Hold } from './plan.js';
-import type { Run } from './run.js';
+import type { Run } from './runs.js';
 import { billed, checkFunction, perCall, type PerCall, wrap } from './wrapper.js';
 
 const TIMEOUT_MS = 60_000;

@@ -1,6 +1,6 @@
 /** Wrapped functions and queue handlers call `context()` to get their run, attempt, key and abort signal. */
 
-import type { Call } from '../operations/call.js';
+import type { Call } from '../operations/call-tracking.js';
 import { callStorage } from '../runtime/call-state.js';
 
 /** The identity of a run. For a child run, `name` is only a label. */

@@ -3,7 +3,7 @@
 import { ConfigError } from '../errors.js';
 import { outsideCalls } from '../runtime/call-state.js';
 import { isSameSpace, type Space } from '../session/space.js';
-import { type Run, usedRun } from './run.js';
+import { type Run, usedRun } from './runs.js';
 
 /** Returns whether `use` selects the run for a client whose own run is `home`. */
 export function followsUse(home: Run): boolean {

@@ -4,11 +4,11 @@ import { type Abortable, checkOptions, show } from '../arguments.js';
 import { ConfigError } from '../errors.js';
 import { eventsApi, type EventsAPI, watch, type WatchedEvent, type WatchOptions } from '../handles/events.js';
 import { isPlainObject } from '../json.js';
-import { copyPayload } from '../operations/payloads.js';
 import { callingJob } from '../operations/job-context.js';
+import { copyPayload } from '../operations/payloads.js';
 import { isChecking } from '../runtime/checking.js';
 import { currentRun } from './current-run.js';
-import type { Run } from './run.js';
+import type { Run } from './runs.js';
 
 const APPLICATION_TYPE = /^[A-Za-z][\w:-]{0,63}$/;
 

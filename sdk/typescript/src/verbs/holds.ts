@@ -3,12 +3,18 @@
 import { NotFoundError, ValidationError } from '../errors.js';
 import { formatAmount } from '../money.js';
 import { adopt, giveBack, LEASE_SECONDS, overtime } from '../operations/acquire.js';
-import { acquireHold, type HoldRequest, holdResource, type Requirements, ResourceHold } from '../operations/holds.js';
+import {
+  acquireHold,
+  type HoldRequest,
+  holdResource,
+  type Requirements,
+  ResourceHold,
+} from '../operations/billing/holds.js';
 import { type Kind, type SettingsOf, uncache } from '../operations/lookup.js';
 import { clamp } from '../runtime/clock.js';
 import type { Space } from '../session/space.js';
+import type { Hold, Step } from './calls/hooks.js';
 import { declare } from './declarations.js';
-import type { Hold, Step } from './plan.js';
 
 export interface Named<K extends Kind> {
   name: string;

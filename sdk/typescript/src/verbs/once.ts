@@ -12,13 +12,13 @@ import { ConfigError, LeaseLostError, OnceFailedError, ValidationError } from '.
 import { checkKey, hashArguments } from '../keys.js';
 import type { Lease } from '../leases/lease.js';
 import { ignoreLoss, sendWithRetries } from '../operations/background-retry.js';
-import { type AnyFunction, type Call, unwrap } from '../operations/call.js';
-import { waiting } from '../operations/deadlocks/tracking.js';
-import { scopes } from '../operations/durable/scopes.js';
+import { type AnyFunction, type Call, unwrap } from '../operations/call-tracking.js';
+import { classify } from '../operations/consuming/verdicts.js';
+import { waiting } from '../operations/deadlocks/waits.js';
+import { scopes } from '../operations/durable/routines.js';
 import { declareTool } from '../operations/durable/tools.js';
-import { currentJob } from '../operations/job-context.js';
-import { classify } from '../operations/failures.js';
 import { ALONE, sendAlone, type SendEnd } from '../operations/endings.js';
+import { currentJob } from '../operations/job-context.js';
 import { type Poll, pollWhile } from '../operations/long-poll.js';
 import { copyPayload, pack, unpack } from '../operations/payloads.js';
 import { isChecking, refuseInCheck } from '../runtime/checking.js';
@@ -27,11 +27,11 @@ import { describeError } from '../runtime/log.js';
 import { withController } from '../runtime/signals.js';
 import type { Space } from '../session/space.js';
 import { operation, type Wire } from '../transport/routes.js';
+import type { Begun, Hold, Step } from './calls/hooks.js';
 import { isOwnSignal } from './context.js';
 import { currentRun, followsUse } from './current-run.js';
 import { checkAttempts, leaseSeconds, ttlMs } from './declarations.js';
-import type { Begun, Hold, Step } from './plan.js';
-import { type Run, usedRun } from './run.js';
+import { type Run, usedRun } from './runs.js';
 import { checkFunction, keyArguments, splitSignal, wrap } from './wrapper.js';
 
 // A cluster at feature level 1 cannot release a key. Both SDKs record a failure instead, and note in the key's last

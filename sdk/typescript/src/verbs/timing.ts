@@ -9,7 +9,7 @@ import { TimersAPI } from '../handles/timers.js';
 import { currentJob } from '../operations/job-context.js';
 import { isChecking } from '../runtime/checking.js';
 import { now } from '../runtime/clock.js';
-import type { Run } from './run.js';
+import type { Run } from './runs.js';
 
 export interface SleepOptions extends Abortable {
   /** The time to wake, instead of a duration. */

@@ -5,20 +5,20 @@ import { checkWork, show } from '../arguments.js';
 import { ConfigError, StoppedError } from '../errors.js';
 import { isPlainObject } from '../json.js';
 import type { Lease } from '../leases/lease.js';
-import { type Bill, reportingTo } from '../operations/bills.js';
-import { type AnyFunction, Call, registerWrapper } from '../operations/call.js';
-import { holding } from '../operations/deadlocks/tracking.js';
+import { type Bill, reportingTo } from '../operations/billing/charges.js';
+import { type AnyFunction, Call, registerWrapper } from '../operations/call-tracking.js';
+import { holding } from '../operations/deadlocks/waits.js';
 import { interruptible, regions } from '../operations/durable/regions.js';
-import { outsideHistory } from '../operations/durable/scopes.js';
+import { outsideHistory } from '../operations/durable/routines.js';
 import { ALONE } from '../operations/endings.js';
 import { currentJob } from '../operations/job-context.js';
 import { isChecking } from '../runtime/checking.js';
 import { withController } from '../runtime/signals.js';
+import type { Begin, Hold, Verb } from './calls/hooks.js';
+import { Layer, Stack } from './calls/stacks.js';
 import { context, contexts, isOwnSignal, type RunContext } from './context.js';
 import { currentRun } from './current-run.js';
-import type { Begin, Hold, Verb } from './plan.js';
-import type { Run } from './run.js';
-import { Layer, Stack } from './stack.js';
+import type { Run } from './runs.js';
 
 /** A value, or a function that computes it from the arguments of a call. */
 export type PerCall<T, This, Args extends unknown[]> = T | ((this: This, ...args: Args) => T);

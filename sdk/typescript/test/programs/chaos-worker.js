@@ -18,7 +18,7 @@ import {
   UnavailableError,
 } from 'runstate-cluster-sdk';
 import { HANDLER } from '../../dist/operations/durable/rules.js';
-import { scopes } from '../../dist/operations/durable/scopes.js';
+import { scopes } from '../../dist/operations/durable/routines.js';
 import { FORMAT } from '../../dist/operations/durable/store.js';
 
 // These match the Python workers.

@@ -6,7 +6,7 @@
 
 import { parse } from '../../json.js';
 import { shorten, type StoredSummary } from '../../operations/durable/content.js';
-import { tryJson } from '../../operations/durable/thrown.js';
+import { tryJson } from '../../operations/durable/exceptions.js';
 import type { Api } from '../usage.js';
 import { listed } from './conversations.js';
 import { at, countAt, isSet, type Json, objectAt, objectsAt, sum, textAt } from './fields.js';

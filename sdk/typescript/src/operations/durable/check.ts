@@ -11,13 +11,13 @@ import { now, sleep } from '../../runtime/clock.js';
 import { describeError } from '../../runtime/log.js';
 import { withController } from '../../runtime/signals.js';
 import type { Space } from '../../session/space.js';
+import { RetryLater } from '../consuming/delays.js';
+import type { LeasedMessage } from '../consuming/deliveries.js';
 import { JobContext } from '../job-context.js';
-import type { LeasedMessage } from '../queues/deliveries.js';
-import { RetryLater } from '../queues/retry-later.js';
 import { describe } from './divergence.js';
 import { chooseVersion, findJobId } from './identity.js';
+import { type CheckMode, Execution, type ExecutionSettings } from './routines.js';
 import { HANDLER, Replay } from './rules.js';
-import { type CheckMode, Execution, type ExecutionSettings } from './scopes.js';
 import { Store } from './store.js';
 
 /** How a check has ended. Without a `cause`, the handler has repeated its history. */

@@ -7,8 +7,8 @@
 import { setImmediate } from 'node:timers/promises';
 import { isDeepStrictEqual } from 'node:util';
 import { NotFoundError } from '../../errors.js';
-import type { Task } from '../queues/tasks.js';
-import type { Scope } from './scopes.js';
+import type { Task } from '../tasks.js';
+import type { Scope } from './routines.js';
 
 const OF_SUCCESS = ['id', 'state', 'outcome'];
 const OF_FAILURE = 'id state mailboxId outcomeReason lastError cause label attempt traceback input'.split(' ');

@@ -7,8 +7,8 @@
 import { inflateSync } from 'node:zlib';
 import { parse } from '../../json.js';
 import type { Wire } from '../../transport/routes.js';
+import type { Description } from './exceptions.js';
 import type { Body } from './rules.js';
-import type { Description } from './thrown.js';
 
 const RECORD_BYTES_MAX = 16 << 20; // after decompression
 const TOTAL_BYTES_MAX = 256 << 20;

@@ -8,16 +8,16 @@ import { sleep, startTimer } from '../../runtime/clock.js';
 import { detach } from '../../runtime/detached.js';
 import { describeError, redact } from '../../runtime/log.js';
 import { onAbort } from '../../runtime/signals.js';
-import { classify } from '../failures.js';
-import { RetryLater } from '../queues/retry-later.js';
+import { RetryLater } from '../consuming/delays.js';
+import { classify } from '../consuming/verdicts.js';
 import { shorten } from './content.js';
 import { describe as describeCall, type Made } from './divergence.js';
+import { describe, type Description, listedErrors, rebuild, toJson } from './exceptions.js';
 import { nextTry } from './identity.js';
 import { Interrupted, Region, regions } from './regions.js';
+import { evidenceOf, type Execution, type NotedCall, Scope } from './routines.js';
 import { type CallMatch, HANDLER, type HistoryRecord } from './rules.js';
-import { evidenceOf, type Execution, type NotedCall, Scope } from './scopes.js';
 import type { JobMessage } from './store.js';
-import { describe, type Description, listedErrors, rebuild, toJson } from './thrown.js';
 
 const ENDED = 'the attempt has ended, and the next one resumes from the history';
 const CLOCK_ERROR_SECONDS = 1; // the estimate of the cluster's time can be this far ahead

@@ -1,11 +1,11 @@
 /** Finds the version and the ID under which a job began. Its calls may depend on both, so each record repeats them. */
 
 import { NotFoundError } from '../../errors.js';
+import { RetryLater } from '../consuming/delays.js';
 import type { JobContext } from '../job-context.js';
-import { RetryLater } from '../queues/retry-later.js';
-import type { Task } from '../queues/tasks.js';
+import type { Task } from '../tasks.js';
+import type { Execution } from './routines.js';
 import type { Body } from './rules.js';
-import type { Execution } from './scopes.js';
 import type { Store } from './store.js';
 
 const LATER_VERSION_SECONDS = 5; // for which a worker postpones a job that it cannot run

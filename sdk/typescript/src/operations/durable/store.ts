@@ -14,10 +14,10 @@ import { backoff, retry } from '../../runtime/retry.js';
 import { drained } from '../../runtime/turns.js';
 import type { Space } from '../../session/space.js';
 import type { RequestParts, Wire } from '../../transport/routes.js';
-import type { LeasedMessage } from '../queues/deliveries.js';
+import type { LeasedMessage } from '../consuming/deliveries.js';
 import { failureText, printable, shorten } from './content.js';
+import { toJson } from './exceptions.js';
 import { type Body, History, type HistoryRecord, isStart } from './rules.js';
-import { toJson } from './thrown.js';
 
 /** The newest format that this SDK reads. */
 export const FORMAT = 2;

@@ -5,20 +5,20 @@ import { delayMs, type Duration } from '../../durations.js';
 import { ConfigError, NonRetryableError } from '../../errors.js';
 import { isPlainObject } from '../../json.js';
 import { checkKey } from '../../keys.js';
-import { type AnyFunction, Call, registerWrapper } from '../../operations/call.js';
+import { type AnyFunction, Call, registerWrapper } from '../../operations/call-tracking.js';
 import { hasStep, runStep, runWait } from '../../operations/durable/flows.js';
 import { interruptible } from '../../operations/durable/regions.js';
-import { scopes } from '../../operations/durable/scopes.js';
+import { scopes } from '../../operations/durable/routines.js';
 import type { JobMessage } from '../../operations/durable/store.js';
 import { declareTool } from '../../operations/durable/tools.js';
 import type { Stored } from '../../operations/payloads.js';
 import { describeError } from '../../runtime/log.js';
 import { contexts } from '../context.js';
 import { checkAttempts } from '../declarations.js';
-import { TaskFailedError } from '../queues/jobs.js';
+import { TaskFailedError } from '../jobs.js';
 import { type Backoff, type ErrorClass, isErrorClass, parseBackoff } from '../queues/retries.js';
 import { checkFunction } from '../wrapper.js';
-import { identifyCall, warningOfChanges } from './contexts.js';
+import { identifyCall, warningOfChanges } from './context-changes.js';
 
 const NAMED_PARTS_MAX = 16;
 const TOPICS_MAX = 64; // the cluster's limit

@@ -7,33 +7,33 @@
 
 import { ConfigError, TimeoutError, ValidationError } from '../../errors.js';
 import { minorUnit, parseAmount } from '../../money.js';
-import { Bill } from '../../operations/bills.js';
-import { type Budget, Charge, isSplit, reserveForCall, withExact } from '../../operations/budgets.js';
-import { type Call, interrupts } from '../../operations/call.js';
+import { type Budget, Charge, isSplit, reserveForCall, withExact } from '../../operations/billing/budgets.js';
+import { Bill } from '../../operations/billing/charges.js';
+import { type Call, interrupts } from '../../operations/call-tracking.js';
+import { handlerError } from '../../operations/consuming/delays.js';
+import type { LeasedMessage } from '../../operations/consuming/deliveries.js';
+import { type JobSpan, traceAttempt } from '../../operations/consuming/tracing.js';
+import { classify } from '../../operations/consuming/verdicts.js';
+import { listedErrors } from '../../operations/durable/exceptions.js';
 import { runHandler } from '../../operations/durable/flows.js';
 import { openHistory } from '../../operations/durable/identity.js';
-import { Execution } from '../../operations/durable/scopes.js';
+import { Execution } from '../../operations/durable/routines.js';
 import { Store } from '../../operations/durable/store.js';
-import { listedErrors } from '../../operations/durable/thrown.js';
-import { classify } from '../../operations/failures.js';
 import type { JobContext } from '../../operations/job-context.js';
-import type { LeasedMessage } from '../../operations/queues/deliveries.js';
-import { handlerError } from '../../operations/queues/retry-later.js';
-import { type JobSpan, traceAttempt } from '../../operations/queues/tracing.js';
 import { getByName, withBudget } from '../../operations/lookup.js';
 import { copyPayload, pack, unpack } from '../../operations/payloads.js';
 import { startTimer } from '../../runtime/clock.js';
 import { describeError, errorReport } from '../../runtime/log.js';
 import { abortable, LinkedController, onAbort } from '../../runtime/signals.js';
 import type { Wire } from '../../transport/routes.js';
-import type { Address } from './jobs.js';
-import type { QueueDefinition } from './queues.js';
+import type { Hold } from '../calls/hooks.js';
+import type { Address } from '../jobs.js';
+import type { Run } from '../runs.js';
+import { runCall } from '../wrapper.js';
+import type { QueueDefinition } from './queue.js';
 import { resultCheck } from './replay-check.js';
 import type { BudgetRequirement } from './requirements.js';
 import { delayField } from './retries.js';
-import type { Hold } from '../plan.js';
-import type { Run } from '../run.js';
-import { runCall } from '../wrapper.js';
 
 const OUTCOMES: Record<string, string> = { PENDING: ' and will be retried', FAILED: ' and will not be retried' };
 

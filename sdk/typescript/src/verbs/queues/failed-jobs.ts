@@ -2,10 +2,10 @@
 
 import { type Abortable, checkOptions, show } from '../../arguments.js';
 import { ConfigError } from '../../errors.js';
-import { retryWhileBusy } from '../../operations/batch.js';
+import { retryWhileBusy } from '../../session/batch.js';
 import { currentRun } from '../current-run.js';
-import type { Run } from '../run.js';
-import { type Address, jobError, TaskFailedError } from './jobs.js';
+import { type Address, jobError, TaskFailedError } from '../jobs.js';
+import type { Run } from '../runs.js';
 
 const PAGE_SIZE = 32; // also the number of concurrent reads
 

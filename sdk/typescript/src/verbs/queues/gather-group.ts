@@ -9,20 +9,20 @@
 
 import { AuthError, ConflictError, CursorExpiredError, StoppedError } from '../../errors.js';
 import { createOrUndo, sendWithRetries } from '../../operations/background-retry.js';
-import { retryWhileBusy, sendBatch, sendInBulk } from '../../operations/batch.js';
-import type { WaitTarget } from '../../operations/deadlocks/holder.js';
+import type { TraceFields } from '../../operations/consuming/tracing.js';
+import type { WaitTarget } from '../../operations/deadlocks/reports.js';
 import { callingJob, currentJob } from '../../operations/job-context.js';
 import { HOLD_MS, retryTransient } from '../../operations/long-poll.js';
-import { isUnfinished, type Task } from '../../operations/queues/tasks.js';
-import type { TraceFields } from '../../operations/queues/tracing.js';
+import { isOldFailure, reopen } from '../../operations/reopening.js';
+import { isUnfinished, type Task } from '../../operations/tasks.js';
 import { debug } from '../../runtime/log.js';
+import { retryWhileBusy, sendBatch, sendInBulk } from '../../session/batch.js';
 import type { Space } from '../../session/space.js';
 import { operation, type RequestParts, type ResponseOf, type Route, type Wire } from '../../transport/routes.js';
 import type { Reply, SendOptions } from '../../transport/transport.js';
-import type { JobRequest } from './job-options.js';
-import { type Address, jobFields } from './jobs.js';
-import { byEnd, joinNamedGroup } from './named-groups.js';
-import { isOldFailure, reopen } from './reopening.js';
+import { type Address, jobFields } from '../jobs.js';
+import { byEnd, joinNamedGroup } from './named-group.js';
+import type { JobRequest } from './options.js';
 
 const POLL_INTERVAL_MS = 1000; // between reads of all jobs, if the API key cannot read events
 const MAX_SINGLE_READS = 10; // more members than this, or all of them, are read by listing the group's tasks

@@ -3,21 +3,21 @@
 import { type Abortable, checkCallback, checkCount, checkName, checkOptions, isList, show } from '../../arguments.js';
 import { type Duration, timeoutMs } from '../../durations.js';
 import { ConfigError, TimeoutError } from '../../errors.js';
-import type { WaitTarget } from '../../operations/deadlocks/holder.js';
-import { waiting } from '../../operations/deadlocks/tracking.js';
+import { traceSend } from '../../operations/consuming/tracing.js';
+import type { WaitTarget } from '../../operations/deadlocks/reports.js';
+import { waiting } from '../../operations/deadlocks/waits.js';
 import { regions } from '../../operations/durable/regions.js';
 import { currentJob, type JobContext, waitingForQueue } from '../../operations/job-context.js';
-import type { Task } from '../../operations/queues/tasks.js';
-import { traceSend } from '../../operations/queues/tracing.js';
+import type { Task } from '../../operations/tasks.js';
 import { now, startTimer } from '../../runtime/clock.js';
 import { abortable, type LinkedController, withController } from '../../runtime/signals.js';
 import type { Space } from '../../session/space.js';
 import { isOwnSignal } from '../context.js';
-import { gatherAsStep } from '../durable/gather-step.js';
+import { type Address, jobResult, taskFailed, TaskFailedError } from '../jobs.js';
+import type { Run } from '../runs.js';
 import { GatherGroup, type Member, type Outcome } from './gather-group.js';
-import type { JobSettings } from './job-options.js';
-import { type Address, jobResult, taskFailed, TaskFailedError } from './jobs.js';
-import type { Run } from '../run.js';
+import { gatherAsStep } from './gather-step.js';
+import type { JobSettings } from './options.js';
 
 export interface GatherOptions<I = unknown, R = unknown> extends Abortable {
   /**

@@ -1,8 +1,8 @@
 /** The runs in which a worker's handlers work. A run is kept only while it has a handler, and entering it is free. */
 
-import type { LeasedMessage } from '../../operations/queues/deliveries.js';
+import type { LeasedMessage } from '../../operations/consuming/deliveries.js';
 import { onAbort } from '../../runtime/signals.js';
-import { Run, usedRun } from '../run.js';
+import { Run, usedRun } from '../runs.js';
 
 export class JobRuns {
   readonly #home: Run;

@@ -2,7 +2,7 @@
 
 import { checkCallback, checkCount, checkName, checkOptions } from '../../arguments.js';
 import { type Amount, formatAmount, minorUnit, roundToMinor } from '../../money.js';
-import type { Cost } from '../../operations/bills.js';
+import type { Cost } from '../../operations/billing/charges.js';
 import { getByName } from '../../operations/lookup.js';
 import type { Space } from '../../session/space.js';
 import type { Wire } from '../../transport/routes.js';

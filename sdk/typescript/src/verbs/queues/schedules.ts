@@ -5,9 +5,9 @@ import { type Duration, durationMs } from '../../durations.js';
 import { ConfigError } from '../../errors.js';
 import type { Space } from '../../session/space.js';
 import { currentRun } from '../current-run.js';
-import type { Run } from '../run.js';
-import type { JobSettings } from './job-options.js';
-import type { Address } from './jobs.js';
+import type { Address } from '../jobs.js';
+import type { Run } from '../runs.js';
+import type { JobSettings } from './options.js';
 
 /** The number of values of each field of a cron expression. */
 const FIELD_RANGES = { minutes: 60, hours: 24, days: 31, months: 12, weekdays: 7 };

@@ -1,0 +1,116 @@
+/** Validates the settings of a budget, and converts them to request fields. Invalid values throw `ConfigError`. */
+
+import { checkCount, show } from '../../arguments.js';
+import { ConfigError, ConflictError } from '../../errors.js';
+import { type Amount, decimalToMinor, formatAmount, minorUnit, parseAmount } from '../../money.js';
+import type { Space } from '../../session/space.js';
+import type { Wire } from '../../transport/routes.js';
+
+export type BudgetPeriod = 'day' | 'week' | 'month' | 'never';
+
+export interface BudgetDeclaration {
+  /** The spending limit. A string must fit the scale exactly. A number is rounded to the nearest minor unit. */
+  limit: Amount;
+  /**
+   * When spending resets to 0, in UTC. `'run'` instead keeps a separate total for the nearest run that has a key, or else
+   * the top-level run, and needs feature level 3. By default, a new budget never resets.
+   */
+  per?: BudgetPeriod | 'run' | undefined;
+  /** The name of a tag of the runs. Each of its values has a separate total. Needs feature level 3. */
+  by?: string | undefined;
+  /** The amount of spending that emits `budget.soft-limit-reached`, at most `limit`. 0 means none. */
+  warnAt?: Amount | undefined;
+  /** A three-letter code. Defaults to `'USD'`. */
+  currency?: string | undefined;
+  /** The number of decimal places of the minor unit, from 0 to 9. Defaults to 2. */
+  scale?: number | undefined;
+}
+
+/** The settings to change. Omitted ones are unchanged. */
+export interface BudgetChanges {
+  limit?: Amount | undefined;
+  /** `'never'` stops the resets. */
+  per?: BudgetPeriod | undefined;
+  /** 0 removes it. */
+  warnAt?: Amount | undefined;
+}
+
+export const BUDGET_OPTIONS = ['limit', 'per', 'by', 'warnAt', 'currency', 'scale'] as const;
+
+export type BudgetFields = Wire<'BudgetsDeclareRequest'>;
+
+const PERIODS = { day: 'DAY', week: 'WEEK', month: 'MONTH', never: 'NEVER' } as const;
+
+/** Returns the request fields that declare a budget. An undefined setting is omitted, and so is not checked. */
+export function budgetFields(space: Space, declaration: BudgetDeclaration): BudgetFields {
+  const { limit, per, by, warnAt, currency = 'USD', scale = 2 } = declaration;
+  checkCount(scale, 'scale', 0, 9);
+  if (typeof currency !== 'string' || !/^[a-z]{3}$/i.test(currency)) {
+    throw new ConfigError(`currency: must be three letters, such as 'USD', not ${show(currency)}`);
+  }
+  const limitMinor = limitField(space, limit, scale);
+  const fields: BudgetFields = { currency: currency.toUpperCase(), scale, limitMinor };
+  if (per !== undefined) Object.assign(fields, perField(per));
+  if (by !== undefined) {
+    if (typeof by !== 'string' || !/^[\w.-]{1,64}$/.test(by)) {
+      throw new ConfigError(`by: must be the name of a run's tag, such as 'customer', not ${show(by)}`);
+    }
+    if (per === 'run') throw new ConfigError("by: cannot be combined with per: 'run'; declare one budget for each");
+    fields.byTag = by;
+  }
+  if (warnAt !== undefined) fields.softLimitMinor = softLimitField(warnAt, scale, limitMinor);
+  return fields;
+}
+
+/** Returns the request fields that update a budget. Throws `ConflictError` if `per` is given for a budget per run. */
+export function changedFields(
+  space: Space,
+  budget: Wire<'BudgetSettings'>,
+  { limit, per, warnAt }: BudgetChanges,
+): BudgetFields {
+  const fields: BudgetFields = per === undefined ? {} : perField(per);
+  const failure = `failed to update budget '${budget.name}'`;
+  if (fields.perRun) {
+    throw new ConfigError(`${failure}: per: 'run' can only be set when a budget is created; declare another budget`);
+  }
+  if (per !== undefined && budget.perRun) {
+    throw new ConflictError(`${failure}: its per: 'run' cannot be changed; declare another budget with per: '${per}'`);
+  }
+  if (limit !== undefined) fields.limitMinor = limitField(space, limit, budget.scale);
+  if (warnAt !== undefined) {
+    fields.softLimitMinor = softLimitField(warnAt, budget.scale, fields.limitMinor ?? budget.limitMinor);
+  }
+  return fields;
+}
+
+/** Converts `limit` to minor units. */
+export function limitField(space: Space, limit: Amount, scale: number): string {
+  const limitMinor = decimalToMinor(limit, scale, 'limit');
+  const [exact, rounded] = [parseAmount(limit, 'limit'), BigInt(limitMinor) * minorUnit(scale)];
+  if (rounded === 0n && exact > 0n) {
+    throw new ConfigError(`limit: ${limit} is 0 at ${scale} decimal places; raise limit or scale`);
+  }
+  if (rounded > exact) {
+    const warning = `limit: ${limit} is rounded up to ${formatAmount(rounded)} at scale ${scale}. Pass a higher scale.`;
+    space.session.warnOnce(warning);
+  }
+  return limitMinor;
+}
+
+/** Converts `per` to its request field. */
+function perField(per: BudgetPeriod | 'run'): Pick<BudgetFields, 'perRun' | 'resetEvery'> {
+  if (per === 'run') return { perRun: true };
+  if (typeof per === 'string' && Object.hasOwn(PERIODS, per)) return { resetEvery: PERIODS[per] };
+  throw new ConfigError(`per: must be 'day', 'week', 'month', 'run' or 'never', not ${show(per)}`);
+}
+
+/** Converts `warnAt` to minor units. */
+function softLimitField(warnAt: Amount, scale: number, limitMinor: string): string {
+  const [amount, unit] = [parseAmount(warnAt, 'warnAt'), minorUnit(scale)];
+  if (amount % unit !== 0n) throw new ConfigError(`warnAt: ${warnAt} has more than ${scale} decimal places; round it`);
+  const limit = BigInt(limitMinor) * unit;
+  if (amount > limit) {
+    throw new ConfigError(`warnAt: must be an amount of at most the limit of ${formatAmount(limit)}, not ${warnAt}`);
+  }
+  return String(amount / unit);
+}

@@ -1,0 +1,85 @@
+/** Reads all pages of a budget's spending as one report. */
+
+import { checkName, show } from '../../arguments.js';
+import { ConfigError, ConflictError, UnsupportedError } from '../../errors.js';
+import { formatAmount, parseAmount } from '../../money.js';
+import type { Space } from '../../session/space.js';
+import type { Wire } from '../../transport/routes.js';
+import { putByName } from '../lookup.js';
+
+const PAGE_ROWS = 1000;
+const READS_MAX = 3;
+
+export interface SpendingOptions {
+  /** What a row is. `'tag:customer'` gives a row for each value of the tag `customer`. Defaults to `'run'`. */
+  by?: 'run' | 'model' | `tag:${string}` | undefined;
+  /** Defaults to `'current'`. `'previous'` needs feature level 4. */
+  period?: 'current' | 'previous' | 'all' | undefined;
+}
+
+/** Part of what a budget was charged. A row of the `kind` `TAG` or `MODEL` has its value or model as `name`. */
+export type SpendingRow = Wire<'SpendingRow'>;
+/**
+ * A budget's spending from `start` until just before `end`. The `rows` add up exactly to `total`.
+ *
+ * `incomplete` is present if some values of the tag have no row, and explains why.
+ */
+export type SpendingReport = Wire<'SpendingPeriod'> & { total: string; rows: SpendingRow[] };
+
+/** Returns the budget's period with its rows. Starts again if the pages do not fit together. */
+export async function readReport(space: Space, name: string, options: SpendingOptions): Promise<SpendingReport> {
+  const query = parseQuery(options);
+  if (query.period === 'previous') await space.requireLevel(4, "period: 'previous'");
+  else await space.requireLevel(query.tag === undefined ? 2 : 3, `spending by ${query.by}`);
+  const { id: budgetId, scale } = await putByName(space, 'budgets', checkName(name, 'budget'), {});
+  for (let read = 0; read < READS_MAX; read++) {
+    const { rows, periods } = await readPages(space, { ...query, budgetId });
+    const last = periods.at(-1);
+    if (last?.total === undefined) {
+      throw new UnsupportedError('this node does not say which period its spending covers; upgrade the cluster');
+    }
+    const total = rows.reduce((sum, row) => sum + signed(row.amount), 0n);
+    if (periods.some(({ start }) => start !== last.start)) continue;
+    if (query.period === 'previous' && total !== signed(last.total)) continue;
+    if (last.incomplete !== undefined) space.session.warn(last.incomplete);
+    return { ...last, total: format(total, scale), rows };
+  }
+  throw new ConflictError(
+    `failed to read a consistent report of budget '${name}' in ${READS_MAX} attempts, because runs were purged or a ` +
+      'period ended between its pages; try again, or group by model or tag, which purges do not change',
+  );
+}
+
+function parseQuery({ by = 'run', period = 'current' }: SpendingOptions) {
+  const tag = typeof by === 'string' ? /^tag:(.+)$/s.exec(by)?.[1] : undefined;
+  if (by !== 'run' && by !== 'model' && tag === undefined) {
+    throw new ConfigError(`by: must be 'run', 'model' or 'tag:NAME', such as 'tag:customer', not ${show(by)}`);
+  }
+  if (!['current', 'previous', 'all'].includes(period)) {
+    throw new ConfigError(`period: must be 'current', 'previous' or 'all', not ${show(period)}`);
+  }
+  return { by: by === 'run' || by === 'model' ? by : ('tag' as const), tag, period, limit: PAGE_ROWS };
+}
+
+async function readPages(space: Space, query: ReturnType<typeof parseQuery> & { budgetId: string }) {
+  const rows: SpendingRow[] = [];
+  const periods: Wire<'SpendingPeriod'>[] = [];
+  for (let cursor: string | undefined; ;) {
+    const page = await space.call('GET /spending', { query: { ...query, cursor } });
+    rows.push(...page.spending);
+    if ('periods' in page) periods.push(...page.periods); // an earlier build has none
+    if (page.nextCursor === null) return { rows, periods };
+    cursor = page.nextCursor;
+  }
+}
+
+function signed(amount: string): bigint {
+  return amount.startsWith('-') ? -parseAmount(amount.slice(1), 'amount') : parseAmount(amount, 'amount');
+}
+
+/** Formats an amount as the cluster does, with at least `scale` decimal places. */
+function format(amount: bigint, scale: number): string {
+  const [whole = '', fraction = ''] = formatAmount(amount).split('.');
+  const places = fraction.padEnd(scale, '0');
+  return places === '' ? whole : `${whole}.${places}`;
+}

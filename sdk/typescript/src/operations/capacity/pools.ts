@@ -1,0 +1,30 @@
+/** Pool requests, shared by pool handles and `slots`. */
+
+import { operation, type Wire } from '../../transport/routes.js';
+import type { Resource } from '../acquire.js';
+import { withKey } from '../limit-keys.js';
+
+/** Describes `units` slots of a pool for `acquire`. */
+export function poolSlots(
+  label: string,
+  permitId: string,
+  scopeId: string,
+  units: number,
+  key: string | undefined,
+): Resource<Wire<'UnitsGranted'>> {
+  return {
+    label: withKey(label, key),
+    busyCode: 'CAPACITY_UNAVAILABLE',
+    target: { permitId, units, key },
+    acquire: (fields) =>
+      operation('POST /permits/{permitId}/acquire', { params: { permitId }, body: { ...fields, scopeId, units, key } }),
+    renew: ({ grantId, token }) => operation('POST /grants/{grantId}/renew', { params: { grantId }, body: { token } }),
+    release: ({ grantId, token }, observation) =>
+      operation('POST /grants/{grantId}/release', { params: { grantId }, body: { token, observation } }),
+    identity: ({ grantId }) => grantId,
+    async holders(space) {
+      const { grants } = await space.call('GET /permits/{permitId}', { params: { permitId }, query: { key } });
+      return grants.filter((grant) => grant.scopeId === scopeId).map((grant) => ({ ...grant, identity: grant.id }));
+    },
+  };
+}

@@ -1,0 +1,91 @@
+/** Decides what an error costs a job and a `once` key. sdk/fixtures/failures.json is the specification. */
+
+import { causeChain, isTransient, refusalOf } from '../../codes.js';
+import * as errors from '../../errors.js';
+import type { Wire } from '../../transport/routes.js';
+import { RetryLater } from './delays.js';
+
+export interface Circumstances {
+  /** A wrapper threw before the user's function was called. */
+  unstarted?: boolean;
+  /** The function's result cannot be stored, so another attempt would only repeat the work. */
+  unstorable?: boolean;
+  /** The `once` key is in another run than the request that calls it. */
+  shared?: boolean;
+  /** Matches the errors that a queue lists as `nonRetryable`. */
+  listed?: (error: unknown) => boolean;
+}
+
+export interface Verdict {
+  /** `postpone` and `return` use no attempt. */
+  job: 'retry' | 'fail' | 'postpone' | 'return';
+  /** `release` uses no attempt and stores no error. */
+  once: 'retry' | 'fail' | 'release';
+  /** The refusal of a budget or a full space, which the error may only wrap. */
+  refusal: errors.RunstateError | undefined;
+  /** What a budget's refusal was about. */
+  cause: Wire<'FailureCauseView'> | undefined;
+}
+
+export function classify(error: unknown, { unstarted, unstorable, shared, listed }: Circumstances = {}): Verdict {
+  const refusal = findRefusal(error);
+  const cause = refusal && causeOf(refusal);
+  const verdict = (job: Verdict['job'], once: Verdict['once']): Verdict => ({ job, once, refusal, cause });
+  if (error instanceof RetryLater) return verdict('postpone', 'release');
+  if (unstorable) return verdict('fail', 'fail');
+  // Retries would keep the job's callers, and their worker slots, from serving other customers.
+  if (cause?.exhausted) return verdict('fail', 'release');
+  if (refusal !== undefined && cause === undefined) return verdict('return', 'release');
+  // One customer's trouble must neither pause a worker nor fail a key for the others.
+  const ownTrouble = cause?.key !== undefined || (shared && error instanceof errors.StoppedError);
+  if (unstarted && !ownTrouble && (isShortage(error) || isMisconfiguration(error))) return verdict('return', 'release');
+  const job = isFinal(error, listed) ? 'fail' : 'retry';
+  if (unstarted || ownTrouble) return verdict(job, 'release');
+  return verdict(job, error instanceof errors.NonRetryableError ? 'fail' : 'retry');
+}
+
+/** Returns whether an error would keep every job of a queue from starting, until someone changes a setting. */
+export function isMisconfiguration(error: unknown): boolean {
+  if (error instanceof errors.ConflictError) return 'differs' in error.details;
+  return error instanceof errors.AuthError || error instanceof errors.NotFoundError;
+}
+
+function isShortage(error: unknown): boolean {
+  if (error instanceof errors.TimeoutError) return !('suspectedCycle' in error.details); // a deadlock would recur
+  return error instanceof errors.BudgetExceededError || error instanceof errors.RateLimitError || isTransient(error);
+}
+
+function isFinal(error: unknown, listed: Circumstances['listed']): boolean {
+  if (error instanceof errors.OnceFailedError && error.cause !== undefined && isFinal(error.cause, listed)) return true;
+  return error instanceof errors.NonRetryableError || error instanceof errors.DeadlockError || listed?.(error) === true;
+}
+
+/** Of several refusals, returns the one that decides: a spent key, a full space, another key, or any budget. */
+function findRefusal(error: unknown): errors.RunstateError | undefined {
+  try {
+    const all = new Set(causeChain(error));
+    for (const each of all) {
+      if (each instanceof AggregateError) each.errors.flatMap(causeChain).forEach((member) => all.add(member));
+    }
+    const found = [...all].map((each) => (errors.isRunstateError(each) ? each : refusalOf(each)));
+    return (
+      found.find((each) => causeOf(each)?.exhausted) ??
+      found.find((each) => each?.details.spaceFull === true) ??
+      found.find((each) => causeOf(each)?.key) ??
+      found.find(causeOf)
+    );
+  } catch {
+    return undefined; // the getters of a thrown value can throw
+  }
+}
+
+function causeOf(error: errors.RunstateError | undefined): Verdict['cause'] {
+  if (error === undefined) return undefined;
+  const { code, details } = error;
+  if (code === 'TASK_FAILED') return 'code' in details ? (details as Verdict['cause']) : undefined;
+  const lacksTag = code === 'VALIDATION_FAILED' && 'tag' in details;
+  const timedOut = error instanceof errors.TimeoutError && details.kind === 'budget';
+  if (!(error instanceof errors.BudgetExceededError || lacksTag || timedOut)) return undefined;
+  const [budget, key] = [details.name, details.key] as (string | undefined)[];
+  return { code, budget, key, exhausted: lacksTag || details.exhausted === true };
+}

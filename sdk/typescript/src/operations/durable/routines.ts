@@ -1,0 +1,359 @@
+/** The state of one attempt at a durable job, and the turns of its calls in the replay. */
+
+import { setImmediate } from 'node:timers/promises';
+import { DELAY_MS_MAX } from '../../durations.js';
+import { DivergedError } from '../../errors.js';
+import { callStorage } from '../../runtime/call-state.js';
+import { clamp, now, sleep, startTimer } from '../../runtime/clock.js';
+import { detach } from '../../runtime/detached.js';
+import { LinkedController, onAbort, withController } from '../../runtime/signals.js';
+import { RetryLater } from '../consuming/delays.js';
+import type { JobContext } from '../job-context.js';
+import { describe, digest, explain, type Made, resembles, type Unmatched } from './divergence.js';
+import { type Interrupted, type Region, regions } from './regions.js';
+import { type Body, type HistoryRecord, isStart, Replay } from './rules.js';
+import type { Companion, Fields, Store } from './store.js';
+import { ToolWatch } from './tools.js';
+
+const EVIDENT_STALL_MS = 1000; // replaces `stallMs` if the awaited call has evidently changed
+const POLL_MS = 10;
+
+export const scopes = callStorage<Scope>();
+
+/** Runs `task` so that its calls are not recorded. */
+export function outsideHistory<T>(task: () => T): T {
+  return scopes.getStore() === undefined ? task() : scopes.run(undefined!, () => regions.run(undefined!, task));
+}
+
+/** What the handler must reach in a replay check: the last record of its history, or its result. */
+export type CheckMode = 'history' | 'result';
+
+/** The settings of a durable queue. */
+export interface ExecutionSettings {
+  /** How long a replay may be stuck, and how long other branches may continue after a wait. */
+  stallMs: number;
+  /** Whether an evident change ends it sooner. That is no proof, so a program's own timeout always applies. */
+  mayEndEarly: boolean;
+  /** The version of the worker's code. */
+  version: number;
+  /** How long the content is kept after the job has succeeded. */
+  keepMs: number | undefined;
+  /** The tools that need not be steps. */
+  repeatableTools: readonly RegExp[];
+  /** Returns whether the worker is shutting down. */
+  isStopping?(): boolean;
+  /** Returns whether the queue's `nonRetryable` matches an error. */
+  isListed?(error: unknown): boolean;
+}
+
+/** Begins when a scope starts or returns a record, whose number it has, and ends at the next `setImmediate`. */
+interface Turn {
+  number: number;
+  calls: number;
+}
+
+/** A call in a scope. Only one without a record has `digests`. */
+export interface NotedCall extends Made {
+  turn: Turn | undefined;
+  digests?: Record<string, string>;
+}
+
+/** Returns the fields with which the record of a call, written now, can explain a divergence. */
+export function evidenceOf({ digests = {}, turn }: NotedCall): Body {
+  return { parts: digests, follows: turn?.calls === 1 ? turn.number : undefined };
+}
+
+/** What all scopes of an attempt share. */
+export class Execution {
+  /** Aborts when no further call may start: after an interrupt, `stallMs` after a wait, or once the handler has ended. */
+  readonly closed: LinkedController;
+  /** What the attempt ends with, whatever the handler makes of it. */
+  interrupt: unknown;
+  /** Whether a request has been matched by its conversation. */
+  hasGuessed = false;
+  /** Whether the handler has called `jobVersion`. */
+  hasReadVersion = false;
+  /** Whether a request has been sent again without its stale thinking. */
+  hasDroppedThinking = false;
+  /** The credentials of its model requests. A client may add them to an error, which a step then records. */
+  readonly secrets = new Set<string>();
+  /** The passes through the scopes that have begun, by their numbers. */
+  readonly replays = new Map<number, Replay>();
+  /** When a record was last returned. */
+  progressAt = now();
+  /** The earliest deadline of the waits that found no message. */
+  #resumesAt = Infinity;
+  #postponement: RetryLater | undefined;
+
+  constructor(
+    readonly job: JobContext,
+    readonly store: Store,
+    readonly settings: ExecutionSettings,
+    readonly check?: CheckMode,
+  ) {
+    this.closed = new LinkedController([job.signal]);
+  }
+
+  /** Lets no further call start. The first cause counts, except that an error or a shorter wait replaces a wait. */
+  stop(cause: unknown): void {
+    const [before, delayMs] = [this.interrupt, cause instanceof RetryLater ? cause.delayMs : -1];
+    if (before === undefined || (before instanceof RetryLater && delayMs < before.delayMs)) this.interrupt = cause;
+    this.closed.abort();
+  }
+
+  /** Whether an interrupt may be the cause of an error in the current region. */
+  get isUnwinding(): boolean {
+    return this.interrupt !== undefined || regions.getStore()!.isLeft;
+  }
+
+  /**
+   * Waits while steps make progress in their replays, which took place before the outcome that is recorded next.
+   *
+   * A step that sends reminders until a wait ends would otherwise stop early, and diverge.
+   */
+  async letReplaysFinish(): Promise<void> {
+    const isReplaying = (step: number): boolean => !this.replays.has(step) || !!this.replays.get(step)!.awaited;
+    while (now() < this.progressAt + EVIDENT_STALL_MS && this.store.history.openSteps().some(isReplaying)) {
+      if (this.closed.signal.aborted) return;
+      await sleep(POLL_MS);
+    }
+  }
+
+  /** Notes a wait that found no message. The attempt will end with a postponement, but is not closed yet. */
+  pause(resumesAt: number): void {
+    // A check must see a stuck branch diverge.
+    if (this.#resumesAt === Infinity && !this.check) {
+      const cancel = detach(() => startTimer(this.settings.stallMs, () => this.closed.abort()));
+      onAbort(this.closed.signal, cancel);
+    }
+    this.#resumesAt = Math.min(this.#resumesAt, resumesAt);
+  }
+
+  /** Postpones the job until the earliest deadline, if a wait has found no message. */
+  stopForWaits(): void {
+    if (this.#resumesAt === Infinity) return;
+    this.#postponement = new RetryLater(`${clamp(Math.ceil(this.#resumesAt - now()), 0, DELAY_MS_MAX)}ms`);
+    this.stop(this.#postponement);
+  }
+
+  /** Lets the attempt end as if its waits had not begun. */
+  forgetWaits(): void {
+    this.#resumesAt = Infinity;
+  }
+
+  /** Whether the attempt ends only because a wait has found no message. */
+  get isPausing(): boolean {
+    if (this.interrupt !== undefined) return this.interrupt === this.#postponement;
+    return this.#resumesAt < Infinity && !this.job.signal.aborted;
+  }
+}
+
+/** The handler or one step call, while it runs. Its methods throw `Interrupted`. */
+export class Scope {
+  readonly replay: Replay;
+  readonly tools: ToolWatch;
+  /** Its own responses that are still being read. */
+  readonly responses = new Set<Promise<unknown>>();
+  /** Wakes its calls: by the record that each waits to return, or `undefined` for live ones. */
+  readonly #waiting = new Map<HistoryRecord | undefined, LinkedController>();
+  /** Its calls that had no record although records were left. */
+  readonly #unmatched: Unmatched[] = [];
+  #turn: Turn | undefined;
+
+  /** @param key The idempotency key of a step. */
+  constructor(
+    readonly execution: Execution,
+    readonly number: number,
+    readonly key = '',
+  ) {
+    this.replay = new Replay(execution.store.history, number);
+    this.tools = new ToolWatch(execution.settings.repeatableTools);
+    execution.replays.set(number, this.replay);
+  }
+
+  /** Runs the scope's own function in the current region. It returns only after all its records have been replayed. */
+  async run<T>(fn: () => Promise<T>): Promise<T> {
+    this.#beginTurn(0);
+    const [region, result] = [regions.getStore()!, scopes.run(this, fn)];
+    void Promise.resolve(result).then(
+      () => this.#warnIfRaced(region),
+      () => {},
+    );
+    const value = await region.waitFor(result);
+    await this.#waitForTurn(undefined);
+    return value;
+  }
+
+  /** A wait that found no message never settles, so code that returns has not awaited it. */
+  #warnIfRaced({ wait }: Region): void {
+    const { job } = this.execution;
+    if (wait === undefined) return;
+    job.space.session.warn(
+      `job ${job.taskId} sleeps until its wait for '${wait}' ends, although the code around that wait has returned. ` +
+        'Nothing wins a race against a wait. Use `receiveAny(topics, { timeout })` for the first of several messages.',
+    );
+  }
+
+  #beginTurn(number: number): void {
+    const turn = (this.#turn = { number, calls: 0 });
+    void setImmediate().then(() => this.#turn === turn && (this.#turn = undefined));
+  }
+
+  /** Notes a call that is made now, and the record that it matches. */
+  noteCall(made: Made, record: HistoryRecord | undefined): NotedCall {
+    const turn = this.#turn;
+    if (turn) turn.calls++;
+    if (record) return { ...made, turn };
+    const call = { ...made, turn, digests: digest(made) };
+    if (this.replay.awaited) this.#unmatched.push(call);
+    return call;
+  }
+
+  /**
+   * Waits until a record may be returned.
+   *
+   * The check of an unfinished job withholds a scope's last result, because the code after it may never have run.
+   */
+  async play(record: HistoryRecord, call: NotedCall): Promise<void> {
+    await this.#waitForTurn(record, call);
+    await setImmediate(); // the caller of the previous record makes its next call first
+    this.execution.progressAt = now();
+    this.replay.noteReturned(record);
+    if (!isStart(record)) this.#beginTurn(record.number);
+    const { awaited } = this.replay;
+    this.#waiting.get(awaited)?.abort();
+    this.#waiting.delete(awaited);
+    if (this.execution.check === 'history' && !awaited && !isStart(record)) throw this.#stopChecking(call);
+  }
+
+  /** Waits until the earlier records of the scope have been returned. Without a record, that is all of them. */
+  async #waitForTurn(record: HistoryRecord | undefined, call?: NotedCall): Promise<void> {
+    const [{ execution }, since] = [this, now()];
+    while (!this.replay.isNext(record)) {
+      if (execution.closed.signal.aborted) throw this.interrupt();
+      const isEvident = execution.settings.mayEndEarly && this.#replacesAwaited(call);
+      const stallMs = isEvident ? EVIDENT_STALL_MS : execution.settings.stallMs;
+      const ms = Math.max(since, execution.progressAt) + stallMs - now();
+      if (ms <= 0) throw this.interrupt(this.#endStuckReplay(call, stallMs));
+      const turn = this.#waiting.get(record) ?? new LinkedController();
+      this.#waiting.set(record, turn);
+      await withController([turn.signal, execution.closed.signal], ({ signal }) => sleep(ms, signal).catch(() => {}));
+    }
+  }
+
+  /**
+   * Returns whether a new call has taken the place of the awaited one, which was the only call of the same turn.
+   *
+   * The turn alone is no proof, because one branch may be slower than the first time and another faster. So the two calls
+   * must be alike, and the job must have ended with a wait, which unlike a crash lets the running calls be recorded.
+   */
+  #replacesAwaited(call: NotedCall | undefined): boolean {
+    const awaited = this.replay.awaited!;
+    if (!call?.digests || !call.turn || call.turn.number !== awaited.body.follows) return false;
+    return resembles(call, awaited) && this.execution.store.history.newestCall()?.kind === 'wait';
+  }
+
+  #endStuckReplay(call: NotedCall | undefined, stallMs: number): Error {
+    const { store, job, check } = this.execution;
+    const tail = check === 'result' ? [] : this.replay.toDiscardIfStuck();
+    const [awaited, then] = [this.replay.awaited!, this.replay.nextStart()];
+    const cause = explain(awaited, this.#unmatched, call);
+    store.discard(tail);
+    if (tail[0] !== undefined) {
+      job.space.session.warn(
+        `job ${job.taskId} restarts and pays again from ${describe(tail[0])} on, because its handler did not repeat ` +
+          `that call. ${cause}`,
+      );
+      return new RetryLater(0);
+    }
+    const after = then ? `, and ${describe(then)} comes after it` : '';
+    const problem = `the handler did not repeat ${describe(awaited)} within ${stallMs / 1000} s${after}. ${cause}`;
+    if (check) return new DivergedError(problem);
+    return new DivergedError(
+      `${problem} If its code ` +
+        `has changed, raise the queue's version, keep the old code for \`jobVersion() <= ${store.version}\`, and retry ` +
+        "the job. Otherwise it may depend on a value that no step returned, such as the time, a tool's result or a " +
+        'session: see "Write a handler that can be replayed" in the guide to durable jobs. To repeat all work from ' +
+        'there, including side effects and approvals, run ' +
+        `\`runstate retry ${job.taskId} --from-step ${awaited.ends ?? awaited.number}\`. ` +
+        'If it is only slow, set a longer replayTimeout.',
+    );
+  }
+
+  /**
+   * Runs new work once that may start. With `afterResponses`, the decision to start it is recorded first.
+   *
+   * A check goes on only into a step that `resumes` with records of its own.
+   */
+  async live<T>(
+    work: () => Promise<T>,
+    call?: NotedCall,
+    { afterResponses = false, resumes = false } = {},
+  ): Promise<T> {
+    const { closed, settings, store, check } = this.execution;
+    await this.#waitForTurn(undefined, call);
+    if (check && !resumes) throw this.#stopChecking(call!);
+    if (afterResponses) await Promise.allSettled(this.responses);
+    if (this.execution.job.delivery.lease.isLost || closed.signal.aborted || this.execution.isUnwinding) {
+      if (call && this.execution.isPausing) this.#warnLeftBehind(call);
+      throw this.interrupt();
+    }
+    if (settings.isStopping?.()) throw this.interrupt(new RetryLater(0));
+    try {
+      store.requireRoom();
+    } catch (error) {
+      throw this.interrupt(error);
+    }
+    return regions.getStore()!.track(work());
+  }
+
+  /** Ends a branch of a check that has nothing left to replay. Like a wait, it lets the others continue. */
+  #stopChecking(call: NotedCall): Interrupted {
+    const { execution } = this;
+    if (execution.closed.signal.aborted) return this.interrupt();
+    if (execution.check === 'result') {
+      return this.interrupt(new DivergedError(`the handler comes to ${describe(call)}, which has no record.`));
+    }
+    execution.pause(now() + DELAY_MS_MAX);
+    return regions.getStore()!.cut(call.kind);
+  }
+
+  #warnLeftBehind({ name }: NotedCall): void {
+    const { job, settings } = this.execution;
+    job.space.session.warn(
+      `job ${job.taskId} pauses for a message, so its parallel call of '${name}' starts only at its next wake. After ` +
+        `a wait, other branches continue only while they run steps or model calls, and for ${settings.stallMs / 1000} s. ` +
+        'Make each tool a step, or set a longer replayTimeout.',
+    );
+  }
+
+  /** Records something in the scope. */
+  async append(fields: Fields, body: Body, companion?: Companion): Promise<HistoryRecord> {
+    try {
+      const record = await this.execution.store.append(
+        { ...fields, parent: this.number || undefined },
+        body,
+        companion,
+      );
+      if (record.kind === 'model' || record.kind === 'outcome') this.#beginTurn(record.number);
+      return record;
+    } catch (error) {
+      throw this.interrupt(error);
+    }
+  }
+
+  /** Discards what a failure of the scope makes doubtful, and returns whether there was anything. */
+  async discardTails(): Promise<boolean> {
+    const { store } = this.execution;
+    const doubtful = store.history.toDiscard(this.number);
+    store.discard(doubtful);
+    await store.flushed;
+    return doubtful.length > 0;
+  }
+
+  /** Ends the attempt with `cause`, or with the one that it has. Returns the error to throw. */
+  interrupt(cause?: unknown): Interrupted {
+    if (cause !== undefined) this.execution.stop(cause);
+    return regions.getStore()!.cut();
+  }
+}

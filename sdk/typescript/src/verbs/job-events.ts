@@ -1,0 +1,89 @@
+/**
+ * The stream behind `Job.events`: the events that a job's handler emits, until the job has ended.
+ *
+ * The stream reads the job, and then watches its events. If the job ends later, the cluster's event for that arrives too,
+ * so the job is read again only after that event, or after the cursor has expired. A job can also be deleted without an
+ * event, which a read after every `EMPTY_POLLS_MAX` empty long polls detects.
+ *
+ * A space drops its oldest events, but a job keeps its latest one. The stream yields that copy once it has passed the
+ * event's position without finding it.
+ */
+
+import { CursorExpiredError } from '../errors.js';
+import type { EventPage } from '../handles/events.js';
+import { HOLD_MS } from '../operations/long-poll.js';
+import { isUnfinished, type Task } from '../operations/tasks.js';
+import type { Space } from '../session/space.js';
+import { runEvent, type RunEvent } from './events.js';
+import { jobStatus } from './job-status.js';
+
+const END_EVENTS = new Set(['task.succeeded', 'task.failed', 'task.cancelled', 'task.expired']);
+const EMPTY_POLLS_MAX = 10;
+
+/** How far a stream has read. */
+export interface Position {
+  /** Where the next page starts, or `undefined` for the oldest retained event. */
+  cursor: string | undefined;
+  /** The ID up to which the caller has the events. IDs sort in the order of their events. */
+  yielded: string;
+  /** The generation that the cursor belongs to. Empty while the cursor is the caller's own. */
+  jobId: string;
+  /** Whether that generation is known not to have ended before the cursor. */
+  unfinished: boolean;
+  /** The long polls that have timed out since the job was read. */
+  emptyPolls: number;
+}
+
+/** Returns the start of a stream, from the `after` option of `events`. */
+export function positionAfter(after: string | undefined): Position {
+  const cursor = after === 'start' ? undefined : after;
+  return { cursor, yielded: cursor ?? '', jobId: '', unfinished: false, emptyPolls: 0 };
+}
+
+/** Returns the handler's next events, unless the job has ended and has no more. `read` returns its latest generation. */
+export async function nextJobPage(
+  space: Space,
+  read: (signal: AbortSignal | undefined) => Promise<Task>,
+  from: Position,
+  signal: AbortSignal | undefined,
+): Promise<{ events: RunEvent[]; next: Position } | undefined> {
+  const [{ yielded }, resuming] = [from, from.jobId === '' && from.cursor !== undefined];
+  let at = from;
+  let latest: RunEvent | null = null;
+  if (!at.unfinished) {
+    const task = await read(signal);
+    const unfinished = isUnfinished(task);
+    latest = jobStatus(task).event;
+    if (!unfinished && !resuming && (latest === null || latest.id <= yielded)) return undefined;
+    // The cursor of an earlier generation can be past the first events of this one.
+    const cursor = resuming || at.jobId === task.id ? at.cursor : undefined;
+    at = { cursor, yielded, jobId: task.id, unfinished, emptyPolls: 0 };
+  }
+  let page: EventPage;
+  try {
+    page = await fetchPage(space, at, signal);
+  } catch (error) {
+    if (!(error instanceof CursorExpiredError) || (resuming && latest?.id !== yielded)) throw error;
+    return { events: [], next: { ...at, cursor: undefined, unfinished: false } };
+  }
+  const events = page.events
+    .filter(({ type, eventId }) => !type.includes('.') && eventId > yielded)
+    .map((event) => runEvent({ ...event, payload: event.payload as Record<string, unknown> }));
+  if (latest && latest.id > yielded && latest.id <= page.nextCursor && !events.some(({ id }) => id === latest.id)) {
+    events.unshift(latest); // it was dropped, so it precedes every retained event
+  }
+  const emptyPolls = at.emptyPolls + Number(at.cursor !== undefined && page.events.length === 0 && !page.more);
+  const unfinished =
+    at.unfinished && emptyPolls < EMPTY_POLLS_MAX && !page.events.some(({ type }) => END_EVENTS.has(type));
+  return {
+    events,
+    next: { ...at, cursor: page.nextCursor, yielded: events.at(-1)?.id ?? yielded, unfinished, emptyPolls },
+  };
+}
+
+function fetchPage(space: Space, at: Position, signal: AbortSignal | undefined): Promise<EventPage> {
+  const query = { aggregate: `task:${at.jobId}`, cursor: at.cursor };
+  return at.unfinished && at.cursor !== undefined
+    ? space.call('GET /watch', { query: { ...query, waitSeconds: HOLD_MS / 1000 }, holdMs: HOLD_MS, signal })
+    : space.call('GET /events', { query, signal });
+}

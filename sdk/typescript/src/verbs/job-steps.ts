@@ -1,0 +1,75 @@
+/** Lists the history of a durable job, with or without its content. */
+
+import { hasCode } from '../codes.js';
+import { AuthError } from '../errors.js';
+import { readContents, type StepContent } from '../operations/durable/content.js';
+import { readPages } from '../operations/durable/store.js';
+import type { Space } from '../session/space.js';
+
+/** A model call, a step or a wait of a durable job. */
+export interface JobStep {
+  /** Its number in the history, for `Job.retry`. Numbers have gaps. */
+  number: number;
+  kind: 'model' | 'step' | 'wait';
+  /** The model, the step's name or the topic. */
+  name: string;
+  /** `started` means that it is running or waiting, or that it will run again. */
+  state: 'started' | 'succeeded' | 'failed' | 'timed_out';
+  /** The number of the step that called it. */
+  parent: number | null;
+  /** When a step or a wait started, or when a model call ended. */
+  at: Date;
+  /** How long it took, if it has ended. */
+  seconds: number | null;
+  /** The input tokens of a model call that reported them. */
+  inputTokens: number | null;
+  outputTokens: number | null;
+  /** What a model call was charged in dollars, such as `'0.0004'`, if its meter has a budget. */
+  cost: string | null;
+  /** What it has recorded. Only with `content: true`, and unless the job's success has deleted it. */
+  content?: StepContent;
+}
+
+/** Turns the refusal of a request for bodies into advice. A key with `work` is asked for a lease's token. */
+export function lacksContent(taskId: string, error: unknown): Error {
+  if (!hasCode(error, 'FORBIDDEN', 'STALE_CLAIM')) return error as Error;
+  return new AuthError(
+    `failed to read the content of job ${taskId}: the API key lacks the permission \`content\`. Create one that has ` +
+      'it, with `runstate key create --permissions work,read,content`.',
+    { code: 'FORBIDDEN', status: 403 },
+  );
+}
+
+/** Returns the records that have not been discarded. */
+export async function readSteps(
+  space: Space,
+  taskId: string,
+  content: boolean,
+  signal: AbortSignal | undefined,
+): Promise<JobStep[]> {
+  const pages = await readPages(space, taskId, content ? { bodies: true } : {}, signal).catch((error: unknown) => {
+    throw content ? lacksContent(taskId, error) : error;
+  });
+  const [rows, messages] = [pages.flatMap(({ records }) => records), pages.flatMap(({ messages }) => messages)];
+  const [contents, listed] = [readContents(rows, messages), rows.filter(({ state, discarded }) => state && !discarded)];
+  if (content && listed.length > 0 && contents.size === 0) {
+    space.session.warnOnce(
+      `job ${taskId} has succeeded, and its content has been deleted. To keep that of later jobs, set or raise ` +
+        "their queue's keepHistory.",
+      'deleted content',
+    );
+  }
+  return listed.map((row) => ({
+    number: row.number,
+    kind: row.kind as JobStep['kind'],
+    name: row.name ?? '',
+    state: row.state!,
+    parent: row.parent ?? null,
+    at: new Date(row.at),
+    seconds: row.durationMs === undefined ? null : row.durationMs / 1000,
+    inputTokens: row.inputTokens ?? null,
+    outputTokens: row.outputTokens ?? null,
+    cost: row.cost ?? null,
+    ...(contents.has(row.number) && { content: contents.get(row.number)! }),
+  }));
+}

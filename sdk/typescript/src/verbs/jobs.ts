@@ -1,0 +1,390 @@
+/**
+ * Handles for jobs that were sent to a queue, and the errors of jobs that end without a result.
+ *
+ * A retry creates a new task, the job's next generation, and links the failed one to it. A handle follows those links.
+ */
+
+import { type Abortable, checkCount, checkName, checkOptions, show } from '../arguments.js';
+import { type Duration, timeoutMs } from '../durations.js';
+import { ConfigError, type ErrorFields, NotFoundError, RunstateError, StoppedError, TimeoutError } from '../errors.js';
+import type { TraceFields } from '../operations/consuming/tracing.js';
+import { waiting } from '../operations/deadlocks/waits.js';
+import { endingOf } from '../operations/durable/children.js';
+import { interruptible } from '../operations/durable/regions.js';
+import { scopes } from '../operations/durable/routines.js';
+import { callingJob, duringAttempt, waitingForQueue } from '../operations/job-context.js';
+import { retryTransient, type Wait } from '../operations/long-poll.js';
+import type { ResourceRef } from '../operations/lookup.js';
+import { copyPayload, isReference, unpack } from '../operations/payloads.js';
+import { isOldFailure, reopen } from '../operations/reopening.js';
+import { isUnfinished, type Task, waitForTask } from '../operations/tasks.js';
+import { now } from '../runtime/clock.js';
+import { retryWhileBusy } from '../session/batch.js';
+import type { Space } from '../session/space.js';
+import type { BodyOf, Wire } from '../transport/routes.js';
+import { isOwnSignal } from './context.js';
+import { checkAfter, type EventsOptions, type RunEvent } from './events.js';
+import { sendAsStep } from './implicit-steps.js';
+import { nextJobPage, positionAfter } from './job-events.js';
+import { failureText, jobStatus, type JobStatus } from './job-status.js';
+import { type JobStep, readSteps } from './job-steps.js';
+import type { JobRequest } from './queues/options.js';
+
+/** The destination of a queue's jobs, and the resources that each requires. */
+export interface Address {
+  scopeId: string;
+  mailboxId: string;
+  requirements: Wire<'Requirements'> | undefined;
+  /** Whether the queue has its own `retryDelaySeconds`. */
+  hasRetryDelay: boolean;
+  /** Whether an update of the queue has replaced the requirements that this program declares. */
+  requirementsReplaced: boolean;
+  /** Set if the jobs are sent under `use`, so that their handlers work in this run. */
+  useRun: true | undefined;
+}
+
+/** Returns the request fields of a job, without the label or trace context if the cluster cannot store it. */
+export function jobFields(
+  job: JobRequest,
+  { requirements, useRun }: Address,
+  featureLevel: number,
+  retriedAt: string | undefined,
+  trace: TraceFields,
+): BodyOf<'POST /task-groups/{groupId}/tasks'> {
+  const label = featureLevel >= 2 ? job.label : undefined;
+  return { ...job, label, requirements, useRun, retriedAt, ...(featureLevel >= 4 && trace) };
+}
+
+export interface StepsOptions extends Abortable {
+  /** Whether to add each one's reply, result, error or message. This needs the permission `content`. */
+  content?: boolean | undefined;
+}
+
+export interface ResultOptions extends Abortable {
+  /** The maximum wait. By default, there is no limit. */
+  timeout?: Duration | undefined;
+}
+
+export interface RetryJobOptions extends Abortable {
+  /**
+   * The `number` of one of a durable job's `steps`. It and all later ones are discarded, so they run again with new keys.
+   * Pending messages are discarded too. Needs feature level 4.
+   */
+  fromStep?: number | undefined;
+}
+
+export interface SendMessageOptions extends Abortable {
+  /** Deduplicates messages: a later one with the same topic and key is ignored. */
+  key?: string | undefined;
+}
+
+/** A job that was sent to a queue. Producers that send the same input in the same run get the same job. */
+export class Job<R = unknown> {
+  /** The ID of the job's task. It changes when the handle finds that the job was retried. */
+  id: string;
+  readonly #space: Space;
+  /** A name, until the job is known to be in that queue. */
+  #queue: ResourceRef;
+
+  /** @internal */
+  constructor(space: Space, id: string, queue: ResourceRef) {
+    this.#space = space;
+    this.id = id;
+    this.#queue = queue;
+  }
+
+  /**
+   * Waits for the job to end, and returns its handler's result. After a retry, it waits for the new generation.
+   *
+   * A timeout or an abort does not cancel the job. In a handler, the wait ends with the attempt. If the handler's own job
+   * was retried, a failed job from before that retry runs again. A durable job records how the job ended, so a replay
+   * works after it was deleted.
+   *
+   * @throws TaskFailedError The job failed, expired or was cancelled.
+   * @throws StoppedError The run ended before the job did.
+   * @throws TimeoutError The job did not end within `timeout`.
+   * @throws NotFoundError The job has been purged. A `ttl` purges it 15 minutes after it has passed.
+   */
+  async result(options: ResultOptions = {}): Promise<R> {
+    const { timeout, signal } = checkOptions(options, ['timeout', 'signal'], 'result');
+    const ms = timeoutMs(timeout);
+    const until = now() + ms;
+    const [space, abortable, retriedAt] = [this.#space, isOwnSignal(signal), callingJob(this.#space)?.retriedAt];
+    const untilEnded = async (signal: AbortSignal | undefined): Promise<Task> => {
+      const task = await this.#latest({ until, signal });
+      if (isOldFailure(task, retriedAt)) {
+        const successorId = await reopen(space, task.id, { retriedAt }, { until, signal });
+        if (successorId === undefined) return task;
+        this.id = successorId;
+        return untilEnded(signal);
+      }
+      if (!isUnfinished(task)) return task;
+      throw new TimeoutError(
+        `job ${this.id} has not ended within ${ms / 1000} s and was not cancelled. ` +
+          `Check that a worker serves its queue in its run or an ancestor; \`runstate explain ${this.id}\` shows ` +
+          'what else it waits for. Then wait again or raise timeout.',
+      );
+    };
+    const follow = async (signal: AbortSignal | undefined): Promise<Task> => {
+      const wait = { target: () => ({ taskId: this.id }), until, signal, abortable };
+      const mailboxId = await retryTransient(space, () => this.#mailboxId(signal), wait);
+      return waitingForQueue(mailboxId, () => waiting(space, wait, untilEnded));
+    };
+    const scope = scopes.getStore();
+    const task = await interruptible(() =>
+      duringAttempt(signal, (signal) => (scope ? endingOf(scope, this.id, () => follow(signal)) : follow(signal))),
+    );
+    if (scope) this.id = task.id;
+    if (task.state !== 'SUCCEEDED') throw jobError(space, task);
+    return jobResult(task) as R;
+  }
+
+  /**
+   * Runs a failed or cancelled job again, as a new generation with all its attempts, and returns this handle.
+   *
+   * Nothing changes if the job is waiting or running, for example because another process has retried it. A job of a
+   * `gather` call runs again in the run that made the call. A durable job resumes from its history.
+   *
+   * @throws ConflictError The job succeeded or expired, was cancelled by its `gather`, or its run has ended. With
+   * `fromStep`, also if it has not ended.
+   * @throws ConfigError The cluster is at feature level 1.
+   */
+  async retry(options: RetryJobOptions = {}): Promise<this> {
+    const [space, { fromStep, signal }] = [this.#space, checkOptions(options, ['fromStep', 'signal'], 'retry')];
+    await space.requireLevel(2, 'retrying a job', signal);
+    if (fromStep !== undefined) {
+      checkCount(fromStep, 'fromStep', 0);
+      await space.requireLevel(4, 'fromStep', signal);
+    }
+    const task = await this.#current(signal);
+    if (isUnfinished(task) && fromStep === undefined) return this;
+    const params = { taskId: task.id };
+    const retried = await retryWhileBusy(
+      space,
+      (options) => space.call('POST /tasks/{taskId}/retry', { params, body: { fromStep }, ...options }),
+      signal,
+    );
+    this.id = retried.taskId;
+    return this;
+  }
+
+  /**
+   * Sends a message to a durable job, which ends its `receive` on that topic. Needs feature level 4.
+   *
+   * The message is kept until it is received, also through a failure and a plain retry.
+   *
+   * @param data JSON of at most 64 KiB, except `null`, which `receive` returns at a timeout.
+   * @throws ConflictError The job has succeeded, or has ended and cannot be retried.
+   * @throws ResourceExhaustedError The job has 1,000 pending messages.
+   */
+  async send(topic: string, data: unknown, options: SendMessageOptions = {}): Promise<void> {
+    const [space, { key, signal }] = [this.#space, checkOptions(options, ['key', 'signal'], 'send')];
+    if (data === undefined || data === null) {
+      throw new ConfigError(
+        `data: must not be ${data}, because receive returns null at a timeout; send true or an object`,
+      );
+    }
+    if (key !== undefined) checkName(key, 'key');
+    const message = { topic: checkName(topic, 'topic'), data: copyPayload(data, 'message'), key };
+    await sendAsStep(`message:${topic}`, message, async (defaultKey) => {
+      await space.requireLevel(4, 'job.send()', signal);
+      await this.#mailboxId(signal);
+      const body = { ...message, key: key ?? defaultKey };
+      await space.call('POST /tasks/{taskId}/send', { params: { taskId: this.id }, body, signal });
+    });
+  }
+
+  /**
+   * Returns the model calls, steps and waits in a durable job's history, oldest first. Needs feature level 4.
+   *
+   * Those that a failure or `retry({ fromStep })` has discarded are omitted.
+   */
+  async steps(options: StepsOptions = {}): Promise<JobStep[]> {
+    const { content = false, signal } = checkOptions(options, ['content', 'signal'], 'steps');
+    await this.#space.requireLevel(4, 'job.steps()', signal);
+    await this.#mailboxId(signal);
+    return readSteps(this.#space, this.id, content, signal);
+  }
+
+  /** Returns the job's current state, without waiting. */
+  async status(options: Abortable = {}): Promise<JobStatus> {
+    return jobStatus(await this.#current(checkOptions(options, ['signal'], 'status').signal));
+  }
+
+  /**
+   * Iterates over the events that the job's handler emits, from the oldest retained one until the job has ended.
+   *
+   * They are those of all attempts of the latest generation. Afterwards, `result` settles at once.
+   *
+   * Events that the space no longer retains are skipped, except for the job's latest one.
+   *
+   * @throws CursorExpiredError The events that follow `after` are no longer retained.
+   */
+  async *events(options: Omit<EventsOptions, 'types'> = {}): AsyncGenerator<RunEvent, void> {
+    const [space, { after, signal }] = [this.#space, checkOptions(options, ['after', 'signal'], 'events')];
+    const read = (signal: AbortSignal | undefined): Promise<Task> => this.#current(signal);
+    try {
+      for (let position = positionAfter(checkAfter(after)); ;) {
+        const page = await duringAttempt(signal, (signal) =>
+          retryTransient(space, () => nextJobPage(space, read, position, signal), { signal }),
+        );
+        if (page === undefined) return;
+        for (const event of page.events) {
+          signal?.throwIfAborted();
+          yield event;
+        }
+        position = page.next;
+      }
+    } catch (error) {
+      if (!signal?.aborted) throw error;
+    }
+  }
+
+  /** Ends the job's delay. If it is running, the delay that follows this attempt is skipped. Needs feature level 3. */
+  async wake(options: Abortable = {}): Promise<JobStatus> {
+    const { signal } = checkOptions(options, ['signal'], 'wake');
+    await this.#space.requireLevel(3, 'waking a job', signal);
+    await this.#mailboxId(signal);
+    return jobStatus(
+      await this.#follow((taskId) => this.#space.call('POST /tasks/{taskId}/wake', { params: { taskId }, signal })),
+    );
+  }
+
+  /**
+   * Cancels the job, unless it has ended. Needs feature level 3.
+   *
+   * A running handler's signal aborts within 3 seconds, and `retry` can run the job again.
+   */
+  async cancel(reason?: string, options: Abortable = {}): Promise<JobStatus> {
+    const { signal } = checkOptions(options, ['signal'], 'cancel');
+    if (reason !== undefined && typeof reason !== 'string') {
+      throw new ConfigError(`cancel: the reason must be a string, not ${show(reason)}`);
+    }
+    await this.#space.requireLevel(3, 'cancelling a job', signal);
+    await this.#mailboxId(signal);
+    const cancel = (taskId: string): Promise<Task> =>
+      this.#space.call('POST /tasks/{taskId}/cancel', { params: { taskId }, body: { reason }, signal });
+    return jobStatus(await this.#follow(cancel));
+  }
+
+  /** Returns the ID of the job's queue. Throws `NotFoundError` if the handle came from another queue. */
+  async #mailboxId(signal: AbortSignal | undefined): Promise<string> {
+    return 'id' in this.#queue ? this.#queue.id : (await this.#current(signal)).mailboxId;
+  }
+
+  /** Returns the latest generation without waiting. On first use, it checks the job's queue. */
+  async #current(signal: AbortSignal | undefined): Promise<Task> {
+    const [space, queue] = [this.#space, this.#queue];
+    const task = await this.#latest({ until: now(), busyUntil: Infinity, signal });
+    if ('id' in queue) return task;
+    const { mailboxId } = task;
+    const readName = async (): Promise<string> =>
+      (await space.call('GET /mailboxes/{mailboxId}', { params: { mailboxId } })).name;
+    const name = await space.cached(['queue name', mailboxId], readName, signal);
+    if (name !== queue.name) {
+      throw new NotFoundError(
+        `job ${this.id} belongs to queue '${name}', not '${queue.name}'; call job() on that queue`,
+      );
+    }
+    this.#queue = { id: mailboxId };
+    return task;
+  }
+
+  /** Returns the latest generation when it has ended, or when the wait is over. */
+  #latest(wait: Wait): Promise<Task> {
+    return this.#follow((taskId) => waitForTask(this.#space, taskId, wait));
+  }
+
+  /** Sends a request for each generation up to the latest. The earlier ones have ended, so it cannot change them. */
+  async #follow(send: (taskId: string) => Promise<Task>): Promise<Task> {
+    for (;;) {
+      const task = await send(this.id).catch((error: unknown) => {
+        if (!(error instanceof NotFoundError)) throw error;
+        const cause = 'id' in this.#queue ? 'it has been purged' : 'the ID is wrong, or it has been purged';
+        throw new NotFoundError(
+          `failed to read job ${this.id}: ${cause}, after its ttl or retention period or with its run; ` +
+            "read results sooner or raise the queue's ttl, or send the input again to run it again",
+          error,
+        );
+      });
+      if (task.retriedAs === undefined) return task;
+      this.id = task.retriedAs;
+    }
+  }
+}
+
+/** The optional fields of a `TaskFailedError`. */
+export interface TaskFailedFields<I = unknown, R = unknown> extends ErrorFields {
+  jobId?: string;
+  reason?: string;
+  job?: Job<R>;
+  input?: I;
+  label?: string;
+  attempts?: number;
+  traceback?: string;
+}
+
+/** A job failed, or a `gather` cannot get enough results. */
+export class TaskFailedError<I = unknown, R = unknown> extends RunstateError {
+  protected static override readonly defaults = { name: 'TaskFailedError', code: 'TASK_FAILED' };
+  declare name: 'TaskFailedError';
+
+  /** The ID of the failed job, if the error is about one. */
+  readonly jobId: string | undefined;
+  /** Why it failed. */
+  readonly reason: string;
+  /** The job, whose `retry` method runs it again. */
+  readonly job: Job<R> | undefined;
+  /** The job's input, if the cluster has kept it. */
+  readonly input: I | undefined;
+  /** A short, readable form of the input. */
+  readonly label: string | undefined;
+  /** The number of attempts that the job used. */
+  readonly attempts: number;
+  /** The worker's stack trace of the last error. */
+  readonly traceback: string | undefined;
+  /** The code of a budget's refusal that failed the job, such as `INSUFFICIENT_BUDGET`. Needs feature level 4. */
+  readonly causeCode = this.details.code as string | undefined;
+  /** The name of that budget. */
+  readonly budget = this.details.budget as string | undefined;
+  /** Its key, if the budget is split. */
+  readonly key = this.details.key as string | undefined;
+
+  constructor(message: string, fields: TaskFailedFields<I, R> = {}) {
+    super(message, fields);
+    this.jobId = fields.jobId;
+    this.reason = fields.reason ?? message;
+    this.job = fields.job;
+    this.input = fields.input;
+    this.label = fields.label;
+    this.attempts = fields.attempts ?? 0;
+    this.traceback = fields.traceback;
+  }
+}
+
+export function jobResult({ id, outcome }: Task): unknown {
+  return unpack(outcome, `the result of job ${id}`);
+}
+
+function keptInput({ input }: Task): unknown {
+  return isReference(input) ? undefined : unpack(input, 'the input');
+}
+
+/** Returns the error for a job that ended without a result. */
+export function jobError(space: Space, task: Task): StoppedError | TaskFailedError {
+  if (task.outcomeReason !== 'scope_cancelled') return taskFailed(space, task);
+  return new StoppedError(`job ${task.id} was cancelled because its run ended; send it again in a new run`);
+}
+
+/** Like `jobError`, if the run has not ended. A job that succeeded is one whose result `gather` has rejected. */
+export function taskFailed(space: Space, task: Task, input = keptInput(task)): TaskFailedError {
+  const { id: jobId, state, outcomeReason, label, attempt: attempts, traceback } = task;
+  const fields = { jobId, job: new Job(space, jobId, { id: task.mailboxId }), input, label, attempts };
+  if (state === 'SUCCEEDED') {
+    return new TaskFailedError('accept rejected the result', { ...fields, reason: 'not_accepted' });
+  }
+  const reason = outcomeReason ?? state.toLowerCase();
+  const details = state === 'FAILED' ? task.cause : undefined; // a cancelled job keeps that of an earlier attempt
+  const message = state === 'FAILED' ? failureText(task) : `job ${jobId} is ${state}: ${reason}`;
+  return new TaskFailedError(message, { ...fields, reason, traceback, details });
+}

@@ -1,0 +1,63 @@
+/** What the callers of a named `gather` must agree on, in both SDKs: its inputs, and the order of its results. */
+
+import { createHash } from 'node:crypto';
+import { ConflictError } from '../../errors.js';
+import { callingJob } from '../../operations/job-context.js';
+import type { Task } from '../../operations/tasks.js';
+import type { Space } from '../../session/space.js';
+import type { BodyOf, Wire } from '../../transport/routes.js';
+import type { JobRequest } from './options.js';
+
+const DIFFERENCES: Record<string, string> = {
+  mailboxId: 'another queue',
+  condition: 'another need',
+  threshold: 'another need',
+  expectedMembers: 'other inputs',
+  fingerprint: 'other inputs',
+};
+
+/** Creates the group, or returns the existing one. An abort undoes nothing, because other callers may have joined. */
+export async function joinNamedGroup(
+  space: Space,
+  fields: BodyOf<'POST /task-groups'> & { name: string },
+  jobs: readonly JobRequest[],
+  signal: AbortSignal,
+): Promise<Wire<'GroupCreated'>> {
+  const caller = callingJob(space);
+  const owner = caller?.originId === undefined ? undefined : { ownerKey: caller.taskKey, ownerId: caller.originId };
+  const body = { ...fields, ...owner, fingerprint: fingerprint(jobs) };
+  try {
+    const group = await space.call('POST /task-groups', { body, signal });
+    if (owner && group.ownerKey !== undefined && group.ownerKey !== owner.ownerKey) {
+      space.session.warnOnce(
+        `gather '${fields.name}': this job continues a gather that another job started, and gets its results. ` +
+          'To give each job its own, put context().key in the name.',
+      );
+    }
+    return group;
+  } catch (error) {
+    if (!(error instanceof ConflictError && 'differs' in error.details)) throw error;
+    const differs = error.details.differs as string[];
+    // Keys include the queue's name, so another queue always changes the fingerprint too.
+    const causes = new Set(
+      (differs.includes('mailboxId') ? ['mailboxId'] : differs).map((field) => DIFFERENCES[field]),
+    );
+    throw new ConflictError(
+      `gather '${fields.name}' already exists in this run with ${[...causes].join(' and ')}; ` +
+        'repeat the first call to rejoin it, or use another name',
+      error,
+    );
+  }
+}
+
+/** The keys are distinct. They are sorted as UTF-8, whose order differs from that of JavaScript's strings. */
+function fingerprint(jobs: readonly JobRequest[]): string {
+  const keys = jobs.map(({ taskKey }) => Buffer.from(taskKey)).sort((a, b) => a.compare(b));
+  return createHash('sha256').update(keys.join('\n')).digest('hex');
+}
+
+/** Orders jobs by their end, then by ID. A cancellation that the cluster has not recorded yet comes last. */
+export function byEnd(a: Task, b: Task): number {
+  const end = ({ endedAt }: Task): number => (endedAt === undefined ? Number.MAX_SAFE_INTEGER : Date.parse(endedAt));
+  return end(a) - end(b) || (a.id < b.id ? -1 : 1);
+}

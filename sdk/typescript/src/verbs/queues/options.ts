@@ -1,0 +1,174 @@
+/**
+ * The options of `queue` that travel with each job, so that only a producer's definition applies them.
+ *
+ * The fields of `send`, `gather` and `schedule`, their feature levels and the worker's warnings derive from this module.
+ */
+
+import { checkCallback, checkCount, show } from '../../arguments.js';
+import type { Duration } from '../../durations.js';
+import { ConfigError } from '../../errors.js';
+import { wellFormed } from '../../json.js';
+import { checkKey, hashArguments } from '../../keys.js';
+import type { LeasedMessage, Message } from '../../operations/consuming/deliveries.js';
+import { copyPayload, isReference, pack, unpack } from '../../operations/payloads.js';
+import type { Space } from '../../session/space.js';
+import { ttlMs } from '../declarations.js';
+
+const LABEL_CHARACTERS = 120;
+const PARTITION_CHARACTERS = 256;
+const PER_PARTITION_MAX = 1_000_000;
+
+/** Declare these in each producer's definition of the queue. A worker that has one warns about jobs sent without it. */
+export interface JobOptions<I> {
+  /** Computes a job's deduplication key from its input. By default, the whole input is the key. */
+  key?: ((input: I) => string) | undefined;
+  /** Names a job in logs, events, the CLI and the console. The default previews the input, and may show its secrets. */
+  label?: ((input: I) => string) | undefined;
+  /**
+   * How long after a job has ended its input still gives that job, up to 365 days. With 0, only unfinished jobs are
+   * shared. Needs feature level 3.
+   */
+  ttl?: Duration | undefined;
+  /**
+   * Returns a job's partition, such as its customer: a string or an integer. Partitions take turns, and each is FIFO.
+   * Needs feature level 3.
+   */
+  partition?: ((input: I) => string | number | bigint) | undefined;
+  /** The most jobs of one partition that run at once, on all workers. With 1, their order holds through retries. */
+  perPartition?: number | undefined;
+}
+
+interface Rule {
+  /** The feature level without which no job can be sent with the option. */
+  level?: number;
+  /** Returns whether an admitted job of this queue was sent without the option. */
+  isOmitted(job: Message, queue: string): boolean;
+  /** What that means for the job. */
+  effect: string;
+}
+
+const RULES: Record<keyof JobOptions<never>, Rule> = {
+  key: { isOmitted: hasDefaultKey, effect: 'its whole input decides whether it is a duplicate' },
+  label: {
+    isOmitted: ({ omitted = [] }) => omitted.includes('label'),
+    effect: 'events and the console show its input',
+  },
+  ttl: {
+    level: 3,
+    isOmitted: ({ omitted = [] }) => omitted.includes('ttl'),
+    effect: 'the same input never runs again in its run',
+  },
+  partition: { level: 3, isOmitted: (job) => job.partition === undefined, effect: 'it belongs to no partition' },
+  perPartition: {
+    level: 3,
+    isOmitted: (job) => job.partition !== undefined && job.perPartition === undefined,
+    effect: "its partition's limit does not hold it back",
+  },
+};
+
+export const JOB_OPTIONS = Object.keys(RULES) as (keyof typeof RULES)[];
+
+/** The request fields of one job that depend on its input, except its key. */
+interface JobContent {
+  input: unknown;
+  label: string | undefined;
+  partition: string | undefined;
+  perPartition: number | undefined;
+}
+
+export interface JobRequest extends JobContent {
+  taskKey: string;
+}
+
+/** The validated `JobOptions` of one queue. */
+export class JobSettings {
+  /** The request field of a job or a schedule. For `gather`, the group has it. */
+  readonly ttlMs: number | undefined;
+  readonly #queue: string;
+  readonly #options: JobOptions<unknown>;
+  readonly #declared: typeof JOB_OPTIONS;
+
+  constructor(queue: string, options: JobOptions<never>) {
+    for (const name of ['key', 'label', 'partition'] as const) checkCallback(options[name], name);
+    if (options.perPartition !== undefined) {
+      checkCount(options.perPartition, 'perPartition', 1, PER_PARTITION_MAX);
+      if (options.partition === undefined) {
+        throw new ConfigError('perPartition: needs the partition option, such as (job) => job.customer');
+      }
+    }
+    this.ttlMs = ttlMs(options.ttl);
+    this.#queue = queue;
+    this.#declared = JOB_OPTIONS.filter((name) => options[name] !== undefined);
+    this.#options = Object.fromEntries(this.#declared.map((name) => [name, options[name]]));
+  }
+
+  /** Throws `ConfigError` if the cluster cannot store a declared option. */
+  async requireLevels(space: Space, signal: AbortSignal | undefined): Promise<void> {
+    for (const name of this.#declared) {
+      const { level } = RULES[name];
+      if (level !== undefined) await space.requireLevel(level, `queue '${this.#queue}' with ${name}`, signal);
+    }
+  }
+
+  /** Returns a job's key and a copy of its input, which later changes to the input do not affect. */
+  request(given: unknown): JobRequest {
+    const [{ key }, copy] = [this.#options, copyPayload(given, 'input')];
+    const id = key ? checkKey(key(given)) : hashArguments([copy]);
+    return { taskKey: `${this.#queue}:${id}`, ...this.#content(given, copy) };
+  }
+
+  /** Returns the fields of a schedule's jobs. Without an input, the schedule's name is their partition. */
+  scheduled(name: string, given: unknown): Partial<JobContent> & { ttlMs: number | undefined } {
+    const [{ partition, perPartition }, { ttlMs }] = [this.#options, this];
+    if (given === undefined) return { partition: partition && name, perPartition, ttlMs };
+    return { ...this.#content(given, copyPayload(given, 'input')), ttlMs };
+  }
+
+  /** Warns about each declared option that a job's producer omitted, and keeps what `label` should hide out of the log. */
+  checkAdmitted(delivery: LeasedMessage): void {
+    const [queue, { space, message }] = [this.#queue, delivery];
+    if (this.#options.label && mayPreviewInput(message)) delivery.label = undefined;
+    for (const name of this.#declared.filter((each) => RULES[each].isOmitted(message, queue))) {
+      space.session.warnOnce(
+        `job ${message.taskId} of queue '${queue}' was sent without ${name}, so ${RULES[name].effect}. ` +
+          `Producers apply this option: declare the same ${name} in each of them.`,
+        `omitted ${name} ${queue}`,
+      );
+    }
+  }
+
+  #content(given: unknown, copy: unknown): JobContent {
+    const { label, partition, perPartition } = this.#options;
+    return {
+      partition: partition && checkPartition(partition(given)),
+      perPartition,
+      input: pack(copy, 'input'),
+      label: label && checkLabel(label(given)),
+    };
+  }
+}
+
+/** Below feature level 4, the cluster does not say whether it derived a label. Python derives that of a stored payload. */
+function mayPreviewInput({ originId, omitted = [], payload }: Message): boolean {
+  return originId === undefined || omitted.includes('label') || isReference(payload);
+}
+
+function hasDefaultKey({ taskKey = '', payload }: Message, queue: string): boolean {
+  if (!/:[0-9a-f]{32}$/.test(taskKey) || isReference(payload)) return false;
+  return taskKey === `${queue}:${hashArguments([unpack(payload, 'the input')])}`;
+}
+
+function checkLabel(label: unknown): string {
+  if (typeof label !== 'string' || label === '') {
+    throw new ConfigError(`label: must return a non-empty string, not ${show(label)}`);
+  }
+  return wellFormed(label.length > LABEL_CHARACTERS ? `${label.slice(0, LABEL_CHARACTERS - 3)}...` : label);
+}
+
+function checkPartition(given: unknown): string {
+  const name = typeof given === 'bigint' || Number.isSafeInteger(given) ? String(given) : given;
+  if (typeof name === 'string' && name !== '' && [...name].length <= PARTITION_CHARACTERS) return name;
+  throw new ConfigError(
+    `partition: must return a string of 1 to ${PARTITION_CHARACTERS} characters or an integer, not ${show(given)}`,
+  );
+}

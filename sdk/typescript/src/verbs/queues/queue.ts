@@ -1,0 +1,349 @@
+/**
+ * Job queues. One definition serves both producers and workers.
+ *
+ * The same input in the same run is one job with one result, however many producers send it. Keys and payloads have the
+ * same format as in the Python SDK, so producers and workers can use different languages.
+ */
+
+import { randomUUID } from 'node:crypto';
+import { type Abortable, checkCount, checkName, checkOptions, show } from '../../arguments.js';
+import { delayMs, type Duration, durationMs, timeoutMs } from '../../durations.js';
+import { ConfigError, StoppedError } from '../../errors.js';
+import type { AnyFunction } from '../../operations/call-tracking.js';
+import { traceSend } from '../../operations/consuming/tracing.js';
+import { rename } from '../../operations/durable/children.js';
+import { interruptible } from '../../operations/durable/regions.js';
+import { scopes } from '../../operations/durable/routines.js';
+import type { ExecutionSettings } from '../../operations/durable/routines.js';
+import { toolPattern } from '../../operations/durable/tools.js';
+import { callingJob, duringAttempt } from '../../operations/job-context.js';
+import { retryWhileBusy } from '../../session/batch.js';
+import { currentRun, followsUse } from '../current-run.js';
+import { checkAttempts, declare, leaseSeconds } from '../declarations.js';
+import { sendAsStep } from '../implicit-steps.js';
+import { type Address, Job, jobFields, type ResultOptions, type TaskFailedError } from '../jobs.js';
+import type { Run } from '../runs.js';
+import { checkFunction } from '../wrapper.js';
+import { type FailedOptions, listFailed, retryFailed } from './failed-jobs.js';
+import { gather, type GatherOptions } from './gather.js';
+import { JOB_OPTIONS, type JobOptions, JobSettings } from './options.js';
+import { type RequirementOptions, Requirements } from './requirements.js';
+import { delayField, type RetryOptions, RetryPolicy } from './retries.js';
+import { schedule, type ScheduleOptions, unschedule } from './schedules.js';
+
+const PRIORITY_MAX = 1_000_000;
+const REPLAY_SECONDS = 30;
+
+export interface QueueOptions<I = unknown, R = unknown> extends RequirementOptions<R>, RetryOptions, JobOptions<I> {
+  /** The number of failed attempts after which a job fails, from 1 to 100. A new queue gets 5 by default. */
+  attempts?: number | undefined;
+  /** The number of jobs that each worker process runs at once. Defaults to 1. */
+  concurrency?: number | undefined;
+  /** How long a job stays with a worker that has died, from 5 seconds to 10 minutes. Defaults to 30 seconds. */
+  lease?: Duration | undefined;
+  /**
+   * Gives each job a history of its model responses, `step` results and messages, from which the handler resumes after
+   * a restart. The cluster stores that content. Only workers need this option, and it needs feature level 4.
+   */
+  durable?: boolean | undefined;
+  /**
+   * How long a durable job's replay may make no progress before its attempt ends. Defaults to 30 seconds, or to 1 second
+   * if a call has evidently changed. It is also how long other branches may continue after a wait.
+   */
+  replayTimeout?: Duration | undefined;
+  /**
+   * The version of a durable queue's code. Raise it with a change that the jobs in progress cannot replay, and branch on
+   * `jobVersion()`. A worker leaves the jobs of later versions to others. Defaults to 1.
+   */
+  version?: number | undefined;
+  /**
+   * How long a durable job keeps its history's content after it has succeeded, such as `'7d'`, but no longer than the job
+   * itself is kept. Steps then also record a preview of their arguments. By default, success deletes the content. Needs
+   * feature level 5.
+   */
+  keepHistory?: Duration | undefined;
+  /**
+   * The names of the tools that need not be steps, because they may run again at each replay. The worker warns about any
+   * other. In a name, `*` matches any text.
+   */
+  repeatableTools?: readonly string[] | undefined;
+}
+
+/** These options have no effect on a job that already exists. */
+export interface SendOptions extends Abortable {
+  /** From -1,000,000 to 1,000,000. Jobs with a higher priority start first. Defaults to 0. */
+  priority?: number | undefined;
+  /** How long to wait before the job can start. */
+  delay?: Duration | undefined;
+}
+
+/** A job queue. Call it to send a job and wait for the result. */
+export interface Queue<I = unknown, R = unknown> {
+  /** Sends a job and waits for its result. The errors are those of `send` and `Job.result`. */
+  (input: I, options?: ResultOptions): Promise<R>;
+  (input: I): Promise<R>; // lets `inputs.map(queue)` compile
+
+  /** The queue's name. */
+  readonly name: string;
+
+  /**
+   * Sends a job without waiting for its result. If the queue is full, this retries for up to the client's `timeout`.
+   *
+   * @param input JSON of at most 64 KiB.
+   */
+  send(input: I, options?: SendOptions): Promise<Job<R>>;
+
+  /**
+   * Sends one job for each input, waits for enough results, and cancels the remaining jobs.
+   *
+   * Each call uses its own child run, so it does not reuse the results of earlier calls, unless it has their `name`.
+   * In a handler, the call ends with the attempt. In a durable job, it is a step, and has a name by default.
+   *
+   * @returns The accepted results in input order. Failed jobs and rejected results are omitted.
+   * @throws TaskFailedError Too many jobs failed or were rejected to reach a numeric `need`.
+   * @throws TimeoutError There were not enough results within `timeout`.
+   * @throws ConflictError An earlier call with this `name` had another queue, other inputs or another `need`.
+   */
+  gather(inputs: Iterable<I>, options?: GatherOptions<I, R> & { returnExceptions?: false | undefined }): Promise<R[]>;
+  /** With `returnExceptions`, each input has one item: its result, or the error of its failed or rejected job. */
+  gather(inputs: Iterable<I>, options: GatherOptions<I, R>): Promise<(R | TaskFailedError<I, R>)[]>;
+
+  /** Returns a handle for the job with this ID, without a request. Its methods reject a job of another queue. */
+  job(id: string): Job<R>;
+
+  /**
+   * Makes the cluster send a job at regular times, until `unschedule` or the end of the run. Needs feature level 3.
+   *
+   * The same name in the same run updates the schedule. A time is skipped while the previous job is unfinished.
+   */
+  schedule(name: string, options: ScheduleOptions<I>): Promise<void>;
+
+  /** Ends a schedule, and returns whether it existed. The jobs that it has sent are unaffected. */
+  unschedule(name: string, options?: Abortable): Promise<boolean>;
+
+  /** Returns an error for each failed job of this queue in the current run and its child runs, unless it was retried. */
+  failed(options?: FailedOptions): Promise<TaskFailedError<I, R>[]>;
+
+  /** Retries the jobs that `failed` lists, and returns how many were retried. Jobs of ended runs are skipped. */
+  retryFailed(options?: FailedOptions): Promise<number>;
+}
+
+/** The validated definition of a queue. `run` is that of its client, which its workers serve. */
+export class QueueDefinition {
+  readonly requirements: Requirements;
+  readonly retries: RetryPolicy;
+  readonly jobs: JobSettings;
+  readonly concurrency: number;
+  readonly leaseSeconds: number;
+  /** `undefined` unless the queue is durable. */
+  readonly durable: ExecutionSettings | undefined;
+  readonly #attempts: number | undefined;
+
+  constructor(
+    readonly run: Run,
+    readonly name: string,
+    readonly handler: AnyFunction | undefined,
+    options: QueueOptions<never, never>,
+  ) {
+    checkName(name, 'queue');
+    if (handler !== undefined) checkFunction(handler, 'queue');
+    checkOptions(
+      options,
+      [
+        'attempts',
+        'concurrency',
+        'lease',
+        ...JOB_OPTIONS,
+        'backoff',
+        'timeout',
+        'nonRetryable',
+        'slots',
+        'limit',
+        'budget',
+        'durable',
+        'replayTimeout',
+        'version',
+        'keepHistory',
+        'repeatableTools',
+      ],
+      'queue',
+    );
+    this.#attempts = options.attempts == null ? undefined : checkAttempts(options.attempts);
+    this.requirements = new Requirements(options);
+    this.retries = new RetryPolicy(options);
+    this.jobs = new JobSettings(name, options);
+    this.concurrency = checkCount(options.concurrency ?? 1, 'concurrency');
+    this.leaseSeconds = leaseSeconds(options.lease);
+    this.durable = durableSettings(options);
+    if (options.durable && handler && 'forget' in handler) {
+      throw new ConfigError(
+        `queue '${name}': durable has no effect on a handler under once, whose work is not recorded; ` +
+          'remove once, since the queue already shares the result of an input',
+      );
+    }
+  }
+
+  /** The options that a worker applies when it polls, as opposed to during an attempt. */
+  get pollSettings(): Record<string, unknown> {
+    const { concurrency, leaseSeconds: lease, durable, requirements } = this;
+    return { concurrency, lease, durable: durable !== undefined, attempts: this.#attempts, ...requirements.byOption };
+  }
+
+  /** Joins the run and declares the queue. Only a definition with a handler declares the default requirements. */
+  async address(run: Run, signal: AbortSignal | undefined): Promise<Address> {
+    const { space } = run;
+    const { id: scopeId } = await run.identify(signal);
+    const requirements = await this.requirements.toWire(space, signal);
+    const settings = { maxAttempts: this.#attempts, requirements: this.handler && requirements };
+    const queue = await declare(space, 'mailboxes', this.name, settings, signal);
+    const requirementsReplaced = queue.replaced?.includes('requirements') ?? false;
+    return {
+      scopeId,
+      mailboxId: queue.id,
+      requirements: requirementsReplaced ? undefined : requirements,
+      requirementsReplaced,
+      hasRetryDelay: Boolean(queue.retryDelaySeconds),
+      useRun: undefined,
+    };
+  }
+
+  /** Calls `submit` with the address for the jobs that the caller sends now. */
+  submitting<T>(signal: AbortSignal | undefined, submit: (address: Address) => Promise<T>): Promise<T> {
+    const [run, useRun] = [currentRun(this.run), followsUse(this.run) || undefined];
+    return run.monitor(async () => {
+      if (useRun) await run.space.requireLevel(3, 'sending a job under use()', signal);
+      await this.jobs.requireLevels(run.space, signal);
+      const address = await this.address(run, signal);
+      try {
+        return await submit({ ...address, useRun });
+      } catch (error) {
+        if (error instanceof StoppedError && (await run.info()).key !== undefined) run.signal.throwIfAborted();
+        throw error;
+      }
+    });
+  }
+
+  async send(input: unknown, { priority, delay, signal }: SendOptions): Promise<Job> {
+    const [request, space] = [this.jobs.request(input), this.run.space.pin()];
+    if (priority !== undefined) checkCount(priority, 'priority', -PRIORITY_MAX, PRIORITY_MAX);
+    const ms = delay === undefined ? 0 : delayMs(delay, 'delay');
+    const submit = (address: Address, submissionId: string): Promise<[string, string]> =>
+      traceSend(this.name, async (trace, span) => {
+        const [{ scopeId, mailboxId }, { ttlMs }] = [address, this.jobs];
+        const fields = jobFields(
+          request,
+          address,
+          await space.featureLevel(signal),
+          callingJob(space)?.retriedAt,
+          trace,
+        );
+        const expiry = ttlMs !== undefined && { ttlMs, submissionId };
+        const body = {
+          ...fields,
+          ...expiry,
+          scopeId,
+          mailboxId,
+          priority,
+          ...(ms > 0 && (await delayField(space, ms))),
+        };
+        const { taskId } = await retryWhileBusy(
+          space,
+          (options) => space.call('POST /tasks', { body, ...options }),
+          signal,
+        );
+        span.set({ 'messaging.message.id': taskId });
+        return [taskId, mailboxId];
+      });
+    // If an import has not moved the job, only the history can have its result.
+    const find = async ({ scopeId, mailboxId }: Address, oldId: string): Promise<[string, string]> => {
+      const { tasks } = await space.call('GET /tasks', {
+        query: { scopeId, mailboxId, taskKey: request.taskKey },
+        signal,
+      });
+      const taskId = tasks[0]?.id ?? `tsk_not_imported_${oldId}`;
+      rename(scopes.getStore()!, oldId, taskId, mailboxId);
+      return [taskId, mailboxId];
+    };
+    const [taskId, mailboxId] = await sendAsStep(
+      `send:${this.name}`,
+      request.taskKey,
+      (key = randomUUID()) => this.submitting(signal, (address) => submit(address, key)),
+      ([oldId]) => this.submitting(signal, (address) => find(address, oldId)),
+    );
+    return new Job(space, taskId, { id: mailboxId });
+  }
+}
+
+function durableSettings(options: QueueOptions<never, never>): ExecutionSettings | undefined {
+  const { durable = false, replayTimeout, keepHistory, repeatableTools = [] } = options;
+  if (typeof durable !== 'boolean') throw new ConfigError(`durable: must be true or false, not ${show(durable)}`);
+  if (!Array.isArray(repeatableTools) || repeatableTools.some((name) => typeof name !== 'string')) {
+    throw new ConfigError(
+      `repeatableTools: must be an array of names, such as ['search'], not ${show(repeatableTools)}`,
+    );
+  }
+  const version = checkCount(options.version ?? 1, 'version');
+  if (!durable) {
+    const given = {
+      replayTimeout,
+      keepHistory,
+      version: version === 1 ? undefined : version,
+      repeatableTools: options.repeatableTools?.[0],
+    };
+    const [name] = Object.entries(given).find(([, value]) => value !== undefined) ?? [];
+    if (name === undefined) return undefined;
+    throw new ConfigError(`${name}: has no effect without durable: true; pass both, or neither`);
+  }
+  const stallMs = durationMs(replayTimeout ?? REPLAY_SECONDS, 'replayTimeout');
+  if (stallMs === 0) throw new ConfigError('replayTimeout: must be more than 0');
+  const keepMs = Math.ceil(delayMs(keepHistory ?? 0, 'keepHistory')) || undefined;
+  return {
+    stallMs,
+    mayEndEarly: replayTimeout === undefined,
+    version,
+    keepMs,
+    repeatableTools: repeatableTools.map(toolPattern),
+  };
+}
+
+const definitions = new WeakMap<object, QueueDefinition>();
+
+/** Returns the definition behind a `Queue`. */
+export function definitionOf(queue: object): QueueDefinition | undefined {
+  return definitions.get(queue);
+}
+
+export function queue(
+  run: Run,
+  name: string,
+  handler: AnyFunction | undefined,
+  options: QueueOptions<never, never>,
+): Queue {
+  const definition = new QueueDefinition(run, name, handler, options);
+  // `inputs.map(queue)` passes an index in place of the options.
+  const orNone = <T extends object>(given: T | undefined): Partial<T> =>
+    typeof given === 'number' ? {} : (given ?? {});
+  const call = async (input: unknown, given?: ResultOptions): Promise<unknown> => {
+    const wait = checkOptions(orNone(given), ['timeout', 'signal'], `queue '${name}'`);
+    timeoutMs(wait.timeout); // an invalid timeout must not send the job
+    const send = (signal: AbortSignal | undefined): Promise<Job> => definition.send(input, { signal });
+    return (await interruptible(() => duringAttempt(wait.signal, send))).result(wait);
+  };
+  const created: Queue = Object.assign(Object.defineProperty(call, 'name', { value: name }), {
+    send: async (input: unknown, given?: SendOptions) =>
+      definition.send(input, checkOptions(orNone(given), ['priority', 'delay', 'signal'], 'send')),
+    gather: (inputs: Iterable<unknown>, given: GatherOptions = {}) => gather(definition, inputs, given),
+    job(id: string) {
+      if (typeof id !== 'string' || id === '') {
+        throw new ConfigError(`job: expected an ID, such as job.id or context().jobId, not ${show(id)}`);
+      }
+      return new Job(run.space.pin(), id, { name });
+    },
+    schedule: (scheduleName: string, given: ScheduleOptions) => schedule(definition, scheduleName, given),
+    unschedule: (scheduleName: string, given: Abortable = {}) => unschedule(definition, scheduleName, given),
+    failed: (given: FailedOptions = {}) => listFailed(definition, given),
+    retryFailed: (given: FailedOptions = {}) => retryFailed(definition, given),
+  });
+  definitions.set(created, definition);
+  return created;
+}

@@ -1,0 +1,139 @@
+/** The `serve` verb: runs a worker for queues, until their runs end or the process is asked to stop. */
+
+import { checkCount, checkOptions } from '../../arguments.js';
+import { type Duration, timeoutMs } from '../../durations.js';
+import { StoppedError } from '../../errors.js';
+import { Consumer, type ConsumerSettings, StopRequest } from '../../operations/consuming/consumer.js';
+import { receive } from '../../operations/consuming/receive.js';
+import { loadTracing } from '../../operations/consuming/tracing.js';
+import { FORMAT } from '../../operations/durable/store.js';
+import { HOLD_MS } from '../../operations/long-poll.js';
+import { LinkedController, withController } from '../../runtime/signals.js';
+import type { Session } from '../../session/session.js';
+import { currentRun, followsUse, outsideUse } from '../current-run.js';
+import type { Address } from '../jobs.js';
+import type { Run } from '../runs.js';
+import { Attempt } from './attempt.js';
+import { JobRuns } from './job-runs.js';
+import type { Queue } from './queue.js';
+import { chooseQueues, ServedQueue } from './redefinitions.js';
+
+export interface ServeOptions {
+  /**
+   * The queues to serve. Defaults to all that were defined with a handler through this client. Without this option, a
+   * later definition of one of them replaces its handler.
+   */
+  queues?: Iterable<Pick<Queue<never>, 'send'>> | undefined;
+  /** The number of jobs to run at once for each queue. Overrides the queues' own settings. */
+  concurrency?: number | undefined;
+  /** Stops the worker gracefully. `serve` then resolves. */
+  signal?: AbortSignal | undefined;
+  /** How long to wait for running jobs when stopping, before they return to the queue. By default, there is no limit. */
+  shutdownTimeout?: Duration | undefined;
+  /** Whether SIGTERM and SIGINT stop the worker. Defaults to true. Turn it off if the program handles them itself. */
+  handleSignals?: boolean | undefined;
+  /**
+   * Whether to replay each durable job once before it succeeds, for tests and staging. The job fails with `DivergedError`
+   * if that replay diverges or returns another result. It calls no model and no step, but the handler's own code runs
+   * twice, including tools that are not steps.
+   */
+  checkReplay?: boolean | undefined;
+}
+
+export async function serve(session: Session, options: ServeOptions): Promise<void> {
+  checkOptions(
+    options,
+    ['queues', 'concurrency', 'signal', 'shutdownTimeout', 'handleSignals', 'checkReplay'],
+    'serve',
+  );
+  const queues = chooseQueues(session, options.queues, 'serve');
+  const served = queues.map((queue) => ({ queue, run: currentRun(queue.run), isUsed: followsUse(queue.run) }));
+  served.forEach(({ run }) => run.signal.throwIfAborted());
+  const concurrency = options.concurrency === undefined ? undefined : checkCount(options.concurrency, 'concurrency');
+  const shutdownMs = timeoutMs(options.shutdownTimeout, Infinity, 'shutdownTimeout');
+
+  const work = async (stop: LinkedController): Promise<void> => {
+    const force = new LinkedController();
+    const removeHandlers = options.handleSignals === false ? undefined : handleSignals(stop, force);
+    const shutdown = { shutdownMs, force: force.signal, served: new Set<string>() };
+    // An error that keeps one queue from being served stops all of them.
+    const outcomes = await Promise.allSettled(
+      served.map(({ queue, run, isUsed }) => {
+        const worker = new ServedQueue(queue, options.queues === undefined, concurrency);
+        const settings = {
+          ...shutdown,
+          stop: [stop.signal, run.signal],
+          concurrency: concurrency ?? queue.concurrency,
+        };
+        return worker
+          .during(() => serveQueue(worker, run, new JobRuns(run, isUsed), settings, Boolean(options.checkReplay)))
+          .catch((error: unknown) => {
+            stop.abort(new StopRequest(`queue '${queue.name}' cannot be served`));
+            throw error;
+          });
+      }),
+    );
+    removeHandlers?.();
+    // Handlers cannot be cancelled and would keep the process alive, so the signal now gets its default effect.
+    if (force.signal.aborted && process.listenerCount('SIGINT') === 0) process.kill(process.pid, 'SIGINT');
+    for (const outcome of outcomes) if (outcome.status === 'rejected') throw outcome.reason;
+  };
+  await outsideUse(() => withController([options.signal], work));
+}
+
+/** Makes SIGTERM and Ctrl-C abort `stop`, and a second Ctrl-C abort `force`. Returns a function that undoes this. */
+function handleSignals(stop: LinkedController, force: LinkedController): () => void {
+  let interrupts = 0;
+  const onTerminate = (): void => stop.abort(new StopRequest('it received SIGTERM'));
+  const onInterrupt = (): void => {
+    if (interrupts++ === 0) return stop.abort(new StopRequest('it received SIGINT'));
+    remove(); // returning the jobs can take long during an outage, so another signal must end the process
+    force.abort(new StopRequest('the worker received a second SIGINT'));
+  };
+  const remove = (): void => void process.off('SIGTERM', onTerminate).off('SIGINT', onInterrupt);
+  process.on('SIGTERM', onTerminate).on('SIGINT', onInterrupt);
+  return remove;
+}
+
+function serveQueue(
+  worker: ServedQueue,
+  run: Run,
+  runs: JobRuns,
+  settings: Omit<ConsumerSettings, 'label' | 'receive' | 'work'>,
+  checkReplay: boolean,
+): Promise<void> {
+  const queue = worker.first;
+  const { leaseSeconds } = queue;
+  const historyFormat = queue.durable && FORMAT;
+  const isStopping = (): boolean => settings.stop.some((signal) => signal?.aborted);
+  let address: Address; // as of the last poll
+  return new Consumer(run.space, {
+    ...settings,
+    label: `queue '${queue.name}'`,
+    endRequested: () => run.endRequested,
+    async receive(max, signal) {
+      try {
+        if (historyFormat) await run.space.requireLevel(4, `queue '${queue.name}' with durable`, signal);
+        if (queue.durable?.keepMs) await run.space.requireLevel(5, `queue '${queue.name}' with keepHistory`, signal);
+        await loadTracing();
+        address = await queue.address(run, signal);
+        worker.notePoll(address);
+        const { scopeId, mailboxId } = address;
+        settings.served?.add(mailboxId);
+        const poll = { scopeId, mailboxId, leaseSeconds, waitMs: HOLD_MS, admission: true, includeDescendants: true };
+        return await receive(run.space, { ...poll, historyFormat, max, automatic: true, signal });
+      } catch (error) {
+        if (error instanceof StoppedError && !signal.aborted) run.markStopped(error.message, error);
+        else if (run.noteIfPurged(error)) run.signal.throwIfAborted();
+        throw error;
+      }
+    },
+    work(job, call) {
+      const { current } = worker;
+      current.jobs.checkAdmitted(job.delivery);
+      return runs.enter(job.delivery, (jobRun) =>
+        new Attempt(current, jobRun, address, job, call).run(isStopping, checkReplay),
+      );
+    },
+  }).run();
+}
