@@ -18,8 +18,8 @@ from chaos.history import Observation
 from chaos.workloads.evidence import Evidence
 from chaos.workloads.queue import BACKOFF
 from chaos.workloads.worker import EXPECTED_ERRORS, Worker
+from runstate._operations.durable.routines import SCOPE
 from runstate._operations.durable.rules import HANDLER
-from runstate._operations.durable.scopes import SCOPE
 from runstate._operations.durable.store import FORMAT
 from runstate._runtime.loop import run_async
 

@@ -83,6 +83,7 @@ from runstate.units import to_minor as decimal_to_minor
 from runstate.verbs.budget import BudgetContext
 from runstate.verbs.capacity.limit import LimitContext
 from runstate.verbs.context import RunContext, RunInfo, context
+from runstate.verbs.durable.steps import areceive, areceive_any, job_version, receive, receive_any, step
 from runstate.verbs.events import RunEvent
 from runstate.verbs.job_steps import JobStep, StepContent, ToolCall
 from runstate.verbs.jobs import Job, JobStatus
@@ -90,7 +91,6 @@ from runstate.verbs.once import OnceFunction
 from runstate.verbs.queues.queue import Queue
 from runstate.verbs.queues.replay_check import ReplayProblem, ReplayReport
 from runstate.verbs.queues.retries import Backoff
-from runstate.verbs.steps import areceive, areceive_any, job_version, receive, receive_any, step
 from runstate.verbs.watching import RunState, RunStatus, Waiting, WorkerStatus
 from runstate.version import __version__
 

@@ -26,7 +26,7 @@ from runstate._runtime import clock
 from runstate._runtime.loop import private_loop, run_async, run_sync
 from runstate._session.lease import HoldView, Lease
 from runstate._session.session import Space
-from runstate._transport.retrying import drop_none
+from runstate._transport.encoding import drop_none
 from runstate.errors import (
     AuthError,
     ConflictError,

@@ -8,7 +8,7 @@ from typing import Any
 
 from runstate._operations.long_poll import poll_while
 from runstate._session.session import Space
-from runstate._transport.retrying import drop_none, quote_segment
+from runstate._transport.encoding import drop_none, quote_segment
 from runstate.errors import BarrierCancelledError, TimeoutError
 
 Barrier = Mapping[str, Any]  # the server's JSON

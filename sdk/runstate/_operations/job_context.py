@@ -13,11 +13,11 @@ from enum import IntEnum, auto
 from typing import Any, Protocol
 
 from runstate._operations.lease_guard import LeaseGuard
-from runstate._runtime import holds
+from runstate._runtime import frame_leases
 from runstate._runtime.timestamps import from_rfc3339
 from runstate._session.lease import Lease
 from runstate._session.session import Space
-from runstate._transport.retrying import drop_none
+from runstate._transport.encoding import drop_none
 from runstate.errors import LeaseLostError, RunstateError, StoppedError
 from runstate.signals import Callback, Removal, Signal
 
@@ -129,7 +129,7 @@ class JobContext:
 
     def refusal(self) -> RunstateError:
         """Return the error for a call of an attempt that has ended, and note the leases under which it was made."""
-        self._refused.update(holds.inherited_leases())
+        self._refused.update(frame_leases.inherited_leases())
         reason = self.signal.reason or _explain(LeaseLostError("its lease could not be renewed in time"))
         run_ended = isinstance(reason, StoppedError) or str(reason) == _RUN_ENDED
         error = (StoppedError if run_ended else LeaseLostError)(f"{self.delivery.lease.label} must stop: {reason}")

@@ -8,8 +8,6 @@ lease's signal, and the error is raised at the end of the block.
 from __future__ import annotations
 
 import asyncio
-import functools
-import inspect
 import sys
 import threading
 import weakref
@@ -18,7 +16,6 @@ from contextlib import suppress
 from types import FrameType
 from typing import Any, Generic, TypeVar
 
-from runstate._runtime.threads import ReusedThreads, run_in_thread
 from runstate._session.lease import Lease
 from runstate.signals import call_in
 
@@ -112,16 +109,3 @@ def _caller() -> object:
     except RuntimeError:  # no loop runs here
         task = None
     return threading.get_ident() if task is None else weakref.ref(task)
-
-
-def is_async(function: Callable[..., Any]) -> bool:
-    """Return whether `function` is a coroutine function, or an object with an async `__call__`."""
-    return inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(getattr(function, "__call__", None))  # noqa: B004
-
-
-async def invoke(function: Callable[..., Any], *arguments: Any, threads: ReusedThreads | None = None) -> Any:
-    """Call a sync or async function from async code. A sync function runs in a thread, so it cannot block the loop."""
-    if is_async(function):
-        return await function(*arguments)
-    result = await run_in_thread(functools.partial(function, *arguments), threads)
-    return await result if inspect.isawaitable(result) else result

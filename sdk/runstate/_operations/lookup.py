@@ -13,7 +13,7 @@ from typing import Any, TypedDict, TypeVar, Union
 from uuid import UUID
 
 from runstate._session.session import Space
-from runstate._transport.retrying import quote_segment
+from runstate._transport.encoding import quote_segment
 from runstate.errors import ConfigError, NotFoundError
 
 T = TypeVar("T")

@@ -21,7 +21,8 @@ from runstate._operations.long_poll import poll_while
 from runstate._runtime.loop import private_loop
 from runstate._session.lease import Lease
 from runstate._session.session import Space
-from runstate._transport.retrying import Reply, drop_none
+from runstate._transport.encoding import drop_none
+from runstate._transport.retrying import Reply
 from runstate.errors import LeaseLostError
 
 ATTEMPTS_MAX = 1_000_000  # the most that the cluster accepts

@@ -12,7 +12,7 @@ from runstate._operations.consuming.deliveries import mailbox_id
 from runstate._operations.lookup import Resource, forget, put_by_name
 from runstate._runtime import money
 from runstate._session.session import Space
-from runstate._transport.retrying import drop_none
+from runstate._transport.encoding import drop_none
 from runstate.errors import ConfigError, ConflictError, ValidationError
 from runstate.keys import check_name
 from runstate.units import from_minor

@@ -8,7 +8,8 @@ from typing import Any
 from runstate._operations.background_retry import create_or_undo, send_with_retries
 from runstate._operations.long_poll import poll_while
 from runstate._session.session import Space
-from runstate._transport.retrying import Reply, quote_segment
+from runstate._transport.encoding import quote_segment
+from runstate._transport.retrying import Reply
 from runstate.errors import ConflictError, DeadlineExceededError, RunstateError, ScopeCancelledError, TimeoutError
 
 Timer = Mapping[str, Any]  # the server's JSON

@@ -25,7 +25,7 @@ from itertools import dropwhile, islice
 from types import FrameType
 from typing import Any
 
-from runstate._runtime import clock, holds
+from runstate._runtime import clock, frame_leases
 from runstate._runtime.definitions import closure
 
 SCAN_SECONDS = 0.2  # how long a scan of all threads is reused
@@ -44,7 +44,7 @@ class _Stack:
 Step = tuple[Any, bool]  # a caller, future, thread or stack that waits, and whether that is certain
 
 
-def blocked_leases(caller: holds.Caller) -> dict[Any, bool]:
+def blocked_leases(caller: frame_leases.Caller) -> dict[Any, bool]:
     """Return the leases whose holders wait for the caller, each with whether that is certain."""
     found: dict[Any, bool] = {}
     steps: list[Step] = [(caller, True)]
@@ -55,12 +55,12 @@ def blocked_leases(caller: holds.Caller) -> dict[Any, bool]:
             continue
         seen.add(step)
         with suppress(AttributeError, LookupError, RuntimeError, ValueError):  # unknown internals, or changed meanwhile
-            if isinstance(node, holds.Caller):
+            if isinstance(node, frame_leases.Caller):
                 leases = [(lease, True) for lease in node.leases]
                 waiters: list[Step] = [(node.task and node.task(), True), (_Stack(node.thread), True)]
             elif isinstance(node, _Stack):
                 frames = _stack_frames(node)
-                leases = [(lease, True) for frame in frames for lease in holds.leases_of(frame)]
+                leases = [(lease, True) for frame in frames for lease in frame_leases.leases_of(frame)]
                 waiters = [(each, True) for frame in frames for each in _completed_by(frame)]
             else:
                 leases, unlimited = _task_leases(node) if isinstance(node, asyncio.Task) else ([], True)
@@ -68,7 +68,7 @@ def blocked_leases(caller: holds.Caller) -> dict[Any, bool]:
             for lease, sure in leases:
                 found[lease] = found.get(lease, False) or (certain and sure)
             steps += [(each, certain and sure) for each, sure in waiters]
-    return {lease: certain for lease, certain in found.items() if holds.is_held(lease)}
+    return {lease: certain for lease, certain in found.items() if frame_leases.is_held(lease)}
 
 
 # ---------------------------------------------------------------------- tasks and futures
@@ -84,7 +84,7 @@ def _task_leases(task: asyncio.Task[Any]) -> tuple[list[tuple[Any, bool]], bool]
             own = index > 0 and _module(chain[index - 1][1]).startswith("runstate.")  # reported with the wait
             unlimited = unlimited and (own or frame.f_locals["timeout"] is None)
             continue
-        leases, inside = holds.leases_of(frame), _blocks_inside_timeout(coroutine, frame)
+        leases, inside = frame_leases.leases_of(frame), _blocks_inside_timeout(coroutine, frame)
         found += [(lease, unlimited and (inside is None or inside >= len(leases))) for lease in leases]
         unlimited = unlimited and inside is None
     return found, unlimited
@@ -133,7 +133,7 @@ def _waiters_of(node: Any) -> Iterator[Step]:
 
 def _woken_by(callback: Any, future: Any) -> Step:
     """Return what a future's callback completes or resumes, or None in its place if the callback is unknown."""
-    if isinstance(callback, holds.Caller):
+    if isinstance(callback, frame_leases.Caller):
         return callback, True
     owner = getattr(callback, "__self__", None)
     if isinstance(owner, asyncio.Task):
@@ -163,7 +163,7 @@ def _woken_by(callback: Any, future: Any) -> Step:
 
 
 def _stack_frames(stack: _Stack) -> list[FrameType]:
-    frames = holds.stack(None if stack.thread is None else sys._current_frames().get(stack.thread))
+    frames = frame_leases.stack(None if stack.thread is None else sys._current_frames().get(stack.thread))
     if stack.runs_loop:
         return list(dropwhile(lambda frame: not _is(frame, "asyncio.base_events", "run_until_complete"), frames))
     return list(frames)
@@ -184,7 +184,7 @@ def _blocked_threads(period: int) -> weakref.WeakKeyDictionary[Any, list[Step]]:
     """Return the stacks that wait for each future or thread. All calls in one `period` share a scan."""
     waiting: weakref.WeakKeyDictionary[Any, list[Step]] = weakref.WeakKeyDictionary()
     for thread, top in sys._current_frames().items():
-        for frame in islice(holds.stack(top), BLOCKING_CALL_DEPTH):
+        for frame in islice(frame_leases.stack(top), BLOCKING_CALL_DEPTH):
             with suppress(LookupError, RuntimeError):  # the thread is entering or leaving the call
                 for awaited, needed in _awaited_by(frame):
                     certain = needed and frame.f_locals["timeout"] is None

@@ -27,7 +27,7 @@ from functools import partial
 from typing import Any, Generic, TypeVar
 
 from runstate import _native
-from runstate._runtime import clock, holds, reporting, worker_loop
+from runstate._runtime import clock, frame_leases, reporting, worker_loop
 from runstate._runtime.wakeups import Inbox, Outbox
 from runstate.errors import UnavailableError
 from runstate.signals import call_in
@@ -263,7 +263,7 @@ class _CrossThreadCall(Generic[T]):
 
     def begin(self) -> None:
         """Schedule the call. Ctrl-C often lands here, so call this inside the `try` block that calls `abandon`."""
-        context = holds.call_context(blocking=self._caller_loop is None)
+        context = frame_leases.call_context(blocking=self._caller_loop is None)
         self._private.inbox.put(partial(context.run, self._begin))
 
     def _begin(self) -> asyncio.Task[T]:

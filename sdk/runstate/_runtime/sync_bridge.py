@@ -22,7 +22,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from runstate._native import greenlet_starter, start_thread, uses_gevent
-from runstate._runtime import clock, holds
+from runstate._runtime import clock, frame_leases
 from runstate._runtime.shutdown import raised_by_signal
 from runstate._runtime.threads import GreenletCallerLoop, wait_until_done
 from runstate.signals import Flag, call_in
@@ -52,7 +52,7 @@ def run_coroutine(call: Coroutine[Any, Any, T]) -> T:
 def _run_elsewhere(call: Coroutine[Any, Any, T], new_loop: Callable[[], asyncio.AbstractEventLoop]) -> T:
     """Run a coroutine in a new thread, and wait for it. If the wait is interrupted, cancel it and wait again."""
     outcome: Future[T] = Future()
-    context, interrupted, caller = copy_context(), Flag(), holds.current_caller(blocking=True)
+    context, interrupted, caller = copy_context(), Flag(), frame_leases.current_caller(blocking=True)
 
     def run() -> None:
         try:
@@ -152,7 +152,7 @@ def resolve_awaitable(value: Any, loop: asyncio.AbstractEventLoop | None = None)
     if loop is None:
         return run_coroutine(call)
     outcome = asyncio.run_coroutine_threadsafe(call, loop)
-    outcome.add_done_callback(holds.current_caller(blocking=True))
+    outcome.add_done_callback(frame_leases.current_caller(blocking=True))
     wait_until_done(outcome)
     return outcome.result()
 

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import inspect
 import os
 from _queue import Empty, SimpleQueue  # gevent replaces `queue.SimpleQueue`
 from collections.abc import Callable
@@ -158,3 +159,16 @@ def bind_to_caller(callback: T) -> T:
         return outcome.result()
 
     return bound  # type: ignore[return-value]
+
+
+def is_async(function: Callable[..., Any]) -> bool:
+    """Return whether `function` is a coroutine function, or an object with an async `__call__`."""
+    return inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(getattr(function, "__call__", None))  # noqa: B004
+
+
+async def invoke(function: Callable[..., Any], *arguments: Any, threads: ReusedThreads | None = None) -> Any:
+    """Call a sync or async function from async code. A sync function runs in a thread, so it cannot block the loop."""
+    if is_async(function):
+        return await function(*arguments)
+    result = await run_in_thread(functools.partial(function, *arguments), threads)
+    return await result if inspect.isawaitable(result) else result

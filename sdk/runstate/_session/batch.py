@@ -9,7 +9,7 @@ from typing import Any
 
 from runstate._session.retry import BUSY_CODES, BUSY_PAUSES, retry_busy
 from runstate._session.session import Space
-from runstate._transport.retrying import encode_json
+from runstate._transport.encoding import encode_json
 from runstate.codes import refusal
 
 BATCH_OPERATIONS = 256

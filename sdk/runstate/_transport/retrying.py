@@ -30,6 +30,7 @@ from runstate import _proxy
 from runstate._runtime import clock
 from runstate._runtime.single_flight import SingleFlightCache
 from runstate._transport.coalescing import WAKE_GRID_SECONDS, Coalescer
+from runstate._transport.encoding import encode_json
 from runstate._transport.endpoints import Endpoint, Endpoints
 from runstate._transport.http import SHED_CODE, AttemptError, HttpClient, NoResponse, NotSent, Response
 from runstate._transport.idempotency import IdempotencyKeys
@@ -42,7 +43,6 @@ from runstate.errors import (
     RunstateError,
     UnavailableError,
     UnsupportedError,
-    ValidationError,
 )
 from runstate.version import __version__
 
@@ -63,7 +63,6 @@ _CODES_OF_STATUS |= {409: "CONFLICT", 429: "RATE_LIMITED", 500: "INTERNAL"}
 _CODES_OF_STATUS |= dict.fromkeys((400, 413, 414, 431), "VALIDATION_FAILED")
 _REMOVED = "was removed from the cluster"  # in the 503 of a node that is about to exit
 _USER_AGENT = f"runstate-cluster-sdk/{__version__}"
-_ENCODER = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"), allow_nan=False)
 
 Body = Mapping[str, Any] | bytes  # a JSON object, or the result of `encode_json`
 
@@ -409,29 +408,6 @@ def _choose_proxy(setting: str, proxies: dict[str, _proxy.Proxy], url: str) -> b
         logger.warning("not using the discovered node at %s: %s", url, error)
         return False
     return True
-
-
-def quote_segment(text: str) -> str:
-    """Percent-encode a name or key as one path segment. Raises ValidationError if it is not valid Unicode."""
-    try:
-        return quote(text, safe="")
-    except UnicodeEncodeError:
-        raise ValidationError(f"{text!r:.80} is not valid Unicode: it contains a lone surrogate") from None
-
-
-def drop_none(**fields: Any) -> dict[str, Any]:
-    """Return the fields whose value is not None."""
-    return {name: value for name, value in fields.items() if value is not None}
-
-
-def encode_json(body: Mapping[str, Any]) -> bytes:
-    """Serialize a request body. Raises ValidationError if it is not JSON-serializable."""
-    try:
-        return _ENCODER.encode(body).encode()
-    except UnicodeEncodeError:
-        raise ValidationError("failed to encode the request as JSON: a string contains a lone surrogate") from None
-    except (TypeError, ValueError, RecursionError) as error:
-        raise ValidationError(f"failed to encode the request as JSON: {error}") from None
 
 
 def _query(query: Mapping[str, Any] | None) -> str:

@@ -16,7 +16,7 @@ from typing import TypedDict, cast
 from runstate._operations.barriers import Barrier, arrive, create_barrier, wait_released
 from runstate._runtime.loop import run_async, run_sync
 from runstate._session.session import Space
-from runstate._transport.retrying import drop_none, quote_segment
+from runstate._transport.encoding import drop_none, quote_segment
 
 TIMEOUT_MS = 60_000
 

@@ -27,7 +27,7 @@ from runstate._runtime import money, timestamps
 from runstate._runtime.loop import private_loop, run_async, run_sync
 from runstate._runtime.timestamps import Moment
 from runstate._session.session import Space
-from runstate._transport.retrying import drop_none
+from runstate._transport.encoding import drop_none
 from runstate.errors import ConfigError, NotFoundError
 from runstate.handles.reservations import BlockingBudgetReservation, BudgetReservation
 from runstate.units import Amount, check_count

@@ -25,11 +25,12 @@ from runstate._operations.acquire import (
     acquire,
     release_in_background,
 )
-from runstate._operations.lease_guard import ContextStack, invoke, is_async
+from runstate._operations.lease_guard import ContextStack
 from runstate._runtime.loop import run_async, run_sync
 from runstate._runtime.sync_bridge import resolve_awaitable, run_coroutine
+from runstate._runtime.threads import invoke, is_async
 from runstate._session.session import Space
-from runstate._transport.retrying import quote_segment
+from runstate._transport.encoding import quote_segment
 from runstate.errors import ConflictError
 
 T = TypeVar("T")

@@ -19,11 +19,10 @@ from runstate._operations.consuming.django import call_and_close
 from runstate._operations.consuming.handlers import await_handler, call_handler
 from runstate._operations.consuming.verdicts import classify
 from runstate._operations.job_context import JobContext
-from runstate._operations.lease_guard import invoke, is_async
 from runstate._runtime.loop import run_async
 from runstate._runtime.reporting import report
 from runstate._runtime.sync_bridge import resolve_awaitable
-from runstate._runtime.threads import run_in_thread
+from runstate._runtime.threads import invoke, is_async, run_in_thread
 from runstate.handles.deliveries import BlockingDelivery, Delivery, DeliveryView
 
 OnError = Callable[[BaseException, Any], object]

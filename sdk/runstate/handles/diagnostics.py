@@ -11,7 +11,7 @@ from typing import Any, TypedDict, cast
 
 from runstate._runtime.loop import run_async, run_sync
 from runstate._session.session import Space
-from runstate._transport.retrying import quote_segment
+from runstate._transport.encoding import quote_segment
 from runstate.handles.scopes import ScopeStatus
 
 

@@ -24,7 +24,7 @@ from runstate._operations.event_stream import (
 from runstate._runtime.loop import run_async, run_sync
 from runstate._runtime.shutdown import Event
 from runstate._session.session import Space
-from runstate._transport.retrying import drop_none
+from runstate._transport.encoding import drop_none
 from runstate.errors import ConfigError
 
 

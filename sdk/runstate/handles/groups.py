@@ -26,7 +26,7 @@ from runstate._runtime import timestamps
 from runstate._runtime.loop import run_async, run_sync
 from runstate._runtime.timestamps import Moment
 from runstate._session.session import Space
-from runstate._transport.retrying import drop_none, quote_segment
+from runstate._transport.encoding import drop_none, quote_segment
 from runstate.errors import TimeoutError
 from runstate.handles.requirements import TaskRequirements
 from runstate.handles.tasks import TIMEOUT_MS, BlockingTaskTicket, TaskTicket

@@ -8,7 +8,7 @@ from runstate._operations import resource_settings
 from runstate._operations.lookup import Resource, put_by_name
 from runstate._runtime.loop import run_async, run_sync
 from runstate._session.session import Space
-from runstate._transport.retrying import drop_none
+from runstate._transport.encoding import drop_none
 from runstate.errors import ConflictError
 from runstate.handles.requirements import TaskRequirements
 

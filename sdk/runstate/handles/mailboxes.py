@@ -29,7 +29,7 @@ from runstate._runtime.shutdown import Event
 from runstate._runtime.sync_bridge import run_coroutine
 from runstate._runtime.timestamps import Moment
 from runstate._session.session import Space
-from runstate._transport.retrying import drop_none, quote_segment
+from runstate._transport.encoding import drop_none, quote_segment
 from runstate.handles.consumer import BlockingMailboxConsumer, MailboxConsumer, OnError
 from runstate.handles.deliveries import AdmittedWork, BlockingAdmittedWork, BlockingDelivery, Delivery
 from runstate.handles.mailbox_settings import MailboxStatus, queue_settings

@@ -18,10 +18,11 @@ from typing import TYPE_CHECKING, Any, Literal, TypedDict, TypeVar, cast, overlo
 from runstate._operations import resource_settings
 from runstate._operations.acquire import LEASE_SECONDS, Acquisition, AsyncLease, BlockingLease, release_in_background
 from runstate._operations.capacity.pools import PoolSettings, PoolStatus, acquire_slots, ensure_pool, pool_status
-from runstate._operations.lease_guard import ContextStack, invoke, is_async
+from runstate._operations.lease_guard import ContextStack
 from runstate._operations.lookup import OMITTED, Key, ResourceRef
 from runstate._runtime.loop import run_async, run_sync
 from runstate._runtime.sync_bridge import resolve_awaitable, run_coroutine
+from runstate._runtime.threads import invoke, is_async
 from runstate._session.session import Space
 from runstate.errors import ConflictError
 

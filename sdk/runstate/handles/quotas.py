@@ -20,7 +20,7 @@ from runstate._operations.capacity.quotas import Consumption, take_now, wait_and
 from runstate._operations.lookup import OMITTED, Key, KeyCount, ResourceRef, parse_key, put_by_name
 from runstate._runtime.loop import run_async, run_sync
 from runstate._session.session import Space
-from runstate._transport.retrying import drop_none
+from runstate._transport.encoding import drop_none
 from runstate.errors import RateLimitError, RunstateError, TimeoutError
 
 T = TypeVar("T")

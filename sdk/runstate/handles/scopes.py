@@ -21,7 +21,7 @@ from runstate._operations.purges import purge_ended, purge_run
 from runstate._runtime.loop import run_async, run_sync
 from runstate._runtime.timestamps import Moment, to_rfc3339
 from runstate._session.session import Space
-from runstate._transport.retrying import drop_none, quote_segment
+from runstate._transport.encoding import drop_none, quote_segment
 from runstate.errors import ConfigError
 from runstate.handles.barriers import BarriersAPI, BlockingBarriersAPI
 from runstate.handles.budgets import BlockingBudgetRef, BudgetRef

@@ -17,7 +17,7 @@ from runstate._operations import deadlocks
 from runstate._operations.long_poll import poll_while
 from runstate._runtime.loop import run_async, run_sync
 from runstate._session.session import Space
-from runstate._transport.retrying import drop_none, quote_segment
+from runstate._transport.encoding import drop_none, quote_segment
 from runstate.errors import TimeoutError
 from runstate.handles.requirements import TaskRequirements
 

@@ -20,7 +20,7 @@ from runstate._runtime import timestamps
 from runstate._runtime.loop import private_loop, run_async, run_sync
 from runstate._runtime.timestamps import Moment
 from runstate._session.session import Space
-from runstate._transport.retrying import drop_none, quote_segment
+from runstate._transport.encoding import drop_none, quote_segment
 from runstate.errors import ConfigError
 
 TIMEOUT_MS = 30_000

@@ -11,15 +11,15 @@ from dataclasses import dataclass, field
 
 from runstate import _native
 from runstate._operations.billing.holds import Hold, acquire_hold
+from runstate._operations.durable.routines import SCOPE
 from runstate._operations.durable.rules import HANDLER
-from runstate._operations.durable.scopes import SCOPE
 from runstate._operations.job_context import raise_if_attempt_ended
 from runstate._operations.lookup import Resource, forget, put_by_name
 from runstate._runtime import clock, money
 from runstate._runtime.checking import refuse_in_check
 from runstate._runtime.loop import private_loop, run_async, run_sync, spawn_threadsafe
 from runstate._runtime.reporting import report
-from runstate._transport.retrying import drop_none
+from runstate._transport.encoding import drop_none
 from runstate.errors import BudgetExceededError, ConfigError, NotFoundError, ValidationError
 from runstate.llm.bypass import BypassCheck
 from runstate.llm.estimates import Estimator

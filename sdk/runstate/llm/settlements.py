@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from runstate._runtime import money
-from runstate._transport.retrying import drop_none
+from runstate._transport.encoding import drop_none
 from runstate.llm.estimates import Estimator
 from runstate.llm.guesses import remedy_for
 from runstate.llm.limits import Limit

@@ -10,7 +10,7 @@ from typing import Any
 
 from runstate._runtime.loop import run_async
 from runstate._session.session import Space
-from runstate._transport.retrying import drop_none
+from runstate._transport.encoding import drop_none
 from runstate.errors import ConflictError, TimeoutError, ValidationError
 from runstate.handles.scopes import ScopeHandle
 from runstate.mcp import pages

@@ -13,7 +13,7 @@ from runstate._operations import once
 from runstate._operations.consuming.deliveries import format_error
 from runstate._runtime.loop import private_loop, run_async
 from runstate._session.session import Space
-from runstate._transport.retrying import drop_none
+from runstate._transport.encoding import drop_none
 from runstate.errors import AuthError, ValidationError
 from runstate.handles.diagnostics import DiagnosticsAPI
 from runstate.handles.scopes import ScopeHandle

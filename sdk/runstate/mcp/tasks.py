@@ -11,7 +11,7 @@ from typing import Any
 from runstate._operations.consuming.deliveries import LeasedMessage, format_error
 from runstate._runtime.loop import run_async
 from runstate._runtime.timestamps import from_rfc3339
-from runstate._transport.retrying import drop_none
+from runstate._transport.encoding import drop_none
 from runstate.errors import NotFoundError, ValidationError
 from runstate.handles.scopes import ScopeHandle
 from runstate.mcp import pages

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from runstate._operations.billing.settings import BudgetPer, budget_settings
-from runstate._transport.retrying import drop_none
+from runstate._transport.encoding import drop_none
 from runstate.errors import ConfigError
 from runstate.units import Amount
 

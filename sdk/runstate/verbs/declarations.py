@@ -1,13 +1,14 @@
 """Declare a verb's quota, pool, budget or queue, and explain differences in the verb's own arguments and units.
 
 A declaration creates the resource or checks its settings. If an update has replaced the declared values, the program
-keeps running under the cluster's, with one warning. Values that the resource never had are a conflict. Everything here
-runs on the private loop.
+keeps running under the cluster's, with one warning. Values that the resource never had are a conflict. Declarations
+run on the private loop.
 """
 
 from __future__ import annotations
 
 import json
+import math
 import os
 import shlex
 from collections.abc import Awaitable, Callable, Mapping
@@ -19,11 +20,14 @@ from runstate._operations.resource_settings import NOUNS, is_below_soft_limit, p
 from runstate._runtime import money
 from runstate._runtime.reporting import report_once
 from runstate._session.session import Space
-from runstate._transport.retrying import drop_none
-from runstate.errors import ConflictError
+from runstate._transport.encoding import drop_none
+from runstate.errors import ConfigError, ConflictError
+from runstate.units import Duration, check_count, parse_duration
 
 T = TypeVar("T")
 
+LEASE_SECONDS = (5, 600)
+TTL_SECONDS_MAX = 365 * 86_400
 _SETUP_ARGUMENTS = {"allowances": "limits", "permits": "slots", "budgets": "budgets", "mailboxes": "queues"}
 _IMMUTABLE_FIELDS = ("currency", "scale", "perRun", "byTag")
 _WINDOWS = {1: "second", 60: "minute", 3600: "hour", 86_400: "day"}
@@ -211,3 +215,24 @@ async def _reserve(space: Space, needed: Mapping[str, Any]) -> dict[str, Any]:
 def _only(values: list[Any]) -> Any:
     """Return None, the only value, or the whole list if another client declared several."""
     return values if len(values) > 1 else next(iter(values), None)
+
+
+def check_attempts(attempts: int) -> int:
+    """Return a verb's `attempts` argument. Raises ConfigError."""
+    return check_count(attempts, "attempts", 1, 100)
+
+
+def lease_seconds(lease: Duration | None) -> int:
+    """Convert a verb's `lease` argument to whole seconds: 30 by default, clamped to `LEASE_SECONDS`."""
+    low, high = LEASE_SECONDS
+    return min(max(round(parse_duration(30 if lease is None else lease, "lease")), low), high)
+
+
+def parse_ttl_ms(ttl: Duration | None) -> int | None:
+    """Convert a verb's `ttl` argument to milliseconds. Raises ConfigError."""
+    if ttl is None:
+        return None
+    seconds = parse_duration(ttl, "ttl")
+    if seconds > TTL_SECONDS_MAX:
+        raise ConfigError(f"ttl: must be at most 365 days, not {ttl!r:.80}")
+    return math.ceil(seconds * 1000)

@@ -8,7 +8,7 @@ from typing import Any, Generic, TypeVar
 
 from runstate._operations.durable.calls import run_blocking
 from runstate._operations.durable.flows import Step, run_step
-from runstate._operations.durable.scopes import SCOPE, Scope
+from runstate._operations.durable.routines import SCOPE, Scope
 from runstate._runtime.loop import run_async, run_sync
 from runstate.keys import hash_args
 

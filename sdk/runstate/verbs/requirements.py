@@ -14,7 +14,7 @@ from typing import Any, Union
 from runstate._operations.lookup import get_by_name
 from runstate._runtime import money
 from runstate._session.session import Space
-from runstate._transport.retrying import drop_none
+from runstate._transport.encoding import drop_none
 from runstate.errors import ConfigError
 from runstate.keys import check_name
 from runstate.units import Amount, check_count, to_minor

@@ -30,7 +30,7 @@ from runstate._runtime.reporting import report_once
 from runstate._runtime.single_flight import SingleFlightCache
 from runstate._runtime.timestamps import parse_deadline
 from runstate._session.session import Space
-from runstate._transport.retrying import drop_none, quote_segment
+from runstate._transport.encoding import drop_none, quote_segment
 from runstate.errors import ConfigError, ConflictError, NotFoundError, RunstateError, StoppedError
 from runstate.keys import check_name
 from runstate.signals import AnyOf, Flag, Signal, call_in

@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 
 from runstate._runtime.loop import run_async, run_sync
 from runstate._session.session import Space
-from runstate._transport.retrying import drop_none
+from runstate._transport.encoding import drop_none
 from runstate.errors import ConfigError
 from runstate.handles.quotas import Mode
 from runstate.keys import check_name
@@ -18,8 +18,7 @@ from runstate.units import Amount, Per
 from runstate.verbs.budget_settings import parse_budget
 from runstate.verbs.capacity.limit import quota_settings
 from runstate.verbs.capacity.slots import pool_settings
-from runstate.verbs.declarations import declare_now, declare_or_update
-from runstate.verbs.once.decorator import check_attempts
+from runstate.verbs.declarations import check_attempts, declare_now, declare_or_update
 from runstate.verbs.requirements import JobRequirements
 from runstate.verbs.runs import Verbs
 

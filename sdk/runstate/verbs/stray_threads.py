@@ -9,7 +9,7 @@ from __future__ import annotations
 import threading
 from contextvars import ContextVar
 
-from runstate._operations.durable.scopes import RUNNING
+from runstate._operations.durable.routines import RUNNING
 from runstate._operations.job_context import JOB
 from runstate._runtime.reporting import report_once
 

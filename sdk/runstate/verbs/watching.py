@@ -18,7 +18,7 @@ from runstate._operations.event_stream import (
 from runstate._runtime.loop import run_async, run_sync
 from runstate._runtime.shutdown import Event
 from runstate._runtime.timestamps import from_rfc3339
-from runstate._transport.retrying import drop_none
+from runstate._transport.encoding import drop_none
 from runstate.errors import AuthError
 from runstate.handles.diagnostics import RunDetails, fetch_run_details
 from runstate.handles.events import BlockingEventsAPI, join_types

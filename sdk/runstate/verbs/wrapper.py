@@ -11,10 +11,10 @@ from types import FrameType, FunctionType
 from typing import Any, TypeVar, cast
 
 from runstate._operations import call_tracking
-from runstate._operations.lease_guard import is_async
 from runstate._runtime.checking import is_checking
 from runstate._runtime.loop import run_async, run_sync
 from runstate._runtime.sync_bridge import in_a_loop
+from runstate._runtime.threads import is_async
 from runstate.errors import ConfigError
 from runstate.verbs.calls.deferred import Deferred
 from runstate.verbs.calls.free import FreeHooks

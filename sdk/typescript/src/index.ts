@@ -71,7 +71,7 @@ export {
 export type { JobStatus } from './verbs/job-status.js';
 export type { OnceFunction, OnceOptions } from './verbs/once.js';
 export type { Queue, QueueOptions, SendOptions } from './verbs/queues/queue.js';
-export type { UnitsOption } from './verbs/queues/requirements.js';
+export type { UnitsOption } from './verbs/requirements.js';
 export type { Backoff, ErrorClass } from './verbs/queues/retries.js';
 export type { ChildOptions, RunOptions } from './verbs/run-origins.js';
 export type { ScheduleOptions } from './verbs/queues/schedules.js';

@@ -8,8 +8,8 @@ import pytest
 
 from chaos.harness.cluster import Space
 from runstate import CursorExpiredError, NotFoundError, RunEvent, Runstate
-from runstate._operations import job_events
 from runstate.testing import Server
+from runstate.verbs import job_events
 from tests.sdk.bulk.conftest import Traffic
 
 

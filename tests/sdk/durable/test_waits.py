@@ -10,7 +10,7 @@ import pytest
 
 import runstate
 from runstate import ConfigError, RetryLater, areceive, areceive_any, step
-from runstate._operations.durable.scopes import SCOPE
+from runstate._operations.durable.routines import SCOPE
 from runstate.testing import server
 from tests.sdk.durable.test_steps import finish, pause, start
 

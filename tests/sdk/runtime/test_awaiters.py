@@ -10,7 +10,7 @@ from itertools import count
 
 import pytest
 
-from runstate._runtime import awaiters, holds
+from runstate._runtime import awaiters, frame_leases
 from runstate._runtime.loop import run_async, run_sync
 from runstate._runtime.sync_bridge import resolve_awaitable, run_coroutine
 from runstate._runtime.threads import run_in_thread
@@ -37,7 +37,7 @@ class Probe:
         until = time.monotonic() + (5 if self.expected is CERTAIN else 0.05)
         while CERTAIN not in self.seen and (time.monotonic() < until or self.expected not in self.seen):
             await asyncio.sleep(0.005)
-            self.seen.append(awaiters.blocked_leases(holds.CALLER.get()).get(LEASE))
+            self.seen.append(awaiters.blocked_leases(frame_leases.CALLER.get()).get(LEASE))
             assert time.monotonic() < until + 5, self.seen[-1]
 
     def block(self):
@@ -51,7 +51,7 @@ def check(case, expected):
     probe = Probe(expected)
     resolve_awaitable(case(probe))
     assert probe.seen[-1] is expected
-    assert not holds._by_frame
+    assert not frame_leases._by_frame
 
 
 def started(target):
@@ -93,7 +93,7 @@ def test_a_blocking_holder_waits_through(name):
     expected, reach = BLOCKING[name]
 
     def case(probe):
-        with holds.FrameLease(LEASE):
+        with frame_leases.FrameLease(LEASE):
             reach(probe)
 
     check(case, expected)
@@ -163,7 +163,7 @@ def awaiting(name, expected, reach, *marks):
 )
 def test_an_async_holder_waits_through(expected, reach):
     async def case(probe):
-        with holds.FrameLease(LEASE):
+        with frame_leases.FrameLease(LEASE):
             await reach(probe)
 
     check(case, expected)
@@ -173,13 +173,13 @@ def test_an_async_holder_waits_through(expected, reach):
 @pytest.mark.parametrize("inside", [True, False])
 def test_only_a_timeout_inside_the_block_makes_it_uncertain(inside):
     async def timeout_inside(probe):
-        with holds.FrameLease(LEASE):
+        with frame_leases.FrameLease(LEASE):
             async with asyncio.timeout(30):
                 await probe.wait()
 
     async def timeout_outside(probe):
         async with asyncio.timeout(30):
-            with holds.FrameLease(LEASE):
+            with frame_leases.FrameLease(LEASE):
                 await probe.wait()
 
     check(timeout_inside if inside else timeout_outside, UNCERTAIN if inside else CERTAIN)
@@ -188,7 +188,7 @@ def test_only_a_timeout_inside_the_block_makes_it_uncertain(inside):
 def test_another_task_of_the_loop_does_not_count():
     async def case(probe):
         async def holder():
-            with holds.FrameLease(LEASE):
+            with frame_leases.FrameLease(LEASE):
                 await asyncio.sleep(30)
 
         other = asyncio.ensure_future(holder())
@@ -203,7 +203,7 @@ def test_another_task_of_the_loop_does_not_count():
 def test_a_generator_counts_only_while_it_runs(expected):
     def blocking(probe):
         def items():
-            with holds.FrameLease(LEASE):
+            with frame_leases.FrameLease(LEASE):
                 yield probe.block() if expected else None
 
         for _ in items():
@@ -211,7 +211,7 @@ def test_a_generator_counts_only_while_it_runs(expected):
 
     async def awaiting(probe):
         async def items():
-            with holds.FrameLease(LEASE):
+            with frame_leases.FrameLease(LEASE):
                 yield await probe.wait() if expected else None
 
         async for _ in items():
@@ -223,7 +223,7 @@ def test_a_generator_counts_only_while_it_runs(expected):
 
 @contextmanager
 def wrapped():
-    with holds.FrameLease(LEASE):
+    with frame_leases.FrameLease(LEASE):
         yield
 
 
@@ -264,5 +264,5 @@ def test_a_block_that_another_thread_could_exit_does_not_count():
 
 def test_holding_a_lease_for_each_step_of_a_stream_does_not_accumulate():
     for _ in range(3):
-        with holds.FrameLease(LEASE):
-            assert holds.inherited_leases() == [LEASE]
+        with frame_leases.FrameLease(LEASE):
+            assert frame_leases.inherited_leases() == [LEASE]

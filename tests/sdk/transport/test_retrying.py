@@ -10,8 +10,9 @@ from chaos.harness.waiting import eventually
 from runstate import ConflictError, Runstate, UnavailableError, ValidationError
 from runstate import TimeoutError as RunstateTimeoutError
 from runstate._runtime.loop import run_async, run_sync
+from runstate._transport.encoding import drop_none, encode_json, quote_segment
 from runstate._transport.http import Response
-from runstate._transport.retrying import _error, _RetryLoop, drop_none, encode_json, quote_segment
+from runstate._transport.retrying import _error, _RetryLoop
 from tests.sdk.support.proxy import Proxy
 from tests.sdk.support.settings import options
 

@@ -25,7 +25,8 @@ from runstate._operations.job_context import job_in
 from runstate._operations.lookup import forget, get_by_name
 from runstate._runtime import clock, money
 from runstate._session.session import Space
-from runstate._transport.retrying import Reply, drop_none
+from runstate._transport.encoding import drop_none
+from runstate._transport.retrying import Reply
 from runstate.errors import ConflictError, NotFoundError, StoppedError
 
 SETTLE_SECONDS = 3600.0  # an unsettled reservation expires after this time

@@ -19,7 +19,7 @@ from runstate._operations.lookup import get_by_name
 from runstate._runtime import clock, money
 from runstate._runtime.loop import private_loop
 from runstate._session.session import Space
-from runstate._transport.retrying import drop_none
+from runstate._transport.encoding import drop_none
 from runstate.errors import LeaseLostError, NotFoundError, RunstateError
 
 POSTPONE_SECONDS = 0.05  # how long a settlement waits for a request that may never come

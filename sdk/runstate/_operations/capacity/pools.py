@@ -8,7 +8,7 @@ from typing import Any, TypedDict, cast
 from runstate._operations.acquire import AcquireRequest, Acquisition, Identity, acquire, record_grant
 from runstate._operations.lookup import KeyCount, ResourceRef
 from runstate._session.session import Space
-from runstate._transport.retrying import drop_none, quote_segment
+from runstate._transport.encoding import drop_none, quote_segment
 
 
 class PoolSettings(TypedDict):

@@ -19,7 +19,7 @@ from runstate._operations.long_poll import poll_while
 from runstate._operations.lookup import ResourceRef, put_by_name
 from runstate._runtime.loop import private_loop
 from runstate._session.session import Space
-from runstate._transport.retrying import drop_none
+from runstate._transport.encoding import drop_none
 from runstate.errors import TimeoutError, ValidationError
 
 UNITS_MAX = 2**53 - 1  # in one request

@@ -16,7 +16,7 @@ from typing import Any
 from runstate._runtime.loop import private_loop
 from runstate._session.batch import array_body, prefix_length
 from runstate._session.session import Space
-from runstate._transport.retrying import encode_json, quote_segment
+from runstate._transport.encoding import encode_json, quote_segment
 from runstate.errors import RunstateError, UnavailableError
 
 HOLD_SECONDS = 0.2  # well within the shortest lease

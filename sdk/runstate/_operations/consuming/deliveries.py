@@ -26,7 +26,8 @@ from runstate._runtime.reporting import report, user_frames
 from runstate._session.lease import Lease
 from runstate._session.lease_renewer import is_due
 from runstate._session.session import Space
-from runstate._transport.retrying import Reply, drop_none, quote_segment
+from runstate._transport.encoding import drop_none, quote_segment
+from runstate._transport.retrying import Reply
 from runstate.errors import LeaseLostError, NotFoundError, RunstateError
 
 WAIT_MS_MAX = 30_000  # the server's limit on a long poll

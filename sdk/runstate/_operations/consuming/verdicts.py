@@ -16,7 +16,7 @@ from typing import Any, Literal
 from runstate import errors
 from runstate._operations.call_tracking import never_started
 from runstate._operations.consuming.delays import RetryLater
-from runstate._transport.retrying import drop_none
+from runstate._transport.encoding import drop_none
 
 _FINAL = "_final"  # the attribute with which `mark_final` marks an error
 

@@ -7,8 +7,8 @@ cluster, which finds the cycles. Shorter waits and waits that block no lease sen
 
 from runstate._operations.deadlocks.reports import observing
 from runstate._operations.deadlocks.waits import waiting
-from runstate._runtime import holds
+from runstate._runtime import frame_leases
 
-holding = holds.FrameLease
+holding = frame_leases.FrameLease
 
 __all__ = ["holding", "observing", "waiting"]

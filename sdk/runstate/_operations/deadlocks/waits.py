@@ -10,7 +10,7 @@ from itertools import count
 from typing import Any
 
 from runstate._operations.deadlocks import reports
-from runstate._runtime import awaiters, holds
+from runstate._runtime import awaiters, frame_leases
 from runstate._session.lease import Lease
 from runstate._session.session import Space
 from runstate.errors import DeadlockError, TimeoutError
@@ -35,7 +35,7 @@ def waiting(space: Space, target: Mapping[str, Any], seconds: float = math.inf) 
             `permitId`, `units` and optionally `key`; `scopeId` and `claimKey`; or `scopeId` and `onceKey`.
         seconds: The timeout of the wait. If it is finite, the DeadlockError is also a TimeoutError.
     """
-    caller = holds.CALLER.get()
+    caller = frame_leases.CALLER.get()
     if caller is None:
         yield
         return
@@ -59,12 +59,12 @@ class Wait:
         error: The error that ends it, once it has been chosen to break a cycle.
     """
 
-    def __init__(self, space: Space, target: Mapping[str, Any], seconds: float, caller: holds.Caller) -> None:
+    def __init__(self, space: Space, target: Mapping[str, Any], seconds: float, caller: frame_leases.Caller) -> None:
         self._loop = asyncio.get_running_loop()
         self._task = asyncio.current_task()
         self._caller = caller
         self._started = self._loop.time()
-        self._inherited = holds.inherited_leases()
+        self._inherited = frame_leases.inherited_leases()
         self._reporters: set[reports.Reporter] = set()
         self._timer = self._loop.call_later(CHECK_SECONDS[0], self._check)
         self._cancellations = 0
@@ -79,7 +79,7 @@ class Wait:
         """Return the leases to report now, each with whether its holder certainly waits for this wait."""
         found = awaiters.blocked_leases(self._caller)
         if self._loop.time() - self._started >= SUSPECT_SECONDS:
-            found = {lease: False for lease in self._inherited if holds.is_held(lease)} | found
+            found = {lease: False for lease in self._inherited if frame_leases.is_held(lease)} | found
         else:
             found = {lease: True for lease, certain in found.items() if certain}
         return {lease: certain for lease, certain in found.items() if not (lease.ended or lease.is_lost)}

@@ -18,8 +18,8 @@ from runstate._operations.call_tracking import setting
 from runstate._operations.consuming.delays import DELAY_SECONDS_MAX, RetryLater
 from runstate._operations.durable.content import failure_text, shorten
 from runstate._operations.durable.divergence import BLOCKED_LOOP, Made, Unmatched, describe, digest, explain
+from runstate._operations.durable.routines import SCOPE, Scope, current_runner
 from runstate._operations.durable.rules import STARTS, Kind, Match, Record
-from runstate._operations.durable.scopes import SCOPE, Scope, current_runner
 from runstate._runtime import clock, worker_loop
 from runstate._runtime.loop import run_async, run_sync
 from runstate._runtime.reporting import report

@@ -11,7 +11,7 @@ from copy import deepcopy
 from dataclasses import replace
 from typing import Any
 
-from runstate._operations.durable.scopes import Scope
+from runstate._operations.durable.routines import Scope
 
 Task = Mapping[str, Any]  # as the HTTP API returns it
 

@@ -20,8 +20,8 @@ from runstate._operations.durable.calls import Call, Interrupted
 from runstate._operations.durable.content import shorten
 from runstate._operations.durable.divergence import Made, describe
 from runstate._operations.durable.identity import next_try
+from runstate._operations.durable.routines import RUNNING, Execution, Scope
 from runstate._operations.durable.rules import HANDLER, Record
-from runstate._operations.durable.scopes import RUNNING, Execution, Scope
 from runstate._runtime.reporting import report, report_once
 from runstate.errors import DivergedError, NonRetryableError
 from runstate.keys import canonical_json, hash_args

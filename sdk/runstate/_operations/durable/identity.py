@@ -7,11 +7,11 @@ from contextlib import suppress
 from typing import Any
 
 from runstate._operations.consuming.delays import RetryLater
-from runstate._operations.durable.scopes import Execution
+from runstate._operations.durable.routines import Execution
 from runstate._operations.durable.store import Store
 from runstate._operations.job_context import JobContext
 from runstate._runtime.reporting import report, report_once
-from runstate._transport.retrying import quote_segment
+from runstate._transport.encoding import quote_segment
 from runstate.errors import NotFoundError
 
 LATER_VERSION_SECONDS = 5.0  # for which a worker postpones a job that it cannot run

@@ -25,7 +25,7 @@ from runstate._runtime.timestamps import from_rfc3339
 from runstate._session.lease_renewer import FINISH_PAUSES
 from runstate._session.retry import retry
 from runstate._session.session import Space
-from runstate._transport.retrying import drop_none, quote_segment
+from runstate._transport.encoding import drop_none, quote_segment
 from runstate.errors import InternalError, LeaseLostError, NonRetryableError, RunstateError, is_transient
 from runstate.keys import NAME_CHARACTERS
 from runstate.signals import Flag

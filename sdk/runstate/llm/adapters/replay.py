@@ -17,8 +17,8 @@ from runstate._operations.durable import exceptions
 from runstate._operations.durable.calls import Call, run_blocking
 from runstate._operations.durable.divergence import Made
 from runstate._operations.durable.flows import ends_attempt
+from runstate._operations.durable.routines import Scope, outside_history
 from runstate._operations.durable.rules import HANDLER, Record
-from runstate._operations.durable.scopes import Scope, outside_history
 from runstate._runtime import clock
 from runstate._runtime.reporting import report, report_once
 from runstate.errors import LeaseLostError, StoppedError

@@ -10,7 +10,7 @@ from functools import partial
 from typing import Any
 
 from runstate._operations.durable.calls import run_blocking
-from runstate._operations.durable.scopes import SCOPE
+from runstate._operations.durable.routines import SCOPE
 from runstate.llm import requests
 from runstate.llm.adapters.attempts import Attempt
 from runstate.llm.adapters.background import retrieval_of

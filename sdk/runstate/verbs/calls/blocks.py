@@ -7,8 +7,9 @@ from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from types import TracebackType
 from typing import Any, Generic, TypeVar, cast
 
-from runstate._operations.lease_guard import ContextStack, is_async
+from runstate._operations.lease_guard import ContextStack
 from runstate._runtime.checking import is_checking
+from runstate._runtime.threads import is_async
 from runstate.errors import ConfigError
 from runstate.verbs.calls.free import FreeHooks
 from runstate.verbs.calls.hooks import CallHooks, block_with_hooks, block_with_hooks_async

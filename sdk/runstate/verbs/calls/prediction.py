@@ -21,8 +21,8 @@ from collections.abc import Callable, Hashable, Mapping, Sequence
 from types import BuiltinFunctionType, CodeType, FrameType, FunctionType, MemberDescriptorType, MethodType
 from typing import Any
 
-from runstate._operations.lease_guard import is_async
 from runstate._runtime.definitions import closure
+from runstate._runtime.threads import is_async
 from runstate._values.annotations import own_annotations
 from runstate.verbs.calls.results import PLAIN_TYPES, has_any, has_only_protocols, is_unfinished
 

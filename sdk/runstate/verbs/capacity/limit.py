@@ -13,13 +13,13 @@ from runstate._operations.billing.charges import Bill, UnitsBill
 from runstate._operations.billing.holds import hold_step, record_hold
 from runstate._operations.call_tracking import Progress
 from runstate._operations.capacity.quotas import HeldUnits, estimate_requirements, hold_units, wait_and_take
-from runstate._operations.lease_guard import is_async
 from runstate._operations.lookup import OMITTED, Key, ResourceRef, parse_key
 from runstate._runtime.checking import is_checking
 from runstate._runtime.loop import run_async, run_sync
+from runstate._runtime.threads import is_async
 from runstate._session.lease import Lease
 from runstate._session.session import Space
-from runstate._transport.retrying import drop_none
+from runstate._transport.encoding import drop_none
 from runstate.errors import ConfigError
 from runstate.handles.quotas import Mode
 from runstate.keys import check_name

@@ -11,7 +11,7 @@ from runstate._operations.capacity.pools import acquire_slots, record_slots
 from runstate._operations.lookup import OMITTED, ResourceRef, parse_key
 from runstate._session.lease import Lease
 from runstate._session.session import Space
-from runstate._transport.retrying import drop_none
+from runstate._transport.encoding import drop_none
 from runstate.keys import check_name
 from runstate.signals import AnyOf
 from runstate.units import Duration, check_count
@@ -20,8 +20,7 @@ from runstate.verbs.calls.hooks import CallHooks, StackableHooks
 from runstate.verbs.calls.stacks import Layer
 from runstate.verbs.capacity.arguments import CallKey, Units, timeout_ms
 from runstate.verbs.context import RunContext
-from runstate.verbs.declarations import Declaration
-from runstate.verbs.once.decorator import lease_seconds
+from runstate.verbs.declarations import Declaration, lease_seconds
 from runstate.verbs.runs import Run, Verbs
 from runstate.verbs.wrapper import F, check_callable, wrap_function
 

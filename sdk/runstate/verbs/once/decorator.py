@@ -8,7 +8,6 @@ In a job, only explicit `attempts` limit the failures, because the job has its o
 from __future__ import annotations
 
 import logging
-import math
 from collections.abc import Callable, Collection, Coroutine, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -16,7 +15,7 @@ from typing import Any, Concatenate, NoReturn, ParamSpec, Protocol, TypeVar, ove
 
 from runstate._operations.consuming.verdicts import classify
 from runstate._operations.durable import tools
-from runstate._operations.durable.scopes import SCOPE
+from runstate._operations.durable.routines import SCOPE
 from runstate._operations.job_context import JOB
 from runstate._operations.once import ATTEMPTS_MAX, HeldKey, acquire, parse_last_error, wait_while_held
 from runstate._runtime.checking import is_checking, refuse_in_check
@@ -24,7 +23,7 @@ from runstate._runtime.loop import private_loop, run_async, run_sync
 from runstate._session.lease import Lease
 from runstate._session.retry import retry_transient
 from runstate._session.session import Space
-from runstate._transport.retrying import drop_none
+from runstate._transport.encoding import drop_none
 from runstate._values import payloads
 from runstate._values.codec import Codec, result_codec
 from runstate.errors import (
@@ -35,10 +34,11 @@ from runstate.errors import (
     RunstateError,
 )
 from runstate.signals import AnyOf
-from runstate.units import Duration, check_count, parse_duration
+from runstate.units import Duration
 from runstate.verbs.calls.hooks import StackableHooks, StoredResult
 from runstate.verbs.calls.stacks import Layer
 from runstate.verbs.context import RunContext, context
+from runstate.verbs.declarations import check_attempts, lease_seconds, parse_ttl_ms
 from runstate.verbs.once import frameworks
 from runstate.verbs.once.call_keys import CallKey, KeyMaker
 from runstate.verbs.runs import Run, used_run
@@ -50,8 +50,6 @@ R_co = TypeVar("R_co", covariant=True)
 
 ATTEMPTS = 3
 ERROR_CHARACTERS = 2_000
-LEASE_SECONDS = (5, 600)
-TTL_SECONDS_MAX = 365 * 86_400
 
 logger = logging.getLogger("runstate")
 
@@ -150,27 +148,6 @@ async def _forget(run: Run, key: CallKey) -> bool:
             await wait_while_held(space, target)
         else:
             return bool(response["state"] == "FORGOTTEN")
-
-
-def check_attempts(attempts: int) -> int:
-    """Return a verb's `attempts` argument. Raises ConfigError."""
-    return check_count(attempts, "attempts", 1, 100)
-
-
-def lease_seconds(lease: Duration | None) -> int:
-    """Convert a verb's `lease` argument to whole seconds: 30 by default, clamped to `LEASE_SECONDS`."""
-    low, high = LEASE_SECONDS
-    return min(max(round(parse_duration(30 if lease is None else lease, "lease")), low), high)
-
-
-def parse_ttl_ms(ttl: Duration | None) -> int | None:
-    """Convert a verb's `ttl` argument to milliseconds. Raises ConfigError."""
-    if ttl is None:
-        return None
-    seconds = parse_duration(ttl, "ttl")
-    if seconds > TTL_SECONDS_MAX:
-        raise ConfigError(f"ttl: must be at most 365 days, not {ttl!r:.80}")
-    return math.ceil(seconds * 1000)
 
 
 def describe_error(error: BaseException) -> str:

@@ -27,15 +27,14 @@ from runstate._operations.consuming.verdicts import Verdict, classify
 from runstate._operations.durable.calls import run_blocking
 from runstate._operations.durable.flows import run_handler
 from runstate._operations.durable.identity import open_history
-from runstate._operations.durable.scopes import Execution
+from runstate._operations.durable.routines import Execution
 from runstate._operations.durable.store import Store
 from runstate._operations.job_context import JobContext
-from runstate._operations.lease_guard import is_async
 from runstate._runtime import clock, tracing
 from runstate._runtime.loop import private_loop, run_async
 from runstate._runtime.reporting import report
 from runstate._runtime.sync_bridge import resolve_awaitable
-from runstate._runtime.threads import ReusedThreads, start_in_thread
+from runstate._runtime.threads import ReusedThreads, is_async, start_in_thread
 from runstate._session.lease import Lease
 from runstate._values import payloads
 from runstate.errors import StoppedError, TaskFailedError, TimeoutError, ValidationError

@@ -8,7 +8,7 @@ from contextlib import ExitStack, nullcontext
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
 
 from runstate._operations.consuming.delays import parse_delay
-from runstate._operations.durable.scopes import ExecutionSettings
+from runstate._operations.durable.routines import ExecutionSettings
 from runstate._operations.lookup import Key
 from runstate._runtime.shutdown import Event, forward_event, handle_shutdown_signals
 from runstate._runtime.sync_bridge import run_coroutine
@@ -16,7 +16,7 @@ from runstate._values import payloads
 from runstate.errors import ConfigError
 from runstate.signals import Flag
 from runstate.units import Duration, check_count, parse_duration
-from runstate.verbs.once.decorator import check_attempts, lease_seconds, parse_ttl_ms
+from runstate.verbs.declarations import check_attempts, lease_seconds, parse_ttl_ms
 from runstate.verbs.queues.options import JobOptions
 from runstate.verbs.queues.queue import AsyncQueue, BlockingQueue, OpenQueue, Queue, Settings, with_handler
 from runstate.verbs.queues.redefinitions import ServedQueue

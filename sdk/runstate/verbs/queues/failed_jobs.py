@@ -6,7 +6,7 @@ import asyncio
 from typing import Any
 
 from runstate._session.session import Space
-from runstate._transport.retrying import drop_none
+from runstate._transport.encoding import drop_none
 from runstate.errors import ConfigError
 from runstate.verbs.jobs import Locate, Task
 

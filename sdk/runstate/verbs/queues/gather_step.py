@@ -7,7 +7,7 @@ from typing import Any
 
 from runstate._operations.durable import exceptions
 from runstate._operations.durable.flows import Step, run_step
-from runstate._operations.durable.scopes import Scope
+from runstate._operations.durable.routines import Scope
 from runstate.errors import TaskFailedError
 from runstate.keys import hash_args
 from runstate.verbs.jobs import Job, JobCodecs

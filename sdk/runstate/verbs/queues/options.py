@@ -12,7 +12,7 @@ from uuid import UUID
 
 from runstate._operations.lookup import Key
 from runstate._session.session import Space
-from runstate._transport.retrying import drop_none
+from runstate._transport.encoding import drop_none
 from runstate._values import payloads
 from runstate.errors import ConfigError
 from runstate.keys import NAME_CHARACTERS, work_key

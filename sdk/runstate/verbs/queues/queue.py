@@ -24,17 +24,16 @@ from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, overload
 
 from runstate._operations.consuming.delays import parse_delay
 from runstate._operations.durable import children
-from runstate._operations.durable.scopes import SCOPE, ExecutionSettings, Scope
+from runstate._operations.durable.routines import SCOPE, ExecutionSettings, Scope
 from runstate._operations.job_context import job_in, raise_if_attempt_ended
-from runstate._operations.lease_guard import is_async
 from runstate._operations.lookup import OMITTED, Omitted
 from runstate._runtime import tracing, worker_loop
 from runstate._runtime.definitions import define
 from runstate._runtime.loop import run_async, run_sync
 from runstate._runtime.reporting import report_once
 from runstate._runtime.sync_bridge import in_a_loop, run_coroutine
-from runstate._runtime.threads import bind_to_caller
-from runstate._transport.retrying import drop_none
+from runstate._runtime.threads import bind_to_caller, is_async
+from runstate._transport.encoding import drop_none
 from runstate._values import payloads
 from runstate._values.codec import input_codec, result_codec
 from runstate.errors import ConfigError, StoppedError, TaskFailedError

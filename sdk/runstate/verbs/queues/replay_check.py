@@ -17,12 +17,11 @@ from runstate._operations.durable.calls import run_blocking
 from runstate._operations.durable.check import Check, Finding
 from runstate._operations.durable.content import shorten
 from runstate._operations.durable.flows import run_handler
-from runstate._operations.durable.scopes import CheckMode, Execution
-from runstate._operations.lease_guard import is_async
+from runstate._operations.durable.routines import CheckMode, Execution
 from runstate._runtime import clock
 from runstate._runtime.loop import run_async
 from runstate._runtime.reporting import report_once
-from runstate._runtime.threads import start_in_thread
+from runstate._runtime.threads import is_async, start_in_thread
 from runstate._session.session import Space
 from runstate._values import payloads
 from runstate.errors import DivergedError, NotFoundError

@@ -9,7 +9,7 @@ from typing import Any
 
 from runstate._runtime.reporting import report_once
 from runstate._session.session import Space
-from runstate._transport.retrying import drop_none
+from runstate._transport.encoding import drop_none
 from runstate.errors import ConfigError
 from runstate.keys import check_name
 from runstate.units import Duration, parse_duration

@@ -16,7 +16,7 @@ import {
   type SlotsDeclaration,
   slotsSettings,
 } from './declarations.js';
-import { Requirements, type UnitsOption } from './queues/requirements.js';
+import { Requirements, type UnitsOption } from './requirements.js';
 
 /**
  * The options of `queue` that the cluster stores.

@@ -28,11 +28,11 @@ import { abortable, LinkedController, onAbort } from '../../runtime/signals.js';
 import type { Wire } from '../../transport/routes.js';
 import type { Hold } from '../calls/hooks.js';
 import type { Address } from '../jobs.js';
+import type { BudgetRequirement } from '../requirements.js';
 import type { Run } from '../runs.js';
 import { runCall } from '../wrapper.js';
 import type { QueueDefinition } from './queue.js';
 import { resultCheck } from './replay-check.js';
-import type { BudgetRequirement } from './requirements.js';
 import { delayField } from './retries.js';
 
 const OUTCOMES: Record<string, string> = { PENDING: ' and will be retried', FAILED: ' and will not be retried' };

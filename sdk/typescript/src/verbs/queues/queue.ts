@@ -22,12 +22,12 @@ import { currentRun, followsUse } from '../current-run.js';
 import { checkAttempts, declare, leaseSeconds } from '../declarations.js';
 import { sendAsStep } from '../implicit-steps.js';
 import { type Address, Job, jobFields, type ResultOptions, type TaskFailedError } from '../jobs.js';
+import { type RequirementOptions, Requirements } from '../requirements.js';
 import type { Run } from '../runs.js';
 import { checkFunction } from '../wrapper.js';
 import { type FailedOptions, listFailed, retryFailed } from './failed-jobs.js';
 import { gather, type GatherOptions } from './gather.js';
 import { JOB_OPTIONS, type JobOptions, JobSettings } from './options.js';
-import { type RequirementOptions, Requirements } from './requirements.js';
 import { delayField, type RetryOptions, RetryPolicy } from './retries.js';
 import { schedule, type ScheduleOptions, unschedule } from './schedules.js';
 

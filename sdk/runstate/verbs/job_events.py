@@ -17,7 +17,7 @@ from typing import Any
 from runstate._operations.event_stream import WAIT_SECONDS, Page, next_page, oldest_page
 from runstate._session.retry import retry_transient
 from runstate._session.session import Space
-from runstate._transport.retrying import drop_none
+from runstate._transport.encoding import drop_none
 from runstate.errors import CursorExpiredError
 
 TERMINAL_STATES = frozenset({"SUCCEEDED", "FAILED", "CANCELLED", "EXPIRED"})

@@ -13,18 +13,18 @@ from runstate._operations.consuming.delays import parse_delay
 from runstate._operations.durable import tools
 from runstate._operations.durable.calls import Call, run_blocking
 from runstate._operations.durable.flows import Step, run_step, run_wait
-from runstate._operations.durable.scopes import SCOPE, Scope
-from runstate._operations.lease_guard import is_async
+from runstate._operations.durable.routines import SCOPE, Scope
+from runstate._runtime.threads import is_async
 from runstate._values.codec import result_codec
 from runstate.errors import ConfigError, NonRetryableError, ValidationError
 from runstate.keys import check_name
 from runstate.units import Duration
 from runstate.verbs import stray_threads
 from runstate.verbs.context import context, use_context
-from runstate.verbs.context_changes import warning_of_changes
+from runstate.verbs.declarations import check_attempts
+from runstate.verbs.durable.context_changes import warning_of_changes
 from runstate.verbs.once import frameworks
 from runstate.verbs.once.call_keys import KeyMaker
-from runstate.verbs.once.decorator import check_attempts
 from runstate.verbs.queues.retries import DEFAULT_BACKOFF, Backoff, parse_backoff
 from runstate.verbs.wrapper import check_function
 

@@ -1,0 +1,1 @@
+"""The verbs that the handler of a durable job calls."""
