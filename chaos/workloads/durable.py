@@ -18,7 +18,7 @@ from chaos.history import Observation
 from chaos.workloads.evidence import Evidence
 from chaos.workloads.queue import BACKOFF
 from chaos.workloads.worker import EXPECTED_ERRORS, Worker
-from runstate._operations.durable.routines import SCOPE
+from runstate._operations.durable.routines import ROUTINE
 from runstate._operations.durable.rules import HANDLER
 from runstate._operations.durable.store import FORMAT
 from runstate._runtime.loop import run_async
@@ -34,13 +34,13 @@ class _Delivery:
     """One run of the handler. `number` is its lease generation, which only a renewal reveals."""
 
     def __init__(self, worker: Worker, job: str) -> None:
-        scope = SCOPE.get()  # the public context has neither the token nor the records
-        assert scope is not None
-        delivery = scope.execution.job.delivery
+        routine = ROUTINE.get()  # the public context has neither the token nor the records
+        assert routine is not None
+        delivery = routine.execution.job.delivery
         self.number, self._token = 0, delivery.lease.body["token"]
         self._worker, self._task = worker, delivery.message["taskId"]
         self._path, self._tokens = f"/messages/{delivery.message['id']}", worker.folder / NAME / job
-        self._history = scope.execution.store.history
+        self._history = routine.execution.store.history
 
     def _record(self, kind: str, **told: object) -> None:
         self._worker.record(f"durable.{kind}", task=self._task, delivery=self.number, **told)

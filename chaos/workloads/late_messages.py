@@ -18,7 +18,7 @@ from chaos.workloads.evidence import Evidence
 from chaos.workloads.queue import BACKOFF
 from chaos.workloads.wakes import steps_of
 from chaos.workloads.worker import EXPECTED_ERRORS, Worker
-from runstate._operations.durable.routines import SCOPE
+from runstate._operations.durable.routines import ROUTINE
 from runstate._runtime.loop import run_async
 
 NAME = "late-messages"
@@ -36,10 +36,10 @@ class _Delivery:
     """One run of the handler."""
 
     def __init__(self, worker: Worker, moment: str) -> None:
-        scope = SCOPE.get()
-        assert scope is not None
+        routine = ROUTINE.get()
+        assert routine is not None
         self._worker, self._moment, self._name = worker, moment, worker.unique()
-        self._store, self._task = scope.execution.store, scope.execution.job.delivery.message["taskId"]
+        self._store, self._task = routine.execution.store, routine.execution.job.delivery.message["taskId"]
 
     async def run(self) -> None:
         if self._moment == BEFORE_START:

@@ -26,7 +26,7 @@ SECTIONS = {
     "LLM metering": "Meter MeteredCall",
     "Clients": "AsyncRunstate resolve_config Options Config",
     "Runs": "ScopesAPI ScopeHandle ScopeStatus PurgeResult",
-    "Leases": "HoldView Renewal LeaseView AsyncLease",
+    "Leases": "LeaseState Renewal LeaseView AsyncLease",
     "Claims": "ClaimLease ClaimRef Busy Acquired",
     "Quotas": "QuotasAPI AllowanceRef QuotaSettings QuotaStatus Cooldown Consumed Exhausted report_units",
     "Pools": "PoolsAPI PoolLease PoolRef Full Acquired",

@@ -178,7 +178,7 @@ class Runstate(WatchVerbs, QueueVerbs, CapacityVerbs, BudgetVerbs, TimingVerbs, 
     def stop(self) -> None:
         """Cancel the run, so that no new work starts in it or in its descendants.
 
-        Running work is not interrupted, but its `context().signal` is set. Stopping a run again has no effect.
+        Running work is not cancelled, but its `context().signal` is set. Stopping a run again has no effect.
         """
         run_sync(self._run.current().end("cancel"))
 

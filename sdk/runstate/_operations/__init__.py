@@ -1,1 +1,1 @@
-"""Internal: protocol steps shared by handles and decorators."""
+"""Internal: the operations shared by handles and decorators."""

@@ -24,7 +24,7 @@ from runstate._operations.job_context import until_attempt_ends
 from runstate._operations.lease_guard import LeaseGuard
 from runstate._runtime import clock
 from runstate._runtime.loop import private_loop, run_async, run_sync
-from runstate._session.lease import HoldView, Lease
+from runstate._session.lease import Lease, LeaseState
 from runstate._session.session import Space
 from runstate._transport.encoding import drop_none
 from runstate.errors import (
@@ -368,7 +368,7 @@ async def _abandon(acquisition: Acquisition) -> None:
         acquisition.space.leases.let_expire(acquisition.lease)
 
 
-class LeaseView(HoldView):
+class LeaseView(LeaseState):
     """The state of a lease on a claim or on pool slots. It can be read from any thread.
 
     Attributes:
@@ -454,7 +454,7 @@ class AsyncLease(LeaseView):
 class BlockingLease(LeaseView):
     """A lease that the client renews in the background until it is released.
 
-    Use it in a `with` block to release it at the end. Synchronous code cannot be interrupted, so check `signal` during
+    Use it in a `with` block to release it at the end. Synchronous code cannot be cancelled, so check `signal` during
     long work. If the lease was lost, the block raises `LeaseLostError` at its end.
     """
 

@@ -5,7 +5,7 @@ must not count it as an attempt. So a decorator marks the exceptions of its prep
 exception leaves the user's function. An unmarked exception counts as started, the safe side for money and attempts.
 
 A budget needs more than the exception: an inner `once` may return a stored result without calling the function, or
-raise although the function returned. So each decorator has a `Progress`, and `calling` updates all those in the stack.
+raise although the function returned. So each decorator has a `CallTracker`, and `calling` updates the whole stack.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ def call_variable(name: str, default: Any) -> ContextVar[Any]:
     return variable
 
 
-_stack: ContextVar[tuple[Progress, ...]] = call_variable("runstate_stack", ())
+_stack: ContextVar[tuple[CallTracker, ...]] = call_variable("runstate_stack", ())
 
 
 class _Phase(AbstractContextManager[None]):
@@ -56,21 +56,21 @@ PREPARING = _Phase(started=False)
 RUNNING = _Phase(started=True)
 
 
-class Progress:
+class CallTracker:
     """What the user's function has done during one call of one decorator.
 
     Attributes:
-        outer: The progress of the outer decorators that wrap the same function.
+        outer: The trackers of the outer decorators that wrap the same function.
         result: The function's return value in a tuple, or an empty tuple.
         started_at: When the function first started, by `clock.monotonic`, or None.
-        interrupted: The function was cancelled, or raised because its lease or its run had ended.
+        aborted: The function was cancelled, or raised because its lease or its run had ended.
     """
 
-    def __init__(self, within: Progress | None = None) -> None:
-        """`within` is the progress of the next outer decorator, if the call has not entered that one yet."""
-        self.outer: tuple[Progress, ...] = _stack.get() if within is None else (*within.outer, within)
+    def __init__(self, within: CallTracker | None = None) -> None:
+        """`within` is the tracker of the next outer decorator, if the call has not entered that one yet."""
+        self.outer: tuple[CallTracker, ...] = _stack.get() if within is None else (*within.outer, within)
         self.result: tuple[Any, ...] = ()
-        self.started = self.interrupted = False
+        self.started = self.aborted = False
         self.started_at: float | None = None
         self.signal: Signal | None = None
         self._waiting = True
@@ -126,21 +126,21 @@ def resuming(saved: dict[ContextVar[Any], Any]) -> Iterator[None]:
                 token.var.reset(token)
 
 
-def block_progress() -> Progress:
-    """Return the progress for a `with` block, which is never part of a stack of decorators."""
+def block_tracker() -> CallTracker:
+    """Return the tracker for a `with` block, which is never part of a stack of decorators."""
     with setting(_stack, ()):
-        return Progress()
+        return CallTracker()
 
 
 @contextmanager
-def running_block(progress: Progress, signal: Signal) -> Iterator[None]:
+def running_block(tracker: CallTracker, signal: Signal) -> Iterator[None]:
     """Surround the body of a `with` block, as `calling` surrounds a function."""
-    progress.started = True
+    tracker.started = True
     try:
         with RUNNING:
             yield
     except BaseException:
-        progress.interrupted = signal.is_set()
+        tracker.aborted = signal.is_set()
         raise
 
 
@@ -154,7 +154,7 @@ def mark_wrapper(wrapper: Callable[..., Any]) -> Callable[..., Any]:
 def calling(function: Callable[..., Any] | None) -> Iterator[Callable[[Any], Any]]:
     """Surround the call of a wrapped function, which is either the user's own or another SDK wrapper.
 
-    None stands for a later step of the user's own function. Yields a function that records the result and returns it.
+    None stands for an operation on that function's stream. Yields a function that records the result and returns it.
     """
     if getattr(function, _WRAPPER, None) is True:
         yield lambda value: value
@@ -162,24 +162,24 @@ def calling(function: Callable[..., Any] | None) -> Iterator[Callable[[Any], Any
     stack = _stack.get()
 
     def returned(value: Any) -> Any:
-        for progress in stack:
-            progress.result = (value,)
+        for tracker in stack:
+            tracker.result = (value,)
         return value
 
-    for progress in stack:
-        if not progress.started:
-            progress.started, progress.started_at = True, clock.monotonic()
+    for tracker in stack:
+        if not tracker.started:
+            tracker.started, tracker.started_at = True, clock.monotonic()
     try:
         with setting(_stack, ()), RUNNING:
             yield returned
     except BaseException as error:
-        if interrupts(error) or any(each.signal is not None and each.signal.is_set() for each in stack):
-            for progress in stack:
-                progress.interrupted = True
+        if aborts_work(error) or any(each.signal is not None and each.signal.is_set() for each in stack):
+            for tracker in stack:
+                tracker.aborted = True
         raise
 
 
-def interrupts(error: BaseException) -> bool:
+def aborts_work(error: BaseException) -> bool:
     """Return whether the exception ends work from outside, as opposed to a failure of the work."""
     return isinstance(error, (LeaseLostError, StoppedError)) or not isinstance(error, Exception)
 

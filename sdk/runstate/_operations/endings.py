@@ -1,7 +1,7 @@
 """Merge the requests that end the work of stacked decorators into one `POST /calls/end`. For the private loop only.
 
 Each decorator runs its usual code, which calls `send_end`. Under `end_together`, that waits for the requests of the
-other decorators. All of these requests are idempotent, so a step that fails is sent again alone, and its decorator
+other decorators. All of these requests are idempotent, so a stage that fails is sent again alone, and its decorator
 handles the usual error.
 """
 
@@ -24,7 +24,7 @@ logger = logging.getLogger("runstate")
 
 
 @dataclass
-class _Step:
+class _Stage:
     """A request that waits to be merged. A `response` of None means "send it alone"."""
 
     space: Space
@@ -34,7 +34,7 @@ class _Step:
 
 
 # Resolves to the first request of the current ending, or to None if that finishes without one.
-_first_request: ContextVar[asyncio.Future[_Step | None] | None] = ContextVar("runstate_ending", default=None)
+_first_request: ContextVar[asyncio.Future[_Stage | None] | None] = ContextVar("runstate_ending", default=None)
 
 
 async def send_end(space: Space, kind: str, path: str, body: Mapping[str, Any], **path_fields: str) -> Body:
@@ -42,16 +42,16 @@ async def send_end(space: Space, kind: str, path: str, body: Mapping[str, Any], 
 
     Args:
         space: The pinned space.
-        kind: The request's name as a step, such as `releaseGrant`.
+        kind: The request's name as a stage, such as `releaseGrant`.
         path: The path of the single request.
         body: Its body.
         **path_fields: The fields that are part of the path.
     """
     first = _first_request.get()
     if first is not None and not first.done():
-        step = _Step(space, kind, {**body, **path_fields}, first.get_loop().create_future())
-        first.set_result(step)
-        if (response := await step.response) is not None:
+        stage = _Stage(space, kind, {**body, **path_fields}, first.get_loop().create_future())
+        first.set_result(stage)
+        if (response := await stage.response) is not None:
             return response
     return (await space.request("POST", path, body)).body
 
@@ -62,21 +62,21 @@ async def end_together(endings: Sequence[Ending]) -> None:
         await endings[0]
         return
     loop = asyncio.get_running_loop()
-    firsts: list[asyncio.Future[_Step | None]] = [loop.create_future() for _ in endings]
+    firsts: list[asyncio.Future[_Stage | None]] = [loop.create_future() for _ in endings]
     tasks = [loop.create_task(_run(ending, first)) for ending, first in zip(endings, firsts, strict=True)]
-    waiting = [(step, task) for first, task in zip(firsts, tasks, strict=True) if (step := await first) is not None]
+    waiting = [(stage, task) for first, task in zip(firsts, tasks, strict=True) if (stage := await first) is not None]
     try:
-        await _send_merged([step for step, _ in waiting])
+        await _send_merged([stage for stage, _ in waiting])
     finally:
-        for step, task in waiting:
-            if not step.response.done():
-                step.response.set_result(None)
+        for stage, task in waiting:
+            if not stage.response.done():
+                stage.response.set_result(None)
                 await task
     if errors := [error for task in tasks if (error := await task) is not None]:
         raise errors[-1]
 
 
-async def _run(ending: Ending, first: asyncio.Future[_Step | None]) -> Exception | None:
+async def _run(ending: Ending, first: asyncio.Future[_Stage | None]) -> Exception | None:
     _first_request.set(first)
     try:
         await ending
@@ -88,19 +88,19 @@ async def _run(ending: Ending, first: asyncio.Future[_Step | None]) -> Exception
     return None
 
 
-async def _send_merged(steps: Sequence[_Step]) -> None:
-    """Send the steps in one request, and resolve those that need not be sent alone."""
-    if len({(step.space.id, step.space.leases) for step in steps}) != 1 or len(steps) < 2:
+async def _send_merged(stages: Sequence[_Stage]) -> None:
+    """Send the stages in one request, and resolve those that need not be sent alone."""
+    if len({(stage.space.id, stage.space.leases) for stage in stages}) != 1 or len(stages) < 2:
         return  # `configure` can move a client between two decorators of a call
-    body = {"steps": [{step.kind: step.fields} for step in steps]}
+    body = {"steps": [{stage.kind: stage.fields} for stage in stages]}
     try:
-        reply = await steps[0].space.request("POST", "/calls/end", body, busy_until=0.0)  # the single steps wait
+        reply = await stages[0].space.request("POST", "/calls/end", body, busy_until=0.0)  # the single stages wait
     except UnavailableError as error:
-        for step in steps:
-            step.response.set_exception(error)
+        for stage in stages:
+            stage.response.set_exception(error)
     except RunstateError as error:
-        logger.debug("failed to end a call with one request, sending its steps separately: %s", error)
+        logger.debug("failed to end a call with one request, sending its stages separately: %s", error)
     else:
-        for step, outcome in zip(steps, reply.body["steps"], strict=True):
-            if step.kind in outcome:
-                step.response.set_result(outcome[step.kind])
+        for stage, outcome in zip(stages, reply.body["steps"], strict=True):
+            if stage.kind in outcome:
+                stage.response.set_result(outcome[stage.kind])

@@ -33,7 +33,7 @@ class State(IntEnum):
     RECEIVED = auto()  # the lease expires unless the holder renews it
     RUNNING = auto()  # the lease is renewed automatically
     FINISHING = auto()  # the consumer's handler has returned, so its slot is free once the completion is sent
-    INTERRUPTED = auto()  # the work is not to blame if it ends now, so `give_up` uses no attempt
+    PREEMPTED = auto()  # the work is not to blame if it ends now, so `give_up` uses no attempt
     ENDED = auto()
 
 
@@ -95,13 +95,13 @@ class JobContext:
         """Record that the handler has returned, so that its slot is free as soon as the completion is sent."""
         self.delivery.advance(State.FINISHING)
 
-    def interrupt(self) -> bool:
+    def preempt(self) -> bool:
         """Let the delivery go back without using an attempt. Return whether that cuts its handler short."""
-        return self.delivery.advance(State.INTERRUPTED) < State.FINISHING and not self.delivery.is_reporting
+        return self.delivery.advance(State.PREEMPTED) < State.FINISHING and not self.delivery.is_reporting
 
     @property
-    def is_interrupted(self) -> bool:
-        return self.delivery.state >= State.INTERRUPTED or self.has_ended
+    def is_aborted(self) -> bool:
+        return self.delivery.state >= State.PREEMPTED or self.has_ended
 
     def time_out(self, error: RunstateError) -> None:
         """End the attempt. This cancels an async handler, and sets the signal of a synchronous one."""

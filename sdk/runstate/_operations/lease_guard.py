@@ -1,7 +1,7 @@
-"""Interrupt a block of user code when its lease is lost.
+"""Cancel a block of user code when its lease is lost.
 
 In async code, the guard cancels the task, as `asyncio.timeout` does. Its own cancellation becomes a LeaseLostError at
-the end of the block, and other cancellations propagate unchanged. Synchronous code cannot be interrupted: it checks the
+the end of the block, and other cancellations propagate unchanged. Synchronous code cannot be cancelled: it checks the
 lease's signal, and the error is raised at the end of the block.
 """
 
@@ -35,24 +35,24 @@ class LeaseGuard:
         self._task = weakref.ref(task)
         self._lease = lease
         self._cancelling = _cancelling(task)
-        self._interrupted = self._left = False
+        self._cancelled = self._left = False
         self._remove = lease.signal.add_callback(self._on_lost)
 
     def _on_lost(self) -> None:
         task = self._task()
         if task is not None:
-            call_in(task.get_loop(), self._interrupt, task)
+            call_in(task.get_loop(), self._cancel, task)
 
-    def _interrupt(self, task: asyncio.Task[Any]) -> None:
+    def _cancel(self, task: asyncio.Task[Any]) -> None:
         if not self._left:
-            self._interrupted = True
+            self._cancelled = True
             task.cancel()
 
     def leave(self, kind: type[BaseException] | None) -> bool:
         """Stop guarding, and return whether to raise LeaseLostError. `kind` is the block's exception type, if any."""
         self._left = True
         self._remove()
-        if not self._interrupted:
+        if not self._cancelled:
             return kind is None and self._lease.is_lost
         outside = _uncancel(self._task()) > self._cancelling  # an outside cancellation takes precedence
         return kind is None or (kind is asyncio.CancelledError and not outside)

@@ -1,8 +1,8 @@
 """Find the leases whose holders wait for a caller, by following who waits for whom in this process.
 
 The search starts at the caller's task or thread, and follows futures and threads to the code that waits for them. A
-step is *certain* if only a cancellation or an exception could end that wait earlier. A timeout, or a wait for the first
-of several futures, makes it and all later steps uncertain.
+link is *certain* if only a cancellation or an exception could end that wait earlier. A timeout, or a wait for the first
+of several futures, makes it and all later links uncertain.
 
 Python has no public API for this before 3.14, so the search reads private attributes of `asyncio` and
 `concurrent.futures`. Anything that it does not recognize ends the search, which can miss a deadlock but never invents
@@ -41,23 +41,23 @@ class _Stack:
     runs_loop: bool = False
 
 
-Step = tuple[Any, bool]  # a caller, future, thread or stack that waits, and whether that is certain
+Link = tuple[Any, bool]  # a caller, future, thread or stack that waits, and whether that is certain
 
 
 def blocked_leases(caller: frame_leases.Caller) -> dict[Any, bool]:
     """Return the leases whose holders wait for the caller, each with whether that is certain."""
     found: dict[Any, bool] = {}
-    steps: list[Step] = [(caller, True)]
-    seen: set[Step] = set()
-    while steps:
-        step = node, certain = steps.pop()
-        if node is None or step in seen:
+    links: list[Link] = [(caller, True)]
+    seen: set[Link] = set()
+    while links:
+        link = node, certain = links.pop()
+        if node is None or link in seen:
             continue
-        seen.add(step)
+        seen.add(link)
         with suppress(AttributeError, LookupError, RuntimeError, ValueError):  # unknown internals, or changed meanwhile
             if isinstance(node, frame_leases.Caller):
                 leases = [(lease, True) for lease in node.leases]
-                waiters: list[Step] = [(node.task and node.task(), True), (_Stack(node.thread), True)]
+                waiters: list[Link] = [(node.task and node.task(), True), (_Stack(node.thread), True)]
             elif isinstance(node, _Stack):
                 frames = _stack_frames(node)
                 leases = [(lease, True) for frame in frames for lease in frame_leases.leases_of(frame)]
@@ -67,7 +67,7 @@ def blocked_leases(caller: frame_leases.Caller) -> dict[Any, bool]:
                 waiters = [(each, sure and unlimited) for each, sure in _waiters_of(node)]
             for lease, sure in leases:
                 found[lease] = found.get(lease, False) or (certain and sure)
-            steps += [(each, certain and sure) for each, sure in waiters]
+            links += [(each, certain and sure) for each, sure in waiters]
     return {lease: certain for lease, certain in found.items() if frame_leases.is_held(lease)}
 
 
@@ -120,7 +120,7 @@ def _blocks_inside_timeout(coroutine: Any, frame: FrameType) -> int | None:
     return count
 
 
-def _waiters_of(node: Any) -> Iterator[Step]:
+def _waiters_of(node: Any) -> Iterator[Link]:
     """Iterate over what waits for a future or a thread."""
     if asyncio.isfuture(node):
         callbacks = [entry[0] for entry in getattr(node, "_callbacks", None) or ()]
@@ -131,7 +131,7 @@ def _waiters_of(node: Any) -> Iterator[Step]:
         yield _woken_by(callback, node)
 
 
-def _woken_by(callback: Any, future: Any) -> Step:
+def _woken_by(callback: Any, future: Any) -> Link:
     """Return what a future's callback completes or resumes, or None in its place if the callback is unknown."""
     if isinstance(callback, frame_leases.Caller):
         return callback, True
@@ -180,9 +180,9 @@ def _completed_by(frame: FrameType) -> Iterator[Any]:
 
 
 @functools.lru_cache(maxsize=1)
-def _blocked_threads(period: int) -> weakref.WeakKeyDictionary[Any, list[Step]]:
+def _blocked_threads(period: int) -> weakref.WeakKeyDictionary[Any, list[Link]]:
     """Return the stacks that wait for each future or thread. All calls in one `period` share a scan."""
-    waiting: weakref.WeakKeyDictionary[Any, list[Step]] = weakref.WeakKeyDictionary()
+    waiting: weakref.WeakKeyDictionary[Any, list[Link]] = weakref.WeakKeyDictionary()
     for thread, top in sys._current_frames().items():
         for frame in islice(frame_leases.stack(top), BLOCKING_CALL_DEPTH):
             with suppress(LookupError, RuntimeError):  # the thread is entering or leaving the call

@@ -140,7 +140,7 @@ class Lease:
         self._flag.set_in_child(LeaseLostError("the lease belongs to the parent of this forked process"))
 
 
-class HoldView:
+class LeaseState:
     """The state of a lease. It can be read from any thread."""
 
     def __init__(self, lease: Lease) -> None:

@@ -62,16 +62,16 @@ class Coalescer:
         self._http = http
         self._headers = headers
         self._open: dict[tuple[str, str, float, str], _Group] = {}  # by node, space, timeout and queue time
-        self._wakeups: dict[int, asyncio.Event] = {}  # by step of the time grid
+        self._wakeups: dict[int, asyncio.Event] = {}  # by tick of the time grid
         self._supported = True  # False once the server turns out to have no batch endpoint
 
     async def sleep_until(self, at: float) -> None:
-        """Sleep until the first step of the grid after the loop time `at`, or until `wake_all`."""
-        step = math.ceil(at / WAKE_GRID_SECONDS)
-        if step not in self._wakeups:
-            self._wakeups[step] = asyncio.Event()
-            asyncio.get_running_loop().call_at(step * WAKE_GRID_SECONDS, lambda: self._wakeups.pop(step).set())
-        await self._wakeups[step].wait()
+        """Sleep until the first tick of the grid after the loop time `at`, or until `wake_all`."""
+        tick = math.ceil(at / WAKE_GRID_SECONDS)
+        if tick not in self._wakeups:
+            self._wakeups[tick] = asyncio.Event()
+            asyncio.get_running_loop().call_at(tick * WAKE_GRID_SECONDS, lambda: self._wakeups.pop(tick).set())
+        await self._wakeups[tick].wait()
 
     def wake_all(self) -> None:
         """End every `sleep_until` now."""

@@ -54,7 +54,7 @@ class _Undefined(type):
 
 
 @dataclasses.dataclass(eq=False)
-class Scope:
+class Namespace:
     """The names that an annotation can use, and the shapes of its type variables."""
 
     module: Mapping[str, Any]
@@ -69,9 +69,9 @@ class Scope:
         return _Undefined(name, (), {})
 
 
-def compile_annotation(annotation: Any, scope: Scope) -> Shape:
+def compile_annotation(annotation: Any, namespace: Namespace) -> Shape:
     """Return the shape of an annotation. Raises Mismatch if it contains a class that can never be restored."""
-    return _Compiler(scope).compile(annotation, scope)
+    return _Compiler(namespace).compile(annotation, namespace)
 
 
 def own_annotations(owner: Any) -> Mapping[str, Any]:
@@ -87,60 +87,60 @@ def own_annotations(owner: Any) -> Mapping[str, Any]:
 
 
 class _Compiler:
-    def __init__(self, root: Scope) -> None:
+    def __init__(self, root: Namespace) -> None:
         self._root = root
         self._known: dict[Any, Shape] = {}  # ends the recursion of recursive types
         self._in_model = False  # pydantic decides what the fields of a model may be
 
-    def compile(self, hint: Any, scope: Scope) -> Shape:
+    def compile(self, hint: Any, namespace: Namespace) -> Shape:
         if isinstance(hint, typing.ForwardRef):
             module = sys.modules.get(hint.__forward_module__ or "")
-            if module is not None and vars(module) is not scope.module:
-                scope = Scope(vars(module), {}, scope.variables)
+            if module is not None and vars(module) is not namespace.module:
+                namespace = Namespace(vars(module), {}, namespace.variables)
             hint = hint.__forward_arg__
         if isinstance(hint, str):
-            return self._compile_text(hint, scope)
+            return self._compile_text(hint, namespace)
         if isinstance(hint, _Undefined):
             return shapes.Unknown(f"{hint.__name__} is not defined at run time. Import it outside TYPE_CHECKING")
         if isinstance(hint, typing.TypeVar):
             with suppress(NameError):  # a bound is evaluated lazily
-                return scope.variables.get(hint) or self.compile(hint.__bound__ or Any, scope)
+                return namespace.variables.get(hint) or self.compile(hint.__bound__ or Any, namespace)
         if hasattr(hint, "__supertype__"):
-            return self.compile(hint.__supertype__, scope)
+            return self.compile(hint.__supertype__, namespace)
         origin, args = typing.get_origin(hint) or hint, typing.get_args(hint)
         special = getattr(origin, "_name", None) or getattr(origin, "__name__", None)
         if getattr(origin, "__module__", None) in ("typing", "typing_extensions"):
             if special in _QUALIFIERS and args:
-                return self.compile(args[0], scope)
+                return self.compile(args[0], namespace)
             if special == "Literal":
                 return shapes.Constants(args)
             if special == "Self":
-                return scope.variables.get("Self", ANY)
+                return namespace.variables.get("Self", ANY)
         if origin in (typing.Union, types.UnionType):
-            return shapes.Union([self.compile(arg, scope) for arg in args])
+            return shapes.Union([self.compile(arg, namespace) for arg in args])
         if origin in (abc.Awaitable, abc.Coroutine) and args:
-            return self.compile(args[-1], scope)
+            return self.compile(args[-1], namespace)
         if type(origin).__name__ == "TypeAliasType":
-            return self._compile_alias(origin, [self.compile(arg, scope) for arg in args])
+            return self._compile_alias(origin, [self.compile(arg, namespace) for arg in args])
         if origin is None or origin in _PRIMITIVES:
             return self._known.setdefault(origin, shapes.Primitive(origin or type(None)))
         if origin in (Any, object) or not isinstance(origin, type):
             return ANY
         if origin is tuple and hint not in (tuple, typing.Tuple) and ... not in args:  # noqa: UP006
-            return shapes.Row(tuple, [self.compile(arg, scope) for arg in args if arg != ()])
-        return self._compile_class(origin, [self.compile(arg, scope) for arg in args if arg is not ...])
+            return shapes.Row(tuple, [self.compile(arg, namespace) for arg in args if arg != ()])
+        return self._compile_class(origin, [self.compile(arg, namespace) for arg in args if arg is not ...])
 
-    def _compile_text(self, text: str, scope: Scope) -> Shape:
-        key = (text, id(scope.module), *map(id, scope.variables.values()))
+    def _compile_text(self, text: str, namespace: Namespace) -> Shape:
+        key = (text, id(namespace.module), *map(id, namespace.variables.values()))
         if key not in self._known:
             self._known[key] = reference = shapes.Reference()
             try:
-                hint = eval(text, {}, typing.cast(Any, scope))
+                hint = eval(text, {}, typing.cast(Any, namespace))
             except Exception as error:
                 reference.target = shapes.Unknown(f"the annotation {text!r} cannot be evaluated ({error}). Correct it")
             else:
                 # A name can hold its own spelling, as after `Page = "Page"`.
-                reference.target = ANY if isinstance(hint, str) and hint == text else self.compile(hint, scope)
+                reference.target = ANY if isinstance(hint, str) and hint == text else self.compile(hint, namespace)
         return self._known[key]
 
     def _compile_alias(self, alias: Any, args: list[Shape]) -> Shape:
@@ -153,7 +153,7 @@ class _Compiler:
                 reference.target = shapes.Unknown(f"{error}. Import it outside TYPE_CHECKING")
             else:
                 variables = dict(zip(alias.__type_params__, args, strict=False))
-                reference.target = self.compile(hint, self._scope(alias, variables))
+                reference.target = self.compile(hint, self._namespace(alias, variables))
         return self._known[key]
 
     def _compile_class(self, kind: Any, args: list[Shape]) -> Shape:
@@ -192,9 +192,9 @@ class _Compiler:
         return self._known[key]
 
     def _fill_model(self, shape: shapes.Model) -> None:
-        scope = self._scope(shape.kind, {})
+        namespace = self._namespace(shape.kind, {})
         try:
-            models.complete(shape.kind, scope.local)
+            models.complete(shape.kind, namespace.local)
         except Exception as error:
             cause = str(error).partition("\n")[0]
             raise Mismatch(f"{shape.name} is not fully defined: {cause}. Define or import that name") from error
@@ -202,7 +202,7 @@ class _Compiler:
             raise Mismatch(problem)
         outer, self._in_model = self._in_model, True
         fields = models.model_fields(shape.kind)
-        shape.fields = {name: self.compile(field.annotation, scope) for name, field in fields.items()}
+        shape.fields = {name: self.compile(field.annotation, namespace) for name, field in fields.items()}
         self._in_model = outer
 
     def _fill_dataclass(self, shape: shapes.Dataclass, args: list[Shape]) -> None:
@@ -223,29 +223,29 @@ class _Compiler:
             if isinstance(found := shapes.resolve(shape.fields[name]), shapes.Unknown):
                 raise Mismatch(f"{shape.name}.{name}: {found.problem}")
 
-    def _hints(self, kind: Any, args: list[Shape], shape: Shape) -> dict[str, tuple[Any, Scope]]:
-        """Return the annotation of each field of a class, with the scope of the base class that declares it."""
+    def _hints(self, kind: Any, args: list[Shape], shape: Shape) -> dict[str, tuple[Any, Namespace]]:
+        """Return the annotation of each field of a class, with the namespace of the base class that declares it."""
         variables = dict(zip(getattr(kind, "__parameters__", ()), args, strict=False))
-        scope = self._scope(kind, {**variables, "Self": shape})
-        hints: dict[str, tuple[Any, Scope]] = {}
+        namespace = self._namespace(kind, {**variables, "Self": shape})
+        hints: dict[str, tuple[Any, Namespace]] = {}
         generic = {typing.get_origin(base) or base: base for base in vars(kind).get("__orig_bases__", ())}
         for base in reversed(dict.fromkeys([*kind.__bases__, *generic])):
             if isinstance(base, type) and base.__module__ not in ("builtins", "typing"):
-                base_args = [self.compile(arg, scope) for arg in typing.get_args(generic.get(base))]
+                base_args = [self.compile(arg, namespace) for arg in typing.get_args(generic.get(base))]
                 hints.update(self._hints(base, base_args, shape))
         for name, hint in own_annotations(kind).items():
             if not (issubclass(kind, dict) and name in hints and hints[name][0] == hint):  # a TypedDict copies them
-                hints[name] = (hint, scope)
+                hints[name] = (hint, namespace)
         return hints
 
-    def _scope(self, owner: Any, variables: Mapping[Any, Shape]) -> Scope:
-        """Return the scope in which a class or an alias was defined."""
+    def _namespace(self, owner: Any, variables: Mapping[Any, Shape]) -> Namespace:
+        """Return the namespace in which a class or an alias was defined."""
         module = getattr(sys.modules.get(owner.__module__), "__dict__", self._root.module)
         is_local = "<locals>" in getattr(owner, "__qualname__", "<locals>")
         nested = {name: each for name, each in getattr(owner, "__dict__", {}).items() if isinstance(each, type)}
         parameters = {each.__name__: each for each in getattr(owner, "__type_params__", ())}
         local = {**(self._root.local if is_local else {}), owner.__name__: owner, **nested, **parameters}
-        return Scope(module, local, variables)
+        return Namespace(module, local, variables)
 
 
 def _is_protocol(kind: type) -> bool:

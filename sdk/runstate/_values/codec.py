@@ -52,7 +52,7 @@ class Codec:
             return
         annotation, site = pending
         try:
-            shape = compile_annotation(annotation, site.scope())
+            shape = compile_annotation(annotation, site.namespace())
         except Mismatch as problem:
             raise ConfigError(
                 f"cannot restore {self._subject} as {self._annotation}: {problem}."

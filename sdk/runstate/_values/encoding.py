@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from runstate._values import models
-from runstate._values.annotations import Scope, compile_annotation
+from runstate._values.annotations import Namespace, compile_annotation
 from runstate._values.comparison import Comparison, SecretMismatch
 from runstate._values.scalars import format_scalar, is_scalar
 from runstate._values.shapes import ANY, Mismatch, Shape, key_text
@@ -127,7 +127,7 @@ def _check_model(value: Any, data: Any, path: str) -> None:
 @functools.lru_cache(maxsize=1024)
 def _model_shape(kind: type) -> Shape:
     try:
-        return compile_annotation(kind, Scope({}, {}))
+        return compile_annotation(kind, Namespace({}, {}))
     except Mismatch:
         return ANY  # the comparison finds the field
 

@@ -13,7 +13,7 @@ from types import FrameType
 from typing import Any
 
 from runstate._runtime.definitions import closure
-from runstate._values.annotations import SIGNATURE_OPTIONS, Scope, own_annotations
+from runstate._values.annotations import SIGNATURE_OPTIONS, Namespace, own_annotations
 from runstate.errors import ConfigError
 
 MISSING: Any = inspect.Signature.empty
@@ -38,7 +38,7 @@ class Site:
                 self._frames.append(frame)
             frame = frame.f_back
 
-    def scope(self) -> Scope:
+    def namespace(self) -> Namespace:
         """Return the names as they are now."""
         function, local = self._function, {}
         module = getattr(function, "__globals__", {})
@@ -48,7 +48,7 @@ class Site:
         for frame in reversed(self._frames):
             # A method such as `list` or `date` must not hide the type of that name.
             local.update({name: each for name, each in frame.f_locals.items() if not inspect.isfunction(each)})
-        return Scope(module, local | closure(function) if inspect.isfunction(function) else local)
+        return Namespace(module, local | closure(function) if inspect.isfunction(function) else local)
 
 
 def function_name(function: Callable[..., Any]) -> str:

@@ -93,11 +93,11 @@ class BlockingMailboxConsumer(MailboxConsumer):
 @contextmanager
 def _track_handler(handler: Callable[..., Any], job: JobContext) -> Iterator[None]:
     try:
-        with call_tracking.Progress().watching(job.signal), call_tracking.calling(handler):
+        with call_tracking.CallTracker().watching(job.signal), call_tracking.calling(handler):
             yield
     except Exception as error:
         if classify(error).job == "return":
-            job.interrupt()
+            job.preempt()
         raise
     job.note_returned()
 

@@ -22,7 +22,7 @@ from runstate._operations import deadlocks
 from runstate._operations.consuming.deliveries import LeasedMessage, format_error
 from runstate._operations.lease_guard import LeaseGuard
 from runstate._runtime.loop import run_async, run_sync
-from runstate._session.lease import HoldView
+from runstate._session.lease import LeaseState
 from runstate.errors import LeaseLostError
 from runstate.handles.tasks import BlockingTaskTicket, TaskTicket
 
@@ -49,7 +49,7 @@ def _describe(error: BaseException | str | None) -> str | None:
     return None if error is None else format_error(error)
 
 
-class DeliveryView(HoldView):
+class DeliveryView(LeaseState):
     """The attributes of a delivery, shared by the async and blocking forms.
 
     Attributes:

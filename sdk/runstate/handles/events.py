@@ -108,7 +108,7 @@ class EventsAPI:
         """Iterate over events as they happen, in order and without gaps or duplicates, even across node failures.
 
         Args:
-            cursor: Resume after this event. By default, start with the events that follow the first iteration step.
+            cursor: Resume after this event. By default, start with the events that follow the first iteration.
             types: Only events of these types, such as `"claim.lapsed"`.
             aggregate: Only events about this object, such as `{"type": "claim", "id": key}`.
             scope_id: Only events of this run and its descendants.

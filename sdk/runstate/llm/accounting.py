@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 
 from runstate import _native
 from runstate._operations.billing.holds import Hold, acquire_hold
-from runstate._operations.durable.routines import SCOPE
+from runstate._operations.durable.routines import ROUTINE
 from runstate._operations.durable.rules import HANDLER
 from runstate._operations.job_context import raise_if_attempt_ended
 from runstate._operations.lookup import Resource, forget, put_by_name
@@ -24,9 +24,9 @@ from runstate.errors import BudgetExceededError, ConfigError, NotFoundError, Val
 from runstate.llm.bypass import BypassCheck
 from runstate.llm.estimates import Estimator
 from runstate.llm.limits import SHARED_COOLDOWN, Limit, Limits
-from runstate.llm.prices import Bill, Prices
+from runstate.llm.prices import Price, Prices
 from runstate.llm.settlements import Fields, Terms, units
-from runstate.llm.usage import NOT_SENT, UNKNOWN, Demand, Outcome, Progress
+from runstate.llm.usage import NOT_SENT, UNKNOWN, Demand, Outcome, PartialUsage
 from runstate.verbs.declarations import declare
 from runstate.verbs.runs import Run
 
@@ -63,7 +63,7 @@ class Account:
         Raises ConfigError in a replay check.
         """
         refuse_in_check(f"uses {what}")
-        if (scope := SCOPE.get()) is not None and scope.number == HANDLER:
+        if (routine := ROUTINE.get()) is not None and routine.number == HANDLER:
             message = f"a durable job does not record {what}, so each restart repeats it; move it into a @runstate.step"
             self.warn_once(("unrecorded", what), message)
 
@@ -76,7 +76,7 @@ class Ticket:
 
     Attributes:
         outcome: What the call is charged if it ends now.
-        progress: Returns what the response has shown, if it is a stream that has not reached its end.
+        partial: Returns what the response has shown, if it is a stream that has not reached its end.
         background: The provider finishes the call whatever its caller does.
         is_recorded: A durable job records the response. The settlement of a whole one waits for `send_postponed`.
         idle_since: When the response was last read, by `clock.monotonic`, or None while the caller waits for it.
@@ -93,7 +93,7 @@ class Ticket:
         self._run = account.run.current().check_thread(account.label)
         self.demand = demand
         self.outcome = UNKNOWN
-        self.progress: Callable[[], Progress | None] | None = None
+        self.partial: Callable[[], PartialUsage | None] | None = None
         self.background = self.is_recorded = False
         self.idle_since: float | None = None
         self.reading_loop: asyncio.AbstractEventLoop | None = None
@@ -112,18 +112,18 @@ class Ticket:
         self._taken: dict[str, int] = {}
         self._settled: Fields | None = None
 
-    def _price(self, estimator: Estimator, *, strict: bool) -> Bill:
+    def _price(self, estimator: Estimator, *, strict: bool) -> Price:
         """Return the worst-case price or, unless `strict`, that of a typical call if it is less."""
         if self._prices is None:
-            return Bill(0)
-        bills = [self._prices.worst(self.demand, *estimator.worst(self.demand))]
+            return Price(0)
+        prices = [self._prices.worst(self.demand, *estimator.worst(self.demand))]
         if not strict:
             typical = estimator.typical(self.demand)
             tokens = self._given_tokens or (typical.input_tokens, typical.output_tokens)
-            bills.append(self._prices.worst(self.demand, *tokens))
+            prices.append(self._prices.worst(self.demand, *tokens))
             if typical.cache_read_tokens and not self._given_tokens:
-                bills.append(self._prices.bill(self.demand, typical))
-        return min(bills, key=lambda bill: bill.amount)
+                prices.append(self._prices.price_of(self.demand, typical))
+        return min(prices, key=lambda priced: priced.amount)
 
     def end_response(self, outcome: Outcome) -> None:
         """Set the outcome of a response that was read to its end, and warn if it has no usage."""
@@ -133,9 +133,9 @@ class Ticket:
             message = f"a response of model {self.demand.model!r} reported no usage; such calls are charged {charge}"
             self.account.warn_once(message, message)
 
-    def _stopped_at(self) -> Progress | None:
-        """Return the progress from which to estimate the charge, or None if the reservation is charged."""
-        return self.progress() if self.progress and self.account.estimate_stopped and not self.background else None
+    def _stopped_at(self) -> PartialUsage | None:
+        """Return the partial usage from which to estimate the charge, or None if the reservation is charged."""
+        return self.partial() if self.partial and self.account.estimate_stopped and not self.background else None
 
     def expect_correction(self, on_charged: Callable[[], object]) -> None:
         """Note that a later request may call `correct`. `on_charged` is called once that has no more effect."""
@@ -231,7 +231,7 @@ class Ticket:
                 if "key" not in error.details or not tentative:
                     raise self._with_remedy(error) from None
                 first = self._price(Estimator(), strict=self.account.strict)
-                self._reserve, tentative = min(self._reserve, first, key=lambda bill: bill.amount), False
+                self._reserve, tentative = min(self._reserve, first, key=lambda priced: priced.amount), False
             except (NotFoundError, ValidationError):  # a resource may have been deleted, or its limit lowered
                 for resource in resources:
                     forget(space, resource)
@@ -336,7 +336,7 @@ class Ticket:
             return
         if self.outcome is UNKNOWN and self._may_be_corrected():
             self._end()
-            self.progress = self.reading_loop = None  # the ticket may be kept for days
+            self.partial = self.reading_loop = None  # the ticket may be kept for days
             await self._hold.let_expire()
         else:
             await self._charge(self.outcome, postpone=self.is_recorded and self._is_whole)
@@ -368,8 +368,8 @@ class Ticket:
         )
         fields: Fields = {}  # these charge everything that was acquired
         try:
-            progress = self._stopped_at() if outcome.usage is None else None
-            fields = self._settled = terms.settlement(outcome, progress, self.pause_until - clock.monotonic())
+            partial = self._stopped_at() if outcome.usage is None else None
+            fields = self._settled = terms.settlement(outcome, partial, self.pause_until - clock.monotonic())
         finally:
             if postpone:
                 self._hold.settle_soon(fields)

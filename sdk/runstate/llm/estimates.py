@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from dataclasses import replace
 
-from runstate.llm.usage import Demand, Progress, Usage
+from runstate.llm.usage import Demand, PartialUsage, Usage
 
 HISTORY_CALLS = 16
 FIRST_OUTPUT_TOKENS = 4096
@@ -43,13 +43,13 @@ class Estimator:
         output = mean if limit is None else min(limit, mean)
         return replace(self._input(demand), output_tokens=demand.choices * output)
 
-    def stopped(self, demand: Demand, progress: Progress) -> Usage:
+    def stopped(self, demand: Demand, partial: PartialUsage) -> Usage:
         """Return the usage to charge for a stream that ended early.
 
         The output is at least typical, because reasoning can be hidden, and some providers finish the answer.
         """
-        typical, reported = self.typical(demand), progress.reported or Usage()
-        output = max(progress.output_tokens, typical.output_tokens)
+        typical, reported = self.typical(demand), partial.reported or Usage()
+        output = max(partial.output_tokens, typical.output_tokens)
         if demand.output_limit is not None:
             output = min(output, demand.choices * demand.output_limit)
         known = reported if reported.input_tokens else typical

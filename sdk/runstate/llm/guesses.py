@@ -1,6 +1,6 @@
 """Name what makes a price a guess, and say how the user can make it exact.
 
-The names go into `Bill.unpriced`, beside those of tools and quantities. Most have the form `what=value`.
+The names go into `Price.unpriced`, beside those of tools and quantities. Most have the form `what=value`.
 """
 
 from __future__ import annotations

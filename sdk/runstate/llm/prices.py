@@ -31,7 +31,7 @@ _REPORTS_COST_URL = re.compile(r"https://((api\.)?openrouter\.ai|api\.x\.ai)/")
 
 
 @dataclass(frozen=True)
-class Bill:
+class Price:
     """The price of some usage.
 
     Attributes:
@@ -45,7 +45,7 @@ class Bill:
     price_list: str | None = None
 
 
-Price = Callable[[Usage], Bill]
+Pricing = Callable[[Usage], Price]
 Rates = Mapping[str, int]
 
 
@@ -89,7 +89,7 @@ class Prices:
             if provider not in known:
                 raise ConfigError(f"provider: genai-prices has no {provider!r}; use one of {', '.join(known)}")
 
-    def worst(self, demand: Demand, input_tokens: int, output_tokens: int) -> Bill:
+    def worst(self, demand: Demand, input_tokens: int, output_tokens: int) -> Price:
         """Return the most that these tokens can cost. Raises ConfigError if the model has no price."""
         price = self._find(demand, None)
         plain = Usage(input_tokens, output_tokens, variant=demand.variant)
@@ -104,15 +104,15 @@ class Prices:
             cases.append(replace(plain, output_video_tokens=output_tokens))
         if demand.variant:  # the provider can fall back to the standard tier
             cases += [replace(case, variant={}) for case in cases]
-        return max(map(price, cases), key=lambda bill: bill.amount)
+        return max(map(price, cases), key=lambda priced: priced.amount)
 
-    def bill(self, demand: Demand, usage: Usage, reported: int | None = None) -> Bill:
+    def price_of(self, demand: Demand, usage: Usage, reported: int | None = None) -> Price:
         """Return what the provider bills: its `reported` cost, or else the usage at the prices of the billed model.
 
         A part whose model has no price is charged at the prices of the call's model.
         """
         if reported is not None:
-            return Bill(reported)
+            return Price(reported)
         price = self._find(demand, usage.model)
         unpriced = [*demand.unreported, *usage.unpriced]
         unconfirmed = {name: value for name, value in demand.variant.items() if name not in usage.variant}
@@ -121,16 +121,16 @@ class Prices:
             usage = replace(usage, variant={**demand.variant, **usage.variant})
             if self._own(usage.variant, usage.model or demand.model, demand.model) is None:
                 unpriced.append(guesses.options_of(usage.variant))
-        bills = [price(usage)]
+        prices = [price(usage)]
         for part in usage.parts:
             own = self._of_tool(demand, part.model) if part.model else None
-            bills.append(own(part) if own else price(replace(part, variant=usage.variant)))
+            prices.append(own(part) if own else price(replace(part, variant=usage.variant)))
             unpriced += [*part.unpriced, *([f"model={part.model}"] if part.model and not own else [])]
-        unpriced += [name for bill in bills for name in bill.unpriced]
-        return Bill(
-            sum(bill.amount for bill in bills),
+        unpriced += [name for priced in prices for name in priced.unpriced]
+        return Price(
+            sum(priced.amount for priced in prices),
             tuple(sorted({*unpriced})),
-            next((bill.price_list for bill in bills if bill.price_list), None),
+            next((priced.price_list for priced in prices if priced.price_list), None),
         )
 
     def unpriced(self, demand: Demand) -> list[str]:
@@ -144,9 +144,9 @@ class Prices:
             parts=tuple(Usage(model=model) for model in demand.tool_models),
             unpriced=tuple(tool for tool in demand.tools if tool not in _FEES),
         )
-        return list(self.bill(demand, trial).unpriced)
+        return list(self.price_of(demand, trial).unpriced)
 
-    def _of_tool(self, demand: Demand, model: str) -> Price | None:
+    def _of_tool(self, demand: Demand, model: str) -> Pricing | None:
         with suppress(ConfigError):
             return self._find(replace(demand, model=model), None)
         return None
@@ -161,21 +161,21 @@ class Prices:
             return replace(listing, inferred=False)  # a call by hand has no URL that could contradict the meter's name
         return listing
 
-    def _find(self, demand: Demand, billed_model: str | None) -> Price:
+    def _find(self, demand: Demand, billed_model: str | None) -> Pricing:
         # Bedrock's responses omit the prefix of the model, which selects global or regional prices.
         billed = billed_model if billed_model and demand.cloud != "aws" else demand.model
         standard, substituted = self._find_standard(demand, billed)
         if not substituted and len(self._rates) == 1:
             return standard
 
-        def price(usage: Usage) -> Bill:
+        def price(usage: Usage) -> Price:
             rates = self._own(usage.variant, billed, demand.model)
-            bill = standard(usage) if rates is None else _custom_cost(rates, replace(usage, variant={}))
-            return replace(bill, unpriced=(*bill.unpriced, f"model={billed}")) if substituted else bill
+            priced = standard(usage) if rates is None else _custom_cost(rates, replace(usage, variant={}))
+            return replace(priced, unpriced=(*priced.unpriced, f"model={billed}")) if substituted else priced
 
         return price
 
-    def _find_standard(self, demand: Demand, billed: str) -> tuple[Price, bool]:
+    def _find_standard(self, demand: Demand, billed: str) -> tuple[Pricing, bool]:
         """Return the price of the billed model, or else of the requested one, and whether that is another model."""
         own, requested = self._rates[""], demand.model
         renamed = billed != requested and undated(billed) != undated(requested)
@@ -231,7 +231,7 @@ def _parse(rates: object, what: str) -> Rates:
     return {name: money.parse(rate, f"{what}[{name!r}]") for name, rate in rates.items()}
 
 
-def _custom_cost(given: Rates, usage: Usage) -> Bill:
+def _custom_cost(given: Rates, usage: Usage) -> Price:
     tokens = {
         "input": usage.input_tokens - usage.cache_read_tokens - usage.cache_write_tokens,
         "output": usage.output_tokens,
@@ -250,10 +250,10 @@ def _custom_cost(given: Rates, usage: Usage) -> Bill:
             unpriced.append(name)
     if options := guesses.options_of(usage.variant):
         unpriced.append(options)
-    return Bill(amount, tuple(unpriced))
+    return Price(amount, tuple(unpriced))
 
 
-def _bundled_cost(listing: _Listing, url: str | None, usage: Usage) -> Bill:
+def _bundled_cost(listing: _Listing, url: str | None, usage: Usage) -> Price:
     import genai_prices
 
     provider, model = listing.provider, listing.model
@@ -272,6 +272,6 @@ def _bundled_cost(listing: _Listing, url: str | None, usage: Usage) -> Bill:
             unpriced.append(options)
     surcharges = guesses.surcharges(url or "", provider.id, model.id, audio="input_audio_tokens" in counts)
     unpriced += surcharges or ([guesses.host_of(url)] if listing.inferred else [])
-    return Bill(
+    return Price(
         money.parse(found.total_price, "price"), tuple(unpriced), f"genai-prices {genai_prices.__version__[:40]} (PyPI)"
     )

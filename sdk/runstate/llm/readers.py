@@ -11,7 +11,7 @@ from typing import Any
 from runstate.llm.formats import FORMATS
 from runstate.llm.formats.fields import Json, object_at, objects_at, parse, text_at
 from runstate.llm.formats.rate_limits import failure
-from runstate.llm.usage import Api, Outcome, Progress
+from runstate.llm.usage import Api, Outcome, PartialUsage
 
 _EVENT_END = re.compile(rb"(?:\r\n|\n|\r(?!\n)){2}")
 _JSON_MARK = re.compile(rb'\\.?|["{}]', re.DOTALL)
@@ -75,7 +75,7 @@ class BodyReader:
         """The ID by which a later request can retrieve the response, or "" if none is known."""
         return (self._id or self._stream.response_id) if self._format.retrieval else ""
 
-    def progress(self) -> Progress | None:
+    def partial(self) -> PartialUsage | None:
         """Return what a stream has shown if it ends early here. None leaves a call without usage at its reservation."""
         return None
 
@@ -153,9 +153,9 @@ class _StreamReader(BodyReader):
     _waiting = b""
     _has_events = _ended = False
 
-    def progress(self) -> Progress | None:
+    def partial(self) -> PartialUsage | None:
         # A whole body without events may be an answer in another form.
-        return None if self._ended and not self._has_events else self._stream.progress()
+        return None if self._ended and not self._has_events else self._stream.partial()
 
     def _pass(self, raw: bytes, event: dict[str, Any]) -> bytes:
         self._has_events |= bool(event)

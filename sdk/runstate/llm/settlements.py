@@ -12,8 +12,8 @@ from runstate._transport.encoding import drop_none
 from runstate.llm.estimates import Estimator
 from runstate.llm.guesses import remedy_for
 from runstate.llm.limits import Limit
-from runstate.llm.prices import Bill, Prices
-from runstate.llm.usage import Demand, Outcome, Progress, Usage
+from runstate.llm.prices import Price, Prices
+from runstate.llm.usage import Demand, Outcome, PartialUsage, Usage
 
 COOLDOWN_SECONDS = (1, 3600)
 
@@ -40,18 +40,18 @@ class Terms:
     tokens: tuple[int, int]
     taken: Mapping[str, int]
     prices: Prices | None
-    reserved: Bill
+    reserved: Price
     estimator: Estimator
     refund: bool
     feature_level: int
     warn_once: Callable[[Hashable, str], None]
 
-    def settlement(self, outcome: Outcome, progress: Progress | None, pause_seconds: float) -> Fields:
+    def settlement(self, outcome: Outcome, partial: PartialUsage | None, pause_seconds: float) -> Fields:
         """Return the fields of the settle request.
 
         Args:
             outcome: How the call ended.
-            progress: Gives the estimate for an outcome without usage. Without it, the reservation is charged.
+            partial: Gives the estimate for an outcome without usage. Without it, the reservation is charged.
             pause_seconds: How long the quotas pause, unless the outcome has its own cooldown.
         """
         if outcome.cooldown_seconds is not None:
@@ -60,8 +60,8 @@ class Terms:
         try:
             if outcome.usage is not None:
                 fields = self._billed(outcome.usage, outcome.cost)
-            elif progress is not None:
-                fields = self._billed(self.estimator.stopped(self.demand, progress), None, estimated=True)
+            elif partial is not None:
+                fields = self._billed(self.estimator.stopped(self.demand, partial), None, estimated=True)
         except ValueError as error:  # genai-prices rejects counts that contradict each other
             self.warn_once("price", f"failed to price a call, so its reservation is charged: {error}")
         return self._with_pause(fields, pause_seconds)
@@ -86,8 +86,8 @@ class Terms:
         ran = usage.input_tokens or usage.output_tokens
         if ran and not estimated:
             self.estimator.record(self.demand, usage)
-        bill = self.prices.bill(self.demand, billed, cost) if self.prices and ran else Bill(cost or 0)
-        for name in bill.unpriced:
+        priced = self.prices.price_of(self.demand, billed, cost) if self.prices and ran else Price(cost or 0)
+        for name in priced.unpriced:
             message = (
                 f"{name!r} in a call of model {self.demand.model!r} has no known price; such charges are estimates"
             )
@@ -99,8 +99,8 @@ class Terms:
             quotas.append({"name": limit.name, "units": max(least, units(limit.option, inputs, usage.output_tokens))})
         return {
             "quotas": quotas,
-            **self._charge(bill.amount),
-            **self._basis(bill, estimated=estimated or bool(bill.unpriced)),
+            **self._charge(priced.amount),
+            **self._basis(priced, estimated=estimated or bool(priced.unpriced)),
             "inputTokens": usage.input_tokens,
             "outputTokens": usage.output_tokens,
         }
@@ -108,11 +108,11 @@ class Terms:
     def _charge(self, amount: int) -> Fields:
         return {"budgets": [{"name": limit.name, "amount": money.text(amount)} for limit in self._of("budgets")]}
 
-    def _basis(self, bill: Bill, *, estimated: bool) -> Fields:
+    def _basis(self, priced: Price, *, estimated: bool) -> Fields:
         """Return the fields that tell the spending report how a charge was computed."""
         if self.feature_level < 3 or not self.prices:
             return {}
-        return drop_none(estimated=estimated or None, priceList=bill.price_list)
+        return drop_none(estimated=estimated or None, priceList=priced.price_list)
 
     def _with_pause(self, fields: Fields, seconds: float) -> Fields:
         if seconds <= 0:

@@ -62,7 +62,7 @@ class Usage:
     Attributes:
         model: As in `Demand`, but from the response.
         variant: The same.
-        parts: Further steps, which the counts do not include. One without a model has that of the call.
+        parts: Further passes of a model, which the counts do not include. One without a model has that of the call.
         unpriced: The quantities and tools in the response that the meter does not know how to price.
     """
 
@@ -93,8 +93,8 @@ class Usage:
 
     def total(self) -> Usage:
         """Return the counts of the call and its parts together."""
-        steps = [step.counts() for step in (self, *self.parts)]
-        totals = {name: sum(step.get(name, 0) for step in steps) for step in steps for name in step}
+        parts = [part.counts() for part in (self, *self.parts)]
+        totals = {name: sum(part.get(name, 0) for part in parts) for part in parts for name in part}
         return Usage(**totals)  # type: ignore[arg-type]
 
 
@@ -120,7 +120,7 @@ class Outcome:
 
 
 @dataclass(frozen=True)
-class Progress:
+class PartialUsage:
     """What a stream showed before it ended early.
 
     Attributes:

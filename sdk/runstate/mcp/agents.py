@@ -261,11 +261,11 @@ class Agents:
         try:
             await asyncio.wait([task], timeout=CALL_SECONDS)
         finally:
-            interrupted = task.cancel() or task.cancelled()
+            cancelled = task.cancel() or task.cancelled()
             agent.calls -= 1
             agent.active_at = asyncio.get_running_loop().time()
         try:
-            if interrupted:
+            if cancelled:
                 raise UnavailableError("the cluster did not complete the call in time, and may have applied it.")
             result = task.result()
         except RunstateError as error:

@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Any, Literal, TypedDict, get_args, overload
 
 from runstate._operations.billing.budgets import Charge, expiry_fields, reserve
 from runstate._operations.billing.charges import Bill
-from runstate._operations.billing.holds import HeldCharge, Hold, acquire_hold, hold_step, record_hold, short_name
+from runstate._operations.billing.holds import HeldCharge, Hold, acquire_hold, hold_stage, record_hold, short_name
 from runstate._operations.billing.settings import BudgetPer
-from runstate._operations.call_tracking import Progress
+from runstate._operations.call_tracking import CallTracker
 from runstate._operations.job_context import raise_if_attempt_ended
 from runstate._runtime import money
 from runstate._session.lease import Lease
@@ -92,7 +92,7 @@ class Budget(BlockVerb[BudgetContext]):
         self._charge_on_expiry = on_expiry == "charge"
         self._uses_hold = timeout is not None or self._charge_on_expiry
 
-    async def open_bill(self, run: Run, amount: int, progress: Progress) -> Bill:
+    async def open_bill(self, run: Run, amount: int, tracker: CallTracker) -> Bill:
         """Reserve the amount for one call. Runs on the private loop."""
         space = run.space.pin()
         run_id = (await run.join()).id
@@ -105,16 +105,16 @@ class Budget(BlockVerb[BudgetContext]):
             held = await reserve(space, budget, run_id, amount, await expiry_fields(space))
             return Charge(space, budget, run_id, [held["reservationId"]])
 
-        return self.bill(await self.declaration.use(space, open_charge), amount, progress)
+        return self.bill(await self.declaration.use(space, open_charge), amount, tracker)
 
-    def bill(self, charge: Charge, amount: int, progress: Progress) -> Bill:
+    def bill(self, charge: Charge, amount: int, tracker: CallTracker) -> Bill:
         """Return the bill for one call's reservation. Runs on the private loop."""
-        return Bill(charge, amount, self._cost, progress)
+        return Bill(charge, amount, self._cost, tracker)
 
-    async def step(self, space: Space, budget_id: str, amount: int) -> dict[str, Any]:
-        """Return the step of `POST /calls/begin` that reserves the amount as `open_bill` does."""
+    async def stage(self, space: Space, budget_id: str, amount: int) -> dict[str, Any]:
+        """Return the stage of `POST /calls/begin` that reserves the amount as `open_bill` does."""
         if self._uses_hold:
-            return {"hold": hold_step(self._requirements(amount), charge_on_expiry=self._charge_on_expiry)}
+            return {"hold": hold_stage(self._requirements(amount), charge_on_expiry=self._charge_on_expiry)}
         return {"budget": {"budgetId": budget_id, "amount": money.text(amount), **await expiry_fields(space)}}
 
     def _requirements(self, amount: int) -> dict[str, Any]:
@@ -172,22 +172,22 @@ class _BudgetHooks(BillingHooks):
 
     async def begin(self) -> None:
         self.context = await self._run.context()
-        self.bills = [await self._budget.open_bill(self._run, self._amount, self.progress)]
+        self.bills = [await self._budget.open_bill(self._run, self._amount, self.tracker)]
 
-    async def step(self, space: Space, run_id: str) -> dict[str, Any] | None:
+    async def stage(self, space: Space, run_id: str) -> dict[str, Any] | None:
         if (found := self._budget.declaration.cached(space)) is None or not self._amount:
             return None
         self._run_id, self._found = run_id, found
-        self._step = await self._budget.step(space, found["id"], self._amount)
-        return self._step
+        self._stage = await self._budget.stage(space, found["id"], self._amount)
+        return self._stage
 
     def adopt(self, space: Space, granted: Mapping[str, Any], sent_at: float) -> Lease | None:
         if "hold" in granted:
-            hold = record_hold(space, self._run_id, self._step["hold"], self._budget.label, granted["hold"], sent_at)
+            hold = record_hold(space, self._run_id, self._stage["hold"], self._budget.label, granted["hold"], sent_at)
             charge: Charge = HeldCharge(space, self._found, self._run_id, hold)
         else:
             hold, charge = None, Charge(space, self._found, self._run_id, [granted["budget"]["reservationId"]])
-        self.bills = [self._budget.bill(charge, self._amount, self.progress)]
+        self.bills = [self._budget.bill(charge, self._amount, self.tracker)]
         return None if hold is None else hold.lease
 
 

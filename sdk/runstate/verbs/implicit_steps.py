@@ -8,7 +8,7 @@ from typing import Any, Generic, TypeVar
 
 from runstate._operations.durable.calls import run_blocking
 from runstate._operations.durable.flows import Step, run_step
-from runstate._operations.durable.routines import SCOPE, Scope
+from runstate._operations.durable.routines import ROUTINE, Routine
 from runstate._runtime.loop import run_async, run_sync
 from runstate.keys import hash_args
 
@@ -29,19 +29,19 @@ class Sending(Generic[T]):
     name: str
     identity: Any
     request: Callable[[str], Coroutine[Any, Any, T]]
-    find: Callable[[Scope, T], Coroutine[Any, Any, T]] | None = None
+    find: Callable[[Routine, T], Coroutine[Any, Any, T]] | None = None
 
     def send(self) -> T:
         """Make the request, or replay it."""
-        scope = SCOPE.get()
-        return run_sync(self.request("")) if scope is None else run_blocking(self._run_step(scope, blocking=True))
+        routine = ROUTINE.get()
+        return run_sync(self.request("")) if routine is None else run_blocking(self._run_step(routine, blocking=True))
 
     async def asend(self) -> T:
         """Async version of `send`."""
-        scope = SCOPE.get()
-        return await (run_async(self.request("")) if scope is None else self._run_step(scope, blocking=False))
+        routine = ROUTINE.get()
+        return await (run_async(self.request("")) if routine is None else self._run_step(routine, blocking=False))
 
-    async def _run_step(self, scope: Scope, *, blocking: bool) -> T:
+    async def _run_step(self, routine: Routine, *, blocking: bool) -> T:
         async def call(work: Coroutine[Any, Any, T]) -> T:
             return run_sync(work) if blocking else await run_async(work)
 
@@ -50,7 +50,7 @@ class Sending(Generic[T]):
             self.name,
             hash_args([self.name, self.identity]),
             lambda key: call(self.request(hash_args([key]))),
-            after_import=None if find is None else lambda recorded: call(find(scope, recorded)),
+            after_import=None if find is None else lambda recorded: call(find(routine, recorded)),
         )
-        result: T = await run_step(scope, step, blocking=blocking)
+        result: T = await run_step(routine, step, blocking=blocking)
         return result

@@ -141,7 +141,7 @@ class RunEvents(BlockingEventsAPI):
     ) -> BlockingEvents[RunEvent]:
         """Iterate over the events of the run and its descendants, in order and without gaps or duplicates.
 
-        Without `after`, it starts at the time of this call, and `aevents` at its first iteration step.
+        Without `after`, it starts at the time of this call, and `aevents` at its first iteration.
 
         Args:
             types: Only events of these types, such as `"task.failed"`. Defaults to all.
@@ -170,7 +170,7 @@ class WatchVerbs(Verbs):
     def aevents(
         self, *, types: str | Iterable[str] | None = None, signal: Event | None = None, after: str | None = None
     ) -> AsyncEvents[RunEvent]:
-        """Async version of `events()`, for `async for`. Without `after`, it starts at the first iteration step."""
+        """Async version of `events()`, for `async for`. Without `after`, it starts at the first iteration."""
         return AsyncEvents(_page_fetcher(self._run.current(), types, signal), run_event, after)
 
     def emit(self, type: str, data: object = None) -> str:

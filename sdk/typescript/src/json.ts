@@ -48,8 +48,8 @@ export function stringify(value: unknown, root: string, dialect = WIRE): string 
   const path: (string | number)[] = [];
 
   function reject(what: string): never {
-    const steps = path.map((step) => (typeof step === 'number' ? `[${step}]` : `.${step}`));
-    throw new NotJson(`${(root + steps.join('')).slice(0, 120)} is ${what}`);
+    const segments = path.map((segment) => (typeof segment === 'number' ? `[${segment}]` : `.${segment}`));
+    throw new NotJson(`${(root + segments.join('')).slice(0, 120)} is ${what}`);
   }
 
   function writeString(text: string): string {
@@ -59,8 +59,8 @@ export function stringify(value: unknown, root: string, dialect = WIRE): string 
     return JSON.stringify(text);
   }
 
-  function writeAt(step: string | number, item: unknown): string {
-    path.push(step);
+  function writeAt(segment: string | number, item: unknown): string {
+    path.push(segment);
     const text = write(item);
     path.pop();
     return text;

@@ -50,8 +50,8 @@ def test_replay(case):
     records, matches = records_of(case), []
     replay = Replay(history := History(records), 0)
     for line in case["script"]:
-        if "scope" in line:
-            replay = Replay(history, line["scope"])
+        if "routine" in line:
+            replay = Replay(history, line["routine"])
         elif "returned" in line:
             replay.note_returned(records[line["returned"] - 1])
         elif "failed" in line:
@@ -67,7 +67,7 @@ def test_version_of_a_job(case):
 
 @each("failures")
 def test_a_failure_discards(case):
-    discarded = History(records_of(case)).to_discard(case["scope"], unanswered=case["unanswered"])
+    discarded = History(records_of(case)).to_discard(case["routine"], unanswered=case["unanswered"])
     assert list(map(number, discarded)) == case["discarded"]
 
 

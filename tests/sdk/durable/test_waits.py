@@ -10,7 +10,7 @@ import pytest
 
 import runstate
 from runstate import ConfigError, RetryLater, areceive, areceive_any, step
-from runstate._operations.durable.routines import SCOPE
+from runstate._operations.durable.routines import ROUTINE
 from runstate.testing import server
 from tests.sdk.durable.test_steps import finish, pause, start
 
@@ -84,7 +84,7 @@ def test_a_race_of_two_waits_warns(scene, caplog, in_step, cancels):
     async def race():
         waits = [asyncio.create_task(areceive(topic)) for topic in ("transcribed", "rejected")]
         _, losers = await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
-        while not SCOPE.get().waits:  # a loser that has not paused yet is simply abandoned
+        while not ROUTINE.get().waits:  # a loser that has not paused yet is simply abandoned
             await asyncio.sleep(0.01)
         for loser in losers if cancels else ():
             loser.cancel()

@@ -11,7 +11,7 @@ import pytest
 import runstate
 from chaos.harness.waiting import eventually
 from runstate.llm import Meter, refusal_of
-from runstate.llm.adapters import attempts
+from runstate.llm.adapters import exchanges
 from runstate.testing import server
 from tests.sdk.llm.test_meter import CHAT, OUTPUT_PRICE, chat
 
@@ -168,7 +168,7 @@ def test_a_guessed_price_is_an_estimate_with_one_warning_or_is_refused(cluster, 
 
 
 def test_a_signed_request_is_not_changed_and_does_not_outwait_its_signature(cluster, monkeypatch):
-    monkeypatch.setattr(attempts, "SIGNED_TIMEOUT_MS", 0)
+    monkeypatch.setattr(exchanges, "SIGNED_TIMEOUT_MS", 0)
     meter, sent = cluster.meter(rpm=1), []
     post(meter, chat(stream=True), replying(sent=sent), headers=SIGNED)
     assert json.loads(sent[0].content) == chat(stream=True)

@@ -177,7 +177,7 @@ class Charge:
     async def settle_expired(
         self, reservation_id: str, total: int, charged_at_expiry: int, in_doubt: bool, first_sent_at: float
     ) -> None:
-        """Settle the reservation of a hold that the cluster has purged. A step of a call under `send_charge`."""
+        """Settle the reservation of a hold that the cluster has purged. Call it under `send_charge`."""
         try:
             await self._charge(reservation_id, total)
         except ConflictError as error:

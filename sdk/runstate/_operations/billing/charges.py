@@ -44,10 +44,10 @@ class Bill:
     can_pay_more = True  # whether `pay` can be repeated with a higher amount
 
     def __init__(
-        self, charge: Charge, reserved: int, cost: Callable[[Any], Amount] | None, progress: call_tracking.Progress
+        self, charge: Charge, reserved: int, cost: Callable[[Any], Amount] | None, tracker: call_tracking.CallTracker
     ) -> None:
         self.name = charge.name
-        self.progress = progress
+        self.tracker = tracker
         self.reported: list[int] = []
         self.ended = self.paused = False
         self.needs_result = cost is not None
@@ -75,7 +75,7 @@ class Bill:
     def price_result(self, value: Any) -> tuple[int, ConfigError | None]:
         """Return the charge for a call that returned, and the error if `cost` failed."""
         reported = sum(self.reported)
-        if not self.progress.ran:
+        if not self.tracker.ran:
             return reported, None
         if self._cost is None:
             return reported if self.reported else self._reserved, None
@@ -100,16 +100,16 @@ class Bill:
 
     def price_error(self, error: BaseException) -> int:
         """Return the charge for a call that ended with an exception."""
-        if self.progress.result:
-            return self.price_logged(*self.progress.result)
-        was_cut_off = not self.paused and (self.progress.interrupted or call_tracking.interrupts(error))
+        if self.tracker.result:
+            return self.price_logged(*self.tracker.result)
+        was_cut_off = not self.paused and (self.tracker.aborted or call_tracking.aborts_work(error))
         if was_cut_off and not call_tracking.never_started(error):
             return self.price_unknown()
         return sum(self.reported)
 
     def price_unknown(self) -> int:
         """Return the charge for a call whose cost cannot be known."""
-        return max(self._reserved if self.progress.ran else 0, sum(self.reported))
+        return max(self._reserved if self.tracker.ran else 0, sum(self.reported))
 
     async def pay(self, amount: int) -> None:
         """Charge the amount and free the rest of the reservation. On the private loop; raises nothing."""
@@ -131,7 +131,7 @@ class UnitsBill(Bill):
 
     def price_error(self, error: BaseException) -> int:
         """A failed call keeps its estimate unless it reported its units. Otherwise retries would have no rate limit."""
-        if self.reported or self.progress.result or call_tracking.never_started(error):
+        if self.reported or self.tracker.result or call_tracking.never_started(error):
             return super().price_error(error)
         return self.price_unknown()
 
@@ -155,7 +155,7 @@ def reporting_to(bills: Sequence[Bill], *, block: bool = False) -> Iterator[None
     outer = [
         bill
         for bill in _reporting.get()
-        if bill.verb != own.verb or (bill.name != own.name if block else bill.progress in own.progress.outer)
+        if bill.verb != own.verb or (bill.name != own.name if block else bill.tracker in own.tracker.outer)
     ]
     try:
         with (

@@ -190,18 +190,18 @@ async def acquire_hold(
     return Hold(await acquire(space, request, lease_seconds=lease_seconds, wait=wait, timeout_ms=timeout_ms or 0), body)
 
 
-def hold_step(requirements: Mapping[str, Any], *, charge_on_expiry: bool = False) -> dict[str, Any]:
-    """Return the fields of a hold as a step of `POST /calls/begin`."""
+def hold_stage(requirements: Mapping[str, Any], *, charge_on_expiry: bool = False) -> dict[str, Any]:
+    """Return the fields of a hold as a stage of `POST /calls/begin`."""
     on_expiry = "CHARGE" if charge_on_expiry else None
     return drop_none(requirements=requirements, leaseSeconds=LEASE_SECONDS, onExpiry=on_expiry)
 
 
 def record_hold(
-    space: Space, scope_id: str, step: Mapping[str, Any], label: str, response: Mapping[str, Any], sent_at: float
+    space: Space, scope_id: str, stage: Mapping[str, Any], label: str, response: Mapping[str, Any], sent_at: float
 ) -> Hold:
-    """Return the hold that a `hold_step` was granted. Its lease is not renewed yet."""
-    acquisition = record_grant(space, label, _locate(response), step["leaseSeconds"], response, sent_at)
-    return Hold(acquisition, {**step, "scopeId": scope_id})
+    """Return the hold that a `hold_stage` was granted. Its lease is not renewed yet."""
+    acquisition = record_grant(space, label, _locate(response), stage["leaseSeconds"], response, sent_at)
+    return Hold(acquisition, {**stage, "scopeId": scope_id})
 
 
 def short_name(shortage: Mapping[str, Any]) -> str:

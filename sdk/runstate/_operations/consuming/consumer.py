@@ -18,7 +18,7 @@ from runstate._operations.billing import charges
 from runstate._operations.consuming import django
 from runstate._operations.consuming.deliveries import LeasedMessage, Source, withdraw_all
 from runstate._operations.consuming.intake import Intake
-from runstate._operations.consuming.refusals import Backoff
+from runstate._operations.consuming.refusals import RefusalPause
 from runstate._operations.consuming.verdicts import is_temporary
 from runstate._operations.job_context import JOB, JobContext
 from runstate._runtime.loop import private_loop, run_async, running_loop
@@ -52,7 +52,7 @@ class Consumer:
         self._served = served
         self._threads = ReusedThreads() if reuse_threads else None  # for synchronous handlers
         self._intake = Intake(self.locate, concurrency, self._allowed)
-        self._backoff = Backoff()
+        self._pause = RefusalPause()
         self._stop = Flag()  # its reason follows "because" in the log
         self._stop_event: Event | None = None
         self._fatal: BaseException | None = None
@@ -101,7 +101,7 @@ class Consumer:
     async def _take(self) -> None:
         WORKER_LOOP.set(WorkerLoop(self._name))  # the task of each delivery inherits it
         while not self._stopping():
-            await self._backoff.wait()
+            await self._pause.wait()
             try:
                 batch = await run_async(self._intake.next(), withdraw_all)
             except Exception as error:
@@ -122,9 +122,9 @@ class Consumer:
         return self._stop.is_set() or (self._stop_event is not None and self._stop_event.is_set())
 
     def _allowed(self) -> int:
-        if self._stopping() or self._backoff.due:
+        if self._stopping() or self._pause.due:
             return 0
-        return 1 if self._backoff.probing else self._concurrency
+        return 1 if self._pause.probing else self._concurrency
 
     async def _work(self, received: LeasedMessage, job: JobContext) -> None:
         JOB.set(job)  # each delivery has its own task, and so its own context
@@ -134,11 +134,11 @@ class Consumer:
                     await self.process(received, job)
         except (RunstateError, SystemExit) as error:  # the latter from a callback or a signal handler
             if isinstance(error, RunstateError) and is_temporary(error):
-                self._backoff.note_refusal(received.lease.label, error)
+                self._pause.note_refusal(received.lease.label, error)
             else:
                 self._fail(error)
         else:
-            self._backoff.reset()
+            self._pause.reset()
 
     def _on_blocked(self, job: JobContext, queue_ids: frozenset[str]) -> None:
         """Vacate the slot while the handler waits indirectly, through other work, for a task of its own queue."""
@@ -172,19 +172,19 @@ class Consumer:
         while self._working and time() < until:
             for task, (_, job) in self._working.items():
                 if job in starved & self._starved:
-                    self._interrupt(job, "it waits for jobs that no worker has taken")
+                    self._preempt(job, "it waits for jobs that no worker has taken")
                     task.cancel()
             starved = self._starved - starved
             await asyncio.wait(self._working, timeout=min(until - time(), STARVED_SECONDS))
 
-    def _interrupt(self, job: JobContext, why: str) -> None:
-        if job.interrupt():
+    def _preempt(self, job: JobContext, why: str) -> None:
+        if job.preempt():
             report(f"returning {job.delivery.lease.label} to queue {self._name!r}, because {why}")
 
     async def _return_unfinished(self, taking: asyncio.Task[None], why: str) -> None:
         left = dict(self._working)
         for _, job in left.values():
-            self._interrupt(job, why)
+            self._preempt(job, why)
         try:
             if self._unpaid:  # charge first: returning a job frees its reservation for other workers
                 paying = asyncio.create_task(run_async(charges.pay_unfinished(self._unpaid), shield=True))

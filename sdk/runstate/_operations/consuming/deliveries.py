@@ -1,7 +1,7 @@
 """Receive messages and tasks from a queue, renew their leases and report their outcomes. For the private loop only.
 
 If the caller of a receive request is gone, the delivery is withdrawn: the message immediately returns to its position
-in the queue and uses no attempt. A delivery that is interrupted by worker shutdown uses no attempt either.
+in the queue and uses no attempt. A delivery that a shutdown preempts uses no attempt either.
 """
 
 from __future__ import annotations
@@ -123,7 +123,7 @@ class LeasedMessage:
                 error = unsupported.with_traceback(error.__traceback__)
         if isinstance(error, RetryLater):
             returning = self._return("postpone", delayMs=math.ceil(error.seconds * 1000))
-        elif state is State.INTERRUPTED:
+        elif state is State.PREEMPTED:
             returning = self._return("take-back")
         else:
             returning = self._return(

@@ -37,7 +37,7 @@ async def await_handler(work: Awaitable[Any]) -> Any:
     except BaseException as error:
         if isinstance(error, asyncio.CancelledError):
             await asyncio.sleep(0)  # a closing loop cancels all tasks at once, so let the consumer notice
-            if (job := JOB.get()) is None or job.is_interrupted:
+            if (job := JOB.get()) is None or job.is_aborted:
                 raise
         _raise_failure(error, process)
 

@@ -11,7 +11,7 @@ FIRST_PAUSE_SECONDS = 0.25
 PAUSE_SECONDS_MAX = 10.0
 
 
-class Backoff:
+class RefusalPause:
     """The pause of one consumer, which doubles while its deliveries are refused."""
 
     def __init__(self) -> None:

@@ -18,7 +18,7 @@ from runstate._operations.call_tracking import setting
 from runstate._operations.consuming.delays import DELAY_SECONDS_MAX, RetryLater
 from runstate._operations.durable.content import failure_text, shorten
 from runstate._operations.durable.divergence import BLOCKED_LOOP, Made, Unmatched, describe, digest, explain
-from runstate._operations.durable.routines import SCOPE, Scope, current_runner
+from runstate._operations.durable.routines import ROUTINE, Routine, current_runner
 from runstate._operations.durable.rules import STARTS, Kind, Match, Record
 from runstate._runtime import clock, worker_loop
 from runstate._runtime.loop import run_async, run_sync
@@ -51,21 +51,21 @@ def run_blocking(call: Coroutine[Any, Any, T]) -> T:
     raise AssertionError("a blocking call was suspended")
 
 
-class Call:
-    """A call in a scope. If it is `blocking`, so are its waits. Its methods raise Interrupted.
+class DurableCall:
+    """A call in a routine. If it is `blocking`, so are its waits. Its methods raise Interrupted.
 
     Attributes:
         abandoned_after: The seconds after which its caller was cancelled although the attempt went on, or None.
     """
 
-    def __init__(self, scope: Scope, *, blocking: bool) -> None:
-        self.scope = scope
+    def __init__(self, routine: Routine, *, blocking: bool) -> None:
+        self.routine = routine
         self.blocking = blocking
-        self.execution = scope.execution
-        self.store = scope.execution.store
+        self.execution = routine.execution
+        self.store = routine.execution.store
         self.abandoned_after: float | None = None
         self._began_at = clock.monotonic()
-        self._is_own = current_runner() is scope.runner
+        self._is_own = current_runner() is routine.runner
         self._made: Made | None = None
 
     async def wait(self, signal: Signal, seconds: float | None = None) -> None:
@@ -94,8 +94,8 @@ class Call:
             return {}
         parts = digest(made)
         with self.store.lock:
-            if self.scope.replay.awaited is not None:
-                self.scope.unmatched.append(Unmatched(made, parts))
+            if self.routine.replay.awaited is not None:
+                self.routine.unmatched.append(Unmatched(made, parts))
         return {"parts": parts, "own": self._is_own}
 
     async def prepare(self, match: Match) -> None:
@@ -114,7 +114,7 @@ class Call:
     async def play(self, *records: Record | None) -> None:
         """Wait until each record may be returned. A caller that is cancelled meanwhile was so the first time too.
 
-        The check of an unfinished job withholds a scope's last result, because the code after it may never have run.
+        The check of an unfinished job withholds a routine's last result, because the code after it may never have run.
         """
         left = [record for record in records if record is not None]
         has_result = bool(left) and left[-1].kind not in STARTS
@@ -127,7 +127,7 @@ class Call:
         finally:
             for record in left:
                 self._note_returned(record)
-        if self.execution.check == "history" and has_result and self.scope.replay.awaited is None:
+        if self.execution.check == "history" and has_result and self.routine.replay.awaited is None:
             await self._stop_checking()
 
     async def outlast(self, seconds: float) -> None:
@@ -146,39 +146,39 @@ class Call:
         execution = self.execution
         while clock.monotonic() < execution.progress_at + CERTAIN_STALL_SECONDS and execution.is_replaying():
             await self.wait(execution.closed, IDLE_SECONDS / 10)
-            if self.scope.is_closed:
+            if self.routine.is_closed:
                 return
 
     def _note_returned(self, record: Record) -> None:
-        scope = self.scope
+        routine = self.routine
         with self.store.lock:
             self.execution.progress_at = max(self.execution.progress_at, clock.monotonic())
-            scope.replay.note_returned(record)
-            if (turn := scope.waiting.pop(scope.replay.awaited, None)) is not None:
+            routine.replay.note_returned(record)
+            if (turn := routine.waiting.pop(routine.replay.awaited, None)) is not None:
                 turn.set()
 
     async def _wait_for_turn(self, record: Record | None) -> None:
-        """Wait until the earlier records of the scope have been returned. For None, that is all of them."""
+        """Wait until the earlier records of the routine have been returned. For None, that is all of them."""
         execution, since = self.execution, clock.monotonic()
         while True:
             with self.store.lock:
-                if self.scope.replay.is_next(record):
+                if self.routine.replay.is_next(record):
                     return
                 if execution.closed.is_set() or execution.job.has_ended:
                     raise self.interrupt()
-                awaited = self.scope.replay.awaited
+                awaited = self.routine.replay.awaited
                 assert awaited is not None
                 is_certain = self._is_own and bool(awaited.body.get("own"))
                 stall = min(execution.stall_seconds, CERTAIN_STALL_SECONDS if is_certain else math.inf)
                 seconds = max(since, execution.progress_at) + stall - clock.monotonic()
                 if seconds <= 0:
                     raise self.interrupt(self._end_stuck_replay(awaited, is_certain=is_certain))
-                turn = self.scope.waiting.setdefault(record, Flag())
+                turn = self.routine.waiting.setdefault(record, Flag())
             await self.wait(AnyOf([turn, execution.closed]), seconds)
 
     def _end_stuck_replay(self, awaited: Record, *, is_certain: bool) -> Exception:
-        replay, job_id = self.scope.replay, self.execution.job.delivery.message["taskId"]
-        cause = explain(awaited, self.scope.unmatched, self._made)
+        replay, job_id = self.routine.replay, self.execution.job.delivery.message["taskId"]
+        cause = explain(awaited, self.routine.unmatched, self._made)
         if self.blocking and in_a_loop() and not is_certain:
             cause += f" {BLOCKED_LOOP}"
         if self.execution.check != "result" and (tail := replay.to_discard_if_stuck()):
@@ -214,8 +214,8 @@ class Call:
         if self.execution.check is not None and not (start and self.store.history.has_calls(start.number)):
             await self._stop_checking()
         if after_responses:
-            await self._wait_for(list(self.scope.responses))
-        if self.scope.is_closed:
+            await self._wait_for(list(self.routine.responses))
+        if self.routine.is_closed:
             self._warn_if_left_behind()
             raise self.interrupt()
         if self.execution.stopping.is_set():
@@ -229,7 +229,7 @@ class Call:
         """End a branch of a check that has nothing left to replay. Like a wait, it lets the others continue."""
         execution = self.execution
         if execution.check == "history":
-            self.scope.pause("", clock.monotonic() + DELAY_SECONDS_MAX)
+            self.routine.pause("", clock.monotonic() + DELAY_SECONDS_MAX)
             raise self.interrupt()
         if not self.blocking:  # a call that was cancelled the first time has no record, and is cancelled again
             await self.wait(execution.closed, execution.stall_seconds)
@@ -245,10 +245,10 @@ class Call:
         execution, made = self.execution, self._made
         if made is None or execution.resumes_at == math.inf or execution.interrupt or execution.job.has_ended:
             return
-        if self.scope.is_left:
+        if self.routine.is_left:
             is_late = made.kind != "model" and sys.exc_info()[1] is None
         else:
-            is_late = self.scope.is_unwinding or clock.monotonic() >= execution.closes_at
+            is_late = self.routine.is_unwinding or clock.monotonic() >= execution.closes_at
         if is_late:
             report(
                 f"job {execution.job.delivery.message['taskId']} pauses for a message, so its parallel call of "
@@ -258,13 +258,13 @@ class Call:
             )
 
     async def append(self, kind: Kind, body: Mapping[str, Any], level: int = logging.WARNING, **fields: Any) -> Record:
-        """Record something in the scope, and log it at `level` if it is a failure.
+        """Record something in the routine, and log it at `level` if it is a failure.
 
         The write continues if the caller is cancelled.
         """
         try:
             with self.store.lock:
-                record, written = self.store.append(kind, self.scope.number, body, **fields)
+                record, written = self.store.append(kind, self.routine.number, body, **fields)
         except RunstateError as error:
             raise self.interrupt(error) from None
         if record.failed:  # before the write ends, or a crash could leave a record that no log has
@@ -284,7 +284,7 @@ class Call:
     async def _wait_in_order(self, written: Flag) -> None:
         """Return records one at a time, as `play` does. Callers that resumed together could overtake each other."""
         loop, returned = asyncio.get_running_loop(), Flag()
-        previous, self.scope.returning[loop] = self.scope.returning.get(loop), returned
+        previous, self.routine.returning[loop] = self.routine.returning.get(loop), returned
         try:
             await self.wait(written)
             if previous is not None and not previous.is_set():
@@ -294,9 +294,9 @@ class Call:
             returned.set()
 
     async def discard_tails(self) -> bool:
-        """Discard what a failure of the scope makes doubtful, and return whether there was anything."""
+        """Discard what a failure of the routine makes doubtful, and return whether there was anything."""
         with self.store.lock:
-            doubtful = self.store.history.to_discard(self.scope.number, unanswered=self.execution.unanswered)
+            doubtful = self.store.history.to_discard(self.routine.number, unanswered=self.execution.unanswered)
             written = self.store.discard(doubtful)
         await self.wait(written)
         return bool(doubtful)
@@ -307,32 +307,32 @@ class Call:
         `cancellable` work does so only after an interrupt.
         """
         if self.blocking:
-            ended = self.scope.track()
+            ended = self.routine.track()
             try:
                 return await work
             finally:
                 ended.set()
-        self.scope.track(task := asyncio.ensure_future(work))
+        self.routine.track(task := asyncio.ensure_future(work))
         try:
             await asyncio.wait([task])
         except asyncio.CancelledError:
-            if not self.scope.is_unwinding:
+            if not self.routine.is_unwinding:
                 self.abandoned_after = clock.monotonic() - self._began_at
                 if cancellable:
                     task.cancel()
             raise
         return task.result()
 
-    async def run_scope(self, function: Callable[[], Awaitable[T]]) -> T:
-        """Run the scope's own function. It returns only after all its records have been replayed."""
-        self.scope.task = None if self.blocking else asyncio.current_task()
-        self.scope.runner, self._is_own = current_runner(), True
-        with setting(SCOPE, self.scope):
+    async def run_routine(self, function: Callable[[], Awaitable[T]]) -> T:
+        """Run the routine's own function. It returns only after all its records have been replayed."""
+        self.routine.task = None if self.blocking else asyncio.current_task()
+        self.routine.runner, self._is_own = current_runner(), True
+        with setting(ROUTINE, self.routine):
             value = await function()
-        if self.scope.waits and not self.scope.is_left:
+        if self.routine.waits and not self.routine.is_left:
             report(
                 f"job {self.execution.job.delivery.message['taskId']} sleeps until its wait for "
-                f"{self.scope.waits[0]!r} ends, although the code around that wait has returned. Nothing wins a race "
+                f"{self.routine.waits[0]!r} ends, although the code around that wait has returned. Nothing wins a race "
                 "against a wait. Use `runstate.receive_any(topics, timeout=...)` for the first of several messages."
             )
         await self._wait_for_turn(None)
@@ -341,8 +341,8 @@ class Call:
     # ------------------------------------------------------------------ ending
 
     async def drain(self) -> None:
-        """Wait for the work that the scope has started, and for its records."""
-        while await self._wait_for(list(self.scope.running)):
+        """Wait for the work that the routine has started, and for its records."""
+        while await self._wait_for(list(self.routine.running)):
             pass
         with self.store.lock:
             written = self.store.flush()
@@ -354,7 +354,7 @@ class Call:
         blocked = asyncio.get_running_loop() if self.blocking and in_a_loop() else None
         began, waited = clock.monotonic(), False
         for ended in running:
-            loop = None if (task := self.scope.running.get(ended)) is None else task.get_loop()
+            loop = None if (task := self.routine.running.get(ended)) is None else task.get_loop()
             if not self.execution.job.has_ended and (loop is None or (loop.is_running() and loop is not blocked)):
                 waited = True
                 await self.wait(ended, None if seconds is None else max(began + seconds - clock.monotonic(), 0))
@@ -367,8 +367,8 @@ class Call:
             cause = execution.job.refusal()
         if cause is not None:
             execution.stop(cause)
-        for scope in self.scope.lineage():
-            scope.is_cut_short = True
+        for routine in self.routine.lineage():
+            routine.is_cut_short = True
         return Interrupted("this attempt of the durable job has ended; let this exception pass")
 
     async def guard(self, work: Awaitable[T]) -> T:
@@ -380,40 +380,40 @@ class Call:
         try:
             return await self._as_busy(work)
         except asyncio.CancelledError:
-            self.scope.runner = None
+            self.routine.runner = None
             raise
         except Interrupted:
             if not self.execution.job.has_ended:
                 note_paused()
             await self._let_siblings_continue()
-            await self._wait_for(list(self.scope.running), self.execution.stall_seconds)
-            self.scope.is_left = True
-            if (task := self.scope.task) is None:
+            await self._wait_for(list(self.routine.running), self.execution.stall_seconds)
+            self.routine.is_left = True
+            if (task := self.routine.task) is None:
                 raise
             if self.blocking or task is not asyncio.current_task():
                 call_in(task.get_loop(), task.cancel)  # a framework may run the call in a task that nobody awaits
         raise asyncio.CancelledError  # in a thread too, because frameworks log any other BaseException of a tool
 
     async def _as_busy(self, work: Awaitable[T]) -> T:
-        self.scope.busy.add(self)
+        self.routine.busy.add(self)
         if not self._is_own:
-            self.scope.has_branches = True
+            self.routine.has_branches = True
         try:
             return await work
         finally:
-            self.scope.active_at = clock.monotonic()
-            self.scope.busy.discard(self)
+            self.routine.active_at = clock.monotonic()
+            self.routine.busy.discard(self)
 
     async def _let_siblings_continue(self) -> None:
-        """After a wait, let the scope's other branches make calls until they are idle or the time is up.
+        """After a wait, let the routine's other branches make calls until they are idle or the time is up.
 
-        They cannot tell this from a wait that blocks, because the interrupt has not reached the scope's code yet.
+        They cannot tell this from a wait that blocks, because the interrupt has not reached the routine's code yet.
         """
-        execution, scope = self.execution, self.scope
-        while scope.has_branches and not scope.is_closed:
+        execution, routine = self.execution, self.routine
+        while routine.has_branches and not routine.is_closed:
             if clock.monotonic() >= execution.closes_at or (self.blocking and in_a_loop()):
                 execution.closed.set()
-            elif scope.busy or scope.running or clock.monotonic() < scope.active_at + IDLE_SECONDS:
+            elif routine.busy or routine.running or clock.monotonic() < routine.active_at + IDLE_SECONDS:
                 await self.wait(execution.closed, IDLE_SECONDS / 2)
             else:
                 return

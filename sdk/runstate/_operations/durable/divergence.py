@@ -50,7 +50,7 @@ def describe(call: Made | Record) -> str:
 
 
 def explain(awaited: Record, unmatched: Sequence[Unmatched], waiting: Made | None) -> str:
-    """Return a sentence on what came instead of the awaited record. `waiting` is None if the scope has returned."""
+    """Return a sentence on what came instead of the awaited record. `waiting` is None if the routine has returned."""
     for each in unmatched:
         if each.call.kind == awaited.kind != "wait" and (awaited.kind == "model" or each.call.name == awaited.name):
             return _difference(awaited, each)

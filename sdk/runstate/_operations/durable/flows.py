@@ -16,11 +16,11 @@ from typing import Any, TypeVar
 from runstate._operations.consuming.delays import DELAY_SECONDS_MAX, RetryLater
 from runstate._operations.consuming.verdicts import classify, mark_final
 from runstate._operations.durable import exceptions
-from runstate._operations.durable.calls import Call, Interrupted
+from runstate._operations.durable.calls import DurableCall, Interrupted
 from runstate._operations.durable.content import shorten
 from runstate._operations.durable.divergence import Made, describe
 from runstate._operations.durable.identity import next_try
-from runstate._operations.durable.routines import RUNNING, Execution, Scope
+from runstate._operations.durable.routines import RUNNING, Execution, Routine
 from runstate._operations.durable.rules import HANDLER, Record
 from runstate._runtime.reporting import report, report_once
 from runstate.errors import DivergedError, NonRetryableError
@@ -43,8 +43,8 @@ def ends_attempt(error: BaseException) -> bool:
 
 async def run_handler(execution: Execution, handler: Callable[[], Awaitable[T]], *, blocking: bool) -> T:
     """Run a handler from its first line. Return its result, or raise what the attempt ends with."""
-    call = Call(Scope(execution, None, HANDLER), blocking=blocking)
-    work = call.run_scope(handler)
+    call = DurableCall(Routine(execution, None, HANDLER), blocking=blocking)
+    work = call.run_routine(handler)
     RUNNING.add(execution)
     try:
         # In a task of its own, which an interrupt can cancel.
@@ -52,18 +52,18 @@ async def run_handler(execution: Execution, handler: Callable[[], Awaitable[T]],
     finally:
         RUNNING.discard(execution)
         execution.closed.set()
-        call.scope.cancel_running()
+        call.routine.cancel_running()
 
 
-async def _conclude(call: Call, work: Awaitable[T]) -> T:
+async def _conclude(call: DurableCall, work: Awaitable[T]) -> T:
     execution = call.execution
     try:
         value = await work
     except BaseException as error:
-        if execution.job.is_interrupted and not isinstance(error, (Exception, Interrupted)):
+        if execution.job.is_aborted and not isinstance(error, (Exception, Interrupted)):
             raise
         # A failure of another branch counts as if it had come before the wait, or nobody would learn of it for days.
-        has_failed = isinstance(error, Exception) and not (call.scope.is_left or ends_attempt(error))
+        has_failed = isinstance(error, Exception) and not (call.routine.is_left or ends_attempt(error))
         execution.closed.set()
         await call.drain()
         if not has_failed:
@@ -72,7 +72,7 @@ async def _conclude(call: Call, work: Awaitable[T]) -> T:
             await _note_failure(call, error)
             raise
     else:
-        interrupted = execution.interrupt is not None or bool(call.scope.waits)
+        interrupted = execution.interrupt is not None or bool(call.routine.waits)
         execution.closed.set()
         await call.drain()
         if not interrupted:
@@ -87,7 +87,7 @@ async def _conclude(call: Call, work: Awaitable[T]) -> T:
     raise execution.interrupt
 
 
-async def _note_failure(call: Call, error: BaseException) -> None:
+async def _note_failure(call: DurableCall, error: BaseException) -> None:
     """Discard the tails. Warn if the attempt changed nothing, because the next one may then end the same way."""
     delivery, store, is_failure = call.execution.job.delivery, call.store, not ends_attempt(error)
     job_id, changed = delivery.message["taskId"], is_failure and await call.discard_tails()
@@ -137,10 +137,10 @@ class Step:
     is_pause: Callable[[Exception], bool] = lambda error: False
 
 
-async def run_step(scope: Scope, step: Step, *, blocking: bool) -> Any:
+async def run_step(routine: Routine, step: Step, *, blocking: bool) -> Any:
     """Return the JSON data of a step's result, or raise its error: the recorded one, or else after running it."""
-    call = Call(scope, blocking=blocking)
-    scope.note_work(step.name)
+    call = DurableCall(routine, blocking=blocking)
+    routine.note_work(step.name)
     outcome, cause = await call.guard(_replay_or_run(call, step))
     if outcome.failed:
         error = exceptions.rebuild(outcome.body["error"])
@@ -149,13 +149,13 @@ async def run_step(scope: Scope, step: Step, *, blocking: bool) -> Any:
     return await step.after_import(data) if step.after_import and outcome.number in call.store.imported else data
 
 
-async def _replay(call: Call, made: Made, *identity: str) -> tuple[dict[str, Any], Record | None, Record | None]:
+async def _replay(call: DurableCall, made: Made, *identity: str) -> tuple[dict[str, Any], Record | None, Record | None]:
     """Replay what the history has of a step or a wait. Without an outcome, wait until it may run.
 
     Return the body of a new start, and the recorded start and outcome.
     """
     with call.store.lock:
-        key, start, outcome = call.scope.replay.match_call(hash_args([made.kind, *identity]))
+        key, start, outcome = call.routine.replay.match_call(hash_args([made.kind, *identity]))
     body = {"key": key, **call.note_match(made, start)}
     await call.play(start, outcome)
     if outcome is None:
@@ -163,7 +163,7 @@ async def _replay(call: Call, made: Made, *identity: str) -> tuple[dict[str, Any
     return body, start, outcome
 
 
-async def _replay_or_run(call: Call, step: Step) -> tuple[Record, Exception | None]:
+async def _replay_or_run(call: DurableCall, step: Step) -> tuple[Record, Exception | None]:
     body, start, outcome = await _replay(call, Made("step", step.name, lambda: step.arguments), step.identity)
     if outcome is not None:
         if "abandonedAfter" in outcome.body:
@@ -171,7 +171,7 @@ async def _replay_or_run(call: Call, step: Step) -> tuple[Record, Exception | No
         return outcome, None
     if start is None:
         # After a restore from a backup, another call can get the same number.
-        suffix = f"-{hash_args([call.scope.key, body['key']])[:8]}"
+        suffix = f"-{hash_args([call.routine.key, body['key']])[:8]}"
         if call.store.keep_ms and (preview := _preview(step, call.execution.secrets)):
             body["arguments"] = preview
         start = await call.append("step", {**body, "suffix": suffix}, name=step.name)
@@ -186,21 +186,21 @@ def _preview(step: Step, secrets: frozenset[str]) -> str:
     return shorten(", ".join(shown), PREVIEW_CHARACTERS)
 
 
-async def _run(call: Call, step: Step, start: Record) -> tuple[Record, Exception | None]:
+async def _run(call: DurableCall, step: Step, start: Record) -> tuple[Record, Exception | None]:
     execution, key = call.execution, f"{call.store.id}/{start.number}{start.body.get('suffix', '')}"
     for tries in itertools.count(1):
-        inner = Call(Scope(execution, call.scope, start.number, key), blocking=call.blocking)
+        inner = DurableCall(Routine(execution, call.routine, start.number, key), blocking=call.blocking)
         try:
-            value = await inner.run_scope(lambda: step.function(key))
+            value = await inner.run_routine(lambda: step.function(key))
             break
         except BaseException as error:
-            if inner.scope.is_cut_short:
+            if inner.routine.is_cut_short:
                 raise call.interrupt() from None
             if not isinstance(error, Exception):
                 raise
             if ends_attempt(error):
                 raise call.interrupt(error) from None
-            if call.scope.is_unwinding:
+            if call.routine.is_unwinding:
                 raise call.interrupt() from None
             if execution.check is not None:
                 problem = f"{describe(start)} raises {type(error).__name__} before its last record: {error}"
@@ -215,7 +215,7 @@ async def _run(call: Call, step: Step, start: Record) -> tuple[Record, Exception
         await inner.discard_tails()
         await call.wait(execution.closed, seconds)
         await call.go_live()
-    if inner.scope.is_cut_short:  # it swallowed the interrupt
+    if inner.routine.is_cut_short:  # it swallowed the interrupt
         raise call.interrupt()
     try:
         text = json.dumps(step.encode(value))
@@ -226,7 +226,7 @@ async def _run(call: Call, step: Step, start: Record) -> tuple[Record, Exception
     return await _end(call, start, {"value": text}), None
 
 
-async def _end(call: Call, start: Record, body: dict[str, Any], level: int = logging.WARNING) -> Record:
+async def _end(call: DurableCall, start: Record, body: dict[str, Any], level: int = logging.WARNING) -> Record:
     if call.abandoned_after is not None:
         body["abandonedAfter"] = call.abandoned_after
     return await call.append("outcome", body, level, name=start.name, ends=start.number, failed="error" in body or None)
@@ -236,14 +236,14 @@ async def _end(call: Call, start: Record, body: dict[str, Any], level: int = log
 
 
 async def run_wait(
-    scope: Scope, topics: Sequence[str], seconds: float | None, *, blocking: bool
+    routine: Routine, topics: Sequence[str], seconds: float | None, *, blocking: bool
 ) -> tuple[str, Any] | None:
     """Return the topic and data of the earliest message, or None after `seconds`. Until then, the attempt ends."""
-    call = Call(scope, blocking=blocking)
+    call = DurableCall(routine, blocking=blocking)
     return call.store.message_of(await call.guard(_replay_or_wait(call, sorted(set(topics)), seconds)))
 
 
-async def _replay_or_wait(call: Call, topics: Sequence[str], seconds: float | None) -> Record:
+async def _replay_or_wait(call: DurableCall, topics: Sequence[str], seconds: float | None) -> Record:
     name, several = ", ".join(topics), topics if len(topics) > 1 else None
     body, start, outcome = await _replay(call, Made("wait", name), *topics)
     if outcome is not None:
@@ -264,6 +264,6 @@ async def _replay_or_wait(call: Call, topics: Sequence[str], seconds: float | No
     with call.store.lock:
         message = call.store.take_message(topics, sent_by)
     if message is None and (seconds is None or seconds > 0):
-        call.scope.pause(name, polled_at + (seconds or DELAY_SECONDS_MAX))
+        call.routine.pause(name, polled_at + (seconds or DELAY_SECONDS_MAX))
         raise call.interrupt()
     return await call.append("outcome", {}, name=name, ends=start.number, receives=message)

@@ -1,4 +1,4 @@
-"""The state of one attempt at a durable job: its running scopes, and the interrupt that ends it."""
+"""The state of one attempt at a durable job: its running routines, and the interrupt that ends it."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ from runstate.signals import Flag, Signal, call_in
 
 CheckMode = Literal["history", "result"]
 
-SCOPE: ContextVar[Scope | None] = call_variable("runstate_scope", None)
+ROUTINE: ContextVar[Routine | None] = call_variable("runstate_routine", None)
 RUNNING: set[Execution] = set()  # the attempts of this process
 
 
 def outside_history(wanted: bool = True) -> AbstractContextManager[None]:
     """Return a block whose calls are not recorded."""
-    return setting(SCOPE, None) if wanted and SCOPE.get() is not None else nullcontext()
+    return setting(ROUTINE, None) if wanted and ROUTINE.get() is not None else nullcontext()
 
 
 def current_runner() -> object:
@@ -60,7 +60,7 @@ class ExecutionSettings:
 
 
 class Execution:
-    """What all scopes of an attempt share. The store's lock guards their state too.
+    """What all routines of an attempt share. The store's lock guards their state too.
 
     Attributes:
         stopping: Set when the worker shuts down.
@@ -75,7 +75,7 @@ class Execution:
         has_read_version: Whether the handler has called `job_version`.
         has_dropped_thinking: Whether a request has been sent again without its stale thinking.
         secrets: The credentials of its model requests. A client may quote them in an error that a step records.
-        replays: The passes through the scopes that have begun, by their numbers.
+        replays: The passes through the routines that have begun, by their numbers.
         progress_at: When a record was last returned, or will be, by `clock.monotonic`.
     """
 
@@ -122,7 +122,7 @@ class Execution:
             self.stop(RetryLater(min(max(self.resumes_at - clock.monotonic(), 0), DELAY_SECONDS_MAX)))
 
 
-class Scope:
+class Routine:
     """The handler or one step call, while it runs.
 
     Attributes:
@@ -143,7 +143,7 @@ class Scope:
         returning: For each event loop, the flag that is set once its newest live record has been returned.
     """
 
-    def __init__(self, execution: Execution, parent: Scope | None, number: int, key: str = "") -> None:
+    def __init__(self, execution: Execution, parent: Routine | None, number: int, key: str = "") -> None:
         self.execution = execution
         self.number = number
         self.key = key
@@ -163,8 +163,8 @@ class Scope:
         self.returning: dict[asyncio.AbstractEventLoop, Flag] = {}
         self._parent = parent
 
-    def lineage(self) -> Iterator[Scope]:
-        """Yield this scope and those that enclose it."""
+    def lineage(self) -> Iterator[Routine]:
+        """Yield this routine and those that enclose it."""
         yield self
         if self._parent is not None:
             yield from self._parent.lineage()
@@ -172,7 +172,7 @@ class Scope:
     @property
     def is_unwinding(self) -> bool:
         """Whether an interrupt may be the cause of an error or a cancellation in it."""
-        return self.execution.interrupt is not None or any(scope.is_left for scope in self.lineage())
+        return self.execution.interrupt is not None or any(routine.is_left for routine in self.lineage())
 
     @property
     def is_closed(self) -> bool:
@@ -186,8 +186,8 @@ class Scope:
             if execution.check is None:  # a check must see a stuck branch diverge
                 execution.closes_at = min(execution.closes_at, clock.monotonic() + execution.stall_seconds)
             execution.resumes_at = min(execution.resumes_at, resumes_at)
-        for scope in self.lineage():
-            scope.waits.append(name)
+        for routine in self.lineage():
+            routine.waits.append(name)
 
     def note_work(self, name: str) -> None:
         """Note the call of a step or a `once` function, which may be a tool."""
@@ -200,11 +200,11 @@ class Scope:
 
         def forget() -> None:
             self.responses.discard(ended)
-            for scope in self.lineage():
-                del scope.running[ended]
+            for routine in self.lineage():
+                del routine.running[ended]
 
-        for scope in self.lineage():
-            scope.running[ended] = task
+        for routine in self.lineage():
+            routine.running[ended] = task
         if is_response:
             self.responses.add(ended)
         ended.add_callback(forget)

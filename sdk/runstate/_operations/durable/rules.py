@@ -2,7 +2,7 @@
 
 This module does no I/O and is not thread-safe. `sdk/fixtures/durable.json` specifies it for both SDKs.
 
-A *scope* is the handler or one step call. It is named by the number of the step's start, or 0 for the handler.
+A *routine* is the handler or one step call. It is named by the number of the step's start, or 0 for the handler.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ class Record:
     """One record of a history.
 
     Attributes:
-        parent: Its scope. An outcome is in the scope of its start.
+        parent: Its routine. An outcome is in the routine of its start.
         body: What only workers read. `DESIGN.md` lists its fields. A start or a model call has a `key`.
         ends: For an outcome, the number of its start.
         receives: For the outcome of a wait, the number of its message, or 0.
@@ -50,45 +50,45 @@ class History:
     """The records of a job that have not been discarded."""
 
     def __init__(self, records: Iterable[Record] = ()) -> None:
-        self._scopes: defaultdict[int, dict[int, Record]] = defaultdict(dict)
+        self._routines: defaultdict[int, dict[int, Record]] = defaultdict(dict)
         self._outcomes: dict[int, Record] = {}
         for record in records:
             self.add(record)
 
     def add(self, record: Record) -> None:
         """Add the newest record."""
-        self._scopes[record.parent][record.number] = record
+        self._routines[record.parent][record.number] = record
         if record.ends:
             self._outcomes[record.ends] = record
 
     def discard(self, records: Iterable[Record]) -> None:
         for record in records:
-            self._scopes[record.parent].pop(record.number, None)
+            self._routines[record.parent].pop(record.number, None)
             self._outcomes.pop(record.ends, None)
 
-    def records_in(self, scope: int) -> list[Record]:
-        return list(self._scopes.get(scope, {}).values())
+    def records_in(self, routine: int) -> list[Record]:
+        return list(self._routines.get(routine, {}).values())
 
     def outcome_of(self, start: Record) -> Record | None:
         return self._outcomes.get(start.number)
 
-    def has_calls(self, scope: int) -> bool:
-        """Return whether a scope has anything to replay."""
-        return any(each.kind != "note" for each in self._scopes.get(scope, {}).values())
+    def has_calls(self, routine: int) -> bool:
+        """Return whether a routine has anything to replay."""
+        return any(each.kind != "note" for each in self._routines.get(routine, {}).values())
 
-    def open_steps(self, scope: int = HANDLER) -> Iterator[int]:
+    def open_steps(self, routine: int = HANDLER) -> Iterator[int]:
         """Yield the numbers of the steps, at any depth, that will run again and have records to replay."""
-        for record in self.records_in(scope):
-            if record.kind == "step" and record.number not in self._outcomes and self._scopes.get(record.number):
+        for record in self.records_in(routine):
+            if record.kind == "step" and record.number not in self._outcomes and self._routines.get(record.number):
                 yield record.number
                 yield from self.open_steps(record.number)
 
     def newest_call(self) -> Record | None:
-        """Return the newest start or model call of any scope."""
+        """Return the newest start or model call of any routine."""
         return self._newest_with("key")
 
     def _newest_with(self, field: str) -> Record | None:
-        records = (each for scope in self._scopes.values() for each in scope.values() if field in each.body)
+        records = (each for routine in self._routines.values() for each in routine.values() if field in each.body)
         return max(records, key=lambda record: record.number, default=None)
 
     def trial(self, task_id: str) -> Record | None:
@@ -107,22 +107,22 @@ class History:
         """Return the lowest version of a worker that may be able to replay it, if an earlier one has failed to."""
         return 1 if (note := self._newest_with("needsWorker")) is None else int(note.body["needsWorker"])
 
-    def tail(self, scope: int) -> list[Record]:
-        """Return the responses and errors after the last start of a scope. No step has acted on them."""
+    def tail(self, routine: int) -> list[Record]:
+        """Return the responses and errors after the last start of a routine. No step has acted on them."""
         tail: list[Record] = []
-        for record in self.records_in(scope):
+        for record in self.records_in(routine):
             if record.kind in STARTS:
                 tail = []
             elif record.kind == "model" or record.failed:
                 tail.append(record)
         return tail
 
-    def to_discard(self, scope: int, *, unanswered: bool = False) -> list[Record]:
-        """Return what a failure of a scope discards: its tail, and those of its steps that will run again.
+    def to_discard(self, routine: int, *, unanswered: bool = False) -> list[Record]:
+        """Return what a failure of a routine discards: its tail, and those of its steps that will run again.
 
         After an outage, that is only the errors at their ends. `unanswered` says that the last call got no response.
         """
-        tails = list(self._open_tails(scope))
+        tails = list(self._open_tails(routine))
         calls = (record for tail in tails for record in tail if record.kind == "model")
         last = max(calls, key=lambda record: record.number, default=None)
         if unanswered or (last is not None and last.failed and last.body.get("status") not in _BAD_REQUEST):
@@ -130,11 +130,11 @@ class History:
                 del tail[: max((at + 1 for at, record in enumerate(tail) if not record.failed), default=0)]
         return sorted((record for tail in tails for record in tail), key=lambda record: record.number)
 
-    def _open_tails(self, scope: int) -> Iterator[list[Record]]:
-        tail = self.tail(scope)
+    def _open_tails(self, routine: int) -> Iterator[list[Record]]:
+        tail = self.tail(routine)
         repeated = {record.ends for record in tail}
         yield tail
-        for record in self.records_in(scope):
+        for record in self.records_in(routine):
             if record.kind == "step" and (record.number in repeated or record.number not in self._outcomes):
                 yield from self._open_tails(record.number)
 
@@ -159,17 +159,17 @@ class Match:
 
 
 class Replay:
-    """One pass through a scope. It hands out each record once, and tracks those that have yet to be returned."""
+    """One pass through a routine. It hands out each record once, and tracks those that have yet to be returned."""
 
-    def __init__(self, history: History, scope: int) -> None:
-        self._history, self._scope = history, scope
-        records = history.records_in(scope)
+    def __init__(self, history: History, routine: int) -> None:
+        self._history, self._routine = history, routine
+        records = history.records_in(routine)
         self._due = OrderedDict((each.number, each) for each in records if each.kind != "note")
         self._by_key = {each.body["key"]: each for each in records if "key" in each.body}
         self._by_conversation = {
             each.body[field]: each for each in records for field in CONVERSATIONS if field in each.body
         }
-        self._tail = set(history.tail(scope))
+        self._tail = set(history.tail(routine))
         self._ambiguous = {each.body[name] for each in records for name in CONVERSATIONS.values() if name in each.body}
         self._occurrences: Counter[str] = Counter()
         self._first_requests: dict[str, str] = {}  # by conversation
@@ -224,7 +224,7 @@ class Replay:
 
     @property
     def awaited(self) -> Record | None:
-        """The record that must be returned next. Live calls, and the scope's return, wait until there is none."""
+        """The record that must be returned next. Live calls, and the routine's return, wait until there is none."""
         return next(iter(self._due.values()), None)
 
     def is_next(self, record: Record | None) -> bool:
@@ -240,7 +240,7 @@ class Replay:
         awaited = self.awaited
         if awaited is None or awaited not in self._tail:
             return []
-        return [record for record in self._history.tail(self._scope) if record.number >= awaited.number]
+        return [record for record in self._history.tail(self._routine) if record.number >= awaited.number]
 
     def next_start(self, after: int) -> Record | None:
         """Return the first start after a number that has yet to be returned."""

@@ -1,7 +1,7 @@
 """Notice a tool that has run outside the history, and so runs again at every restart.
 
 The SDK sees no tool, only a response that calls it and a later request that returns its result. A tool is suspect if no
-step has its name, and the scope has recorded nothing in between.
+step has its name, and the routine has recorded nothing in between.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ def declare(*names: str) -> None:
 
 
 class ToolWatch:
-    """Follows the tool calls of one scope. Hold the store's lock."""
+    """Follows the tool calls of one routine. Hold the store's lock."""
 
     def __init__(self, repeatable: Sequence[str]) -> None:
         self._repeatable = repeatable

@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 from runstate.llm.accounting import Account, Ticket
 from runstate.llm.formats import FORMATS
-from runstate.llm.usage import REJECTED, UNKNOWN, Api, Outcome, Progress
+from runstate.llm.usage import REJECTED, UNKNOWN, Api, Outcome, PartialUsage
 
 PENDING_MAX = 10_000
 
@@ -45,7 +45,7 @@ class Retrieval:
     def __init__(self, api: Api, ticket: Ticket) -> None:
         self.api = api
         self.outcome = UNKNOWN
-        self.progress: Callable[[], Progress | None] | None = None
+        self.partial: Callable[[], PartialUsage | None] | None = None
         self.idle_since: float | None = None
         self.reading_loop: asyncio.AbstractEventLoop | None = None
         self._ticket = ticket

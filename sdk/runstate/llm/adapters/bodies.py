@@ -38,7 +38,7 @@ class _Body:
         self._reader = reader
         self._ticket = ticket
         self._to_remember = ticket if isinstance(ticket, Ticket) and ticket.background else None
-        ticket.progress = reader.progress
+        ticket.partial = reader.partial
         ticket.idle_since = clock.monotonic()
         weakref.finalize(self, ticket.abandon)
 

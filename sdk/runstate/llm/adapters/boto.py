@@ -25,7 +25,7 @@ _NOT_SENT = ("EndpointConnectionError", "ConnectTimeoutError", "ProxyConnectionE
 
 
 def attach(metering: Metering, client: Any) -> None:
-    """Meter each attempt of a client's calls. Raises ConfigError if it is not a boto3 client of Bedrock."""
+    """Meter each request of a client's calls. Raises ConfigError if it is not a boto3 client of Bedrock."""
     model = getattr(getattr(client, "meta", None), "service_model", None)
     if getattr(model, "service_name", None) != _SERVICE or hasattr(client, "__aenter__"):
         raise ConfigError(f"attach: needs a synchronous boto3.client({_SERVICE!r}), not {client!r:.80}")
@@ -39,8 +39,8 @@ def attach(metering: Metering, client: Any) -> None:
         register(f"{event}.{_SERVICE}", hook, unique_id=f"{hooks.key}-{hook.__name__}")
 
 
-class _Attempt:
-    """One metered request. Garbage collection settles one that was interrupted or dropped."""
+class _Exchange:
+    """One metered request. Garbage collection settles one that was aborted or dropped."""
 
     def __init__(self, ticket: Ticket, api_format: Format) -> None:
         self.ticket = ticket
@@ -49,7 +49,7 @@ class _Attempt:
 
 
 class _Hooks:
-    """Keeps the current attempt in the context that botocore passes to the events of one call."""
+    """Keeps the current exchange in the context that botocore passes to the events of one call."""
 
     def __init__(self, metering: Metering) -> None:
         self.key = f"runstate-{id(metering)}"
@@ -71,19 +71,19 @@ class _Hooks:
             ticket = self._metering.ticket(api, plain_url, object_at(parse(content)), content, headers)
             ticket.acquire()
         ticket.outcome = NOT_SENT  # signing can fail
-        request.context[self.key] = _Attempt(ticket, FORMATS[api])
+        request.context[self.key] = _Exchange(ticket, FORMATS[api])
 
     def note_sending(self, request: Any, **_: Any) -> None:
-        if attempt := request.context.get(self.key):
-            attempt.ticket.outcome = UNKNOWN
+        if exchange := request.context.get(self.key):
+            exchange.ticket.outcome = UNKNOWN
 
     def read_response(
         self, context: dict[str, Any], response_dict: Any, parsed_response: Any, exception: Exception | None, **_: Any
     ) -> None:
-        attempt = context.get(self.key)
-        if attempt is None:
+        exchange = context.get(self.key)
+        if exchange is None:
             return
-        ticket = attempt.ticket
+        ticket = exchange.ticket
         if exception is not None:
             errors = importlib.import_module("botocore.exceptions")
             if isinstance(exception, tuple(getattr(errors, name) for name in _NOT_SENT)):
@@ -101,26 +101,26 @@ class _Hooks:
                 content = body.read()
                 parsed_response[field] = type(body)(io.BytesIO(content), len(content))
             response = object_at(parse(response_dict["body"] if body is None else content))
-            ticket.end_response(attempt.format.read(response) or UNKNOWN)
+            ticket.end_response(exchange.format.read(response) or UNKNOWN)
         self.settle(context)
 
     def settle(self, context: dict[str, Any], **_: Any) -> None:
-        if attempt := context.pop(self.key, None):
-            attempt.ticket.settle()
+        if exchange := context.pop(self.key, None):
+            exchange.ticket.settle()
 
 
 class _EventStream:
     """Passes on the events of botocore's `EventStream`, and settles their call however they end."""
 
-    def __init__(self, events: Any, attempt: _Attempt) -> None:
+    def __init__(self, events: Any, exchange: _Exchange) -> None:
         self._events = events
-        self._attempt = attempt
-        self._stream = attempt.format.stream(attempt.format.read)
-        attempt.ticket.progress = self._stream.progress
-        attempt.ticket.idle_since = clock.monotonic()
+        self._exchange = exchange
+        self._stream = exchange.format.stream(exchange.format.read)
+        exchange.ticket.partial = self._stream.partial
+        exchange.ticket.idle_since = clock.monotonic()
 
     def __iter__(self) -> Iterator[Any]:
-        ticket, waiting = self._attempt.ticket, []
+        ticket, waiting = self._exchange.ticket, []
         ticket.idle_since = None
         try:
             for event in self._events:
@@ -150,7 +150,7 @@ class _EventStream:
         try:
             self._events.close()
         finally:
-            self._attempt.ticket.settle()
+            self._exchange.ticket.settle()
 
 
 def _typed(event: dict[str, Any]) -> dict[str, Any]:

@@ -14,16 +14,16 @@ from contextvars import copy_context
 from typing import Any
 
 from runstate._operations.durable import exceptions
-from runstate._operations.durable.calls import Call, run_blocking
+from runstate._operations.durable.calls import DurableCall, run_blocking
 from runstate._operations.durable.divergence import Made
 from runstate._operations.durable.flows import ends_attempt
-from runstate._operations.durable.routines import Scope, outside_history
+from runstate._operations.durable.routines import Routine, outside_history
 from runstate._operations.durable.rules import HANDLER, Record
 from runstate._runtime import clock
 from runstate._runtime.reporting import report, report_once
 from runstate.errors import LeaseLostError, StoppedError
-from runstate.llm.adapters.attempts import Attempt
 from runstate.llm.adapters.bodies import derive, with_body
+from runstate.llm.adapters.exchanges import Exchange
 from runstate.llm.adapters.recorded_form import recorded_headers, replayed_headers, secrets_of
 from runstate.llm.adapters.request_identity import Identity
 from runstate.llm.adapters.thinking import without_stale_thinking
@@ -32,24 +32,24 @@ from runstate.llm.formats.summaries import Summary
 from runstate.llm.readers import BodyReader
 from runstate.llm.refusals import before_sending, was_not_sent
 
-Prepare = Callable[[Any, Json], Attempt]  # takes a request and its parsed body
-Send = Callable[[Attempt], Any]  # sends it through the meter
+Prepare = Callable[[Any, Json], Exchange]  # takes a request and its parsed body
+Send = Callable[[Exchange], Any]  # sends it through the meter
 Item = bytes | BaseException | None  # a chunk, or the end of a stream
 
 
-def is_left_out(scope: Scope, identity: Identity) -> bool:
+def is_left_out(routine: Routine, identity: Identity) -> bool:
     """Return whether a call is for embeddings in a step, which would fill the history. SDK 0.2.0 recorded those."""
-    if scope.number == HANDLER or not identity.api.endswith("embeddings"):
+    if routine.number == HANDLER or not identity.api.endswith("embeddings"):
         return False
-    with scope.execution.store.lock:
-        if scope.replay.has_request(identity.request):
+    with routine.execution.store.lock:
+        if routine.replay.has_request(identity.request):
             return False
-        is_repeated = scope.replay.awaited is not None
+        is_repeated = routine.replay.awaited is not None
     if is_repeated:
         report_once(
-            f"job {scope.execution.job.delivery.message['taskId']} pays again for embeddings, because they are not "
+            f"job {routine.execution.job.delivery.message['taskId']} pays again for embeddings, because they are not "
             "recorded inside a step, and that step is unfinished. Give them a step of their own.",
-            ("repeated embeddings", scope.execution.job.delivery.queue_id),
+            ("repeated embeddings", routine.execution.job.delivery.queue_id),
         )
     return True
 
@@ -58,14 +58,22 @@ class RecordedCall:
     """One model call of a durable job, through httpx2 or httpx."""
 
     def __init__(
-        self, scope: Scope, http: Any, identity: Identity, request: Any, body: Json, prepare: Prepare, *, blocking: bool
+        self,
+        routine: Routine,
+        http: Any,
+        identity: Identity,
+        request: Any,
+        body: Json,
+        prepare: Prepare,
+        *,
+        blocking: bool,
     ) -> None:
-        self._call = Call(scope, blocking=blocking)
+        self._call = DurableCall(routine, blocking=blocking)
         self._http, self._api, self._request = http, identity.api, request
         self._body, self._prepare = body, prepare
         self._streams = bool(body.get("stream")) or ":stream" in request.url.path
         self._model = text_at(body, "model")
-        self._attempt: Attempt | None = None
+        self._exchange: Exchange | None = None
         self._began_at = 0.0
         self._content = bytearray()
         self._summary = Summary(identity.api)
@@ -73,12 +81,12 @@ class RecordedCall:
         tools = identity.conversation.tools
         self._secrets = secrets_of(request)
         with self._call.store.lock:
-            scope.execution.secrets |= self._secrets
-            self._match = scope.replay.match_request(identity.request, identity.conversations, tools)
-            unrecorded = list(scope.tools.unrecorded(identity.returns))
-            self._mark = scope.tools.note_request(tools)
+            routine.execution.secrets |= self._secrets
+            self._match = routine.replay.match_request(identity.request, identity.conversations, tools)
+            unrecorded = list(routine.tools.unrecorded(identity.returns))
+            self._mark = routine.tools.note_request(tools)
         for names in unrecorded:
-            _warn_of_tools(scope, names)
+            _warn_of_tools(routine, names)
         self._fields = self._call.note_match(Made("model", self._model, identity.parts, tools), self._match.record)
 
     async def run(self, send: Send) -> Any:
@@ -100,11 +108,11 @@ class RecordedCall:
 
     def _note_response(self, body: Json) -> None:
         with self._call.store.lock:
-            self._call.scope.tools.note_response(self._mark, body.get("summary"))
+            self._call.routine.tools.note_response(self._mark, body.get("summary"))
 
     def _note_failed(self) -> None:
         with self._call.store.lock:
-            self._call.scope.replay.note_failed(self._match)
+            self._call.routine.replay.note_failed(self._match)
 
     def _replayed(self, record: Record) -> Any:
         error = exceptions.rebuild(record.body["error"]) if "error" in record.body else None
@@ -123,7 +131,7 @@ class RecordedCall:
         call, self._began_at = self._call, clock.monotonic()
         try:
             response = await self._respond(send)
-            reader = self._attempt.reader if self._attempt and response.is_success else None
+            reader = self._exchange.reader if self._exchange and response.is_success else None
             if reader is not None and (reader.streams or self._streams):
                 return with_body(self._http, self._request, response, self._read_ahead(response, reader))
             await self._read(response, None, lambda _: None)
@@ -154,29 +162,29 @@ class RecordedCall:
                 "Claude rejects thinking from before its system prompt or its tools changed. To keep that thinking, "
                 "read facts such as the date in a step, and put edits behind `runstate.job_version()`."
             )
-        self._attempt = None
+        self._exchange = None
         return await self._send_once(send, changed, object_at(parse(changed.content)))
 
     async def _send_once(self, send: Send, request: Any, body: Json) -> Any:
         with outside_history():  # `send` may lead to another meter
             with before_sending():
-                self._attempt = attempt = self._prepare(request, body)
-            attempt.on_event, attempt.ticket.is_recorded = self._summary.add, True
-            response = send(attempt)
+                self._exchange = exchange = self._prepare(request, body)
+            exchange.on_event, exchange.ticket.is_recorded = self._summary.add, True
+            response = send(exchange)
             response = response if self._call.blocking else await response
         response.request = self._request
         return response
 
     def _read_ahead(self, response: Any, reader: BodyReader) -> Any:
         """Return the body of a stream, which a thread or a task reads and records."""
-        scope = self._call.scope
+        routine = self._call.routine
         if not self._call.blocking:
             ahead: asyncio.Queue[Item] = asyncio.Queue()
             task = asyncio.ensure_future(self._read_stream(response, reader, ahead.put_nowait))
-            scope.track(task, is_response=True)
+            routine.track(task, is_response=True)
             return self._stream(ahead)
         items: queue.Queue[Item] = queue.Queue()
-        ended = scope.track(is_response=True)
+        ended = routine.track(is_response=True)
 
         def read() -> None:
             try:
@@ -238,7 +246,7 @@ class RecordedCall:
         if error is not None:
             if ends_attempt(error) or isinstance(error, (StoppedError, LeaseLostError)):
                 raise call.interrupt(error)
-            if call.scope.is_unwinding:
+            if call.routine.is_unwinding:
                 raise call.interrupt()
             body["error"] = exceptions.describe(error, self._secrets)
             replacement = None if body["error"] == exceptions.describe(error) else exceptions.rebuild(body["error"])
@@ -246,7 +254,7 @@ class RecordedCall:
             self._note_failed()
         else:
             self._note_response(body)
-        ticket, call.execution.unanswered = None if self._attempt is None else self._attempt.ticket, False
+        ticket, call.execution.unanswered = None if self._exchange is None else self._exchange.ticket, False
         await call.append(
             "model",
             body,
@@ -264,8 +272,8 @@ class RecordedCall:
         return derive(_AsyncStream, self._http.AsyncByteStream)(self._call, items)
 
 
-def _warn_of_tools(scope: Scope, names: list[str]) -> None:
-    delivery, listed = scope.execution.job.delivery, ", ".join(map(repr, names))
+def _warn_of_tools(routine: Routine, names: list[str]) -> None:
+    delivery, listed = routine.execution.job.delivery, ", ".join(map(repr, names))
     which = f"tool {listed}" if len(names) == 1 else f"at least one of the tools {listed}"
     report_once(
         f"job {delivery.message['taskId']}: {which} is not a step, so it runs again at every wake and restart. Make it "
@@ -285,7 +293,7 @@ class _Items:
 class _Stream:
     """A body that comes from a queue."""
 
-    def __init__(self, call: Call, items: Any) -> None:
+    def __init__(self, call: DurableCall, items: Any) -> None:
         self._call, self._items = call, items
 
     async def _next(self) -> bytes | None:

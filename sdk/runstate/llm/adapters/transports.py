@@ -1,4 +1,4 @@
-"""HTTP transports that meter each attempt of a provider's client.
+"""HTTP transports that meter each request of a provider's client.
 
 They work with httpx2 and with httpx, which have the same interface but distinct classes. Neither is a dependency of the
 SDK, so the classes here get their base class from the library in use (`derive`).
@@ -10,11 +10,11 @@ from functools import partial
 from typing import Any
 
 from runstate._operations.durable.calls import run_blocking
-from runstate._operations.durable.routines import SCOPE
+from runstate._operations.durable.routines import ROUTINE
 from runstate.llm import requests
-from runstate.llm.adapters.attempts import Attempt
 from runstate.llm.adapters.background import retrieval_of
 from runstate.llm.adapters.bodies import AsyncBody, SyncBody, derive, with_body
+from runstate.llm.adapters.exchanges import Exchange
 from runstate.llm.adapters.metering import Metering
 from runstate.llm.adapters.replay import RecordedCall, is_left_out
 from runstate.llm.adapters.request_identity import identify
@@ -38,27 +38,27 @@ class _Transport:
     def _recorded(self, request: Any, *, blocking: bool) -> RecordedCall | None:
         """Return the call that a durable job records, for a request whose body has been read."""
         stray_threads.warn_if_unrecorded(f"a call of {self._metering.account.label}")
-        if (scope := SCOPE.get()) is None or (api := requests.api_of(request.url.path, request.content)) is None:
+        if (routine := ROUTINE.get()) is None or (api := requests.api_of(request.url.path, request.content)) is None:
             return None
         body = object_at(parse(request.content))
         identity = identify(api, request.url.path, body)
-        if is_left_out(scope, identity):
+        if is_left_out(routine, identity):
             return None
-        prepare = partial(Attempt, self._http, self._metering, api)
-        return RecordedCall(scope, self._http, identity, request, body, prepare, blocking=blocking)
+        prepare = partial(Exchange, self._http, self._metering, api)
+        return RecordedCall(routine, self._http, identity, request, body, prepare, blocking=blocking)
 
     def _note_unrecorded(self, request: Any) -> None:
-        if SCOPE.get() is not None and (effect := requests.effect_of(request.method, request.url.path)):
+        if ROUTINE.get() is not None and (effect := requests.effect_of(request.method, request.url.path)):
             self._metering.account.warn_if_unrecorded(effect)
 
-    def _attempt(self, request: Any) -> Attempt | None:
+    def _exchange(self, request: Any) -> Exchange | None:
         if request.method != "POST":
             return None
         with before_sending():
             api = self._metering.api_of(request.url.path, request.content if _may_be_metered(request) else None)
             if api is None:
                 return None
-            return Attempt(self._http, self._metering, api, request, object_at(parse(request.content)))
+            return Exchange(self._http, self._metering, api, request, object_at(parse(request.content)))
 
     def _watch(self, request: Any, response: Any, stream_class: Any) -> Any:
         """Return the response to a request that is not metered. If it is a retrieval, its body corrects a charge."""
@@ -80,26 +80,26 @@ class MeteredTransport(_Transport):
             if (recorded := self._recorded(request, blocking=True)) is not None:
                 return run_blocking(recorded.run(self._send))
         self._note_unrecorded(request)
-        if (attempt := self._attempt(request)) is not None:
-            return self._send(attempt)
+        if (exchange := self._exchange(request)) is not None:
+            return self._send(exchange)
         return self._watch(request, self._inner.handle_request(request), derive(SyncBody, self._http.SyncByteStream))
 
-    def _send(self, attempt: Attempt) -> Any:
+    def _send(self, exchange: Exchange) -> Any:
         with before_sending():
-            attempt.ticket.acquire()
+            exchange.ticket.acquire()
         try:
-            response = self._inner.handle_request(attempt.request)
+            response = self._inner.handle_request(exchange.request)
             if response.is_success:
-                return attempt.observe(response, derive(SyncBody, self._http.SyncByteStream))
-            attempt.note_rejection(response)
+                return exchange.observe(response, derive(SyncBody, self._http.SyncByteStream))
+            exchange.note_rejection(response)
             if response.status_code == 429:
-                attempt.note_rejection(response, response.read())
+                exchange.note_rejection(response, response.read())
         except BaseException as error:
-            attempt.note_error(error)
-            attempt.ticket.settle()
+            exchange.note_error(error)
+            exchange.ticket.settle()
             raise
         try:
-            attempt.ticket.settle()
+            exchange.ticket.settle()
         except BaseException:
             response.close()
             raise
@@ -120,27 +120,27 @@ class AsyncMeteredTransport(_Transport):
             if (recorded := self._recorded(request, blocking=False)) is not None:
                 return await recorded.run(self._send)
         self._note_unrecorded(request)
-        if (attempt := self._attempt(request)) is not None:
-            return await self._send(attempt)
+        if (exchange := self._exchange(request)) is not None:
+            return await self._send(exchange)
         response = await self._inner.handle_async_request(request)
         return self._watch(request, response, derive(AsyncBody, self._http.AsyncByteStream))
 
-    async def _send(self, attempt: Attempt) -> Any:
+    async def _send(self, exchange: Exchange) -> Any:
         with before_sending():
-            await attempt.ticket.aacquire()
+            await exchange.ticket.aacquire()
         try:
-            response = await self._inner.handle_async_request(attempt.request)
+            response = await self._inner.handle_async_request(exchange.request)
             if response.is_success:
-                return attempt.observe(response, derive(AsyncBody, self._http.AsyncByteStream))
-            attempt.note_rejection(response)
+                return exchange.observe(response, derive(AsyncBody, self._http.AsyncByteStream))
+            exchange.note_rejection(response)
             if response.status_code == 429:
-                attempt.note_rejection(response, await response.aread())
+                exchange.note_rejection(response, await response.aread())
         except BaseException as error:
-            attempt.note_error(error)
-            await attempt.ticket.asettle()
+            exchange.note_error(error)
+            await exchange.ticket.asettle()
             raise
         try:
-            await attempt.ticket.asettle()
+            await exchange.ticket.asettle()
         except BaseException:
             await response.aclose()
             raise

@@ -9,7 +9,7 @@ from typing import Any, Literal
 
 from runstate.llm.formats.fields import Json, at, count_at, text_at
 from runstate.llm.formats.rate_limits import failure
-from runstate.llm.usage import UNKNOWN, Outcome, Progress
+from runstate.llm.usage import UNKNOWN, Outcome, PartialUsage
 
 # What becomes of an event. A caller often stops reading at the last output, so that waits for the usage after it.
 Role = Literal["pass", "wait", "usage"]
@@ -74,7 +74,7 @@ class Stream:
         self.done = self.finished = self.failed = False
         self._read = read
         self._response: dict[str, Any] = {}
-        self._generating = self._interrupted = False
+        self._generating = self._cut_off = False
         self._output_bytes = 0
         self._choices: dict[int, bool] = {}  # by index, whether it has finished
 
@@ -92,12 +92,12 @@ class Stream:
         """The ID of the response, or "" if no event has shown it."""
         return text_at(self._response, "id")
 
-    def progress(self) -> Progress | None:
+    def partial(self) -> PartialUsage | None:
         """Return what the stream has shown so far, or None if it is complete or its output is not counted."""
-        if not self.counts_output or (self.done and not self._interrupted):
+        if not self.counts_output or (self.done and not self._cut_off):
             return None
         reported = self._read(self._response)
-        return Progress(reported.usage if reported else None, -(-self._output_bytes // BYTES_PER_TOKEN))
+        return PartialUsage(reported.usage if reported else None, -(-self._output_bytes // BYTES_PER_TOKEN))
 
     def _count(self, *texts: Any) -> None:
         for text in texts:
@@ -119,7 +119,7 @@ class Stream:
 
     def _fail(self, error: Any) -> None:
         """End the stream with an error. After output, that is an early end."""
-        self.done = self.failed = self._interrupted = True
+        self.done = self.failed = self._cut_off = True
         if not self._generating:
             self.outcome = failure(error)
             self._accept()

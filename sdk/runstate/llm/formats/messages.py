@@ -59,18 +59,18 @@ def converse(body: Json) -> Conversation:
 def read(response: Json) -> Outcome | None:
     """Read a response. Its counts cover the iterations of the model that answered, and no others."""
     reported, model = object_at(response, "usage"), text_at(response, "model") or None
-    steps = objects_at(reported, "iterations")
+    iterations = objects_at(reported, "iterations")
     used = [
         text_at(block, "name") for block in objects_at(response, "content") if block.get("type") == "server_tool_use"
     ]
     unpriced = [fee for fee in map(_fee, used) if fee and fee != "web_searches"]
     parts = []
-    fallback = next((text_at(step, "model") for step in steps if step.get("type") == "fallback_message"), "")
-    for step in steps:
-        kind, own = text_at(step, "type"), text_at(step, "model")
+    fallback = next((text_at(each, "model") for each in iterations if each.get("type") == "fallback_message"), "")
+    for each in iterations:
+        kind, own = text_at(each, "type"), text_at(each, "model")
         if kind == "fallback_message" or (kind == "message" and (not fallback or own in ("", fallback))):
             continue
-        parts.append(_tokens(step))
+        parts.append(_tokens(each))
         if kind not in ("compaction", "advisor_message"):  # a model that declined, for example, is not always billed
             unpriced.append(f"iterations.{kind}")
     usage = replace(

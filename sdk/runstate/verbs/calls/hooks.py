@@ -52,9 +52,9 @@ class CallHooks:
         context: The call's context. Set by `begin`.
         lease: The lease that the call depends on, if any. Set by `begin`.
         bills: What the call owes to budgets or to a quota, if anything. Set by `begin`.
-        progress: Tracks whether the user's function ran. Set before `begin`.
+        tracker: Tracks whether the user's function ran. Set before `begin`.
         covers_streams: Whether a stream that the function returns delays `end` until the stream ends.
-        begun: Whether `progress` is set and the work of `begin` is done, so that the call skips it.
+        begun: Whether `tracker` is set and the work of `begin` is done, so that the call skips it.
         has_ending: False if `end`, `fail` and `abandon` do nothing, so that they may be skipped.
         serves_others: Whether other callers get the result, so that the work is no part of a durable job's history.
         span_name: As for `use_context`.
@@ -63,7 +63,7 @@ class CallHooks:
     context: RunContext
     lease: Lease | None = None
     bills: Sequence[Bill] = ()
-    progress: call_tracking.Progress
+    tracker: call_tracking.CallTracker
     covers_streams = False
     begun = False
     has_ending = True
@@ -92,7 +92,7 @@ class CallHooks:
     def prepare_result(self, value: Any) -> Any:
         """Convert the function's return value for `end`, while the lease is still renewed. An error goes to `fail`.
 
-        This and the next three steps run in the caller's thread or task, not on the private loop, so they may be slow.
+        This and the next three hooks run in the caller's thread or task, not on the private loop, so they may be slow.
         """
         return value
 
@@ -110,16 +110,16 @@ class CallHooks:
 
 
 class StackableHooks(CallHooks):
-    """Hooks that can also begin as a step of `POST /calls/begin`. `step`, `adopt` and `start` then replace `begin`."""
+    """Hooks that can also begin as a stage of `POST /calls/begin`. `stage`, `adopt` and `start` replace `begin`."""
 
     timeout_ms: float = math.inf  # the decorator's `timeout`
 
-    async def step(self, space: Space, run_id: str) -> dict[str, Any] | None:
-        """Return the step, or None if `begin` must run. It must change nothing, because the call may not get here."""
+    async def stage(self, space: Space, run_id: str) -> dict[str, Any] | None:
+        """Return the stage, or None if `begin` must run. It must change nothing, because the call may not get here."""
         raise NotImplementedError
 
     def adopt(self, space: Space, granted: Mapping[str, Any], sent_at: float) -> Lease | None:
-        """Take over the granted step, so that `abandon` can follow. Return the lease to renew, if any."""
+        """Take over the granted stage, so that `abandon` can follow. Return the lease to renew, if any."""
         return None
 
     async def start(self, outer: RunContext) -> None:
@@ -127,7 +127,7 @@ class StackableHooks(CallHooks):
         self.context = outer
 
     async def resume(self, response: Mapping[str, Any]) -> StoredResult | None:
-        """Replace `begin` after a step that was not granted but has a response. Only `once` has such steps."""
+        """Replace `begin` after a stage that was not granted but has a response. Only `once` has such stages."""
         raise NotImplementedError
 
 
@@ -188,14 +188,14 @@ async def call_with_hooks_async(
     """Run the hooks around an async call. The call is cancelled if it loses its lease."""
     with run.monitor():
         if not hooks.begun:
-            hooks.progress = call_tracking.Progress()
+            hooks.tracker = call_tracking.CallTracker()
             with call_tracking.PREPARING:
                 stored = await run_async(scheduler.begin(hooks), _undelivered(hooks, scheduler))
             if stored is not None:
                 return await hooks.arestore_result(stored.value)
             scheduler.accept()
         async with _guard_async(hooks, scheduler):
-            with hooks.progress.watching(hooks.context.signal), reporting_to(hooks.bills):
+            with hooks.tracker.watching(hooks.context.signal), reporting_to(hooks.bills):
                 value = await call()
             if isinstance(value, Unfinished):
                 return value
@@ -207,7 +207,7 @@ async def call_with_hooks_async(
 @asynccontextmanager
 async def block_with_hooks_async(run: Run, hooks: CallHooks) -> AsyncIterator[RunContext]:
     """Run the hooks around an `async with` block. Their `begin` must not return a stored result."""
-    hooks.progress = call_tracking.block_progress()
+    hooks.tracker = call_tracking.block_tracker()
     with run.monitor():
         await run_async(hooks.begin(), _undelivered(hooks, ALONE))
         async with _guard_async(hooks, ALONE):
@@ -218,7 +218,7 @@ async def block_with_hooks_async(run: Run, hooks: CallHooks) -> AsyncIterator[Ru
 
 @contextmanager
 def _block_body(hooks: CallHooks) -> Iterator[None]:
-    with call_tracking.running_block(hooks.progress, hooks.context.signal), reporting_to(hooks.bills, block=True):
+    with call_tracking.running_block(hooks.tracker, hooks.context.signal), reporting_to(hooks.bills, block=True):
         yield
 
 
@@ -266,14 +266,14 @@ def call_with_hooks(run: Run, hooks: CallHooks, call: Callable[[], Any], schedul
     """Run the hooks around a synchronous call in this thread."""
     with run.monitor():
         if not hooks.begun:
-            hooks.progress = call_tracking.Progress()
+            hooks.tracker = call_tracking.CallTracker()
             with call_tracking.PREPARING:
                 stored = run_sync(scheduler.begin(hooks), _undelivered(hooks, scheduler))
             if stored is not None:
                 return hooks.restore_result(stored.value)
             scheduler.accept()
         with _guard(hooks, scheduler):
-            with hooks.progress.watching(hooks.context.signal), reporting_to(hooks.bills):
+            with hooks.tracker.watching(hooks.context.signal), reporting_to(hooks.bills):
                 value = call()
             if isinstance(value, Unfinished):
                 return value
@@ -285,7 +285,7 @@ def call_with_hooks(run: Run, hooks: CallHooks, call: Callable[[], Any], schedul
 @contextmanager
 def block_with_hooks(run: Run, hooks: CallHooks) -> Iterator[RunContext]:
     """Blocking version of `block_with_hooks_async`."""
-    hooks.progress = call_tracking.block_progress()
+    hooks.tracker = call_tracking.block_tracker()
     with run.monitor():
         run_sync(hooks.begin(), _undelivered(hooks, ALONE))
         with _guard(hooks, ALONE), _block_body(hooks):

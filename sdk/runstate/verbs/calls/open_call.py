@@ -23,7 +23,7 @@ _open_calls: weakref.WeakSet[OpenCall] = weakref.WeakSet()
 
 
 class OpenCall:
-    """A call whose `begin` has run, and whose remaining work runs in steps that the caller drives.
+    """A call whose `begin` has run, and whose remaining work runs in operations that the caller drives.
 
     The first of `end`, `fail` and `drop` finishes the call, and later ones do nothing. Garbage collection and process
     exit drop it.
@@ -38,8 +38,8 @@ class OpenCall:
         self._monitor.enter_context(run.monitor())
         for bill in hooks.bills:
             bill.ended = False
-        for progress in (*hooks.progress.outer, hooks.progress):
-            progress.result = ()
+        for tracker in (*hooks.tracker.outer, hooks.tracker):
+            tracker.result = ()
         self._attempt_calls = None if (job := JOB.get()) is None else job.blocking_calls
         if self._attempt_calls is not None:
             self._attempt_calls.add(hooks)
@@ -57,32 +57,32 @@ class OpenCall:
         if self.is_lost:
             raise loss_error(self.hooks)
 
-    def mark_interrupted(self) -> None:
-        """Make any later failure count as an interruption, for which budgets charge the reservation."""
-        for progress in (*self.hooks.progress.outer, self.hooks.progress):
-            progress.interrupted = True
+    def mark_aborted(self) -> None:
+        """Make any later failure count as an abort, for which budgets charge the reservation."""
+        for tracker in (*self.hooks.tracker.outer, self.hooks.tracker):
+            tracker.aborted = True
 
     @contextmanager
     def inside(self) -> Iterator[None]:
-        """Run one step in the call's context, without leaking that context to the caller."""
+        """Run one operation in the call's context, without leaking that context to the caller."""
         if not self.is_open:
             yield
             return
-        # Until the user's function has started, a step runs an inner verb that begins lazily.
-        tracking = call_tracking.calling(None) if self.hooks.progress.started else nullcontext()
+        # Until the user's function has started, an operation runs an inner verb that begins lazily.
+        tracking = call_tracking.calling(None) if self.hooks.tracker.started else nullcontext()
         with call_tracking.resuming(self._variables), tracking, deadlocks.holding(self.hooks.lease):
             yield
 
-    def step(self, action: Callable[..., T], *args: Any) -> T:
-        """Run a blocking step. A lost lease is raised before or after it."""
+    def perform(self, action: Callable[..., T], *args: Any) -> T:
+        """Run a blocking operation. A lost lease is raised before or after it."""
         self.raise_if_lost()
         with self.inside():
             value = action(*args)
         self.raise_if_lost()
         return value
 
-    async def astep(self, action: Callable[..., Awaitable[T]], *args: Any) -> T:
-        """Run an async step. A lost lease also cancels it."""
+    async def aperform(self, action: Callable[..., Awaitable[T]], *args: Any) -> T:
+        """Run an async operation. A lost lease also cancels it."""
         self.raise_if_lost()
         guard = LeaseGuard(self.hooks.lease) if self.hooks.lease is not None and self.is_open else None
         try:
@@ -112,7 +112,7 @@ class OpenCall:
         """Async version of `end`, which also converts the result."""
         self._record(value)
         try:
-            value = await self.astep(self.hooks.aprepare_result, value)
+            value = await self.aperform(self.hooks.aprepare_result, value)
         except BaseException as error:
             await self.afail(error)
             raise
@@ -136,9 +136,9 @@ class OpenCall:
             await run_async(self._finish(stop(self.hooks, error)), shield=True)
 
     def drop(self) -> None:
-        """Finish the call as interrupted, in the background. This never blocks and runs no user code."""
+        """Finish the call as aborted, in the background. This never blocks and runs no user code."""
         if self._claim():
-            self.hooks.progress.result = ()  # or else a budget would call `cost`
+            self.hooks.tracker.result = ()  # or else a budget would call `cost`
             spawn_threadsafe(_drop(self.hooks, self._monitor))
 
     def __del__(self) -> None:
@@ -146,8 +146,8 @@ class OpenCall:
 
     def _record(self, value: Any) -> None:
         """Record the result, so that the call is charged its cost even if finishing it fails."""
-        self.mark_interrupted()  # outer budgets may need another form of the result
-        self.hooks.progress.result = (value,)
+        self.mark_aborted()  # outer budgets may need another form of the result
+        self.hooks.tracker.result = (value,)
 
     def _claim(self) -> bool:
         """Return True to the one caller that must finish the call. A forked child never finishes its parent's."""

@@ -103,9 +103,9 @@ def expected_by(caller: FrameType) -> Returns:
     """Return what the caller's next instruction needs, unless C code may have called the wrapper for its own use."""
     if not caller.f_code.co_flags & (inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR):
         return Returns.VALUE
-    steps, names = _trace(caller.f_code), ChainMap(_locals(caller.f_code), caller.f_globals, caller.f_builtins)
-    index = bisect.bisect(steps, caller.f_lasti, key=lambda step: step[0].offset)
-    (call, stack), following = steps[index - 1], [each for each, _ in steps[index : index + 2]]
+    trace, names = _trace(caller.f_code), ChainMap(_locals(caller.f_code), caller.f_globals, caller.f_builtins)
+    index = bisect.bisect(trace, caller.f_lasti, key=lambda entry: entry[0].offset)
+    (call, stack), following = trace[index - 1], [each for each, _ in trace[index : index + 2]]
     # In `await min(tasks, key=wrapper)`, a builtin calls the wrapper. A class calls its `__init__` in the same way.
     if call.opname not in _CALLS or isinstance(_look_up(names, _callee(call, stack)), (type, BuiltinFunctionType)):
         return Returns.VALUE
@@ -153,10 +153,10 @@ def _returns_coroutine(function: Any, args: Sequence[Any], depth: int) -> bool:
 @functools.lru_cache(maxsize=1024)
 def _returned_calls(code: CodeType) -> list[str]:
     """Return the dotted name in each `return a.b.c(...)`, or nothing if the code can return in any other way."""
-    steps = [] if code.co_flags & (inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR) else _trace(code)
-    stores = [each.argrepr for each, _ in steps if each.opname.startswith(("STORE_FAST", "STORE_DEREF"))]
+    trace = [] if code.co_flags & (inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR) else _trace(code)
+    stores = [each.argrepr for each, _ in trace if each.opname.startswith(("STORE_FAST", "STORE_DEREF"))]
     assigned = ", ".join(stores).split(", ")  # one instruction can assign two names
-    results = [stack[-1] if each.opname == "RETURN_VALUE" else "?" for each, stack in steps if "RETURN_" in each.opname]
+    results = [stack[-1] if each.opname == "RETURN_VALUE" else "?" for each, stack in trace if "RETURN_" in each.opname]
     callees = [each[:-2] for each in results if each.endswith("()") and each[:-2].partition(".")[0] not in assigned]
     return callees if len(callees) == len(results) else []
 
@@ -164,9 +164,9 @@ def _returned_calls(code: CodeType) -> list[str]:
 @functools.lru_cache(maxsize=256)
 def _trace(code: CodeType) -> list[tuple[dis.Instruction, list[str]]]:
     """Return each instruction with the stack before it. A value is like "a.b" or "a.b()", "?" if unknown, or empty."""
-    steps, stack, branches = [], ["?"], dict[int, list[str]]()
+    trace, stack, branches = [], ["?"], dict[int, list[str]]()
     for each in dis.get_instructions(code):
-        steps.append((each, stack := branches.get(each.offset, stack)))
+        trace.append((each, stack := branches.get(each.offset, stack)))
         effect, top = dis.stack_effect(each.opcode, each.arg, jump=False), _RESULTS.get(each.opname, ["?"])
         if each.opcode in (*dis.hasjrel, *dis.hasjabs):
             branches[each.argval] = _after(stack, dis.stack_effect(each.opcode, each.arg, jump=True), top)
@@ -179,7 +179,7 @@ def _trace(code: CodeType) -> list[tuple[dis.Instruction, list[str]]]:
         elif each.opname in _CALLS:
             top = [f"{_callee(each, stack)}()"]
         stack = _after(stack, effect, top)
-    return steps
+    return trace
 
 
 def _after(stack: list[str], effect: int, top: list[str]) -> list[str]:

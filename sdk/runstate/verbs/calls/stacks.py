@@ -15,7 +15,7 @@ from functools import partial
 from typing import Any
 
 from runstate._operations.background_retry import create_or_undo
-from runstate._operations.call_tracking import Progress
+from runstate._operations.call_tracking import CallTracker
 from runstate._operations.endings import Ending, end_together
 from runstate._runtime.loop import private_loop
 from runstate._session.lease import Lease
@@ -29,7 +29,7 @@ from runstate.verbs.runs import Run
 Args = tuple[Any, ...]
 Kwargs = dict[str, Any]
 
-LAYERS_MAX = 16  # the server's limit on the steps of a request
+LAYERS_MAX = 16  # the server's limit on the stages of a request
 LINGER_SECONDS = 0.05  # how long a queued hook waits for outer decorators, which may run slow user code
 SKIPPED_MAX = 32  # calls that begin alone after a refusal; the number doubles up to this
 
@@ -103,7 +103,7 @@ class Stack(Scheduler):
                 inner = layer.make(self.run, self._args, self._kwargs)
             except Exception:  # raised again if the call gets that far
                 break
-            inner.progress = Progress(within=group[-1].progress)
+            inner.tracker = CallTracker(within=group[-1].tracker)
             group.append(inner)
         return self._begin(group)
 
@@ -111,16 +111,16 @@ class Stack(Scheduler):
         first, layer = group[0], self._layers[self._position]
         run, space = await self.run.join(), self.run.space.pin()
         self._merges = await space.feature_level() >= 2
-        steps = []
+        stages = []
         if self._merges and len(group) > 1 and not layer.skips_merging():
             for hooks in group:
-                if (step := await hooks.step(space, run.id)) is None:
+                if (stage := await hooks.stage(space, run.id)) is None:
                     break
-                steps.append(step)
-        if len(steps) < 2:
+                stages.append(stage)
+        if len(stages) < 2:
             return await first.begin()
-        body = {"scopeId": run.id, "holder": space.session.holder, "holderSession": space.session.id, "steps": steps}
-        reversible = not any("quota" in step for step in steps)  # consumed units cannot be returned
+        body = {"scopeId": run.id, "holder": space.session.holder, "holderSession": space.session.id, "steps": stages}
+        reversible = not any("quota" in stage for stage in stages)  # consumed units cannot be returned
         until = asyncio.get_running_loop().time() + min(hooks.timeout_ms for hooks in group) / 1000
         try:
             reply = await create_or_undo(
@@ -128,8 +128,8 @@ class Stack(Scheduler):
             )
         except RunstateError as error:
             if isinstance(error, UnavailableError) or error.code == SHED_CODE:
-                raise  # the separate steps would only wait again
-            logger.debug("failed to begin a call with one request, sending its steps separately: %s", error)
+                raise  # the separate stages would only wait again
+            logger.debug("failed to begin a call with one request, sending its stages separately: %s", error)
             layer.note_merged(granted=False)
             return await first.begin()
         if "once" in reply.body:
@@ -139,11 +139,11 @@ class Stack(Scheduler):
         if not count:
             return await first.begin()
         self._granted = group[1:count]
-        self._refused = self._position + count if count < len(steps) else -1
+        self._refused = self._position + count if count < len(stages) else -1
         return None
 
     async def _start(self, space: Space, group: list[StackableHooks], reply: Reply) -> int:
-        """Start the hooks whose steps were granted, and return how many may be used. Abandon the others."""
+        """Start the hooks whose stages were granted, and return how many may be used. Abandon the others."""
         leases = _adopt(space, group, reply)
         granted, count = group[: len(leases)], 0
         try:
@@ -155,7 +155,7 @@ class Stack(Scheduler):
                     await hooks.start(context)
                     context, hooks.begun, count = hooks.context, True, count + 1
             except RunstateError as error:
-                logger.debug("failed to use a step of a merged request, sending it separately: %s", error)
+                logger.debug("failed to use a stage of a merged request, sending it separately: %s", error)
                 granted, unusable = granted[:count], granted[count:]
                 refund = private_loop().spawn(end_together(_abandoning(unusable)))
                 if isinstance(error, LeaseLostError):  # it expired in transit
@@ -222,8 +222,8 @@ class Stack(Scheduler):
 
 
 def _adopt(space: Space, group: Sequence[StackableHooks], reply: Reply) -> list[Lease | None]:
-    """Give the leading hooks their granted steps, and return one lease or None for each of them."""
-    return [hooks.adopt(space, step, reply.sent_at) for hooks, step in zip(group, reply.body["steps"], strict=False)]
+    """Give the leading hooks their granted stages, and return one lease or None for each of them."""
+    return [hooks.adopt(space, stage, reply.sent_at) for hooks, stage in zip(group, reply.body["steps"], strict=False)]
 
 
 def _abandoning(begun: Sequence[CallHooks]) -> list[Ending]:

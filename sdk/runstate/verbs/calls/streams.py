@@ -31,7 +31,7 @@ class Items(list[Any]):
 
 
 class Follower:
-    """Runs the operations of one stream as steps of a call."""
+    """Runs the operations of one stream in an open call."""
 
     def __init__(self, call: OpenCall, source: Any, *, owner: bool = True) -> None:
         """`owner` is False for a stream that a context manager opened, because the manager's exit ends the call."""
@@ -65,7 +65,7 @@ class Follower:
     def advance(self, action: Callable[..., Any], *args: Any) -> Any:
         """Get an item with `next`, `send` or `throw`."""
         try:
-            return self._note(self._call.step(action, *args))
+            return self._note(self._call.perform(action, *args))
         except StopIteration:
             self._exhausted = True
             if self._owner:
@@ -79,7 +79,7 @@ class Follower:
         """Async version of `advance`."""
         self._loop = asyncio.get_running_loop()
         try:
-            return self._note(await self._call.astep(action, *args))
+            return self._note(await self._call.aperform(action, *args))
         except StopAsyncIteration:
             self._exhausted = True
             if self._owner:
@@ -114,13 +114,13 @@ class Follower:
                 await self._call.afail(error)
 
     def _clean_up(self, action: Callable[..., Any], *args: Any) -> Any:
-        """Run a step that closes the stream, even if the lease is lost."""
-        self._call.mark_interrupted()
+        """Run an operation that closes the stream, even if the lease is lost."""
+        self._call.mark_aborted()
         with self._call.inside():
             return action(*args)
 
     async def _aclean_up(self, action: Callable[..., Any], *args: Any) -> Any:
-        self._call.mark_interrupted()
+        self._call.mark_aborted()
         with self._call.inside():
             outcome = action(*args)
             return await outcome if inspect.isawaitable(outcome) else outcome
@@ -147,14 +147,14 @@ class Follower:
 
     def enter(self, proxy: Any) -> Any:
         try:
-            return self._opened(proxy, self._call.step(self.source.__enter__))
+            return self._opened(proxy, self._call.perform(self.source.__enter__))
         except BaseException as error:
             self._fail(error)
             raise
 
     async def aenter(self, proxy: Any) -> Any:
         try:
-            return self._opened(proxy, await self._call.astep(self.source.__aenter__))
+            return self._opened(proxy, await self._call.aperform(self.source.__aenter__))
         except BaseException as error:
             await self._afail(error)
             raise
@@ -206,7 +206,7 @@ class Follower:
     async def wait(self) -> Any:
         """Await the source. If its result is a stream, that takes over the call."""
         try:
-            value = await self._call.astep(lambda: self.source)
+            value = await self._call.aperform(lambda: self.source)
         except BaseException as error:
             await self._afail(error)
             raise

@@ -10,8 +10,8 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Literal, TypedDict, get_args, overload
 
 from runstate._operations.billing.charges import Bill, UnitsBill
-from runstate._operations.billing.holds import hold_step, record_hold
-from runstate._operations.call_tracking import Progress
+from runstate._operations.billing.holds import hold_stage, record_hold
+from runstate._operations.call_tracking import CallTracker
 from runstate._operations.capacity.quotas import HeldUnits, estimate_requirements, hold_units, wait_and_take
 from runstate._operations.lookup import OMITTED, Key, ResourceRef, parse_key
 from runstate._runtime.checking import is_checking
@@ -124,17 +124,17 @@ class Limit(BlockVerb[LimitContext]):
 
         await self.declaration.use(space, take)
 
-    async def open_bill(self, run: Run, estimate: int, key: str | None, progress: Progress) -> Bill:
+    async def open_bill(self, run: Run, estimate: int, key: str | None, tracker: CallTracker) -> Bill:
         """Wait for the estimated units and hold them for one call. Runs on the private loop."""
         space, run_id = run.space, (await run.join()).id
         await space.require_feature_level(2, f"cost= of limit {self.name!r}")
         quota = ResourceRef("allowances", self.name, key=key)
         held = await self.declaration.use(space, lambda _: hold_units(space, run_id, quota, estimate, self._timeout_ms))
-        return self.bill(held, progress)
+        return self.bill(held, tracker)
 
-    def bill(self, held: HeldUnits, progress: Progress) -> Bill:
+    def bill(self, held: HeldUnits, tracker: CallTracker) -> Bill:
         """Return the bill for one call's units. Runs on the private loop."""
-        return UnitsBill(held, held.estimate, self._cost, progress)
+        return UnitsBill(held, held.estimate, self._cost, tracker)
 
     def __call__(self, function: F) -> F:
         """Wrap a function so that each call first takes the units."""
@@ -178,7 +178,7 @@ class _TakeHooks(StackableHooks):
         await self._limit.take(self._run, self._units, self._key)
         return None
 
-    async def step(self, space: Space, run_id: str) -> dict[str, Any] | None:
+    async def stage(self, space: Space, run_id: str) -> dict[str, Any] | None:
         quota = self._limit.declaration.cached(space)
         return (
             None if quota is None else {"quota": drop_none(allowanceId=quota["id"], units=self._units, key=self._key)}
@@ -189,19 +189,19 @@ class _HoldHooks(BillingHooks, _TakeHooks):
     """Holds the estimated units during one call, stream or block, and then settles the units that it used."""
 
     async def _acquire(self) -> Bill:
-        self.bills = [await self._limit.open_bill(self._run, self._units, self._key, self.progress)]
+        self.bills = [await self._limit.open_bill(self._run, self._units, self._key, self.tracker)]
         return self.bills[0]
 
-    async def step(self, space: Space, run_id: str) -> dict[str, Any] | None:
+    async def stage(self, space: Space, run_id: str) -> dict[str, Any] | None:
         if self._limit.declaration.cached(space) is None:
             return None
         self._run_id, self._quota = run_id, ResourceRef("allowances", self._limit.name, key=self._key)
-        self._step = hold_step(estimate_requirements(self._quota, self._units))
-        return {"hold": self._step}
+        self._stage = hold_stage(estimate_requirements(self._quota, self._units))
+        return {"hold": self._stage}
 
     def adopt(self, space: Space, granted: Mapping[str, Any], sent_at: float) -> Lease:
-        hold = record_hold(space, self._run_id, self._step, f"limit {self._quota}", granted["hold"], sent_at)
-        self.bills = [self._limit.bill(HeldUnits(self._limit.name, self._units, hold), self.progress)]
+        hold = record_hold(space, self._run_id, self._stage, f"limit {self._quota}", granted["hold"], sent_at)
+        self.bills = [self._limit.bill(HeldUnits(self._limit.name, self._units, hold), self.tracker)]
         return hold.lease
 
 

@@ -115,7 +115,7 @@ class _SlotHooks(StackableHooks):
         self.lease = self._acquisition.lease
         await self.start(outer)
 
-    async def step(self, space: Space, run_id: str) -> dict[str, Any] | None:
+    async def stage(self, space: Space, run_id: str) -> dict[str, Any] | None:
         if (pool := self._slots.declaration.cached(space)) is None:
             return None
         seconds = self._slots.lease_seconds

@@ -11,9 +11,9 @@ from typing import Any, TypeVar, overload
 from runstate._operations import call_tracking
 from runstate._operations.consuming.delays import parse_delay
 from runstate._operations.durable import tools
-from runstate._operations.durable.calls import Call, run_blocking
+from runstate._operations.durable.calls import DurableCall, run_blocking
 from runstate._operations.durable.flows import Step, run_step, run_wait
-from runstate._operations.durable.routines import SCOPE, Scope
+from runstate._operations.durable.routines import ROUTINE, Routine
 from runstate._runtime.threads import is_async
 from runstate._values.codec import result_codec
 from runstate.errors import ConfigError, NonRetryableError, ValidationError
@@ -100,16 +100,16 @@ def step(
     steps = _Steps(function, KeyMaker(function, name, key, ignore, verb="step"), check_attempts(attempts), delays)
 
     async def call_async(*args: Any, **kwargs: Any) -> Any:
-        if (scope := steps.scope()) is None:
+        if (routine := steps.routine()) is None:
             with call_tracking.calling(function) as returned:
                 return returned(await function(*args, **kwargs))
-        return await steps.call(scope, args, kwargs)
+        return await steps.call(routine, args, kwargs)
 
     def call(*args: Any, **kwargs: Any) -> Any:
-        if (scope := steps.scope()) is None:
+        if (routine := steps.routine()) is None:
             with call_tracking.calling(function) as returned:
                 return returned(function(*args, **kwargs))
-        return run_blocking(steps.call(scope, args, kwargs))
+        return run_blocking(steps.call(routine, args, kwargs))
 
     return call_tracking.mark_wrapper(functools.wraps(function)(call if steps.blocking else call_async))
 
@@ -126,19 +126,19 @@ class _Steps:
         self._backoff = backoff
         tools.declare(keys.name, getattr(function, "__name__", ""))
 
-    def scope(self) -> Scope | None:
-        """Return the scope that records a call. Warn if the caller seems to be a handler's thread that has lost it."""
+    def routine(self) -> Routine | None:
+        """Return the routine that records a call. Warn if a handler's thread seems to have lost it."""
         stray_threads.warn_if_unrecorded(f"step {self._keys.name!r}")
-        return SCOPE.get()
+        return ROUTINE.get()
 
-    async def call(self, scope: Scope, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        outer, progress = context(), call_tracking.Progress()  # so that an outer budget charges no replay
+    async def call(self, routine: Routine, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        outer, tracker = context(), call_tracking.CallTracker()  # so that an outer budget charges no replay
         assert outer is not None
 
         async def work(key: str) -> Any:
             with (
                 use_context(dataclasses.replace(outer, key=key), self._keys.name),
-                progress.watching(outer.signal),
+                tracker.watching(outer.signal),
                 warning_of_changes(self._keys.name, (*args, *kwargs.values())),
                 call_tracking.RUNNING,
                 call_tracking.calling(self._function) as returned,
@@ -150,7 +150,7 @@ class _Steps:
             self._codec.check()
             identity, given = self._keys.identity(args, kwargs)
         except ConfigError as error:
-            await self._refuse(scope, error)
+            await self._refuse(routine, error)
         name = self._keys.name
         one = Step(
             name,
@@ -162,15 +162,15 @@ class _Steps:
             key=identity.removeprefix(f"{name}:") if self._keys.is_custom else None,
             is_pause=frameworks.is_pause,
         )
-        data = await run_step(scope, one, blocking=self.blocking)
+        data = await run_step(routine, one, blocking=self.blocking)
         try:
             return self._codec.decode(data)
         except ValidationError as error:
-            await self._refuse(scope, error)
+            await self._refuse(routine, error)
 
-    async def _refuse(self, scope: Scope, error: Exception) -> Any:
+    async def _refuse(self, routine: Routine, error: Exception) -> Any:
         """End the attempt, because a framework would pass the error of a tool only to the model."""
-        call = Call(scope, blocking=self.blocking)
+        call = DurableCall(routine, blocking=self.blocking)
 
         async def interrupt() -> None:
             raise call.interrupt(NonRetryableError(f"step {self._keys.name!r}: {error}"))
@@ -199,14 +199,14 @@ def job_version() -> int:
     Example:
         prompt = f"Ticket: {ticket}" if runstate.job_version() >= 2 else f"Ticket {ticket}"
     """
-    if (scope := SCOPE.get()) is None:
+    if (routine := ROUTINE.get()) is None:
         raise ConfigError(
             "job_version: only a durable job has a version. Call it while a worker runs the handler of a queue with "
             "durable=True, and not in a `once` function or in a thread that lacks the handler's context. In a test, "
             "send the job to `runstate.testing.server()`."
         )
-    scope.execution.has_read_version = True
-    return scope.execution.store.version
+    routine.execution.has_read_version = True
+    return routine.execution.store.version
 
 
 def receive(topic: str, *, timeout: Duration | None = None) -> Any:
@@ -263,7 +263,7 @@ async def areceive_any(topics: Collection[str], *, timeout: Duration | None = No
 async def _receive(
     verb: str, topics: Collection[str], timeout: Duration | None, *, blocking: bool
 ) -> tuple[str, Any] | None:
-    if (scope := SCOPE.get()) is None:
+    if (routine := ROUTINE.get()) is None:
         raise ConfigError(
             f"{verb}: only the handler of a durable job can wait for a message. Pass durable=True to its queue, and do "
             "not call this in a `once` function, or in a thread that lacks the handler's context."
@@ -271,4 +271,4 @@ async def _receive(
     if isinstance(topics, str) or not isinstance(topics, Collection) or not 1 <= len(topics) <= TOPICS_MAX:
         raise ConfigError(f"topics: must be a list of 1 to {TOPICS_MAX} names, not {topics!r:.80}")
     seconds = None if timeout is None else parse_delay(timeout, "timeout")
-    return await run_wait(scope, [check_name(topic, "topic") for topic in topics], seconds, blocking=blocking)
+    return await run_wait(routine, [check_name(topic, "topic") for topic in topics], seconds, blocking=blocking)

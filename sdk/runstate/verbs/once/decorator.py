@@ -15,7 +15,7 @@ from typing import Any, Concatenate, NoReturn, ParamSpec, Protocol, TypeVar, ove
 
 from runstate._operations.consuming.verdicts import classify
 from runstate._operations.durable import tools
-from runstate._operations.durable.routines import SCOPE
+from runstate._operations.durable.routines import ROUTINE
 from runstate._operations.job_context import JOB
 from runstate._operations.once import ATTEMPTS_MAX, HeldKey, acquire, parse_last_error, wait_while_held
 from runstate._runtime.checking import is_checking, refuse_in_check
@@ -125,8 +125,8 @@ def once(
         return await run_async(forgetting(args, kwargs))
 
     def make(current: Run, args: tuple[Any, ...], kwargs: dict[str, Any]) -> StackableHooks:
-        if (scope := SCOPE.get()) is not None:
-            scope.note_work(keys.name)
+        if (routine := ROUTINE.get()) is not None:
+            routine.note_work(keys.name)
         return _OnceHooks(current.check_thread(f"once {keys.name!r}"), settings, keys.key(args, kwargs))
 
     wrapper = wrap_function(run, function, Layer(make, has_callbacks=key is not None, stores_result=True))
@@ -223,7 +223,7 @@ class _OnceHooks(StackableHooks):
         self._set_context()
         return None
 
-    async def step(self, space: Space, run_id: str) -> dict[str, Any] | None:
+    async def stage(self, space: Space, run_id: str) -> dict[str, Any] | None:
         if not payloads.is_checked(self._store):
             return None
         await self._prepare(space)

@@ -95,7 +95,7 @@ class Attempt(CallHooks):
         if "run" in task:
             signal = AnyOf([signal, run.signal])
         self.context = RunContext(address.run, signal, task["attempt"], task["taskKey"], task["taskId"])
-        self.progress = call_tracking.Progress()
+        self.tracker = call_tracking.CallTracker()
         self._durable: Execution | None = None
         if (durable := queue.settings.durable) is not None:
             self._durable = Execution(job, Store(job, durable.version, durable.keep_ms), durable, stopping)
@@ -161,7 +161,7 @@ class Attempt(CallHooks):
     async def begin(self) -> None:
         self.lease.raise_if_lost()
         space, needs = self._received.space, self._queue.settings.requirements
-        self.bills = await open_bills(space, self._received.message, needs, self._address, self.progress)
+        self.bills = await open_bills(space, self._received.message, needs, self._address, self.tracker)
         if self._durable is not None:
             try:
                 await open_history(self._durable)  # before the input is decoded, which a later version may have changed
@@ -273,7 +273,7 @@ class Attempt(CallHooks):
             await self._finish_runs()
         verdict = self._classify(error)
         if verdict.job == "return":
-            self._job.interrupt()
+            self._job.preempt()
         elif verdict.job == "fail":
             fields = {"retry": False}
         elif isinstance(error, Exception):
@@ -314,10 +314,10 @@ class Attempt(CallHooks):
 
     def _on_timeout(self, limit_seconds: float, since: float) -> None:
         """End the attempt without waiting for the handler, which may be a thread that never returns."""
-        if self.progress.result or self.lease.is_lost or self.lease.ended:
+        if self.tracker.result or self.lease.is_lost or self.lease.ended:
             return  # a handler that has returned keeps its result, however long storing it takes
         # Time spent waiting in a decorator below the queue, such as `limit`, does not count.
-        started_at = self.progress.started_at if self.progress.ran else clock.monotonic()
+        started_at = self.tracker.started_at if self.tracker.ran else clock.monotonic()
         if started_at is not None and started_at > since:
             self._start_timer(limit_seconds, started_at)
             return

@@ -7,14 +7,14 @@ from typing import Any
 
 from runstate._operations.durable import exceptions
 from runstate._operations.durable.flows import Step, run_step
-from runstate._operations.durable.routines import Scope
+from runstate._operations.durable.routines import Routine
 from runstate.errors import TaskFailedError
 from runstate.keys import hash_args
 from runstate.verbs.jobs import Job, JobCodecs
 
 
 async def gather_as_step(
-    scope: Scope,
+    routine: Routine,
     queue: str,
     identity: Sequence[Any],
     collect: Callable[[str], Awaitable[list[Any]]],
@@ -47,4 +47,4 @@ async def gather_as_step(
         lambda items: list(map(encode, items)),
         after_import=drop_ids,
     )
-    return [decode(*each) for each in enumerate(await run_step(scope, step, blocking=False))]
+    return [decode(*each) for each in enumerate(await run_step(routine, step, blocking=False))]

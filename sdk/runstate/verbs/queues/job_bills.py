@@ -7,7 +7,7 @@ from typing import Any
 
 from runstate._operations.billing.budgets import Budget, Charge, expiry_fields, is_split, reserve
 from runstate._operations.billing.charges import Bill
-from runstate._operations.call_tracking import Progress
+from runstate._operations.call_tracking import CallTracker
 from runstate._operations.lookup import get_by_name, with_named
 from runstate._runtime import money
 from runstate._session.session import Space
@@ -16,7 +16,7 @@ from runstate.verbs.requirements import JobRequirements
 
 
 async def open_bills(
-    space: Space, job: Mapping[str, Any], needs: JobRequirements, address: Address, progress: Progress
+    space: Space, job: Mapping[str, Any], needs: JobRequirements, address: Address, tracker: CallTracker
 ) -> list[Bill]:
     """Return a bill for each budget that the job requires, and for the one that this worker declares in `needs`."""
 
@@ -35,8 +35,8 @@ async def open_bills(
     if own is not None:
         admitted = len(charges) < len(required)
         charges.append(await _charge_own(space, own, needs, run_of, held if admitted else []))
-    # Every bill must be paid, so none is opened before the last step that can fail.
-    return [Bill(each, amount, needs.cost if each.name == needs.budget else None, progress) for each, amount in charges]
+    # Every bill must be paid, so none is opened before the last request that can fail.
+    return [Bill(each, amount, needs.cost if each.name == needs.budget else None, tracker) for each, amount in charges]
 
 
 async def _budget_requirements(space: Space, task: Mapping[str, Any]) -> list[Mapping[str, Any]]:

@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, overload
 
 from runstate._operations.consuming.delays import parse_delay
 from runstate._operations.durable import children
-from runstate._operations.durable.routines import SCOPE, ExecutionSettings, Scope
+from runstate._operations.durable.routines import ROUTINE, ExecutionSettings, Routine
 from runstate._operations.job_context import job_in, raise_if_attempt_ended
 from runstate._operations.lookup import OMITTED, Omitted
 from runstate._runtime import tracing, worker_loop
@@ -359,7 +359,7 @@ class Queue(Generic[I, R]):
             return await GatherCall(group, tally, self.codecs, given, accept, run.signal).results_within(tasks, timeout)
 
         with run.monitor():
-            if (scope := SCOPE.get()) is None:
+            if (routine := ROUTINE.get()) is None:
                 if name is None and (job := job_in(run.space)) is not None and job.is_restart:
                     report_once(
                         f"the handler of {job.delivery.lease.label} has started again, and calls gather of queue "
@@ -369,7 +369,7 @@ class Queue(Generic[I, R]):
                     )
                 return await collect()
             identity = [[task["taskKey"] for task in tasks], need, return_exceptions, name]
-            return await gather_as_step(scope, self.name, identity, collect, given, self.codecs, self.job)
+            return await gather_as_step(routine, self.name, identity, collect, given, self.codecs, self.job)
 
     # ------------------------------------------------------------------ internal to the SDK
 
@@ -441,13 +441,13 @@ class Queue(Generic[I, R]):
         key, submit = task["taskKey"], functools.partial(self._submit, run, task, *order)
         return Sending(f"send:{self.name}", key, submit, functools.partial(self._find, run, key))
 
-    async def _find(self, run: Run, key: str, scope: Scope, recorded: list[str]) -> list[str]:
+    async def _find(self, run: Run, key: str, routine: Routine, recorded: list[str]) -> list[str]:
         """Like `_submit`, for a job that an import has moved. If it is gone, only the history can have its result."""
         address = await self.address(run, may_have_ended=True)
         query = {"scopeId": address.run.id, "mailboxId": address.mailbox_id, "taskKey": key}
         tasks = (await run.space.request("GET", "/tasks", query=query)).body["tasks"]
         job_id = tasks[0]["id"] if tasks else f"tsk_not_imported_{recorded[0]}"
-        children.rename(scope, recorded[0], job_id, address.mailbox_id)
+        children.rename(routine, recorded[0], job_id, address.mailbox_id)
         return [job_id, address.mailbox_id]
 
     async def _submit(

@@ -13,7 +13,7 @@ export type EventPage = Wire<'EventPage'>;
 export type WatchedEvent = Omit<Wire<'EventView'>, 'payload'> & { payload: Record<string, unknown>; cursor: string };
 
 export interface WatchOptions {
-  /** Resume after this event. By default, the stream starts at its first iteration step. */
+  /** Resume after this event. By default, the stream starts at its first iteration. */
   cursor?: string | undefined;
   /** Only events of these types, such as `'claim.lapsed'`. */
   types?: string | Iterable<string> | undefined;

@@ -17,7 +17,7 @@ import {
 } from '../arguments.js';
 import { type Duration, timeoutMs } from '../durations.js';
 import { ConflictError } from '../errors.js';
-import type { Call } from '../operations/call-tracking.js';
+import type { CallTracker } from '../operations/call-tracking.js';
 import { Consumer } from '../operations/consuming/consumer.js';
 import { RetryLater } from '../operations/consuming/delays.js';
 import type { LeasedMessage } from '../operations/consuming/deliveries.js';
@@ -223,7 +223,7 @@ export class MailboxRef {
     checkOptions(options, [...RECEIVE_OPTIONS, 'concurrency', 'admit', 'shutdownTimeout', 'onError'], 'consume');
     const { waitMs = HOLD_MS, admit = false, onError } = options;
     checkCallback(onError, 'onError');
-    const handle = async (received: LeasedMessage, call: Call): Promise<void> => {
+    const handle = async (received: LeasedMessage, call: CallTracker): Promise<void> => {
       const delivery = new Delivery<T>(received);
       call.holding = true;
       try {

@@ -2,7 +2,7 @@
 
 import { BudgetExceededError } from '../errors.js';
 import { formatAmount, parseAmount } from '../money.js';
-import { scopes } from '../operations/durable/routines.js';
+import { routines } from '../operations/durable/routines.js';
 import { HANDLER } from '../operations/durable/rules.js';
 import { currentJob } from '../operations/job-context.js';
 import { getByName } from '../operations/lookup.js';
@@ -15,13 +15,13 @@ import type { Run } from '../verbs/runs.js';
 import { Estimator, type TokenEstimate } from './estimates.js';
 import { type Limits, unitsOf } from './limits.js';
 import { undated } from './model-names.js';
-import type { Bill, Prices } from './prices.js';
+import type { Price, Prices } from './prices.js';
 import { Ticket } from './ticket.js';
 import type { Demand } from './usage.js';
 
 const MODEL_CHARACTERS = 256;
 const FIRST_LOOKUP_INTERVAL_MS = 60_000;
-const FREE: Bill = { amount: 0n, unpriced: [] };
+const FREE: Price = { amount: 0n, unpriced: [] };
 
 export interface Admission {
   /** Replaces the expected tokens. */
@@ -66,7 +66,7 @@ export class Accountant {
   /** Warns if the handler of a durable job makes calls outside a step that its history cannot record. */
   warnIfUnrecorded(what: string): void {
     refuseInCheck(`uses ${what}`);
-    if (scopes.getStore()?.number !== HANDLER) return;
+    if (routines.getStore()?.number !== HANDLER) return;
     this.warnOnce(`a durable job does not record ${what}, so each restart repeats it; move it into a step`);
   }
 
@@ -83,16 +83,16 @@ export class Accountant {
     const estimator = this.#estimators.get(demand.model) ?? new Estimator();
     this.#estimators.set(demand.model, estimator);
     const expected = tokens ?? estimator.expected(demand, refund);
-    const price = (from: Estimator, reserve = this.#policy.reserve): Bill => {
+    const price = (from: Estimator, reserve = this.#policy.reserve): Price => {
       if (quote === undefined) return FREE;
-      const bills = [quote.worst(from.worst(demand))];
+      const prices = [quote.worst(from.worst(demand))];
       if (reserve === 'estimate') {
         const typical = from.typical(demand);
         const { input_tokens: inputTokens, output_tokens: outputTokens, cache_read_tokens: cached } = typical.counts;
-        bills.push(quote.worst(tokens ?? { inputTokens, outputTokens }));
-        if (cached && tokens === undefined) bills.push(quote.bill(typical));
+        prices.push(quote.worst(tokens ?? { inputTokens, outputTokens }));
+        if (cached && tokens === undefined) prices.push(quote.priceOf(typical));
       }
-      return cheapest(bills);
+      return cheapest(prices);
     };
     return run.monitor(async () => {
       const { id: scopeId } = await run.join(signal);
@@ -102,7 +102,7 @@ export class Accountant {
       const quotas = resources.quotas.map((quota) => ({ ...quota, units: unitsOf(quota, expected) }));
       const model = [...demand.model].slice(0, MODEL_CHARACTERS).join('') || undefined;
       const featureLevel = await space.featureLevel(signal);
-      const acquire = async (reserved: Bill, isFirst: boolean): Promise<Ticket> => {
+      const acquire = async (reserved: Price, isFirst: boolean): Promise<Ticket> => {
         const budgets = resources.budgets.map((budget) => ({ ...budget, reserve: reserved.amount }));
         const tentative = (isFirst && featureLevel >= 4 && quote !== undefined) || undefined;
         const options = { label, scopeId, model, chargeOnExpiry: true, tentative, timeoutMs, signal };
@@ -158,8 +158,8 @@ async function findBudget(space: Space, name: string, unchargedModel: string | u
   return spending.find((row) => row.kind === 'MODEL' && undated(row.name ?? '') === undated(unchargedModel))?.budget;
 }
 
-function cheapest(bills: readonly Bill[]): Bill {
-  return bills.reduce((least, bill) => (bill.amount < least.amount ? bill : least));
+function cheapest(prices: readonly Price[]): Price {
+  return prices.reduce((least, priced) => (priced.amount < least.amount ? priced : least));
 }
 
 /** Names `reserve: 'estimate'` as a remedy, if the budget that refused a call would have covered its expected price. */

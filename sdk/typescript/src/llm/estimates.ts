@@ -1,7 +1,7 @@
 /** Predicts the tokens of a call from its request and from recent calls of the same model. */
 
 import { sum } from './formats/fields.js';
-import { countedInput, type Counts, type Demand, type Progress, type Usage } from './usage.js';
+import { countedInput, type Counts, type Demand, type PartialUsage, type Usage } from './usage.js';
 
 const HISTORY_CALLS = 16;
 const FIRST_OUTPUT_TOKENS = 4096;
@@ -49,7 +49,7 @@ export class Estimator {
    *
    * The output is at least typical, because reasoning can be hidden, and some providers finish the answer.
    */
-  stopped(demand: Demand, { reported, outputTokens }: Progress): Usage {
+  stopped(demand: Demand, { reported, outputTokens }: PartialUsage): Usage {
     const [typical, most] = [this.typical(demand), demand.choices * (demand.outputLimit ?? Infinity)];
     const output = Math.min(Math.max(outputTokens, typical.counts.output_tokens), most);
     const known = reported?.counts.input_tokens ? reported : typical;

@@ -1,10 +1,10 @@
-/** Wraps `fetch`, so that each attempt of a provider's client is metered. */
+/** Wraps `fetch`, so that each request of a provider's client is metered. */
 
 import { unescape } from 'node:querystring';
 import { checkCount } from '../arguments.js';
 import { ConfigError, RunstateError } from '../errors.js';
 import { interruptible } from '../operations/durable/regions.js';
-import { type Scope, scopes } from '../operations/durable/routines.js';
+import { type Routine, routines } from '../operations/durable/routines.js';
 import { currentJob } from '../operations/job-context.js';
 import { describeError } from '../runtime/log.js';
 import type { Accountant } from './accounting.js';
@@ -44,22 +44,24 @@ export function meteredFetch(accountant: Accountant, settings: FetchSettings): t
   return async (input, init) => {
     const request = typeof input === 'object' && 'url' in input ? input : undefined;
     const method = (init?.method ?? request?.method ?? 'GET').toUpperCase();
-    const [url, scope] = [request?.url ?? (input as string | URL).toString(), scopes.getStore()];
-    const secrets = scope ? secretsOf(url, init?.headers ?? request?.headers) : [];
-    secrets.forEach((secret) => scope!.execution.secrets.add(secret));
+    const [url, routine] = [request?.url ?? (input as string | URL).toString(), routines.getStore()];
+    const secrets = routine ? secretsOf(url, init?.headers ?? request?.headers) : [];
+    secrets.forEach((secret) => routine!.execution.secrets.add(secret));
     const watch = (response: Response): Response =>
       watchRetrieval(accountant.label, method, url, response, signalOf(init, request));
     if (method !== 'POST') {
-      if (scope && URL.canParse(url)) noteUnrecorded(accountant, method, unescape(new URL(url).pathname));
+      if (routine && URL.canParse(url)) noteUnrecorded(accountant, method, unescape(new URL(url).pathname));
       return watch(await (settings.send ?? fetch)(input, init));
     }
-    const attempt = new Attempt(accountant, settings, input, init, request);
+    const exchange = new Exchange(accountant, settings, input, init, request);
     try {
       return watch(
-        await (scope === undefined ? attempt.run() : interruptible(() => attempt.runRecorded(scope, secrets), stalled)),
+        await (routine === undefined
+          ? exchange.run()
+          : interruptible(() => exchange.runRecorded(routine, secrets), stalled)),
       );
     } catch (error) {
-      if (!attempt.sent && init?.headers) unsent.add(init.headers);
+      if (!exchange.sent && init?.headers) unsent.add(init.headers);
       throw error;
     }
   };
@@ -109,7 +111,7 @@ interface Admitted {
 }
 
 /** One POST request. */
-class Attempt {
+class Exchange {
   /** Whether the request may have reached the provider. */
   sent = false;
   readonly #url: URL;
@@ -136,12 +138,12 @@ class Attempt {
   }
 
   /** Like `run`, unless the history of a durable job has the response. */
-  async runRecorded(scope: Scope, secrets: string[]): Promise<Response> {
+  async runRecorded(routine: Routine, secrets: string[]): Promise<Response> {
     const content = await this.#readContent();
     const api = apiOf(this.#path, content);
     const body = (this.#body = objectAt(parse(content)));
     const identity = api !== undefined && isSet(body) ? identify(api, this.#path, body) : undefined;
-    if (api === undefined || identity === undefined || isLeftOut(scope, api, identity)) {
+    if (api === undefined || identity === undefined || isLeftOut(routine, api, identity)) {
       noteUnrecorded(this.accountant, 'POST', this.#path);
       return this.run();
     }
@@ -151,7 +153,7 @@ class Attempt {
       return this.run();
     };
     const [url, path, headers, signal] = [this.#url, this.#path, this.#headers, this.#signal];
-    return new RecordedCall(scope, { api, url, path, headers, secrets, content, body, identity, signal, send }).run();
+    return new RecordedCall(routine, { api, url, path, headers, secrets, content, body, identity, signal, send }).run();
   }
 
   async #readContent(): Promise<string> {
@@ -259,9 +261,9 @@ class Attempt {
     const settle = (complete: boolean): Promise<void> => {
       ticket.awaitsRecord = complete && this.#recorder !== undefined;
       if (reader.outcome !== UNKNOWN) return ticket.settle(reader.outcome);
-      const progress = reader.progress();
-      if (complete) ticket.warnOfMissingUsage(progress);
-      return ticket.settle(UNKNOWN, progress);
+      const partial = reader.partial();
+      if (complete) ticket.warnOfMissingUsage(partial);
+      return ticket.settle(UNKNOWN, partial);
     };
     let awaitsId = ticket.background;
     // This does not wait for the end of a stream, which a retrieval can overtake.

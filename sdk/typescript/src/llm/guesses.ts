@@ -1,7 +1,7 @@
 /**
  * Names what makes a price a guess, and says how the user can make it exact.
  *
- * The names go into `Bill.unpriced`, beside those of tools and quantities. Most have the form `what=value`.
+ * The names go into `Price.unpriced`, beside those of tools and quantities. Most have the form `what=value`.
  */
 
 import { show } from '../arguments.js';

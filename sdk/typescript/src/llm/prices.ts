@@ -29,7 +29,7 @@ export interface ModelPrices {
 }
 
 /** The price of some usage. */
-export interface Bill {
+export interface Price {
   amount: bigint;
   /** What the amount leaves out or only approximates. See `guesses.ts`. */
   unpriced: string[];
@@ -122,7 +122,7 @@ export class Quote {
   ) {}
 
   /** Returns the most that these tokens can cost. */
-  worst({ inputTokens, outputTokens }: TokenEstimate): Bill {
+  worst({ inputTokens, outputTokens }: TokenEstimate): Price {
     const { api, longCache, variant = {} } = this.demand;
     const plain = { input_tokens: inputTokens, output_tokens: outputTokens };
     const cases: Counts[] = [
@@ -145,7 +145,7 @@ export class Quote {
    *
    * A part whose model has no price is charged at the prices of the call's model.
    */
-  bill(usage: Usage, reported?: bigint): Bill {
+  priceOf(usage: Usage, reported?: bigint): Price {
     if (reported !== undefined) return { amount: reported, unpriced: [] };
     const { model, cloud, variant = {}, unreported = [] } = this.demand;
     // Bedrock's responses omit the prefix of the model, which selects global or regional prices.
@@ -157,16 +157,16 @@ export class Quote {
       usage = { ...usage, variant: { ...variant, ...usage.variant } };
       if (!billed.own(optionsOf(usage.variant))) unpriced.push(optionsOf(usage.variant));
     }
-    const bills = [price(billed, usage)];
+    const prices = [price(billed, usage)];
     for (const part of usage.parts ?? []) {
       const own = part.model ? this.find(part.model) : undefined;
-      bills.push(own ? price(own, part) : price(billed, { ...part, variant: usage.variant }));
+      prices.push(own ? price(own, part) : price(billed, { ...part, variant: usage.variant }));
       unpriced.push(...(part.unpriced ?? []), ...(part.model && !own ? [`model=${part.model}`] : []));
     }
     return {
-      amount: bills.reduce((sum, { amount }) => sum + amount, 0n),
-      unpriced: [...new Set([...unpriced, ...bills.flatMap((bill) => bill.unpriced)])].sort(),
-      priceList: bills.find(({ priceList }) => priceList)?.priceList,
+      amount: prices.reduce((sum, { amount }) => sum + amount, 0n),
+      unpriced: [...new Set([...unpriced, ...prices.flatMap((priced) => priced.unpriced)])].sort(),
+      priceList: prices.find(({ priceList }) => priceList)?.priceList,
     };
   }
 
@@ -175,7 +175,7 @@ export class Quote {
     if (this.reportsCost) return [];
     const { tools = [], toolModels = [], variant } = this.demand;
     const fees = tools.filter((tool) => Object.hasOwn(FEES, tool));
-    return this.bill({
+    return this.priceOf({
       counts: { ...NO_TOKENS, ...Object.fromEntries(fees.map((fee) => [fee, 1])) },
       variant,
       parts: toolModels.map((model) => ({ counts: NO_TOKENS, model })),
@@ -193,7 +193,7 @@ function unknownPrice({ model, url = '' }: Demand, hasCatalog: boolean, provider
 }
 
 /** Adds the items up, and rounds the sum up to 12 decimal places. */
-function price({ itemize }: Priced, usage: Usage): Bill {
+function price({ itemize }: Priced, usage: Usage): Price {
   const { items, ...basis } = itemize(usage);
   const millionths = items.reduce((sum, [rate, amount]) => sum + rate * BigInt(amount), 0n);
   return { amount: (millionths + MILLION - 1n) / MILLION, ...basis };

@@ -4,7 +4,7 @@ import type { Stream } from './formats/base.js';
 import { isObject, isSet, type Json, objectAt, objectsAt, parse, textAt } from './formats/fields.js';
 import { FORMATS } from './formats/index.js';
 import { failure } from './formats/rate-limits.js';
-import type { Api, Outcome, Progress } from './usage.js';
+import type { Api, Outcome, PartialUsage } from './usage.js';
 
 const EVENT_END = /(?:\r\n|\n|\r(?!\n)){2}/;
 const JSON_MARK = /\\.?|["{}]/gs;
@@ -60,7 +60,7 @@ export abstract class Reader {
   }
 
   /** Returns what a stream has shown if it ends early here. Without that, a call without usage is charged its reservation. */
-  progress(): Progress | undefined {
+  partial(): PartialUsage | undefined {
     return undefined;
   }
 
@@ -156,9 +156,9 @@ abstract class StreamReader extends Reader {
     this.#hideUsage = hideUsage;
   }
 
-  override progress(): Progress | undefined {
+  override partial(): PartialUsage | undefined {
     // A whole body without events may be an answer in another form.
-    return this.ended && !this.#hasEvents ? undefined : this.stream.progress();
+    return this.ended && !this.#hasEvents ? undefined : this.stream.partial();
   }
 
   protected take(size = Infinity): string {

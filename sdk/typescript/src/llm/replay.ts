@@ -12,7 +12,7 @@ import type { StoredSummary } from '../operations/durable/content.js';
 import { describe, type Description, rebuild } from '../operations/durable/exceptions.js';
 import { endsAttempt } from '../operations/durable/flows.js';
 import { regions } from '../operations/durable/regions.js';
-import { evidenceOf, type NotedCall, outsideHistory, type Scope } from '../operations/durable/routines.js';
+import { evidenceOf, type NotedCall, outsideHistory, type Routine } from '../operations/durable/routines.js';
 import { type Body, HANDLER, type RequestMatch } from '../operations/durable/rules.js';
 import { now } from '../runtime/clock.js';
 import { redact } from '../runtime/log.js';
@@ -52,7 +52,7 @@ export interface ModelRequest {
 }
 
 /** Returns whether a call is for embeddings in a step, which would fill the history. SDK 0.2.0 recorded those. */
-export function isLeftOut({ number, replay, execution: { job } }: Scope, api: Api, { request }: Identity): boolean {
+export function isLeftOut({ number, replay, execution: { job } }: Routine, api: Api, { request }: Identity): boolean {
   if (number === HANDLER || !api.endsWith('embeddings') || replay.wouldMatch(request)) return false;
   if (replay.awaited) {
     job.space.session.warnOnce(
@@ -64,7 +64,7 @@ export function isLeftOut({ number, replay, execution: { job } }: Scope, api: Ap
   return true;
 }
 
-function warnOfTools({ execution: { job } }: Scope, names: readonly string[]): void {
+function warnOfTools({ execution: { job } }: Routine, names: readonly string[]): void {
   const listed = names.map((name) => `'${name}'`).join(', ');
   const which = names.length === 1 ? `tool ${listed}` : `at least one of the tools ${listed}`;
   job.space.session.warnOnce(
@@ -77,7 +77,7 @@ function warnOfTools({ execution: { job } }: Scope, names: readonly string[]): v
 
 /** One model call of a durable job. */
 export class RecordedCall implements Recorder {
-  readonly #scope: Scope;
+  readonly #routine: Routine;
   readonly #request: ModelRequest;
   readonly #match: RequestMatch;
   readonly #call: NotedCall;
@@ -90,39 +90,39 @@ export class RecordedCall implements Recorder {
   #reader: Reader | undefined;
   #beganAt = 0;
 
-  constructor(scope: Scope, request: ModelRequest) {
+  constructor(routine: Routine, request: ModelRequest) {
     const { body, identity } = request;
-    this.#scope = scope;
+    this.#routine = routine;
     this.#request = request;
     this.#summary = new Summary(request.api);
     const { request: hash, conversations, tools, parts } = identity;
-    scope.tools.unrecorded(identity.returns).forEach((names) => warnOfTools(scope, names));
-    this.#mark = scope.tools.noteRequest(tools);
-    this.#match = scope.replay.matchRequest(hash, conversations, tools);
-    this.#call = scope.noteCall({ kind: 'model', name: textAt(body, 'model'), parts, tools }, this.#match.record);
+    routine.tools.unrecorded(identity.returns).forEach((names) => warnOfTools(routine, names));
+    this.#mark = routine.tools.noteRequest(tools);
+    this.#match = routine.replay.matchRequest(hash, conversations, tools);
+    this.#call = routine.noteCall({ kind: 'model', name: textAt(body, 'model'), parts, tools }, this.#match.record);
     this.#streams = Boolean(body.stream) || request.path.includes(':stream');
   }
 
   /** Returns the recorded response, or else sends the request. An abort is recorded, so a replay ignores the signal. */
   async run(): Promise<Response> {
-    const [scope, { record, guessed, note, restart }] = [this.#scope, this.#match];
-    const { execution } = scope;
+    const [routine, { record, guessed, note, restart }] = [this.#routine, this.#match];
+    const { execution } = routine;
     if (guessed && !execution.hasGuessed) {
       const what = `${execution.job.delivery.description} replays a response although its request has changed`;
       execution.job.space.session.info(`${what}, because the conversation is the same`, true);
     }
     execution.hasGuessed ||= guessed;
-    if (note) await scope.append({ kind: 'note' }, note);
-    if (restart) throw scope.interrupt(new RetryLater(0));
-    if (record === undefined) return scope.live(() => this.#send(), this.#call);
-    await scope.play(record, this.#call);
+    if (note) await routine.append({ kind: 'note' }, note);
+    if (restart) throw routine.interrupt(new RetryLater(0));
+    if (record === undefined) return routine.live(() => this.#send(), this.#call);
+    await routine.play(record, this.#call);
     this.#noteEnd(record.body, record.failed);
     const { body } = record;
     if (body.status === undefined) return this.#withoutResponse(body);
     const headers = replayedHeaders(
       body.status,
       body.headers as Record<string, string>,
-      scope.replay.isRepeated(record),
+      routine.replay.isRepeated(record),
     );
     const content = Buffer.from(body.content as string, 'latin1');
     const stream = body.error === undefined ? content : this.#stream(new Response(content).body!, () => body);
@@ -142,8 +142,8 @@ export class RecordedCall implements Recorder {
   }
 
   #noteEnd({ summary }: Body, failed: boolean | undefined): void {
-    if (failed) this.#scope.replay.noteFailed(this.#match);
-    else this.#scope.tools.noteResponse(this.#mark, summary as StoredSummary | undefined);
+    if (failed) this.#routine.replay.noteFailed(this.#match);
+    else this.#routine.tools.noteResponse(this.#mark, summary as StoredSummary | undefined);
   }
 
   #withoutResponse(body: Body): Response {
@@ -169,7 +169,7 @@ export class RecordedCall implements Recorder {
   }
 
   async #send(): Promise<Response> {
-    const [{ execution }, request] = [this.#scope, this.#request];
+    const [{ execution }, request] = [this.#routine, this.#request];
     const controller = new LinkedController([execution.job.signal]);
     // After a wait or an interrupt the call finishes, because the next attempt would pay for it again.
     const remove = onAbort(request.signal, (reason) => {
@@ -200,7 +200,7 @@ export class RecordedCall implements Recorder {
 
   /** Sends the request. Sends it once more if Claude rejects the thinking that an earlier attempt received. */
   async #respond(signal: AbortSignal): Promise<Response> {
-    const [{ execution }, request] = [this.#scope, this.#request];
+    const [{ execution }, request] = [this.#routine, this.#request];
     const send = (changes?: Changes): Promise<Response> => outsideHistory(() => request.send(signal, this, changes));
     const response = await send();
     if (request.api !== 'messages' || response.status !== 400 || !execution.store.isResumed) return response;
@@ -236,7 +236,7 @@ export class RecordedCall implements Recorder {
       ahead.close();
     };
     const start = (ahead: ReadableStreamDefaultController<Uint8Array>): void => {
-      const [{ responses }, reading] = [this.#scope, regions.getStore()!.track(read(ahead))];
+      const [{ responses }, reading] = [this.#routine, regions.getStore()!.track(read(ahead))];
       responses.add(reading);
       const forget = (): unknown => responses.delete(reading);
       reading.then(forget, forget); // after an interrupt, the stream never ends
@@ -260,19 +260,19 @@ export class RecordedCall implements Recorder {
   }
 
   async #record(known: Body, thrown?: { error: unknown }, failed = false): Promise<Body> {
-    const [scope, body] = [this.#scope, { ...this.#match.body, ...evidenceOf(this.#call), ...known }];
+    const [routine, body] = [this.#routine, { ...this.#match.body, ...evidenceOf(this.#call), ...known }];
     if (thrown !== undefined) {
-      const [{ error }, { signal }, { job }] = [thrown, this.#request, scope.execution];
-      if (job.signal.aborted) throw scope.interrupt();
+      const [{ error }, { signal }, { job }] = [thrown, this.#request, routine.execution];
+      if (job.signal.aborted) throw routine.interrupt();
       if (endsAttempt(error) || error instanceof StoppedError || error instanceof LeaseLostError)
-        throw scope.interrupt(error);
-      if (scope.execution.isUnwinding) throw scope.interrupt();
+        throw routine.interrupt(error);
+      if (routine.execution.isUnwinding) throw routine.interrupt();
       Object.assign(body, { error: describe(error, [], this.#request.secrets), aborted: signal?.aborted || undefined });
     }
     failed ||= thrown !== undefined;
     this.#noteEnd(body, failed);
     const fields = { name: this.#call.name, durationMs: Math.round(now() - this.#beganAt), ...this.#ticket?.summary };
-    await scope.append({ kind: 'model', ...fields, failed: failed || undefined }, body, () =>
+    await routine.append({ kind: 'model', ...fields, failed: failed || undefined }, body, () =>
       this.#ticket?.sendPostponed(),
     );
     return body;

@@ -1,20 +1,20 @@
 /** Settles the hold of one call with its outcome. */
 
 import { formatAmount } from '../money.js';
-import type { ResourceHold, Settlement } from '../operations/billing/holds.js';
+import type { Hold, Settlement } from '../operations/billing/holds.js';
 import type { Fields } from '../operations/durable/store.js';
 import { clamp } from '../runtime/clock.js';
 import { describeError } from '../runtime/log.js';
 import type { Estimator, TokenEstimate } from './estimates.js';
 import { remedyFor } from './guesses.js';
 import { type Resources, unitsOf } from './limits.js';
-import type { Bill, Quote } from './prices.js';
+import type { Price, Quote } from './prices.js';
 import {
   type Billed,
   countedInput,
   type Demand,
   type Outcome,
-  type Progress,
+  type PartialUsage,
   type RateLimited,
   REJECTED,
   totalCounts,
@@ -30,7 +30,7 @@ export interface Terms {
   expected: TokenEstimate;
   /** Undefined for a call without a budget. */
   quote: Quote | undefined;
-  reserved: Bill;
+  reserved: Price;
   estimator: Estimator;
   refund: boolean;
   /** Whether a stream that ends early is charged an estimate. */
@@ -50,7 +50,7 @@ export class Ticket {
   background = false;
   /** Whether a durable job is about to record the whole response. The settlement then waits for `sendPostponed`. */
   awaitsRecord = false;
-  readonly #hold: ResourceHold;
+  readonly #hold: Hold;
   readonly #terms: Terms;
   /** The units that the hold took from each quota, at most its limit. */
   readonly #taken: number[];
@@ -61,7 +61,7 @@ export class Ticket {
   /** Set if a correction may follow. */
   #onCharged: (() => void) | undefined;
 
-  constructor(hold: ResourceHold, terms: Terms) {
+  constructor(hold: Hold, terms: Terms) {
     this.#hold = hold;
     this.#terms = terms;
     this.#taken = hold.request.requirements.quotas!.map(({ units }) => units!);
@@ -75,16 +75,16 @@ export class Ticket {
   /**
    * Charges the call. Only the first outcome counts. An outage is not thrown, because the provider has done the work.
    *
-   * @param progress Gives the estimate for an outcome without usage.
+   * @param partial Gives the estimate for an outcome without usage.
    */
-  settle(outcome: Outcome, progress?: Progress): Promise<void> {
+  settle(outcome: Outcome, partial?: PartialUsage): Promise<void> {
     return (this.#settling ??=
       outcome.kind === 'unknown' && this.#mayBeCorrected
         ? this.#hold.letExpire()
-        : (this.#charging ??= this.#end(outcome, this.#stoppedAt(progress), this.awaitsRecord)));
+        : (this.#charging ??= this.#end(outcome, this.#stoppedAt(partial), this.awaitsRecord)));
   }
 
-  /** See `ResourceHold.sendPostponed`. */
+  /** See `Hold.sendPostponed`. */
   sendPostponed(): Promise<void> {
     return this.#hold.sendPostponed();
   }
@@ -117,24 +117,24 @@ export class Ticket {
   }
 
   /** Warns that the provider has ended its response without usage. */
-  warnOfMissingUsage(progress: Progress | undefined): void {
+  warnOfMissingUsage(partial: PartialUsage | undefined): void {
     if (this.#mayBeCorrected) return;
-    const charge = this.#stoppedAt(progress) ? 'an estimate' : 'their reservation';
+    const charge = this.#stoppedAt(partial) ? 'an estimate' : 'their reservation';
     this.warnOnce(
       `a response of model '${this.#terms.demand.model}' reported no usage; such calls are charged ${charge}`,
     );
   }
 
-  /** Returns the progress from which to estimate the charge, or `undefined` if the reservation is charged. */
-  #stoppedAt(progress: Progress | undefined): Progress | undefined {
-    return this.#terms.estimateStopped && !this.background ? progress : undefined;
+  /** Returns the partial usage from which to estimate the charge, or `undefined` if the reservation is charged. */
+  #stoppedAt(partial: PartialUsage | undefined): PartialUsage | undefined {
+    return this.#terms.estimateStopped && !this.background ? partial : undefined;
   }
 
-  #end(outcome: Outcome, progress?: Progress, postpone = false): Promise<void> {
+  #end(outcome: Outcome, partial?: PartialUsage, postpone = false): Promise<void> {
     this.#onCharged?.();
     if (outcome.kind === 'not-sent') return this.#hold.release();
     if (outcome.kind === 'rate-limited') return this.#hold.settle((this.#settled = this.#rateLimited(outcome)));
-    this.#settled = this.#used(outcome, progress);
+    this.#settled = this.#used(outcome, partial);
     const used = this.#withPause(this.#settled, this.#pauseUntil - performance.now());
     return postpone ? Promise.resolve(this.#hold.settleSoon(used)) : this.#hold.settle(used);
   }
@@ -154,11 +154,11 @@ export class Ticket {
     return this.#withPause(used, 1000 * clamp(cooldownSeconds, COOLDOWN_SECONDS.min, COOLDOWN_SECONDS.max));
   }
 
-  #used(outcome: Outcome, progress: Progress | undefined): Settlement {
+  #used(outcome: Outcome, partial: PartialUsage | undefined): Settlement {
     const { demand, estimator } = this.#terms;
     try {
       if (outcome.kind === 'billed') return this.#billed(outcome);
-      if (progress) return this.#billed({ kind: 'billed', usage: estimator.stopped(demand, progress) }, true);
+      if (partial) return this.#billed({ kind: 'billed', usage: estimator.stopped(demand, partial) }, true);
     } catch (error) {
       // genai-prices rejects counts that contradict each other.
       this.#terms.warnOnce(`failed to price a call, so its reservation is charged: ${describeError(error)}`, 'price');
@@ -172,8 +172,8 @@ export class Ticket {
     const { input_tokens: inputTokens, output_tokens: outputTokens } = counts;
     const ran = inputTokens + outputTokens > 0;
     if (ran && !estimated) estimator.record(demand, counts);
-    const bill = ran && quote ? quote.bill(usage, cost) : { amount: cost ?? 0n, unpriced: [] };
-    for (const name of bill.unpriced) {
+    const priced = ran && quote ? quote.priceOf(usage, cost) : { amount: cost ?? 0n, unpriced: [] };
+    for (const name of priced.unpriced) {
       const message = `'${name}' in a call of model '${demand.model}' has no known price; such charges are estimates`;
       const remedy = remedyFor(name, demand.model);
       warnOnce(remedy ? `${message}. ${remedy}.` : message, `unpriced ${name}`);
@@ -184,8 +184,8 @@ export class Ticket {
         name: quota.name,
         units: Math.max(ran && !refund ? this.#taken[index]! : 0, unitsOf(quota, counted)),
       })),
-      budgets: this.#charge(bill.amount),
-      ...this.#basis(bill, estimated || bill.unpriced.length > 0),
+      budgets: this.#charge(priced.amount),
+      ...this.#basis(priced, estimated || priced.unpriced.length > 0),
       inputTokens,
       outputTokens,
     };
@@ -196,7 +196,7 @@ export class Ticket {
   }
 
   /** Returns the fields that tell the spending report how a charge was computed. */
-  #basis({ priceList }: Bill, estimated: boolean): Settlement {
+  #basis({ priceList }: Price, estimated: boolean): Settlement {
     return this.#terms.quote && this.#terms.featureLevel >= 3 ? { estimated: estimated || undefined, priceList } : {};
   }
 

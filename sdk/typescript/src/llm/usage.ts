@@ -58,7 +58,7 @@ export interface Usage {
   counts: Counts;
   model?: string | undefined;
   variant?: Variant | undefined;
-  /** Further steps, which the counts do not include. One without a model has that of the call. */
+  /** Further passes of a model, which the counts do not include. One without a model has that of the call. */
   parts?: Usage[];
   /** The quantities and tools in the response that the meter does not know how to price. */
   unpriced?: string[];
@@ -87,7 +87,7 @@ export interface RateLimited {
 export type Outcome = { kind: 'unknown' | 'not-sent' } | Billed | RateLimited;
 
 /** What a stream showed before it ended early. */
-export interface Progress {
+export interface PartialUsage {
   /** The usage that it had reported so far, if any. */
   reported: Usage | undefined;
   /** The approximate size of the output that passed. */

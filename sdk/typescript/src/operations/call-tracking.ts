@@ -1,7 +1,7 @@
 /**
  * Tracks one call of the user's function through a stack of wrappers, such as `once(budget('llm', fn))`.
  *
- * The wrappers of a stack share one `Call`. `once` thereby knows that a rejected reservation is not a failed attempt,
+ * The wrappers of a stack share one `CallTracker`. `once` thereby knows that a rejected reservation is not a failed attempt,
  * and `budget` knows what the function returned even if an inner wrapper then throws.
  */
 
@@ -11,7 +11,7 @@ import { Interrupted, untilInterrupted } from './durable/regions.js';
 
 // eslint-disable-next-line @typescript-eslint/no-explicit-any -- the only type that every function is assignable to
 export type AnyFunction = (this: any, ...args: any[]) => unknown;
-type Entry = (call: Call, receiver: unknown, args: unknown[]) => Promise<unknown>;
+type Entry = (call: CallTracker, receiver: unknown, args: unknown[]) => Promise<unknown>;
 
 const ABORT_ERROR_NAME = /Abort|^Cancel/; // AbortError, APIUserAbortError, CanceledError
 const wrappers = new WeakMap<AnyFunction, { entry: Entry; inner: AnyFunction }>();
@@ -27,11 +27,11 @@ export function unwrap(fn: AnyFunction): AnyFunction {
   return inner === undefined ? fn : unwrap(inner);
 }
 
-export class Call {
+export class CallTracker {
   /** Whether the user's function was called. */
   started = false;
   /** Whether it was ended from outside, so that its cost is unknown. */
-  interrupted = false;
+  aborted = false;
   /** What it returned, and the signal that had told it to end by then, if any. */
   result: { value: unknown; cancelledBy: AbortSignal | undefined } | undefined;
   /** Whether it returned something that cannot be stored. Another attempt would only repeat the work. */
@@ -67,7 +67,7 @@ export class Call {
     try {
       const value: unknown = await untilInterrupted(Reflect.apply(fn, receiver, args));
       if (this.holding && isStream(value)) {
-        this.interrupted = this.unstorable = true;
+        this.aborted = this.unstorable = true;
         throw new ConfigError(
           'the wrapped function returned a stream, generator or unread Response, whose work continues after the call; ' +
             'read it to the end inside the function, and return the result',
@@ -76,14 +76,14 @@ export class Call {
       this.result = { value, cancelledBy: this.#cancelledBy };
       return value;
     } catch (error) {
-      this.interrupted ||= error instanceof Interrupted ? !error.paused : interrupts(error) || this.cancelled;
+      this.aborted ||= error instanceof Interrupted ? !error.paused : abortsWork(error) || this.cancelled;
       throw error;
     }
   }
 }
 
 /** Returns whether an error ends work from outside, as opposed to a failure of the work. */
-export function interrupts(error: unknown): boolean {
+export function abortsWork(error: unknown): boolean {
   if (error instanceof LeaseLostError || error instanceof StoppedError) return true;
   return [error, isError(error) && error.cause].some(isAbort);
 }

@@ -1,8 +1,8 @@
 /**
- * Sends the requests with which stacked wrappers end a call, as steps of one operation.
+ * Sends the requests with which stacked wrappers end a call, as stages of one operation.
  *
  * An inner wrapper starts its settlement or release, and lets the outer ones continue. The first requests of all that
- * start before the microtask queue drains become the steps. A step that is not applied is sent by itself, after the
+ * start before the microtask queue drains become the stages. A stage that is not applied is sent by itself, after the
  * wrappers inside it have finished, so its error is handled as in an unmerged call. All these requests are idempotent.
  */
 
@@ -14,8 +14,8 @@ import type { Space } from '../session/space.js';
 import { operation, type RequestParts, type ResponseOf, type Route, type Wire } from '../transport/routes.js';
 import type { SendOptions } from '../transport/transport.js';
 
-/** The server's limit on the steps that begin or end a call. */
-export const STEPS_MAX = 16;
+/** The server's limit on the stages that begin or end a call. */
+export const STAGES_MAX = 16;
 
 const ROUTES = {
   completeOnce: 'POST /once/complete',
@@ -54,7 +54,7 @@ export const ALONE: Ending = { sender: () => sendAlone, defer: (task) => task(se
 
 interface Member {
   space: Space;
-  step: Wire<'EndStep'>;
+  stage: Wire<'EndStep'>;
   /** The number of tasks that inner wrappers have deferred. */
   position: number;
   onDoubt: SendOptions['onDoubt'];
@@ -76,7 +76,7 @@ export class MergedEnding implements Ending {
       used = true;
       const { params, body, onDoubt } = request as { params?: object; body?: object } & SendOptions;
       const ended = await new Promise<Wire<'EndedStep'> | undefined>((resolve, reject) => {
-        const member = { space, step: { [kind]: { ...params, ...body } }, position, onDoubt, resolve, reject };
+        const member = { space, stage: { [kind]: { ...params, ...body } }, position, onDoubt, resolve, reject };
         if (this.#members.push(member) === 1) void drained().then(() => this.#flush());
       });
       if (ended?.[kind] !== undefined) return ended[kind];
@@ -102,11 +102,11 @@ export class MergedEnding implements Ending {
     const sameSpace = members.every((each) => each.space.connection === space.connection);
     let ended: Wire<'EndedStep'>[] = [];
     try {
-      if (members.length > 1 && members.length <= STEPS_MAX && sameSpace) {
+      if (members.length > 1 && members.length <= STAGES_MAX && sameSpace) {
         await this.finished(position);
-        const body = { steps: members.map(({ step }) => step) };
+        const body = { steps: members.map(({ stage }) => stage) };
         const onDoubt = (): void => members.forEach((member) => member.onDoubt?.());
-        ended = (await space.call('POST /calls/end', { body, busyUntil: 0, onDoubt })).steps; // the single steps wait
+        ended = (await space.call('POST /calls/end', { body, busyUntil: 0, onDoubt })).steps; // the single stages wait
       }
     } catch (error) {
       if (error instanceof UnavailableError) return members.forEach((member) => member.reject(error));

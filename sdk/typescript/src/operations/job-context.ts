@@ -2,7 +2,7 @@
  * The context of one attempt at a job: what its handler, and everything that the handler calls, know about it.
  *
  * An attempt ends in one of two ways. If it ends by itself, with a result or an error, work that outlives it continues.
- * If it is interrupted, JavaScript cannot stop the handler, so the SDK refuses it everything that spends or waits.
+ * If it is aborted, JavaScript cannot stop the handler, so the SDK refuses it everything that spends or waits.
  */
 
 import { LeaseLostError, type RunstateError, StoppedError } from '../errors.js';
@@ -68,15 +68,15 @@ export class JobContext {
     this.originId = message.originId;
     this.retriedAt = message.retriedAt;
     this.#onSlotChange = onSlotChange;
-    onAbort(lease.signal, () => this.interrupt(lease.lostError.cause as RunstateError));
+    onAbort(lease.signal, () => this.abort(lease.lostError.cause as RunstateError));
   }
 
-  /** Aborts with a `LeaseLostError` when the attempt is interrupted: cancelled, timed out, replaced or returned. */
+  /** Aborts with a `LeaseLostError` when the attempt is aborted: cancelled, timed out, replaced or returned. */
   get signal(): AbortSignal {
     return this.#controller.signal;
   }
 
-  /** Whether the attempt was interrupted because its lease expired, as opposed to being cancelled or returned. */
+  /** Whether the attempt was aborted because its lease expired, as opposed to being cancelled or returned. */
   get wasReplaced(): boolean {
     return !this.#takenBack && (this.signal.reason as Error | undefined)?.message.startsWith(REPLACED) === true;
   }
@@ -95,7 +95,7 @@ export class JobContext {
   }
 
   /** Ends the attempt while its handler may still be running. */
-  interrupt(cause: RunstateError, message = explainLoss(cause)): void {
+  abort(cause: RunstateError, message = explainLoss(cause)): void {
     if (!this.#running || this.delivery.lease.ended) return;
     this.#running = false;
     this.#controller.abort(new LeaseLostError(message, { code: cause.code, status: 409, cause }));
@@ -177,7 +177,7 @@ function explainLoss(reason: RunstateError): string {
   return `${REPLACED}: ${why}`;
 }
 
-/** Runs a wait, whose signal also aborts if the current job's attempt is interrupted. */
+/** Runs a wait, whose signal also aborts if the current job's attempt is aborted. */
 export async function duringAttempt<T>(
   signal: AbortSignal | undefined,
   wait: (signal: AbortSignal | undefined) => Promise<T>,

@@ -13,7 +13,7 @@ import { now } from '../runtime/clock.js';
 import { isDetached } from '../runtime/detached.js';
 import { abortable, onAbort } from '../runtime/signals.js';
 import { drained } from '../runtime/turns.js';
-import { type Attempt, type HttpClient, NoResponse, type Response } from './http.js';
+import { type HttpRequest, type HttpClient, NoResponse, type Response } from './http.js';
 import { mayBeRewritten } from './paths.js';
 import { batchResults, isShed, memberResponse } from './responses.js';
 
@@ -23,7 +23,7 @@ const HEAD_BYTES = 150; // of an operation, besides its path and its body
 const SPACE_PATH = /^\/v1\/spaces\/[^/]+(?=\/(?!batch$))/;
 
 interface Group {
-  members: Attempt[];
+  members: HttpRequest[];
   bytes: number;
   /** The response of each member. `undefined` means that it must be sent individually. */
   responses: Promise<(Response | undefined)[]>;
@@ -40,7 +40,7 @@ export class Coalescer {
   }
 
   /** Like `HttpClient.send`, for a write that has an idempotency key. */
-  async send(attempt: Attempt): Promise<Response> {
+  async send(attempt: HttpRequest): Promise<Response> {
     const space = SPACE_PATH.exec(attempt.path)?.[0];
     const bytes = HEAD_BYTES + attempt.path.length + Buffer.byteLength(attempt.data ?? '');
     if (space === undefined || bytes >= GROUP_BYTES_MAX) return this.sendAlone(attempt);
@@ -57,7 +57,7 @@ export class Coalescer {
   }
 
   /** Like `send`, but without sharing the request with other writes. */
-  async sendAlone(attempt: Attempt): Promise<Response> {
+  async sendAlone(attempt: HttpRequest): Promise<Response> {
     const space = SPACE_PATH.exec(attempt.path)?.[0];
     if (space !== undefined && mayBeRewritten(attempt.path.slice(space.length))) {
       const batch = await this.#post(space, [attempt], attempt.signal);
@@ -68,7 +68,7 @@ export class Coalescer {
   }
 
   #startGroup(name: string, space: string): Group {
-    const members: Attempt[] = [];
+    const members: HttpRequest[] = [];
     const responses = drained().then(() => {
       if (this.#open.get(name)?.members === members) this.#open.delete(name);
       if (members.length === 1) return [];
@@ -80,7 +80,7 @@ export class Coalescer {
     return group;
   }
 
-  async #sendBatch(space: string, members: Attempt[]): Promise<(Response | undefined)[]> {
+  async #sendBatch(space: string, members: HttpRequest[]): Promise<(Response | undefined)[]> {
     const live = members.filter(({ signal }) => !signal?.aborted);
     if (live.length === 0) return [];
     const abandoned = new AbortController();
@@ -98,7 +98,7 @@ export class Coalescer {
     });
   }
 
-  #post(space: string, members: Attempt[], signal: AbortSignal | undefined): Promise<Response> {
+  #post(space: string, members: HttpRequest[], signal: AbortSignal | undefined): Promise<Response> {
     const first = members[0]!;
     const operations = members.map(({ method, path, headers, data }) => {
       const head = JSON.stringify({ method, path, idempotencyKey: headers['idempotency-key'] });

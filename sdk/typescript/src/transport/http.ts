@@ -54,7 +54,7 @@ export class NotSent extends AttemptError {}
 /** The request may have been sent, but no complete response arrived. */
 export class NoResponse extends AttemptError {}
 
-export interface Attempt {
+export interface HttpRequest {
   /** The node's URL. */
   url: string;
   method: string;
@@ -93,7 +93,7 @@ export class HttpClient {
   }
 
   /** Rejects with `NotSent`, `NoResponse` or the signal's reason. */
-  async send(attempt: Attempt): Promise<Response> {
+  async send(attempt: HttpRequest): Promise<Response> {
     attempt.signal?.throwIfAborted();
     if (this.closed) throw new NotSent('the client is closed');
     const pool = this.#pools.get(attempt.url) ?? this.#open(attempt.url);
@@ -130,7 +130,10 @@ export class HttpClient {
     return pool;
   }
 
-  #exchange(agent: http.Agent, { url, method, path, headers, data, timeoutMs, signal }: Attempt): Promise<Response> {
+  #exchange(
+    agent: http.Agent,
+    { url, method, path, headers, data, timeoutMs, signal }: HttpRequest,
+  ): Promise<Response> {
     const base = new URL(url);
     const secure = base.protocol === 'https:';
     const proxy = this.#proxies[url];

@@ -14,14 +14,14 @@ import {
   reserveForCall,
 } from '../operations/billing/budgets.js';
 import { type Account, Bill } from '../operations/billing/charges.js';
-import type { HoldRequest, ResourceHold } from '../operations/billing/holds.js';
+import type { HoldRequest, Hold } from '../operations/billing/holds.js';
 import { BUDGET_OPTIONS } from '../operations/billing/settings.js';
 import type { AnyFunction } from '../operations/call-tracking.js';
 import type { Space } from '../session/space.js';
 import { declaredBudget, type OptionalBudget } from './budget-settings.js';
-import type { Hold } from './calls/hooks.js';
+import type { CallHooks } from './calls/hooks.js';
 import { alreadyDeclared, declare, withDeclared } from './declarations.js';
-import { holdDeclared, holdStep, type Named } from './holds.js';
+import { holdDeclared, holdStage, type Named } from './holds.js';
 import type { Run } from './runs.js';
 import { billed, checkFunction, perCall, type PerCall, wrap } from './wrapper.js';
 
@@ -61,7 +61,7 @@ async function holdMoney(
   return heldMoney(space, found, hold);
 }
 
-function heldMoney(space: Space, found: Budget, hold: ResourceHold): Account {
+function heldMoney(space: Space, found: Budget, hold: Hold): Account {
   const { name } = found;
   // A worker that shuts down charges its running calls. If one then ends with a higher total, the difference is added.
   const extra = new Charge(space, found, hold.request.scopeId, []);
@@ -107,7 +107,7 @@ export function budget(
     constant: typeof reserve !== 'function',
     prepare(run, call, receiver, args) {
       const amount = parseReserve(perCall(reserve, receiver, args));
-      const bill = (account: Account): Hold => billed(new Bill(call, account, amount, cost));
+      const bill = (account: Account): CallHooks => billed(new Bill(call, account, amount, cost));
       return {
         async begin(signal) {
           const { id: scopeId } = await run.join(signal);
@@ -117,7 +117,7 @@ export function budget(
           const reserveIn = (found: Budget): Promise<Charge> => reserveForCall(space, found, scopeId, amount, signal);
           return bill(await withDeclared(space, 'budgets', name, settings, signal, reserveIn));
         },
-        async step({ space, scopeId, signal }) {
+        async stage({ space, scopeId, signal }) {
           const found = alreadyDeclared(space, 'budgets', name, settings);
           if (found === undefined) return undefined;
           if (usesHold) {
@@ -130,7 +130,7 @@ export function budget(
               timeoutMs: waitMs,
               signal,
             };
-            return holdStep(space, request, (hold) => bill(heldMoney(space, found, hold)));
+            return holdStage(space, request, (hold) => bill(heldMoney(space, found, hold)));
           }
           const expiry = await expiryFields(space, signal);
           return {

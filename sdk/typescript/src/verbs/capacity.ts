@@ -5,7 +5,7 @@ import { type Duration, timeoutMs } from '../durations.js';
 import { ConfigError } from '../errors.js';
 import { acquire, type Acquisition, adopt, giveBack, overtime } from '../operations/acquire.js';
 import { type Account, Bill } from '../operations/billing/charges.js';
-import type { ResourceHold } from '../operations/billing/holds.js';
+import type { Hold } from '../operations/billing/holds.js';
 import type { AnyFunction } from '../operations/call-tracking.js';
 import { poolSlots } from '../operations/capacity/pools.js';
 import { waitAndTake } from '../operations/capacity/quotas.js';
@@ -15,7 +15,7 @@ import type { SettingsOf } from '../operations/lookup.js';
 import { isChecking } from '../runtime/checking.js';
 import type { Space } from '../session/space.js';
 import type { Wire } from '../transport/routes.js';
-import type { Hold } from './calls/hooks.js';
+import type { CallHooks } from './calls/hooks.js';
 import {
   alreadyDeclared,
   leaseSeconds,
@@ -25,7 +25,7 @@ import {
   slotsSettings,
   withDeclared,
 } from './declarations.js';
-import { holdDeclared, holdStep } from './holds.js';
+import { holdDeclared, holdStage } from './holds.js';
 import type { Run } from './runs.js';
 import { billed, checkFunction, perCall, type PerCall, wrap } from './wrapper.js';
 
@@ -108,7 +108,7 @@ async function holdUnits(
   name: string,
   settings: SettingsOf<'allowances'>,
   { units, key, timeoutMs, signal }: UnitsRequest,
-): Promise<{ space: Space; hold: ResourceHold }> {
+): Promise<{ space: Space; hold: Hold }> {
   const { id: scopeId } = await run.join(signal);
   const space = run.space.pin();
   await space.requireLevel(2, `limit '${name}' with cost`, signal);
@@ -148,7 +148,7 @@ export function limit(
     constant: isConstant(options),
     prepare(run, call, receiver, args) {
       const [units, key] = [unitsOf(receiver, args), keyOf(receiver, args)];
-      const bill = (space: Space, hold: ResourceHold): Hold => {
+      const bill = (space: Space, hold: Hold): CallHooks => {
         const settle: Account['settle'] = (total, send) =>
           hold.settle({ quotas: [{ name, units: Number(total) }] }, send);
         const estimate = BigInt(Math.min(units, hold.request.requirements.quotas![0]!.units!)); // the hold may be capped
@@ -162,14 +162,14 @@ export function limit(
           const { space, hold } = await holdUnits(run, name, settings, request);
           return bill(space, hold);
         },
-        step({ space, scopeId, signal }) {
+        stage({ space, scopeId, signal }) {
           const found = alreadyDeclared(space, 'allowances', name, settings);
           if (found === undefined || units > found.unitsLimit) return undefined;
           if (cost === undefined)
             return { request: { quota: { allowanceId: found.id, units, key } }, timeoutMs: waitMs, adopt: () => ({}) };
           const requirements = { quotas: [{ name, units: Math.max(units, 1), key }] };
           const request = { label: withKey(`limit '${name}'`, key), scopeId, requirements, timeoutMs: waitMs, signal };
-          return holdStep(space, request, (hold) => bill(space, hold));
+          return holdStage(space, request, (hold) => bill(space, hold));
         },
       };
     },
@@ -201,7 +201,7 @@ export function slots(home: Run, name: string, fn: AnyFunction, options: SlotsOp
           );
           return heldSlots(held);
         },
-        step({ space, scopeId, signal }) {
+        stage({ space, scopeId, signal }) {
           const found = alreadyDeclared(space, 'permits', name, settings);
           if (found === undefined) return undefined;
           const [resource, seconds] = [slotsOf(found.id, scopeId), wait.leaseSeconds];
@@ -219,7 +219,7 @@ export function slots(home: Run, name: string, fn: AnyFunction, options: SlotsOp
   });
 }
 
-function heldSlots(held: Acquisition<Wire<'UnitsGranted'>>): Hold {
+function heldSlots(held: Acquisition<Wire<'UnitsGranted'>>): CallHooks {
   const { grantId, token } = held.granted;
   const release = (ending: Ending): Promise<void> =>
     ending.defer((send) =>

@@ -1,6 +1,6 @@
 /** Wrapped functions and queue handlers call `context()` to get their run, attempt, key and abort signal. */
 
-import type { Call } from '../operations/call-tracking.js';
+import type { CallTracker } from '../operations/call-tracking.js';
 import { callStorage } from '../runtime/call-state.js';
 
 /** The identity of a run. For a child run, `name` is only a label. */
@@ -34,7 +34,7 @@ export interface RunContext {
 /** The context of one wrapper, its call, and the wrapper around it. */
 interface Frame {
   context: RunContext;
-  call: Call;
+  call: CallTracker;
   outer: Frame | undefined;
 }
 

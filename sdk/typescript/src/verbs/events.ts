@@ -30,7 +30,7 @@ export interface RunEvent {
 }
 
 export interface EventsOptions extends Pick<WatchOptions, 'types' | 'signal'> {
-  /** A cursor to resume after, or `'start'` for the oldest retained event. Defaults to the first iteration step. */
+  /** A cursor to resume after, or `'start'` for the oldest retained event. Defaults to the first iteration. */
   after?: string | undefined;
 }
 
@@ -64,7 +64,7 @@ export function runEvent({
 }
 
 export function runEvents(home: Run): RunEvents {
-  // A generator starts at its first step, which may be outside the `use` of its call.
+  // A generator starts at its first iteration, which may be outside the `use` of its call.
   return Object.assign((options = {}) => events(currentRun(home), options), eventsApi(home.space));
 }
 

@@ -3,17 +3,11 @@
 import { NotFoundError, ValidationError } from '../errors.js';
 import { formatAmount } from '../money.js';
 import { adopt, giveBack, LEASE_SECONDS, overtime } from '../operations/acquire.js';
-import {
-  acquireHold,
-  type HoldRequest,
-  holdResource,
-  type Requirements,
-  ResourceHold,
-} from '../operations/billing/holds.js';
+import { acquireHold, type HoldRequest, holdResource, type Requirements, Hold } from '../operations/billing/holds.js';
 import { type Kind, type SettingsOf, uncache } from '../operations/lookup.js';
 import { clamp } from '../runtime/clock.js';
 import type { Space } from '../session/space.js';
-import type { Hold, Step } from './calls/hooks.js';
+import type { CallHooks, Stage } from './calls/hooks.js';
 import { declare } from './declarations.js';
 
 export interface Named<K extends Kind> {
@@ -29,8 +23,8 @@ export interface Needs {
   budgets?: readonly (Named<'budgets'> & { reserve: bigint })[];
 }
 
-/** Returns the step that acquires a hold on declared resources. */
-export function holdStep(space: Space, request: HoldRequest, use: (hold: ResourceHold) => Hold): Step {
+/** Returns the stage that acquires a hold on declared resources. */
+export function holdStage(space: Space, request: HoldRequest, use: (hold: Hold) => CallHooks): Stage {
   const [resource, { requirements, chargeOnExpiry, timeoutMs, signal }] = [holdResource(request), request];
   return {
     request: { hold: { requirements, leaseSeconds: LEASE_SECONDS, onExpiry: chargeOnExpiry ? 'CHARGE' : undefined } },
@@ -38,7 +32,7 @@ export function holdStep(space: Space, request: HoldRequest, use: (hold: Resourc
     overtime: timeoutMs === undefined ? undefined : overtime(resource, timeoutMs),
     async adopt({ hold }, sentAt) {
       const acquisition = await adopt(space, resource, { granted: hold!, sentAt, seconds: LEASE_SECONDS }, signal);
-      return use(new ResourceHold(space, request, acquisition));
+      return use(new Hold(space, request, acquisition));
     },
     undo: ({ hold }) => giveBack(space, resource, hold!),
   };
@@ -49,7 +43,7 @@ export async function holdDeclared(
   space: Space,
   { quotas = [], pools = [], budgets = [] }: Needs,
   request: Omit<HoldRequest, 'requirements'>,
-): Promise<ResourceHold> {
+): Promise<Hold> {
   const { signal } = request;
   const declareEach = <K extends Kind>(kind: K, resources: readonly Named<K>[]) =>
     Promise.all(resources.map(({ name, settings }) => declare(space, kind, name, settings, signal)));

@@ -3,7 +3,7 @@
 import { hashArguments } from '../keys.js';
 import { runStep, type Step } from '../operations/durable/flows.js';
 import { interruptible } from '../operations/durable/regions.js';
-import { scopes } from '../operations/durable/routines.js';
+import { routines } from '../operations/durable/routines.js';
 
 /**
  * `send` returns JSON. In a step, it gets a key with which the cluster recognizes a repetition.
@@ -16,8 +16,8 @@ export function sendAsStep<T>(
   send: (key?: string) => Promise<T>,
   afterImport?: (recorded: T) => Promise<T>,
 ): Promise<T> {
-  const scope = scopes.getStore();
-  if (scope === undefined) return send();
+  const routine = routines.getStore();
+  if (routine === undefined) return send();
   const step = { name, identity: hashArguments([name, identity]), run: (key: string) => send(hashArguments([key])) };
-  return interruptible(() => runStep(scope, { ...step, afterImport } as Step) as Promise<T>);
+  return interruptible(() => runStep(routine, { ...step, afterImport } as Step) as Promise<T>);
 }

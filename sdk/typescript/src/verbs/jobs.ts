@@ -11,7 +11,7 @@ import type { TraceFields } from '../operations/consuming/tracing.js';
 import { waiting } from '../operations/deadlocks/waits.js';
 import { endingOf } from '../operations/durable/children.js';
 import { interruptible } from '../operations/durable/regions.js';
-import { scopes } from '../operations/durable/routines.js';
+import { routines } from '../operations/durable/routines.js';
 import { callingJob, duringAttempt, waitingForQueue } from '../operations/job-context.js';
 import { retryTransient, type Wait } from '../operations/long-poll.js';
 import type { ResourceRef } from '../operations/lookup.js';
@@ -130,11 +130,11 @@ export class Job<R = unknown> {
       const mailboxId = await retryTransient(space, () => this.#mailboxId(signal), wait);
       return waitingForQueue(mailboxId, () => waiting(space, wait, untilEnded));
     };
-    const scope = scopes.getStore();
+    const routine = routines.getStore();
     const task = await interruptible(() =>
-      duringAttempt(signal, (signal) => (scope ? endingOf(scope, this.id, () => follow(signal)) : follow(signal))),
+      duringAttempt(signal, (signal) => (routine ? endingOf(routine, this.id, () => follow(signal)) : follow(signal))),
     );
-    if (scope) this.id = task.id;
+    if (routine) this.id = task.id;
     if (task.state !== 'SUCCEEDED') throw jobError(space, task);
     return jobResult(task) as R;
   }

@@ -12,10 +12,10 @@ import { ConfigError, LeaseLostError, OnceFailedError, ValidationError } from '.
 import { checkKey, hashArguments } from '../keys.js';
 import type { Lease } from '../leases/lease.js';
 import { ignoreLoss, sendWithRetries } from '../operations/background-retry.js';
-import { type AnyFunction, type Call, unwrap } from '../operations/call-tracking.js';
+import { type AnyFunction, type CallTracker, unwrap } from '../operations/call-tracking.js';
 import { classify } from '../operations/consuming/verdicts.js';
 import { waiting } from '../operations/deadlocks/waits.js';
-import { scopes } from '../operations/durable/routines.js';
+import { routines } from '../operations/durable/routines.js';
 import { declareTool } from '../operations/durable/tools.js';
 import { ALONE, sendAlone, type SendEnd } from '../operations/endings.js';
 import { currentJob } from '../operations/job-context.js';
@@ -27,7 +27,7 @@ import { describeError } from '../runtime/log.js';
 import { withController } from '../runtime/signals.js';
 import type { Space } from '../session/space.js';
 import { operation, type Wire } from '../transport/routes.js';
-import type { Begun, Hold, Step } from './calls/hooks.js';
+import type { Begun, CallHooks, Stage } from './calls/hooks.js';
 import { isOwnSignal } from './context.js';
 import { currentRun, followsUse } from './current-run.js';
 import { checkAttempts, leaseSeconds, ttlMs } from './declarations.js';
@@ -116,7 +116,7 @@ export function once(home: Run, fn: AnyFunction, options: OnceOptions<never, nev
     decidesOutcome: true,
     prepare(run, call, receiver, args) {
       const id = identify(receiver, args);
-      scopes.getStore()?.tools.noteWork(name);
+      routines.getStore()?.tools.noteWork(name);
       const checkArguments = (): void => {
         // Otherwise the result for the new arguments would be stored under the key of the old ones.
         if (key !== undefined || identify(receiver, args) === id) return;
@@ -135,7 +135,7 @@ export function once(home: Run, fn: AnyFunction, options: OnceOptions<never, nev
       };
       return {
         begin: async (signal) => (await callIn((await run.join(signal)).id, run.space.pin(), signal)).begin(signal),
-        step: async ({ space, scopeId, signal }) => (await callIn(scopeId, space, signal)).step(signal),
+        stage: async ({ space, scopeId, signal }) => (await callIn(scopeId, space, signal)).stage(signal),
       };
     },
   });
@@ -187,12 +187,12 @@ function takesOneArgument(fn: AnyFunction): boolean {
 /** Acquires the key or fetches its stored result before one call, and records the outcome after it. */
 class OnceCall {
   readonly #space: Space;
-  readonly #call: Call;
+  readonly #call: CallTracker;
   readonly #target: Target;
   readonly #settings: Settings;
   #unstarted = 0;
 
-  constructor(space: Space, call: Call, target: Target, settings: Settings) {
+  constructor(space: Space, call: CallTracker, target: Target, settings: Settings) {
     this.#space = space;
     this.#call = call;
     this.#target = target;
@@ -226,7 +226,7 @@ class OnceCall {
     return found as Wire<'OnceAcquired'>;
   }
 
-  step(signal: AbortSignal | undefined): Step {
+  stage(signal: AbortSignal | undefined): Stage {
     const { leaseSeconds, ttlMs } = this.#settings;
     return {
       request: { once: { key: this.#target.key, leaseSeconds, ttlMs } },
@@ -236,12 +236,12 @@ class OnceCall {
     };
   }
 
-  async #checked(hold: Hold): Promise<Hold> {
+  async #checked(hooks: CallHooks): Promise<CallHooks> {
     try {
       this.#settings.checkArguments();
-      return hold;
+      return hooks;
     } catch (error) {
-      await hold.fail?.(error, ALONE);
+      await hooks.fail?.(error, ALONE);
       throw error;
     }
   }
@@ -259,8 +259,8 @@ class OnceCall {
     return true;
   }
 
-  /** Returns the hold, or the state of a key that was not acquired. A key whose caller is gone is released. */
-  async #acquire(signal: AbortSignal | undefined): Promise<Hold | Wire<'OnceAcquired'>> {
+  /** Returns the hooks, or the state of a key that was not acquired. A key whose caller is gone is released. */
+  async #acquire(signal: AbortSignal | undefined): Promise<CallHooks | Wire<'OnceAcquired'>> {
     signal?.throwIfAborted();
     const [space, target, { leaseSeconds, ttlMs }] = [this.#space, this.#target, this.#settings];
     const request = { body: { ...target, ...space.identity, leaseSeconds, ttlMs }, idempotencyKey: space.newKey() };
@@ -286,7 +286,7 @@ class OnceCall {
   }
 
   /** Starts renewing the lease of an acquired key. If that fails, the key is released unless the lease has expired. */
-  async #adopt(body: Wire<'OnceAcquired'>, sentAt: Instant, signal: AbortSignal | undefined): Promise<Hold> {
+  async #adopt(body: Wire<'OnceAcquired'>, sentAt: Instant, signal: AbortSignal | undefined): Promise<CallHooks> {
     const [space, target, seconds] = [this.#space, this.#target, this.#settings.leaseSeconds];
     try {
       await this.#countUnstarted(body, signal);

@@ -1,4 +1,4 @@
-/** Runs a verb's steps before and after each call of the user's function. */
+/** Runs a verb's hooks before and after each call of the user's function. */
 
 import { types } from 'node:util';
 import { checkWork, show } from '../arguments.js';
@@ -6,7 +6,7 @@ import { ConfigError, StoppedError } from '../errors.js';
 import { isPlainObject } from '../json.js';
 import type { Lease } from '../leases/lease.js';
 import { type Bill, reportingTo } from '../operations/billing/charges.js';
-import { type AnyFunction, Call, registerWrapper } from '../operations/call-tracking.js';
+import { type AnyFunction, CallTracker, registerWrapper } from '../operations/call-tracking.js';
 import { holding } from '../operations/deadlocks/waits.js';
 import { interruptible, regions } from '../operations/durable/regions.js';
 import { outsideHistory } from '../operations/durable/routines.js';
@@ -14,7 +14,7 @@ import { ALONE } from '../operations/endings.js';
 import { currentJob } from '../operations/job-context.js';
 import { isChecking } from '../runtime/checking.js';
 import { withController } from '../runtime/signals.js';
-import type { Begin, Hold, Verb } from './calls/hooks.js';
+import type { Begin, CallHooks, Verb } from './calls/hooks.js';
 import { Layer, Stack } from './calls/stacks.js';
 import { context, contexts, isOwnSignal, type RunContext } from './context.js';
 import { currentRun } from './current-run.js';
@@ -23,8 +23,8 @@ import type { Run } from './runs.js';
 /** A value, or a function that computes it from the arguments of a call. */
 export type PerCall<T, This, Args extends unknown[]> = T | ((this: This, ...args: Args) => T);
 
-/** Returns the hold of a verb that pays one bill when the call ends. */
-export function billed(bill: Bill): Hold {
+/** Returns the hooks of a verb that pays one bill when the call ends. */
+export function billed(bill: Bill): CallHooks {
   return {
     bills: [bill],
     async end(value, ending) {
@@ -72,12 +72,12 @@ export function keyArguments(args: readonly unknown[]): readonly unknown[] {
   return isToolOptions ? args.slice(0, -1) : splitSignal(args).rest;
 }
 
-type Entry = (call: Call, receiver: unknown, args: unknown[], outer?: Stack) => Promise<unknown>;
+type Entry = (call: CallTracker, receiver: unknown, args: unknown[], outer?: Stack) => Promise<unknown>;
 
 /** The wrappers that can continue the stack of an outer one. */
 const stackable = new WeakMap<AnyFunction, { layer: Layer; entry: Entry }>();
 
-/** Wraps a function so that a verb's steps run around each call. */
+/** Wraps a function so that a verb's hooks run around each call. */
 export function wrap(home: Run, fn: AnyFunction, verb: Verb): AnyFunction {
   const found = stackable.get(fn);
   const inner = found?.layer.home === home ? found : undefined;
@@ -105,7 +105,7 @@ export function wrap(home: Run, fn: AnyFunction, verb: Verb): AnyFunction {
     }
   };
   function wrapper(this: unknown, ...args: unknown[]): Promise<unknown> {
-    return interruptible(() => entry(new Call(), this, args));
+    return interruptible(() => entry(new CallTracker(), this, args));
   }
   registerWrapper(wrapper, entry, fn);
   if (!verb.decidesOutcome) stackable.set(wrapper, { layer, entry });
@@ -113,33 +113,38 @@ export function wrap(home: Run, fn: AnyFunction, verb: Verb): AnyFunction {
 }
 
 /** Runs `begin`, then `work` in its context, then `end` or `fail`. */
-export function runCall(run: Run, call: Call, begin: Begin, work: () => Promise<unknown>): Promise<unknown> {
+export function runCall(run: Run, call: CallTracker, begin: Begin, work: () => Promise<unknown>): Promise<unknown> {
   return run.monitor(async () => {
     const { cancellations } = call;
-    const hold = await (cancellations.length > 1
+    const hooks = await (cancellations.length > 1
       ? withController(cancellations, ({ signal }) => begin(signal))
       : begin(cancellations[0]));
-    if ('stored' in hold) return hold.stored;
-    const { lease } = hold;
+    if ('stored' in hooks) return hooks.stored;
+    const { lease } = hooks;
     if (lease !== undefined) cancellations.push(lease.signal);
-    call.holding ||= hold.end !== undefined;
+    call.holding ||= hooks.end !== undefined;
 
     let value: unknown;
     try {
-      value = await inContext(run, call, hold, lease ? () => holding(lease, work) : work);
+      value = await inContext(run, call, hooks, lease ? () => holding(lease, work) : work);
       if (!(call.finishedRun && lease?.lostWithRun)) lease?.throwIfLost();
       // Some libraries end a stream without an error when it is aborted, so the result may be incomplete.
-      if (hold.shares && !call.finishedRun) call.result?.cancelledBy?.throwIfAborted();
+      if (hooks.shares && !call.finishedRun) call.result?.cancelledBy?.throwIfAborted();
     } catch (thrown) {
       const error = lease?.isLost ? lossError(lease) : thrown;
-      await hold.fail?.(error, ALONE);
+      await hooks.fail?.(error, ALONE);
       throw error;
     }
-    return hold.end === undefined ? value : hold.end(value, ALONE);
+    return hooks.end === undefined ? value : hooks.end(value, ALONE);
   });
 }
 
-async function inContext(run: Run, call: Call, hold: Hold, work: () => Promise<unknown>): Promise<unknown> {
+async function inContext(
+  run: Run,
+  call: CallTracker,
+  hooks: CallHooks,
+  work: () => Promise<unknown>,
+): Promise<unknown> {
   const [outer, job, info] = [context(), currentJob(), await run.info()];
   const sources = [...call.cancellations, run.signal, outer?.signal, job?.signal, regions.getStore()?.left];
   return withController(sources, ({ signal }) => {
@@ -149,17 +154,17 @@ async function inContext(run: Run, call: Call, hold: Hold, work: () => Promise<u
     const current: RunContext = {
       run: info,
       signal,
-      attempt: hold.attempt ?? outer?.attempt ?? 1,
-      key: hold.key ?? outer?.key,
+      attempt: hooks.attempt ?? outer?.attempt ?? 1,
+      key: hooks.key ?? outer?.key,
       jobId: job?.jobId,
       throwIfLost() {
         job?.throwIfLost();
-        hold.lease?.throwIfLost();
+        hooks.lease?.throwIfLost();
         outer?.throwIfLost();
       },
     };
     return contexts.run({ context: current, call, outer: contexts.getStore() }, () =>
-      reportingTo(hold.bills ?? [], work),
+      reportingTo(hooks.bills ?? [], work),
     );
   });
 }

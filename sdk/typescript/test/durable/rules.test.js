@@ -47,7 +47,7 @@ describe('at a replay', () => {
       const matches = [];
       let replay = new Replay(history, 0);
       for (const line of script) {
-        if ('scope' in line) replay = new Replay(history, line.scope);
+        if ('routine' in line) replay = new Replay(history, line.routine);
         else if ('returned' in line) replay.noteReturned(records[line.returned - 1]);
         else if ('failed' in line) replay.noteFailed(matches.at(-1));
         else assert.deepEqual(observe(replay, records, line, matches), line);
@@ -57,8 +57,8 @@ describe('at a replay', () => {
 });
 
 describe('a failure discards', () => {
-  for (const { name, records, scope, unanswered, discarded } of cases('durable', 'failures')) {
-    it(name, () => assert.deepEqual(load(records).history.toDiscard(scope, unanswered).map(number), discarded));
+  for (const { name, records, routine, unanswered, discarded } of cases('durable', 'failures')) {
+    it(name, () => assert.deepEqual(load(records).history.toDiscard(routine, unanswered).map(number), discarded));
   }
 });
 

@@ -18,7 +18,7 @@ import {
   UnavailableError,
 } from 'runstate-cluster-sdk';
 import { HANDLER } from '../../dist/operations/durable/rules.js';
-import { scopes } from '../../dist/operations/durable/routines.js';
+import { routines } from '../../dist/operations/durable/routines.js';
 import { FORMAT } from '../../dist/operations/durable/store.js';
 
 // These match the Python workers.
@@ -131,7 +131,7 @@ async function callStack() {
 
 /** Returns the internals of the running durable job, for requests that the public API never sends. */
 function currentDelivery() {
-  const { job, store } = scopes.getStore().execution;
+  const { job, store } = routines.getStore().execution;
   const { message, lease, space } = job.delivery;
   const [task, token] = [message.taskId, lease.proof.token];
   return {

@@ -1,6 +1,6 @@
 /** What each API format provides. */
 
-import { type Billed, type Demand, type Progress, UNKNOWN, type Variant } from '../usage.js';
+import { type Billed, type Demand, type PartialUsage, UNKNOWN, type Variant } from '../usage.js';
 import { at, countAt, isObject, isSet, type Json, textAt } from './fields.js';
 import { failure } from './rate-limits.js';
 
@@ -72,7 +72,7 @@ export class Stream {
   readonly #read: Format['read'];
   /** By index, whether it has finished. */
   readonly #choices = new Map<number, boolean>();
-  #interrupted = false;
+  #cutOff = false;
   #outputBytes = 0;
 
   constructor(read: Format['read']) {
@@ -97,8 +97,8 @@ export class Stream {
   }
 
   /** Returns what the stream has shown so far, or `undefined` if it is complete or its output is not counted. */
-  progress(): Progress | undefined {
-    if (!this.countsOutput || (this.done && !this.#interrupted)) return undefined;
+  partial(): PartialUsage | undefined {
+    if (!this.countsOutput || (this.done && !this.#cutOff)) return undefined;
     const outputTokens = Math.ceil(this.#outputBytes / BYTES_PER_TOKEN);
     return { reported: this.#read(this.response)?.usage, outputTokens };
   }
@@ -126,7 +126,7 @@ export class Stream {
 
   /** Ends the stream with an error. After output, that is an early end. */
   protected fail(error: unknown): void {
-    this.done = this.failed = this.#interrupted = true;
+    this.done = this.failed = this.#cutOff = true;
     if (this.generating) return;
     this.outcome = failure(error);
     this.accept();

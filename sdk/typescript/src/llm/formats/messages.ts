@@ -54,18 +54,18 @@ function converse(body: Json): Conversation {
 /** The counts of a response cover the iterations of the model that answered, and no others. */
 function read(response: Json): Billed | undefined {
   const reported = objectAt(response, 'usage');
-  const steps = objectsAt(reported, 'iterations');
+  const iterations = objectsAt(reported, 'iterations');
   const used = objectsAt(response, 'content').filter(({ type }) => type === 'server_tool_use');
   const unpriced = used.flatMap((block) => feesOf(textAt(block, 'name'))).filter((fee) => fee !== 'web_searches');
   const parts: Usage[] = [];
   const fallback = textAt(
-    steps.find(({ type }) => type === 'fallback_message'),
+    iterations.find(({ type }) => type === 'fallback_message'),
     'model',
   );
-  for (const step of steps) {
-    const [kind, own] = [textAt(step, 'type'), textAt(step, 'model')];
+  for (const each of iterations) {
+    const [kind, own] = [textAt(each, 'type'), textAt(each, 'model')];
     if (kind === 'fallback_message' || (kind === 'message' && (!fallback || ['', fallback].includes(own)))) continue;
-    parts.push({ counts: tokensOf(step), model: own || undefined });
+    parts.push({ counts: tokensOf(each), model: own || undefined });
     // A model that declined, for example, is not always billed.
     if (kind !== 'compaction' && kind !== 'advisor_message') unpriced.push(`iterations.${kind}`);
   }

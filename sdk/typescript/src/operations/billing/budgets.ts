@@ -193,7 +193,7 @@ export class Charge implements Account {
     await sendCharge(space, failure, (inDoubt) => this.#pay(payment, inDoubt, send));
   }
 
-  /** Replaces what the expiry of a hold has `charged` to one of its reservations. A step of a `sendCharge` call. */
+  /** Replaces what the expiry of a hold has `charged` to one of its reservations. Call it under `sendCharge`. */
   async settleExpired(reservationId: string, total: bigint, charged: bigint, inDoubt: boolean): Promise<void> {
     try {
       await this.#charge(reservationId, total);

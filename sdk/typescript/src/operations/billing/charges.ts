@@ -7,7 +7,7 @@ import { callStorage } from '../../runtime/call-state.js';
 import { isChecking } from '../../runtime/checking.js';
 import { describeError } from '../../runtime/log.js';
 import type { Space } from '../../session/space.js';
-import { type Call, interrupts } from '../call-tracking.js';
+import { type CallTracker, abortsWork } from '../call-tracking.js';
 import { ALONE, type Ending, type SendEnd } from '../endings.js';
 import { currentJob, type JobContext } from '../job-context.js';
 
@@ -56,7 +56,7 @@ export class Bill {
   #hasReports = false;
 
   constructor(
-    readonly call: Call,
+    readonly call: CallTracker,
     charge: Account,
     reserved: bigint,
     cost: Cost | undefined,
@@ -107,7 +107,7 @@ export class Bill {
     if (this.call.result !== undefined) return this.payResultQuietly(this.call.result.value, ending);
     // If failures were refunded, a loop that retries them would have no rate limit.
     const keepsEstimate = this.kind === 'limit' && !this.#hasReports;
-    return keepsEstimate || this.call.interrupted || interrupts(error)
+    return keepsEstimate || this.call.aborted || abortsWork(error)
       ? this.payUnknown(ending)
       : this.#pay(this.reported, ending);
   }

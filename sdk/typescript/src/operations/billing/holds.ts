@@ -53,7 +53,7 @@ export interface HoldRequest {
 }
 
 /** Resources that were acquired together. Only the first `settle` or `release` has an effect, and neither throws. */
-export class ResourceHold {
+export class Hold {
   readonly #lease: Lease;
   readonly #space: Space;
   readonly #granted: Granted;
@@ -145,10 +145,10 @@ function costOf({ name, reserve = '0' }: NonNullable<Requirements['budgets']>[nu
  *
  * Throws `TimeoutError` if a resource was short for `timeoutMs`, and `BudgetExceededError` if waiting cannot help.
  */
-export async function acquireHold(unpinned: Space, request: HoldRequest): Promise<ResourceHold> {
+export async function acquireHold(unpinned: Space, request: HoldRequest): Promise<Hold> {
   const [space, { timeoutMs, signal }] = [unpinned.pin(), request];
   const settings = { leaseSeconds: LEASE_SECONDS, wait: timeoutMs !== undefined, timeoutMs: timeoutMs ?? 0, signal };
-  return new ResourceHold(space, request, await acquire(space, holdResource(request), settings));
+  return new Hold(space, request, await acquire(space, holdResource(request), settings));
 }
 
 /** Describes a hold for `acquire`. */

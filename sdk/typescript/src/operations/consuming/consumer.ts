@@ -16,7 +16,7 @@ import { describeError, errorReport } from '../../runtime/log.js';
 import { abortable, LinkedController, whenAborted } from '../../runtime/signals.js';
 import { drained } from '../../runtime/turns.js';
 import type { Space } from '../../session/space.js';
-import { Call } from '../call-tracking.js';
+import { CallTracker } from '../call-tracking.js';
 import { JobContext } from '../job-context.js';
 import { retryTransient } from '../long-poll.js';
 import { watchCancellation } from './cancellations.js';
@@ -50,7 +50,7 @@ export interface ConsumerSettings {
   /** Polls once for at most `max` deliveries, whose leases are renewed automatically. */
   receive(max: number, signal: AbortSignal): Promise<LeasedMessage[]>;
   /** Processes one delivery and completes it. The consumer returns the delivery to its queue if this throws. */
-  work(job: JobContext, call: Call): Promise<unknown>;
+  work(job: JobContext, call: CallTracker): Promise<unknown>;
 }
 
 export class Consumer {
@@ -136,7 +136,7 @@ export class Consumer {
 
   async #work(job: JobContext): Promise<void> {
     const { lease, message } = job.delivery;
-    const call = new Call();
+    const call = new CallTracker();
     call.cancellations.push(job.signal);
     try {
       await this.#settings.work(job, call);
@@ -208,7 +208,7 @@ export class Consumer {
         this.#space.session.warn(`returning ${description} to ${label}, because ${because}`);
       }
       const reason = new LeaseLostError('the worker shut down, and returned it to its queue');
-      job.interrupt(reason);
+      job.abort(reason);
       const returning = job.takeBack();
       lease.lose(reason);
       return returning;

@@ -67,7 +67,7 @@ export class Check {
       const needed = chooseVersion(job, store, settings.version);
       if (needed > settings.version) return { cause: `it waits for a worker with at least version ${needed}.` };
       const finding = await this.#replay(new Execution(job, store, settings, mode), handler);
-      job.interrupt(new LeaseLostError('the replay check has ended')); // this stops the code that is still running
+      job.abort(new LeaseLostError('the replay check has ended')); // this stops the code that is still running
       if (finding !== undefined) return finding;
     }
   }

@@ -8,18 +8,18 @@ import { setImmediate } from 'node:timers/promises';
 import { isDeepStrictEqual } from 'node:util';
 import { NotFoundError } from '../../errors.js';
 import type { Task } from '../tasks.js';
-import type { Scope } from './routines.js';
+import type { Routine } from './routines.js';
 
 const OF_SUCCESS = ['id', 'state', 'outcome'];
 const OF_FAILURE = 'id state mailboxId outcomeReason lastError cause label attempt traceback input'.split(' ');
 
 /** Returns the ending of a job: the recorded one if that is final or the job is gone, and otherwise that of `wait`. */
-export async function endingOf(scope: Scope, jobId: string, wait: () => Promise<Task>): Promise<Task> {
-  const { task, isFinal } = recall(scope, jobId);
+export async function endingOf(routine: Routine, jobId: string, wait: () => Promise<Task>): Promise<Task> {
+  const { task, isFinal } = recall(routine, jobId);
   if (task && isFinal) return setImmediate(task); // the first time, the caller did not continue in this turn either
   try {
     const ended = await wait();
-    keep(scope, jobId, ended);
+    keep(routine, jobId, ended);
     return ended;
   } catch (error) {
     if (task && error instanceof NotFoundError) return task;
@@ -32,7 +32,7 @@ export async function endingOf(scope: Scope, jobId: string, wait: () => Promise<
  *
  * That holds only until the replay has passed those steps. A caller that asks again then may have had the job retried.
  */
-function recall({ execution: { store, job }, replay }: Scope, jobId: string): { task?: Task; isFinal?: boolean } {
+function recall({ execution: { store, job }, replay }: Routine, jobId: string): { task?: Task; isFinal?: boolean } {
   const [notes, next] = [store.children.get(jobId) ?? [], replay.nextStart(0)?.number ?? Infinity];
   const note = notes.findLast(({ number, body }) => number < next && body.seenBy === job.taskId) ?? notes.at(-1);
   if (note === undefined) return {};
@@ -42,17 +42,17 @@ function recall({ execution: { store, job }, replay }: Scope, jobId: string): { 
 }
 
 /** The next record is written after this one and fails with it, so the caller need not wait. */
-function keep(scope: Scope, jobId: string, ended: Task): void {
-  const [{ store, job, closed }, names] = [scope.execution, ended.state === 'SUCCEEDED' ? OF_SUCCESS : OF_FAILURE];
+function keep(routine: Routine, jobId: string, ended: Task): void {
+  const [{ store, job, closed }, names] = [routine.execution, ended.state === 'SUCCEEDED' ? OF_SUCCESS : OF_FAILURE];
   const task = structuredClone(Object.fromEntries(Object.entries(ended).filter(([name]) => names.includes(name))));
   const body = { child: jobId, task, seenBy: job.taskId };
   if (store.isHalfFull || closed.signal.aborted || isDeepStrictEqual(store.children.get(jobId)?.at(-1)?.body, body))
     return;
-  store.append({ kind: 'note', parent: scope.number || undefined }, body).catch(() => {});
+  store.append({ kind: 'note', parent: routine.number || undefined }, body).catch(() => {});
 }
 
 /** Lets an ending from before an import answer for the ID that its job has now. */
-export function rename({ execution: { store } }: Scope, oldId: string, id: string, mailboxId: string): void {
+export function rename({ execution: { store } }: Routine, oldId: string, id: string, mailboxId: string): void {
   const note = store.importedChildren.get(oldId)?.at(-1);
   if (note === undefined || store.children.has(id)) return;
   store.children.set(id, [{ ...note, body: { task: { ...(note.body.task as Task), id, mailboxId } } }]);

@@ -42,7 +42,7 @@ export function resembles(call: Made, { kind, name }: HistoryRecord): boolean {
   return call.kind === kind && (kind === 'model' || (kind === 'step' && call.name === name));
 }
 
-/** Returns a sentence on what came instead of the awaited record. There is no `waiting` if the scope has returned. */
+/** Returns a sentence on what came instead of the awaited record. There is no `waiting` if the routine has returned. */
 export function explain(awaited: HistoryRecord, unmatched: readonly Unmatched[], waiting: Made | undefined): string {
   const [similar, instead] = [unmatched.find((each) => resembles(each, awaited)), unmatched[0] ?? waiting];
   if (similar) return difference(awaited, similar);

@@ -15,7 +15,7 @@ import { describe as describeCall, type Made } from './divergence.js';
 import { describe, type Description, listedErrors, rebuild, toJson } from './exceptions.js';
 import { nextTry } from './identity.js';
 import { Interrupted, Region, regions } from './regions.js';
-import { evidenceOf, type Execution, type NotedCall, Scope } from './routines.js';
+import { evidenceOf, type Execution, type NotedCall, Routine } from './routines.js';
 import { type CallMatch, HANDLER, type HistoryRecord } from './rules.js';
 import type { JobMessage } from './store.js';
 
@@ -32,10 +32,10 @@ export function endsAttempt(error: unknown): boolean {
 /** Runs a handler from its first line. Returns its result, or throws what the attempt ends with. */
 export async function runHandler(execution: Execution, handler: () => Promise<unknown>): Promise<unknown> {
   const { job, store, settings } = execution;
-  const scope = new Scope(execution, HANDLER);
+  const routine = new Routine(execution, HANDLER);
   const region = new Region(job.signal, execution.closed.signal, settings.stallMs);
   const cancelWarning = warnIfHeldUp(execution);
-  const [outcome] = await Promise.allSettled([regions.run(region, () => scope.run(handler))]);
+  const [outcome] = await Promise.allSettled([regions.run(region, () => routine.run(handler))]);
   const succeeded = outcome.status === 'fulfilled' && execution.interrupt === undefined && !region.wait;
   // A failure of another branch counts as if it had come before the wait, or nobody would learn of it for days.
   const hasFailed =
@@ -52,18 +52,18 @@ export async function runHandler(execution: Execution, handler: () => Promise<un
   if (execution.interrupt !== undefined) {
     const note = execution.interrupt instanceof DivergedError && execution.check !== 'result' && nextTry(execution);
     const isNoted = note && (await store.append({ kind: 'note' }, note).catch(() => {}));
-    job.interrupt(new LeaseLostError(ENDED), ENDED);
+    job.abort(new LeaseLostError(ENDED), ENDED);
     throw isNoted ? new RetryLater(0) : (execution.interrupt as Error);
   }
   const error: unknown = (outcome as PromiseRejectedResult).reason;
-  await noteFailure(scope, error);
+  await noteFailure(routine, error);
   throw error;
 }
 
 /** Discards the tails. Warns if the attempt changed nothing, because the next one may then end the same way. */
-async function noteFailure(scope: Scope, error: unknown): Promise<void> {
-  const [{ job, store }, isFailure] = [scope.execution, !endsAttempt(error)];
-  const changed = isFailure && (await scope.discardTails());
+async function noteFailure(routine: Routine, error: unknown): Promise<void> {
+  const [{ job, store }, isFailure] = [routine.execution, !endsAttempt(error)];
+  const changed = isFailure && (await routine.discardTails());
   if (changed || store.hasAppended || !store.history.recordsIn(HANDLER).some(({ kind }) => kind === 'step')) return;
   if (isFailure) {
     job.space.session.warn(
@@ -112,21 +112,21 @@ export interface Step {
 }
 
 /** Returns a step's result, or throws its error: the recorded one, or else after running it. */
-export async function runStep(scope: Scope, step: Step): Promise<unknown> {
+export async function runStep(routine: Routine, step: Step): Promise<unknown> {
   const made = { kind: 'step', name: step.name, parts: step.parts } as const;
-  scope.tools.noteWork(step.name);
-  const { number, failed, body } = await replayOr(scope, made, [step.identity], async ({ key, start }, call) => {
+  routine.tools.noteWork(step.name);
+  const { number, failed, body } = await replayOr(routine, made, [step.identity], async ({ key, start }, call) => {
     // After a restore from a backup, another call can get the same number.
-    const suffix = `-${hashArguments([scope.key, key]).slice(0, 8)}`;
-    start ??= await scope.append(
+    const suffix = `-${hashArguments([routine.key, key]).slice(0, 8)}`;
+    start ??= await routine.append(
       { kind: 'step', name: step.name },
-      { key, ...evidenceOf(call), suffix, arguments: preview(step, scope.execution) },
+      { key, ...evidenceOf(call), suffix, arguments: preview(step, routine.execution) },
     );
-    return tryStep(scope, step, start, 1);
+    return tryStep(routine, step, start, 1);
   });
   if (!failed) {
     const result = body.isUndefined ? undefined : parse(body.value as string);
-    return step.afterImport && scope.execution.store.imported.has(number) ? step.afterImport(result) : result;
+    return step.afterImport && routine.execution.store.imported.has(number) ? step.afterImport(result) : result;
   }
   const error = rebuild(body.error as Description, step.errors);
   if (body.listed && error instanceof Error) listedErrors.add(error);
@@ -144,49 +144,49 @@ function preview({ key, parts }: Step, { store, secrets }: Execution): string | 
 
 /** Replays what the history has of a step or a wait. If that is no outcome, `finish` records one. */
 async function replayOr(
-  scope: Scope,
+  routine: Routine,
   made: Made,
   identity: readonly string[],
   finish: (match: CallMatch, call: NotedCall) => Promise<HistoryRecord>,
 ): Promise<HistoryRecord> {
-  const match = scope.replay.matchCall(hashArguments([made.kind, ...identity]));
-  const call = scope.noteCall(made, match.start);
-  if (match.start) await scope.play(match.start, call);
-  if (match.outcome) await scope.play(match.outcome, call);
+  const match = routine.replay.matchCall(hashArguments([made.kind, ...identity]));
+  const call = routine.noteCall(made, match.start);
+  if (match.start) await routine.play(match.start, call);
+  if (match.outcome) await routine.play(match.outcome, call);
   if (match.outcome) return match.outcome;
-  const resumes = match.start !== undefined && scope.execution.store.history.hasCalls(match.start.number);
-  return scope.live(() => finish(match, call), call, { afterResponses: true, resumes });
+  const resumes = match.start !== undefined && routine.execution.store.history.hasCalls(match.start.number);
+  return routine.live(() => finish(match, call), call, { afterResponses: true, resumes });
 }
 
-async function tryStep(scope: Scope, step: Step, start: HistoryRecord, tries: number): Promise<HistoryRecord> {
-  const { execution } = scope;
+async function tryStep(routine: Routine, step: Step, start: HistoryRecord, tries: number): Promise<HistoryRecord> {
+  const { execution } = routine;
   const key = `${execution.store.id}/${start.number}${start.body.suffix ?? ''}`;
-  const [inner, region] = [new Scope(execution, start.number, key), regions.getStore()!.child()];
+  const [inner, region] = [new Routine(execution, start.number, key), regions.getStore()!.child()];
   const fields = { kind: 'outcome', name: step.name, ends: start.number } as const;
   const [outcome] = await Promise.allSettled([regions.run(region, () => inner.run(() => step.run(key)))]);
-  if (region.isCut || execution.job.signal.aborted) throw scope.interrupt();
-  if (outcome.status === 'fulfilled') return scope.append(fields, resultBody(scope, step, outcome.value));
+  if (region.isCut || execution.job.signal.aborted) throw routine.interrupt();
+  if (outcome.status === 'fulfilled') return routine.append(fields, resultBody(routine, step, outcome.value));
   const error: unknown = outcome.reason;
-  if (endsAttempt(error)) throw scope.interrupt(error);
-  if (execution.isUnwinding) throw scope.interrupt();
+  if (endsAttempt(error)) throw routine.interrupt(error);
+  if (execution.isUnwinding) throw routine.interrupt();
   if (execution.check) {
     const problem = `${describeCall(start)} throws before its last record: ${describeError(error)}`;
-    throw scope.interrupt(new DivergedError(problem));
+    throw routine.interrupt(new DivergedError(problem));
   }
   const ms = step.retryDelayMs?.(error, tries);
   if (ms === undefined) {
     // The rebuilt error may lack the class that makes it final.
     const isFinal = classify(error, { listed: (each) => execution.settings.isListed!(each) }).job === 'fail';
     const body = { error: describe(error, step.errors, execution.secrets), listed: isFinal || undefined };
-    return scope.append({ ...fields, failed: true }, body);
+    return routine.append({ ...fields, failed: true }, body);
   }
   await region.drain();
   await inner.discardTails();
   await sleep(ms, execution.closed.signal).catch(() => {});
-  return scope.live(() => tryStep(scope, step, start, tries + 1));
+  return routine.live(() => tryStep(routine, step, start, tries + 1));
 }
 
-function resultBody(scope: Scope, { name }: Step, value: unknown): HistoryRecord['body'] {
+function resultBody(routine: Routine, { name }: Step, value: unknown): HistoryRecord['body'] {
   try {
     return { value: toJson(value ?? null), isUndefined: value === undefined || undefined };
   } catch (cause) {
@@ -194,40 +194,40 @@ function resultBody(scope: Scope, { name }: Step, value: unknown): HistoryRecord
     const message =
       `step '${name}' has run, but its result cannot be recorded: ${problem}. ` +
       'Return only plain objects, arrays, strings, finite numbers, bigints, booleans and null.';
-    throw scope.interrupt(new NonRetryableError(message));
+    throw routine.interrupt(new NonRetryableError(message));
   }
 }
 
 /** Returns the earliest message on any of the topics, or `null` after `ms`. Until then, the attempt ends. */
-export async function runWait(scope: Scope, given: readonly string[], ms: number): Promise<JobMessage | null> {
-  const [{ store, job }, topics] = [scope.execution, [...new Set(given)].sort()];
+export async function runWait(routine: Routine, given: readonly string[], ms: number): Promise<JobMessage | null> {
+  const [{ store, job }, topics] = [routine.execution, [...new Set(given)].sort()];
   const [name, several] = [topics.join(', '), topics.length > 1 ? topics : undefined];
-  const fail = (error: unknown): Promise<never> => Promise.reject(scope.interrupt(error));
-  const receipt = await replayOr(scope, { kind: 'wait', name }, topics, async ({ key, start }, call) => {
+  const fail = (error: unknown): Promise<never> => Promise.reject(routine.interrupt(error));
+  const receipt = await replayOr(routine, { kind: 'wait', name }, topics, async ({ key, start }, call) => {
     if (several) await job.space.requireLevel(5, 'receiveAny').catch(fail);
-    await scope.execution.letReplaysFinish();
+    await routine.execution.letReplaysFinish();
     const [now, polledAt] = await store.poll(topics).catch(fail);
     let [seconds, sentBy] = [ms / 1000, Infinity];
     if (start === undefined) {
       const until = ms === Infinity ? null : now - CLOCK_ERROR_SECONDS + seconds;
       const shown = until === null ? undefined : new Date(1000 * until).toISOString();
       const fields = { kind: 'wait', name, until: shown, topics: several } as const;
-      start = await scope.append(fields, { key, ...evidenceOf(call), until });
+      start = await routine.append(fields, { key, ...evidenceOf(call), until });
     } else {
       const until = (start.body.until as number | null) ?? Infinity;
       [seconds, sentBy] = [until - now, until + CLOCK_ERROR_SECONDS];
     }
     const receives = store.takeMessage(topics, sentBy);
     if (receives === undefined && seconds > 0) {
-      scope.execution.pause(polledAt + Math.min(1000 * seconds, DELAY_MS_MAX));
+      routine.execution.pause(polledAt + Math.min(1000 * seconds, DELAY_MS_MAX));
       throw regions.getStore()!.cut(name);
     }
-    return scope.append({ kind: 'outcome', name, ends: start.number, receives }, {});
+    return routine.append({ kind: 'outcome', name, ends: start.number, receives }, {});
   });
   return store.messageOf(receipt);
 }
 
 /** Returns whether a step with this identity would match a record if it started now. */
-export function hasStep(scope: Scope, identity: string): boolean {
-  return scope.replay.wouldMatch(hashArguments(['step', identity]));
+export function hasStep(routine: Routine, identity: string): boolean {
+  return routine.replay.wouldMatch(hashArguments(['step', identity]));
 }

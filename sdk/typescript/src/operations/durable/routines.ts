@@ -18,11 +18,11 @@ import { ToolWatch } from './tools.js';
 const EVIDENT_STALL_MS = 1000; // replaces `stallMs` if the awaited call has evidently changed
 const POLL_MS = 10;
 
-export const scopes = callStorage<Scope>();
+export const routines = callStorage<Routine>();
 
 /** Runs `task` so that its calls are not recorded. */
 export function outsideHistory<T>(task: () => T): T {
-  return scopes.getStore() === undefined ? task() : scopes.run(undefined!, () => regions.run(undefined!, task));
+  return routines.getStore() === undefined ? task() : routines.run(undefined!, () => regions.run(undefined!, task));
 }
 
 /** What the handler must reach in a replay check: the last record of its history, or its result. */
@@ -46,13 +46,13 @@ export interface ExecutionSettings {
   isListed?(error: unknown): boolean;
 }
 
-/** Begins when a scope starts or returns a record, whose number it has, and ends at the next `setImmediate`. */
+/** Begins when a routine starts or returns a record, whose number it has, and ends at the next `setImmediate`. */
 interface Turn {
   number: number;
   calls: number;
 }
 
-/** A call in a scope. Only one without a record has `digests`. */
+/** A call in a routine. Only one without a record has `digests`. */
 export interface NotedCall extends Made {
   turn: Turn | undefined;
   digests?: Record<string, string>;
@@ -63,7 +63,7 @@ export function evidenceOf({ digests = {}, turn }: NotedCall): Body {
   return { parts: digests, follows: turn?.calls === 1 ? turn.number : undefined };
 }
 
-/** What all scopes of an attempt share. */
+/** What all routines of an attempt share. */
 export class Execution {
   /** Aborts when no further call may start: after an interrupt, `stallMs` after a wait, or once the handler has ended. */
   readonly closed: LinkedController;
@@ -77,7 +77,7 @@ export class Execution {
   hasDroppedThinking = false;
   /** The credentials of its model requests. A client may add them to an error, which a step then records. */
   readonly secrets = new Set<string>();
-  /** The passes through the scopes that have begun, by their numbers. */
+  /** The passes through the routines that have begun, by their numbers. */
   readonly replays = new Map<number, Replay>();
   /** When a record was last returned. */
   progressAt = now();
@@ -149,7 +149,7 @@ export class Execution {
 }
 
 /** The handler or one step call, while it runs. Its methods throw `Interrupted`. */
-export class Scope {
+export class Routine {
   readonly replay: Replay;
   readonly tools: ToolWatch;
   /** Its own responses that are still being read. */
@@ -171,10 +171,10 @@ export class Scope {
     execution.replays.set(number, this.replay);
   }
 
-  /** Runs the scope's own function in the current region. It returns only after all its records have been replayed. */
+  /** Runs the routine's own function in the current region. It returns only after all its records have been replayed. */
   async run<T>(fn: () => Promise<T>): Promise<T> {
     this.#beginTurn(0);
-    const [region, result] = [regions.getStore()!, scopes.run(this, fn)];
+    const [region, result] = [regions.getStore()!, routines.run(this, fn)];
     void Promise.resolve(result).then(
       () => this.#warnIfRaced(region),
       () => {},
@@ -212,7 +212,7 @@ export class Scope {
   /**
    * Waits until a record may be returned.
    *
-   * The check of an unfinished job withholds a scope's last result, because the code after it may never have run.
+   * The check of an unfinished job withholds a routine's last result, because the code after it may never have run.
    */
   async play(record: HistoryRecord, call: NotedCall): Promise<void> {
     await this.#waitForTurn(record, call);
@@ -226,7 +226,7 @@ export class Scope {
     if (this.execution.check === 'history' && !awaited && !isStart(record)) throw this.#stopChecking(call);
   }
 
-  /** Waits until the earlier records of the scope have been returned. Without a record, that is all of them. */
+  /** Waits until the earlier records of the routine have been returned. Without a record, that is all of them. */
   async #waitForTurn(record: HistoryRecord | undefined, call?: NotedCall): Promise<void> {
     const [{ execution }, since] = [this, now()];
     while (!this.replay.isNext(record)) {
@@ -327,7 +327,7 @@ export class Scope {
     );
   }
 
-  /** Records something in the scope. */
+  /** Records something in the routine. */
   async append(fields: Fields, body: Body, companion?: Companion): Promise<HistoryRecord> {
     try {
       const record = await this.execution.store.append(
@@ -342,7 +342,7 @@ export class Scope {
     }
   }
 
-  /** Discards what a failure of the scope makes doubtful, and returns whether there was anything. */
+  /** Discards what a failure of the routine makes doubtful, and returns whether there was anything. */
   async discardTails(): Promise<boolean> {
     const { store } = this.execution;
     const doubtful = store.history.toDiscard(this.number);

@@ -3,7 +3,7 @@
  *
  * This module does no I/O. sdk/fixtures/durable.json specifies it for both SDKs.
  *
- * A scope is the handler or one step call. It is named by the number of the step's start, or 0 for the handler.
+ * A routine is the handler or one step call. It is named by the number of the step's start, or 0 for the handler.
  */
 
 export const HANDLER = 0;
@@ -47,7 +47,7 @@ export interface Body {
 export interface HistoryRecord {
   number: number;
   kind: 'model' | 'step' | 'wait' | 'outcome' | 'note';
-  /** Its scope. An outcome is in the scope of its start. */
+  /** Its routine. An outcome is in the routine of its start. */
   parent: number;
   body: Body;
   name?: string;
@@ -68,49 +68,49 @@ export function isStart({ kind }: { kind: string }): boolean {
 
 /** The records of a job that have not been discarded. */
 export class History {
-  readonly #scopes = new Map<number, Set<HistoryRecord>>();
+  readonly #routines = new Map<number, Set<HistoryRecord>>();
   readonly #outcomes = new Map<number, HistoryRecord>();
 
   /** Adds the newest record. */
   add(record: HistoryRecord): void {
-    this.#scopes.set(record.parent, (this.#scopes.get(record.parent) ?? new Set()).add(record));
+    this.#routines.set(record.parent, (this.#routines.get(record.parent) ?? new Set()).add(record));
     if (record.ends) this.#outcomes.set(record.ends, record);
   }
 
   discard(records: readonly HistoryRecord[]): void {
     for (const record of records) {
-      this.#scopes.get(record.parent)?.delete(record);
+      this.#routines.get(record.parent)?.delete(record);
       if (record.ends) this.#outcomes.delete(record.ends);
     }
   }
 
-  recordsIn(scope: number): HistoryRecord[] {
-    return [...(this.#scopes.get(scope) ?? [])];
+  recordsIn(routine: number): HistoryRecord[] {
+    return [...(this.#routines.get(routine) ?? [])];
   }
 
   outcomeOf(start: HistoryRecord): HistoryRecord | undefined {
     return this.#outcomes.get(start.number);
   }
 
-  /** Returns whether a scope has anything to replay. */
-  hasCalls(scope: number): boolean {
-    return this.recordsIn(scope).some(({ kind }) => kind !== 'note');
+  /** Returns whether a routine has anything to replay. */
+  hasCalls(routine: number): boolean {
+    return this.recordsIn(routine).some(({ kind }) => kind !== 'note');
   }
 
   /** Returns the numbers of the steps, at any depth, that will run again and have records to replay. */
-  openSteps(scope = HANDLER): number[] {
-    return this.recordsIn(scope)
+  openSteps(routine = HANDLER): number[] {
+    return this.recordsIn(routine)
       .filter(({ kind, number }) => kind === 'step' && !this.#outcomes.has(number) && this.recordsIn(number).length > 0)
       .flatMap(({ number }) => [number, ...this.openSteps(number)]);
   }
 
-  /** Returns the newest start or model call of any scope. */
+  /** Returns the newest start or model call of any routine. */
   newestCall(): HistoryRecord | undefined {
     return this.#newestWith('key');
   }
 
   #newestWith(field: string): HistoryRecord | undefined {
-    const records = [...this.#scopes.values()].flatMap((scope) => [...scope].filter(({ body }) => field in body));
+    const records = [...this.#routines.values()].flatMap((routine) => [...routine].filter(({ body }) => field in body));
     return records.sort((a, b) => a.number - b.number).at(-1);
   }
 
@@ -132,29 +132,29 @@ export class History {
     return (this.#newestWith('needsWorker')?.body.needsWorker as number | undefined) ?? 1;
   }
 
-  /** Returns the responses and errors after the last start of a scope. No step has acted on them. */
-  tail(scope: number): HistoryRecord[] {
-    const records = this.recordsIn(scope);
+  /** Returns the responses and errors after the last start of a routine. No step has acted on them. */
+  tail(routine: number): HistoryRecord[] {
+    const records = this.recordsIn(routine);
     return records.slice(records.findLastIndex(isStart) + 1).filter(({ kind, failed }) => kind === 'model' || failed);
   }
 
   /**
-   * Returns what a failure of a scope discards: its tail, and those of its steps that will run again.
+   * Returns what a failure of a routine discards: its tail, and those of its steps that will run again.
    *
    * After an outage, that is only the errors at their ends. `unanswered` says that the last call has no record.
    */
-  toDiscard(scope: number, unanswered = false): HistoryRecord[] {
+  toDiscard(routine: number, unanswered = false): HistoryRecord[] {
     const inOrder = (tails: HistoryRecord[][]): HistoryRecord[] => tails.flat().sort((a, b) => a.number - b.number);
-    const tails = this.#openTails(scope);
+    const tails = this.#openTails(routine);
     const last = inOrder(tails).findLast(({ kind }) => kind === 'model');
     const isOutage = unanswered || (last?.failed && !BAD_REQUEST.includes(last.body.status));
     return inOrder(isOutage ? tails.map((tail) => tail.slice(tail.findLastIndex(({ failed }) => !failed) + 1)) : tails);
   }
 
-  #openTails(scope: number): HistoryRecord[][] {
-    const tail = this.tail(scope);
+  #openTails(routine: number): HistoryRecord[][] {
+    const tail = this.tail(routine);
     const repeated = new Set(tail.map(({ ends }) => ends));
-    const open = this.recordsIn(scope).filter(
+    const open = this.recordsIn(routine).filter(
       ({ kind, number }) => kind === 'step' && (repeated.has(number) || !this.#outcomes.has(number)),
     );
     return [tail, ...open.flatMap(({ number }) => this.#openTails(number))];
@@ -181,10 +181,10 @@ export interface RequestMatch {
   restart: boolean;
 }
 
-/** One pass through a scope. It hands out each record once, and tracks those that have yet to be returned. */
+/** One pass through a routine. It hands out each record once, and tracks those that have yet to be returned. */
 export class Replay {
   readonly #history: History;
-  readonly #scope: number;
+  readonly #routine: number;
   readonly #tail: Set<HistoryRecord>;
   readonly #due = new Set<HistoryRecord>();
   readonly #byKey = new Map<string, HistoryRecord>();
@@ -195,11 +195,11 @@ export class Replay {
   readonly #firstRequests = new Map<string, string>();
   readonly #guessed = new Set<string>();
 
-  constructor(history: History, scope: number) {
+  constructor(history: History, routine: number) {
     this.#history = history;
-    this.#scope = scope;
-    this.#tail = new Set(history.tail(scope));
-    for (const record of history.recordsIn(scope)) {
+    this.#routine = routine;
+    this.#tail = new Set(history.tail(routine));
+    for (const record of history.recordsIn(routine)) {
       const { kind, body } = record;
       if (kind !== 'note') this.#due.add(record);
       if (body.key !== undefined) this.#byKey.set(body.key, record);
@@ -288,7 +288,7 @@ export class Replay {
     return remaining > 0 && !isInTail && !isSigned;
   }
 
-  /** The record that must be returned next. Live calls, and the scope's return, wait until there is none. */
+  /** The record that must be returned next. Live calls, and the routine's return, wait until there is none. */
   get awaited(): HistoryRecord | undefined {
     return this.#due.values().next().value;
   }
@@ -307,7 +307,7 @@ export class Replay {
   toDiscardIfStuck(): HistoryRecord[] {
     const { awaited } = this;
     if (awaited === undefined || !this.#tail.has(awaited)) return [];
-    return this.#history.tail(this.#scope).filter(({ number }) => number >= awaited.number);
+    return this.#history.tail(this.#routine).filter(({ number }) => number >= awaited.number);
   }
 
   /** Returns the first start that has yet to be returned after a number, by default that of the awaited record. */

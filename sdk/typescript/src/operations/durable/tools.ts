@@ -2,7 +2,7 @@
  * Notices a tool that has run outside the history, and so runs again at every restart.
  *
  * The SDK sees no tool, only a response that calls it and a later request that returns its result. A tool is suspect if no
- * step has its name, and the scope has recorded nothing in between.
+ * step has its name, and the routine has recorded nothing in between.
  */
 
 import type { StoredSummary } from './content.js';
@@ -25,7 +25,7 @@ export function toolPattern(name: string): RegExp {
   return new RegExp(`^${name.replace(/[^\w]/g, (mark) => (mark === '*' ? '.*' : `\\${mark}`))}$`);
 }
 
-/** Follows the tool calls of one scope. */
+/** Follows the tool calls of one routine. */
 export class ToolWatch {
   readonly #offered = new Set<string>();
   /** The steps, `once` calls and model calls that no tool's name explains. */

@@ -3,7 +3,7 @@
 import type { Lease } from '../../leases/lease.js';
 import type { Overtime } from '../../operations/acquire.js';
 import type { Bill } from '../../operations/billing/charges.js';
-import type { Call } from '../../operations/call-tracking.js';
+import type { CallTracker } from '../../operations/call-tracking.js';
 import type { Ending } from '../../operations/endings.js';
 import type { Instant } from '../../runtime/clock.js';
 import type { Space } from '../../session/space.js';
@@ -11,7 +11,7 @@ import type { Wire } from '../../transport/routes.js';
 import type { Run } from '../runs.js';
 
 /** What a verb holds during one call. Exactly one of `end` and `fail` follows. */
-export interface Hold {
+export interface CallHooks {
   lease?: Lease;
   bills?: readonly Bill[];
   attempt?: number;
@@ -25,7 +25,7 @@ export interface Hold {
 }
 
 /** What a call has acquired, or a result that makes the call unnecessary. */
-export type Begun = Hold | { stored: unknown };
+export type Begun = CallHooks | { stored: unknown };
 
 /** Acquires what a call needs. `signal` ends its waits. */
 export type Begin = (signal: AbortSignal | undefined) => Promise<Begun>;
@@ -34,7 +34,7 @@ export type Begin = (signal: AbortSignal | undefined) => Promise<Begun>;
 export interface Plan {
   begin: Begin;
   /** Returns its part of a merged request, or `undefined` if its resource must be declared first. */
-  step(site: Site): Step | undefined | Promise<Step | undefined>;
+  stage(site: Site): Stage | undefined | Promise<Stage | undefined>;
 }
 
 /** Where a call begins. `space` is pinned, and at feature level 2. */
@@ -45,14 +45,14 @@ export interface Site {
 }
 
 /** One wrapper's part of a merged request. */
-export interface Step {
+export interface Stage {
   request: Wire<'BeginStep'>;
-  /** Ends the request if this is its first step, as it would end the wrapper's own. */
+  /** Ends the request if this is its first stage, as it would end the wrapper's own. */
   overtime?: Overtime | undefined;
   /** How long the wrapper may wait, if that is limited. */
   timeoutMs?: number | undefined;
   /** Takes over what was granted. If this throws, it also gives that back. */
-  adopt(granted: Wire<'BegunStep'>, sentAt: Instant): Hold | Promise<Hold>;
+  adopt(granted: Wire<'BegunStep'>, sentAt: Instant): CallHooks | Promise<CallHooks>;
   /** Gives back a grant that was not adopted. */
   undo?(granted: Wire<'BegunStep'>): Promise<void>;
   /** Continues with the state of a `once` key that was not acquired. */
@@ -69,5 +69,5 @@ export interface Verb {
   /** Whether `end` and `fail` can change the outcome. Outer wrappers must wait for them, so a new stack starts here. */
   decidesOutcome?: boolean;
   /** Validates the arguments of a call in `run`, synchronously. */
-  prepare(run: Run, call: Call, receiver: unknown, args: unknown[]): Plan;
+  prepare(run: Run, call: CallTracker, receiver: unknown, args: unknown[]): Plan;
 }

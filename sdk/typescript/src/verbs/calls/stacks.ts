@@ -1,7 +1,7 @@
 /**
  * Merges the requests of wrappers that directly wrap each other, so that an uncontended call costs two operations.
  *
- * The wrappers stay nested, and each still gets its own `Hold`. One that has none yet asks for its resource together
+ * The wrappers stay nested, and each still gets its own `CallHooks`. One that has none yet asks for its resource together
  * with those of the next inner wrappers. The cluster grants them in order, up to the first that would wait or fail. That
  * wrapper then sends its own request, in the same state as in an unmerged call.
  */
@@ -9,15 +9,15 @@
 import { hasCode, mayHaveApplied } from '../../codes.js';
 import { LeaseLostError, RunstateError, UnavailableError } from '../../errors.js';
 import { createOrUndo } from '../../operations/background-retry.js';
-import type { Call } from '../../operations/call-tracking.js';
-import { MergedEnding, STEPS_MAX } from '../../operations/endings.js';
+import type { CallTracker } from '../../operations/call-tracking.js';
+import { MergedEnding, STAGES_MAX } from '../../operations/endings.js';
 import { now, startIoTimer } from '../../runtime/clock.js';
 import { debug } from '../../runtime/log.js';
 import { withController } from '../../runtime/signals.js';
 import type { Wire } from '../../transport/routes.js';
 import type { Reply } from '../../transport/transport.js';
 import type { Run } from '../runs.js';
-import type { Begun, Hold, Plan, Site, Step, Verb } from './hooks.js';
+import type { Begun, CallHooks, Plan, Site, Stage, Verb } from './hooks.js';
 
 const SKIPS_MAX = 32;
 
@@ -37,7 +37,7 @@ export class Layer {
     return this.#skips > 0 && this.#skips-- > 0;
   }
 
-  recordFirstStep(granted: boolean): void {
+  recordFirstStage(granted: boolean): void {
     this.#skips = granted ? 0 : this.#nextSkips;
     this.#nextSkips = granted ? 1 : Math.min(2 * this.#nextSkips, SKIPS_MAX);
   }
@@ -46,14 +46,14 @@ export class Layer {
 /** One call's way through a stack. */
 export class Stack {
   readonly #run: Run;
-  readonly #call: Call;
+  readonly #call: CallTracker;
   readonly #ending = new MergedEnding();
-  /** The holds of the next inner wrappers, outermost first. */
-  readonly #ahead: Hold[] = [];
-  /** Whether the wrapper after those was not granted its step. */
+  /** The hooks of the next inner wrappers, outermost first. */
+  readonly #ahead: CallHooks[] = [];
+  /** Whether the wrapper after those was not granted its stage. */
   #refused = false;
 
-  constructor(run: Run, call: Call) {
+  constructor(run: Run, call: CallTracker) {
     this.#run = run;
     this.#call = call;
   }
@@ -78,76 +78,79 @@ export class Stack {
     return this.#ending.finished();
   }
 
-  #endTogether(hold: Hold): Hold {
+  #endTogether(hooks: CallHooks): CallHooks {
     return {
-      ...hold,
-      end: hold.end && ((value) => hold.end!(value, this.#ending)),
+      ...hooks,
+      end: hooks.end && ((value) => hooks.end!(value, this.#ending)),
       fail: async (error) => {
-        // The holds that are still ahead belong to wrappers which the call never reached.
-        for (const each of [...this.#ahead.splice(0).reverse(), hold]) await each.fail?.(error, this.#ending);
+        // The hooks that are still ahead belong to wrappers which the call never reached.
+        for (const each of [...this.#ahead.splice(0).reverse(), hooks]) await each.fail?.(error, this.#ending);
       },
     };
   }
 
   /** Returns the first wrapper's outcome, or `undefined` if it must begin alone. */
   async #beginTogether(layer: Layer, plan: Plan, site: Site): Promise<Begun | undefined> {
-    const steps = await this.#steps(layer, plan, site);
-    if (steps.length < 2) return undefined;
+    const stages = await this.#stages(layer, plan, site);
+    if (stages.length < 2) return undefined;
     const { space, signal } = site;
-    if (steps.some(({ request }) => request.once ?? request.pool ?? request.hold)) {
+    if (stages.some(({ request }) => request.once ?? request.pool ?? request.hold)) {
       await space.connection.leases.ready(signal);
     }
-    const reply = await send(steps, site);
+    const reply = await send(stages, site);
     if (reply === undefined) {
-      if (steps[0]!.resume === undefined) layer.recordFirstStep(false);
+      if (stages[0]!.resume === undefined) layer.recordFirstStage(false);
       return undefined;
     }
     const [{ steps: grants, once }, sentAt] = [reply.body, reply.sentAt];
-    if (once !== undefined) return steps[0]!.resume?.(once);
-    if (steps[0]!.resume === undefined) layer.recordFirstStep(grants.length > 0);
+    if (once !== undefined) return stages[0]!.resume?.(once);
+    if (stages[0]!.resume === undefined) layer.recordFirstStage(grants.length > 0);
 
-    const holds: Hold[] = [];
+    const adopted: CallHooks[] = [];
     try {
-      for (const [index, granted] of grants.entries()) holds.push(await steps[index]!.adopt(granted, sentAt));
+      for (const [index, granted] of grants.entries()) adopted.push(await stages[index]!.adopt(granted, sentAt));
     } catch (error) {
       // A lease that expired before the response was read is acquired again, and so is everything inside it.
       const expired = error instanceof LeaseLostError && !signal?.aborted;
-      const undoRest = (): Promise<void> => undo(steps, grants, holds.length + 1);
+      const undoRest = (): Promise<void> => undo(stages, grants, adopted.length + 1);
       if (expired) await undoRest();
       else space.session.background.spawn(undoRest);
-      if (!expired && holds.length === 0) throw error;
+      if (!expired && adopted.length === 0) throw error;
     }
-    this.#refused = holds.length > 0 && holds.length < steps.length;
-    this.#ahead.push(...holds.slice(1));
-    return holds[0];
+    this.#refused = adopted.length > 0 && adopted.length < stages.length;
+    this.#ahead.push(...adopted.slice(1));
+    return adopted[0];
   }
 
-  /** Returns the steps up to the first wrapper whose request is not known before the call reaches it. */
-  async #steps(layer: Layer, first: Plan, site: Site): Promise<Step[]> {
-    const steps: Step[] = [];
+  /** Returns the stages up to the first wrapper whose request is not known before the call reaches it. */
+  async #stages(layer: Layer, first: Plan, site: Site): Promise<Stage[]> {
+    const stages: Stage[] = [];
     for (
       let plan: Plan | undefined = first, { inner } = layer;
-      plan && steps.length < STEPS_MAX;
+      plan && stages.length < STAGES_MAX;
       inner = inner?.inner
     ) {
-      const step = await plan.step(site);
-      if (step === undefined) break;
-      steps.push(step);
+      const stage = await plan.stage(site);
+      if (stage === undefined) break;
+      stages.push(stage);
       const { constant, signal } = inner?.verb ?? {};
       // A signal of its own may keep a wrapper from acquiring anything.
       const known = constant && (signal === undefined || this.#call.cancellations.includes(signal));
       plan = known ? inner?.verb.prepare(this.#run, this.#call, undefined, []) : undefined;
     }
-    return steps;
+    return stages;
   }
 }
 
-/** Sends the steps. Returns `undefined` if the request is rejected. If its outcome is unknown, it is undone. */
-function send(steps: readonly Step[], { space, scopeId, signal }: Site): Promise<Reply<Wire<'CallBegun'>> | undefined> {
-  const body = { scopeId, ...space.identity, steps: steps.map(({ request }) => request) };
+/** Sends the stages. Returns `undefined` if the request is rejected. If its outcome is unknown, it is undone. */
+function send(
+  stages: readonly Stage[],
+  { space, scopeId, signal }: Site,
+): Promise<Reply<Wire<'CallBegun'>> | undefined> {
+  const body = { scopeId, ...space.identity, steps: stages.map(({ request }) => request) };
   const reversible = !body.steps.some(({ quota }) => quota); // consumed units cannot be returned
-  const undoAll = (begun: Wire<'CallBegun'>): Promise<void> => undo(steps, begun.steps, 0);
-  const parts = { body, busyUntil: now() + Math.min(...steps.map(({ timeoutMs = Infinity }) => timeoutMs)) };
+  const undoAll = (begun: Wire<'CallBegun'>): Promise<void> => undo(stages, begun.steps, 0);
+  const parts = { body, busyUntil: now() + Math.min(...stages.map(({ timeoutMs = Infinity }) => timeoutMs)) };
   const request = async (signal: AbortSignal | undefined): Promise<Reply<Wire<'CallBegun'>> | undefined> => {
     try {
       return await createOrUndo(space, 'POST /calls/begin', parts, undoAll, signal, reversible);
@@ -155,12 +158,12 @@ function send(steps: readonly Step[], { space, scopeId, signal }: Site): Promise
       signal?.throwIfAborted();
       const rejected = error instanceof RunstateError && !(error instanceof UnavailableError);
       if (!rejected || mayHaveApplied(error, signal)) throw error;
-      if (hasCode(error, 'SERVICE_RATE_LIMITED')) throw error; // the separate steps would only wait again
+      if (hasCode(error, 'SERVICE_RATE_LIMITED')) throw error; // the separate stages would only wait again
       debug('failed to begin a call in one request, so each wrapper sends its own: %s', error.message);
       return undefined;
     }
   };
-  const { overtime } = steps[0]!;
+  const { overtime } = stages[0]!;
   if (overtime === undefined) return request(signal);
   return withController([signal], (controller) =>
     request(controller.signal).finally(startIoTimer(overtime.ms, () => controller.abort(overtime.error()))),
@@ -168,6 +171,6 @@ function send(steps: readonly Step[], { space, scopeId, signal }: Site): Promise
 }
 
 /** Gives back the grants from the index `start` on, innermost first. */
-async function undo(steps: readonly Step[], grants: readonly Wire<'BegunStep'>[], start: number): Promise<void> {
-  for (let index = grants.length - 1; index >= start; index--) await steps[index]!.undo?.(grants[index]!);
+async function undo(stages: readonly Stage[], grants: readonly Wire<'BegunStep'>[], start: number): Promise<void> {
+  for (let index = grants.length - 1; index >= start; index--) await stages[index]!.undo?.(grants[index]!);
 }

@@ -5,10 +5,10 @@ import { delayMs, type Duration } from '../../durations.js';
 import { ConfigError, NonRetryableError } from '../../errors.js';
 import { isPlainObject } from '../../json.js';
 import { checkKey } from '../../keys.js';
-import { type AnyFunction, Call, registerWrapper } from '../../operations/call-tracking.js';
+import { type AnyFunction, CallTracker, registerWrapper } from '../../operations/call-tracking.js';
 import { hasStep, runStep, runWait } from '../../operations/durable/flows.js';
 import { interruptible } from '../../operations/durable/regions.js';
-import { scopes } from '../../operations/durable/routines.js';
+import { routines } from '../../operations/durable/routines.js';
 import type { JobMessage } from '../../operations/durable/store.js';
 import { declareTool } from '../../operations/durable/tools.js';
 import type { Stored } from '../../operations/payloads.js';
@@ -63,27 +63,27 @@ export function step(fn: AnyFunction, options: StepOptions<never, never>): AnyFu
     tries >= attempts || error instanceof NonRetryableError ? undefined : delayAfter(tries);
 
   // The wrappers around it share `call`, so that a `budget` charges no replay.
-  const entry = async (call: Call, receiver: unknown, args: unknown[]): Promise<unknown> => {
-    const [scope, outer] = [scopes.getStore(), contexts.getStore()!];
-    if (scope === undefined) return call.invoke(fn, receiver, args);
+  const entry = async (call: CallTracker, receiver: unknown, args: unknown[]): Promise<unknown> => {
+    const [routine, outer] = [routines.getStore(), contexts.getStore()!];
+    if (routine === undefined) return call.invoke(fn, receiver, args);
     let id: string, given: readonly unknown[];
     try {
       if (key) [id, given] = [checkKey(Reflect.apply(key, receiver, args)), []];
-      else ({ id, given } = identifyCall(args, (each) => hasStep(scope, `${name}:${each}`)));
+      else ({ id, given } = identifyCall(args, (each) => hasStep(routine, `${name}:${each}`)));
     } catch (cause) {
       // A framework would pass the error of a tool only to the model.
       const problem = cause instanceof ConfigError ? cause.message : `its key function threw ${describeError(cause)}`;
-      throw scope.interrupt(new NonRetryableError(`step '${name}': ${problem}`, { cause }));
+      throw routine.interrupt(new NonRetryableError(`step '${name}': ${problem}`, { cause }));
     }
     const invoke = (): Promise<unknown> =>
-      warningOfChanges(scope.execution.job.space.session, name, args, () => call.invoke(fn, receiver, args));
+      warningOfChanges(routine.execution.job.space.session, name, args, () => call.invoke(fn, receiver, args));
     const run = (key: string): Promise<unknown> =>
       contexts.run({ context: { ...outer.context, key }, call, outer }, invoke);
     const parts = key ? undefined : () => partsOf(given);
-    return runStep(scope, { name, identity: `${name}:${id}`, parts, key: key && id, run, errors, retryDelayMs });
+    return runStep(routine, { name, identity: `${name}:${id}`, parts, key: key && id, run, errors, retryDelayMs });
   };
   function wrapper(this: unknown, ...args: unknown[]): Promise<unknown> {
-    return interruptible(() => entry(new Call(), this, args));
+    return interruptible(() => entry(new CallTracker(), this, args));
   }
   registerWrapper(wrapper, entry, fn);
   return Object.defineProperties(wrapper, { name: { value: fn.name }, length: { value: fn.length } });
@@ -106,7 +106,7 @@ function checkErrors(given: readonly ErrorClass[]): readonly ErrorClass[] {
 }
 
 export function jobVersion(): number {
-  const execution = scopes.getStore()?.execution;
+  const execution = routines.getStore()?.execution;
   if (execution === undefined) {
     throw new ConfigError(
       'jobVersion: only a durable job has a version. Call it while a worker runs the handler of a queue with ' +
@@ -126,8 +126,8 @@ export function receiveAny(topics: readonly string[], options: ReceiveMessageOpt
 }
 
 function waitFor(verb: string, topics: readonly string[], options: ReceiveMessageOptions): Promise<JobMessage | null> {
-  const [scope, { timeout = Infinity }] = [scopes.getStore(), checkOptions(options, ['timeout'], verb)];
-  if (scope === undefined) {
+  const [routine, { timeout = Infinity }] = [routines.getStore(), checkOptions(options, ['timeout'], verb)];
+  if (routine === undefined) {
     throw new ConfigError(
       `${verb}: only the handler of a durable job can wait for a message. Pass durable: true to its queue, and do ` +
         'not call this in a `once` function.',
@@ -137,5 +137,5 @@ function waitFor(verb: string, topics: readonly string[], options: ReceiveMessag
     throw new ConfigError(`topics: must be an array of 1 to ${TOPICS_MAX} names, not ${show(topics)}`);
   }
   const names = topics.map((topic: string) => checkName(topic, 'topic'));
-  return runWait(scope, names, timeout === Infinity ? Infinity : delayMs(timeout, 'timeout'));
+  return runWait(routine, names, timeout === Infinity ? Infinity : delayMs(timeout, 'timeout'));
 }

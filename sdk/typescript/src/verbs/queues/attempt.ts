@@ -9,7 +9,7 @@ import { ConfigError, TimeoutError, ValidationError } from '../../errors.js';
 import { minorUnit, parseAmount } from '../../money.js';
 import { type Budget, Charge, isSplit, reserveForCall, withExact } from '../../operations/billing/budgets.js';
 import { Bill } from '../../operations/billing/charges.js';
-import { type Call, interrupts } from '../../operations/call-tracking.js';
+import { type CallTracker, abortsWork } from '../../operations/call-tracking.js';
 import { handlerError } from '../../operations/consuming/delays.js';
 import type { LeasedMessage } from '../../operations/consuming/deliveries.js';
 import { type JobSpan, traceAttempt } from '../../operations/consuming/tracing.js';
@@ -26,7 +26,7 @@ import { startTimer } from '../../runtime/clock.js';
 import { describeError, errorReport } from '../../runtime/log.js';
 import { abortable, LinkedController, onAbort } from '../../runtime/signals.js';
 import type { Wire } from '../../transport/routes.js';
-import type { Hold } from '../calls/hooks.js';
+import type { CallHooks } from '../calls/hooks.js';
 import type { Address } from '../jobs.js';
 import type { BudgetRequirement } from '../requirements.js';
 import type { Run } from '../runs.js';
@@ -43,11 +43,11 @@ export class Attempt {
   readonly #address: Address;
   readonly #job: JobContext;
   readonly #received: LeasedMessage;
-  readonly #call: Call;
+  readonly #call: CallTracker;
   #bills: Bill[] = [];
   #span!: JobSpan;
 
-  constructor(queue: QueueDefinition, run: Run, address: Address, job: JobContext, call: Call) {
+  constructor(queue: QueueDefinition, run: Run, address: Address, job: JobContext, call: CallTracker) {
     this.#queue = queue;
     this.#run = run;
     this.#address = address;
@@ -85,7 +85,7 @@ export class Attempt {
         if (call.result !== undefined) return; // the handler keeps its result, however long storing it takes
         const error = new TimeoutError(`the attempt exceeded its timeout of ${retries.timeoutMs / 1000} s`);
         timeout.abort(error);
-        this.#job.interrupt(error, error.message);
+        this.#job.abort(error, error.message);
       };
       call.cancellations.push(timeout.signal);
       // Time spent waiting in a wrapper, such as `limit`, does not count.
@@ -110,7 +110,7 @@ export class Attempt {
     }
   }
 
-  async #begin(durable: Execution | undefined): Promise<Hold> {
+  async #begin(durable: Execution | undefined): Promise<CallHooks> {
     const { lease, message } = this.#received;
     this.#received.startRenewing();
     const bills = (this.#bills = await openBills(this.#queue, this.#run, this.#address, this.#received, this.#call));
@@ -189,7 +189,7 @@ export class Attempt {
   /** The end of a request is routine. A handler that finishes the run and then throws its own error has still failed. */
   #endedWithRequest(error: unknown): boolean {
     const { message, state } = this.#received;
-    if (message.run === undefined || (this.#call.finishedRun && !interrupts(error))) return false;
+    if (message.run === undefined || (this.#call.finishedRun && !abortsWork(error))) return false;
     return this.#run.signal.aborted || state === 'CANCELLED' || state === 'EXPIRED';
   }
 
@@ -210,7 +210,7 @@ async function openBills(
   run: Run,
   address: Address,
   received: LeasedMessage,
-  call: Call,
+  call: CallTracker,
 ): Promise<Bill[]> {
   const { space, message } = received;
   const { reservations = [] } = message;
@@ -233,7 +233,7 @@ async function openBills(
     const admitted = others.length < required.length;
     bills.push(new Bill(call, await ownCharge(received, runOf, own, admitted), own.reserve, own.cost));
   }
-  // Every bill must be paid, so none is opened before the last step that can fail.
+  // Every bill must be paid, so none is opened before the last request that can fail.
   for (const { charge, reserved } of others) {
     bills.push(new Bill(call, charge, reserved, charge.budget.name === declared?.name ? declared.cost : undefined));
   }

@@ -4,7 +4,7 @@ import { hashArguments } from '../../keys.js';
 import { describe, type Description, rebuild } from '../../operations/durable/exceptions.js';
 import { runStep } from '../../operations/durable/flows.js';
 import { interruptible } from '../../operations/durable/regions.js';
-import { scopes } from '../../operations/durable/routines.js';
+import { routines } from '../../operations/durable/routines.js';
 import type { Space } from '../../session/space.js';
 import { Job, TaskFailedError } from '../jobs.js';
 
@@ -17,8 +17,8 @@ export async function gatherAsStep(
   identity: unknown[],
   collect: (name?: string) => Promise<unknown[]>,
 ): Promise<unknown[]> {
-  const [scope, errors] = [scopes.getStore(), [TaskFailedError]];
-  if (scope === undefined) return collect();
+  const [routine, errors] = [routines.getStore(), [TaskFailedError]];
+  if (routine === undefined) return collect();
   let isImported = false;
   const afterImport = (items: unknown): unknown => ((isImported = true), items);
   const encode = (item: unknown): Item =>
@@ -31,5 +31,5 @@ export async function gatherAsStep(
   };
   const run = async (key: string): Promise<Item[]> => (await collect(key)).map(encode);
   const step = { name: `gather:${queue}`, identity: hashArguments(['gather', identity]), run, errors, afterImport };
-  return ((await interruptible(() => runStep(scope, step))) as Item[]).map(decode);
+  return ((await interruptible(() => runStep(routine, step))) as Item[]).map(decode);
 }

@@ -13,7 +13,7 @@ import type { AnyFunction } from '../../operations/call-tracking.js';
 import { traceSend } from '../../operations/consuming/tracing.js';
 import { rename } from '../../operations/durable/children.js';
 import { interruptible } from '../../operations/durable/regions.js';
-import { scopes } from '../../operations/durable/routines.js';
+import { routines } from '../../operations/durable/routines.js';
 import type { ExecutionSettings } from '../../operations/durable/routines.js';
 import { toolPattern } from '../../operations/durable/tools.js';
 import { callingJob, duringAttempt } from '../../operations/job-context.js';
@@ -261,7 +261,7 @@ export class QueueDefinition {
         signal,
       });
       const taskId = tasks[0]?.id ?? `tsk_not_imported_${oldId}`;
-      rename(scopes.getStore()!, oldId, taskId, mailboxId);
+      rename(routines.getStore()!, oldId, taskId, mailboxId);
       return [taskId, mailboxId];
     };
     const [taskId, mailboxId] = await sendAsStep(

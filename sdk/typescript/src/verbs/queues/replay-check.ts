@@ -3,7 +3,7 @@
 import { checkCount, checkOptions } from '../../arguments.js';
 import { ConfigError, DivergedError, NotFoundError } from '../../errors.js';
 import { canonicalJson } from '../../keys.js';
-import { Call } from '../../operations/call-tracking.js';
+import { CallTracker } from '../../operations/call-tracking.js';
 import type { LeasedMessage } from '../../operations/consuming/deliveries.js';
 import { Check, type Finding } from '../../operations/durable/check.js';
 import { printable, shorten } from '../../operations/durable/content.js';
@@ -68,7 +68,7 @@ function replay(
 ): Promise<Finding> {
   return outsideCalls(() =>
     check.run(mode, (execution) => {
-      const [call, { attempt, taskKey: key }] = [new Call(), execution.job.delivery.message];
+      const [call, { attempt, taskKey: key }] = [new CallTracker(), execution.job.delivery.message];
       const invoke = (): Promise<unknown> =>
         call.invoke(handler!, undefined, [unpack(structuredClone(payload), 'the input')]);
       const begin = (): Promise<object> => Promise.resolve({ attempt, key });

@@ -1,4 +1,4 @@
-"""The steps of one metered HTTP request that need no I/O, shared by the sync and async transports."""
+"""The parts of one metered HTTP request that need no I/O, shared by the sync and async transports."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _NOT_SENT = ("ConnectError", "ConnectTimeout", "PoolTimeout", "ProxyError", "Uns
 _FRAMING = (b"content-length", b"transfer-encoding")
 
 
-class Attempt:
+class Exchange:
     """One request to the provider, with its ticket.
 
     Attributes:
