@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
-from enum import IntEnum, auto
+from enum import Enum, IntEnum, auto
 from typing import Any, Protocol
 
 from runstate._operations.lease_guard import LeaseGuard
@@ -20,9 +20,6 @@ from runstate._session.session import Space
 from runstate._transport.encoding import drop_none
 from runstate.errors import LeaseLostError, RunstateError, StoppedError
 from runstate.signals import Callback, Removal, Signal
-
-_RUN_ENDED = "the job was cancelled, because its run has ended"
-_REPLACED = "the attempt was replaced"
 
 JOB: ContextVar[JobContext | None] = ContextVar("runstate_job", default=None)
 
@@ -35,6 +32,17 @@ class State(IntEnum):
     FINISHING = auto()  # the consumer's handler has returned, so its slot is free once the completion is sent
     PREEMPTED = auto()  # the work is not to blame if it ends now, so `give_up` uses no attempt
     ENDED = auto()
+
+
+class EndReason(Enum):
+    """Why an attempt was aborted."""
+
+    CANCELLED = auto()  # by a caller
+    NOT_NEEDED = auto()  # its gather has enough results
+    RUN_ENDED = auto()
+    DEADLINE_PASSED = auto()
+    REPLACED = auto()  # its lease was lost, so another attempt follows
+    BY_WORKER = auto()  # at the queue's timeout
 
 
 class Delivery(Protocol):
@@ -81,7 +89,7 @@ class JobContext:
     def __init__(self, delivery: Delivery, slots: Slots, unpaid: set[Any]) -> None:
         self.delivery = delivery
         self.unpaid = unpaid
-        self.signal: Signal = _EndSignal(delivery.lease)
+        self.signal = _EndSignal(delivery.lease)
         self.blocking_calls: set[BlockingCall] = set()
         self.own_runs: frozenset[str] = frozenset()
         self.finished_runs: list[str] = []
@@ -125,15 +133,15 @@ class JobContext:
 
     @property
     def was_replaced(self) -> bool:
-        return str(self.signal.reason).startswith(_REPLACED)
+        return (end := self.signal.end()) is not None and end[0] is EndReason.REPLACED
 
     def refusal(self) -> RunstateError:
         """Return the error for a call of an attempt that has ended, and note the leases under which it was made."""
         self._refused.update(frame_leases.inherited_leases())
-        reason = self.signal.reason or _explain(LeaseLostError("its lease could not be renewed in time"))
-        run_ended = isinstance(reason, StoppedError) or str(reason) == _RUN_ENDED
-        error = (StoppedError if run_ended else LeaseLostError)(f"{self.delivery.lease.label} must stop: {reason}")
-        error.__cause__ = reason
+        reason, cause = self.signal.end() or parse_end(LeaseLostError("its lease could not be renewed in time"))
+        kind = StoppedError if reason is EndReason.RUN_ENDED else LeaseLostError
+        error = kind(f"{self.delivery.lease.label} must stop: {cause}")
+        error.__cause__ = cause
         return error
 
     def was_refused_under(self, lease: Lease) -> bool:
@@ -214,34 +222,41 @@ class _EndSignal(Signal):
 
     def __init__(self, lease: Lease) -> None:
         self._lost = lease.signal
-        self._reason: BaseException | None = None
+        self._end: tuple[EndReason, BaseException] | None = None
 
     def is_set(self) -> bool:
         return self._lost.is_set()
 
+    def end(self) -> tuple[EndReason, BaseException] | None:
+        if self._end is None and (loss := self._lost.reason) is not None:
+            self._end = parse_end(loss)
+        return self._end
+
     @property
     def reason(self) -> BaseException | None:
-        if self._reason is None and (loss := self._lost.reason) is not None:
-            self._reason = _explain(loss)
-        return self._reason
+        return None if (end := self.end()) is None else end[1]
 
     def add_callback(self, callback: Callback) -> Removal:
         return self._lost.add_callback(callback)
 
 
-def _explain(loss: BaseException) -> BaseException:
-    """Say why an attempt has ended. The cluster has one code for all lost leases, so only its text tells them apart."""
+def parse_end(loss: BaseException) -> tuple[EndReason, BaseException]:
+    """Return why an attempt has ended, and the error for its handler. `sdk/fixtures/failures.json` has the cases.
+
+    The cluster has one code for all lost leases, so only its text tells them apart.
+    """
     if not isinstance(loss, RunstateError) or isinstance(loss, (StoppedError, TimeoutError)):
-        return loss
+        return EndReason.RUN_ENDED if isinstance(loss, StoppedError) else EndReason.BY_WORKER, loss
     _, cancelled, how = loss.message.partition(" was cancelled")
     if cancelled and not how.startswith(" because"):
-        text = f"the job was cancelled{how}"
+        reason, text = EndReason.CANCELLED, f"the job was cancelled{how}"
     elif "group was finalized" in loss.message:
-        text = "the job was cancelled, because its gather no longer needs it"
+        reason, text = EndReason.NOT_NEEDED, "the job was cancelled, because its gather no longer needs it"
     elif "run has ended" in loss.message:
-        text = _RUN_ENDED
+        reason, text = EndReason.RUN_ENDED, "the job was cancelled, because its run has ended"
     elif "deadline has passed" in loss.message:
-        text = "the job was cancelled, because its deadline has passed"
+        reason, text = EndReason.DEADLINE_PASSED, "the job was cancelled, because its deadline has passed"
     else:
-        text = f"{_REPLACED}: {loss}"
-    return type(loss)(text, code=loss.code, status=loss.status, request_id=loss.request_id, details=loss.details)
+        reason, text = EndReason.REPLACED, f"the attempt was replaced: {loss}"
+    error = type(loss)(text, code=loss.code, status=loss.status, request_id=loss.request_id, details=loss.details)
+    return reason, error

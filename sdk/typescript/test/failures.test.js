@@ -3,8 +3,11 @@ import { readFileSync } from 'node:fs';
 import { test } from 'node:test';
 import * as sdk from 'runstate-cluster-sdk';
 import { classify } from '../dist/operations/consuming/verdicts.js';
+import { parseEnd } from '../dist/operations/job-context.js';
 
-const { errors, verdicts } = JSON.parse(readFileSync(new URL('../../fixtures/failures.json', import.meta.url), 'utf8'));
+const { errors, verdicts, ends } = JSON.parse(
+  readFileSync(new URL('../../fixtures/failures.json', import.meta.url), 'utf8'),
+);
 
 class Listed extends Error {}
 
@@ -24,6 +27,11 @@ test('each error costs a job and a once key what the fixtures say', () => {
     const { job, once, cause } = classify(build(name), { ...circumstances, listed: (each) => each instanceof Listed });
     assert.deepEqual(JSON.parse(JSON.stringify([job, once, cause])), expected, `${name} ${flags}`);
   }
+});
+
+test('the text of a lost lease says why the attempt has ended', () => {
+  const parsed = ends.map(([kind, text]) => [kind, text, parseEnd(new sdk[kind](text))[0]]);
+  assert.deepEqual(parsed, ends);
 });
 
 test('errors that contain themselves, or whose getters throw, are ordinary', () => {

@@ -7,6 +7,7 @@ import pytest
 import runstate
 from runstate._operations import call_tracking
 from runstate._operations.consuming.verdicts import classify
+from runstate._operations.job_context import parse_end
 from tests.sdk.support.fixtures import cases
 
 ERRORS = dict(cases("failures", "errors"))
@@ -40,6 +41,11 @@ def test_verdict(name, circumstances, job, once, cause):
     options = {each: each in circumstances for each in ("unstorable", "shared")}
     verdict = classify(error, non_retryable=(ListedError,), **options)
     assert (verdict.job, verdict.once, verdict.cause) == (job, once, cause)
+
+
+@pytest.mark.parametrize(("kind", "text", "reason"), cases("failures", "ends"))
+def test_text_of_a_lost_lease_says_why_the_attempt_has_ended(kind, text, reason):
+    assert parse_end(getattr(runstate, kind)(text))[0].name == reason
 
 
 def test_cap_that_is_wrapped_without_from_is_named_but_keeps_the_attempts_of_the_job():

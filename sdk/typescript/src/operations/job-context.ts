@@ -13,8 +13,8 @@ import type { Wire } from '../transport/routes.js';
 import { sendWithRetries } from './background-retry.js';
 import type { LeasedMessage, Nack } from './consuming/deliveries.js';
 
-const RUN_ENDED = 'the job was cancelled, because its run has ended';
-const REPLACED = 'the attempt was replaced';
+/** Why an attempt was aborted. A `REPLACED` one has lost its lease, and the worker ends one at a timeout or an interrupt. */
+type EndReason = 'CANCELLED' | 'NOT_NEEDED' | 'RUN_ENDED' | 'DEADLINE_PASSED' | 'REPLACED' | 'BY_WORKER';
 
 const jobs = callStorage<JobContext>();
 
@@ -55,6 +55,7 @@ export class JobContext {
   readonly #controller = new LinkedController();
   #running = true;
   #takenBack = false;
+  #endReason: EndReason | undefined;
   #finishing: Promise<unknown> | undefined;
 
   constructor(
@@ -78,7 +79,7 @@ export class JobContext {
 
   /** Whether the attempt was aborted because its lease expired, as opposed to being cancelled or returned. */
   get wasReplaced(): boolean {
-    return !this.#takenBack && (this.signal.reason as Error | undefined)?.message.startsWith(REPLACED) === true;
+    return !this.#takenBack && this.#endReason === 'REPLACED';
   }
 
   /** Throws the reason of `signal`. Unlike that, it also works in code that blocks. */
@@ -89,17 +90,17 @@ export class JobContext {
 
   /** Like `throwIfLost`, but throws `StoppedError` in an ended run, as the cluster would. */
   throwIfEnded(): void {
-    const cause = this.signal.reason as Error | undefined;
-    if (cause?.message === RUN_ENDED) throw new StoppedError(RUN_ENDED, { cause });
+    const cause = this.signal.reason as Error;
+    if (this.#endReason === 'RUN_ENDED') throw new StoppedError(cause.message, { cause });
     this.throwIfLost();
   }
 
   /** Ends the attempt while its handler may still be running. */
-  abort(cause: RunstateError, message = explainLoss(cause)): void {
+  abort(cause: RunstateError, [reason, message] = parseEnd(cause)): void {
     if (!this.#running || this.delivery.lease.ended) return;
-    this.#running = false;
+    [this.#running, this.#endReason] = [false, reason];
     this.#controller.abort(new LeaseLostError(message, { code: cause.code, status: 409, cause }));
-    if (message.startsWith(REPLACED)) this.#finishedRuns.clear(); // the next attempt needs its run
+    if (reason === 'REPLACED') this.#finishedRuns.clear(); // the next attempt needs its run
     void this.#finishRuns();
   }
 
@@ -166,15 +167,20 @@ export class JobContext {
   }
 }
 
-/** Says why a handler must stop. The cluster's own text is for clients of the HTTP API, and only it has the cause. */
-function explainLoss(reason: RunstateError): string {
-  const why = reason.message.replace(/^the token is no longer valid: /, '');
+/**
+ * Returns why an attempt has ended, and the text for its handler. sdk/fixtures/failures.json has the cases.
+ *
+ * The cluster has one code for all lost leases, so only its text tells them apart.
+ */
+export function parseEnd(loss: RunstateError): [EndReason, string] {
+  const [why, cancelled] = [loss.message.replace(/^the token is no longer valid: /, ''), 'the job was cancelled'];
   const byCaller = /^the \w+ was cancelled(: .*)?$/s.exec(why);
-  if (byCaller) return `the job was cancelled${byCaller[1] ?? ''}`;
-  if (why.includes('group was finalized')) return 'the job was cancelled, because its gather no longer needs it';
-  if (reason instanceof StoppedError || why.includes('run has ended')) return RUN_ENDED;
-  if (why.includes('deadline has passed')) return 'the job was cancelled, because its deadline has passed';
-  return `${REPLACED}: ${why}`;
+  if (byCaller) return ['CANCELLED', cancelled + (byCaller[1] ?? '')];
+  if (why.includes('group was finalized')) return ['NOT_NEEDED', `${cancelled}, because its gather no longer needs it`];
+  const hasRunEnded = loss instanceof StoppedError || why.includes('run has ended');
+  if (hasRunEnded) return ['RUN_ENDED', `${cancelled}, because its run has ended`];
+  if (why.includes('deadline has passed')) return ['DEADLINE_PASSED', `${cancelled}, because its deadline has passed`];
+  return ['REPLACED', `the attempt was replaced: ${why}`];
 }
 
 /** Runs a wait, whose signal also aborts if the current job's attempt is aborted. */

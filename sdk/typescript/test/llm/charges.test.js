@@ -91,7 +91,7 @@ describe('a stream that ends early', { concurrency: true }, () => {
   }
 
   it('has no estimate in a format that does not count its output', () => {
-    assert.equal(new Stream(() => undefined).progress(), undefined);
+    assert.equal(new Stream(() => undefined).partial(), undefined);
   });
 
   it('does not change the next estimate', async (t) => {

@@ -59,7 +59,7 @@ describe('calls', () => {
       assert.deepEqual(read(reader, body, 7), body);
       const { kind, usage, cost } = reader.outcome;
       if (kind !== 'billed') return assert.equal(described(reader.outcome), charge);
-      const [bill, total] = [(await prices.quote(demand)).bill(usage, cost), totalCounts(usage)];
+      const [bill, total] = [(await prices.quote(demand)).priceOf(usage, cost), totalCounts(usage)];
       assert.deepEqual(
         [formatAmount(bill.amount), [total.input_tokens, total.output_tokens], bill.unpriced],
         [charge, tokens, unpriced],
@@ -170,7 +170,7 @@ describe('responses', () => {
 describe('prices', () => {
   const quote = (model, fields, ...options) => new Prices(...options).quote({ model, api: 'chat', ...fields });
   const million = { counts: { input_tokens: 1_000_000, output_tokens: 0 } };
-  const cost = async (quoting, usage) => formatAmount((await quoting).bill(usage).amount);
+  const cost = async (quoting, usage) => formatAmount((await quoting).priceOf(usage).amount);
 
   it('of the user are exact', async () => {
     for (const [rates, counts, dollars] of cases('llm', 'costs')) {
@@ -181,7 +181,7 @@ describe('prices', () => {
 
   it('of a free model cover its cache', async () => {
     const counts = { input_tokens: 13, output_tokens: 3, cache_read_tokens: 10, cache_write_tokens: 2 };
-    const unpriced = async (input) => (await quote('m', {}, { m: { input, output: 0 } })).bill({ counts }).unpriced;
+    const unpriced = async (input) => (await quote('m', {}, { m: { input, output: 0 } })).priceOf({ counts }).unpriced;
     assert.deepEqual([await unpriced(0), await unpriced(1)], [[], ['cache_read', 'cache_write']]);
   });
 
@@ -245,7 +245,7 @@ describe('prices', () => {
       ['api.openai.com', { parts: [{ ...million, model: 'advisor' }] }],
     ]) {
       const url = `https://${host}/v1/chat/completions`;
-      const unpriced = async (own) => (await quote('gpt-4o', { url }, own)).bill({ ...million, ...fields }).unpriced;
+      const unpriced = async (own) => (await quote('gpt-4o', { url }, own)).priceOf({ ...million, ...fields }).unpriced;
       const [, entry] = /prices: { '(.*)':/.exec(remedyFor((await unpriced())[0], 'gpt-4o'));
       assert.deepEqual(await unpriced({ [entry]: { input: 3, output: 3 } }), [], entry);
     }

@@ -52,7 +52,7 @@ export async function runHandler(execution: Execution, handler: () => Promise<un
   if (execution.interrupt !== undefined) {
     const note = execution.interrupt instanceof DivergedError && execution.check !== 'result' && nextTry(execution);
     const isNoted = note && (await store.append({ kind: 'note' }, note).catch(() => {}));
-    job.abort(new LeaseLostError(ENDED), ENDED);
+    job.abort(new LeaseLostError(ENDED), ['BY_WORKER', ENDED]);
     throw isNoted ? new RetryLater(0) : (execution.interrupt as Error);
   }
   const error: unknown = (outcome as PromiseRejectedResult).reason;

@@ -85,7 +85,7 @@ export class Attempt {
         if (call.result !== undefined) return; // the handler keeps its result, however long storing it takes
         const error = new TimeoutError(`the attempt exceeded its timeout of ${retries.timeoutMs / 1000} s`);
         timeout.abort(error);
-        this.#job.abort(error, error.message);
+        this.#job.abort(error, ['BY_WORKER', error.message]);
       };
       call.cancellations.push(timeout.signal);
       // Time spent waiting in a wrapper, such as `limit`, does not count.
