@@ -303,7 +303,7 @@ def _leased(source: Source, key: str | None, reply: Reply, delivery: Fields) -> 
 
 def _describe_task(task: Fields) -> str:
     """Name a task by an ID that `runstate explain` accepts, and by its key. Its label may show its input."""
-    return f"job {task['taskId']} ({task['taskKey']})" if "taskId" in task else f"task {task['taskKey']!r}"
+    return f"job {task['taskId']} ({task['taskKey']})" if "taskId" in task else f"job {task['taskKey']!r}"
 
 
 async def _track(space: Space, batch: list[LeasedMessage]) -> list[LeasedMessage]:

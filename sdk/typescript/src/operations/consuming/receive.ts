@@ -124,7 +124,7 @@ function track(space: Space, offer: Offer, sentAt: Instant, request: Receive): P
   const { message, token, leaseExpiresAt } = offer;
   return space.connection.leases.track(
     {
-      label: message.taskKey === undefined ? `message ${message.id}` : `task '${message.taskKey}'`,
+      label: message.taskKey === undefined ? `message ${message.id}` : `job '${message.taskKey}'`,
       identity: token,
       proof: { token },
       spaceId: space.id,
