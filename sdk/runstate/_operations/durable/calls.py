@@ -112,7 +112,7 @@ class DurableCall:
             raise self.interrupt(RetryLater(0))
 
     async def play(self, *records: Record | None) -> None:
-        """Wait until each record may be returned. A caller that is cancelled meanwhile was so the first time too.
+        """Wait until each record may be returned. A cancelled caller's are skipped, or they would block the others.
 
         The check of an unfinished job withholds a routine's last result, because the code after it may never have run.
         """
@@ -122,7 +122,7 @@ class DurableCall:
             while left:
                 await self._wait_for_turn(left[0])
                 if not self.blocking:
-                    await asyncio.sleep(0)  # a live call yields too
+                    await asyncio.sleep(0)  # as a live call does, or parallel tasks would run in another order
                 self._note_returned(left.pop(0))
         finally:
             for record in left:
@@ -131,7 +131,7 @@ class DurableCall:
             await self._stop_checking()
 
     async def outlast(self, seconds: float) -> None:
-        """Let a caller that was cancelled after `seconds` be cancelled again, instead of taking another branch."""
+        """Withhold an outcome whose caller timed out after `seconds`, or the replay would take another branch."""
         until = self._began_at + seconds + TIMEOUT_MARGIN_SECONDS
         self.execution.progress_at = max(self.execution.progress_at, until)
         await self.wait(self.execution.closed, max(until - clock.monotonic(), 0))
@@ -139,9 +139,9 @@ class DurableCall:
             raise self.interrupt()
 
     async def let_replays_finish(self) -> None:
-        """Wait while other steps make progress in their replays, which took place before this call's outcome.
+        """Wait until other unfinished steps have replayed their records, unless they stall.
 
-        A step that sends reminders until a wait ends would otherwise stop early, and diverge.
+        Otherwise a step that sends reminders until this wait ends would stop before its last record, and diverge.
         """
         execution = self.execution
         while clock.monotonic() < execution.progress_at + CERTAIN_STALL_SECONDS and execution.is_replaying():
@@ -206,9 +206,9 @@ class DurableCall:
     # ------------------------------------------------------------------ live work
 
     async def go_live(self, start: Record | None = None, *, after_responses: bool = False) -> None:
-        """Wait until new work may start. With `after_responses`, the decision to start it is recorded first.
+        """Wait until the replay has ended. `after_responses` also waits until open streams are recorded.
 
-        A check goes on only into a step that has a `start` and records of its own.
+        Otherwise a crash could lose the reply that asked for the work. A check enters only a step that has records.
         """
         await self._wait_for_turn(None)
         if self.execution.check is not None and not (start and self.store.history.has_calls(start.number)):
@@ -275,7 +275,7 @@ class DurableCall:
         return record
 
     def _report_failure(self, record: Record, level: int) -> None:
-        """A framework may pass the error only to the model. It can quote a model or a user, so it is escaped."""
+        """Log an error, which a framework may show only to the model. It is escaped, because it can quote a user."""
         job_id, number = self.execution.job.delivery.message["taskId"], record.ends or record.number
         what = "the call of model" if record.kind == "model" else "step"
         error = repr(shorten(failure_text(record.body), LOGGED_CHARACTERS))[1:-1]
@@ -294,7 +294,7 @@ class DurableCall:
             returned.set()
 
     async def discard_tails(self) -> bool:
-        """Discard what a failure of the routine makes doubtful, and return whether there was anything."""
+        """Discard the records that may have caused the routine's failure, and return whether there were any."""
         with self.store.lock:
             doubtful = self.store.history.to_discard(self.routine.number, unanswered=self.execution.unanswered)
             written = self.store.discard(doubtful)
@@ -302,9 +302,9 @@ class DurableCall:
         return bool(doubtful)
 
     async def start(self, work: Coroutine[Any, Any, T], *, cancellable: bool = False) -> T:
-        """Run a step or a model call. It finishes even if its caller is cancelled, as a framework cancels siblings.
+        """Run a step or a model call. It outlives a cancelled caller, or the next attempt would repeat it.
 
-        `cancellable` work does so only after an interrupt.
+        `cancellable` work is cancelled with its caller, unless an interrupt may be the cause.
         """
         if self.blocking:
             ended = self.routine.track()
@@ -407,7 +407,7 @@ class DurableCall:
     async def _let_siblings_continue(self) -> None:
         """After a wait, let the routine's other branches make calls until they are idle or the time is up.
 
-        They cannot tell this from a wait that blocks, because the interrupt has not reached the routine's code yet.
+        Otherwise a slow approval in one branch would hold up the work of all others until it arrives.
         """
         execution, routine = self.execution, self.routine
         while routine.has_branches and not routine.is_closed:

@@ -35,7 +35,7 @@ class Finding:
 
     Attributes:
         cause: Why the job would not resume, or why the check could not tell.
-        is_certain: Whether it is the former.
+        is_certain: Whether the job would not resume.
         result: What the handler returned.
     """
 

@@ -33,8 +33,8 @@ _OF_FAILURE = (
 def recall(routine: Routine, job_id: str) -> tuple[Task | None, bool]:
     """Return the recorded ending of a job, and whether it is final. Otherwise it applies only if the job is gone.
 
-    Like the error of a step, a failure is final once another step has started. A retry reopens it all the same. So does
-    asking again after the replay has passed those steps, because one of them may have retried the job.
+    A failure is final once a step has followed it, or a replay that saw a later success would skip that step. It is not
+    final for a retry of the caller, or after the replay has passed those steps, one of which may have retried the job.
     """
     store, task_id = routine.execution.store, routine.execution.job.delivery.message["taskId"]
     with store.lock:

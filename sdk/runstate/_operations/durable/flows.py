@@ -33,7 +33,7 @@ ARGUMENT_CHARACTERS, PREVIEW_CHARACTERS = 100, 500  # of one argument, and of al
 
 
 def ends_attempt(error: BaseException) -> bool:
-    """Return whether an error is a wait or a refusal. It is never recorded, and it discards nothing."""
+    """Return whether an error is a wait or a refusal. Recording it would make every replay raise it again."""
     verdict = classify(error)
     return verdict.job in ("postpone", "return") or verdict.cause is not None
 
@@ -62,7 +62,7 @@ async def _conclude(call: DurableCall, work: Awaitable[T]) -> T:
     except BaseException as error:
         if execution.job.is_aborted and not isinstance(error, (Exception, Interrupted)):
             raise
-        # A failure of another branch counts as if it had come before the wait, or nobody would learn of it for days.
+        # A failure takes precedence over a wait in another branch, or it would stay unreported until the wait ends.
         has_failed = isinstance(error, Exception) and not (call.routine.is_left or ends_attempt(error))
         execution.closed.set()
         await call.drain()
@@ -170,7 +170,7 @@ async def _replay_or_run(call: DurableCall, step: Step) -> tuple[Record, Excepti
             await call.outlast(outcome.body["abandonedAfter"])
         return outcome, None
     if start is None:
-        # After a restore from a backup, another call can get the same number.
+        # After a restore from a backup, another call can get this number, and must not get this idempotency key.
         suffix = f"-{hash_args([call.routine.key, body['key']])[:8]}"
         if call.store.keep_ms and (preview := _preview(step, call.execution.secrets)):
             body["arguments"] = preview
@@ -179,7 +179,7 @@ async def _replay_or_run(call: DurableCall, step: Step) -> tuple[Record, Excepti
 
 
 def _preview(step: Step, secrets: frozenset[str]) -> str:
-    """Return the beginning of each argument that identifies a step. A cut secret could no longer be redacted."""
+    """Return the start of each argument that identifies a step. Redact first, or a cut secret would not be found."""
     named = step.arguments if step.key is None else {"key": step.key}
     texts = {name: exceptions.redact(canonical_json(value), secrets) for name, value in named.items()}
     shown = (f"{name}={shorten(text, ARGUMENT_CHARACTERS)}" for name, text in texts.items())
@@ -206,7 +206,7 @@ async def _run(call: DurableCall, step: Step, start: Record) -> tuple[Record, Ex
                 problem = f"{describe(start)} raises {type(error).__name__} before its last record: {error}"
                 raise call.interrupt(DivergedError(problem)) from None
             if (seconds := step.retry_delay(error, tries)) is None:
-                # The rebuilt error may lack the class that makes it final.
+                # Record whether it is final, because the rebuilt error may lack the class that `non_retryable` lists.
                 is_final = classify(error, non_retryable=execution.settings.non_retryable).job == "fail"
                 body = {"error": exceptions.describe(error, execution.secrets)}
                 level = logging.INFO if step.is_pause(error) else logging.WARNING

@@ -43,7 +43,7 @@ def choose_version(job: JobContext, store: Store, worker_version: int) -> int:
 async def find_job_id(job: JobContext, store: Store) -> str:
     """Return the ID that the handler must see."""
     message = job.delivery.message
-    if await job.delivery.space.feature_level() < 5:  # which may delete a retried task while its job waits
+    if await job.delivery.space.feature_level() < 5:  # where the earlier generations may have been deleted
         return str(message["taskId"])
     newest = store.history.newest_call()
     if newest is None or newest.number in store.imported:  # an import invalidates the recorded IDs
@@ -76,9 +76,9 @@ async def _trace_back(job: JobContext, store: Store, generation: int) -> Mapping
 def next_try(execution: Execution) -> dict[str, Any] | None:
     """Return the note with which a diverged job starts again, or None if it must fail.
 
-    If a later worker has added calls, this one may lack them, as after a rollback. Otherwise the job tries the later
-    versions, because its code may have been deployed before it got one. That is no guess: the whole history must still
-    match. After the worker's version, the job returns to its own, so that it fails with the error of that.
+    If a later worker has added calls, as before a rollback, the job waits for one. Otherwise it tries the later
+    versions, because a change may have been deployed before the version was raised. The whole history must still
+    match. If none does, the job returns to its own version, so that its error describes the code that it began with.
     """
     store, task_id, version = execution.store, execution.job.delivery.message["taskId"], execution.settings.version
     (own, _), newest = store.history.versions(task_id, version), store.history.newest_call()

@@ -66,7 +66,7 @@ class Execution:
         stopping: Set when the worker shuts down.
         check: None, unless this is a replay check. Then it is what the handler must reach: the last record of its
             "history", or its "result".
-        interrupt: What the attempt ends with, whatever the handler makes of it.
+        interrupt: The error that ends the attempt, even if the handler catches `Interrupted` and returns.
         closed: Set when no further call may start: after an interrupt, at `closes_at`, or once the handler has ended.
         closes_at: Until when other branches may continue after a wait, by `clock.monotonic`.
         resumes_at: The earliest deadline of the waits that found no message, by the same clock.
@@ -128,7 +128,7 @@ class Routine:
     Attributes:
         key: The idempotency key of a step, or "" for the handler.
         task: The task that runs it, or None if it is synchronous.
-        runner: That task or its thread, until a call in it is cancelled. Such a call may have left no record.
+        runner: That task or its thread. None after a cancelled call, whose missing record would look like a divergence.
         unmatched: Its calls that had no record although records were left.
         tools: Follows the tool calls of its responses.
         is_cut_short: Whether a call in it was interrupted, so that its result may be incomplete.
@@ -183,7 +183,7 @@ class Routine:
         """Note a wait that found no message. The attempt will end with a postponement, but is not closed yet."""
         execution = self.execution
         with execution.store.lock:
-            if execution.check is None:  # a check must see a stuck branch diverge
+            if execution.check is None:  # closing a check would hide a stuck branch as a pause
                 execution.closes_at = min(execution.closes_at, clock.monotonic() + execution.stall_seconds)
             execution.resumes_at = min(execution.resumes_at, resumes_at)
         for routine in self.lineage():

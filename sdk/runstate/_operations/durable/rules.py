@@ -18,7 +18,7 @@ HANDLER = 0
 STARTS = ("step", "wait")
 # The fields of a conversation's hashes, and of their notes. A new hash gets new fields, so that older SDKs keep theirs.
 CONVERSATIONS = {"conversation": "ambiguous", "conversation2": "ambiguous2"}
-_BAD_REQUEST = (400, 413, 422)  # an earlier reply may be the cause, so these are no outage
+_BAD_REQUEST = (400, 413, 422)  # an earlier reply may be the cause, so a retry must discard it
 
 
 @dataclass(frozen=True, eq=False)
@@ -92,7 +92,7 @@ class History:
         return max(records, key=lambda record: record.number, default=None)
 
     def trial(self, task_id: str) -> Record | None:
-        """Return the note of the version that this generation tries. A new call confirms it, and a retry drops it."""
+        """Return the note of the version that this generation tries, unless a newer call has recorded a version."""
         note, call = self._newest_with("triedBy"), self.newest_call()
         is_open = note is not None and call is not None and note.number > call.number
         return note if note is not None and is_open and note.body["triedBy"] == task_id else None
@@ -120,7 +120,8 @@ class History:
     def to_discard(self, routine: int, *, unanswered: bool = False) -> list[Record]:
         """Return what a failure of a routine discards: its tail, and those of its steps that will run again.
 
-        After an outage, that is only the errors at their ends. `unanswered` says that the last call got no response.
+        A retry would otherwise replay the reply that made it fail. An outage is no fault of the replies, so it discards
+        only the errors after them. `unanswered` says that the last call got no response.
         """
         tails = list(self._open_tails(routine))
         calls = (record for tail in tails for record in tail if record.kind == "model")
@@ -205,14 +206,15 @@ class Replay:
         return Match(body, record, guessed, note or None, not self._guessed.isdisjoint(note.values()))
 
     def note_failed(self, match: Match) -> None:
-        """Let the conversation's next request differ, because it is a retry or a fallback, not another caller."""
+        """Forget a failed request, or its retry or fallback would look like a second caller of the conversation."""
         for field in match.body.keys() & CONVERSATIONS:
             self._first_requests.pop(match.body[field].partition("#")[0], None)
 
     def _may_guess(self, record: Record, tools: Sequence[str]) -> bool:
-        """In the tail, no later start would reveal a wrong guess. Only the tools are evidence there.
+        """Return whether a request may get the response to a different request with the same conversation.
 
-        Elsewhere one tool must remain, or an agent would get the reply of the one that it has replaced.
+        A wrong match normally diverges at the next step. The tail has none, so there the request must still offer all
+        of the record's tools. Elsewhere it needs one, or a new agent would get the reply of the one that it replaced.
         """
         offered = set(record.body["tools"])
         if self._by_key.get(record.body["key"]) is not record:

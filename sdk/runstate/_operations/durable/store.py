@@ -31,7 +31,7 @@ from runstate.keys import NAME_CHARACTERS
 from runstate.signals import Flag
 
 FORMAT = 2  # the newest that this SDK reads
-FORMAT_2_FIELDS = frozenset({"suffix", "version"})  # which a worker of format 1 would ignore, and go wrong
+FORMAT_2_FIELDS = frozenset({"suffix", "version"})  # a worker of format 1 would ignore these, and misread the job
 RECORDS_MAX = 10_000  # these five are the cluster's limits
 BYTES_MAX = 16 << 20
 PART_CHARACTERS = 60_000
@@ -188,7 +188,7 @@ class Store:
         self, kind: Kind, parent: int, body: Fields, name: str = "", companion: Companion | None = None, **fields: Any
     ) -> tuple[Record, Flag]:
         """Add a record, and return it with the flag of its write and its companion. Raises NonRetryableError."""
-        if "key" in body:  # any call can be discarded, so each has these
+        if "key" in body:  # every call repeats these, or a discard could lose them
             worker = None if self._worker_version == self.version else self._worker_version
             body = {
                 **body,

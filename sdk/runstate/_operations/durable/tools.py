@@ -13,7 +13,7 @@ from fnmatch import fnmatchcase
 from typing import Any
 
 NAMES_MAX = 10_000  # a program may compute the names of its steps
-TURNS_MAX = 64  # no request ever returns the result of an output tool
+TURNS_MAX = 64  # or output tools, whose results no request returns, would pile up
 
 # The handoffs and output tools of agent frameworks, which only steer the agent.
 _STEERING = re.compile(

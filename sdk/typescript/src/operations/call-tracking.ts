@@ -1,7 +1,7 @@
 /**
  * Tracks one call of the user's function through a stack of wrappers, such as `once(budget('llm', fn))`.
  *
- * The wrappers of a stack share one `CallTracker`. `once` thereby knows that a rejected reservation is not a failed attempt,
+ * The wrappers of a stack share one `CallTracker`. So `once` knows that a rejected reservation is no failed attempt,
  * and `budget` knows what the function returned even if an inner wrapper then throws.
  */
 

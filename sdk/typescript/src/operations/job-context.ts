@@ -13,7 +13,7 @@ import type { Wire } from '../transport/routes.js';
 import { sendWithRetries } from './background-retry.js';
 import type { LeasedMessage, Nack } from './consuming/deliveries.js';
 
-/** Why an attempt was aborted. A `REPLACED` one has lost its lease, and the worker ends one at a timeout or an interrupt. */
+/** Why an attempt was aborted. `REPLACED` is a lost lease, and `BY_WORKER` a timeout or an interrupt. */
 type EndReason = 'CANCELLED' | 'NOT_NEEDED' | 'RUN_ENDED' | 'DEADLINE_PASSED' | 'REPLACED' | 'BY_WORKER';
 
 const jobs = callStorage<JobContext>();

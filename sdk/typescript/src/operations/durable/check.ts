@@ -24,7 +24,7 @@ import { Store } from './store.js';
 export interface Finding {
   /** Why the job would not resume, or why the check could not tell. */
   cause?: string;
-  /** Whether it is the latter. */
+  /** Whether the check could not tell. */
   isUncertain?: boolean;
   /** What the handler returned. */
   result?: unknown;

@@ -16,7 +16,7 @@ const OF_FAILURE = 'id state mailboxId outcomeReason lastError cause label attem
 /** Returns the ending of a job: the recorded one if that is final or the job is gone, and otherwise that of `wait`. */
 export async function endingOf(routine: Routine, jobId: string, wait: () => Promise<Task>): Promise<Task> {
   const { task, isFinal } = recall(routine, jobId);
-  if (task && isFinal) return setImmediate(task); // the first time, the caller did not continue in this turn either
+  if (task && isFinal) return setImmediate(task); // as the live wait did, or parallel calls would run in another order
   try {
     const ended = await wait();
     keep(routine, jobId, ended);
@@ -28,9 +28,9 @@ export async function endingOf(routine: Routine, jobId: string, wait: () => Prom
 }
 
 /**
- * Like the error of a step, a failure is final once another step has started. A retry reopens it all the same.
+ * A failure is final once a step has followed it, or a replay that saw a later success would skip that step.
  *
- * That holds only until the replay has passed those steps. A caller that asks again then may have had the job retried.
+ * It is not final for a retry of the caller, or after the replay has passed those steps, which may have retried the job.
  */
 function recall({ execution: { store, job }, replay }: Routine, jobId: string): { task?: Task; isFinal?: boolean } {
   const [notes, next] = [store.children.get(jobId) ?? [], replay.nextStart(0)?.number ?? Infinity];

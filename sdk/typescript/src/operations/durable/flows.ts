@@ -23,7 +23,7 @@ const ENDED = 'the attempt has ended, and the next one resumes from the history'
 const CLOCK_ERROR_SECONDS = 1; // the estimate of the cluster's time can be this far ahead
 const [ARGUMENT_CHARACTERS, PREVIEW_CHARACTERS] = [100, 500]; // of one argument, and of all
 
-/** Returns whether an error is a wait or a refusal. It is never recorded, and it discards nothing. */
+/** Returns whether an error is a wait or a refusal. Recording it would make every replay throw it again. */
 export function endsAttempt(error: unknown): boolean {
   const { job, cause } = classify(error);
   return job === 'postpone' || job === 'return' || cause !== undefined;
@@ -37,7 +37,7 @@ export async function runHandler(execution: Execution, handler: () => Promise<un
   const cancelWarning = warnIfHeldUp(execution);
   const [outcome] = await Promise.allSettled([regions.run(region, () => routine.run(handler))]);
   const succeeded = outcome.status === 'fulfilled' && execution.interrupt === undefined && !region.wait;
-  // A failure of another branch counts as if it had come before the wait, or nobody would learn of it for days.
+  // A failure takes precedence over a wait in another branch, or it would stay unreported until the wait ends.
   const hasFailed =
     outcome.status === 'rejected' &&
     !(region.isLeft || outcome.reason instanceof Interrupted || endsAttempt(outcome.reason));
@@ -81,7 +81,7 @@ async function noteFailure(routine: Routine, error: unknown): Promise<void> {
   }
 }
 
-/** A slow step looks like one that waits for an interrupted call, so the SDK cannot end either. */
+/** Warns of a step that may await an interrupted call forever. Ending it could repeat a step that is only slow. */
 function warnIfHeldUp({ job, closed, settings: { stallMs } }: Execution): () => void {
   const warning =
     `job ${job.taskId} has waited ${stallMs / 1000} s for its running steps and model calls, to end its attempt. A ` +
@@ -116,7 +116,7 @@ export async function runStep(routine: Routine, step: Step): Promise<unknown> {
   const made = { kind: 'step', name: step.name, parts: step.parts } as const;
   routine.tools.noteWork(step.name);
   const { number, failed, body } = await replayOr(routine, made, [step.identity], async ({ key, start }, call) => {
-    // After a restore from a backup, another call can get the same number.
+    // After a restore from a backup, another call can get this number, and must not get this idempotency key.
     const suffix = `-${hashArguments([routine.key, key]).slice(0, 8)}`;
     start ??= await routine.append(
       { kind: 'step', name: step.name },
@@ -133,7 +133,7 @@ export async function runStep(routine: Routine, step: Step): Promise<unknown> {
   throw error;
 }
 
-/** Returns the beginning of each argument that identifies a step. A cut secret could no longer be redacted. */
+/** Returns the start of each argument that identifies a step. It redacts first, or a cut secret would not be found. */
 function preview({ key, parts }: Step, { store, secrets }: Execution): string | undefined {
   if (store.keepMs === undefined) return undefined;
   const shown = Object.entries(key === undefined ? (parts?.() ?? {}) : { key })
@@ -175,7 +175,7 @@ async function tryStep(routine: Routine, step: Step, start: HistoryRecord, tries
   }
   const ms = step.retryDelayMs?.(error, tries);
   if (ms === undefined) {
-    // The rebuilt error may lack the class that makes it final.
+    // Record whether it is final, because the rebuilt error may lack the class that `nonRetryable` lists.
     const isFinal = classify(error, { listed: (each) => execution.settings.isListed!(each) }).job === 'fail';
     const body = { error: describe(error, step.errors, execution.secrets), listed: isFinal || undefined };
     return routine.append({ ...fields, failed: true }, body);

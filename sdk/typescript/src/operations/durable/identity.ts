@@ -37,7 +37,7 @@ export function chooseVersion(job: JobContext, store: Store, workerVersion: numb
 /** Returns the ID that the handler must see. */
 export async function findJobId(job: JobContext, store: Store): Promise<string> {
   const [taskId, isRetry, newest] = [job.taskId!, Boolean(job.delivery.message.retryOf), store.history.newestCall()];
-  if ((await job.space.featureLevel()) < 5) return taskId; // which may delete a retried task while its job waits
+  if ((await job.space.featureLevel()) < 5) return taskId; // where the earlier generations may have been deleted
   // An import invalidates the recorded IDs.
   if (!newest || store.imported.has(newest.number)) return isRetry ? (await traceBack(job, store, 1)).id : taskId;
   if (newest.body.job !== undefined || !isRetry) return newest.body.job ?? taskId;
@@ -64,9 +64,9 @@ async function traceBack(job: JobContext, store: Store, generation: number): Pro
 /**
  * Returns the note with which a diverged job starts again, or `undefined` if it must fail.
  *
- * If a later worker has added calls, this one may lack them, as after a rollback. Otherwise the job tries the later
- * versions, because its code may have been deployed before it got one. That is no guess: the whole history must still
- * match. After the worker's version, the job returns to its own, so that it fails with the error of that.
+ * If a later worker has added calls, as before a rollback, the job waits for one. Otherwise it tries the later
+ * versions, because a change may have been deployed before the version was raised. The whole history must still
+ * match. If none does, the job returns to its own version, so that its error describes the code that it began with.
  */
 export function nextTry({ job, store, settings, hasReadVersion }: Execution): Body | undefined {
   const [triedBy, { history, version }] = [job.taskId!, store];

@@ -32,7 +32,7 @@ export type CheckMode = 'history' | 'result';
 export interface ExecutionSettings {
   /** How long a replay may be stuck, and how long other branches may continue after a wait. */
   stallMs: number;
-  /** Whether an evident change ends it sooner. That is no proof, so a program's own timeout always applies. */
+  /** Whether a call that seems to replace the awaited one ends it sooner. False if the program has set a timeout. */
   mayEndEarly: boolean;
   /** The version of the worker's code. */
   version: number;
@@ -67,7 +67,7 @@ export function evidenceOf({ digests = {}, turn }: NotedCall): Body {
 export class Execution {
   /** Aborts when no further call may start: after an interrupt, `stallMs` after a wait, or once the handler has ended. */
   readonly closed: LinkedController;
-  /** What the attempt ends with, whatever the handler makes of it. */
+  /** The error that ends the attempt, even if the handler returns. */
   interrupt: unknown;
   /** Whether a request has been matched by its conversation. */
   hasGuessed = false;
@@ -107,9 +107,9 @@ export class Execution {
   }
 
   /**
-   * Waits while steps make progress in their replays, which took place before the outcome that is recorded next.
+   * Waits until other unfinished steps have replayed their records, unless they stall.
    *
-   * A step that sends reminders until a wait ends would otherwise stop early, and diverge.
+   * Otherwise a step that sends reminders until this wait ends would stop before its last record, and diverge.
    */
   async letReplaysFinish(): Promise<void> {
     const isReplaying = (step: number): boolean => !this.replays.has(step) || !!this.replays.get(step)!.awaited;
@@ -121,7 +121,7 @@ export class Execution {
 
   /** Notes a wait that found no message. The attempt will end with a postponement, but is not closed yet. */
   pause(resumesAt: number): void {
-    // A check must see a stuck branch diverge.
+    // Closing a check would hide a stuck branch as a pause.
     if (this.#resumesAt === Infinity && !this.check) {
       const cancel = detach(() => startTimer(this.settings.stallMs, () => this.closed.abort()));
       onAbort(this.closed.signal, cancel);
@@ -216,7 +216,7 @@ export class Routine {
    */
   async play(record: HistoryRecord, call: NotedCall): Promise<void> {
     await this.#waitForTurn(record, call);
-    await setImmediate(); // the caller of the previous record makes its next call first
+    await setImmediate(); // or this record could overtake the next call of the previous record's caller
     this.execution.progressAt = now();
     this.replay.noteReturned(record);
     if (!isStart(record)) this.#beginTurn(record.number);
@@ -281,9 +281,9 @@ export class Routine {
   }
 
   /**
-   * Runs new work once that may start. With `afterResponses`, the decision to start it is recorded first.
+   * Runs new work after the replay. `afterResponses` also waits until open streams are recorded.
    *
-   * A check goes on only into a step that `resumes` with records of its own.
+   * Otherwise a crash could lose the reply that asked for the work. A check enters only a step that `resumes`.
    */
   async live<T>(
     work: () => Promise<T>,
@@ -342,7 +342,7 @@ export class Routine {
     }
   }
 
-  /** Discards what a failure of the routine makes doubtful, and returns whether there was anything. */
+  /** Discards the records that may have caused the routine's failure, and returns whether there were any. */
   async discardTails(): Promise<boolean> {
     const { store } = this.execution;
     const doubtful = store.history.toDiscard(this.number);

@@ -12,7 +12,7 @@ const CONVERSATIONS = [
   ['conversation', 'ambiguous'],
   ['conversation2', 'ambiguous2'],
 ] as const;
-const BAD_REQUEST: unknown[] = [400, 413, 422]; // an earlier reply may be the cause, so these are no outage
+const BAD_REQUEST: unknown[] = [400, 413, 422]; // an earlier reply may be the cause, so a retry must discard it
 
 /** What only workers read of a record. */
 export interface Body {
@@ -114,7 +114,7 @@ export class History {
     return records.sort((a, b) => a.number - b.number).at(-1);
   }
 
-  /** Returns the note of the version that this generation tries. A new call confirms it, and a retry drops it. */
+  /** Returns the note of the version that this generation tries, unless a newer call has recorded a version. */
   trial(taskId: string): HistoryRecord | undefined {
     const [note, call] = [this.#newestWith('triedBy'), this.newestCall()];
     return note && call && note.number > call.number && note.body.triedBy === taskId ? note : undefined;
@@ -141,7 +141,8 @@ export class History {
   /**
    * Returns what a failure of a routine discards: its tail, and those of its steps that will run again.
    *
-   * After an outage, that is only the errors at their ends. `unanswered` says that the last call has no record.
+   * A retry would otherwise replay the reply that made it fail. An outage is no fault of the replies, so it discards
+   * only the errors after them. `unanswered` says that the last call has no record.
    */
   toDiscard(routine: number, unanswered = false): HistoryRecord[] {
     const inOrder = (tails: HistoryRecord[][]): HistoryRecord[] => tails.flat().sort((a, b) => a.number - b.number);
@@ -269,15 +270,16 @@ export class Replay {
     return this.#byKey.has(`${request}#${Number(occurrence) + 1}`);
   }
 
-  /** Lets the conversation's next request differ, because it is a retry or a fallback, not another caller. */
+  /** Forgets a failed request, or its retry or fallback would look like a second caller of the conversation. */
   noteFailed({ body }: RequestMatch): void {
     for (const [field] of CONVERSATIONS) this.#firstRequests.delete(body[field]?.split('#')[0] ?? '');
   }
 
   /**
-   * In the tail, no later start would reveal a wrong guess. Only the tools are evidence there.
+   * Returns whether a request may get the response to a different request with the same conversation.
    *
-   * Elsewhere one tool must remain, or an agent would get the reply of the one that it has replaced.
+   * A wrong match normally diverges at the next step. The tail has none, so there the request must still offer all of
+   * the record's tools. Elsewhere it needs one, or a new agent would get the reply of the one that it replaced.
    */
   #mayGuess(record: HistoryRecord, tools: readonly string[]): boolean {
     const [{ key, tools: offered = [], content = '' }, isInTail] = [record.body, this.#tail.has(record)];

@@ -21,7 +21,7 @@ import { type Body, History, type HistoryRecord, isStart } from './rules.js';
 
 /** The newest format that this SDK reads. */
 export const FORMAT = 2;
-const FORMAT_2_FIELDS = ['suffix', 'version']; // which a worker of format 1 would ignore, and go wrong
+const FORMAT_2_FIELDS = ['suffix', 'version']; // a worker of format 1 would ignore these, and misread the job
 // These six are the cluster's limits.
 const RECORDS_MAX = 10_000;
 const BYTES_MAX = 16 << 20;
@@ -201,7 +201,7 @@ export class Store {
 
   /** Adds a record now, logs it if it is a failure, and resolves with it once it and its companion are written. */
   async append(fields: Fields, body: Body, companion?: Companion): Promise<HistoryRecord> {
-    // Any call can be discarded, so each has these.
+    // Every call repeats these, or a discard could lose them.
     if ('key' in body) {
       const [{ version }, worker] = [this, this.#workerVersion];
       body = { ...body, job: this.jobId, ...(version > 1 && { version }), ...(worker > version && { worker }) };
@@ -228,7 +228,7 @@ export class Store {
     return record;
   }
 
-  /** A framework may pass the error only to the model. */
+  /** Logs an error, which a framework may show only to the model. */
   #reportFailure({ kind, name = '', number, ends = number, body }: HistoryRecord): void {
     const { space, message } = this.#delivery;
     const what = `${kind === 'model' ? 'the call of model' : 'step'} '${name}' (record ${ends})`;

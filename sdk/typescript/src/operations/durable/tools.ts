@@ -8,7 +8,7 @@
 import type { StoredSummary } from './content.js';
 
 const NAMES_MAX = 10_000; // a program may compute the names of its steps
-const TURNS_MAX = 64; // no request ever returns the result of an output tool
+const TURNS_MAX = 64; // or output tools, whose results no request returns, would pile up
 /** The handoffs and output tools of agent frameworks, which only steer the agent. */
 const STEERING =
   /^(transfer_(back_)?to_.*|handoff(_to_agent)?|exit_loop|final_(result.*|answer)|set_model_response|extract-\d+)$/;
