@@ -59,7 +59,7 @@ def test_a_stream_that_ends_early_is_charged(cluster, settlements, case):
 
 
 def test_a_format_that_does_not_count_its_output_gives_no_estimate():
-    assert Stream(lambda _: None).progress() is None
+    assert Stream(lambda _: None).partial() is None
 
 
 def test_an_estimate_does_not_change_the_next_one(cluster, settlements):
