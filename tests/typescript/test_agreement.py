@@ -51,7 +51,7 @@ import { Prices } from './dist/llm/prices.js';
 import { formatAmount } from './dist/money.js';
 
 const calls = await json(process.stdin);
-const cost = async ([model, counts]) => formatAmount((await new Prices().quote({ model })).bill({ counts }).amount);
+const cost = async ([model, counts]) => formatAmount((await new Prices().quote({ model })).priceOf({ counts }).amount);
 console.log(JSON.stringify(await Promise.all(calls.map(cost))));
 """
 FUNCTIONS: dict[str, Callable[..., str]] = {
@@ -152,7 +152,7 @@ def test_the_bundled_prices_of_random_usage_agree() -> None:
     # The two packages are released separately, so they do not have the same rates for every model.
     models = ["gpt-4o-mini", "gpt-5", "text-embedding-3-small", "claude-sonnet-4-5"]
     calls = [(model, random_counts(rng)) for model in models for _ in range(40)]
-    ours = [money.text(prices.bill(Demand(model, 0, 0, None), Usage(**counts)).amount) for model, counts in calls]
+    ours = [money.text(prices.price_of(Demand(model, 0, 0, None), Usage(**counts)).amount) for model, counts in calls]
     assert node("--input-type=module", "--eval", COSTS, stdin=json.dumps(calls)) == ours
 
 

@@ -38,7 +38,7 @@ def test_a_call_is_charged(case):
     if outcome.usage is None:
         assert case["charge"] == ("reservation" if outcome == UNKNOWN else "cooldown")
         return
-    bill, total = Prices(OWN_PRICES, None).bill(demand, outcome.usage, outcome.cost), outcome.usage.total()
+    bill, total = Prices(OWN_PRICES, None).price_of(demand, outcome.usage, outcome.cost), outcome.usage.total()
     assert (money.text(bill.amount), [total.input_tokens, total.output_tokens]) == (case["charge"], case["tokens"])
     assert list(bill.unpriced) == case.get("unpriced", [])
 

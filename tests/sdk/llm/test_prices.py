@@ -23,7 +23,7 @@ def demand(model, **fields):
 
 
 def cost(request, usage, custom=None, provider=None):
-    return money.text(Prices(custom, provider).bill(request, usage).amount)
+    return money.text(Prices(custom, provider).price_of(request, usage).amount)
 
 
 @pytest.mark.parametrize(("rates", "usage", "dollars"), cases("llm", "costs"))
@@ -34,7 +34,7 @@ def test_custom_prices_are_exact(rates, usage, dollars):
 @pytest.mark.parametrize(("rate", "unpriced"), [(0, ()), (1, ("cache_read", "cache_write"))])
 def test_the_cache_of_a_free_model_is_no_guess(rate, unpriced):
     usage = Usage(13, 3, cache_read_tokens=10, cache_write_tokens=2)
-    assert Prices({"m": {"input": rate, "output": 0}}, None).bill(demand("m"), usage).unpriced == unpriced
+    assert Prices({"m": {"input": rate, "output": 0}}, None).price_of(demand("m"), usage).unpriced == unpriced
 
 
 def test_the_model_and_tier_of_the_response_are_billed():
@@ -109,9 +109,9 @@ def test_a_meters_name_confirms_the_provider_only_of_a_call_by_hand():
 )
 def test_the_prices_that_a_warning_asks_for_make_the_charge_exact(host, usage):
     request = demand("gpt-4o", url=f"https://{host}/v1/chat/completions")
-    (name,) = Prices(None, None).bill(request, usage).unpriced
+    (name,) = Prices(None, None).price_of(request, usage).unpriced
     pasted = re.search(r"prices=(\{.*\})", remedy_for(name, request.model))[1]
-    assert Prices(json.loads(pasted.replace("...", "3")), None).bill(request, usage).unpriced == ()
+    assert Prices(json.loads(pasted.replace("...", "3")), None).price_of(request, usage).unpriced == ()
 
 
 def test_the_reservation_covers_the_own_price_of_a_tier():
