@@ -21,7 +21,7 @@ from runstate_api.cli.core.messages import report
 # The module of each command, except `completion`, which needs them all.
 MODULES = {
     "up": "local.up",
-    **{name: name for name in ("demo", "mcp", "meter")},
+    **{name: name for name in ("demo", "mcp", "meter", "space")},
     **{name: f"observe.{name}" for name in ("runs", "tasks", "queues", "holders", "waits", "spending", "events")},
     **{name: f"observe.{name}" for name in ("explain", "tail", "top", "failed")},
     **{name: f"control.{name}" for name in ("retry", "send", "stop", "purge", "pause", "unschedule", "limits")},
@@ -29,7 +29,6 @@ MODULES = {
     **dict.fromkeys(("cancel", "wake"), "control.cancel_and_wake"),
     **{name: f"admin.{name}" for name in ("status", "org", "key", "usage", "cluster", "member", "transfer", "backup")},
     "verify": "admin.backup",
-    "space": "spaces.commands",
     "node": "node.serve",
     **{name: f"node.{name}" for name in ("config", "bootstrap", "restore", "recover", "certs")},
     "inspect": "inspect.command",

@@ -7,7 +7,7 @@ from random import Random
 
 import msgspec
 
-from runstate_api.cli.spaces.budget_lines import spending_lines
+from runstate_api.cli.export.budget_lines import spending_lines
 from runstate_statemachine.primitives.budgets.state import BUDGETS
 from runstate_statemachine.schema.types import time_text
 from tests.statemachine.support.driver import Driver

@@ -13,12 +13,12 @@ from msgspec.structs import astuple
 from runstate_api.cli.client.http import RetryingClient
 from runstate_api.cli.client.settings import Connection
 from runstate_api.cli.core.errors import CommandError
-from runstate_api.cli.spaces.importer import Importer
+from runstate_api.cli.export.importer import Importer
 from runstate_api.testing.replica import MemoryReplica
 from runstate_statemachine.primitives.budgets.spending_handlers import ListSpending, list_all
 from runstate_statemachine.primitives.budgets.spending_restore import ROWS_MAX
 from runstate_statemachine.tenancy.spaces import SPACES
-from tests.api.cli.spaces.test_exporter import HOLDER, Interrupted, exported
+from tests.api.cli.export.test_exporter import HOLDER, Interrupted, exported
 from tests.api.support.server import OPERATOR_KEY, Api, served, serving
 
 HOUR_MS = 3_600_000

@@ -1,4 +1,4 @@
-"""`runstate space`: manage spaces through the operator API."""
+"""`runstate space`: manage, export and import spaces."""
 
 import argparse
 import json
@@ -185,7 +185,7 @@ def _used(space: dict[str, Any]) -> str:
 
 
 def _export(arguments: argparse.Namespace) -> int:
-    from runstate_api.cli.spaces.exporter import export
+    from runstate_api.cli.export.exporter import export
 
     connection = None if arguments.backup else find_connection(arguments)
     export(arguments.space_id, arguments.file, arguments.backup, connection)
@@ -194,7 +194,7 @@ def _export(arguments: argparse.Namespace) -> int:
 
 def _import(arguments: argparse.Namespace) -> int:
     from runstate_api.cli.client.backup_io import parse_file_path
-    from runstate_api.cli.spaces.importer import Importer
+    from runstate_api.cli.export.importer import Importer
 
     file = parse_file_path(arguments.file)
     importer = Importer(find_connection(arguments), file, arguments.name, arguments.organization)

@@ -11,9 +11,9 @@ import msgspec
 from msgspec import Raw
 
 from runstate_api.cli.core.errors import CommandError
-from runstate_api.cli.spaces.export_file import Line
-from runstate_api.cli.spaces.line_fields import plain, space_records, without_none
-from runstate_api.cli.spaces.message_lines import can_resume
+from runstate_api.cli.export.export_file import Line
+from runstate_api.cli.export.line_fields import plain, space_records, without_none
+from runstate_api.cli.export.message_lines import can_resume
 from runstate_statemachine.core.context import View
 from runstate_statemachine.primitives.histories import state as histories
 from runstate_statemachine.primitives.histories.records import OPEN, History

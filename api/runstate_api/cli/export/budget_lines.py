@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 from itertools import chain, islice
 
-from runstate_api.cli.spaces.export_file import Line
-from runstate_api.cli.spaces.line_fields import without_none
+from runstate_api.cli.export.export_file import Line
+from runstate_api.cli.export.line_fields import without_none
 from runstate_statemachine.core.context import View
 from runstate_statemachine.primitives.budgets import accounts, amounts, keys, spending, spending_periods
 from runstate_statemachine.primitives.budgets import state as budgets

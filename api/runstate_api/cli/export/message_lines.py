@@ -7,8 +7,8 @@ from collections.abc import Collection
 import msgspec
 from msgspec import Raw
 
-from runstate_api.cli.spaces.export_file import Line
-from runstate_api.cli.spaces.line_fields import expiry, option_fields, optional_time, plain, space_records, without_none
+from runstate_api.cli.export.export_file import Line
+from runstate_api.cli.export.line_fields import expiry, option_fields, optional_time, plain, space_records, without_none
 from runstate_statemachine.core.context import View
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
 from runstate_statemachine.primitives.queues.records import (

@@ -8,9 +8,9 @@ import pytest
 
 from runstate_api.cli.client.settings import Connection
 from runstate_api.cli.core.errors import CommandError
-from runstate_api.cli.spaces.importer import Importer
+from runstate_api.cli.export.importer import Importer
 from runstate_api.testing.replica import MemoryReplica
-from tests.api.cli.spaces.test_exporter import HOLDER, exported
+from tests.api.cli.export.test_exporter import HOLDER, exported
 from tests.api.support.server import OPERATOR_KEY, served, serving
 
 

@@ -21,9 +21,9 @@ from msgspec.structs import replace
 
 from runstate_api.cli.client.http import RetryingClient
 from runstate_api.cli.client.settings import Connection
-from runstate_api.cli.spaces import line_importer
-from runstate_api.cli.spaces.exporter import export, lines
-from runstate_api.cli.spaces.importer import Importer
+from runstate_api.cli.export import line_importer
+from runstate_api.cli.export.exporter import export, lines
+from runstate_api.cli.export.importer import Importer
 from runstate_api.testing.replica import MemoryReplica
 from runstate_cluster.backup.create import back_up_machine
 from runstate_statemachine.primitives.groups.state import GROUPS
@@ -32,8 +32,8 @@ from runstate_statemachine.primitives.timers.state import TIMERS
 from runstate_statemachine.runs import state as runs
 from runstate_statemachine.schema.log_entry import FEATURE_LEVEL
 from runstate_statemachine.tenancy.spaces import SPACES
-from tests.api.cli.spaces.promised import Promised
-from tests.api.cli.spaces.test_exporter import Interrupted
+from tests.api.cli.export.promised import Promised
+from tests.api.cli.export.test_exporter import Interrupted
 from tests.api.support.replica import LocalReplica
 from tests.api.support.server import OPERATOR_KEY, serving
 from tests.statemachine.invariants.test_properties import Chaos, unshrunk

@@ -10,9 +10,9 @@ import pytest
 
 from runstate_api.cli import main
 from runstate_api.cli.core.errors import CommandError
-from runstate_api.cli.spaces.export_file import check_export, read_lines
-from runstate_api.cli.spaces.exporter import lines
-from runstate_api.cli.spaces.line_importer import LineImporter
+from runstate_api.cli.export.export_file import check_export, read_lines
+from runstate_api.cli.export.exporter import lines
+from runstate_api.cli.export.line_importer import LineImporter
 from tests.api.support.server import OPERATOR_KEY, served
 
 HEAD = {"type": "space", "format": 1, "id": "spc_1", "name": "Größe", "settings": {}, "takenAt": "2026-01-01T00:00:00Z"}

@@ -16,9 +16,9 @@ import pytest
 from runstate_api.cli.client.http import RetryingClient
 from runstate_api.cli.client.settings import Connection
 from runstate_api.cli.core.errors import CommandError
-from runstate_api.cli.spaces.backup_loader import load_space
-from runstate_api.cli.spaces.exporter import lines
-from runstate_api.cli.spaces.importer import Importer
+from runstate_api.cli.export.backup_loader import load_space
+from runstate_api.cli.export.exporter import lines
+from runstate_api.cli.export.importer import Importer
 from runstate_cluster.backup.create import back_up_machine
 from runstate_cluster.backup.format import Reader
 from tests.api.support.server import OPERATOR_KEY, Api, served, serving

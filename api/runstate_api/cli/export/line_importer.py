@@ -15,9 +15,9 @@ from typing import ClassVar
 from urllib.parse import quote
 
 from runstate_api.cli.client.http import ApiResponseError, RetryingClient
-from runstate_api.cli.spaces.export_file import OPTION_LEVELS, REFERENCES, Export, Line
-from runstate_api.cli.spaces.temporary_limits import TemporaryLimits
-from runstate_api.cli.spaces.unrecorded_objects import UnrecordedObjects
+from runstate_api.cli.export.export_file import OPTION_LEVELS, REFERENCES, Export, Line
+from runstate_api.cli.export.temporary_limits import TemporaryLimits
+from runstate_api.cli.export.unrecorded_objects import UnrecordedObjects
 from runstate_statemachine.primitives.budgets import amounts
 from runstate_statemachine.primitives.queues.records import UNSETTLED
 from runstate_statemachine.primitives.tasks.handlers import RESERVED_REASONS

@@ -15,9 +15,9 @@ from typing import TextIO
 from runstate_api.cli.client.http import ApiResponseError, RetryingClient, new_key, operator_call
 from runstate_api.cli.client.settings import Connection
 from runstate_api.cli.core.errors import CommandError
-from runstate_api.cli.spaces.export_file import Export, Line, check_export, is_remembered, read_lines
-from runstate_api.cli.spaces.line_importer import DeadlinePassedError, LineImporter
-from runstate_api.cli.spaces.temporary_limits import lifted_settings
+from runstate_api.cli.export.export_file import Export, Line, check_export, is_remembered, read_lines
+from runstate_api.cli.export.line_importer import DeadlinePassedError, LineImporter
+from runstate_api.cli.export.temporary_limits import lifted_settings
 
 PERMISSIONS = ["work", "read", "resource_config"]
 

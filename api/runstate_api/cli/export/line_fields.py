@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 
-from runstate_api.cli.spaces.export_file import Line
+from runstate_api.cli.export.export_file import Line
 from runstate_statemachine.core.context import View
 from runstate_statemachine.primitives.tasks import options
 from runstate_statemachine.primitives.tasks.submission import JSON_NAMES

@@ -9,13 +9,13 @@ from msgspec import json
 from runstate_api.cli.client.http import RetryingClient
 from runstate_api.cli.client.settings import Connection
 from runstate_api.cli.core.errors import CommandError
-from runstate_api.cli.spaces.exporter import export
-from runstate_api.cli.spaces.importer import Importer
+from runstate_api.cli.export.exporter import export
+from runstate_api.cli.export.importer import Importer
 from runstate_cluster.backup.create import back_up_machine
 from runstate_statemachine.primitives.tasks import options, retries
 from runstate_statemachine.primitives.tasks.submission import JSON_NAMES
-from tests.api.cli.spaces.promised import Promised
-from tests.api.cli.spaces.test_exporter import HOLDER, Interrupted
+from tests.api.cli.export.promised import Promised
+from tests.api.cli.export.test_exporter import HOLDER, Interrupted
 from tests.api.support.server import OPERATOR_KEY, served
 from tests.statemachine.support.failures import EVERY_OPTION, TRACE
 

@@ -23,9 +23,9 @@ from collections.abc import Iterator
 
 import msgspec
 
-from runstate_api.cli.spaces.export_file import Line
-from runstate_api.cli.spaces.line_fields import optional_time, space_records, without_none
-from runstate_api.cli.spaces.message_lines import message_line, without_unneeded_lease
+from runstate_api.cli.export.export_file import Line
+from runstate_api.cli.export.line_fields import optional_time, space_records, without_none
+from runstate_api.cli.export.message_lines import message_line, without_unneeded_lease
 from runstate_statemachine.core.context import View
 from runstate_statemachine.primitives.groups import members
 from runstate_statemachine.primitives.groups import state as groups

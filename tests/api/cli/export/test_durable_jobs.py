@@ -9,7 +9,7 @@ import sys
 import pytest
 
 from chaos.harness import node_sdk
-from tests.api.cli.spaces.test_jobs import move as move
+from tests.api.cli.export.test_jobs import move as move
 from tests.api.support.server import served
 
 pytestmark = pytest.mark.slow

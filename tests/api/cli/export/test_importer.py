@@ -6,13 +6,13 @@ import tracemalloc
 from runstate_api.cli import main
 from runstate_api.cli.client.http import RetryingClient
 from runstate_api.cli.client.settings import Connection
-from runstate_api.cli.spaces.export_file import check_export
-from runstate_api.cli.spaces.exporter import export
-from runstate_api.cli.spaces.importer import Importer
-from runstate_api.cli.spaces.line_importer import LineImporter
+from runstate_api.cli.export.export_file import check_export
+from runstate_api.cli.export.exporter import export
+from runstate_api.cli.export.importer import Importer
+from runstate_api.cli.export.line_importer import LineImporter
 from runstate_cluster.backup import create
-from tests.api.cli.spaces.test_exporter import FAR, HOLDER, exported
-from tests.api.cli.spaces.test_line_importer import fail_next, move
+from tests.api.cli.export.test_exporter import FAR, HOLDER, exported
+from tests.api.cli.export.test_line_importer import fail_next, move
 from tests.api.support.server import OPERATOR_KEY, served
 from tests.statemachine.support.driver import Driver
 

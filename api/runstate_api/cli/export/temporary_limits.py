@@ -8,7 +8,7 @@ from collections.abc import Callable
 from urllib.parse import quote
 
 from runstate_api.cli.client.http import ApiResponseError, RetryingClient
-from runstate_api.cli.spaces.export_file import Export, Line
+from runstate_api.cli.export.export_file import Export, Line
 from runstate_statemachine.schema.types import COUNT_MAX
 
 LIFTED = COUNT_MAX  # it enters the resource's earlier settings, so it must be a value that no program declares

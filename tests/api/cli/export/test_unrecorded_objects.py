@@ -8,9 +8,9 @@ import pytest
 
 from runstate_api.cli.client.http import RetryingClient
 from runstate_api.cli.client.settings import Connection
-from runstate_api.cli.spaces.importer import Importer
+from runstate_api.cli.export.importer import Importer
 from runstate_statemachine.schema.types import time_text
-from tests.api.cli.spaces.test_exporter import FAR, Interrupted, exported, plain
+from tests.api.cli.export.test_exporter import FAR, Interrupted, exported, plain
 from tests.api.support.server import OPERATOR_KEY, served
 
 HOUR_MS = 3_600_000

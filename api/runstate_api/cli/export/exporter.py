@@ -52,14 +52,14 @@ from msgspec import Raw
 from runstate_api.cli.client.backup_io import STDOUT, atomic_write, open_backup, parse_file_path, take_backup
 from runstate_api.cli.client.settings import Connection
 from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
-from runstate_api.cli.spaces.backup_loader import load_space
-from runstate_api.cli.spaces.budget_lines import budget_key_lines, has_periods, spending_lines
-from runstate_api.cli.spaces.export_file import Line, format_of
-from runstate_api.cli.spaces.group_lines import NamedGroups
-from runstate_api.cli.spaces.history_lines import with_histories
-from runstate_api.cli.spaces.line_fields import expiry, optional_time, plain, space_records, without_none
-from runstate_api.cli.spaces.message_lines import select_messages, selected_line
-from runstate_api.cli.spaces.timer_lines import timer_lines
+from runstate_api.cli.export.backup_loader import load_space
+from runstate_api.cli.export.budget_lines import budget_key_lines, has_periods, spending_lines
+from runstate_api.cli.export.export_file import Line, format_of
+from runstate_api.cli.export.group_lines import NamedGroups
+from runstate_api.cli.export.history_lines import with_histories
+from runstate_api.cli.export.line_fields import expiry, optional_time, plain, space_records, without_none
+from runstate_api.cli.export.message_lines import select_messages, selected_line
+from runstate_api.cli.export.timer_lines import timer_lines
 from runstate_cluster.backup.format import BackupError, Reader
 from runstate_statemachine.core import settings_history
 from runstate_statemachine.core.context import View

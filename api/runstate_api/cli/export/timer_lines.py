@@ -12,8 +12,8 @@ from operator import attrgetter
 import msgspec
 from msgspec import Raw
 
-from runstate_api.cli.spaces.export_file import Line
-from runstate_api.cli.spaces.line_fields import option_fields, optional_time, plain, space_records, without_none
+from runstate_api.cli.export.export_file import Line
+from runstate_api.cli.export.line_fields import option_fields, optional_time, plain, space_records, without_none
 from runstate_cluster.replica.schedulers import cron
 from runstate_statemachine.core.context import View
 from runstate_statemachine.primitives.budgets import state as budgets

@@ -1,0 +1,1 @@
+"""Export a space to a file, and import it into another."""

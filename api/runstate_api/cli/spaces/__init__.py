@@ -1,1 +1,0 @@
-"""`runstate space`: manage, export and import spaces."""
