@@ -8,12 +8,12 @@ from urllib.parse import quote
 
 from runstate_api.cli.client.http import operator_call, operator_list
 from runstate_api.cli.client.settings import add_connection_options, configure_operator_command, find_connection
+from runstate_api.cli.common.listing import positive_integer
 from runstate_api.cli.control import purge
 from runstate_api.cli.control.changes import add_confirmation_option
 from runstate_api.cli.core.durations import whole_seconds
 from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
 from runstate_api.cli.core.table import table
-from runstate_api.cli.observe.listing import positive_integer
 
 if TYPE_CHECKING:
     from runstate_api.cli.core.types import Commands

@@ -5,12 +5,12 @@ from decimal import Decimal
 
 from runstate_api.cli.client.space_reader import SpaceReader, segment
 from runstate_api.cli.client.space_writer import SpaceWriter
+from runstate_api.cli.common.limits import format_used, is_split
+from runstate_api.cli.common.listing import Row, show
+from runstate_api.cli.common.run_lookup import choose_run
 from runstate_api.cli.control.changes import report
 from runstate_api.cli.control.limit_settings import DEFAULT, minor_units
 from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
-from runstate_api.cli.observe.budgets import format_used, is_split
-from runstate_api.cli.observe.listing import Row, show
-from runstate_api.cli.observe.run_lookup import choose_run
 
 
 def list_keys(arguments: argparse.Namespace, space: SpaceReader, budget: Row) -> int:

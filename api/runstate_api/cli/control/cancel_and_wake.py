@@ -4,10 +4,9 @@ import argparse
 from typing import TYPE_CHECKING
 
 from runstate_api.cli.client.space_writer import SpaceWriter
+from runstate_api.cli.common.listing import Row
+from runstate_api.cli.common.task_lookup import TASK_HELP, UNFINISHED, describe_task, find_task
 from runstate_api.cli.control.changes import configure_command, report
-from runstate_api.cli.control.task_lookup import TASK_HELP, describe_task, find_task
-from runstate_api.cli.observe.listing import Row
-from runstate_api.cli.observe.tasks import UNFINISHED
 
 if TYPE_CHECKING:
     from runstate_api.cli.core.types import Commands

@@ -7,10 +7,10 @@ from fractions import Fraction
 
 import msgspec
 
+from runstate_api.cli.common.limits import describe_budget, is_split, money
+from runstate_api.cli.common.listing import Row, positive_integer
 from runstate_api.cli.core.durations import whole_seconds
 from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
-from runstate_api.cli.observe.budgets import describe_budget, is_split, money
-from runstate_api.cli.observe.listing import Row, positive_integer
 
 WINDOWS = {1: "second", 60: "minute", 3_600: "hour", 86_400: "day"}
 PERIODS = ("day", "week", "month", "never", "run")  # of a budget

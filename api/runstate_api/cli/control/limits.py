@@ -8,6 +8,17 @@ from typing import TYPE_CHECKING
 
 from runstate_api.cli.client.space_reader import SpaceReader
 from runstate_api.cli.client.space_writer import SpaceWriter
+from runstate_api.cli.common.limits import (
+    budget_amounts,
+    budget_name,
+    find_budget,
+    format_used,
+    is_idle_cooldown,
+    is_split,
+    name_with_keys,
+    quota_debt,
+)
+from runstate_api.cli.common.listing import SHOWN_NAMES_MAX, Row, add_list_options
 from runstate_api.cli.control import budget_keys, limit_settings
 from runstate_api.cli.control.changes import add_confirmation_option, configure_command, confirm, report
 from runstate_api.cli.control.limit_settings import (
@@ -24,9 +35,6 @@ from runstate_api.cli.control.limit_settings import (
 )
 from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
 from runstate_api.cli.core.table import table, terminal_width
-from runstate_api.cli.observe.budgets import budget_amounts, budget_name, find_budget, format_used, is_split
-from runstate_api.cli.observe.listing import SHOWN_NAMES_MAX, Row, add_list_options
-from runstate_api.cli.observe.top import is_idle_cooldown, name_with_keys, quota_debt
 
 if TYPE_CHECKING:
     from runstate_api.cli.core.types import Commands

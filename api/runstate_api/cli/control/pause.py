@@ -4,8 +4,8 @@ import argparse
 from typing import TYPE_CHECKING
 
 from runstate_api.cli.client.space_writer import SpaceWriter
+from runstate_api.cli.common.listing import find_queue
 from runstate_api.cli.control.changes import configure_command, report
-from runstate_api.cli.observe.listing import find_queue
 
 if TYPE_CHECKING:
     from runstate_api.cli.core.types import Commands

@@ -6,10 +6,10 @@ from typing import TYPE_CHECKING, Any
 
 from runstate_api.cli.client.space_reader import SpaceReader, segment
 from runstate_api.cli.client.space_writer import SpaceWriter
+from runstate_api.cli.common.run_lookup import candidates, choose_run, describe_run
 from runstate_api.cli.control.changes import add_confirmation_option, configure_command, confirm, report
 from runstate_api.cli.core.durations import format_duration, whole_seconds
 from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
-from runstate_api.cli.observe.run_lookup import candidates, choose_run, describe_run
 
 if TYPE_CHECKING:
     from runstate_api.cli.core.types import Commands

@@ -8,14 +8,19 @@ from typing import TYPE_CHECKING
 from runstate_api.cli.client.http import ApiResponseError
 from runstate_api.cli.client.space_reader import segment
 from runstate_api.cli.client.space_writer import SpaceWriter
+from runstate_api.cli.common.history import fetch_history
+from runstate_api.cli.common.listing import Row, positive_integer
+from runstate_api.cli.common.task_lookup import (
+    UNFINISHED,
+    add_failure_options,
+    describe_task,
+    failure_filter,
+    find_failed_task,
+    find_task,
+)
 from runstate_api.cli.control.changes import add_confirmation_option, configure_command, confirm, report
-from runstate_api.cli.control.task_lookup import describe_task, find_task
 from runstate_api.cli.core.errors import EXIT_FAILED, EXIT_USAGE, CommandError
 from runstate_api.cli.core.table import sanitize
-from runstate_api.cli.observe.failed import add_failure_options, failure_filter, find_failed_task
-from runstate_api.cli.observe.history import fetch_history
-from runstate_api.cli.observe.listing import Row, positive_integer
-from runstate_api.cli.observe.tasks import UNFINISHED
 from runstate_statemachine.schema.plurals import pluralize
 
 if TYPE_CHECKING:

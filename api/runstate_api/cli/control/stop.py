@@ -5,8 +5,8 @@ from typing import TYPE_CHECKING
 
 from runstate_api.cli.client.space_reader import segment
 from runstate_api.cli.client.space_writer import SpaceWriter
+from runstate_api.cli.common.run_lookup import choose_run, describe_run
 from runstate_api.cli.control.changes import add_confirmation_option, configure_command, confirm, report
-from runstate_api.cli.observe.run_lookup import choose_run, describe_run
 
 if TYPE_CHECKING:
     from runstate_api.cli.core.types import Commands

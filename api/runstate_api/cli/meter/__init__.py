@@ -6,9 +6,9 @@ from decimal import Decimal
 from typing import TYPE_CHECKING
 
 from runstate_api.cli.client.settings import add_connection_options, is_configured
+from runstate_api.cli.common.listing import positive_integer, run_tag
 from runstate_api.cli.core.durations import duration
 from runstate_api.cli.core.startup import import_aiohttp_without_cas
-from runstate_api.cli.observe.listing import positive_integer, run_tag
 
 if TYPE_CHECKING:
     from runstate_api.cli.core.types import Commands

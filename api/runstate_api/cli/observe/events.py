@@ -13,9 +13,9 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 from runstate_api.cli.client.space_reader import PAGE_ROWS, SpaceReader
+from runstate_api.cli.common.listing import Row, add_list_options, add_run_option, notify, show
+from runstate_api.cli.common.run_lookup import find_run
 from runstate_api.cli.core.durations import age
-from runstate_api.cli.observe.listing import Row, add_list_options, add_run_option, notify, show
-from runstate_api.cli.observe.run_lookup import find_run
 
 if TYPE_CHECKING:
     from runstate_api.cli.core.types import Commands

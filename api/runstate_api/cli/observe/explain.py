@@ -14,18 +14,18 @@ from typing import TYPE_CHECKING
 from runstate_api.cli.client.http import ApiResponseError
 from runstate_api.cli.client.settings import add_connection_options
 from runstate_api.cli.client.space_reader import SpaceReader, segment
+from runstate_api.cli.common.history import STEPS_SHOWN, fetch_history, history_lines, is_only_waiting
+from runstate_api.cli.common.listing import Row, first_line, notify, positive_integer
+from runstate_api.cli.common.queue_details import fetch_queue, notify_omitted, queue_tables
+from runstate_api.cli.common.run_lookup import NoSuchRunError, find_run
+from runstate_api.cli.common.task_details import detail_lines, fetch_attempts, reported_error
+from runstate_api.cli.common.task_lookup import NoSuchFailureError, find_failed_task
 from runstate_api.cli.core.durations import age, relative, with_relative_times
 from runstate_api.cli.core.errors import CommandError
 from runstate_api.cli.core.table import sanitize, table, terminal_width
 from runstate_api.cli.observe.events import is_incomplete
-from runstate_api.cli.observe.failed import NoSuchFailureError, find_failed_task
-from runstate_api.cli.observe.history import STEPS_SHOWN, fetch_history, history_lines, is_only_waiting
-from runstate_api.cli.observe.listing import Row, first_line, notify, positive_integer
-from runstate_api.cli.observe.queue_details import fetch_queue, notify_omitted, queue_tables
 from runstate_api.cli.observe.queues import blocked_by
-from runstate_api.cli.observe.run_lookup import NoSuchRunError, find_run
 from runstate_api.cli.observe.runs import format_tags
-from runstate_api.cli.observe.task_details import detail_lines, fetch_attempts, reported_error
 
 if TYPE_CHECKING:
     from runstate_api.cli.core.types import Commands

@@ -7,9 +7,9 @@ from itertools import islice
 from typing import TYPE_CHECKING
 
 from runstate_api.cli.client.space_reader import SpaceReader, segment
+from runstate_api.cli.common.listing import Row, add_list_options, add_run_option, show
+from runstate_api.cli.common.run_lookup import find_run
 from runstate_api.cli.core.durations import age, relative
-from runstate_api.cli.observe.listing import Row, add_list_options, add_run_option, show
-from runstate_api.cli.observe.run_lookup import find_run
 
 if TYPE_CHECKING:
     from runstate_api.cli.core.types import Commands

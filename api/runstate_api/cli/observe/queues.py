@@ -6,10 +6,10 @@ from datetime import datetime, timedelta
 from typing import TYPE_CHECKING
 
 from runstate_api.cli.client.space_reader import SpaceReader
+from runstate_api.cli.common.listing import Row, add_list_options, find_queue, show
+from runstate_api.cli.common.queue_details import fetch_queue, notify_omitted, queue_tables
 from runstate_api.cli.core.durations import age, format_duration, with_relative_times
 from runstate_api.cli.core.table import table, terminal_width
-from runstate_api.cli.observe.listing import Row, add_list_options, find_queue, show
-from runstate_api.cli.observe.queue_details import fetch_queue, notify_omitted, queue_tables
 
 if TYPE_CHECKING:
     from runstate_api.cli.core.types import Commands

@@ -7,10 +7,10 @@ from itertools import islice
 from typing import TYPE_CHECKING
 
 from runstate_api.cli.client.space_reader import SpaceReader
+from runstate_api.cli.common.listing import Row, add_list_options, add_run_option, run_tag, show
+from runstate_api.cli.common.run_lookup import find_run
 from runstate_api.cli.core.durations import age, relative, time_or_age
 from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
-from runstate_api.cli.observe.listing import Row, add_list_options, add_run_option, run_tag, show
-from runstate_api.cli.observe.run_lookup import find_run
 
 if TYPE_CHECKING:
     from runstate_api.cli.core.types import Commands

@@ -7,11 +7,11 @@ from operator import itemgetter
 from typing import TYPE_CHECKING
 
 from runstate_api.cli.client.space_reader import SpaceReader
+from runstate_api.cli.common.limits import find_budget
+from runstate_api.cli.common.listing import Row, add_list_options, add_run_option, notify, show
+from runstate_api.cli.common.run_lookup import find_run
+from runstate_api.cli.common.spending_report import COUNTS, add, price_lists, read_report
 from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
-from runstate_api.cli.observe.budgets import find_budget
-from runstate_api.cli.observe.listing import Row, add_list_options, add_run_option, notify, show
-from runstate_api.cli.observe.run_lookup import find_run
-from runstate_api.cli.observe.spending_report import COUNTS, add, price_lists, read_report
 
 if TYPE_CHECKING:
     from runstate_api.cli.core.types import Commands

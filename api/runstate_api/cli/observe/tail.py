@@ -15,9 +15,9 @@ from typing import TYPE_CHECKING
 from runstate_api.cli.client.http import ApiResponseError, ClusterUnavailableError
 from runstate_api.cli.client.settings import add_connection_options
 from runstate_api.cli.client.space_reader import SpaceReader
+from runstate_api.cli.common.listing import Row
 from runstate_api.cli.core.table import sanitize, terminal_width, truncate
 from runstate_api.cli.observe.events import add_event_options, details, event_filter, format_type, latest, subject
-from runstate_api.cli.observe.listing import Row
 
 if TYPE_CHECKING:
     from runstate_api.cli.core.types import Commands

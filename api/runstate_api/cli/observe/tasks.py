@@ -7,22 +7,15 @@ from itertools import islice
 from typing import TYPE_CHECKING
 
 from runstate_api.cli.client.space_reader import SpaceReader
+from runstate_api.cli.common.listing import Row, add_list_options, add_run_option, find_queue, first_line, show
+from runstate_api.cli.common.run_lookup import find_run
+from runstate_api.cli.common.task_details import NO_DEADLINE
+from runstate_api.cli.common.task_lookup import UNFINISHED
 from runstate_api.cli.core.durations import age, relative
-from runstate_api.cli.observe.listing import (
-    Row,
-    add_list_options,
-    add_run_option,
-    find_queue,
-    first_line,
-    show,
-)
-from runstate_api.cli.observe.run_lookup import find_run
-from runstate_api.cli.observe.task_details import NO_DEADLINE
 
 if TYPE_CHECKING:
     from runstate_api.cli.core.types import Commands
 
-UNFINISHED = ("RUNNING", "PENDING")
 STATES = ("UNFINISHED", *UNFINISHED, "SUCCEEDED", "FAILED", "CANCELLED", "EXPIRED", "ALL")
 
 

@@ -19,12 +19,20 @@ import msgspec
 
 from runstate_api.cli.client.settings import add_connection_options
 from runstate_api.cli.client.space_reader import SpaceReader
+from runstate_api.cli.common.limits import (
+    budget_amounts,
+    budget_name,
+    describe_budget,
+    is_idle_cooldown,
+    is_split,
+    name_with_keys,
+    quota_debt,
+)
+from runstate_api.cli.common.listing import Row, notify
 from runstate_api.cli.core.durations import age, duration, format_duration, relative, with_relative_times
 from runstate_api.cli.core.errors import CommandError
 from runstate_api.cli.core.screen import Line, Screen
 from runstate_api.cli.core.table import sanitize, table
-from runstate_api.cli.observe.budgets import budget_amounts, budget_name, describe_budget, is_split
-from runstate_api.cli.observe.listing import Row, notify
 from runstate_api.cli.observe.queues import HEADINGS, queue_cells
 
 if TYPE_CHECKING:
@@ -140,24 +148,6 @@ def _cluster(overview: Overview) -> list[Line]:
     elif low := [member["id"] for member in cluster["members"] if member.get("memory") not in (None, "OK")]:
         heading += f"; memory is low on {', '.join(low)}"
     return [("strong" if cluster["health"] == "HEALTHY" else "bad", heading), ("", members)]
-
-
-def name_with_keys(row: Row) -> str:
-    """Return the name of a limit, with the number of its keys if it has any. Their use is not in the row."""
-    keys = row.get("keys", 0)
-    return str(row["name"]) + (f" (+{keys} key{'s' * (keys > 1)})" if keys else "")
-
-
-def is_idle_cooldown(row: Row) -> bool:
-    """Return whether a row is the quota that only carries a meter's pauses after a 429, and has none now."""
-    is_cooldown = row["name"].endswith(":cooldown") and row.get("unitsLimit") == 1_000_000
-    return is_cooldown and not (row["cooldownUntil"] or row["waiting"])
-
-
-def quota_debt(quota: Row) -> str:
-    """Describe a quota's usage above its limit, or return "" if there is none."""
-    debt = quota["consumed"] - quota["unitsLimit"]
-    return f"debt of {debt}" if debt > 0 else ""
 
 
 def _waiting(line: Row) -> str:

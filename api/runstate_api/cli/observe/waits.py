@@ -7,8 +7,8 @@ from itertools import islice
 from typing import TYPE_CHECKING
 
 from runstate_api.cli.client.space_reader import SpaceReader
+from runstate_api.cli.common.listing import Row, add_list_options, show
 from runstate_api.cli.core.durations import age, relative
-from runstate_api.cli.observe.listing import Row, add_list_options, show
 from runstate_api.cli.observe.queues import blocked_by
 
 if TYPE_CHECKING:

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from runstate_api.cli.observe.budgets import money
+from runstate_api.cli.common.limits import money
 from runstate_api.cli.observe.top import Overview, render
 
 NOW = datetime(2030, 1, 1, 12, tzinfo=UTC)

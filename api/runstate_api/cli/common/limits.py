@@ -1,4 +1,4 @@
-"""Find a budget, and format its settings and amounts, for the commands that show budgets.
+"""Find a budget, and format the settings and usage of budgets, quotas and pools.
 
 A split budget has a total for each key. Its limit is that of each key, but its spent and reserved amounts are sums over
 all keys, so they are never compared.
@@ -7,8 +7,8 @@ all keys, so they are never compared.
 from decimal import Decimal
 
 from runstate_api.cli.client.space_reader import SpaceReader
+from runstate_api.cli.common.listing import SHOWN_NAMES_MAX, Row
 from runstate_api.cli.core.errors import CommandError
-from runstate_api.cli.observe.listing import SHOWN_NAMES_MAX, Row
 
 
 def find_budget(space: SpaceReader, text: str) -> Row:
@@ -62,3 +62,21 @@ def format_used(row: Row) -> str:
 def money(minor: str, budget: Row) -> str:
     """Format minor units in major units."""
     return f"{Decimal(minor).scaleb(-budget['scale']):f}"
+
+
+def name_with_keys(row: Row) -> str:
+    """Return the name of a limit, with the number of its keys if it has any. Their use is not in the row."""
+    keys = row.get("keys", 0)
+    return str(row["name"]) + (f" (+{keys} key{'s' * (keys > 1)})" if keys else "")
+
+
+def is_idle_cooldown(row: Row) -> bool:
+    """Return whether a row is the quota that only carries a meter's pauses after a 429, and has none now."""
+    is_cooldown = row["name"].endswith(":cooldown") and row.get("unitsLimit") == 1_000_000
+    return is_cooldown and not (row["cooldownUntil"] or row["waiting"])
+
+
+def quota_debt(quota: Row) -> str:
+    """Describe a quota's usage above its limit, or return "" if there is none."""
+    debt = quota["consumed"] - quota["unitsLimit"]
+    return f"debt of {debt}" if debt > 0 else ""

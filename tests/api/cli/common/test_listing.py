@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from runstate_api.cli.observe import run_lookup
+from runstate_api.cli.common import run_lookup
 from tests.api.support.cli_space import Space
 
 

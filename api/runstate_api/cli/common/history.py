@@ -9,13 +9,13 @@ from decimal import Decimal
 from itertools import pairwise
 
 from runstate_api.cli.client.space_reader import SpaceReader
+from runstate_api.cli.common.history_content import add_contents, content_lines, requiring_permission
+from runstate_api.cli.common.listing import SHOWN_NAMES_MAX, Row
+from runstate_api.cli.common.spending_report import add
+from runstate_api.cli.common.task_details import NO_DEADLINE
+from runstate_api.cli.common.task_lookup import UNFINISHED
 from runstate_api.cli.core.durations import format_duration, relative
 from runstate_api.cli.core.table import sanitize, table, terminal_width
-from runstate_api.cli.observe.history_content import add_contents, content_lines, requiring_permission
-from runstate_api.cli.observe.listing import SHOWN_NAMES_MAX, Row
-from runstate_api.cli.observe.spending_report import add
-from runstate_api.cli.observe.task_details import NO_DEADLINE
-from runstate_api.cli.observe.tasks import UNFINISHED
 from runstate_statemachine.schema.plurals import pluralize
 
 HEADINGS = ("STEP", "KIND", "NAME", "STATE", "TOOK", "TOKENS IN", "OUT", "USD")

@@ -8,8 +8,8 @@ from collections.abc import Iterator, Sequence
 from itertools import islice
 
 from runstate_api.cli.client.space_reader import PAGE_ROWS, SpaceReader
+from runstate_api.cli.common.listing import SHOWN_NAMES_MAX, Row
 from runstate_api.cli.core.errors import CommandError
-from runstate_api.cli.observe.listing import SHOWN_NAMES_MAX, Row
 
 NAME_CHARACTERS_MAX = 256
 KEY_CHARACTERS_MAX = 512

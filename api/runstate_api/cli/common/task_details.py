@@ -9,9 +9,9 @@ from datetime import datetime, timedelta
 from operator import itemgetter
 
 from runstate_api.cli.client.space_reader import PAGE_ROWS, SpaceReader
+from runstate_api.cli.common.listing import Row, first_line
 from runstate_api.cli.core.durations import age, format_duration, relative
 from runstate_api.cli.core.table import table, terminal_width
-from runstate_api.cli.observe.listing import Row, first_line
 
 HANDLER_ERROR = "handler_error: "
 GATHER_ENDED = "group_finalized"

@@ -5,8 +5,8 @@ from collections.abc import Iterable
 from decimal import Context, Decimal
 
 from runstate_api.cli.client.space_reader import SpaceReader
+from runstate_api.cli.common.listing import Row
 from runstate_api.cli.core.errors import CommandError
-from runstate_api.cli.observe.listing import Row
 
 COUNTS = ("calls", "inputTokens", "outputTokens")
 READS_MAX = 3

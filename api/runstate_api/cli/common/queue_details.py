@@ -4,9 +4,9 @@ from collections.abc import Iterator
 from datetime import datetime
 
 from runstate_api.cli.client.space_reader import SpaceReader, segment
+from runstate_api.cli.common.listing import LIMIT_DEFAULT, Row, notify
 from runstate_api.cli.core.durations import format_exact_duration, relative
 from runstate_api.cli.core.table import table, terminal_width
-from runstate_api.cli.observe.listing import LIMIT_DEFAULT, Row, notify
 
 PARTITION_HEADINGS = ("PARTITION", "RUN", "WAITING", "RUNNING", "LIMIT")
 SCHEDULE_HEADINGS = ("SCHEDULE", "RUN", "REPEATS", "LAST", "NEXT")

@@ -5,9 +5,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from runstate_api.cli.client.http import ApiResponseError
+from runstate_api.cli.common.listing import Row
 from runstate_api.cli.core.errors import CommandError
 from runstate_api.cli.core.table import sanitize
-from runstate_api.cli.observe.listing import Row
 
 SHOWN_CHARACTERS = 5_000  # of one text; a summary is shorter
 

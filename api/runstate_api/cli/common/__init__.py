@@ -1,0 +1,1 @@
+"""Lookups, flags and formatting that several commands share."""

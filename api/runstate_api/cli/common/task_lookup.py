@@ -1,0 +1,104 @@
+"""Find the tasks that a command's arguments select, and name them in its output."""
+
+import argparse
+
+from runstate_api.cli.client.http import ApiResponseError
+from runstate_api.cli.client.space_reader import SpaceReader, segment
+from runstate_api.cli.common.listing import SHOWN_NAMES_MAX, Row, add_run_option, find_queue, run_tag
+from runstate_api.cli.common.run_lookup import find_run
+from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
+
+UNFINISHED = ("RUNNING", "PENDING")
+TASK_HELP = "ID, label or key of a task, from `runstate tasks`; a retried task stands for its latest generation"
+
+
+class NoSuchFailureError(CommandError):
+    """No failed task has the given label or key."""
+
+
+def find_task(space: SpaceReader, text: str) -> Row:
+    """Return the latest generation of the task with this ID, or the only unfinished task with this label or key."""
+    if text.startswith("tsk_"):
+        task = space.get(f"/tasks/{segment(text)}")
+        while "retriedAs" in task:
+            task = space.get(f"/tasks/{task['retriedAs']}")
+        return task
+    found = {
+        task["id"]: task
+        for state in ("PENDING", "RUNNING")  # in this order, so that a task that starts meanwhile is found
+        for task in space.rows("/tasks", "tasks", state=state)
+        if text in (task["taskKey"], task["label"])
+    }
+    if not found:
+        raise CommandError(
+            f"no unfinished task has the ID, label or key {text!r}; pass an ID from `runstate tasks --state all`"
+        )
+    if len(found) > 1:
+        ids = ", ".join(list(found)[:SHOWN_NAMES_MAX])
+        raise CommandError(f"{len(found)} unfinished tasks are named {text!r}; pass one of their IDs: {ids}")
+    return next(iter(found.values()))
+
+
+def describe_task(task: Row) -> str:
+    """Name a task by its label, ID and generation."""
+    generation = f", generation {task['generation']}" if task["generation"] > 1 else ""
+    return f"task {task['label']!r} ({task['id']}{generation})"
+
+
+def add_failure_options(parser: argparse.ArgumentParser, verb: str) -> None:
+    """Add the flags that `failure_filter` reads."""
+    parser.add_argument("--queue", metavar="QUEUE", help=f"{verb} only tasks in this queue (name or ID)")
+    add_run_option(parser, f"{verb} only tasks in this run and its descendants")
+    parser.add_argument(
+        "--tag",
+        type=run_tag,
+        action="append",  # to reject a second one, which would otherwise replace the first
+        metavar="NAME=VALUE",
+        help=f"{verb} only tasks whose run has or inherits this tag (requires feature level 4)",
+    )
+
+
+def failure_filter(arguments: argparse.Namespace, space: SpaceReader) -> Row:
+    """Convert `--queue`, `--run` and `--tag` to API parameters."""
+    filters = {}
+    if arguments.tag:
+        if len(arguments.tag) > 1:
+            raise CommandError("failed tasks can be selected by only one tag; pass --tag once", EXIT_USAGE)
+        space.require_feature_level(4, "selecting failed tasks with --tag")
+        filters["tag"] = "=".join(arguments.tag[0])
+    if arguments.queue is not None:
+        filters["mailboxId"] = find_queue(space.get("/mailboxes")["mailboxes"], arguments.queue)
+    if (run_id := find_run(space, arguments.of_run)) is not None:
+        filters["scopeId"] = run_id
+    return filters
+
+
+def find_failed_task(space: SpaceReader, text: str, filters: Row) -> str:
+    """Resolve the label or key of a failed task to its ID, preferring retryable tasks. An ID is returned unchanged.
+
+    Raises CommandError if no task matches, or several do.
+    """
+    if text.startswith("tsk_"):
+        return text
+    found = [task for task in list_failures(space, None, filters) if text in (task["taskKey"], task["label"])]
+    found = [task for task in found if task["retryable"]] or found
+    if not found:
+        raise NoSuchFailureError(
+            f"no failed task has the ID, label or key {text!r}; list them with `runstate failed`. For a cancelled "
+            "task, pass its ID, from `runstate tasks --state cancelled`"
+        )
+    if len(found) > 1:
+        ids = ", ".join(task["id"] for task in found[:SHOWN_NAMES_MAX])
+        raise CommandError(f"{len(found)} failed tasks are named {text!r}; pass one of their IDs: {ids}")
+    return str(found[0]["id"])
+
+
+def list_failures(space: SpaceReader, limit: int | None, filters: Row) -> list[Row]:
+    try:
+        return list(space.rows("/failed-tasks", "tasks", limit, **filters))
+    except ApiResponseError as error:
+        if error.code == "NOT_FOUND" and space.feature_level < 2 and "scopeId" not in filters:  # an earlier build
+            raise NoSuchFailureError(
+                "this node cannot list failed tasks; upgrade it, or use `runstate tasks --state failed`"
+            ) from None
+        raise
