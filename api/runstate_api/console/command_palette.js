@@ -3,8 +3,8 @@ import { find } from './lib/api.js';
 import { h, set } from './lib/html.js';
 import { activeRoots, loadQueues, nameAndKey, taskName } from './lib/names.js';
 import { contains, scan } from './lib/scan.js';
-import { closeDialog, openDialog } from './components/dialog.js';
-import { to } from './components/widgets.js';
+import { closeDialog, openDialog } from './components/common/dialog.js';
+import { to } from './components/common/widgets.js';
 
 const SHOWN = 9;
 const RECENT_RUNS = 200; // found by a part of their name or key; older runs only by all of it

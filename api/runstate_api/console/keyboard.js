@@ -1,5 +1,5 @@
 // Keyboard shortcuts. The run tree, the tabs and the timeline are one Tab stop each and are navigated with arrow keys.
-import { dialogOpen } from './components/dialog.js';
+import { dialogOpen } from './components/common/dialog.js';
 
 const $$ = (selector, element = document) => [...element.querySelectorAll(selector)];
 const G_MS = 1200; // time allowed between `g` and the letter of a view

@@ -3,7 +3,7 @@ import { session } from './lib/api.js';
 import { clock } from './lib/clock.js';
 import { capitalize, num, pluralize } from './lib/format.js';
 import { h } from './lib/html.js';
-import { button, head, icon, id, link, to } from './components/widgets.js';
+import { button, head, icon, id, link, to } from './components/common/widgets.js';
 
 /** Navigation entries: [path, title, icon, shortcut key after `g`]. */
 export const NAV = [

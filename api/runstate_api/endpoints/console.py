@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from hashlib import blake2b
 from importlib.resources import files
+from importlib.resources.abc import Traversable
 
 from runstate_api.http.node_endpoint import NodeEndpoint
 from runstate_api.http.request import Call
@@ -46,6 +47,11 @@ _HEADERS = (
     "Cross-Origin-Resource-Policy: same-origin\r\n"
     "Cache-Control: no-cache\r\n"
 )
+_FILE_ROUTES = (
+    ("console.file", "/console/{file}", "A static file of the web console."),
+    ("console.folder-file", "/console/{folder}/{file}", "A static file in a folder of the web console."),
+    ("console.subfolder-file", "/console/{folder}/{subfolder}/{file}", "A static file in a subfolder of the console."),
+)
 
 
 class ConsolePage:
@@ -53,40 +59,23 @@ class ConsolePage:
 
     def __init__(self) -> None:
         self._pages: dict[tuple[str, ...], tuple[str, Page]] = {}
-        root = files("runstate_api").joinpath("console")
-        for entry in root.iterdir():
-            paths = [(entry.name, file.name) for file in entry.iterdir()] if entry.is_dir() else [(entry.name,)]
-            for path in paths:
-                _, _, suffix = path[-1].rpartition(".")
-                if suffix in CONTENT_TYPES:
-                    body = root.joinpath("/".join(path)).read_bytes()
-                    tag = f'"{blake2b(body, digest_size=12).hexdigest()}"'
-                    self._pages[path] = tag, Page(200, CONTENT_TYPES[suffix], body, f"{_HEADERS}ETag: {tag}\r\n")
+        self._load(files("runstate_api").joinpath("console"), ())
+
+    def _load(self, folder: Traversable, path: tuple[str, ...]) -> None:
+        for entry in folder.iterdir():
+            if entry.is_dir():
+                self._load(entry, (*path, entry.name))
+            elif content_type := CONTENT_TYPES.get(entry.name.rpartition(".")[2]):
+                body = entry.read_bytes()
+                tag = f'"{blake2b(body, digest_size=12).hexdigest()}"'
+                self._pages[*path, entry.name] = tag, Page(200, content_type, body, f"{_HEADERS}ETag: {tag}\r\n")
 
     def endpoints(self) -> list[NodeEndpoint]:
         html = CONTENT_TYPES["html"]
-        return [
-            NodeEndpoint("console", "GET", "/console", None, "The web console.", self.page, content_type=html),
-            NodeEndpoint(
-                "console.file",
-                "GET",
-                "/console/{file}",
-                None,
-                "A static file of the web console.",
-                self.file,
-                content_type="*/*",
-                errors=(NOT_FOUND,),
-            ),
-            NodeEndpoint(
-                "console.folder-file",
-                "GET",
-                "/console/{folder}/{file}",
-                None,
-                "A static file in a folder of the web console.",
-                self.file,
-                content_type="*/*",
-                errors=(NOT_FOUND,),
-            ),
+        page = NodeEndpoint("console", "GET", "/console", None, "The web console.", self.page, content_type=html)
+        return [page] + [
+            NodeEndpoint(name, "GET", path, None, summary, self.file, content_type="*/*", errors=(NOT_FOUND,))
+            for name, path, summary in _FILE_ROUTES
         ]
 
     async def page(self, call: Call) -> Page:

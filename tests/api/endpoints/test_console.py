@@ -70,6 +70,7 @@ async def test_unknown_paths_get_404_and_a_trailing_slash_redirects(api: Api) ->
         "/console/lib/..%2Fapp.js",
         "/console/lib/..%2F..%2Fapp.py",
         "/console/lib/api.js/more",
+        "/console/components/jobs/..%2F..%2Fapp.js",
     ):
         assert (await api.request("GET", path)).code == "NOT_FOUND", path
     assert (await api.request("POST", "/console")).code == "METHOD_NOT_ALLOWED"
@@ -96,7 +97,7 @@ def test_a_file_has_short_lines_and_no_external_urls(file: Path) -> None:
 
 def test_imports_follow_the_layers() -> None:
     def layer(file: Path) -> int:
-        return LAYERS.index(name_of(file.parent))
+        return LAYERS.index(name_of(file.parent).partition("/")[0])
 
     graph = imports()
     assert graph[FOLDER / "app.js"], "the pattern finds imports"

@@ -76,7 +76,7 @@ async def test_an_endpoint_with_several_success_statuses_returns_each_of_them(ap
     await twice("POST", f"/task-groups/{group['groupId']}/tasks", {"taskKey": "acme", "input": 1})
     await twice("POST", "/tasks/admit-many", holder | queue | {"maxTasks": 8})
 
-    for path in ("/console", "/console/app.js", "/console/views/overview.js"):
+    for path in ("/console", "/console/app.js", "/console/views/overview.js", "/console/components/jobs/history.js"):
         await call("GET", path, headers={"If-None-Match": (await call("GET", path)).headers["ETag"]})
     await call("GET", "/console/")
 

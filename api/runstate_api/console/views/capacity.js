@@ -5,15 +5,15 @@ import { amountOf, budgetSum, capitalize, num, pluralize } from '../lib/format.j
 import { h } from '../lib/html.js';
 import { keyName, loadRuns, runName } from '../lib/names.js';
 import { contains } from '../lib/scan.js';
-import { keyList, loadKeys } from '../components/budget_keys.js';
+import { keyList, loadKeys } from '../components/limits/budget_keys.js';
 import {
   atCapCount, budgetGauge, budgetLimit, debtOf, inCooldown, isIdleCooldown, isSplit, keyCount, largestClause,
   largestGauge, nearlySpent, perPeriod, perWindow, poolGauge, quotaGauge,
-} from '../components/gauges.js';
-import { limitButtons } from '../components/limit_actions.js';
-import { filters, pageOf, textFilter } from '../components/lists.js';
-import { budgetSpending, loadSpending } from '../components/spending.js';
-import { bar, detailList, emptyState, head, link, mut, section, to } from '../components/widgets.js';
+} from '../components/limits/gauges.js';
+import { limitButtons } from '../components/limits/limit_actions.js';
+import { filters, pageOf, textFilter } from '../components/common/lists.js';
+import { budgetSpending, loadSpending } from '../components/limits/spending.js';
+import { bar, detailList, emptyState, head, link, mut, section, to } from '../components/common/widgets.js';
 
 const WAITERS_SHOWN = 20;
 const PAGE = 10; // resources of each kind

@@ -6,7 +6,7 @@ import { ancestors, loadRuns, runName } from '../lib/names.js';
 import { eventLog } from '../lib/scan.js';
 import {
   button, crumbs, detailList, emptyState, head, historyList, id, link, mut, section, to,
-} from '../components/widgets.js';
+} from '../components/common/widgets.js';
 import { entryTimes } from './task.js';
 
 const ENDS = {

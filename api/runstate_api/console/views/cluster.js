@@ -2,7 +2,7 @@
 import { find, session } from '../lib/api.js';
 import { joinNames, num, pluralize } from '../lib/format.js';
 import { h } from '../lib/html.js';
-import { banner, bar, button, detailList, head, id, link, mut, section, state } from '../components/widgets.js';
+import { banner, bar, button, detailList, head, id, link, mut, section, state } from '../components/common/widgets.js';
 import { memberDetails, operatorPart, operatorView } from './operator.js';
 
 const FAR_BEHIND = 1000; // log entries; a busy cluster normally lags by fewer

@@ -3,8 +3,8 @@ import { exactNumbers, find as search, get } from '../lib/api.js';
 import { stream } from '../lib/event_stream.js';
 import { h } from '../lib/html.js';
 import { activeRoots, cacheCreated, loadBudgets, loadRuns, runName, runOf } from '../lib/names.js';
-import { eventRow, kindOf } from '../components/event_row.js';
-import { button, emptyState, head } from '../components/widgets.js';
+import { eventRow, kindOf } from '../components/common/event_row.js';
+import { button, emptyState, head } from '../components/common/widgets.js';
 
 const PAGE = 50;
 const MOST = 200;

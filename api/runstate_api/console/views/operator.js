@@ -4,8 +4,8 @@ import { send } from '../lib/api.js';
 import { ago, left, ms, now, time } from '../lib/clock.js';
 import { byteSize, joinNames } from '../lib/format.js';
 import { h } from '../lib/html.js';
-import { confirmAction } from '../components/dialog.js';
-import { button, emptyState, id, mut, section, table } from '../components/widgets.js';
+import { confirmAction } from '../components/common/dialog.js';
+import { button, emptyState, id, mut, section, table } from '../components/common/widgets.js';
 
 const KEY = 'runstate-operator-key';
 const SHOWN = 20;

@@ -6,13 +6,13 @@ import { num, pluralize } from '../lib/format.js';
 import { h } from '../lib/html.js';
 import { activeRoots, loadBudgets, loadRuns } from '../lib/names.js';
 import { finishedByMinute } from '../lib/throughput.js';
-import { alertRow, countAlerts, fetchAlerts } from '../components/alerts.js';
-import { withLargestKeys } from '../components/budget_keys.js';
-import { eventRow } from '../components/event_row.js';
-import { failedJobs, loadFailures } from '../components/failed_jobs.js';
-import { gaugeSummary } from '../components/gauges.js';
-import { onboardingPage } from '../components/onboarding.js';
-import { bar, emptyState, head, link, mut, section, spark, state, table, to } from '../components/widgets.js';
+import { alertRow, countAlerts, fetchAlerts } from '../components/common/alerts.js';
+import { withLargestKeys } from '../components/limits/budget_keys.js';
+import { eventRow } from '../components/common/event_row.js';
+import { failedJobs, loadFailures } from '../components/jobs/failed_jobs.js';
+import { gaugeSummary } from '../components/limits/gauges.js';
+import { onboardingPage } from '../components/common/onboarding.js';
+import { bar, emptyState, head, link, mut, section, spark, state, table, to } from '../components/common/widgets.js';
 
 const RUNS_SHOWN = 8;
 const MINUTES_DRAWN = 5; // minimum number of points for the throughput chart

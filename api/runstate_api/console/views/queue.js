@@ -5,12 +5,12 @@ import { depthHistory, recordDepths } from '../lib/depth_history.js';
 import { joinNames, num, pluralize } from '../lib/format.js';
 import { h } from '../lib/html.js';
 import { loadRuns, queueName, runName, taskName } from '../lib/names.js';
-import { failedJobs, loadFailures } from '../components/failed_jobs.js';
-import { loadSchedules, scheduleList } from '../components/schedules.js';
-import { loadTasks, taskList } from '../components/task_list.js';
+import { failedJobs, loadFailures } from '../components/jobs/failed_jobs.js';
+import { loadSchedules, scheduleList } from '../components/jobs/schedules.js';
+import { loadTasks, taskList } from '../components/jobs/task_list.js';
 import {
   banner, button, crumbs, detailList, emptyState, head, id, link, mut, section, spark, state, table, to,
-} from '../components/widgets.js';
+} from '../components/common/widgets.js';
 import { blockedReason, pauseButton } from './queues.js';
 
 const CAUSES_SHOWN = 12;

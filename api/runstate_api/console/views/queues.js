@@ -5,7 +5,7 @@ import { depthHistory, recordDepths } from '../lib/depth_history.js';
 import { num, pluralize } from '../lib/format.js';
 import { h } from '../lib/html.js';
 import { loadQueues } from '../lib/names.js';
-import { button, emptyState, head, link, mut, spark, state, table, to } from '../components/widgets.js';
+import { button, emptyState, head, link, mut, spark, state, table, to } from '../components/common/widgets.js';
 
 const UNTAKEN_MS = 30000; // exceeds the longest long poll, so no worker is polling
 

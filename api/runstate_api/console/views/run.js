@@ -6,19 +6,19 @@ import { joinNames, num, pluralize } from '../lib/format.js';
 import { h } from '../lib/html.js';
 import { ancestors, cacheRuns, loadRuns, runName, taskName } from '../lib/names.js';
 import { scan } from '../lib/scan.js';
-import { alertTitle, fetchAlerts } from '../components/alerts.js';
-import { loadRunKeys, runKeys } from '../components/budget_keys.js';
-import { failedJobs, loadFailures } from '../components/failed_jobs.js';
-import { describeHold } from '../components/lease_history.js';
-import { tree, treeOf } from '../components/run_tree.js';
-import { loadSpending, runSpending, runTotals } from '../components/spending.js';
-import { syncPoints } from '../components/sync_points.js';
-import { loadTasks, taskList } from '../components/task_list.js';
-import { loadTimeline, timeline } from '../components/timeline.js';
-import { waiterRow, waitersOf } from '../components/waiters.js';
+import { alertTitle, fetchAlerts } from '../components/common/alerts.js';
+import { loadRunKeys, runKeys } from '../components/limits/budget_keys.js';
+import { failedJobs, loadFailures } from '../components/jobs/failed_jobs.js';
+import { describeHold } from '../components/runs/lease_history.js';
+import { tree, treeOf } from '../components/runs/run_tree.js';
+import { loadSpending, runSpending, runTotals } from '../components/limits/spending.js';
+import { syncPoints } from '../components/runs/sync_points.js';
+import { loadTasks, taskList } from '../components/jobs/task_list.js';
+import { loadTimeline, timeline } from '../components/runs/timeline.js';
+import { waiterRow, waitersOf } from '../components/runs/waiters.js';
 import {
   banner, button, crumbs, emptyState, head, id, link, mut, section, state, table, tagLinks, to,
-} from '../components/widgets.js';
+} from '../components/common/widgets.js';
 import { isLate } from './overview.js';
 
 let opened = {}; // {runId, tab}: the tab shown if the URL names none. It is chosen once, so that it does not jump.

@@ -4,8 +4,8 @@ import { capitalize } from '../lib/format.js';
 import { h } from '../lib/html.js';
 import { cacheRuns, loadRuns, runName, shortId } from '../lib/names.js';
 import { scan } from '../lib/scan.js';
-import { choiceFilter, filters, orRejected, scanned, textFilter, timeFilter } from '../components/lists.js';
-import { button, head, id, link, state, table, tagLinks, to } from '../components/widgets.js';
+import { choiceFilter, filters, orRejected, scanned, textFilter, timeFilter } from '../components/common/lists.js';
+import { button, head, id, link, state, table, tagLinks, to } from '../components/common/widgets.js';
 
 const PAGE = 50;
 const STATES = ['ACTIVE', 'COMPLETED', 'CANCELLED', 'EXPIRED'];

@@ -4,9 +4,11 @@ import { capitalize } from '../lib/format.js';
 import { h } from '../lib/html.js';
 import { budgetOf, loadBudgets, loadRuns, runName } from '../lib/names.js';
 import { contains, scan } from '../lib/scan.js';
-import { choiceFilter, filters, orRejected, pageOf, scanned, textFilter } from '../components/lists.js';
-import { largestFirst, OVERLAP, periodNotes, pricingNote, spendingTable, subjectText } from '../components/spending.js';
-import { banner, button, crumbs, emptyState, head, link, to, withCode } from '../components/widgets.js';
+import { choiceFilter, filters, orRejected, pageOf, scanned, textFilter } from '../components/common/lists.js';
+import {
+  largestFirst, OVERLAP, periodNotes, pricingNote, spendingTable, subjectText,
+} from '../components/limits/spending.js';
+import { banner, button, crumbs, emptyState, head, link, to, withCode } from '../components/common/widgets.js';
 
 const PAGE = 50;
 const TOTALS_MAX = 10000; // rows by model or tag that are read, to sort them by amount

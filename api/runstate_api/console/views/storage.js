@@ -2,10 +2,10 @@
 import { get } from '../lib/api.js';
 import { byteSize, capitalize, num } from '../lib/format.js';
 import { h } from '../lib/html.js';
-import { fetchAlerts } from '../components/alerts.js';
+import { fetchAlerts } from '../components/common/alerts.js';
 import {
   banner, bar, crumbs, emptyState, head, link, mut, section, table, to, withCode,
-} from '../components/widgets.js';
+} from '../components/common/widgets.js';
 
 async function load() {
   const [storage, report] = await Promise.all([get('ops/storage'), fetchAlerts()]);

@@ -6,14 +6,14 @@ import { isOnlyWaiting, loadHistory, NO_DEADLINE_MS } from '../lib/history.js';
 import { h } from '../lib/html.js';
 import { ancestors, loadQueues, loadRuns, queueName, runName, taskName } from '../lib/names.js';
 import { eventLog } from '../lib/scan.js';
-import { fetchAlerts } from '../components/alerts.js';
-import { applicationType } from '../components/event_row.js';
-import { historySection, waitBanners } from '../components/history.js';
-import { loadOpenRows } from '../components/step_content.js';
-import { taskButtons } from '../components/task_actions.js';
+import { fetchAlerts } from '../components/common/alerts.js';
+import { applicationType } from '../components/common/event_row.js';
+import { historySection, waitBanners } from '../components/jobs/history.js';
+import { loadOpenRows } from '../components/jobs/step_content.js';
+import { taskButtons } from '../components/jobs/task_actions.js';
 import {
   banner, button, crumbs, detailList, emptyState, head, historyList, icon, id, link, mut, section, state, to,
-} from '../components/widgets.js';
+} from '../components/common/widgets.js';
 
 const EVENTS_MAX = 200;
 const OPEN = ['PENDING', 'RUNNING', 'READY', 'DELAYED', 'LEASED'];

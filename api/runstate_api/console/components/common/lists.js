@@ -1,7 +1,7 @@
 // Filters and paging for long lists. Both are kept in the URL's query, so that a view can be shared and reloaded.
-import { clock } from '../lib/clock.js';
-import { num } from '../lib/format.js';
-import { h } from '../lib/html.js';
+import { clock } from '../../lib/clock.js';
+import { num } from '../../lib/format.js';
+import { h } from '../../lib/html.js';
 import { button, emptyState } from './widgets.js';
 
 /** A form whose fields set the query parameters of the same names. */

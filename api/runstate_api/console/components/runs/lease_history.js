@@ -1,9 +1,9 @@
 // Reconstructs lease intervals for the timeline from start and end events. Leases older than the oldest event are
 // taken from the list of current holders, and from the tasks' records of their last attempts.
-import { ms, now } from '../lib/clock.js';
-import { pluralize } from '../lib/format.js';
-import { taskName } from '../lib/names.js';
-import { tookOver } from './event_row.js';
+import { ms, now } from '../../lib/clock.js';
+import { pluralize } from '../../lib/format.js';
+import { taskName } from '../../lib/names.js';
+import { tookOver } from '../common/event_row.js';
 
 const BEGINS = ['claim.acquired', 'once.acquired', 'grant.acquired', 'task.started', 'message.delivered'];
 const ENDS = {

@@ -1,10 +1,10 @@
 // Spending tables: money, calls and tokens by model, run or tag, for a budget or for a run.
-import { hasLevel2, hasLevel3 } from '../lib/api.js';
-import { amountOf, capitalize, joinNames, num, pluralize } from '../lib/format.js';
-import { h } from '../lib/html.js';
-import { nameAndKey } from '../lib/names.js';
-import { scan } from '../lib/scan.js';
-import { banner, emptyState, link, mut, table, to } from './widgets.js';
+import { hasLevel2, hasLevel3 } from '../../lib/api.js';
+import { amountOf, capitalize, joinNames, num, pluralize } from '../../lib/format.js';
+import { h } from '../../lib/html.js';
+import { nameAndKey } from '../../lib/names.js';
+import { scan } from '../../lib/scan.js';
+import { banner, emptyState, link, mut, table, to } from '../common/widgets.js';
 
 const ROWS_SHOWN = 10;
 const MODEL_PAGES_MAX = 3;

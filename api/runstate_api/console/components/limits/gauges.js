@@ -1,9 +1,9 @@
 // Utilization gauges. Each resource has its own style: slots for a pool, a bar for a quota's current window, and a
 // stacked bar of spent and reserved amounts for a budget.
-import { left } from '../lib/clock.js';
-import { amountOf, budgetShare, num, pluralize, shorten } from '../lib/format.js';
-import { h } from '../lib/html.js';
-import { bar, emptyState, link, mut, slots, to } from './widgets.js';
+import { left } from '../../lib/clock.js';
+import { amountOf, budgetShare, num, pluralize, shorten } from '../../lib/format.js';
+import { h } from '../../lib/html.js';
+import { bar, emptyState, link, mut, slots, to } from '../common/widgets.js';
 
 const windows = { 1: 'second', 60: 'minute', 3600: 'hour', 86400: 'day' };
 export const perWindow = (quota) => windows[quota.windowSeconds] ?? `${quota.windowSeconds} s`;

@@ -1,11 +1,11 @@
 // Actions that change or delete a pool, quota or budget, and the buttons that start them.
-import { at, change, get, hasLevel2, hasPermission } from '../lib/api.js';
-import { amountOf, budgetSum, minor, money, num, pluralize } from '../lib/format.js';
-import { h } from '../lib/html.js';
-import { loadBudgets } from '../lib/names.js';
-import { confirmAction } from './dialog.js';
+import { at, change, get, hasLevel2, hasPermission } from '../../lib/api.js';
+import { amountOf, budgetSum, minor, money, num, pluralize } from '../../lib/format.js';
+import { h } from '../../lib/html.js';
+import { loadBudgets } from '../../lib/names.js';
+import { confirmAction } from '../common/dialog.js';
 import { budgetLimit, isSplit, perWindow } from './gauges.js';
-import { button } from './widgets.js';
+import { button } from '../common/widgets.js';
 
 const WINDOW_SECONDS_MAX = 86400;
 const PERIODS = [['NEVER', 'Never'], ['DAY', 'Every day'], ['WEEK', 'Every week'], ['MONTH', 'Every month']];

@@ -1,9 +1,9 @@
 // The content of a durable task's open rows. The query parameter `open` lists their numbers.
-import { exactNumbers, session } from '../lib/api.js';
-import { canReadContent, loadContent } from '../lib/content.js';
-import { num } from '../lib/format.js';
-import { h } from '../lib/html.js';
-import { mut } from './widgets.js';
+import { exactNumbers, session } from '../../lib/api.js';
+import { canReadContent, loadContent } from '../../lib/content.js';
+import { num } from '../../lib/format.js';
+import { h } from '../../lib/html.js';
+import { mut } from '../common/widgets.js';
 
 const OPEN_MAX = 20;
 const SHOWN_CHARACTERS = 20000;

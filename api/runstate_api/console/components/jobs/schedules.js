@@ -1,10 +1,10 @@
 // A queue's schedules, with their next firing or the reason why they wait.
-import { hasLevel3 } from '../lib/api.js';
-import { ago, exactSpan, left, time } from '../lib/clock.js';
-import { h } from '../lib/html.js';
-import { loadRuns, runName } from '../lib/names.js';
-import { scan } from '../lib/scan.js';
-import { button, emptyState, id, link, mut, section, state, table, to } from './widgets.js';
+import { hasLevel3 } from '../../lib/api.js';
+import { ago, exactSpan, left, time } from '../../lib/clock.js';
+import { h } from '../../lib/html.js';
+import { loadRuns, runName } from '../../lib/names.js';
+import { scan } from '../../lib/scan.js';
+import { button, emptyState, id, link, mut, section, state, table, to } from '../common/widgets.js';
 
 const PAGE = 20;
 const COLUMNS = ['~Schedule', '~Repeats', '~Next firing', '#Last job'];

@@ -1,12 +1,12 @@
 // The tasks of a run or queue, newest first, with paging and a filter by state.
-import { ago, ms, span, time } from '../lib/clock.js';
-import { capitalize, num, shorten } from '../lib/format.js';
-import { NO_DEADLINE_MS } from '../lib/history.js';
-import { h } from '../lib/html.js';
-import { loadQueues, loadRuns, nearestRunName, queueName, taskName } from '../lib/names.js';
-import { scan } from '../lib/scan.js';
-import { choiceFilter, filters, orRejected, scanned } from './lists.js';
-import { id, link, state, table, to } from './widgets.js';
+import { ago, ms, span, time } from '../../lib/clock.js';
+import { capitalize, num, shorten } from '../../lib/format.js';
+import { NO_DEADLINE_MS } from '../../lib/history.js';
+import { h } from '../../lib/html.js';
+import { loadQueues, loadRuns, nearestRunName, queueName, taskName } from '../../lib/names.js';
+import { scan } from '../../lib/scan.js';
+import { choiceFilter, filters, orRejected, scanned } from '../common/lists.js';
+import { id, link, state, table, to } from '../common/widgets.js';
 
 const PAGE = 25;
 const PARTITION_LENGTH = 60; // characters; the task page shows the whole name

@@ -1,6 +1,6 @@
 // The page's modal dialog, the confirmation form, and toast notifications.
-import { newIdempotencyKey, session } from '../lib/api.js';
-import { h, set } from '../lib/html.js';
+import { newIdempotencyKey, session } from '../../lib/api.js';
+import { h, set } from '../../lib/html.js';
 
 const dialog = document.querySelector('#dlg');
 let from = null; // the element that regains the focus when the dialog closes

@@ -1,9 +1,9 @@
 // The tree around a run: its ancestors and the newest children at each level, with their state and task progress.
-import { at, find } from '../lib/api.js';
-import { h } from '../lib/html.js';
-import { cacheRuns, runName } from '../lib/names.js';
-import { scan } from '../lib/scan.js';
-import { icon, link, mut, state, to } from './widgets.js';
+import { at, find } from '../../lib/api.js';
+import { h } from '../../lib/html.js';
+import { cacheRuns, runName } from '../../lib/names.js';
+import { scan } from '../../lib/scan.js';
+import { icon, link, mut, state, to } from '../common/widgets.js';
 
 const CHILDREN_SHOWN = 10; // per run
 const EXPANDED_MAX = 12; // runs outside the lineage whose children and progress are loaded

@@ -1,13 +1,13 @@
 // The keys of a split budget: its largest keys, those at their cap, the search for one key, and a run's own totals.
 // Each key has the budget's limit. The budget's own amounts are sums over its keys, and are never compared with it.
-import { at, find, get } from '../lib/api.js';
-import { amountOf, budgetSum, num } from '../lib/format.js';
-import { h } from '../lib/html.js';
-import { budgetOf, loadBudgets } from '../lib/names.js';
+import { at, find, get } from '../../lib/api.js';
+import { amountOf, budgetSum, num } from '../../lib/format.js';
+import { h } from '../../lib/html.js';
+import { budgetOf, loadBudgets } from '../../lib/names.js';
 import { budgetGauge, isSplit, MOST } from './gauges.js';
 import { keyButtons } from './limit_actions.js';
-import { filters, orRejected, textFilter } from './lists.js';
-import { emptyState, link, mut, table, to } from './widgets.js';
+import { filters, orRejected, textFilter } from '../common/lists.js';
+import { emptyState, link, mut, table, to } from '../common/widgets.js';
 
 const KEYS_SHOWN = 10;
 const AT_CAP_SHOWN = 20;

@@ -1,14 +1,14 @@
 // Actions that change state. Each opens a confirmation that describes its consequences, based on current data.
-import { at, change, find, get } from '../lib/api.js';
-import { pluralize } from '../lib/format.js';
-import { h } from '../lib/html.js';
-import { queueName } from '../lib/names.js';
+import { at, change, find, get } from '../../lib/api.js';
+import { pluralize } from '../../lib/format.js';
+import { h } from '../../lib/html.js';
+import { queueName } from '../../lib/names.js';
 import { confirmAction } from './dialog.js';
-import { retryActions } from './failed_jobs.js';
-import { historyActions } from './history_actions.js';
-import { limitActions } from './limit_actions.js';
-import { taskActions } from './task_actions.js';
-import { waitersOf } from './waiters.js';
+import { retryActions } from '../jobs/failed_jobs.js';
+import { historyActions } from '../jobs/history_actions.js';
+import { limitActions } from '../limits/limit_actions.js';
+import { taskActions } from '../jobs/task_actions.js';
+import { waitersOf } from '../runs/waiters.js';
 
 async function cancelRun(runId) {
   const view = await get(at`ops/runs/${runId}`);

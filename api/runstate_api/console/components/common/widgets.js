@@ -1,5 +1,5 @@
 // Small shared widgets. A status always has an icon and a label, so it never depends on colour alone.
-import { h } from '../lib/html.js';
+import { h } from '../../lib/html.js';
 
 export const icon = (name) => h`<svg class="i" aria-hidden="true"><use href="#i-${name}"/></svg>`;
 

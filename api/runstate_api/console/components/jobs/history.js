@@ -1,14 +1,14 @@
 // The model calls, steps and waits of a durable task, with their totals and the messages that it has not read.
-import { hasPermission } from '../lib/api.js';
-import { span, time } from '../lib/clock.js';
-import { amountOf, joinNames, num, pluralize } from '../lib/format.js';
-import { messagesIn, openWaits, topicsOf } from '../lib/history.js';
-import { h } from '../lib/html.js';
-import { pageOf } from './lists.js';
-import { add } from './spending.js';
+import { hasPermission } from '../../lib/api.js';
+import { span, time } from '../../lib/clock.js';
+import { amountOf, joinNames, num, pluralize } from '../../lib/format.js';
+import { messagesIn, openWaits, topicsOf } from '../../lib/history.js';
+import { h } from '../../lib/html.js';
+import { pageOf } from '../common/lists.js';
+import { add } from '../limits/spending.js';
 import { contentPanel, rowToggle } from './step_content.js';
 import { canRetry, isUnfinished } from './task_actions.js';
-import { banner, button, id, mut, section, state, table } from './widgets.js';
+import { banner, button, id, mut, section, state, table } from '../common/widgets.js';
 
 const PAGE = 100;
 const NAMED_MAX = 5; // waits and topics

@@ -1,12 +1,12 @@
 // A run's timeline: a lane per worker, a bar per lease, an arrow per takeover and a marker per state change.
-import { get } from '../lib/api.js';
-import { clock, ms, now, span } from '../lib/clock.js';
-import { pluralize } from '../lib/format.js';
-import { h } from '../lib/html.js';
-import { eventLog, scan } from '../lib/scan.js';
-import { subject } from './event_row.js';
+import { get } from '../../lib/api.js';
+import { clock, ms, now, span } from '../../lib/clock.js';
+import { pluralize } from '../../lib/format.js';
+import { h } from '../../lib/html.js';
+import { eventLog, scan } from '../../lib/scan.js';
+import { subject } from '../common/event_row.js';
 import { lanes, LEASE_EVENT_TYPES, leaseHistory } from './lease_history.js';
-import { emptyState, icon, mut } from './widgets.js';
+import { emptyState, icon, mut } from '../common/widgets.js';
 
 const EVENTS_MAX = 1000;
 const MARKS_MAX = 50;

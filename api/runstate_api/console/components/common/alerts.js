@@ -1,9 +1,9 @@
 // Active alerts from `/ops/attention`, as rows that link to the affected resource.
-import { find } from '../lib/api.js';
-import { ago, left } from '../lib/clock.js';
-import { amountOf, budgetShare, capitalize, joinNames, pluralize, shorten } from '../lib/format.js';
-import { h } from '../lib/html.js';
-import { taskName } from '../lib/names.js';
+import { find } from '../../lib/api.js';
+import { ago, left } from '../../lib/clock.js';
+import { amountOf, budgetShare, capitalize, joinNames, pluralize, shorten } from '../../lib/format.js';
+import { h } from '../../lib/html.js';
+import { taskName } from '../../lib/names.js';
 import { icon, link, to, withCode } from './widgets.js';
 
 const FRESH_MS = 1500;

@@ -1,11 +1,11 @@
 // One row of an event feed: the event's type, subject and summary, with its JSON in an expandable section.
-import { span, time } from '../lib/clock.js';
-import { amountOf, money, num, pluralize, shorten } from '../lib/format.js';
-import { h } from '../lib/html.js';
-import { budgetOf, keyName, nameAndKey, nearestRunName, runOf, shortId, taskName } from '../lib/names.js';
-import { budgetUrl } from './budget_keys.js';
-import { perPeriod } from './gauges.js';
-import { scheduleObstacle } from './schedules.js';
+import { span, time } from '../../lib/clock.js';
+import { amountOf, money, num, pluralize, shorten } from '../../lib/format.js';
+import { h } from '../../lib/html.js';
+import { budgetOf, keyName, nameAndKey, nearestRunName, runOf, shortId, taskName } from '../../lib/names.js';
+import { budgetUrl } from '../limits/budget_keys.js';
+import { perPeriod } from '../limits/gauges.js';
+import { scheduleObstacle } from '../jobs/schedules.js';
 import { icon, id, link, to } from './widgets.js';
 
 const ERROR_LENGTH = 200; // characters; the event's JSON has the whole error

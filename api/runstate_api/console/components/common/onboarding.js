@@ -1,6 +1,6 @@
 // The getting-started page for an empty space, and the sign-in page.
-import { session } from '../lib/api.js';
-import { h } from '../lib/html.js';
+import { session } from '../../lib/api.js';
+import { h } from '../../lib/html.js';
 import { button, head, icon } from './widgets.js';
 
 const code = (label, text) =>

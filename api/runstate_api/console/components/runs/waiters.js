@@ -1,10 +1,10 @@
 // Rows for waiters on pools, quotas, budgets, claims and barriers: the resource, its holders and the queue position.
-import { ago, left } from '../lib/clock.js';
-import { amountOf, joinNames, num, pluralize } from '../lib/format.js';
-import { h } from '../lib/html.js';
-import { keyName, runName } from '../lib/names.js';
-import { budgetUrl } from './budget_keys.js';
-import { icon, link, to } from './widgets.js';
+import { ago, left } from '../../lib/clock.js';
+import { amountOf, joinNames, num, pluralize } from '../../lib/format.js';
+import { h } from '../../lib/html.js';
+import { keyName, runName } from '../../lib/names.js';
+import { budgetUrl } from '../limits/budget_keys.js';
+import { icon, link, to } from '../common/widgets.js';
 
 const holders = (waiter) =>
   waiter.heldBy?.length

@@ -1,10 +1,10 @@
 // A run's barriers, task groups, timers, schedules and once keys. The state of each is derived from its latest event.
-import { left } from '../lib/clock.js';
-import { h } from '../lib/html.js';
-import { eventLog } from '../lib/scan.js';
-import { subject } from './event_row.js';
-import { scheduleObstacle } from './schedules.js';
-import { emptyState, link, state, table, to } from './widgets.js';
+import { left } from '../../lib/clock.js';
+import { h } from '../../lib/html.js';
+import { eventLog } from '../../lib/scan.js';
+import { subject } from '../common/event_row.js';
+import { scheduleObstacle } from '../jobs/schedules.js';
+import { emptyState, link, state, table, to } from '../common/widgets.js';
 
 const TYPES = ['barrier', 'group', 'timer', 'once'];
 const TITLES = { barrier: 'Barrier', group: 'Task group', timer: 'Timer', once: 'Once' };

@@ -1,12 +1,12 @@
 // Failed jobs that have not been retried: the list that several pages show, and the actions that retry them.
 // A `filter` is {scopeId, mailboxId}. Either can be absent.
-import { at, change, find, get, hasLevel2, hasLevel3, hasLevel4, hasPermission } from '../lib/api.js';
-import { ago } from '../lib/clock.js';
-import { capitalize, joinNames, num, pluralize, shorten } from '../lib/format.js';
-import { h } from '../lib/html.js';
-import { loadRuns, nameAndKey, queueName, runName, runOf, shortId, taskName } from '../lib/names.js';
-import { confirmAction } from './dialog.js';
-import { button, link, mut, section, table, to } from './widgets.js';
+import { at, change, find, get, hasLevel2, hasLevel3, hasLevel4, hasPermission } from '../../lib/api.js';
+import { ago } from '../../lib/clock.js';
+import { capitalize, joinNames, num, pluralize, shorten } from '../../lib/format.js';
+import { h } from '../../lib/html.js';
+import { loadRuns, nameAndKey, queueName, runName, runOf, shortId, taskName } from '../../lib/names.js';
+import { confirmAction } from '../common/dialog.js';
+import { button, link, mut, section, table, to } from '../common/widgets.js';
 
 const SHOWN = 10;
 const PAGE = 100;

@@ -1,11 +1,11 @@
 // The actions that cancel and wake a task, and the buttons that a task's state allows.
-import { at, change, get, hasLevel2, hasLevel3, hasPermission } from '../lib/api.js';
-import { left } from '../lib/clock.js';
-import { h } from '../lib/html.js';
-import { taskName } from '../lib/names.js';
-import { confirmAction } from './dialog.js';
+import { at, change, get, hasLevel2, hasLevel3, hasPermission } from '../../lib/api.js';
+import { left } from '../../lib/clock.js';
+import { h } from '../../lib/html.js';
+import { taskName } from '../../lib/names.js';
+import { confirmAction } from '../common/dialog.js';
 import { retryButton } from './failed_jobs.js';
-import { button } from './widgets.js';
+import { button } from '../common/widgets.js';
 
 export const isUnfinished = (task) => task.state === 'PENDING' || task.state === 'RUNNING';
 /** task: from `GET /tasks/{id}`, which has the input of a cancelled task only if it was kept for a retry. */

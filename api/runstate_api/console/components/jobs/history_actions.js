@@ -1,15 +1,15 @@
 // The actions that send a message to a durable task, and retry one from a step.
-import { at, change, exactNumbers, get } from '../lib/api.js';
-import { canReadContent, loadContent } from '../lib/content.js';
-import { pluralize } from '../lib/format.js';
-import { loadHistory, messagesIn, openWaits, topicsOf } from '../lib/history.js';
-import { h } from '../lib/html.js';
-import { taskName } from '../lib/names.js';
-import { confirmAction } from './dialog.js';
+import { at, change, exactNumbers, get } from '../../lib/api.js';
+import { canReadContent, loadContent } from '../../lib/content.js';
+import { pluralize } from '../../lib/format.js';
+import { loadHistory, messagesIn, openWaits, topicsOf } from '../../lib/history.js';
+import { h } from '../../lib/html.js';
+import { taskName } from '../../lib/names.js';
+import { confirmAction } from '../common/dialog.js';
 import { topicList } from './history.js';
 import { gist, NEEDS_PERMISSION } from './step_content.js';
 import { isUnfinished } from './task_actions.js';
-import { id, mut } from './widgets.js';
+import { id, mut } from '../common/widgets.js';
 
 const LISTED_MAX = 5; // of the steps that a retry discards
 
