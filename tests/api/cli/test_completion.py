@@ -23,62 +23,81 @@ OFFERED = [
     ("node --log-f", "--log-format"),
     ("tasks --limit ", ""),
     ("up --on", ""),
+    ("node --config fi", "file"),
 ]
 BASH = r"""
-compopt() { :; }  # which only works while a key is pressed
-source "$1"
-IFS=' ' read -ra COMP_WORDS <<< "runstate $2"
-[[ "$2" == *' ' || -z "$2" ]] && COMP_WORDS+=('')
+eval "$(cat script)"
+read -r _ _ _ _ function _ < <(complete -p runstate)
+IFS=' ' read -ra COMP_WORDS <<< "runstate $1"
+[[ "$1" == *' ' || -z "$1" ]] && COMP_WORDS+=('')
 COMP_CWORD=$((${#COMP_WORDS[@]} - 1))
-_runstate
+$function
 printf '%s\n' "${COMPREPLY[@]}"
 """
-FISH = 'source $argv[1]; complete -C "runstate $argv[2]" | string split -f 1 \\t; true'
+FISH = 'cat script | source; complete -C "runstate $argv[1]" | string split -f 1 \\t; true'
+# zsh completes only on a terminal. Its Tab key inserts every match, and the line is then written to a file.
+ZSHRC = r"""
+autoload -Uz compinit
+{load}
+zstyle ':completion:*' completer _all_matches _complete
+zstyle ':completion:*' insert true
+offer() {{ local typed=$BUFFER; zle complete-word; [[ $BUFFER == $typed ]] || print -r -- $BUFFER; exit }}
+offer-to-file() {{ offer >offered 2>errors }}
+zle -N offer-to-file
+bindkey '\t' offer-to-file
+PS1=ready
+"""
+ZSH = r"""
+zmodload zsh/zpty
+zpty shell HOME=$PWD ZDOTDIR=$PWD zsh -d -i
+zpty -r shell screen '*ready*'
+zpty -w -n shell "runstate $1"$'\t'
+screen+=$(zpty -r shell)
+[[ $screen != *_(arguments|shtab)* ]] || print -r -- $screen >&2
+cat errors >&2
+cat offered
+"""
+ZSH_LOADS = {
+    "eval": 'compinit -u -D; eval "$(cat script)"',
+    "source": "compinit -u -D; source <(cat script)",
+    "fpath": "cp script folder/_runstate; fpath=(~/folder $fpath); compinit -u -D",
+}
 
 
-@pytest.fixture
-def script(tmp_path: Path, capsys: pytest.CaptureFixture[str], request: pytest.FixtureRequest) -> Path:
-    """The completion script for the shell that the test names. The shell must be installed."""
-    shell = request.param
+@pytest.fixture(autouse=True)
+def script(shell: str, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
+    """Change to a directory with the shell's completion script, a file and a folder."""
     if shutil.which(shell) is None:
         pytest.skip(f"{shell} is not installed")
     assert main(["completion", shell]) == 0
-    path = tmp_path / shell
-    path.write_text(capsys.readouterr().out)
-    return path
+    monkeypatch.chdir(tmp_path)
+    Path("script").write_text(capsys.readouterr().out)
+    Path("file").touch()
+    Path("folder").mkdir()
 
 
-def ask(*command: str) -> list[str]:
+def ask(shell: str, typed: str, zsh_load: str = "eval") -> list[str]:
     """Return the shell's completions. Any output on standard error is a bug in the script."""
-    ran = subprocess.run(command, capture_output=True, text=True, check=True, timeout=60)
+    Path(".zshrc").write_text(ZSHRC.format(load=ZSH_LOADS[zsh_load]))
+    flags = {"bash": ["-c", BASH, "bash"], "fish": ["-N", "-c", FISH], "zsh": ["-f", "-c", ZSH, "zsh"]}[shell]
+    ran = subprocess.run([shell, *flags, typed], capture_output=True, text=True, check=True, timeout=60)
     assert ran.stderr == ""
-    return ran.stdout.split()
+    return [word.removesuffix("/") for word in ran.stdout.split()]
 
 
-@pytest.mark.parametrize("script", ["bash"], indirect=True)
+@pytest.mark.parametrize("shell", ["bash", "zsh", "fish"])
 @pytest.mark.parametrize(("typed", "offer"), OFFERED)
-def test_bash(script: Path, typed: str, offer: str) -> None:
-    offered = ask("bash", "-c", BASH, "bash", str(script), typed)
+def test_shell_offers_commands_flags_and_values(shell: str, typed: str, offer: str) -> None:
+    offered = ask(shell, typed)
     assert offer in offered if offer else offered == []
 
 
-@pytest.mark.parametrize("script", ["fish"], indirect=True)
-@pytest.mark.parametrize(("typed", "offer"), OFFERED)
-def test_fish(script: Path, typed: str, offer: str) -> None:
-    offered = ask("fish", "-N", "-c", FISH, str(script), typed)
-    assert offer in offered if offer else offered == []
+@pytest.mark.parametrize("shell", ["bash", "zsh", "fish"])
+def test_directory_flag_offers_no_files(shell: str) -> None:
+    assert {"file", "folder"}.intersection(ask(shell, "up --data f")) == {"folder"}
 
 
-@pytest.mark.parametrize("script", ["zsh"], indirect=True)
-def test_zsh_loads_the_script(script: Path) -> None:
-    """Completion needs a terminal, so this checks only that the whole function gets defined."""
-    load = f"autoload -Uz compinit; compinit -u -D; source {script}; print $_comps[runstate]; functions _runstate"
-    said = ask("zsh", "-f", "-c", load)
-    assert said[:2] == ["_runstate", "_runstate"]
-    assert "revoke:revoke" in " ".join(said)
-
-
-@pytest.mark.parametrize("script", ["bash", "zsh", "fish"], indirect=True)
-def test_directory_flags_complete_directories(script: Path) -> None:
-    text = script.read_text()
-    assert {"bash": "files=-d", "zsh": "_files -/", "fish": "__fish_complete_directories"}[script.name] in text
+@pytest.mark.parametrize("shell", ["zsh"])
+@pytest.mark.parametrize("load", ["source", "fpath"])
+def test_zsh_also_loads_the_script_without_eval(shell: str, load: str) -> None:
+    assert "revoke" in ask(shell, "key ", load)

@@ -10,7 +10,6 @@ import pytest
 
 from runstate.version import __version__
 from runstate_api.cli import MODULES, main, parser
-from runstate_api.cli.completion import commands
 from runstate_api.cli.core.errors import EXIT_USAGE
 from runstate_api.cli.core.startup import import_aiohttp_without_cas
 
@@ -26,7 +25,7 @@ def test_command_prints_its_help(command: str, capsys: pytest.CaptureFixture[str
 def test_help_lists_each_command_once_under_a_heading() -> None:
     text = parser().format_help()
     listed = re.findall(r"^  ([a-z]+)  ", text, re.MULTILINE)
-    declared = [one.name.split()[1] for one in commands("runstate", parser()) if one.name.count(" ") == 1]
+    declared = parser()._actions[-1].choices
     assert sorted([*listed, "transfer"]) == sorted(declared) == sorted([*MODULES, "completion"])
     assert "\n\nGet started:\n  up  " in text
 
