@@ -39,7 +39,7 @@ def remember(context: Context, resource_id: str, setting: str, value: dict[str, 
     """
     if context.feature_level < 2:
         return
-    rows, encoded = context.rows(HISTORIES), msgspec.json.encode(value, order="sorted")
+    rows, encoded = context.rows(SETTINGS_HISTORIES), msgspec.json.encode(value, order="sorted")
     found = rows.get((resource_id, setting))
     original, *later = (encoded,) if found is None else found.values
     if encoded != original:
@@ -49,7 +49,7 @@ def remember(context: Context, resource_id: str, setting: str, value: dict[str, 
 
 def earlier_values(view: View, resource_id: str, setting: str) -> list[dict[str, Any]]:
     """Return the remembered values of a setting."""
-    found = view.rows(HISTORIES).get((resource_id, setting))
+    found = view.rows(SETTINGS_HISTORIES).get((resource_id, setting))
     return [] if found is None else [msgspec.json.decode(value) for value in found.values]
 
 
@@ -60,7 +60,7 @@ def had(view: View, resource_id: str, setting: str, wanted: dict[str, Any]) -> b
 
 def changes(view: View, resource_id: str) -> list[dict[str, Any]]:
     """Return the bodies of the PATCH requests that recreate a resource's history, for an export."""
-    found = view.rows(HISTORIES).ordered(OF_RESOURCE, resource_id)
+    found = view.rows(SETTINGS_HISTORIES).ordered(OF_RESOURCE, resource_id)
     return [msgspec.json.decode(value) for history in found for value in history.values]
 
 
@@ -72,7 +72,7 @@ def conflict(message: str, differs: list[str], *, earlier: bool) -> ApiError:
 
 def delete(context: Context, resource_id: str) -> None:
     """Delete the history of a resource."""
-    rows = context.rows(HISTORIES)
+    rows = context.rows(SETTINGS_HISTORIES)
     for found in list(rows.ordered(OF_RESOURCE, resource_id)):
         rows.delete((resource_id, found.setting))
 
@@ -80,7 +80,7 @@ def delete(context: Context, resource_id: str) -> None:
 OF_RESOURCE: Ordered[History] = Ordered(group=lambda h: h.resource_id, order=lambda h: h.setting)
 IN_SPACE: Ordered[History] = Ordered(group=lambda h: h.space, order=lambda h: (h.resource_id, h.setting))
 
-HISTORIES = Table(
+SETTINGS_HISTORIES = Table(
     "settings_histories",
     History,
     key=lambda h: (h.resource_id, h.setting),
@@ -90,4 +90,4 @@ HISTORIES = Table(
     indexes=(OF_RESOURCE, IN_SPACE),
 )
 
-cleanup_hooks.register_space("settings_histories", remove=cleanup_hooks.delete_step(HISTORIES, IN_SPACE))
+cleanup_hooks.register_space("settings_histories", remove=cleanup_hooks.delete_step(SETTINGS_HISTORIES, IN_SPACE))

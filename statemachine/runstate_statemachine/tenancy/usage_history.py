@@ -28,21 +28,21 @@ class History(Record, frozen=True):
 
 IN_SPACE: Ordered[History] = Ordered(group=lambda h: h.space, order=lambda h: h.space, fixed=True)
 
-HISTORIES = Table("usage_histories", History, key=lambda h: h.space, watchable=False, indexes=(IN_SPACE,))
+USAGE_HISTORIES = Table("usage_histories", History, key=lambda h: h.space, watchable=False, indexes=(IN_SPACE,))
 
 
 def sample(context: Context) -> None:
     """Record the space's usage, unless the last sample is recent. Called once per entry and space."""
-    history, now_ms = context.rows(HISTORIES).get(context.space), context.wall_now_ms
+    history, now_ms = context.rows(USAGE_HISTORIES).get(context.space), context.wall_now_ms
     if (history is None or history.samples[-1][0] + INTERVAL_MS <= now_ms) and context.feature_level >= 3:
         taken = now_ms, *spaces.usage_of(context, context.space)
-        context.rows(HISTORIES).put(History(context.space, (*recent(context), taken)))
+        context.rows(USAGE_HISTORIES).put(History(context.space, (*recent(context), taken)))
 
 
 def recent(view: View) -> list[Sample]:
     """Return the samples of the request's space from the last day, oldest first."""
-    history = view.rows(HISTORIES).get(view.space)
+    history = view.rows(USAGE_HISTORIES).get(view.space)
     return [] if history is None else [one for one in history.samples if one[0] + WINDOW_MS > view.read_now_ms]
 
 
-cleanup_hooks.register_space("usage-histories", cleanup_hooks.delete_step(HISTORIES, IN_SPACE))
+cleanup_hooks.register_space("usage-histories", cleanup_hooks.delete_step(USAGE_HISTORIES, IN_SPACE))

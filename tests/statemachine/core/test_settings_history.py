@@ -1,7 +1,7 @@
 """The bounds of the settings history. `scripts/earlier_settings.txt` shows how declarations use it."""
 
 from runstate_statemachine.core import settings_history
-from runstate_statemachine.core.settings_history import HISTORIES, VALUES_MAX
+from runstate_statemachine.core.settings_history import SETTINGS_HISTORIES, VALUES_MAX
 from tests.statemachine.support.driver import Driver
 
 
@@ -52,8 +52,8 @@ def test_history_is_deleted_with_its_resource_or_space(driver: Driver) -> None:
     for pool in pools:
         driver.do("permits.resize", permit_id=pool, units=2)
     driver.do("permits.delete", permit_id=pools[0])
-    assert [found.resource_id for found in driver.first.store.rows(HISTORIES).all()] == [pools[1]]
+    assert [found.resource_id for found in driver.first.store.rows(SETTINGS_HISTORIES).all()] == [pools[1]]
     driver.do("spaces.delete", space_id=driver.space)
     driver.advance(1_000)
     driver.settle_due()
-    assert not len(driver.first.store.rows(HISTORIES))
+    assert not len(driver.first.store.rows(SETTINGS_HISTORIES))

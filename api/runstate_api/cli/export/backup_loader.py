@@ -12,7 +12,7 @@ from typing import Any, BinaryIO
 
 from runstate_cluster.backup.format import BackupError, Reader
 from runstate_statemachine.core.cluster_record import CLUSTER
-from runstate_statemachine.core.settings_history import HISTORIES
+from runstate_statemachine.core.settings_history import SETTINGS_HISTORIES
 from runstate_statemachine.machine import Machine
 from runstate_statemachine.primitives.budgets.boundaries import UPGRADES
 from runstate_statemachine.primitives.budgets.keys import KEYS
@@ -39,7 +39,7 @@ from runstate_statemachine.tenancy.spaces import SPACES
 ON_DISK: tuple[Table[Any], ...] = (MESSAGES, ONCE, histories.HISTORIES, RECORDS, SENT)
 IN_MEMORY: tuple[Table[Any], ...] = (
     *(CLUSTER, SPACES, RUNS, LIMITS, TIMERS, FIRINGS, GROUPS, MEMBERS),
-    *(QUEUES, QUOTAS, POOLS, BUDGETS, KEYS, BY_MODEL, BY_TAG, UPGRADES, HISTORIES),
+    *(QUEUES, QUOTAS, POOLS, BUDGETS, KEYS, BY_MODEL, BY_TAG, UPGRADES, SETTINGS_HISTORIES),
 )
 BATCH_RECORDS = 8  # batches load faster, but a record can have over 100 KB
 SIZE_BITS = 32  # a locator is a record's offset in the file, followed by its size
