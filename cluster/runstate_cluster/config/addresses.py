@@ -1,4 +1,4 @@
-"""Parse and format `host:port` addresses, with IPv6 hosts in brackets.
+"""Parse `host:port` addresses, with IPv6 hosts in brackets.
 
 These functions never resolve names or connect, so the meaning of an option does not depend on DNS.
 """
@@ -46,11 +46,6 @@ def _is_host(text: str) -> bool:
     labels = text.rstrip(".").split(".")
     short = len(text) <= _HOST_CHARACTERS and all(0 < len(label) <= _LABEL_CHARACTERS for label in labels)
     return short and text.isprintable() and not any(character in " /@[]" for character in text)
-
-
-def format_address(host: str, port: int) -> str:
-    """The inverse of `parse_address`."""
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
 def is_loopback(host: str) -> bool:

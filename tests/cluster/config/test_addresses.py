@@ -1,8 +1,8 @@
-"""Parsing and formatting of addresses and URLs."""
+"""Parsing of addresses and URLs."""
 
 import pytest
 
-from runstate_cluster.config.addresses import format_address, is_loopback, is_wildcard, parse_address, parse_url
+from runstate_cluster.config.addresses import is_loopback, is_wildcard, parse_address, parse_url
 
 
 @pytest.mark.parametrize(
@@ -13,9 +13,8 @@ from runstate_cluster.config.addresses import format_address, is_loopback, is_wi
         ("[::1]:65535", ("::1", 65535)),
     ],
 )
-def test_parses_and_formats(text: str, parsed: tuple[str, int]) -> None:
+def test_parses_host_and_port(text: str, parsed: tuple[str, int]) -> None:
     assert parse_address(text) == parsed
-    assert format_address(*parsed) == text
 
 
 @pytest.mark.parametrize(

@@ -140,8 +140,8 @@ def test_earliest_end_gives_the_cancellation_reason(
     driver.write(RUNS, msgspec.structs.replace(made, cancels_as="of the child", ends_as="COMPLETED"))
 
     def reasons() -> tuple[str | None, str]:
-        found = driver.first.store.rows(RUNS)[child]
-        return runs.pending_reason(view(driver), found), state(driver, child)[1]
+        first = runs.first_end(view(driver), driver.first.store.rows(RUNS)[child])
+        return first and (first.cancels_as or runs.ENDED_REASON), state(driver, child)[1]
 
     monkeypatch.setattr("runstate_statemachine.machine.SWEPT_MAX", 0)
     driver.apply(advance_ms=998)
