@@ -178,6 +178,9 @@ def submit(context: Context, run: Run, queue: Queue, new: NewTask, submission_id
     backlog.require_capacity_in_run(context, queue, run, new.priority)
     payload = bytes(NULL if new.input is UNSET else new.input)
     label = labels.choose(new.label, payload) if context.feature_level >= 2 else UNSET
+    lease_floor = 0
+    if context.feature_level >= 3:
+        lease_floor = release_key(context, run, new.task_key)
     task = lifecycle.build(
         context,
         queue,
@@ -191,7 +194,7 @@ def submit(context: Context, run: Run, queue: Queue, new: NewTask, submission_id
         wanted=required,
         limit_id=limit_id,
         label_derived=(new.label is None and label is not UNSET and context.feature_level >= 4) or UNSET,
-        lease_floor=(context.feature_level >= 3 and release_key(context, run, new.task_key)) or UNSET,
+        lease_floor=lease_floor or UNSET,
         submission_id=submission_id or UNSET,
         retried_at_ms=UNSET if new.retried_at is None else time_ms(new.retried_at),
         origin_id=new.origin_id or UNSET,
