@@ -100,8 +100,8 @@ def _table_lines(records: list[Row], limit: int) -> Iterator[str]:
     for record, line in zip(shown, lines, strict=True):
         if (first := firsts[record["number"]]) is not titled:
             titled = first
-            generation = f" of generation {first['generation']}" * (first["generation"] > 1)
-            restart = "restart: " * ("restart" in first)
+            generation = f" of generation {first['generation']}" if first["generation"] > 1 else ""
+            restart = "restart: " if "restart" in first else ""
             yield sanitize(f"-- {restart}attempt {first['attempt']}{generation} on {first['holder']}")
         yield line
         yield from content_lines(record.get("content", {}))
@@ -117,7 +117,7 @@ def _cells(record: Row, depth: int, oldest: int) -> tuple[object, ...]:
     if "durationMs" in record:
         seconds = record["durationMs"] / 1000
         took = f"{seconds:.2f}s" if seconds < 10 else format_duration(seconds)
-    cost = "~" * record.get("estimated", False) + record["cost"] if "cost" in record else None
+    cost = f"~{record['cost']}" if "cost" in record and record.get("estimated") else record.get("cost")
     tokens = record.get("inputTokens"), record.get("outputTokens")
     return record["number"], record["kind"], name, state, took, *tokens, cost
 
@@ -130,7 +130,7 @@ def _total_lines(totals: Row) -> Iterator[str]:
     if totals["cost"] is not None:
         parts = {"estimatedCost": "estimated (~)", "discardedCost": "for discarded calls"}
         of_which = " and ".join(f"{totals[field]} {text}" for field, text in parts.items() if Decimal(totals[field]))
-        yield f"Cost: {totals['cost']} USD" + f", including {of_which}" * bool(of_which)
+        yield f"Cost: {totals['cost']} USD" + (f", including {of_which}" if of_which else "")
 
 
 def _content_advice(history: Row, task: Row, now: datetime) -> Iterator[str]:
@@ -167,7 +167,7 @@ def _count_by_topic(history: Row, state: str) -> str:
     counts = Counter(message["topic"] for message in history["messages"] if message["state"] == state)
     topics = ", ".join(f"{number} on {topic!r}" for topic, number in counts.most_common(SHOWN_NAMES_MAX))
     more = len(counts) - SHOWN_NAMES_MAX
-    return topics + f", and {pluralize(more, 'more topic')}" * (more > 0)
+    return f"{topics}, and {pluralize(more, 'more topic')}" if more > 0 else topics
 
 
 def _advice(history: Row, task: Row, now: datetime) -> Iterator[str]:

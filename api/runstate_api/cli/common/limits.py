@@ -9,6 +9,7 @@ from decimal import Decimal
 from runstate_api.cli.client.space_reader import SpaceReader
 from runstate_api.cli.common.listing import SHOWN_NAMES_MAX, Row
 from runstate_api.cli.core.errors import CommandError
+from runstate_statemachine.schema.plurals import pluralize
 
 
 def find_budget(space: SpaceReader, text: str) -> Row:
@@ -31,7 +32,7 @@ def is_split(budget: Row) -> bool:
 def budget_name(budget: Row) -> str:
     """Return a budget's name, with the number of its keys and of those at their cap, if it has any."""
     keys, at_cap = budget.get("keys", 0), f", {budget['keysAtCap']} at cap" if "keysAtCap" in budget else ""
-    return str(budget["name"]) + (f" ({keys} key{'s' * (keys > 1)}{at_cap})" if keys else "")
+    return str(budget["name"]) + (f" ({pluralize(keys, 'key')}{at_cap})" if keys else "")
 
 
 def describe_budget(budget: Row) -> str:
@@ -67,7 +68,7 @@ def money(minor: str, budget: Row) -> str:
 def name_with_keys(row: Row) -> str:
     """Return the name of a limit, with the number of its keys if it has any. Their use is not in the row."""
     keys = row.get("keys", 0)
-    return str(row["name"]) + (f" (+{keys} key{'s' * (keys > 1)})" if keys else "")
+    return str(row["name"]) + (f" (+{pluralize(keys, 'key')})" if keys else "")
 
 
 def is_idle_cooldown(row: Row) -> bool:

@@ -52,7 +52,7 @@ def candidates(space: SpaceReader, text: str) -> list[Row]:
     if not named:
         raise NoSuchRunError(f"run {text!r} not found; list the runs with `runstate runs --state all --newest`")
     if len(named) > 1 and _have_keys(named):
-        count = f"{len(named):,}" + " or more" * (len(named) == PAGE_ROWS)
+        count = f"{PAGE_ROWS:,} or more" if len(named) == PAGE_ROWS else f"{len(named):,}"
         raise CommandError(
             f"{count} child runs are named {text!r}; pass the key or ID of one, from "
             "`runstate runs --state all --newest`"

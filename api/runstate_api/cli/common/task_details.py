@@ -89,7 +89,7 @@ def detail_lines(task: Row, attempts: list[Row], now: datetime, feature_level: i
         yield f"It was retried as {task['retriedAs']}"
     elif task.get("outcomeReason") == GATHER_ENDED:
         advice = "; if the gather has a name and failed, retrying the task that called it runs this one again"
-        yield "Its gather ended before it did" + advice * (feature_level >= 4)
+        yield "Its gather ended before it did" + (advice if feature_level >= 4 else "")
     if "input" in task:
         yield from _block("Input", _format_json(task["input"]))
     if event := task.get("lastEvent"):

@@ -2,6 +2,7 @@
 
 import argparse
 from decimal import Decimal
+from operator import itemgetter
 
 from runstate_api.cli.client.space_reader import SpaceReader, segment
 from runstate_api.cli.client.space_writer import SpaceWriter
@@ -25,13 +26,11 @@ def list_keys(arguments: argparse.Namespace, space: SpaceReader, budget: Row) ->
         rows = list(space.rows(f"/budgets/{budget['id']}/keys", "keys", arguments.limit + 1, **query))
     else:
         rows = [_fetch_key(space, budget, arguments.key)]
-    per_run, any_at_cap = bool(budget.get("perRun")), any("atCap" in row for row in rows[: arguments.limit])
-    headings = ["KEY", *["RUN"] * per_run, "LIMIT", "USED", "LEFT", *["AT CAP"] * any_at_cap]
-    cells = (
-        [row["key"], *[row["name"]] * per_run, _describe(budget, row), format_used(row), row["available"]]
-        + ["yes" if "atCap" in row else None] * any_at_cap
-        for row in rows
-    )
+    per_run = budget.get("perRun")
+    headings = ["KEY", "RUN", "LIMIT", "USED", "LEFT"] if per_run else ["KEY", "LIMIT", "USED", "LEFT"]
+    if any("atCap" in row for row in rows[: arguments.limit]):
+        headings.append("AT CAP")
+    cells = map(itemgetter(*headings), (_cells(budget, row) for row in rows))
     which, lack = ("first", "is at its cap") if arguments.at_cap else ("largest", "has spending or its own limit")
     empty = f"no key of budget {budget['name']!r} {lack}"
     return show(arguments, rows, headings, cells, cut=("RUN" if per_run else "KEY",), empty=empty, which=which)
@@ -58,6 +57,11 @@ def _require_split(budget: Row) -> None:
             "`runstate limits` shows its one total",
             EXIT_USAGE,
         )
+
+
+def _cells(budget: Row, row: Row) -> Row:
+    amounts = {"LIMIT": _describe(budget, row), "USED": format_used(row), "LEFT": row["available"]}
+    return {"KEY": row["key"], "RUN": row.get("name"), **amounts, "AT CAP": "yes" if "atCap" in row else None}
 
 
 def _fetch_key(space: SpaceReader, budget: Row, text: str) -> Row:

@@ -200,7 +200,8 @@ def _set(arguments: argparse.Namespace) -> int:
     fitting = [(kind, row) for kind, row in named if not mismatch(kind, arguments)]
     if given == {"per"}:  # released scripts mean the rate limit, even if a budget has the same name
         fitting = [(kind, row) for kind, row in fitting if kind is LIMIT] or fitting
-    kind, before = _only(fitting or named, found, arguments.name, ". To create it, pass --kind" * ("key" not in given))
+    remedy = "" if "key" in given else ". To create it, pass --kind"
+    kind, before = _only(fitting or named, found, arguments.name, remedy)
     if not fitting:
         raise CommandError(f"{kind.name} {before['name']!r} {mismatch(kind, arguments)}", EXIT_USAGE)
     if "key" in given:

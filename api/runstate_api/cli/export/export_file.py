@@ -18,6 +18,7 @@ import msgspec
 from runstate_api.cli.core.errors import CommandError
 from runstate_statemachine.primitives.tasks import options
 from runstate_statemachine.primitives.tasks.submission import JSON_NAMES
+from runstate_statemachine.schema.plurals import pluralize
 
 FORMATS = (1, 2, 3, 4, 5)
 LINE_CHARACTERS_MAX = 1 << 20
@@ -172,7 +173,7 @@ def _check_count(file: Path, count: int, expected: object) -> None:
         return
     cause = "is truncated" if isinstance(expected, int) and count < expected else "was modified"
     raise CommandError(
-        f"{file} {cause}: it has {count} line{'s' * (count != 1)}, but was exported with {expected!r}. {COPY_AGAIN}. "
+        f"{file} {cause}: it has {pluralize(count, 'line')}, but was exported with {expected!r}. {COPY_AGAIN}. "
         f'If you edited it on purpose, set "lines" to {count} in its first line'
     )
 

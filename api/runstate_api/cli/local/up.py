@@ -27,6 +27,7 @@ from runstate_api.cli.local.provisioning import prepare
 from runstate_api.cli.local.supervisor import Program, Supervisor
 from runstate_api.cli.node.restore import restore
 from runstate_cluster.config.node_config import load
+from runstate_statemachine.schema.plurals import pluralize
 
 if TYPE_CHECKING:
     from runstate_api.cli.core.types import Commands
@@ -260,7 +261,7 @@ async def _supervise(local: LocalCluster, *, on_demand: bool) -> None:
     stop = asyncio.Event()
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         asyncio.get_running_loop().add_signal_handler(number, _on_signal, stop, supervisor)
-    report(f"starting {local.nodes} node{'s' * (local.nodes > 1)} in {local.directory}")
+    report(f"starting {pluralize(local.nodes, 'node')} in {local.directory}")
     # A new cluster needs all nodes. An existing one in the foreground waits for its operator to repair them.
     fatal = 1 if local.state.cluster_id is None else local.nodes // 2 + 1 if on_demand else local.nodes + 1
     supervisor.start()

@@ -24,6 +24,7 @@ from runstate_api.cli.meter.checks import check_command
 from runstate_api.cli.meter.options import meter_options, own_budget
 from runstate_api.cli.meter.private_server import private_server, refuse_sharing
 from runstate_api.cli.meter.variables import command_environment, command_line, provider_urls
+from runstate_statemachine.schema.plurals import pluralize
 
 DEFAULT_NAME = "meter"  # of the parent run too, because any script's `runstate.finish()` would end the SDK's default
 
@@ -133,4 +134,4 @@ def _spending(space: SpaceReader, run_id: str) -> str:
         return f"failed to read what the command spent: {error}. Try `runstate spending --run {run_id}`."
     row: dict[str, Any] = rows[0] if rows else {"amount": "0.00", "calls": 0}
     estimated = f", of which {row['estimated']} USD is estimated" if Decimal(row.get("estimated", 0)) else ""
-    return f"spent {row['amount']} USD in {row['calls']} call{'s' * (row['calls'] != 1)}{estimated}"
+    return f"spent {row['amount']} USD in {pluralize(row['calls'], 'call')}{estimated}"

@@ -26,6 +26,7 @@ from runstate_api.cli.core.table import sanitize, table, terminal_width
 from runstate_api.cli.observe.events import is_incomplete
 from runstate_api.cli.observe.queues import blocked_by
 from runstate_api.cli.observe.runs import format_tags
+from runstate_statemachine.schema.plurals import pluralize
 
 if TYPE_CHECKING:
     from runstate_api.cli.core.types import Commands
@@ -54,7 +55,7 @@ def explain_one(
         task = space.get(f"/tasks/{segment(response['id'])}")
         response |= {"task": task, "attempts": fetch_attempts(space, task)}
         if task["state"] == "FAILED" and reported_error(task.get("outcomeReason", "")):  # it has its own section
-            count = f"{task['attempt']} attempt{'s' * (task['attempt'] != 1)}"
+            count = pluralize(task["attempt"], "attempt")
             lines = [f"{_subject(response)} failed {age(task['endedAt'], now)} ago, after {count}"]
         lines += detail_lines(task, response["attempts"], now, space.feature_level)
         if is_incomplete(space, f"task:{task['id']}"):
@@ -101,7 +102,7 @@ def _summary(response: Row, now: datetime) -> str:
         if "amount" in response:
             what = f"{response['amount']} {response['currency']} of {what}"
         elif response["kind"] != "claim":
-            what = f"{response['units']} unit{'s' * (response['units'] != 1)} of {what}"
+            what = f"{pluralize(response['units'], 'unit')} of {what}"
         if not position:
             return f"{response['holder']!r} is no longer waiting for {what}: {response['state']}"
         return f"{response['holder']!r} is waiting for {what}, {ordinal(position)} in the wait queue for {since}: {why}"

@@ -62,12 +62,13 @@ def _run(arguments: argparse.Namespace) -> int:
     parent_id = find_run(space, arguments.of_run)
     rows = list(islice(_matches(space, arguments, None if state == "ALL" else state, parent_id), arguments.limit + 1))
     order, hint = ("newest", "") if arguments.newest else ("oldest", ", or use --newest")
-    hint = f"{hint}; to narrow the list, use --since, --until, --tag or --key" * (space.feature_level >= 3)
+    hint = f"{hint}; to narrow the list, use --since, --until, --tag or --key" if space.feature_level >= 3 else ""
     shown = [_cells(run, space.now) for run in rows[: arguments.limit]]
     headings = [name for name in HEADINGS if name not in ("KEY", "TAGS") or any(cells[name] for cells in shown)]
     which = "runs" if state == "ALL" else f"{state.lower()} runs"
-    filtered = "matching " * any(getattr(arguments, flag) is not None for flag in ("key", "tag", "since", "until"))
-    empty = f"no {filtered}{which} found " + (f"in space {space.name}" if parent_id is None else f"under {parent_id}")
+    if any(getattr(arguments, flag) is not None for flag in ("key", "tag", "since", "until")):
+        which = f"matching {which}"
+    empty = f"no {which} found " + (f"in space {space.name}" if parent_id is None else f"under {parent_id}")
     if state != "ALL":
         empty += "; use --state all to include every state"
     cells = ([cells[name] for name in headings] for cells in shown)

@@ -1,6 +1,7 @@
 """`runstate spending`: list what budgets were charged, by run, model or tag."""
 
 import argparse
+from collections.abc import Iterator
 from decimal import Decimal
 from itertools import groupby
 from operator import itemgetter
@@ -73,28 +74,35 @@ def _run(arguments: argparse.Namespace) -> int:
         if (dates := periods.get(row["budgetId"], {})).get("end"):
             row |= {"periodStart": dates["start"], "periodEnd": dates["end"]}
     found.sort(key=lambda row: (row["budget"], Decimal(row["amount"]).copy_negate(), -row["calls"]))
-    rows = found[: arguments.limit]
-    by_run, has_keys, subject = by == "run", any("key" in row for row in rows), (tag or by).upper()
-    headings = ["BUDGET", subject, *["KEY"] * has_keys, "SPENT", "CALLS", "INPUT TOKENS", "OUTPUT TOKENS"]
-    has_estimates, lists_differ = any("estimated" in row for row in rows), len(price_lists(found)) > 1
-    headings += ["ID"] * by_run + ["ESTIMATED"] * has_estimates + ["PRICE LISTS"] * lists_differ
-    cells = (
-        [row["budget"], _subject(row), *[row.get("key")] * has_keys, f"{row['amount']} {row['currency']}"]
-        + [row[name] or None for name in COUNTS]
-        + [row.get("scopeId")] * by_run
-        + [f"{row['estimated']} {row['currency']}" if "estimated" in row else None] * has_estimates
-        + [", ".join(price_lists([row])) or None] * lists_differ
-        for row in rows
-    )
-    empty = "no spending found" + (" in the current period; use --period all for earlier ones" * (period == "current"))
+    subject = (tag or by).upper()
+    headings, columns = zip(*_columns(found, arguments.limit, subject, by_run=by == "run"), strict=True)
+    advice = " in the current period; use --period all for earlier ones" if period == "current" else ""
     cut = ("BUDGET", subject, "KEY", "PRICE LISTS")
-    status = show(arguments, found, headings, cells, cut=cut, empty=empty)
+    status = show(arguments, found, headings, zip(*columns, strict=True), cut=cut, empty=f"no spending found{advice}")
     if not arguments.json or period == "previous":
         _notify_totals(found, periods, with_empty=period == "previous")
     for one in periods.values():
         if "incomplete" in one:
             notify(f"warning: {one['incomplete']}")
     return status
+
+
+def _columns(found: list[Row], limit: int | None, subject: str, *, by_run: bool) -> Iterator[tuple[str, list[object]]]:
+    """Yield the heading and the cells of each column that the first `limit` rows need."""
+    rows = found[:limit]
+    yield "BUDGET", [row["budget"] for row in rows]
+    yield subject, [_subject(row) for row in rows]
+    if any("key" in row for row in rows):
+        yield "KEY", [row.get("key") for row in rows]
+    yield "SPENT", [f"{row['amount']} {row['currency']}" for row in rows]
+    for heading, name in zip(("CALLS", "INPUT TOKENS", "OUTPUT TOKENS"), COUNTS, strict=True):
+        yield heading, [row[name] or None for row in rows]
+    if by_run:
+        yield "ID", [row.get("scopeId") for row in rows]
+    if any("estimated" in row for row in rows):
+        yield "ESTIMATED", [f"{row['estimated']} {row['currency']}" if "estimated" in row else None for row in rows]
+    if len(price_lists(found)) > 1:
+        yield "PRICE LISTS", [", ".join(price_lists([row])) or None for row in rows]
 
 
 def _notify_totals(rows: list[Row], periods: dict[str, Row], *, with_empty: bool) -> None:

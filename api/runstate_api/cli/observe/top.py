@@ -34,6 +34,7 @@ from runstate_api.cli.core.errors import CommandError
 from runstate_api.cli.core.screen import Line, Screen
 from runstate_api.cli.core.table import sanitize, table
 from runstate_api.cli.observe.queues import HEADINGS, queue_cells
+from runstate_statemachine.schema.plurals import pluralize
 
 if TYPE_CHECKING:
     from runstate_api.cli.core.types import Commands
@@ -86,7 +87,7 @@ def _alerts(overview: Overview, width: int | None) -> list[Line]:
     count = sum(overview.attention["counts"].values())
     if not count:
         return [("strong", f"{sanitize(overview.space)}: no active alerts")]
-    heading = f"{sanitize(overview.space)}: {count} active alert{'s' * (count > 1)}"
+    heading = f"{sanitize(overview.space)}: {pluralize(count, 'active alert')}"
     rows = []
     for alert in overview.attention["attention"]:
         message = f"{_age(alert, overview.now):>4}  {sanitize(with_relative_times(alert['message'], overview.now))}"
@@ -141,7 +142,7 @@ def _cluster(overview: Overview) -> list[Line]:
     )
     may_lose = cluster["mayLose"]
     health = cluster["health"].lower().replace("_", " ")
-    heading = f"cluster {health}; tolerates {may_lose} more node failure{'s' * (may_lose != 1)}"
+    heading = f"cluster {health}; tolerates {pluralize(may_lose, 'more node failure')}"
     if cluster["refusesNewWork"]:
         lacking = "memory" if cluster.get("shortage") == "MEMORY" else "disk space"
         heading += f"; rejecting new work because {lacking} is low"

@@ -70,7 +70,7 @@ def text(amount: int, scale: int) -> str:
 
 def signed_text(amount: int, scale: int) -> str:
     """Like `text`, for an amount that can be negative."""
-    return "-" * (amount < 0) + text(abs(amount), scale)
+    return f"-{text(-amount, scale)}" if amount < 0 else text(amount, scale)
 
 
 def exact(view: View, scale: int, **named: int) -> dict[str, Any]:

@@ -112,7 +112,9 @@ def refund(rate: Rate, meter: Meter, units: int, taken_ms: int, at_ms: int) -> M
         return meter
     logged = sum(amount for ms, amount in log if ms == logged_ms)
     units = min(units, logged)
-    rest = [entry for entry in log if entry[0] != logged_ms] + [(logged_ms, logged - units)] * (logged > units)
+    rest = [entry for entry in log if entry[0] != logged_ms]
+    if logged > units:
+        rest.append((logged_ms, logged - units))
     if rate.mode == SLIDING:
         return overdraw(rate, Meter(log=tuple(sorted(rest))), meter.debt or 0, at_ms)
     missing, later = _missing(rate, meter, at_ms), sum(amount for ms, amount in log if ms > logged_ms)
@@ -206,8 +208,9 @@ def _repaid(rate: Rate, meter: Meter, at_ms: int) -> Meter:
     log = list(meter.log)
     excess = sum(units for _, units in log) - rate.limit  # a window with debt is full, or above a lowered limit
     while excess > 0 and log[0][0] + window_ms <= at_ms:  # units above the limit free nothing when they expire
-        ms, units = log[0]
-        log[:1] = [(ms, units - excess)] * (units > excess)
+        ms, units = log.pop(0)
+        if units > excess:
+            log.insert(0, (ms, units - excess))
         excess -= units
     windows = max(0, min(debt // rate.limit, (at_ms - log[-1][0]) // window_ms))
     log = [(ms + windows * window_ms, units) for ms, units in log]
