@@ -22,9 +22,10 @@ from runstate_api.cli.core.messages import report
 MODULES = {
     "up": "local.up",
     **{name: name for name in ("demo", "mcp", "meter", "space")},
-    **{name: f"observe.{name}" for name in ("runs", "tasks", "queues", "holders", "waits", "spending", "events")},
+    **{name: f"observe.{name}" for name in ("runs", "jobs", "queues", "holders", "waits", "spending", "events")},
     **{name: f"observe.{name}" for name in ("explain", "tail", "top", "failed")},
     **{name: f"control.{name}" for name in ("retry", "send", "stop", "purge", "pause", "unschedule", "limits")},
+    "tasks": "observe.jobs",
     "resume": "control.pause",
     **dict.fromkeys(("cancel", "wake"), "control.cancel_and_wake"),
     **{name: f"admin.{name}" for name in ("status", "org", "key", "usage", "cluster", "member", "transfer", "backup")},

@@ -4,10 +4,10 @@ import argparse
 import shutil
 import textwrap
 
-# `transfer` is left out. It is a short form of `cluster transfer`.
+# `transfer` and `tasks` are left out. They are aliases of `cluster transfer` and `jobs`.
 GROUPS = {
     "Get started": ("up", "demo", "mcp", "meter", "completion"),
-    "Monitor work": ("top", "runs", "tasks", "queues", "holders", "waits", "spending", "events", "tail", "explain"),
+    "Monitor work": ("top", "runs", "jobs", "queues", "holders", "waits", "spending", "events", "tail", "explain"),
     "Control work": (
         "failed",
         "retry",

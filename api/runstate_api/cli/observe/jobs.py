@@ -1,4 +1,4 @@
-"""`runstate tasks`: list a space's tasks with their holders and outcomes."""
+"""`runstate jobs`: list a space's tasks with their holders and outcomes."""
 
 import argparse
 from collections.abc import Iterator
@@ -20,34 +20,35 @@ STATES = ("UNFINISHED", *UNFINISHED, "SUCCEEDED", "FAILED", "CANCELLED", "EXPIRE
 
 
 def register(commands: "Commands") -> None:
-    tasks = commands.add_parser(
-        "tasks",
+    jobs = commands.add_parser(
+        "jobs",
+        aliases=["tasks"],
         help="list tasks",
         description="List a space's tasks. By default, show running tasks and then pending ones. Use `runstate "
         "explain TASK` to see why a task has not started. "
         "LABEL describes the input, or is the task's key if it has no label.",
     )
-    tasks.add_argument(
+    jobs.add_argument(
         "--state",
         type=str.upper,
         choices=STATES,
         default=STATES[0],
         help="show only tasks in this state (default: %(default)s)",
     )
-    tasks.add_argument("--queue", metavar="QUEUE", help="show only tasks in this queue (name or ID)")
-    add_run_option(tasks, "show only tasks in this run")
-    tasks.add_argument(
+    jobs.add_argument("--queue", metavar="QUEUE", help="show only tasks in this queue (name or ID)")
+    add_run_option(jobs, "show only tasks in this run")
+    jobs.add_argument(
         "--descendants",
         action="store_true",
         help="with --run, include the tasks of its child runs and task groups (requires feature level 3)",
     )
-    add_list_options(tasks, _run, "tasks")
+    add_list_options(jobs, _run, "jobs")
 
 
 def _run(arguments: argparse.Namespace) -> int:
     space = SpaceReader.from_arguments(arguments)
     if arguments.descendants:
-        space.require_feature_level(3, "`runstate tasks --descendants`")
+        space.require_feature_level(3, "`runstate jobs --descendants`")
     queues = space.get("/mailboxes")["mailboxes"]
     queue_id = None if arguments.queue is None else find_queue(queues, arguments.queue)
     rows = list(islice(_rows(space, arguments, find_run(space, arguments.of_run), queue_id), arguments.limit + 1))
