@@ -193,7 +193,7 @@ class AlertsEndpoint(QueryEndpoint):
 
 
 def _memory_alerts(health: ClusterHealth) -> Iterator[Trouble]:
-    remedy = "Finish or cancel queued tasks, purge ended runs, or ask the operator for more memory."
+    remedy = "Finish or cancel queued jobs, purge ended runs, or ask the operator for more memory."
     if health.shortage == "MEMORY":
         text = f"The cluster's memory is nearly full. New work is rejected, but running work can finish. {remedy}"
         yield Trouble(kind="MEMORY", severity="bad", id=health.leader or "", name=health.leader or "", message=text)

@@ -21,7 +21,7 @@ REFRESH_BYTES = 8 * MIB  # other nodes under the same limit grow with this one, 
 RELEASE_TIME_SHARE = 0.01  # the most time that the event loop spends on releasing memory
 
 REMEDY = (
-    "let workers finish the queued tasks or cancel them, purge ended runs with `runstate purge --all`, or give the "
+    "let workers finish the queued jobs or cancel them, purge ended runs with `runstate purge --all`, or give the "
     "nodes more memory"
 )
 

@@ -131,9 +131,8 @@ class RecentEvents:
     def _lost_alert(self, holder: str, expiries: list[DecodedEvent]) -> Trouble:
         newest = expiries[0]
         lost = [self._lost_item(decoded) for decoded in expiries if decoded.at_ms >= newest.at_ms - LOST_MS]
-        names = ", ".join(f"{one.kind} {one.label or one.name!r}" for one in lost[:3]) + (
-            " and more" if len(lost) > 3 else ""
-        )
+        shown = (f"{'job' if one.kind == 'task' else one.kind} {one.label or one.name!r}" for one in lost[:3])
+        names = ", ".join(shown) + (" and more" if len(lost) > 3 else "")
         successors = ", ".join(dict.fromkeys(repr(one.taken_by) for one in lost[:3] if isinstance(one.taken_by, str)))
         age = format_duration(self._view.read_now_ms - newest.at_ms)
         healed = all(one.taken_by or one.kind == "grant" for one in lost)  # a grant's units are simply free again
@@ -475,8 +474,8 @@ def _starved_queue_alert(stats: QueueStats, since_ms: int, now_ms: int) -> Troub
         severity="warn",
         id=queue.id,
         name=queue.name,
-        message=f"No task has started in queue {queue.name!r} for {format_duration(now_ms - since_ms)}. "
-        f"{first.count} of {pluralize(ready, 'ready task')} cannot start: {short.message}.",
+        message=f"No job has started in queue {queue.name!r} for {format_duration(now_ms - since_ms)}. "
+        f"{first.count} of {pluralize(ready, 'ready job')} cannot start: {short.message}.",
         since=optional_time(since_ms),
         count=ready,
         reason=short.message,

@@ -325,7 +325,7 @@ def explain(view: View, request: Explain) -> Explained:
     if ended is None:
         raise ApiError(
             NOT_FOUND,
-            f"no waiter, task or message with ID {request.id!r} was found, or it has been purged; pass a taskId, "
+            f"no waiter, job or message with ID {request.id!r} was found, or it has been purged; pass a taskId, "
             "a messageId or a waiterId from GET /ops/waits",
         )
     return _explain_waiter(view, ended, ended.state, 0, [])

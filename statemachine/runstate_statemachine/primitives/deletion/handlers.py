@@ -143,7 +143,7 @@ def _work(view: View, resource_id: str) -> Iterator[tuple[str, str]]:
         more = f" and {len(names) - 1} more" if len(names) > 1 else ""
         yield f"it is required by queue {names[0]!r}{more}", "change the queue's requirements"
     if tasks := view.rows(MESSAGES).total(REQUIRED_BY, resource_id):
-        yield f"it is required by {pluralize(tasks, 'unfinished task')}", "wait for each one or cancel it"
+        yield f"it is required by {pluralize(tasks, 'unfinished job')}", "wait for each one or cancel it"
 
 
 def _counted(count: int, noun: str, remedy: str) -> Iterator[tuple[str, str]]:

@@ -399,7 +399,7 @@ def _require_open(view: View, group: Group) -> None:
     facts: dict[str, Any] = {}
     if status.outcome:
         facts = {"outcome": status.outcome, "outcomeReason": status.reason}
-    text = f"failed to add the task: group {group.id} is {status.state} and accepts no new members"
+    text = f"failed to add the job: group {group.id} is {status.state} and accepts no new members"
     raise ApiError(CONFLICT, text, state=status.state, **facts)
 
 

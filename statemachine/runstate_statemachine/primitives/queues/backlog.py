@@ -63,7 +63,7 @@ def require_capacity(context: Context, queue: Queue, priority: int) -> None:
     if above > 0:
         raise ApiError(
             BACKLOG_FULL,
-            f"queue {queue.name!r} has reached its backlogLimit of {limit} unsettled messages and tasks; "
+            f"queue {queue.name!r} has reached its backlogLimit of {limit} unsettled messages and jobs; "
             "retry later or raise the limit",
             backlogLimit=limit,
         )

@@ -71,7 +71,7 @@ def require_run(view: View, scope_id: str) -> Run:
     run = runs.find(view, scope_id)
     if runs.ended(view, run) is not None:
         state = runs.effective(view, run)
-        raise ApiError(SCOPE_CANCELLED, f"run {scope_id} is {state} and delivers no more messages or tasks")
+        raise ApiError(SCOPE_CANCELLED, f"run {scope_id} is {state} and delivers no more messages or jobs")
     return run
 
 
@@ -226,5 +226,5 @@ def check_bucket_limit(view: View, queue: Queue, root_id: str) -> None:
         raise ApiError(
             RESOURCE_EXHAUSTED,
             f"requirements: queue {queue.name!r} has reached the limit of {BUCKETS_MAX} distinct requirements and "
-            f"work limits in the tree of run {root_id}; reuse existing requirements or wait for tasks to end",
+            f"work limits in the tree of run {root_id}; reuse existing requirements or wait for jobs to end",
         )

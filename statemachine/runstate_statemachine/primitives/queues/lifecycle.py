@@ -400,7 +400,7 @@ def find_task(view: View, task_id: str) -> Message:
     """Return the task with this ID in the request's space. Raises NOT_FOUND."""
     message = view.rows(MESSAGES).get(message_id_of(task_id))
     if message is None or not message.task or not _is_visible(view, message):
-        raise ApiError(NOT_FOUND, f"task {task_id!r} not found in this space; it may be past its retention period")
+        raise ApiError(NOT_FOUND, f"job {task_id!r} not found in this space; it may be past its retention period")
     return message
 
 

@@ -218,7 +218,7 @@ def send(context: Context, request: SendToTask) -> SentToTask:
     task = lifecycle.catch_up(context, task)
     if task.state not in UNSETTLED and (task.retried_as is not UNSET or retries.obstacle(context, task) is not None):
         state = state_of(context, task)
-        text = f"failed to send to task {task.task_id}: it is {state} and will not run again; submit a new task"
+        text = f"failed to send to job {task.task_id}: it is {state} and will not run again; submit a new job"
         raise ApiError(CONFLICT, text, state=state)
     history = task_histories.find_or_new(context, task)
     message = stored_message(history, request.topic, request.key, context.wall_now_ms, bytes(request.data))

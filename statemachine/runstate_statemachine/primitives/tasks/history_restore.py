@@ -121,7 +121,7 @@ def restore(context: Context, request: RestoreSteps) -> StepsAppended:
 
 
 def _conflict(request: RestoreSteps, cause: str) -> ApiError:
-    text = f"failed to restore the history of task {request.task_id}: {cause}; import an unmodified export anew"
+    text = f"failed to restore the history of job {request.task_id}: {cause}; import an unmodified export anew"
     return ApiError(CONFLICT, text)
 
 

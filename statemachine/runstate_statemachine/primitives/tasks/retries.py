@@ -82,7 +82,7 @@ def reopen(context: Context, task: Message, retried_at_ms: int | None, input_: b
     if not is_old_failure and not (resends and (task.state, task.reason) == (CANCELLED, GROUP_FINALIZED)):
         raise ApiError(
             CONFLICT,
-            f"failed to reopen task {task.task_id}: it is neither a failure from before retriedAt, nor cancelled by "
+            f"failed to reopen job {task.task_id}: it is neither a failure from before retriedAt, nor cancelled by "
             "its group and given with its input; retry it instead",
             state=state_of(context, task),
         )
@@ -106,7 +106,7 @@ def retry(context: Context, task: Message, retried_at_ms: int | None = None) -> 
     if holder is not None and holder.mailbox_id == task.mailbox_id:
         holder = lifecycle.catch_up(context, holder)
     if (cause := obstacle(context, task)) is not None:
-        raise ApiError(CONFLICT, f"failed to retry task {task.task_id}: {cause}", state=state_of(context, task))
+        raise ApiError(CONFLICT, f"failed to retry job {task.task_id}: {cause}", state=state_of(context, task))
     assert run is not None, task
     match decide(context, task, holder):
         case Plan.RESEND:
@@ -247,7 +247,7 @@ def _successor(view: View, task: Message, successor_id: str) -> Message:
     if found is None:
         raise ApiError(
             CONFLICT,
-            f"failed to retry task {task.task_id}: it was already retried as {task_id_of(successor_id)}, which is past "
+            f"failed to retry job {task.task_id}: it was already retried as {task_id_of(successor_id)}, which is past "
             "its retention period; submit its input again",
         )
     return found
@@ -298,20 +298,20 @@ def obstacle(view: View, task: Message) -> str | None:
         cause = RUN_END_TEXTS.get(task.reason, "its input was not kept")
         return f"it is CANCELLED, and {cause}; {_SUBMIT_AGAIN}"
     if task.state not in (FAILED, CANCELLED):
-        return f"it is {state_of(view, task)}, and only a FAILED task or one that a client cancelled can be retried"
+        return f"it is {state_of(view, task)}, and only a FAILED job or one that a client cancelled can be retried"
     if not task.payload:
         return (
             f"its input was not kept, because it failed at feature level 1 or was imported without it; {_SUBMIT_AGAIN}"
         )
     run = destination(view, task.scope_id)
     if run is None:
-        return "its task group has no parent run to retry it in; submit its input in an active run"
+        return "its group has no parent run to retry it in; submit its input in an active run"
     if (state := runs.effective(view, run)) != ACTIVE:
         return f"run {run.name or run.id!r} is {state}; submit its input in an active run"
     if _is_past_deadline(view, task):
         return f"its deadline has passed; {_SUBMIT_AGAIN}"
     if key_is_taken(view, task):
-        return f"run {run.name or run.id!r} uses its key for a task in another queue; {_SUBMIT_AGAIN}"
+        return f"run {run.name or run.id!r} uses its key for a job in another queue; {_SUBMIT_AGAIN}"
     return None
 
 

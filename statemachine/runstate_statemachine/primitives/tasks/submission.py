@@ -133,7 +133,7 @@ def find_existing(
     if has_expired(context, found) and found.submission_id != submission_id:
         return None
     if found.mailbox_id != queue.id:
-        text = f"taskKey {key!r} is already used in this run by a task in another queue; use a different key"
+        text = f"taskKey {key!r} is already used in this run by a job in another queue; use a different key"
         raise ApiError(CONFLICT, text, taskId=found.task_id)
     lifecycle.extend_retention(context, found)
     return found

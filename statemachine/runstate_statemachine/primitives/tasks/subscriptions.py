@@ -77,9 +77,7 @@ def subscribe(context: Context, task: Message, subscriber_id: str, run: Run, *, 
     if old == wanted:
         return
     if old is None and count(context, task) >= SUBSCRIBERS_MAX:
-        raise ApiError(
-            RESOURCE_EXHAUSTED, f"task {task.task_id} has reached the limit of {SUBSCRIBERS_MAX} subscribers"
-        )
+        raise ApiError(RESOURCE_EXHAUSTED, f"job {task.task_id} has reached the limit of {SUBSCRIBERS_MAX} subscribers")
     rows.put(wanted)
     if not submitted:
         _emit(context, "task.subscribed", task, subscriber_id)

@@ -88,7 +88,7 @@ def rewind(context: Context, task: Message, successor: Message, from_step: int, 
     """
     history, first = histories.find(context, task.history_id), max(from_step, 1)
     last = 0 if history is None else history.last_record
-    failed = f"failed to retry task {task.task_id} from step {from_step}"
+    failed = f"failed to retry job {task.task_id} from step {from_step}"
     if first > max(last, 1):
         cause = f"the last record of its history is {last}" if last else "it has no recorded steps"
         raise ApiError(CONFLICT, f"{failed}: {cause}; choose a step that `runstate explain` lists, or omit the step")
@@ -98,5 +98,5 @@ def rewind(context: Context, task: Message, successor: Message, from_step: int, 
         other = task_id_of(successor.retry_of) if created and successor.retry_of else successor.task_id
         raise ApiError(
             CONFLICT,
-            f"{failed}: task {other} takes its place; retry that task from a step once it has failed or was cancelled",
+            f"{failed}: job {other} takes its place; retry that job from a step once it has failed or was cancelled",
         )

@@ -147,7 +147,7 @@ def test_from_step_rewinds_the_history_that_the_holder_inherits(orders):
 def test_from_step_does_not_rewind_the_history_of_another_task(orders):
     member, job = orders.failed(in_group=True), orders.failed("refund")
     refused = orders.retry(member, from_step=0)
-    assert (refused.code, f"task {job} takes its place" in refused.message) == ("CONFLICT", True)
+    assert (refused.code, f"job {job} takes its place" in refused.message) == ("CONFLICT", True)
 
 
 # ---------------------------------------------------------------------- earlier generations

@@ -100,7 +100,7 @@ def test_offer_and_admission_both_reject_an_ended_run(desk: Desk) -> None:
     driver = desk.driver
     asked = {"scope_id": desk.run, "mailbox_id": desk.box, **LEASE}
     driver.do("scopes.complete", scope_id=desk.run)
-    with pytest.raises(Exception, match="is COMPLETED and delivers no more messages or tasks"):
+    with pytest.raises(Exception, match="is COMPLETED and delivers no more messages or jobs"):
         driver.first.offer("tasks.admit", AdmitTask(**asked), driver.space, driver.actor)
     assert driver.do("tasks.admit", **asked).code == "SCOPE_CANCELLED"
 

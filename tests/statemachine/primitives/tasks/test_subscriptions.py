@@ -64,7 +64,7 @@ def test_subscribers_per_task_are_limited(desk: Desk, monkeypatch: pytest.Monkey
     desk.join(3)
     refused = desk.join(1, prefix="one more")
     assert (refused.code, desk.count()) == ("RESOURCE_EXHAUSTED", 3)
-    assert f"task {desk.task} has reached the limit of 3 subscribers" in refused.message
+    assert f"job {desk.task} has reached the limit of 3 subscribers" in refused.message
     assert desk.join(3)["subscribers"] == 3, "existing subscribers can retry"
     assert desk.submit("a", subscriber_id="one more").code == "RESOURCE_EXHAUSTED"
     desk.driver.do("tasks.detach", task_id=desk.task, subscriber_id="s0")
