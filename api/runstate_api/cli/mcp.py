@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 def register(commands: "Commands") -> None:
     serve = commands.add_parser(
         "mcp",
-        help="give an agent locks, tasks and messages over MCP",
+        help="give an agent locks, jobs and messages over MCP",
         description="Serve one agent over the Model Context Protocol on standard input and output. An MCP client, such "
         "as a coding agent, starts this command. It needs the `mcp` extra.",
     )
@@ -34,7 +34,7 @@ def register(commands: "Commands") -> None:
             name = "mcp_" + flag[2:].replace("-", "_")
             command.add_argument(flag, dest=name, metavar=metavar, default=argparse.SUPPRESS, help=text)
     serve.add_argument(
-        "--per-repository", action="store_true", help="share tasks, results and messages only within this repository"
+        "--per-repository", action="store_true", help="share jobs, results and messages only within this repository"
     )
     serve.add_argument(
         "--lease", metavar="DURATION", default="30s", help="how long a killed server keeps its locks (default: 30s)"

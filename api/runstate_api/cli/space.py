@@ -45,11 +45,11 @@ def register(commands: "Commands") -> None:
         "export",
         help="export a space as JSON Lines",
         description="Export a space as JSON Lines, to move it to another cluster. The export has the active runs with "
-        "their once results, tasks, messages, timers, schedules, named task groups and work limits, and the queues, "
-        "quotas, pools and budgets with their spending. Failed and cancelled tasks can still be retried after an "
+        "their once results, jobs, messages, timers, schedules, named groups and work limits, and the queues, "
+        "quotas, pools and budgets with their spending. Failed and cancelled jobs can still be retried after an "
         "import. Keys, tags, TTLs, partitions and delays are kept, and so are ended child runs that have a key, but "
-        "not their contents. It omits other finished runs, expired results, earlier generations of retried tasks, "
-        "holders, waiters, unnamed task groups, barriers, reservations, spending by run, events and API keys. "
+        "not their contents. It omits other finished runs, expired results, earlier generations of retried jobs, "
+        "holders, waiters, unnamed groups, barriers, reservations, spending by run, events and API keys. "
         "Spending by model and tag is kept only for budgets that reset, from feature level 4.",
     )
     export.add_argument("space_id", metavar="SPACE_ID", help="ID of the space, from `runstate space list`")

@@ -1,4 +1,4 @@
-"""The model calls, steps, waits and messages of a durable task, for `runstate explain`."""
+"""The model calls, steps, waits and messages of a durable job, for `runstate explain`."""
 
 import shlex
 from collections import Counter
@@ -135,10 +135,10 @@ def _total_lines(totals: Row) -> Iterator[str]:
 
 def _content_advice(history: Row, task: Row, now: datetime) -> Iterator[str]:
     if task["state"] == "SUCCEEDED" and "keptUntil" not in history:
-        yield "Its content has been deleted. To keep that of later tasks, set or raise their queue's keep_history"
+        yield "Its content has been deleted. To keep that of later jobs, set or raise their queue's keep_history"
         return
     if "keptUntil" in history:
-        yield f"Its content is deleted {relative(history['keptUntil'], now)}, or earlier with the task"
+        yield f"Its content is deleted {relative(history['keptUntil'], now)}, or earlier with the job"
     if any("content" not in record and not record.get("discarded") for record in history["records"]):
         yield "Add --content to see replies, results, errors and messages"
 
@@ -158,7 +158,7 @@ def _message_lines(history: Row, task: Row) -> Iterator[str]:
             yield f"Unread messages: {pending}"
     if discarded := _count_by_topic(history, "discarded"):
         if task["state"] == "SUCCEEDED" and not (history["discards"] and "originId" in task):
-            yield f"Unread messages: {discarded}. The task succeeded without receiving them"
+            yield f"Unread messages: {discarded}. The job succeeded without receiving them"
         else:
             yield f"Discarded messages: {discarded}. They were never read, or read only by steps that were discarded"
 

@@ -1,4 +1,4 @@
-"""The replies, results, errors and messages of a durable task, for `runstate explain --content`."""
+"""The replies, results, errors and messages of a durable job, for `runstate explain --content`."""
 
 import json
 from collections.abc import Iterator
@@ -21,7 +21,7 @@ def requiring_permission() -> Iterator[None]:
         if error.code not in ("FORBIDDEN", "STALE_CLAIM"):
             raise
         raise CommandError(
-            "failed to read the task's content: the API key lacks the permission content. Create one that has it, with "
+            "failed to read the job's content: the API key lacks the permission content. Create one that has it, with "
             "`runstate key create --permissions work,read,content`, or omit --content"
         ) from None
 

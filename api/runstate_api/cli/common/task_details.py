@@ -1,6 +1,6 @@
-"""The partition, input, latest application event, attempts, error and traceback of a task, for `runstate explain`.
+"""The partition, input, latest application event, attempts, error and traceback of a job, for `runstate explain`.
 
-A task stores only its last error. Earlier attempts are rebuilt from its events, which can be purged before the task is.
+A job stores only its last error. Earlier attempts are rebuilt from its events, which can be purged before the job is.
 """
 
 import json
@@ -88,7 +88,7 @@ def detail_lines(task: Row, attempts: list[Row], now: datetime, feature_level: i
     if "retriedAs" in task:
         yield f"It was retried as {task['retriedAs']}"
     elif task.get("outcomeReason") == GATHER_ENDED:
-        advice = "; if the gather has a name and failed, retrying the task that called it runs this one again"
+        advice = "; if the gather has a name and failed, retrying the job that called it runs this one again"
         yield "Its gather ended before it did" + (advice if feature_level >= 4 else "")
     if "input" in task:
         yield from _block("Input", _format_json(task["input"]))

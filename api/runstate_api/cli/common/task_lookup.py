@@ -1,4 +1,4 @@
-"""Find the tasks that a command's arguments select, and name them in its output."""
+"""Find the jobs that a command's arguments select, and name them in its output."""
 
 import argparse
 
@@ -9,7 +9,7 @@ from runstate_api.cli.common.run_lookup import find_run
 from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
 
 UNFINISHED = ("RUNNING", "PENDING")
-TASK_HELP = "ID, label or key of a task, from `runstate tasks`; a retried task stands for its latest generation"
+TASK_HELP = "ID, label or key of a job, from `runstate jobs`; a retried job stands for its latest generation"
 
 
 class NoSuchFailureError(CommandError):
@@ -31,30 +31,30 @@ def find_task(space: SpaceReader, text: str) -> Row:
     }
     if not found:
         raise CommandError(
-            f"no unfinished task has the ID, label or key {text!r}; pass an ID from `runstate tasks --state all`"
+            f"no unfinished job has the ID, label or key {text!r}; pass an ID from `runstate jobs --state all`"
         )
     if len(found) > 1:
         ids = ", ".join(list(found)[:SHOWN_NAMES_MAX])
-        raise CommandError(f"{len(found)} unfinished tasks are named {text!r}; pass one of their IDs: {ids}")
+        raise CommandError(f"{len(found)} unfinished jobs are named {text!r}; pass one of their IDs: {ids}")
     return next(iter(found.values()))
 
 
 def describe_task(task: Row) -> str:
     """Name a task by its label, ID and generation."""
     generation = f", generation {task['generation']}" if task["generation"] > 1 else ""
-    return f"task {task['label']!r} ({task['id']}{generation})"
+    return f"job {task['label']!r} ({task['id']}{generation})"
 
 
 def add_failure_options(parser: argparse.ArgumentParser, verb: str) -> None:
     """Add the flags that `failure_filter` reads."""
-    parser.add_argument("--queue", metavar="QUEUE", help=f"{verb} only tasks in this queue (name or ID)")
-    add_run_option(parser, f"{verb} only tasks in this run and its descendants")
+    parser.add_argument("--queue", metavar="QUEUE", help=f"{verb} only jobs in this queue (name or ID)")
+    add_run_option(parser, f"{verb} only jobs in this run and its descendants")
     parser.add_argument(
         "--tag",
         type=run_tag,
         action="append",  # to reject a second one, which would otherwise replace the first
         metavar="NAME=VALUE",
-        help=f"{verb} only tasks whose run has or inherits this tag (requires feature level 4)",
+        help=f"{verb} only jobs whose run has or inherits this tag (requires feature level 4)",
     )
 
 
@@ -63,8 +63,8 @@ def failure_filter(arguments: argparse.Namespace, space: SpaceReader) -> Row:
     filters = {}
     if arguments.tag:
         if len(arguments.tag) > 1:
-            raise CommandError("failed tasks can be selected by only one tag; pass --tag once", EXIT_USAGE)
-        space.require_feature_level(4, "selecting failed tasks with --tag")
+            raise CommandError("failed jobs can be selected by only one tag; pass --tag once", EXIT_USAGE)
+        space.require_feature_level(4, "selecting failed jobs with --tag")
         filters["tag"] = "=".join(arguments.tag[0])
     if arguments.queue is not None:
         filters["mailboxId"] = find_queue(space.get("/mailboxes")["mailboxes"], arguments.queue)
@@ -84,12 +84,12 @@ def find_failed_task(space: SpaceReader, text: str, filters: Row) -> str:
     found = [task for task in found if task["retryable"]] or found
     if not found:
         raise NoSuchFailureError(
-            f"no failed task has the ID, label or key {text!r}; list them with `runstate failed`. For a cancelled "
-            "task, pass its ID, from `runstate tasks --state cancelled`"
+            f"no failed job has the ID, label or key {text!r}; list them with `runstate failed`. For a cancelled "
+            "job, pass its ID, from `runstate jobs --state cancelled`"
         )
     if len(found) > 1:
         ids = ", ".join(task["id"] for task in found[:SHOWN_NAMES_MAX])
-        raise CommandError(f"{len(found)} failed tasks are named {text!r}; pass one of their IDs: {ids}")
+        raise CommandError(f"{len(found)} failed jobs are named {text!r}; pass one of their IDs: {ids}")
     return str(found[0]["id"])
 
 
@@ -99,6 +99,6 @@ def list_failures(space: SpaceReader, limit: int | None, filters: Row) -> list[R
     except ApiResponseError as error:
         if error.code == "NOT_FOUND" and space.feature_level < 2 and "scopeId" not in filters:  # an earlier build
             raise NoSuchFailureError(
-                "this node cannot list failed tasks; upgrade it, or use `runstate tasks --state failed`"
+                "this node cannot list failed jobs; upgrade it, or use `runstate jobs --state failed`"
             ) from None
         raise

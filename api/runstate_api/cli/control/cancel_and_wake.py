@@ -1,4 +1,4 @@
-"""`runstate cancel` and `runstate wake`: end an unfinished task, or its delay."""
+"""`runstate cancel` and `runstate wake`: end an unfinished job, or its delay."""
 
 import argparse
 from typing import TYPE_CHECKING
@@ -15,9 +15,9 @@ if TYPE_CHECKING:
 def register(commands: "Commands") -> None:
     cancel = commands.add_parser(
         "cancel",
-        help="cancel a task",
-        description="Cancel a pending or running task. A running handler is signalled, not killed, and its result is "
-        "rejected. The task keeps its input, so `runstate retry` can run it again. To cancel a whole run, use "
+        help="cancel a job",
+        description="Cancel a pending or running job. A running handler is signalled, not killed, and its result is "
+        "rejected. The job keeps its input, so `runstate retry` can run it again. To cancel a whole run, use "
         "`runstate stop`. Requires feature level 3.",
     )
     cancel.add_argument(
@@ -28,13 +28,13 @@ def register(commands: "Commands") -> None:
     )
     wake = commands.add_parser(
         "wake",
-        help="end a task's delay",
-        description="End a task's delay, whether it was postponed with RetryLater, is waiting to be retried or was "
-        "sent with a delay. If the task is running, skip the delay with which that attempt ends. Requires feature "
+        help="end a job's delay",
+        description="End a job's delay, whether it was postponed with RetryLater, is waiting to be retried or was "
+        "sent with a delay. If the job is running, skip the delay with which that attempt ends. Requires feature "
         "level 3.",
     )
     for parser, run in ((cancel, _cancel), (wake, _wake)):
-        parser.add_argument("task", metavar="TASK", help=TASK_HELP)
+        parser.add_argument("task", metavar="JOB", help=TASK_HELP)
         configure_command(parser, run)
 
 

@@ -119,7 +119,7 @@ def register(commands: "Commands") -> None:
         "delete",
         help="delete a limit that is not in use",
         description="Delete a rate limit, slots or a budget, with its recorded use. This fails while it has holders or "
-        "waiters, or a queue or task requires it. Code that declares it creates it again, unused.",
+        "waiters, or a queue or job requires it. Code that declares it creates it again, unused.",
         argument_default=argparse.SUPPRESS,
     )
     delete.add_argument("name", metavar="NAME", help="name or ID of the limit, from `runstate limits`")

@@ -10,14 +10,14 @@ from runstate_api.cli.control.changes import configure_command, report
 if TYPE_CHECKING:
     from runstate_api.cli.core.types import Commands
 
-STATES = {"pause": "is paused: it accepts tasks, but starts none", "resume": "is delivering"}
+STATES = {"pause": "is paused: it accepts jobs, but starts none", "resume": "is delivering"}
 
 
 def register(commands: "Commands") -> None:
     pause = commands.add_parser(
         "pause",
-        help="stop delivering a queue's tasks",
-        description="Stop delivering a queue's tasks and messages, in all runs. The queue still accepts new ones, and "
+        help="stop delivering a queue's jobs",
+        description="Stop delivering a queue's jobs and messages, in all runs. The queue still accepts new ones, and "
         "running ones finish. Deadlines still apply. Use `runstate resume` to continue.",
     )
     resume = commands.add_parser(

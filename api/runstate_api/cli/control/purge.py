@@ -18,7 +18,7 @@ WAIT_MS = 3_000  # per long poll; shorter than the timeout of a request
 IN_USE = "a client still holds a lease or a budget reservation"
 SEE_USAGE = "`runstate usage` shows what uses the storage, and how to free it"
 DETAILS = (
-    "Their results, tasks, messages and dead letters are deleted, and budgets keep their spending. This is "
+    "Their results, jobs, messages and dead letters are deleted, and budgets keep their spending. This is "
     "irreversible. It works in a full space, and while the cluster rejects new work for lack of disk space or memory. "
     f"A run is skipped while {IN_USE} in it. Requires feature level 2."
 )
@@ -123,7 +123,7 @@ def _purge_results(arguments: argparse.Namespace) -> int:
     which = f"results older than {format_duration(seconds)} in {describe_run(run)}"
     confirm(
         arguments,
-        f"This permanently deletes the {which} of space {space.name!r}: once results, finished jobs, task groups and "
+        f"This permanently deletes the {which} of space {space.name!r}: once results, finished jobs, groups and "
         "ended child runs. These inputs and keys will run again if they are repeated. Unfinished jobs stay, and so do "
         "the failed jobs and dead letters of active runs.",
     )
@@ -132,7 +132,7 @@ def _purge_results(arguments: argparse.Namespace) -> int:
     children = f", including {_runs(purge['purged'])}" if purge["purged"] else ""
     if not purge["freedRecords"] and not purge["skipped"]:
         return report(arguments, purge, f"found no {which}; try a shorter age. {SEE_USAGE}")
-    summary = f"purged the {which}{children}; {_freed(purge)}. Task groups are deleted in the background"
+    summary = f"purged the {which}{children}; {_freed(purge)}. Groups are deleted in the background"
     return report(arguments, purge, summary)
 
 

@@ -1,4 +1,4 @@
-"""`runstate retry`: run failed or cancelled tasks again, each as a new generation."""
+"""`runstate retry`: run failed or cancelled jobs again, each as a new generation."""
 
 import argparse
 import json
@@ -30,30 +30,30 @@ if TYPE_CHECKING:
 def register(commands: "Commands") -> None:
     retry = commands.add_parser(
         "retry",
-        help="run failed or cancelled tasks again",
-        description="Run failed tasks again. Each gets a new task with the same key and input and all its attempts, "
-        "and the failed task stays as a record. A task that was retried stands for its latest generation. Tasks of a "
+        help="run failed or cancelled jobs again",
+        description="Run failed jobs again. Each gets a new job with the same key and input and all its attempts, "
+        "and the failed job stays as a record. A job that was retried stands for its latest generation. Jobs of a "
         "run that has ended cannot be retried: naming one is an error, and --all skips them. From feature level 3, a "
-        "task that was cancelled on its own, not with its run, can be retried by its ID. --all leaves it cancelled. "
-        "From feature level 4, a retried task also reopens the work that it waits for: failed tasks and once keys, and "
-        "the tasks that its named gather cancelled. --all does not count the tasks that a worker reopens first.",
+        "job that was cancelled on its own, not with its run, can be retried by its ID. --all leaves it cancelled. "
+        "From feature level 4, a retried job also reopens the work that it waits for: failed jobs and once keys, and "
+        "the jobs that its named gather cancelled. --all does not count the jobs that a worker reopens first.",
     )
     retry.add_argument(
         "tasks",
-        metavar="TASK",
+        metavar="JOB",
         nargs="*",
-        help="ID, label or key of a task from `runstate failed`, or ID of a cancelled task",
+        help="ID, label or key of a job from `runstate failed`, or ID of a cancelled job",
     )
     retry.add_argument(
-        "--all", action="store_true", help="retry every failed task that matches --queue, --run and --tag"
+        "--all", action="store_true", help="retry every failed job that matches --queue, --run and --tag"
     )
     add_failure_options(retry, "retry")
     retry.add_argument(
         "--from-step",
         type=positive_integer,
         metavar="STEP",
-        help="for one durable task, discard its pending messages and its history from this number on, so that those "
-        "steps run again; `runstate explain TASK` lists the numbers (requires feature level 4)",
+        help="for one durable job, discard its pending messages and its history from this number on, so that those "
+        "steps run again; `runstate explain JOB` lists the numbers (requires feature level 4)",
     )
     add_confirmation_option(retry)
     configure_command(retry, _run)
@@ -61,9 +61,9 @@ def register(commands: "Commands") -> None:
 
 def _run(arguments: argparse.Namespace) -> int:
     if arguments.all == bool(arguments.tasks):
-        raise CommandError("pass either the tasks to retry or --all; `runstate failed` lists them", EXIT_USAGE)
+        raise CommandError("pass either the jobs to retry or --all; `runstate failed` lists them", EXIT_USAGE)
     if arguments.from_step and len(arguments.tasks) != 1:
-        raise CommandError("--from-step applies to one task's history; pass exactly one task", EXIT_USAGE)
+        raise CommandError("--from-step applies to one job's history; pass exactly one job", EXIT_USAGE)
     space = SpaceWriter.from_arguments(arguments)
     space.require_feature_level(2, "`runstate retry`")
     filters = failure_filter(arguments, space)
@@ -80,14 +80,14 @@ def _retry_all(arguments: argparse.Namespace, space: SpaceWriter, filters: Row) 
         except CommandError as error:
             if not changed:
                 raise
-            raise CommandError(f"retried {pluralize(changed, 'task')}, then failed: {error}") from None
+            raise CommandError(f"retried {pluralize(changed, 'job')}, then failed: {error}") from None
         changed, skipped = changed + page["changed"], skipped + page["skipped"]
         if page["nextCursor"] is None:
             break
         body = filters | {"cursor": page["nextCursor"]}
-    summary = f"retried {pluralize(changed, 'task')}" if changed or skipped else "no failed tasks to retry"
+    summary = f"retried {pluralize(changed, 'job')}" if changed or skipped else "no failed jobs to retry"
     if skipped:
-        summary += f"; skipped {skipped} that cannot be retried now (`runstate retry TASK` gives the cause)"
+        summary += f"; skipped {skipped} that cannot be retried now (`runstate retry JOB` gives the cause)"
     return report(arguments, {"changed": changed, "skipped": skipped}, summary)
 
 
@@ -105,7 +105,7 @@ def _retry_named(arguments: argparse.Namespace, space: SpaceWriter, filters: Row
             continue
         retried.append({"retryOf": retry_of, **response})
         if not arguments.json:
-            outcome = "retried as" if response["created"] else "already has a later task,"
+            outcome = "retried as" if response["created"] else "already has a later job,"
             state = f"generation {response['generation']}, {response['state'].lower()}"
             print(sanitize(f"{text} {outcome} {response['taskId']} ({state})"))
     if arguments.json:

@@ -1,4 +1,4 @@
-"""`runstate send`: send a message to a durable task."""
+"""`runstate send`: send a message to a durable job."""
 
 import argparse
 import sys
@@ -18,13 +18,13 @@ if TYPE_CHECKING:
 def register(commands: "Commands") -> None:
     send = commands.add_parser(
         "send",
-        help="send a message to a durable task",
-        description="Store a message for a durable task. Its handler gets the message from `receive` or `receive_any`, "
-        "now or later. A task that waits on the topic resumes. From feature level 5, a message ends no other delay; "
-        "`runstate wake` does. A failed or cancelled task keeps the message for its retry. `runstate explain TASK` "
-        "shows the topics on which a task waits. Requires feature level 4.",
+        help="send a message to a durable job",
+        description="Store a message for a durable job. Its handler gets the message from `receive` or `receive_any`, "
+        "now or later. A job that waits on the topic resumes. From feature level 5, a message ends no other delay; "
+        "`runstate wake` does. A failed or cancelled job keeps the message for its retry. `runstate explain JOB` "
+        "shows the topics on which a job waits. Requires feature level 4.",
     )
-    send.add_argument("task", metavar="TASK", help=TASK_HELP)
+    send.add_argument("task", metavar="JOB", help=TASK_HELP)
     send.add_argument("topic", metavar="TOPIC", help="topic that the handler passes to `receive` or `receive_any`")
     send.add_argument("message", metavar="JSON", help="the message's data, or - to read it from standard input")
     send.add_argument("--key", metavar="KEY", help="send nothing if the topic already had a message with this key")

@@ -15,9 +15,9 @@ if TYPE_CHECKING:
 def register(commands: "Commands") -> None:
     stop = commands.add_parser(
         "stop",
-        help="cancel a run and its unfinished tasks",
-        description="Cancel a run and its descendants. Their pending tasks are cancelled, workers are notified, "
-        "and their failed tasks can no longer be retried. This is irreversible. A program that later joins the same "
+        help="cancel a run and its unfinished jobs",
+        description="Cancel a run and its descendants. Their pending jobs are cancelled, workers are notified, "
+        "and their failed jobs can no longer be retried. This is irreversible. A program that later joins the same "
         "name starts a new, empty run. To hold work back for a while, use `runstate pause`.",
     )
     stop.add_argument("of_run", metavar="RUN", help="name, key or ID of the run, from `runstate runs`")
@@ -34,8 +34,8 @@ def _run(arguments: argparse.Namespace) -> int:
         return report(arguments, run, f"{name} has already ended ({run['effective'].lower()}); nothing was changed")
     confirm(
         arguments,
-        f"This permanently cancels {name} in space {space.name!r}, with its child runs and unfinished tasks. Its "
-        "failed tasks can no longer be retried.",
+        f"This permanently cancels {name} in space {space.name!r}, with its child runs and unfinished jobs. Its "
+        "failed jobs can no longer be retried.",
     )
     run = space.change("POST", f"/scopes/{run_id}/cancel", {})
     return report(arguments, run, f"{name} is {run['effective'].lower()}")

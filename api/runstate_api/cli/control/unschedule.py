@@ -18,7 +18,7 @@ def register(commands: "Commands") -> None:
     unschedule = commands.add_parser(
         "unschedule",
         help="delete a queue's schedule",
-        description="Delete a schedule, so that it submits no more tasks. Tasks that it has submitted are unaffected. "
+        description="Delete a schedule, so that it submits no more jobs. Jobs that it has submitted are unaffected. "
         "A program that declares the schedule again recreates it. Requires feature level 3.",
     )
     unschedule.add_argument("queue", metavar="QUEUE", help="name or ID of the queue, from `runstate queues`")
@@ -34,7 +34,7 @@ def _run(arguments: argparse.Namespace) -> int:
     schedule = _find_schedule(space, arguments)
     run = describe_run(space.get(f"/scopes/{schedule['scopeId']}"))
     name = f"schedule {schedule['name']!r} ({format_recurrence(schedule)}) of queue {arguments.queue!r} in {run}"
-    confirm(arguments, f"This deletes {name}. It submits no more tasks until a program declares it again.")
+    confirm(arguments, f"This deletes {name}. It submits no more jobs until a program declares it again.")
     body = {field: schedule[field] for field in ("scopeId", "mailboxId", "name")}
     response = space.change("POST", "/schedules/cancel", body)
     return report(arguments, response, f"deleted {name}" if response["cancelled"] else f"{name} had already ended")

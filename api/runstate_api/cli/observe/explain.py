@@ -1,4 +1,4 @@
-"""`runstate explain`: explain why a task, message, waiter, run or queue is not making progress, or failed.
+"""`runstate explain`: explain why a job, message, waiter, run or queue is not making progress, or failed.
 
 The output starts with a one-sentence summary, followed by details such as the holders of a needed pool.
 """
@@ -121,7 +121,8 @@ def _summary(response: Row, now: datetime) -> str:
 
 
 def _subject(response: Row) -> str:
-    return f"The {response['kind']} {response.get('label') or response['name']!r}"
+    noun = "job" if response["kind"] == "task" else response["kind"]
+    return f"The {noun} {response.get('label') or response['name']!r}"
 
 
 def _pool_lines(pool: Row, now: datetime) -> Iterator[str]:
@@ -150,7 +151,7 @@ def explain_run(space: SpaceReader, run_id: str) -> tuple[Row, list[str]]:
     now, run, counts = space.now, response["run"], response["tasks"]
     tasks = ", ".join(f"{count} {state.lower()}" for state, count in counts.items() if count)
     name = f"The run {run['name'] or run['id']!r}"
-    lines = [f"{name} is {run['effective'].lower()}, {age(run['createdAt'], now)} old; tasks: {tasks or 'none'}"]
+    lines = [f"{name} is {run['effective'].lower()}, {age(run['createdAt'], now)} old; jobs: {tasks or 'none'}"]
     if "key" in run:
         lines.append(f"Key: {run['key']}")
     if "tags" in run:
@@ -160,7 +161,7 @@ def explain_run(space: SpaceReader, run_id: str) -> tuple[Row, list[str]]:
     if counts["FAILED"] and space.feature_level >= 2:
         response["failures"] = space.get("/failed-tasks", scopeId=run["id"], limit=FAILURES_SHOWN)["tasks"]
         lines += [
-            f"The task {task['label']!r} ({task['id']}) in queue {task['queue']!r} failed: {first_line(task['error'])}"
+            f"The job {task['label']!r} ({task['id']}) in queue {task['queue']!r} failed: {first_line(task['error'])}"
             for task in response["failures"]
         ]
         lines.append(f"`runstate explain ID` shows a traceback, and `runstate failed --run {run['id']}` lists them all")
@@ -169,7 +170,7 @@ def explain_run(space: SpaceReader, run_id: str) -> tuple[Row, list[str]]:
     if waiting:
         lines.append(f"Waiters: {len(waiting)}; run `runstate waits` for details")
     if run["effective"] == "ACTIVE" and counts["PENDING"] and (task := _next_task(space, run_id)) is not None:
-        lines += ["", f"Its next task, {task['id']}:", *explain_one(space, task["id"])[1]]
+        lines += ["", f"Its next job, {task['id']}:", *explain_one(space, task["id"])[1]]
     return response, [*map(sanitize, lines), *_workers(response["workers"], now)]
 
 
@@ -196,7 +197,7 @@ def explain_queue(space: SpaceReader, queue_id: str) -> tuple[Row, list[str]]:
     if queue["delayed"]:
         lines.append(f"Delayed messages: {queue['delayed']}")
     if queue.get("failed"):
-        lines.append(f"Failed tasks: {queue['failed']}; list them with `runstate failed`")
+        lines.append(f"Failed jobs: {queue['failed']}; list them with `runstate failed`")
     if queue["dead"]:
         lines.append(f"Dead letters: {queue['dead']}; requeue or discard them before their retention ends")
     return queue, [*map(sanitize, lines), *queue_tables(space, queue)]
@@ -221,30 +222,30 @@ def _workers(workers: list[Row], now: datetime) -> list[str]:
 def register(commands: "Commands") -> None:
     explain = commands.add_parser(
         "explain",
-        help="explain why work is waiting, or why a task failed",
-        description="For a task, message or waiter, show what blocks it, its queue position and the holders of what "
-        "it needs. For a task, also show its partition, attempts, last error and latest application event, and if it "
-        "failed, its input, traceback and latest retry. For a durable task, list its model calls, steps and waits "
+        help="explain why work is waiting, or why a job failed",
+        description="For a job, message or waiter, show what blocks it, its queue position and the holders of what "
+        "it needs. For a job, also show its partition, attempts, last error and latest application event, and if it "
+        "failed, its input, traceback and latest retry. For a durable job, list its model calls, steps and waits "
         "with their costs, and its pending messages. For a run or queue, show its status and what blocks its next "
-        "task. For a run, also show the errors of its first failed tasks.",
+        "job. For a run, also show the errors of its first failed jobs.",
     )
     explain.add_argument(
         "what",
         metavar="ID",
-        help="ID of a task, message, waiter or hold, ID or name of a run or queue, key of a run, or label of a "
-        "failed task",
+        help="ID of a job, message, waiter or hold, ID or name of a run or queue, key of a run, or label of a "
+        "failed job",
     )
     explain.add_argument(
         "--limit",
         type=positive_integer,
         default=STEPS_SHOWN,
         metavar="NUMBER",
-        help="maximum number of a durable task's latest steps to show; --json prints all (default: %(default)s)",
+        help="maximum number of a durable job's latest steps to show; --json prints all (default: %(default)s)",
     )
     explain.add_argument(
         "--content",
         action="store_true",
-        help="also show a durable task's replies, results, errors and messages; needs the permission content",
+        help="also show a durable job's replies, results, errors and messages; needs the permission content",
     )
     explain.add_argument("--json", action="store_true", help="print the result as JSON, with absolute timestamps")
     add_connection_options(explain, of_space=True)
@@ -259,7 +260,7 @@ def _run(arguments: argparse.Namespace) -> int:
     else:
         print("\n".join(lines))
     if arguments.content and "history" not in response:
-        notify("there is no content, because this is not a task with a history; only a durable queue records one")
+        notify("there is no content, because this is not a job with a history; only a durable queue records one")
     if "moreSchedules" in response:  # only a queue has it
         notify_omitted(response)
     elif response.get("nextCursor") is not None:  # only a run has it
@@ -281,6 +282,6 @@ def _explain(space: SpaceReader, what: str, limit: int, *, content: bool) -> tup
     with suppress(NoSuchFailureError):
         return explain_one(space, find_failed_task(space, what, {}), limit, content=content)
     raise CommandError(
-        f"{what!r} not found: pass the ID of a task (tsk_…), message (msg_…) or waiter (wtr_…), the ID or name of a "
-        "run or queue, or the label of a failed task. Run `runstate tasks` or `runstate waits` to see IDs"
+        f"{what!r} not found: pass the ID of a job (tsk_…), message (msg_…) or waiter (wtr_…), the ID or name of a "
+        "run or queue, or the label of a failed job. Run `runstate jobs` or `runstate waits` to see IDs"
     )

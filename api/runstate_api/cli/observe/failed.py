@@ -1,14 +1,10 @@
-"""`runstate failed`: list the failed tasks that have not been retried."""
+"""`runstate failed`: list the failed jobs that have not been retried."""
 
 import argparse
 from typing import TYPE_CHECKING
 
 from runstate_api.cli.client.space_reader import SpaceReader
-from runstate_api.cli.common.listing import (
-    add_list_options,
-    first_line,
-    show,
-)
+from runstate_api.cli.common.listing import add_list_options, first_line, show
 from runstate_api.cli.common.task_lookup import add_failure_options, failure_filter, list_failures
 from runstate_api.cli.core.durations import age
 
@@ -21,12 +17,12 @@ HEADINGS = ("ID", "QUEUE", "RUN", "LABEL", "ATTEMPTS", "FAILED", "RETRYABLE", "E
 def register(commands: "Commands") -> None:
     failed = commands.add_parser(
         "failed",
-        help="list failed tasks that have not been retried",
-        description="List the failed tasks that have not been retried. RUN is the run in which a retry would run. Use "
-        "`runstate explain TASK` for a task's input, traceback and attempts, and `runstate retry` to run it again.",
+        help="list failed jobs that have not been retried",
+        description="List the failed jobs that have not been retried. RUN is the run in which a retry would run. Use "
+        "`runstate explain JOB` for a job's input, traceback and attempts, and `runstate retry` to run it again.",
     )
     add_failure_options(failed, "show")
-    add_list_options(failed, _run, "tasks")
+    add_list_options(failed, _run, "jobs")
 
 
 def _run(arguments: argparse.Namespace) -> int:
@@ -46,4 +42,4 @@ def _run(arguments: argparse.Namespace) -> int:
         for task in rows
     )
     cut = ("QUEUE", "RUN", "LABEL", "ERROR")
-    return show(arguments, rows, HEADINGS, cells, cut=cut, empty="no failed tasks found")
+    return show(arguments, rows, HEADINGS, cells, cut=cut, empty="no failed jobs found")

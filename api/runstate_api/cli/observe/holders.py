@@ -14,7 +14,7 @@ from runstate_api.cli.core.durations import age, relative
 if TYPE_CHECKING:
     from runstate_api.cli.core.types import Commands
 
-TYPES = ("claim", "once", "permit", "task", "message", "hold")
+TYPES = ("claim", "once", "permit", "job", "message", "hold")
 
 # A lease is marked late when less than 1/6 of it remains. A healthy holder renews well before that.
 LATE_LEASE_DIVISOR = 6
@@ -24,11 +24,13 @@ def register(commands: "Commands") -> None:
     holders = commands.add_parser(
         "holders",
         help="list current leases and their holders",
-        description="List the claims, once keys, pool units, holds, tasks and messages that are currently held. `late` "
+        description="List the claims, once keys, pool units, holds, jobs and messages that are currently held. `late` "
         "marks a lease that its holder should already have renewed. When the lease expires, another worker can take "
         "over.",
     )
-    holders.add_argument("--type", choices=TYPES, help="show only this type of resource (`permit` means pool units)")
+    holders.add_argument(
+        "--type", type=_type_name, choices=TYPES, help="show only this type of resource (`permit` means pool units)"
+    )
     holders.add_argument("--holder", metavar="NAME", help="show only this holder's leases")
     add_run_option(holders, "show only leases in this run and its descendants")
     add_list_options(holders, _run, "leases")
@@ -41,13 +43,13 @@ def _run(arguments: argparse.Namespace) -> int:
         {"holder": worker["holder"], **holding}
         for worker in _workers(space, run_id)
         for holding in worker["holds"]
-        if arguments.holder in (None, worker["holder"]) and arguments.type in (None, holding["kind"])
+        if arguments.holder in (None, worker["holder"]) and arguments.type in (None, _type_name(holding["kind"]))
     )
     rows = list(islice(held, arguments.limit + 1))
     cells = (
         (
             held["holder"],
-            held["kind"],
+            _type_name(held["kind"]),
             held.get("label") or held["name"],
             held.get("units"),
             held["generation"],
@@ -58,6 +60,10 @@ def _run(arguments: argparse.Namespace) -> int:
     )
     headings = ("HOLDER", "TYPE", "NAME", "UNITS", "GENERATION", "AGE", "LEASE EXPIRES")
     return show(arguments, rows, headings, cells, cut=("HOLDER", "NAME"), empty="no holders found")
+
+
+def _type_name(kind: str) -> str:
+    return "job" if kind == "task" else kind
 
 
 def lease_left(held: Row, now: datetime) -> str:

@@ -1,4 +1,4 @@
-"""`runstate jobs`: list a space's tasks with their holders and outcomes."""
+"""`runstate jobs`: list a space's jobs with their holders and outcomes."""
 
 import argparse
 from collections.abc import Iterator
@@ -23,24 +23,24 @@ def register(commands: "Commands") -> None:
     jobs = commands.add_parser(
         "jobs",
         aliases=["tasks"],
-        help="list tasks",
-        description="List a space's tasks. By default, show running tasks and then pending ones. Use `runstate "
-        "explain TASK` to see why a task has not started. "
-        "LABEL describes the input, or is the task's key if it has no label.",
+        help="list jobs",
+        description="List a space's jobs. By default, show running jobs and then pending ones. Use `runstate "
+        "explain JOB` to see why a job has not started. "
+        "LABEL describes the input, or is the job's key if it has no label.",
     )
     jobs.add_argument(
         "--state",
         type=str.upper,
         choices=STATES,
         default=STATES[0],
-        help="show only tasks in this state (default: %(default)s)",
+        help="show only jobs in this state (default: %(default)s)",
     )
-    jobs.add_argument("--queue", metavar="QUEUE", help="show only tasks in this queue (name or ID)")
-    add_run_option(jobs, "show only tasks in this run")
+    jobs.add_argument("--queue", metavar="QUEUE", help="show only jobs in this queue (name or ID)")
+    add_run_option(jobs, "show only jobs in this run")
     jobs.add_argument(
         "--descendants",
         action="store_true",
-        help="with --run, include the tasks of its child runs and task groups (requires feature level 3)",
+        help="with --run, include the jobs of its child runs and groups (requires feature level 3)",
     )
     add_list_options(jobs, _run, "jobs")
 
@@ -67,7 +67,7 @@ def _run(arguments: argparse.Namespace) -> int:
         for task in rows
     )
     which = "" if arguments.state == "ALL" else f"{arguments.state.lower()} "
-    empty = f"no {which}tasks found" + ("" if not which else "; use --state all to include every state")
+    empty = f"no {which}jobs found" + ("" if not which else "; use --state all to include every state")
     headings = ("ID", "STATE", "QUEUE", "LABEL", "AGE", "ATTEMPT", "HOLDER", "DETAILS")
     return show(arguments, rows, headings, cells, cut=("QUEUE", "LABEL", "HOLDER", "DETAILS"), empty=empty)
 

@@ -25,7 +25,7 @@ def register(commands: "Commands") -> None:
         help="list queues with their backlog and what blocks them",
         description="List queues with their backlog and what blocks them. OLDEST is how long the oldest ready message "
         "has waited. LONGEST is the age of the longest running attempt, and TYPICAL is the usual duration of an "
-        "attempt. FAILED is the number of tasks that `runstate failed` lists, and DEAD is the number of dead letters.",
+        "attempt. FAILED is the number of jobs that `runstate failed` lists, and DEAD is the number of dead letters.",
     )
     queues.add_argument(
         "queue",

@@ -32,7 +32,7 @@ def register(commands: "Commands") -> None:
         "spending",
         help="list spending by run, model or tag",
         description="List the money, calls and tokens that each budget was charged, largest amount first. A run's row "
-        "includes its task groups and unnamed child runs. A child run with a name, a key or tags has its own row. "
+        "includes its groups and unnamed child runs. A child run with a name, a key or tags has its own row. "
         "Spending by tag covers the whole space, includes purged runs, and requires feature level 3. "
         "ESTIMATED is the part of an amount that may differ from the provider's bill. One call can be charged to "
         "several budgets, so do not add up their totals.",

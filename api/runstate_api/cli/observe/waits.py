@@ -42,7 +42,7 @@ def _run(arguments: argparse.Namespace) -> int:
     rows = list(islice(_rows(space, arguments.type), arguments.limit + 1))
     cells = [_cells(row, space.now) for row in rows]
     headings = ("RESOURCE", "POSITION", "WAITER", "AGE", "HELD BY", "ID")
-    empty = f"no {arguments.type} waiters found" if arguments.type else "no waiters or queued tasks found"
+    empty = f"no {arguments.type} waiters found" if arguments.type else "no waiters or queued jobs found"
     return show(arguments, rows, headings, cells, cut=("RESOURCE", "WAITER", "HELD BY"), empty=empty)
 
 

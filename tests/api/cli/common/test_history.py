@@ -113,7 +113,7 @@ def test_a_finished_task_lists_the_messages_that_it_never_read(space, job):
     assert "Unread messages: 1 on 'correction'. A retry can still receive them" in steps(space, job)
     space.do("POST", f"/tasks/{job.id}/retry", {})
     job.start().settle("complete")
-    assert steps(space, job)[-1] == "Unread messages: 1 on 'correction'. The task succeeded without receiving them"
+    assert steps(space, job)[-1] == "Unread messages: 1 on 'correction'. The job succeeded without receiving them"
 
 
 @pytest.mark.parametrize("from_step", [1, 2], ids=["wait", "unlisted_outcome"])
@@ -195,12 +195,12 @@ def test_a_task_that_has_succeeded_says_what_becomes_of_its_content(space, job):
     job.settle("complete")
     assert steps(space, job, "--content")[-3::2] == [
         ' | result: "shipped"',
-        "Its content is deleted in 3d, or earlier with the task",
+        "Its content is deleted in 3d, or earlier with the job",
     ]
     space.server.advance("4d")
     assert steps(space, job, "--content")[-2:] == [
         "Total: 1 step",
-        "Its content has been deleted. To keep that of later tasks, set or raise their queue's keep_history",
+        "Its content has been deleted. To keep that of later jobs, set or raise their queue's keep_history",
     ]
 
 

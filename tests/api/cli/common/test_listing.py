@@ -59,7 +59,7 @@ def test_the_tasks_of_a_request_are_found_from_its_root(space: Space) -> None:
     task = space.submit(space.child(space.child(space.scope("root"), "req-1")), space.queue())
     assert task not in space.run("tasks", "--run", "root").out
     assert task in space.run("tasks", "--run", "root", "--descendants").out
-    assert f"Its next task, {task}" in space.run("explain", "root").out
+    assert f"Its next job, {task}" in space.run("explain", "root").out
 
 
 def test_unknown_name_error_suggests_alternatives(space: Space) -> None:

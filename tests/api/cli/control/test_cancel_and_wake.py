@@ -5,19 +5,19 @@ import json
 
 def test_a_cancelled_task_can_be_retried_and_its_id_follows_the_retry(space):
     task = space.submit(space.scope(), space.queue(), input="report")
-    assert f"task 'report' ({task}) is cancelled" in space.run("cancel", "report", "--reason", "wrong month").out
+    assert f"job 'report' ({task}) is cancelled" in space.run("cancel", "report", "--reason", "wrong month").out
     assert space.do("GET", f"/tasks/{task}")["outcomeReason"] == "wrong month"
     for command in ("cancel", "wake"):
         assert "has already ended (cancelled); nothing was changed" in space.run(command, task).out
-    assert "For a cancelled task, pass its ID" in space.run("retry", "report").err
+    assert "For a cancelled job, pass its ID" in space.run("retry", "report").err
     (retried,) = json.loads(space.run("retry", task, "--json").out)
     assert f"({retried['taskId']}, generation 2) is cancelled" in space.run("cancel", task).out
 
 
 def test_an_ambiguous_or_unknown_name_cancels_nothing(space):
     ids = [space.submit(space.scope(name), space.queue()) for name in ("monday", "tuesday")]
-    assert f"2 unfinished tasks are named 't'; pass one of their IDs: {', '.join(ids)}" in space.run("cancel", "t").err
-    assert "no unfinished task has the ID, label or key 'nope'" in space.run("cancel", "nope").err
+    assert f"2 unfinished jobs are named 't'; pass one of their IDs: {', '.join(ids)}" in space.run("cancel", "t").err
+    assert "no unfinished job has the ID, label or key 'nope'" in space.run("cancel", "nope").err
     assert [task["state"] for task in space.do("GET", "/tasks")["tasks"]] == ["PENDING"] * 2
 
 

@@ -25,7 +25,7 @@ def test_retries_by_id_label_or_key_and_only_once(space):
     assert [(task["generation"], task["created"]) for task in retried] == [(2, True)] * 3
     assert failures(space) == [untouched]
     again = space.run("retry", first)
-    assert again.out == f"{first} already has a later task, {retried[0]['taskId']} (generation 2, pending)\n"
+    assert again.out == f"{first} already has a later job, {retried[0]['taskId']} (generation 2, pending)\n"
     assert f"It is generation 2, a retry of {first}" in space.run("explain", retried[0]["taskId"]).out
 
 
@@ -43,10 +43,9 @@ def test_an_ambiguous_or_unknown_name_retries_nothing(space):
     queue = space.queue()
     ids = [failed_task(space, space.scope(name), queue, "a") for name in ("monday", "tuesday")]
     assert (
-        f"2 failed tasks are named 'page a'; pass one of their IDs: {', '.join(ids)}"
-        in space.run("retry", "page a").err
+        f"2 failed jobs are named 'page a'; pass one of their IDs: {', '.join(ids)}" in space.run("retry", "page a").err
     )
-    assert "no failed task has the ID, label or key 'nope'" in space.run("retry", ids[0], "nope").err
+    assert "no failed job has the ID, label or key 'nope'" in space.run("retry", ids[0], "nope").err
     assert failures(space) == ids
     assert space.run("retry", "page a", "--run", "monday").status == 0
     assert failures(space) == ids[1:]
@@ -60,7 +59,7 @@ def test_a_task_of_an_ended_run_is_an_error_that_spares_the_others(space):
     assert result.status == 70
     assert "run 'ended' is CANCELLED; submit its input in an active run" in result.err
     assert result.out.startswith(f"{ids[1]} retried as tsk_")
-    assert space.run("retry", "--all").out.startswith("retried 0 tasks; skipped 1 that cannot be retried")
+    assert space.run("retry", "--all").out.startswith("retried 0 jobs; skipped 1 that cannot be retried")
 
 
 def test_all_follows_the_cursor_within_its_filter(space):
@@ -106,14 +105,14 @@ def test_all_neither_counts_nor_skips_a_task_that_a_worker_reopens_between_pages
         return page
 
     monkeypatch.setattr(SpaceWriter, "change", change_and_reopen)
-    assert space.run("retry", "--all").out == "retried 101 tasks\n"
+    assert space.run("retry", "--all").out == "retried 101 jobs\n"
     assert space.do("GET", f"/mailboxes/{queue}")["ready"] == 102
 
 
 @pytest.mark.parametrize("arguments", [(), ("--queue", "q"), ("tsk_1", "--all")])
 def test_needs_either_tasks_or_all(space, arguments):
     result = space.run("retry", *arguments)
-    assert (result.status, "either the tasks to retry or --all" in result.err) == (64, True)
+    assert (result.status, "either the jobs to retry or --all" in result.err) == (64, True)
 
 
 def test_a_retry_from_a_step_discards_only_after_confirmation(space):
@@ -123,7 +122,7 @@ def test_a_retry_from_a_step_discards_only_after_confirmation(space):
     job.fail()
     asked = space.run("retry", "ticket-17", "--from-step", "2")
     assert (asked.status, failures(space)) == (64, [job.id])
-    assert f"discards 2 steps of task 'ticket-17' ({job.id}), from step 2 on, and 1 pending message." in asked.err
+    assert f"discards 2 steps of job 'ticket-17' ({job.id}), from step 2 on, and 1 pending message." in asked.err
     assert "ticket-17 retried from step 2 as tsk_" in space.run("retry", "ticket-17", "--from-step", "2", "--yes").out
     history = space.do("GET", f"/tasks/{job.id}/steps")
     assert [record.get("discarded", False) for record in history["records"]] == [False, True, True]
@@ -139,5 +138,5 @@ def test_a_retry_from_a_step_needs_one_ended_task_with_that_step(space):
     job.fail()
     assert "it has no such step" in space.run("retry", job.id, "--from-step", "2", "--yes").err
     for tasks in (["--all"], [job.id, job.id]):
-        assert "pass exactly one task" in space.run("retry", *tasks, "--from-step", "1", "--yes").err
+        assert "pass exactly one job" in space.run("retry", *tasks, "--from-step", "1", "--yes").err
     assert failures(space) == [job.id]

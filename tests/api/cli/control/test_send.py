@@ -16,7 +16,7 @@ def job(space):
 
 def test_sends_json_from_an_argument_or_standard_input(space, job, monkeypatch):
     sent = space.run("send", "ticket-17", "approval", '{"order": 9007199254740993}')
-    assert sent.out == f"sent message 1 on 'approval' to task 'ticket-17' ({job.id})\n"
+    assert sent.out == f"sent message 1 on 'approval' to job 'ticket-17' ({job.id})\n"
     monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO('"Grüße"\n'.encode())))
     assert json.loads(space.run("send", job.id, "chat", "-", "--json").out) == {"number": 2, "duplicate": False}
     assert [message["data"] for message in job.messages()] == [{"order": 9007199254740993}, "Grüße"]

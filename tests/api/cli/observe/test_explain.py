@@ -19,11 +19,11 @@ def test_blocked_task_shows_the_pool_and_its_holders(space: Space) -> None:
     first, second = (space.submit(run, queue, key, requirements=needs) for key in ("one", "two"))
     space.admit(run, queue, "ann")
     lines = space.run("explain", second).out.splitlines()
-    assert lines[0] == "The task 'two' has not started: the pool 'gpu' has 0 of 2 units free, 2 needed"
+    assert lines[0] == "The job 'two' has not started: the pool 'gpu' has 0 of 2 units free, 2 needed"
     assert lines[1].startswith("It is 1st in its queue and has waited ")
     assert lines[3] == "The pool 'gpu': 2 of 2 units are held"
     assert lines[5].split()[:2] == ["ann", "2"]
-    assert space.run("explain", first).out.startswith("The task 'one' is running: 'ann' holds the lease for ")
+    assert space.run("explain", first).out.startswith("The job 'one' is running: 'ann' holds the lease for ")
     assert json.loads(space.run("explain", second, "--json").out)["reasons"][0]["name"] == "gpu"
 
 
@@ -35,7 +35,7 @@ def test_task_awaiting_retry_shows_its_delay_and_last_error(space: Space) -> Non
         "POST", f"/messages/{work['messageId']}/nack", {"token": work["token"], "retry": True, "error": "no\x1b[2J"}
     )
     shown = space.run("explain", task).out
-    assert shown.startswith("The task 't' has not started: it is delayed and becomes ready in ")
+    assert shown.startswith("The job 't' has not started: it is delayed and becomes ready in ")
     assert "\nLast error:\n  no�[2J\n" in shown
 
 
@@ -47,7 +47,7 @@ def test_a_failed_task_shows_its_input_error_traceback_and_every_attempt(space: 
     space.server.advance(60)
     space.fail_next(run, queue, "cleo", error="KeyError: 'title'\nsee above", traceback="Traceback:\n\tparse\x1b[2J")
     lines = space.run("explain", task).out.splitlines()
-    assert re.fullmatch(r"The task 'page 7' failed \w+ ago, after 3 attempts", lines[0])
+    assert re.fullmatch(r"The job 'page 7' failed \w+ ago, after 3 attempts", lines[0])
     assert lines[1:13] == [
         *("", "Input:", '  {"url": "https://example.com/ü�2J"}'),
         *("", "Error:", "  KeyError: 'title'", "  see above"),
@@ -97,8 +97,8 @@ def test_explains_a_run_and_a_queue_by_name_or_id(space: Space) -> None:
     space.admit(run, queue, "ann")
     shown = space.run("explain", "tuesday").out
     assert "The run 'tuesday' is active, " in shown
-    assert "; tasks: 1 pending, 1 running" in shown
-    assert "The task 'two' has not started: it is ready, but the workers are busy with other jobs" in shown
+    assert "; jobs: 1 pending, 1 running" in shown
+    assert "The job 'two' has not started: it is ready, but the workers are busy with other jobs" in shown
     assert "\nann " in shown
     assert space.run("explain", run).out.splitlines()[0].startswith("The run 'tuesday' is active")
     of_queue = space.run("explain", "review").out
@@ -120,7 +120,7 @@ def test_says_that_it_omits_some_holders_of_a_run(space, monkeypatch):
 def test_unknown_name_or_id_is_an_error(space: Space) -> None:
     refused = space.run("explain", "nope")
     assert (refused.status, refused.out) == (70, "")
-    assert refused.err.startswith("runstate: 'nope' not found: pass the ID of a task (tsk_…)")
+    assert refused.err.startswith("runstate: 'nope' not found: pass the ID of a job (tsk_…)")
     assert len(refused.err.splitlines()) == 1
     assert space.run("explain", "tsk_nope").err.startswith("runstate: NOT_FOUND: ")
 
@@ -157,7 +157,7 @@ def test_a_failed_run_and_its_first_task_lead_to_the_latest_retry(space: Space) 
         assert f"`runstate failed --run {run}`" in space.run("explain", run).out
         latest = space.do("POST", f"/tasks/{latest}/retry")["taskId"]
     space.admit(run, queue, "ann")
-    expected = f"Its latest retry, {latest} (generation 3):\nThe task 't' is running: 'ann' holds the lease"
+    expected = f"Its latest retry, {latest} (generation 3):\nThe job 't' is running: 'ann' holds the lease"
     assert expected in space.run("explain", first).out
     assert json.loads(space.run("explain", first, "--json").out)["latestRetry"]["id"] == latest
 
@@ -168,14 +168,14 @@ def test_a_task_that_its_gather_cancelled_says_which_task_to_retry(space: Space)
     group = space.do("POST", "/task-groups", settings | {"expectedMembers": 2})
     _, cancelled = (space.do("POST", f"/task-groups/{group['groupId']}/tasks", {"taskKey": key}) for key in "ab")
     space.fail_next(group["scopeId"], queue)
-    assert "retrying the task that called it runs this one again" in space.run("explain", cancelled["taskId"]).out
+    assert "retrying the job that called it runs this one again" in space.run("explain", cancelled["taskId"]).out
 
 
 def test_a_failed_request_shows_each_error_and_task_id(space: Space) -> None:
     request, queue = space.child(space.scope(), "acme/1"), space.queue("steps")
     task = space.submit(request, queue, label="tides")
     space.fail_next(request, queue, error="KeyError: 'title'\x1b[2J")
-    expected = f"The task 'tides' ({task}) in queue 'steps' failed: KeyError: 'title'�[2J"
+    expected = f"The job 'tides' ({task}) in queue 'steps' failed: KeyError: 'title'�[2J"
     assert expected in space.run("explain", "acme/1").out.splitlines()
     assert json.loads(space.run("explain", "acme/1", "--json").out)["failures"][0]["id"] == task
 

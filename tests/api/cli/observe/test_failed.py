@@ -30,7 +30,7 @@ def test_lists_current_failures_of_a_queue_and_a_run(space):
     (queue,) = (row for row in cells(space.run("queues").out) if row[0] == "review")
     assert queue[7] == "1"
     space.do("POST", f"/tasks/{ids[1]}/retry", {})
-    assert space.run("failed", "--queue", "review").err == "no failed tasks found\n"
+    assert space.run("failed", "--queue", "review").err == "no failed jobs found\n"
 
 
 @pytest.mark.parametrize("command", [("tasks",), ("holders",), ("events",), ("explain", "r")])

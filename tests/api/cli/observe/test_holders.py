@@ -9,16 +9,17 @@ from tests.api.support.cli_space import Space
 
 def test_lists_and_filters_holders(space: Space) -> None:
     run, other, queue = space.scope("a"), space.scope("b"), space.queue()
-    space.submit(run, queue, "job")
+    space.submit(run, queue, "page")
     space.admit(run, queue, "ann")
     space.claim(run, "file", "bob")
     space.claim(other, "door", "bob")
     held = [line.split()[:3] for line in space.run("holders").out.splitlines()[1:]]
-    assert sorted(held) == [["ann", "task", "job"], ["bob", "claim", "door"], ["bob", "claim", "file"]]
+    assert sorted(held) == [["ann", "job", "page"], ["bob", "claim", "door"], ["bob", "claim", "file"]]
     of_run = json.loads(space.run("holders", "--run", "a", "--holder", "bob", "--json").out)
     assert [(row["holder"], row["name"]) for row in of_run] == [("bob", "file")]
-    of_type = json.loads(space.run("holders", "--type", "task", "--json").out)
-    assert [row["name"] for row in of_type] == ["job"]
+    for type_ in ("job", "task"):
+        of_type = json.loads(space.run("holders", "--type", type_, "--json").out)
+        assert [(row["kind"], row["name"]) for row in of_type] == [("task", "page")]
 
 
 def test_reports_when_there_are_no_holders(space: Space) -> None:

@@ -1,15 +1,15 @@
-"""`runstate tasks`."""
+"""`runstate jobs`."""
 
 import json
 
 from tests.api.support.cli_space import Space
 
 
-def test_lists_running_tasks_before_pending_ones(space: Space) -> None:
+def test_lists_running_jobs_before_pending_ones(space: Space) -> None:
     run, queue = space.scope(), space.queue()
     tasks = [space.submit(run, queue, f"t{number}") for number in range(3)]
     working = space.admit(run, queue, "ann")
-    rows = [line.split() for line in space.run("tasks").out.splitlines()[1:]]
+    rows = [line.split() for line in space.run("jobs").out.splitlines()[1:]]
     assert [row[:4] for row in rows] == [
         [tasks[0], "RUNNING", "q", "t0"],
         [tasks[1], "PENDING", "q", "t1"],
@@ -19,8 +19,8 @@ def test_lists_running_tasks_before_pending_ones(space: Space) -> None:
     space.do(
         "POST", f"/messages/{working['messageId']}/nack", {"token": working["token"], "retry": False, "error": "no"}
     )
-    assert tasks[0] not in space.run("tasks").out
-    assert "handler_error: no" in space.run("tasks", "--state", "failed").out
+    assert tasks[0] not in space.run("jobs").out
+    assert "handler_error: no" in space.run("jobs", "--state", "failed").out
 
 
 def test_filters_by_queue_and_run(space: Space) -> None:
@@ -28,11 +28,16 @@ def test_filters_by_queue_and_run(space: Space) -> None:
     wanted = space.submit(first, queue)
     space.submit(second, queue)
     space.submit(first, other, "t2")
-    found = json.loads(space.run("tasks", "--run", "a", "--queue", "q", "--json").out)
+    found = json.loads(space.run("jobs", "--run", "a", "--queue", "q", "--json").out)
     assert [task["id"] for task in found] == [wanted]
-    assert len(json.loads(space.run("tasks", "--queue", "q", "--json").out)) == 2
+    assert len(json.loads(space.run("jobs", "--queue", "q", "--json").out)) == 2
 
 
-def test_reports_when_there_are_no_tasks(space: Space) -> None:
-    assert space.run("tasks").err == "no unfinished tasks found; use --state all to include every state\n"
-    assert space.run("tasks", "--state", "all").err == "no tasks found\n"
+def test_tasks_is_an_alias(space: Space) -> None:
+    job = space.submit(space.scope(), space.queue())
+    assert [row["id"] for row in json.loads(space.run("tasks", "--json").out)] == [job]
+
+
+def test_reports_when_there_are_no_jobs(space: Space) -> None:
+    assert space.run("jobs").err == "no unfinished jobs found; use --state all to include every state\n"
+    assert space.run("jobs", "--state", "all").err == "no jobs found\n"

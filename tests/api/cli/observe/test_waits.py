@@ -44,5 +44,5 @@ def test_queued_tasks_count_as_waiting(space: Space) -> None:
 
 
 def test_reports_when_there_are_no_waiters(space: Space) -> None:
-    assert space.run("waits").err == "no waiters or queued tasks found\n"
+    assert space.run("waits").err == "no waiters or queued jobs found\n"
     assert space.run("waits", "--type", "claim").err == "no claim waiters found\n"
