@@ -204,14 +204,14 @@ WORK = Dashboard(
         "Overview": [
             Panel(
                 "Oldest ready message",
-                "How long the oldest ready message or task has waited for a worker. A steadily rising line means "
+                "How long the oldest ready message or job has waited for a worker. A steadily rising line means "
                 "that the queue is stuck. `runstate explain` shows why.",
                 {_legend("queue"): _largest("runstate_queue_oldest_seconds")},
                 "s",
             ),
             Panel(
-                "Finished tasks",
-                "Tasks finished per second, by outcome.",
+                "Finished jobs",
+                "Jobs finished per second, by outcome.",
                 {"{{type}}": f"sum by (type) (rate(runstate_events_total{ENDS}{RATE}))"},
                 "ops",
                 stacked=True,
@@ -226,7 +226,7 @@ WORK = Dashboard(
         "Queues": [
             Panel(
                 "Ready",
-                "Messages and tasks that are ready for delivery, and those of them whose queue is paused.",
+                "Messages and jobs that are ready for delivery, and those of them whose queue is paused.",
                 {
                     _legend("queue"): _largest("runstate_queue_ready"),
                     "paused " + _legend("queue"): _largest("runstate_queue_ready_paused"),
@@ -241,12 +241,12 @@ WORK = Dashboard(
             ),
             Panel(
                 "In progress",
-                "Messages and tasks that are leased to a worker.",
+                "Messages and jobs that are leased to a worker.",
                 {_legend("queue"): _largest("runstate_queue_leased")},
             ),
             Panel(
                 "Failed jobs",
-                "Failed tasks that have not been retried. List them with `runstate failed`.",
+                "Failed jobs that have not been retried. List them with `runstate failed`.",
                 {_legend("queue"): _largest("runstate_queue_failed")},
             ),
             Panel(

@@ -12,7 +12,7 @@ def test_a_run_is_cancelled_after_its_name_was_typed(console: Screen, swarm: Swa
     swarm.submit("pages", "verify", "doomed")
     console.open("runs", run)
     console.button("Cancel run…").click()
-    expect(console.dialog).to_contain_text("This cancels 1 pending task")
+    expect(console.dialog).to_contain_text("This cancels 1 pending job")
     expect(console.button("Keep running")).to_be_focused()
     expect(console.dialog_button("Cancel run")).to_be_disabled()
     console.dialog.get_by_role("textbox").fill("doomed")
@@ -25,13 +25,13 @@ def test_a_run_is_cancelled_after_its_name_was_typed(console: Screen, swarm: Swa
 def test_task_is_cancelled_only_after_confirmation(console: Screen, swarm: Swarm) -> None:
     task = swarm.submit("not wanted", "editor-inbox", "nightly-eval")
     console.open("tasks", task)
-    console.button("Cancel task…").click()
-    console.button("Keep task").click()
-    expect(console.button("Cancel task…")).to_be_focused()
+    console.button("Cancel job…").click()
+    console.button("Keep job").click()
+    expect(console.button("Cancel job…")).to_be_focused()
     assert swarm.do("GET", f"/tasks/{task}")["state"] == "PENDING"
-    console.button("Cancel task…").click()
-    console.dialog_button("Cancel task").click()
-    console.expect_toast("Task not wanted cancelled.")
+    console.button("Cancel job…").click()
+    console.dialog_button("Cancel job").click()
+    console.expect_toast("Job not wanted cancelled.")
     assert swarm.do("GET", f"/tasks/{task}")["state"] == "CANCELLED"
 
 
@@ -196,10 +196,8 @@ def test_read_only_key_disables_actions_and_names_the_permission(
     with screen(browser, cluster.nodes[0].url) as console:
         console.sign_in(key)
         console.open("tasks", swarm.tasks["verify:globex-revenue"])
-        expect(console.button("Cancel task…")).to_be_disabled()
-        expect(console.button("Cancel task…")).to_have_attribute(
-            "title", "Requires an API key with the work permission"
-        )
+        expect(console.button("Cancel job…")).to_be_disabled()
+        expect(console.button("Cancel job…")).to_have_attribute("title", "Requires an API key with the work permission")
         console.open("queues", swarm.queues["verify"])
         expect(console.button("Pause…")).to_be_disabled()
         console.open("capacity")

@@ -51,7 +51,7 @@ def test_a_failed_job_is_found_read_and_retried(console: Screen, server: Server,
     expect(console.main).to_contain_text("Retried as generation 2: pending.")
     expect(console.button("Retry…")).to_have_count(0)
     console.page.get_by_role("link", name="generation 2").click()
-    expect(console.main).to_contain_text("This is generation 2, a retry of an earlier task.")
+    expect(console.main).to_contain_text("This is generation 2, a retry of an earlier job.")
     assert swarm.do("GET", f"/tasks/{failed}")["retriedAs"] in console.page.url
 
 

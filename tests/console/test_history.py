@@ -151,7 +151,7 @@ def test_success_turns_pending_messages_into_unread_ones(console, job):
     console.open("tasks", job.id)
     expect(console.main).to_contain_text("Pending messages: 1 on “correction”.")
     job.settle("complete")
-    expect(console.main).to_contain_text("Unread messages: 1 on “correction”. The task succeeded without receiving")
+    expect(console.main).to_contain_text("Unread messages: 1 on “correction”. The job succeeded without receiving")
 
 
 def test_retries_from_a_step_after_confirmation(console, job):

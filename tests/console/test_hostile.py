@@ -28,6 +28,6 @@ def test_markup_in_dialogs_and_search_results_is_text(console: Screen, swarm: Sw
     expect(console.dialog.locator("img")).to_have_count(0)
     console.button("Cancel").click()
     console.page.keyboard.press("/")
-    console.page.get_by_placeholder("Run, task, claim, queue or ID").fill("<img")
+    console.page.get_by_placeholder("Run, job, claim, queue or ID").fill("<img")
     expect(console.dialog).to_contain_text(HOSTILE)
     expect(console.dialog.locator("img")).to_have_count(0)

@@ -64,17 +64,17 @@ def test_a_postponed_job_is_woken_cancelled_and_retried(console: Screen, swarm: 
     console.open("runs", swarm.runs["service"])
     expect(console.main.locator(".lane .postponed")).to_have_count(2)
     console.open("tasks", task)
-    expect(console.heading).to_have_text("Task approval postponed")
+    expect(console.heading).to_have_text("Job approval postponed")
     expect(console.main.locator(".facts")).to_contain_text("Partitionacme")
     console.button("Wake…").click()
-    console.dialog_button("Wake task").click()
-    console.expect_toast("Task approval is ready.")
+    console.dialog_button("Wake job").click()
+    console.expect_toast("Job approval is ready.")
     swarm.admit("worker-2", "reports", "service")
     expect(console.main.locator(".entry")).to_contain_text(
         ["Attempt 1worker-2 running", "then wokenPostponed 2 times, last for 3 days. This used no attempt."]
     )
-    console.button("Cancel task…").click()
-    console.dialog_button("Cancel task").click()
+    console.button("Cancel job…").click()
+    console.dialog_button("Cancel job").click()
     console.button("Retry…").click()
     console.dialog_button("Retry").click()
     console.expect_toast("Retrying approval as generation 2.")
@@ -85,7 +85,7 @@ def test_a_job_that_has_lost_events_says_so(console: Screen, server: Server, swa
     swarm.settle(swarm.admit("worker-1", "reports", "service"), "postpone", delayMs=0)
     server.advance("8d")
     swarm.admit("worker-2", "reports", "service")
-    for view, id_, noun in (("tasks", task, "task"), ("runs", swarm.runs["service"], "run")):
+    for view, id_, noun in (("tasks", task, "job"), ("runs", swarm.runs["service"], "run")):
         console.open(view, id_)
         expect(console.main.locator(".note", has_text="This timeline is incomplete")).to_contain_text(f"of this {noun}")
     console.open("tasks", swarm.submit("recent", "reports", "service"))
@@ -119,4 +119,4 @@ def test_a_named_group_is_shown_by_its_name(console: Screen, swarm: Swarm) -> No
     group = swarm.do("POST", "/task-groups", body | {"name": "notes"})
     swarm.do("POST", f"/task-groups/{group['groupId']}/tasks", {"taskKey": "first"})
     console.open("runs", swarm.runs["service"], query="tab=meeting")
-    expect(console.main.locator("#panel")).to_contain_text("notesTask group")
+    expect(console.main.locator("#panel")).to_contain_text("notesGroup")

@@ -47,7 +47,7 @@ def test_tree_and_tabs_are_walked_with_arrows(console: Screen, swarm: Swarm) -> 
     expect(console.page.locator(f"[data-run='{swarm.runs['report']}']")).to_be_focused()
     console.page.get_by_role("tab", name="Waiters").focus()
     press("ArrowRight")
-    expect(console.page.get_by_role("tab", name="Tasks")).to_be_focused()
+    expect(console.page.get_by_role("tab", name="Jobs")).to_be_focused()
     expect(console.page.get_by_role("tabpanel")).to_contain_text("verify:globex-revenue")
 
 

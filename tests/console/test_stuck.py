@@ -31,7 +31,7 @@ def test_stuck_task_is_flagged_in_every_view(browser: Browser) -> None:
             assert stuck in console.page.url
             console.open("runs", swarm.runs["verify"])
             expect(console.main).to_contain_text("globex may be stuck")
-            expect(console.page.get_by_role("button", name="checker-4: task globex")).to_have_class("seg stuck")
+            expect(console.page.get_by_role("button", name="checker-4: job globex")).to_have_class("seg stuck")
 
 
 def test_a_queue_names_jobs_that_need_a_durable_worker(browser: Browser) -> None:

@@ -25,7 +25,7 @@ VIEWS: dict[str, list[str]] = {
     ],
     "runs": ["market-map-q3", "discover", "market-map-q2", "cancelled"],
     "runs/market-map-q3": [
-        "Status: 3 tasks remaining: 1 running, 2 pending.",
+        "Status: 3 jobs remaining: 1 running, 2 pending.",
         (
             "reader-6 is waiting for 1 unit of pool browser: 0 of 5 available, "
             "held by reader-3 (2) and reader-9 (3); queue position 1."
@@ -34,7 +34,7 @@ VIEWS: dict[str, list[str]] = {
         "writer-2 and writer-1 are waiting at barrier report-ready: 2 of 3 arrived, 1 remaining.",
     ],
     "runs/market-map-q3?tab=tasks": ["verify:globex-revenue", "checker-4", "page:hooli/jobs", "pending"],
-    "runs/market-map-q3?tab=workers": ["reader-9", "3 units of pool browser", "task verify:globex-revenue"],
+    "runs/market-map-q3?tab=workers": ["reader-9", "3 units of pool browser", "job verify:globex-revenue"],
     "runs/market-map-q3?tab=meeting": [
         "Completed by planner-1. All callers receive the stored result.",
         "2 of 3 arrived",
@@ -58,7 +58,7 @@ VIEWS: dict[str, list[str]] = {
         "5 of 5 in use, 2 waiters",
         "No units are granted until the cooldown ends",
         "441.1804 USD",
-        "0 of 24 tasks outstanding",
+        "0 of 24 jobs outstanding",
     ],
     "spending": ["market-map-q3 / profile", "441.1804 USD"],
     "storage": ["Largest consumers"],

@@ -23,7 +23,7 @@ async function recordTargets() {
   return [
     ...roots.map(runTarget),
     ...mailboxes.map((mailbox) => [to('queues', mailbox.id), mailbox.name, 'queue']),
-    ...held.filter((hold) => hold.kind === 'task').map((hold) => [to('tasks', hold.id), taskName(hold), 'task']),
+    ...held.filter((hold) => hold.kind === 'task').map((hold) => [to('tasks', hold.id), taskName(hold), 'job']),
     ...held
       .filter((hold) => hold.kind === 'claim')
       .map((hold) => [to('claims', hold.scopeId, hold.name), hold.name, 'claim']),
@@ -56,7 +56,7 @@ export async function goTo(views) {
   };
   openDialog(
     h`<div class="pal"><h2 id="dlg-t" class="vh">Go to</h2><input type="search"
-      aria-label="Search runs, tasks, claims, queues and pages" placeholder="Run, task, claim, queue or ID"
+      aria-label="Search runs, jobs, claims, queues and pages" placeholder="Run, job, claim, queue or ID"
         data-pal autofocus><ul>${list('')}</ul><button class="btn quiet" data-act="signOut">Sign out</button></div>`,
   );
   const [input, ul] = [document.querySelector('[data-pal]'), document.querySelector('.pal ul')];
@@ -94,7 +94,7 @@ export async function goTo(views) {
 
 export function keysHelp(views, on) {
   const keys = [
-    ['/', 'Go to a run, task, claim or queue'], ...views.map(([, title, , letter]) => [`g ${letter}`, title]),
+    ['/', 'Go to a run, job, claim or queue'], ...views.map(([, title, , letter]) => [`g ${letter}`, title]),
     ['j k', 'Next or previous row'], ['p', 'Pause or resume live updates'], ['t', 'Toggle dark mode'],
     ['?', 'Show keyboard shortcuts'],
   ];

@@ -25,7 +25,7 @@ export const runOf = (id) => runs.get(id) ?? null;
 export const shortId = (id) => (id.length > 14 ? `${id.slice(0, 4)}…${id.slice(-6)}` : id);
 /** A run's name and key, as far as it has them. */
 export const nameAndKey = (run) => [run?.name, run?.key].filter(Boolean).join(' ');
-export const runName = (id) => nameAndKey(runs.get(id)) || (runs.get(id)?.group ? 'task group' : shortId(id ?? ''));
+export const runName = (id) => nameAndKey(runs.get(id)) || (runs.get(id)?.group ? 'group' : shortId(id ?? ''));
 /** A key of a resource. That of a budget per run is a run's ID, and is shown as that run if it is cached. */
 export const keyName = (key) => nameAndKey(runs.get(key)) || key;
 export const queueName = (id) => queues.get(id) ?? (id ? shortId(id) : '');
@@ -90,3 +90,6 @@ export function ancestors(id) {
   }
   return found;
 }
+
+/** The word for a kind of resource in the API. */
+export const kindName = (kind) => (kind === 'task' ? 'job' : kind);

@@ -149,9 +149,9 @@ function budget(one, { reservations: all, keys: split, spending, waits }, query)
 
 function workLimit(one) {
   const full = one.outstanding >= one.maxOutstanding;
-  const words = `${one.outstanding} of ${pluralize(one.maxOutstanding, 'task')} outstanding`;
+  const words = `${one.outstanding} of ${pluralize(one.maxOutstanding, 'job')} outstanding`;
   const body = h`<p>In run ${link(to('runs', one.scopeId), runName(one.scopeId))}.${
-    full && ' The limit is reached. No more tasks that use it can start until one ends.'}</p>`;
+    full && ' The limit is reached. No more jobs that use it can start until one ends.'}</p>`;
   return part(
     one.id,
     one.name,
@@ -176,7 +176,7 @@ ${filters('Filter resources', textFilter('Search', 'find', query, 'Name or ID'))
 ${kind('Pools', 'concurrency limits', pools, (one) => pool(one, waits))}
 ${kind('Quotas', 'rate limits', quotas, (one) => quota(one, waits))}
 ${kind('Budgets', 'spending limits', budgets, (one) => budget(one, data, query))}
-${kind('Work limits', 'outstanding tasks per run', limits, workLimit)}
+${kind('Work limits', 'outstanding jobs per run', limits, workLimit)}
 ${storage && section('Storage', h`<p>${num(storage.records)} of ${num(storage.maxRecords)} records. ${
     capitalize(storage.forecast)}.</p>`, link(to('storage'), 'Largest consumers', 'more'))}`;
 }

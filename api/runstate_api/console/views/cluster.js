@@ -71,7 +71,7 @@ function show({ cluster, ready, operator }) {
 ${cluster?.refusesNewWork && banner(h`<b>New work is rejected</b> because ${
   cluster.shortage === 'MEMORY' ? 'memory' : 'a disk'} is nearly full. Workers can still
 renew leases, release them and submit results.`, 'bad')}
-${lowMemory.length > 0 && banner(h`<b>${joinNames(lowMemory)}</b>: low on memory. Finish or cancel queued tasks, purge
+${lowMemory.length > 0 && banner(h`<b>${joinNames(lowMemory)}</b>: low on memory. Finish or cancel queued jobs, purge
 ended runs with <code>runstate purge --all</code>, or raise the memory limit.`)}
 ${unreachable.length > 0 && banner(h`<b>${joinNames(unreachable)}</b> ${
   unreachable.length === 1 ? 'is' : 'are'} unreachable. ${

@@ -57,7 +57,7 @@ function runRow({ run, workers, tasks, onceKeys }) {
     ],
   ];
 }
-const RUN_COLUMNS = ['Run', 'State', 'Progress', '#Tasks', '#Workers', '#Started', '#Deadline'];
+const RUN_COLUMNS = ['Run', 'State', 'Progress', '#Jobs', '#Workers', '#Started', '#Deadline'];
 
 function sentence({ roots, partial, holders, rate }) {
   const workers = holders?.holders ?? [];

@@ -111,7 +111,7 @@ ${failedJobs(failures)}
         i) => group(cause, i, queue))}${all.causes.length > causes.length && emptyState(`${
           pluralize(all.causes.length - causes.length, 'more reason')} not shown.`)}`
       : emptyState('No dead letters. A message is dead-lettered when its last attempt fails.'),
-  )}${section('Tasks', taskList(tasks, query), mut('newest first'))}</div>
+  )}${section('Jobs', taskList(tasks, query), mut('newest first'))}</div>
 <div class="side">${section('Ready messages by requirement', needs.length ? h`<ul
   class="mini">${needs}</ul>` : emptyState('No ready messages.'))}${
     trend.length > 1 && section('Depth (live)', spark(trend, 'Ready'))

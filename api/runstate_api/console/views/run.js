@@ -88,15 +88,15 @@ function statusBanner({ view, alerts, first }) {
   const open = n('RUNNING') + n('PENDING');
   const waits = waitersOf(view);
   const parts = [];
-  if (open) parts.push(`${pluralize(open, 'task')} remaining: ${n('RUNNING')} running, ${n('PENDING')} pending.`);
-  else if (taskCount(view)) parts.push('All tasks have ended, but no client has completed the run.');
+  if (open) parts.push(`${pluralize(open, 'job')} remaining: ${n('RUNNING')} running, ${n('PENDING')} pending.`);
+  else if (taskCount(view)) parts.push('All jobs have ended, but no client has completed the run.');
   if (n('FAILED')) parts.push(h` <b>${pluralize(n('FAILED'), 'job')} failed.</b>`);
   if (view.onceKeys && !taskCount(view))
     parts.push(`${pluralize(view.onceKeys, 'once key')}, listed under Synchronization.`);
   if (first?.why?.reasons.length) {
     const [reason] = first.why.reasons;
     parts.push(
-      h` The oldest pending task is ${link(to('tasks', first.task.id), taskName(first.task))}: ${reason.message}.`,
+      h` The oldest pending job is ${link(to('tasks', first.task.id), taskName(first.task))}: ${reason.message}.`,
     );
   }
   if (waits.length) parts.push(` ${pluralize(waits.length, 'waiter')} on pools, quotas, budgets, claims or barriers.`);
@@ -126,7 +126,7 @@ const workerRow = ({ holder, keys, earliestLeaseExpiry, holds }) => {
 const WORKER_COLUMNS = ['Worker', 'State', '~Leases', '#Next expiry'];
 
 const NO_WAITERS =
-  'No clients are waiting on a pool, quota, budget, claim or barrier. Pending tasks are listed under Tasks.';
+  'No clients are waiting on a pool, quota, budget, claim or barrier. Pending jobs are listed under Jobs.';
 
 const TABS = {
   waits: ['Waiters', ({ view }) => waitersOf(view).length, ({ view }) => {
@@ -134,7 +134,7 @@ const TABS = {
     return waits.length ? h`<ul class="rows">${waits.map((wait) => waiterRow(wait,
       view.run.id))}</ul>` : emptyState(NO_WAITERS);
   }],
-  tasks: ['Tasks', ({ view }) => num(taskCount(view)), ({ view, tasks }, query) => taskList(tasks, query, view.tasks)],
+  tasks: ['Jobs', ({ view }) => num(taskCount(view)), ({ view, tasks }, query) => taskList(tasks, query, view.tasks)],
   workers: ['Workers', ({ view }) => view.workers.length, ({ view }) =>
     view.workers.length ? table(WORKER_COLUMNS, view.workers.map(workerRow)) : emptyState('No active workers.')],
   meeting: ['Synchronization', () => '', ({ meeting }) => meeting],

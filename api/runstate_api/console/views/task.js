@@ -4,7 +4,7 @@ import { ago, left, ms, span, time } from '../lib/clock.js';
 import { amountOf, capitalize, pluralize } from '../lib/format.js';
 import { isOnlyWaiting, loadHistory, NO_DEADLINE_MS } from '../lib/history.js';
 import { h } from '../lib/html.js';
-import { ancestors, loadQueues, loadRuns, queueName, runName, taskName } from '../lib/names.js';
+import { ancestors, kindName, loadQueues, loadRuns, queueName, runName, taskName } from '../lib/names.js';
 import { eventLog } from '../lib/scan.js';
 import { fetchAlerts } from '../components/common/alerts.js';
 import { applicationType } from '../components/common/event_row.js';
@@ -155,11 +155,11 @@ function statusBanner({ work, why, alert, queue }, onlyWaits) {
 /** Links to the task that this one replaces, and to the one that replaces it. */
 function generations({ work, successor }) {
   const before = work.retryOf && h`This is generation ${work.generation}, a retry of ${
-    link(to('tasks', work.retryOf), 'an earlier task')}. `;
+    link(to('tasks', work.retryOf), 'an earlier job')}. `;
   const after = successor
     ? h`Retried as ${link(to('tasks', successor.id), `generation ${successor.generation}`)}: ${
       successor.state.toLowerCase()}.`
-    : work.retriedAs && 'Retried as a task that is past its retention period.';
+    : work.retriedAs && 'Retried as a job that is past its retention period.';
   return (before || after) && banner(h`${before}${after}`, 'swap');
 }
 
@@ -195,7 +195,7 @@ function show(data, _, query) {
   const input = 'input' in work ? work.input : message?.payload;
   return h`${crumbs(...[...ancestors(work.scopeId), { id: work.scopeId }].map((run) => link(to('runs', run.id),
     runName(run.id))))}
-${head(h`<span class="kind">${kind === 'task' ? 'Task' : 'Message'}</span> ${taskName(work)} ${
+${head(h`<span class="kind">${kind === 'task' ? 'Job' : 'Message'}</span> ${taskName(work)} ${
   state(alert ? 'STUCK' : work.postponed ? 'POSTPONED' : work.state)}`, sub, actions(data))}
 ${open && statusBanner(data, onlyWaits)}
 ${history && waitBanners(history, work)}
@@ -207,7 +207,7 @@ ${json('Input', input)}${json('Result', work.outcome)}
 ${work.traceback && section('Traceback', h`<pre tabindex="0">${work.traceback}</pre>`, mut('last failed attempt'))}
 ${section('Attempts', h`${entries.length ? historyList('Attempt', entries,
   entryTimes) : emptyState('No attempts in the retention period.')}${data.incomplete && h`<p
-  class="note">This timeline is incomplete: older events of this ${kind} are no longer retained.</p>`}`,
+  class="note">This timeline is incomplete: older events of this ${kindName(kind)} are no longer retained.</p>`}`,
   order && mut(order))}</div>
 <div class="side">${section('Requirements', requirementList(work.requirements ?? {}, work.workLimit,
   data.budgets))}${section(
@@ -235,5 +235,5 @@ const deadActs = (work) =>
     !hasPermission('work') && 'work')}${
     button('discardOne', 'Discard…', 'danger', [work.id, work.mailboxId], !hasPermission('work') && 'work')}</div>`;
 
-export const task = { title: () => 'Task', load: load('task'), show };
+export const task = { title: () => 'Job', load: load('task'), show };
 export const message = { title: () => 'Message', load: load('message'), show };

@@ -3,7 +3,7 @@ import { find } from '../../lib/api.js';
 import { ago, left } from '../../lib/clock.js';
 import { amountOf, budgetShare, capitalize, joinNames, pluralize, shorten } from '../../lib/format.js';
 import { h } from '../../lib/html.js';
-import { taskName } from '../../lib/names.js';
+import { kindName, taskName } from '../../lib/names.js';
 import { icon, link, to, withCode } from './widgets.js';
 
 const FRESH_MS = 1500;
@@ -45,7 +45,7 @@ const DETAILS = {
   LOST: ({ lost }) => {
     const successors = [...new Set(lost.map((one) => one.takenBy).filter(Boolean))];
     const things = joinNames(
-      lost.map((one) => `${one.kind} ${taskName(one)}`),
+      lost.map((one) => `${kindName(one.kind)} ${taskName(one)}`),
       2,
     );
     const takeover = successors.length ? `; ${joinNames(successors, 2)} took over` : '';

@@ -17,7 +17,7 @@ async function cancelRun(runId) {
   confirmAction({
     title: `Cancel ${name} and its child runs?`,
     what: [
-      `This cancels ${pluralize(tasks.PENDING ?? 0, 'pending task')} and removes ${pluralize(waits, 'waiter')}.`,
+      `This cancels ${pluralize(tasks.PENDING ?? 0, 'pending job')} and removes ${pluralize(waits, 'waiter')}.`,
       workers.length
         ? `${pluralize(workers.length, 'worker')} will not be killed. Workers see the cancellation on their ` +
           'next request, and results that they submit are still recorded.'

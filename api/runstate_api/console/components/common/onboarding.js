@@ -49,6 +49,6 @@ export const signInPage = (
 <button class="btn prim">Sign in</button>
 <p id="k-h" class="mut">The <code>read</code> permission lets you view the key's space. You need <code>work</code> to
 cancel, requeue and discard, <code>resource_config</code> to change limits, <code>content</code> to see what a
-durable task has recorded, and <code>admin</code> to force release a claim.
+durable job has recorded, and <code>admin</code> to force release a claim.
 The key is stored only in this tab, until you close it.</p></form>
 <p class="mut">To create a key, run <code>runstate key create</code> on a node.</p></div>`;

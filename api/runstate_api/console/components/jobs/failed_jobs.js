@@ -72,7 +72,7 @@ export function failedJobs(failures) {
     'failed');
 }
 
-const RETRY_EFFECT = 'A retry is a new task with the same input and a fresh count of attempts.';
+const RETRY_EFFECT = 'A retry is a new job with the same input and a fresh count of attempts.';
 const REOPENS = 'It reopens the failed steps that it waits for, and those that its named gather cancelled.';
 const FIX_FIRST = 'If the cause is in the code, fix it and restart the workers first.';
 
@@ -95,7 +95,7 @@ async function retryJob(taskId) {
       const { created, generation, state } = await change('POST', at`tasks/${taskId}/retry`, {}, key);
       return created
         ? `Retrying ${name} as generation ${generation}.`
-        : `${name} was already submitted again. State of that task: ${state.toLowerCase()}.`;
+        : `${name} was already submitted again. State of that job: ${state.toLowerCase()}.`;
     },
   });
 }

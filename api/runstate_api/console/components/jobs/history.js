@@ -107,7 +107,7 @@ const pendingNote = (history, task) =>
 function discardedNote(history, task) {
   const messages = messagesIn(history, 'discarded');
   return task.state === 'SUCCEEDED' && !(history.discards && task.originId)
-    ? messageNote('Unread', messages, ' The task succeeded without receiving them.')
+    ? messageNote('Unread', messages, ' The job succeeded without receiving them.')
     : messageNote('Discarded', messages, ' They were never read, or read only by steps that were discarded.');
 }
 
@@ -122,7 +122,7 @@ export function historySection(history, contents, task, query) {
   const placed = place(history.records);
   const send = (isUnfinished(task) || canRetry(task)) && workButton('sendMessage', 'Send message…', 'more', [task.id]);
   const kept = history.keptUntil &&
-    h`<p class="note">Its content is kept until ${time(history.keptUntil)}, unless the task is deleted first.</p>`;
+    h`<p class="note">Its content is kept until ${time(history.keptUntil)}, unless the job is deleted first.</p>`;
   const records = placed.length > 0 && h`${recordTable(placed, contents, task, query)}${totals(placed)}${kept}`;
   return section('Steps', h`${records}${pendingNote(history, task)}${discardedNote(history, task)}`, send, 'calls');
 }

@@ -31,8 +31,8 @@ async function sendMessage(taskId) {
     what: [
       wait?.topics && h`Step ${wait.number} takes a message on ${topicList(wait)}.`,
       isUnfinished(task)
-        ? 'If the task waits on this topic, it resumes.'
-        : 'The task has ended, and keeps the message for its retry.',
+        ? 'If the job waits on this topic, it resumes.'
+        : 'The job has ended, and keeps the message for its retry.',
       'Its handler gets the message when it receives on this topic. A message cannot be withdrawn.',
     ],
     fields: [

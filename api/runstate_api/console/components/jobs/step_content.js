@@ -73,7 +73,7 @@ export const NEEDS_PERMISSION = h`To see content, sign in with an API key that h
 export function contentPanel(content, record) {
   if (content === undefined) return h`<p class="content">${NEEDS_PERMISSION}</p>`;
   if (content === null) {
-    return h`<p class="content">The task has succeeded, and its content has been deleted. To keep that of later tasks,
+    return h`<p class="content">The job has succeeded, and its content has been deleted. To keep that of later jobs,
       set or raise their queue’s <code>keep_history</code>.</p>`;
   }
   const rest = (count) => count > 0 &&

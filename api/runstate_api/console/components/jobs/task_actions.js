@@ -16,32 +16,32 @@ export function taskButtons(task) {
   if (canRetry(task)) return retryButton(task.id, 'prim');
   if (!isUnfinished(task)) return null;
   const without = !hasPermission('work') && 'work';
-  return h`<div class="acts">${button('cancelTask', 'Cancel task…', 'danger', [task.id], without)}${
+  return h`<div class="acts">${button('cancelTask', 'Cancel job…', 'danger', [task.id], without)}${
     hasLevel3() && task.delayedUntil && button('wakeTask', 'Wake…', '', [task.id], without)}</div>`;
 }
 
-const alreadyEnded = (task) => `Task ${taskName(task)} had already ended: ${task.state.toLowerCase()}.`;
+const alreadyEnded = (task) => `Job ${taskName(task)} had already ended: ${task.state.toLowerCase()}.`;
 
 async function cancelTask(taskId) {
   const task = await get(at`tasks/${taskId}`);
   confirmAction({
-    title: `Cancel task ${taskName(task)}?`,
+    title: `Cancel job ${taskName(task)}?`,
     what: [
-      `The task is cancelled immediately for ${
+      `The job is cancelled immediately for ${
         task.subscribers > 1 ? `all ${task.subscribers} subscribers` : 'any subscriber'}. ${
-        hasLevel3() ? 'It keeps its input, and can be retried as a new task.' : 'This cannot be undone.'}`,
+        hasLevel3() ? 'It keeps its input, and can be retried as a new job.' : 'This cannot be undone.'}`,
       task.holder && `${task.holder} will not be killed. Its handler is signalled to stop, and a result is rejected.`,
       task.requirements?.pools?.length > 0 && task.holder && 'Its pool units are released.',
       task.requirements?.budgets?.length > 0 &&
         task.holder &&
         'Its budget reservations remain until they are settled or voided, or for one hour.',
-      task.perPartition && task.holder && 'The next task of its partition can start before this handler has stopped.',
+      task.perPartition && task.holder && 'The next job of its partition can start before this handler has stopped.',
     ],
-    verb: 'Cancel task',
-    keep: 'Keep task',
+    verb: 'Cancel job',
+    keep: 'Keep job',
     run: async (_, key) => {
       const after = await change('POST', at`tasks/${taskId}/cancel`, { reason: 'cancelled in the console' }, key);
-      return after.state === 'CANCELLED' ? `Task ${taskName(task)} cancelled.` : alreadyEnded(after);
+      return after.state === 'CANCELLED' ? `Job ${taskName(task)} cancelled.` : alreadyEnded(after);
     },
   });
 }
@@ -49,19 +49,19 @@ async function cancelTask(taskId) {
 async function wakeTask(taskId) {
   const task = await get(at`tasks/${taskId}`);
   confirmAction({
-    title: `Wake task ${taskName(task)}?`,
+    title: `Wake job ${taskName(task)}?`,
     what: [
       task.delayedUntil ? h`It becomes ready now instead of in ${left(task.delayedUntil)}.` : 'Its delay is over.',
       task.postponed && 'Its handler runs again from the start, and can postpone it again.',
     ],
-    verb: 'Wake task',
+    verb: 'Wake job',
     keep: 'Keep waiting',
     safe: true,
     run: async (_, key) => {
       const after = await change('POST', at`tasks/${taskId}/wake`, {}, key);
       if (after.state === 'RUNNING')
-        return `Task ${taskName(task)} is running. If this attempt ends with a delay, the delay is skipped.`;
-      return after.state === 'PENDING' ? `Task ${taskName(task)} is ready.` : alreadyEnded(after);
+        return `Job ${taskName(task)} is running. If this attempt ends with a delay, the delay is skipped.`;
+      return after.state === 'PENDING' ? `Job ${taskName(task)} is ready.` : alreadyEnded(after);
     },
   });
 }

@@ -11,7 +11,7 @@ import { id, link, state, table, to } from '../common/widgets.js';
 const PAGE = 25;
 const PARTITION_LENGTH = 60; // characters; the task page shows the whole name
 const STATES = ['PENDING', 'RUNNING', 'SUCCEEDED', 'FAILED', 'CANCELLED', 'EXPIRED'];
-const COLUMNS = ['~Task', 'State', '#Attempt', 'Worker', 'Queue', '#Submitted', '#Took'];
+const COLUMNS = ['~Job', 'State', '#Attempt', 'Worker', 'Queue', '#Submitted', '#Took'];
 
 /** filter: {scopeId} for a run and its descendants, or {mailboxId}. query: the page's query. */
 export async function loadTasks(filter, { state, cursor }) {
@@ -50,6 +50,6 @@ export function taskList(found, query, counts) {
   const title = (name) => capitalize(name.toLowerCase()) + (counts ? ` (${num(counts[name] ?? 0)})` : '');
   const states = [['', 'All'], ...STATES.map((name) => [name, title(name)])];
   const render = (tasks) => table(COLUMNS, tasks.map((task) => row(task, found.filter)), 'tasks');
-  return h`${filters('Filter tasks', choiceFilter('State', 'state', query, states))}${
-    scanned(found, query, render, query.state ? 'No tasks in this state.' : 'No tasks.')}`;
+  return h`${filters('Filter jobs', choiceFilter('State', 'state', query, states))}${
+    scanned(found, query, render, query.state ? 'No jobs in this state.' : 'No jobs.')}`;
 }

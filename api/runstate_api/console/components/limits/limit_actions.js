@@ -111,7 +111,7 @@ async function changeBudget(budgetId) {
     isSplit(budget)
       ? 'The new limit applies to each key that has no limit of its own, even if the key has already spent more.'
       : `A lower limit must cover the ${amount(committed)} already spent or reserved.`,
-    'Tasks blocked by this budget start as soon as enough is available.',
+    'Jobs blocked by this budget start as soon as enough is available.',
     'Spending that reaches the warning level emits an event, and blocks nothing.',
   ];
   const fields = [

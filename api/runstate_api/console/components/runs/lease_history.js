@@ -2,7 +2,7 @@
 // taken from the list of current holders, and from the tasks' records of their last attempts.
 import { ms, now } from '../../lib/clock.js';
 import { pluralize } from '../../lib/format.js';
-import { taskName } from '../../lib/names.js';
+import { kindName, taskName } from '../../lib/names.js';
 import { tookOver } from '../common/event_row.js';
 
 const BEGINS = ['claim.acquired', 'once.acquired', 'grant.acquired', 'task.started', 'message.delivered'];
@@ -23,11 +23,13 @@ const describe = ({ type, payload: p }) => {
   const kind = type.split('.')[0];
   if (kind === 'grant') return `${pluralize(p.units, 'unit')} of pool ${p.name}`;
   const which = p.generation ? `, generation ${p.generation}` : p.attempt > 1 ? `, attempt ${p.attempt}` : '';
-  return `${kind} ${taskName(p)}${which}`;
+  return `${kindName(kind)} ${taskName(p)}${which}`;
 };
 /** Describe a current lease from `/ops/runs`. */
 export const describeHold = (hold) =>
-  hold.kind === 'permit' ? `${pluralize(hold.units, 'unit')} of pool ${hold.name}` : `${hold.kind} ${taskName(hold)}`;
+  hold.kind === 'permit'
+    ? `${pluralize(hold.units, 'unit')} of pool ${hold.name}`
+    : `${kindName(hold.kind)} ${taskName(hold)}`;
 
 /** events: oldest first. held: `workers` from `/ops/runs`. stuck: IDs of tasks with a STUCK alert.
  *  tasks: tasks whose events may be missing.

@@ -40,7 +40,7 @@ function item(family, scope, selected, depth) {
   const children = family.children.get(scope.id) ?? [];
   const tasks = family.tasks.get(scope.id) ?? {};
   const total = Object.values(tasks).reduce((a, b) => a + b, 0);
-  const progress = total > 0 && h`<span class="vh">tasks succeeded </span>${tasks.SUCCEEDED ?? 0}${mut(`/${total}`)}`;
+  const progress = total > 0 && h`<span class="vh">jobs succeeded </span>${tasks.SUCCEEDED ?? 0}${mut(`/${total}`)}`;
   return h`<li role="treeitem" aria-level="${depth + 1}" ${children.length > 0 && h`aria-expanded="true"`}
     aria-selected="${String(scope.id === selected)}" tabindex="${
     scope.id === selected ? 0 : -1

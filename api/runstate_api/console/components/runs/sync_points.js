@@ -7,7 +7,7 @@ import { scheduleObstacle } from '../jobs/schedules.js';
 import { emptyState, link, state, table, to } from '../common/widgets.js';
 
 const TYPES = ['barrier', 'group', 'timer', 'once'];
-const TITLES = { barrier: 'Barrier', group: 'Task group', timer: 'Timer', once: 'Once' };
+const TITLES = { barrier: 'Barrier', group: 'Group', timer: 'Timer', once: 'Once' };
 
 const DESCRIPTIONS = {
   'barrier.arrived': (p) => `${p.arrived} of ${p.target} arrived. The barrier opens when all have arrived.`,
@@ -43,7 +43,7 @@ export async function syncPoints(scopeId) {
     const key = `${event.aggregate.type}/${event.scopeId}/${event.aggregate.id}`;
     if (!last.has(key)) last.set(key, event);
   }
-  if (!last.size) return emptyState('No barriers, task groups, timers or once keys in the retained events.');
+  if (!last.size) return emptyState('No barriers, groups, timers or once keys in the retained events.');
   const row = ([key, event]) => {
     const verb = event.type.split('.')[1];
     const words = DESCRIPTIONS[event.type]?.(event.payload) ?? verb;

@@ -43,9 +43,9 @@ export async function loadTimeline({ id: scopeId, createdAt, endedAt }) {
 
 /** What the timeline lacks, or null if it is complete. */
 function gaps({ more, tasks }) {
-  if (more) return 'The timeline covers only the newest events of this run. See Tasks for earlier work.';
+  if (more) return 'The timeline covers only the newest events of this run. See Jobs for earlier work.';
   return tasks && `This timeline is incomplete: some or all events of this run are no longer retained. `
-    + `For that time, only the last attempts of ${tasks.cursor ? 'its newest' : 'retained'} tasks are known.`;
+    + `For that time, only the last attempts of ${tasks.cursor ? 'its newest' : 'retained'} jobs are known.`;
 }
 
 /** loaded: from `loadTimeline`. workers and stuck: as for `leaseHistory`. */
