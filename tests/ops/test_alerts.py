@@ -44,7 +44,7 @@ def test_autoscaling_query_counts_workers_through_an_election_and_a_pause(tmp_pa
         "b": {"ready": "_x10 70x30", "ready_paused": "_x10 0x9 70x20", "leased": "_x10 32x9 0x20"},
     }
     series = [
-        {"series": f'runstate_queue_{name}{{instance="{node}", queue="steps"}}', "values": samples}
+        {"series": f'runstate_queue_{name}{{instance="{node}", queue="research"}}', "values": samples}
         for node, metrics in values.items()
         for name, samples in metrics.items()
     ]
