@@ -42,7 +42,7 @@ def parser() -> argparse.ArgumentParser:
             name = "mcp_" + flag[2:].replace("-", "_")
             command.add_argument(flag, dest=name, metavar=metavar, default=argparse.SUPPRESS, help=text)
     serve.add_argument(
-        "--per-repository", action="store_true", help="share tasks, results and messages only within this repository"
+        "--per-repository", action="store_true", help="share jobs, results and messages only within this repository"
     )
     serve.add_argument(
         "--lease", metavar="DURATION", default="30s", help="how long a killed server keeps its locks (default: 30s)"
