@@ -8,13 +8,20 @@ import pytest
 import runstate_api.cli
 from runstate.mcp import command, hooks
 from runstate.mcp.paths import Resolver
-from runstate_api.cli.completion import commands
+
+
+def declared(parser):
+    """Return each argument of a command and of its subcommands."""
+    found = [(each.option_strings, each.metavar, each.nargs, each.help) for each in parser._actions]
+    return found, {name: declared(each) for name, each in subcommands(parser).items()}
+
+
+def subcommands(parser):
+    return next((each.choices for each in parser._actions if isinstance(each.choices, dict)), {})
 
 
 def test_both_commands_take_the_same_arguments():
-    ours = list(commands("runstate mcp", command.parser()))
-    theirs = [one for one in commands("runstate", runstate_api.cli.parser()) if one.name.startswith("runstate mcp")]
-    assert ours == theirs
+    assert declared(command.parser()) == declared(subcommands(runstate_api.cli.parser())["mcp"])
     for arguments in ([], ["--run", "a", "check", "--agent", "b", "x"]):
         parsed = vars(runstate_api.cli.parser().parse_args(["mcp", *arguments]))
         del parsed["run"], parsed["version"]
