@@ -113,3 +113,8 @@ def run_tag(text: str) -> tuple[str, str]:
     if not (name and value):
         raise argparse.ArgumentTypeError(f"{text!r} is not of the form NAME=VALUE, such as customer=acme")
     return name, value
+
+
+def kind_name(kind: str) -> str:
+    """Return the CLI's word for a kind of resource in the API."""
+    return "job" if kind == "task" else kind

@@ -15,7 +15,7 @@ from runstate_api.cli.client.http import ApiResponseError
 from runstate_api.cli.client.settings import add_connection_options
 from runstate_api.cli.client.space_reader import SpaceReader, segment
 from runstate_api.cli.common.history import STEPS_SHOWN, fetch_history, history_lines, is_only_waiting
-from runstate_api.cli.common.listing import Row, first_line, notify, positive_integer
+from runstate_api.cli.common.listing import Row, first_line, kind_name, notify, positive_integer
 from runstate_api.cli.common.queue_details import fetch_queue, notify_omitted, queue_tables
 from runstate_api.cli.common.run_lookup import NoSuchRunError, find_run
 from runstate_api.cli.common.task_details import detail_lines, fetch_attempts, reported_error
@@ -121,8 +121,7 @@ def _summary(response: Row, now: datetime) -> str:
 
 
 def _subject(response: Row) -> str:
-    noun = "job" if response["kind"] == "task" else response["kind"]
-    return f"The {noun} {response.get('label') or response['name']!r}"
+    return f"The {kind_name(response['kind'])} {response.get('label') or response['name']!r}"
 
 
 def _pool_lines(pool: Row, now: datetime) -> Iterator[str]:

@@ -7,7 +7,7 @@ from itertools import islice
 from typing import TYPE_CHECKING
 
 from runstate_api.cli.client.space_reader import SpaceReader, segment
-from runstate_api.cli.common.listing import Row, add_list_options, add_run_option, show
+from runstate_api.cli.common.listing import Row, add_list_options, add_run_option, kind_name, show
 from runstate_api.cli.common.run_lookup import find_run
 from runstate_api.cli.core.durations import age, relative
 
@@ -29,7 +29,7 @@ def register(commands: "Commands") -> None:
         "over.",
     )
     holders.add_argument(
-        "--type", type=_type_name, choices=TYPES, help="show only this type of resource (`permit` means pool units)"
+        "--type", type=kind_name, choices=TYPES, help="show only this type of resource (`permit` means pool units)"
     )
     holders.add_argument("--holder", metavar="NAME", help="show only this holder's leases")
     add_run_option(holders, "show only leases in this run and its descendants")
@@ -43,13 +43,13 @@ def _run(arguments: argparse.Namespace) -> int:
         {"holder": worker["holder"], **holding}
         for worker in _workers(space, run_id)
         for holding in worker["holds"]
-        if arguments.holder in (None, worker["holder"]) and arguments.type in (None, _type_name(holding["kind"]))
+        if arguments.holder in (None, worker["holder"]) and arguments.type in (None, kind_name(holding["kind"]))
     )
     rows = list(islice(held, arguments.limit + 1))
     cells = (
         (
             held["holder"],
-            _type_name(held["kind"]),
+            kind_name(held["kind"]),
             held.get("label") or held["name"],
             held.get("units"),
             held["generation"],
@@ -60,10 +60,6 @@ def _run(arguments: argparse.Namespace) -> int:
     )
     headings = ("HOLDER", "TYPE", "NAME", "UNITS", "GENERATION", "AGE", "LEASE EXPIRES")
     return show(arguments, rows, headings, cells, cut=("HOLDER", "NAME"), empty="no holders found")
-
-
-def _type_name(kind: str) -> str:
-    return "job" if kind == "task" else kind
 
 
 def lease_left(held: Row, now: datetime) -> str:
