@@ -29,31 +29,35 @@ from runstate_api.cli.demo.records import CallFinished, CallStarted, Grant, Reco
 from runstate_api.cli.demo.workload import CALLS_PER_WINDOW, JOBS, NODES, RESERVE_USD, WORKERS
 from runstate_api.cli.local import supervisor
 
-# Two jobs. The first attempt at job 2 was killed during its model call.
+# Two jobs. The first attempt at job 2 was killed during its second model call.
 GOOD = Evidence(
     jobs=[1, 2],
     results=[Result(1, "one"), Result(2, "two")],
     redeliveries=1,
     records=[
         Grant(0.0, 0.01),
-        CallStarted("worker-1", 1),
+        CallStarted("worker-1", 1, 1),
         CallFinished(1, "one", Decimal("0.0001")),
         Grant(0.1, 0.11),
-        CallStarted("worker-2", 2, stuck=True),
+        CallStarted("worker-2", 2, 1),
+        CallFinished(2, "draft", Decimal("0.0001")),
+        Grant(0.2, 0.21),
+        CallStarted("worker-2", 2, 2, stuck=True),
         Grant(5.1, 5.11),
-        CallStarted("worker-1", 2),
-        CallFinished(2, "two", Decimal("0.0002")),
+        CallStarted("worker-1", 2, 2),
+        CallFinished(2, "two", Decimal("0.0001")),
     ],
     spent_usd=Decimal("0.0003"),
     reserved_usd=Decimal(0),
     failover=Failover("n1", "n3", 0.42),
 )
+FIRST_CALL_AGAIN = [Grant(5.0, 5.01), CallStarted("worker-1", 2, 1)]
 
 HANG_SECONDS = 280  # only ends a test that hangs; no test asserts how long the demo takes
 
 
 def test_good_evidence_passes_all_checks() -> None:
-    assert [check.passed for check in run_checks(GOOD)] == [True] * 4
+    assert [check.passed for check in run_checks(GOOD)] == [True] * 5
 
 
 @pytest.mark.parametrize(
@@ -63,6 +67,8 @@ def test_good_evidence_passes_all_checks() -> None:
         ({"results": [*GOOD.results, Result(1, "one")]}, "One result per job", "jobs with more than one result: 1"),
         ({"results": [Result(1, "one")] * 2}, "One result per job", "jobs with no result: 2"),
         ({"results": [Result(1, "one"), Result(2, "one")]}, "One result per job", "no worker recorded: 2"),
+        ({"records": [*GOOD.records, *FIRST_CALL_AGAIN]}, "No finished call repeated", "call 1 ran 2 times"),
+        ({"records": [*GOOD.records[:-2], GOOD.records[-1]]}, "No finished call repeated", "no worker resumed it"),
         ({"records": [*GOOD.records, *[Grant(9.0, 9.5)] * 11]}, "Rate limit respected", "11 calls were granted within"),
         ({"records": GOOD.records[1:]}, "Rate limit respected", "1 call started without a grant"),
         ({"spent_usd": Decimal("0.000300000001")}, "Exact spending", "$0.000300000001; the workers recorded $0.0003"),
@@ -129,7 +135,7 @@ def test_failed_check_is_printed_and_sets_the_exit_status(
     assert main(["demo"]) == EXIT_FAILED
     output = capsys.readouterr().out
     assert "FAIL  One result per job\n      1 result for 2 jobs" in output
-    assert "1 of 4 checks failed." in output
+    assert "1 of 5 checks failed." in output
 
 
 @pytest.mark.parametrize(
@@ -226,11 +232,12 @@ def test_demo_survives_both_faults_and_cleans_up(demo: Program, tmp_path: Path) 
     children = children_at_work(demo)
     assert demo.wait(HANG_SECONDS) == 0, demo.log_tail()
     output = demo.output()
-    assert re.search(r"SIGKILL worker-\d, which holds job .*SIGKILL n\d, the leader", output, re.DOTALL)
+    assert re.search(r"SIGKILL worker-\d, which is in call 2 of job .*SIGKILL n\d, the leader", output, re.DOTALL)
     assert re.search(rf"{JOBS} results for {JOBS} jobs; [1-9]\d* attempts? redelivered", output)
     assert re.search(r"the cluster charged (\$0\.\d+); the workers recorded \1\n", output)
+    assert re.search(r"killed in call 2 of job \d+; worker-\d resumed at that call\n +call 1 ran 1 time\n", output)
     assert "not charged: 1 killed call" in output
-    assert "All 4 checks passed.\nNext: start your own cluster with `runstate up`" in output
+    assert "All 5 checks passed.\nNext: start your own cluster with `runstate up`" in output
     assert "\x1b" not in output
     assert not any(map(is_running, children))
     assert not list((tmp_path / "tmp").iterdir())

@@ -23,8 +23,9 @@ def register(commands: "Commands") -> None:
     demo = commands.add_parser(
         "demo",
         help="watch a temporary cluster survive the loss of a worker and the leader",
-        description="Start a temporary three-node cluster and several workers that share a queue, a rate limit and a "
-        "budget. Kill a worker and the leader, then check the results, the rate and the spending. The demo uses its "
+        description="Start a temporary three-node cluster and several workers that share durable jobs, a rate limit "
+        "and a budget. Kill a worker and the leader, then check that the worker's job resumed without repeating a "
+        "finished call, and check the results, the rate and the spending. The model is simulated. The demo uses its "
         "own ports and a temporary directory, and ignores RUNSTATE_* variables. Exit status: 0 if all checks pass, "
         "70 if a check or the demo fails.",
     )

@@ -53,7 +53,7 @@ class Check:
 
 
 def run_checks(evidence: Evidence) -> list[Check]:
-    return [check(evidence) for check in (check_results, check_rate, check_spending, check_failover)]
+    return [check(evidence) for check in (check_results, check_resumption, check_rate, check_spending, check_failover)]
 
 
 def check_results(evidence: Evidence) -> Check:
@@ -73,6 +73,24 @@ def check_results(evidence: Evidence) -> Check:
         *(f"jobs with {problem}: {_abbreviate(jobs)}" for problem, jobs in problems.items() if jobs),
     ]
     return Check("One result per job", not any(problems.values()), lines)
+
+
+def check_resumption(evidence: Evidence) -> Check:
+    """Another worker continued the killed worker's job at its open call, and started no earlier call again."""
+    name = "No finished call repeated"
+    calls = [record for record in evidence.records if isinstance(record, CallStarted)]
+    killed = next((call for call in calls if call.stuck), None)
+    if killed is None:
+        return Check(name, False, ["not measured: the jobs stalled before a worker was killed"])
+    others = [call for call in calls if call.job == killed.job and call is not killed]
+    earlier = [call.call for call in others if call.call < killed.call]
+    resumed = [call.worker for call in others if call.call == killed.call]
+    lines = [
+        f"{killed.worker} was killed in call {killed.call} of job {killed.job}; "
+        + (f"{resumed[0]} resumed at that call" if resumed else "no worker resumed it"),
+        *(f"call {call} ran {_count(earlier.count(call), 'time')}" for call in range(1, killed.call)),
+    ]
+    return Check(name, bool(resumed) and sorted(earlier) == list(range(1, killed.call)), lines)
 
 
 def check_rate(evidence: Evidence) -> Check:

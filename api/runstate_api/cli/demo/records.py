@@ -19,10 +19,14 @@ class Grant(msgspec.Struct, frozen=True, tag=True):
 
 
 class CallStarted(msgspec.Struct, frozen=True, tag=True):
-    """A model call began, so the worker holds a budget reservation. stuck: the call will never return."""
+    """A model call began, so the worker holds a budget reservation.
+
+    call: its position in the job, from 1. stuck: it will never return.
+    """
 
     worker: str
     job: int
+    call: int
     stuck: bool = False
 
 

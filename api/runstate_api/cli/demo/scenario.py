@@ -95,7 +95,9 @@ class _Scenario:
         for job in range(1, workload.JOBS + 1):
             ticket = await queue.submit(job, key=f"job-{job}")
             self._job_of_task[ticket.id] = job
-        self._display.step(f"Submitted {len(self._job_of_task)} jobs; each makes one simulated model call")
+        self._display.step(
+            f"Submitted {workload.JOBS} durable jobs with {workload.CALLS_PER_JOB} simulated model calls each"
+        )
 
     async def _follow_work(self) -> None:
         """Inject the faults, and wait until every job has a result or the work stalls."""
@@ -142,7 +144,8 @@ class _Scenario:
                 self._processes.kill(record.worker)
                 self._worker_killed = True
                 self._display.step(
-                    f"SIGKILL {record.worker}, which holds job {record.job} on a {workload.LEASE_SECONDS} s lease"
+                    f"SIGKILL {record.worker}, which is in call {record.call} of job {record.job} "
+                    f"and has a {workload.LEASE_SECONDS} s lease"
                 )
 
     async def _kill_leader(self) -> Failover:

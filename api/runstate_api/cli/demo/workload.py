@@ -4,7 +4,8 @@ from decimal import Decimal
 
 NODES = 3
 WORKERS = 4
-JOBS = 120
+JOBS = 60
+CALLS_PER_JOB = 2
 
 RUN = "demo"
 QUEUE = "documents"
@@ -18,5 +19,5 @@ BUDGET = "model-spending"
 BUDGET_USD = Decimal("1.00")
 RESERVE_USD = Decimal("0.002")
 
-# The first model call for this job never returns, so the demo always kills a worker in the middle of a call.
-STUCK_JOB = 30
+# This job's last model call hangs the first time, so the killed worker always has a finished call and an open one.
+STUCK_JOB = 15
