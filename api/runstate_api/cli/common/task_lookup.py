@@ -12,6 +12,10 @@ UNFINISHED = ("RUNNING", "PENDING")
 TASK_HELP = "ID, label or key of a job, from `runstate jobs`; a retried job stands for its latest generation"
 
 
+class NoSuchTaskError(CommandError):
+    """No unfinished task has the given label or key."""
+
+
 class NoSuchFailureError(CommandError):
     """No failed task has the given label or key."""
 
@@ -30,7 +34,7 @@ def find_task(space: SpaceReader, text: str) -> Row:
         if text in (task["taskKey"], task["label"])
     }
     if not found:
-        raise CommandError(
+        raise NoSuchTaskError(
             f"no unfinished job has the ID, label or key {text!r}; pass an ID from `runstate jobs --state all`"
         )
     if len(found) > 1:

@@ -19,7 +19,7 @@ from runstate_api.cli.common.listing import Row, first_line, kind_name, notify, 
 from runstate_api.cli.common.queue_details import fetch_queue, notify_omitted, queue_tables
 from runstate_api.cli.common.run_lookup import NoSuchRunError, find_run
 from runstate_api.cli.common.task_details import detail_lines, fetch_attempts, reported_error
-from runstate_api.cli.common.task_lookup import NoSuchFailureError, find_failed_task
+from runstate_api.cli.common.task_lookup import NoSuchFailureError, NoSuchTaskError, find_failed_task, find_task
 from runstate_api.cli.core.durations import age, relative, with_relative_times
 from runstate_api.cli.core.errors import CommandError
 from runstate_api.cli.core.table import sanitize, table, terminal_width
@@ -232,7 +232,7 @@ def register(commands: "Commands") -> None:
         "what",
         metavar="ID",
         help="ID of a job, message, waiter or hold, ID or name of a run or queue, key of a run, or label of a "
-        "failed job",
+        "failed or unfinished job",
     )
     explain.add_argument(
         "--limit",
@@ -280,7 +280,10 @@ def _explain(space: SpaceReader, what: str, limit: int, *, content: bool) -> tup
         return explain_run(space, str(find_run(space, what)))
     with suppress(NoSuchFailureError):
         return explain_one(space, find_failed_task(space, what, {}), limit, content=content)
+    with suppress(NoSuchTaskError):
+        return explain_one(space, find_task(space, what)["id"], limit, content=content)
     raise CommandError(
         f"{what!r} not found: pass the ID of a job (tsk_…), message (msg_…) or waiter (wtr_…), the ID or name of a "
-        "run or queue, or the label of a failed job. Run `runstate jobs` or `runstate waits` to see IDs"
+        "run or queue, or the label of a failed or unfinished job. Run `runstate jobs --state all` or "
+        "`runstate waits` to see IDs"
     )

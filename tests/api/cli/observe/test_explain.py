@@ -23,7 +23,8 @@ def test_blocked_task_shows_the_pool_and_its_holders(space: Space) -> None:
     assert lines[1].startswith("It is 1st in its queue and has waited ")
     assert lines[3] == "The pool 'gpu': 2 of 2 units are held"
     assert lines[5].split()[:2] == ["ann", "2"]
-    assert space.run("explain", first).out.startswith("The job 'one' is running: 'ann' holds the lease for ")
+    for name in (first, "one"):
+        assert space.run("explain", name).out.startswith("The job 'one' is running: 'ann' holds the lease for ")
     assert json.loads(space.run("explain", second, "--json").out)["reasons"][0]["name"] == "gpu"
 
 
