@@ -45,7 +45,7 @@ def readme() -> str:
     if not results:
         return markdown.replace_block(README, _NOT_MEASURED, _README_MARKERS)
     rows = [
-        (figure.label, tables.amount(figure.value, figure.unit), _speedups(figure))
+        (figure.label, _two_digits(figure.value, figure.unit), _speedups(figure))
         for result in results
         for figure in result.figures
         if figure.headline
@@ -109,7 +109,11 @@ def _machine(about: About) -> str:
 
 def _speedups(figure: Figure) -> str:
     """Return the ratios of the rounds. The quotient of two medians would disagree with the benchmark page."""
-    return "; ".join(f"{tables.amount(figure.speedup(peer), '')} × {peer.name}" for peer in figure.peers)
+    return "; ".join(f"{_two_digits(figure.speedup(peer))} × {peer.name}" for peer in figure.peers)
+
+
+def _two_digits(value: float, unit: str = "") -> str:
+    return tables.amount(float(f"{value:.2g}"), unit)
 
 
 def _wrap(text: str) -> str:

@@ -18,7 +18,7 @@ CLAIMS = [
     Figure("Latency", "ms", [2.0], [Peer("etcd", [1.6]), Peer("Redis", [0.5])], headline=True),
     Figure("CPU", "µs", [400, 400, 400], [Peer("etcd", [380, 800, 900])]),
 ]
-FAILOVER = [Figure("Failover", "s", [0.6, 0.7, 1.1], headline=True)]
+FAILOVER = [Figure("Failover", "s", [0.6, 0.763, 1.1], headline=True)]
 
 
 @pytest.fixture(autouse=True)
@@ -80,7 +80,7 @@ def test_the_chart_points_right_where_runstate_is_faster() -> None:
 def test_the_readme_shows_the_headlines() -> None:
     text = benchmarks.readme()
     assert "| Latency | 2 ms | 0.8 × etcd; 0.25 × Redis |" in text
-    assert "| Failover | 0.7 s |  |" in text
+    assert "| Failover | 0.76 s |  |" in text
     assert "| CPU |" not in text
     assert text.count("## ") == benchmarks.README.read_text().count("## ")
 

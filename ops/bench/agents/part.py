@@ -115,7 +115,7 @@ async def _raise_rate(cluster: LocalCluster, plan: Plan) -> list[Figure]:
         _figure("Leader memory per idle agent", "kB", (idle.leader_memory - empty_memory) / plan.agents / 1000),
     ]
     if best.calls:
-        label = f"Decorated calls with {plan.agents:,} agents, at a p99 of {_percentile_ms(best.calls, 0.99):,.0f} ms"
+        label = f"Decorated calls with {plan.agents:,} agents, at a p99 within {P99_MAX_MS / 1000:g} s"
         figures += [
             _figure(label, "/s", best.rate, headline=True),
             _figure("Further leader CPU per call", "ms", 1000 * (best.leader_cpu - idle.leader_cpu) / best.rate),

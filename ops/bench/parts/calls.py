@@ -34,10 +34,7 @@ def measure(bench: Bench) -> list[Figure]:
     with _caller() as caller:
         rounds = bench.alternate({case: partial(caller.turn, case, calls) for case in CASES}, _ROUNDS)
     return [
-        *(
-            rounds.figure(f"Latency added by {label}", "median_ms", "ms", ours=case, headline=case == "once")
-            for case, label in CASES.items()
-        ),
+        *(rounds.figure(f"Latency added by {label}", "median_ms", "ms", ours=case) for case, label in CASES.items()),
         *(rounds.figure(f"Log operations of {label}", "operations", "", ours=case) for case, label in CASES.items()),
     ]
 

@@ -49,7 +49,7 @@ def measure(bench: Bench) -> list[Figure]:
     bulk_peers = [POSTGRES_BATCHED, POSTGRES_FEW, POSTGRES_MANY]
     label = "Jobs over HTTP, one per request"
     return [
-        rounds.figure(f"{label}, {MANY} clients", "rate", "/s", ours=OURS_MANY, peers=many_peers, headline=True),
+        rounds.figure(f"{label}, {MANY} clients", "rate", "/s", ours=OURS_MANY, peers=many_peers),
         rounds.figure(f"{label}, {FEW} clients", "rate", "/s", ours=OURS_FEW, peers=[POSTGRES_FEW]),
         rounds.figure(f"Jobs over HTTP, {BATCH} per request", "rate", "/s", peers=bulk_peers),
     ]

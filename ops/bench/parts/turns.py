@@ -38,7 +38,10 @@ def measure(bench: Bench) -> list[Figure]:
     rounds = bench.alternate({OURS: partial(runstate_turn, sizes), **peers})
     compared = partial(rounds.figure, unit="ms", peers=list(peers))
     return [
-        *(compared(f"Time added to a turn, {turns} turns", f"{turns}.added_ms") for turns in sizes),
+        *(
+            compared(f"Time added to an agent's turn, {turns} turns", f"{turns}.added_ms", headline=turns == sizes[0])
+            for turns in sizes
+        ),
         *(compared(f"Time to resume {turns} turns", f"{turns}.resume_ms") for turns in sizes),
         *(rounds.figure(f"A turn in the framework alone, {turns} turns", f"{turns}.bare_ms", "ms") for turns in sizes),
         rounds.figure(f"Log entries per turn, {sizes[-1]} turns", "entries", ""),
