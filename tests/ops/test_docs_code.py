@@ -8,7 +8,6 @@ The nginx configuration is tested in `tests/nginx`.
 
 import os
 import re
-import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -16,13 +15,11 @@ from pathlib import Path
 
 import pytest
 
-from chaos.harness.cluster import Cluster, tree_environ
-from chaos.harness.ports import PortBlock
-from chaos.harness.processes import Program
+from chaos.harness.cluster import Cluster
 from chaos.harness.waiting import eventually
 from ops.docgen import pages
 from tests.integration.support.doc_examples import PAGE_WARNINGS, blocks, can_follow, reader, run
-from tests.quiet import assert_quiet, showing_warnings
+from tests.quiet import LOCAL_CLUSTER, assert_quiet, showing_warnings
 from tests.sdk.support.pythons import SDK
 
 NOT_RUN_MAX = 3  # blocks that cannot run in a test, across all pages
@@ -65,32 +62,29 @@ def test_examples_print_the_documented_output(shared_cluster: Cluster, tmp_path:
 
 @pytest.mark.timeout(600)
 def test_quickstart_works_as_written(tmp_path: Path) -> None:
-    """Follow the first two steps in an empty environment. The command behind `make up` runs on free ports."""
-    up, install, research, run_twice = (block for block in SHOWN["quickstart"] if block.note == OWN_CLUSTER)
-    assert up.text == "make up\n"
-    shutil.copytree(SDK, tmp_path / "sdk", ignore=shutil.ignore_patterns("__pycache__", "typescript"))
-    (tmp_path / research.file).write_text(research.text)
+    """Type each command into one shell, and wait for the output that the page shows. This installation is `.venv`."""
+    begin, program, *steps = (block for block in SHOWN["quickstart"] if block.note == OWN_CLUSTER)
+    install, start, activate = begin.text.splitlines()
+    assert install == "make install"
+    (tmp_path / ".venv").symlink_to(sys.prefix)
+    (tmp_path / program.file).write_text(program.text)
     clean = {name: value for name, value in os.environ.items() if not name.startswith(("PYTHON", "RUNSTATE"))}
-    clean = showing_warnings(clean)
-    no_operator_key = 'test -z "$RUNSTATE_OPERATOR_KEY"\n'
-    with PortBlock() as block:
-        command = [sys.executable, "-m", "runstate_api.cli", "up", "--port", str(block.ports[0])]
-        cluster = Program("up", command, tmp_path / "up.log", environ=tree_environ(), directory=tmp_path)
-        try:
-            for commands in (install.text, run_twice.text + no_operator_key):
-                eventually(lambda: "Ctrl-C stops" in cluster.output(), within_seconds=60, what=cluster.log_tail)
-                done = subprocess.run(
-                    ["sh", "-ec", commands], cwd=tmp_path, env=clean, capture_output=True, text=True, check=False
-                )
-                assert done.returncode == 0, done.stderr
-        finally:
-            cluster.close()
-    assert_quiet(done.stderr)
-    # The page calls the process that does the work 4211 and the other one 4212. Either can print first.
-    (worker,) = re.findall(r"process (\d+) is doing the work", done.stdout)
-    output = re.sub(r"\d+", lambda pid: "4211" if pid[0] == worker else "4212", done.stdout)
-    assert run_twice.printed
-    assert sorted(output.splitlines()) == sorted(run_twice.printed.splitlines())
+    environ, log = showing_warnings({**clean, "PYTHONUNBUFFERED": "1"}), tmp_path / "terminal"
+    with (
+        log.open("w") as output,
+        subprocess.Popen(
+            start.split(), cwd=tmp_path, env=environ, stdin=subprocess.PIPE, stdout=output, stderr=output, text=True
+        ) as shell,
+    ):
+        print(activate, file=shell.stdin)
+        for step in steps:
+            print(step.text, file=shell.stdin, flush=True)
+            for line in step.printed.splitlines():
+                pattern = re.escape(line).replace("…", ".+")
+                eventually(lambda p=pattern: re.search(p, log.read_text()), within_seconds=120, what=log.read_text)
+    assert shell.returncode == 0
+    assert [log.read_text().count(text) for text in ("calling the model", "please approve")] == [1, 1]
+    assert_quiet(log.read_text(), LOCAL_CLUSTER)
 
 
 def test_at_most_three_examples_are_untested() -> None:

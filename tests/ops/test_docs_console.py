@@ -1,4 +1,4 @@
-"""Run the command of the console guide that reads the audit log, which needs the operator key."""
+"""Run the command of the console reference that reads the audit log, which needs the operator key."""
 
 from pathlib import Path
 
@@ -19,6 +19,6 @@ rs.mailboxes.pause("reviews")
 
 @pytest.mark.skipif(not can_follow(), reason="needs jq, and curl 7.82 or newer")
 def test_audit_log_shows_the_latest_change(shared_cluster: Cluster, tmp_path: Path) -> None:
-    (read,) = blocks(pages.DOCS / "console.md")
+    (read,) = blocks(pages.DOCS / "reference/console.md")
     environ = {**shared_cluster.space("audited").environ(), "RUNSTATE_OPERATOR_KEY": OPERATOR_KEY}
     run([Block("python", PAUSE), read], reader(environ, "default"), tmp_path)

@@ -12,16 +12,15 @@ from decimal import Decimal
 
 import pytest
 
-import runstate.testing
 from chaos.harness.builds import ROOT, tree_environ
 from chaos.harness.ports import PortBlock
 from chaos.harness.processes import Program
 from chaos.testbed.llm_provider import Provider
 from chaos.testbed.service import TOPICS, AgentProvider, service
 from ops.docgen.pages import DOCS
-from tests.integration.support.doc_examples import Block, blocks, reader, run
+from tests.integration.support.doc_examples import blocks, reader, run
 from tests.ops.services import AT_CAP, Browser, Recording, charges, command, quiet, wait
-from tests.quiet import FAILOVER, MOCK_HOST
+from tests.quiet import FAILOVER, LOCAL_CLUSTER, MOCK_HOST
 
 CUSTOMERS = ("acme", "globex", "initech")
 EARLY, LATE = TOPICS[:2], TOPICS[2:]  # an incident strikes when a request has read the first, and is reading the others
@@ -228,27 +227,16 @@ def test_every_request_of_three_customers_finishes_through_six_incidents_and_is_
         }
 
 
-def test_readme_agent_refunds_once_and_pays_once_although_its_handler_restarts(tmp_path):
-    (shown,) = (block for block in blocks(ROOT / "README.md") if "durable=True" in block.text)
-    main = """
-async def main():
-    worker = asyncio.create_task(runstate.aserve(check_replay=True))
-    job = await support.asend("Refund order 17")
-    while (await job.astatus()).state != "delayed":
-        await asyncio.sleep(0.05)
-    await job.asend("approval:17", {"amount": 12})
-    print(await job.aresult())
-    await runstate.afinish()
-    await worker
-    await provider.client.close()
-
-asyncio.run(main())
-"""
-    with runstate.testing.server() as server, Provider() as provider:
-        provider.configure(tool_arguments={"order": "17"})
-        environ = reader({**server.environ(), "OPENAI_BASE_URL": f"{provider.url}/v1", "OPENAI_API_KEY": "mock"}, "app")
-        program = Block("python", f"import asyncio\n{shown.text}{main}", "refunding 12 for order 17\nrefunded 12")
-        run([program], environ, tmp_path, warns=[MOCK_HOST])
+def test_readme_agent_refunds_once_and_pays_once_although_its_handler_is_replayed(tmp_path):
+    agent, start = (block for block in blocks(ROOT / "README.md") if "test_service.py" in (block.note or ""))
+    (tmp_path / agent.file).write_text(
+        agent.text.replace("serve, daemon", 'serve, kwargs={"check_replay": True}, daemon')
+    )
+    with Provider() as provider:
+        provider.configure(tool_arguments={"order": 17})
+        environ = reader({"OPENAI_BASE_URL": f"{provider.url}/v1", "OPENAI_API_KEY": "mock"}, "app")
+        start = replace(start, printed="refunding $12 for order 17\nrefunded $12")
+        run([start], environ, tmp_path, warns=[MOCK_HOST, LOCAL_CLUSTER])
     assert len(provider.requests) == 2
 
 

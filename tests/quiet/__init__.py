@@ -9,6 +9,8 @@ from pathlib import Path
 MOCK_HOST = r"meter '\w+': 'host=127\.0\.0\.1' "
 # Expected while a node is killed. Which of them appear depends on how long the election takes.
 FAILOVER = r"retrying|Trying again|request failed|got no response|was lost: |LeaseLostError|UnavailableError"
+# What `runstate up -- COMMAND` prints when it starts a cluster.
+LOCAL_CLUSTER = r"runstate: (starting|bootstrapping|waiting|web console)"
 # Any worker says why it stops.
 _STOPPING = r"worker of queue '[^']+' is stopping because"
 # The SDKs' loggers, and the warnings of Python and Node.

@@ -91,9 +91,9 @@ def programs() -> dict[str, list[Block]]:
     """The programs of each test, by the name of their folder in `project`."""
     recipe, *others = examples_in("frameworks.md")
     extensions = dict(zip(EXTENSIONS, others, strict=True))
-    answering = [*(block for block in examples_in("llm.md") if "updatePrices" not in block.text), recipe]
+    answering = [*examples_in("llm.md"), recipe]
     (endpoint,) = examples_in("endpoint.md")
-    (prices,) = (block for block in blocks(DOCS / "llm.md") if "updatePrices" in block.text)
+    (prices,) = examples_in("reference/llm.md")
     return {
         "answers": [replace(block, text=block.text.replace(*CHECKED), printed=ANSWER) for block in answering],
         **{name: [with_failing_tool(recipe, *failure)] for name, failure in TOOL_ERRORS.items()},

@@ -1,4 +1,4 @@
-"""Run the schedule of `ops/docs/recipes.md` through the next changes of daylight saving time, on a virtual clock."""
+"""Run the schedule of `reference/jobs.md` through the next changes of daylight saving time, on a virtual clock."""
 
 from datetime import UTC, datetime, timedelta
 from itertools import pairwise
@@ -31,7 +31,7 @@ def next_change(shift_hours):
     ids=["skipped", "repeated"],
 )
 def test_fixed_time_runs_once_on_the_day_of_a_change(shift_hours, expected):
-    (block,) = dict(sections((DOCS / "recipes.md").read_text(encoding="utf-8")))["Schedule across daylight saving"]
+    (block,) = dict(sections((DOCS / "reference/jobs.md").read_text(encoding="utf-8")))["Daylight saving"]
     noon, sent = next_change(shift_hours), []
     with runstate.testing.server() as server:
         server.advance(noon - 2 * DAY - datetime.now(UTC))

@@ -1,4 +1,4 @@
-"""`runstate up -- COMMAND`, as a process in an empty directory, with the guarantees of quickstart.md."""
+"""`runstate up -- COMMAND`, as a process in an empty directory, with the guarantees of deployment.md."""
 
 import json
 import os
@@ -11,10 +11,8 @@ import pytest
 
 from chaos.harness.builds import tree_environ
 from chaos.harness.waiting import eventually
-from ops.docgen.pages import DOCS
 from runstate_api.cli.local.directory import AlreadyRunningError, LocalCluster
 from tests.api.support.cli import run
-from tests.integration.support.doc_examples import blocks
 
 pytestmark = pytest.mark.slow
 
@@ -74,16 +72,6 @@ def test_cluster_outlives_the_command_that_started_it_until_the_last_has_been_ki
     first.communicate()
     assert ask(second, "b") == "b by second"
     os.killpg(second.pid, signal.SIGKILL)
-
-
-def test_command_of_the_quickstart_runs_its_program(tmp_path):
-    shown = blocks(DOCS / "quickstart.md")
-    (tmp_path / "research.py").write_text(next(block.text for block in shown if block.language == "python"))
-    (line,) = (block.text for block in shown if "runstate up --" in block.text)
-    line = line.replace("python", sys.executable).replace("runstate", f"{sys.executable} -m runstate_api.cli", 1)
-    assert "got: report on acme" in subprocess.check_output(
-        line, shell=True, cwd=tmp_path, env=tree_environ(), text=True
-    )
 
 
 def test_commands_that_start_at_once_share_one_cluster(start):
