@@ -24,8 +24,6 @@ from chaos.harness.garbage import collect_garbage, probe_environ
 from chaos.harness.local_cluster import LocalCluster, local_cluster
 from chaos.soak_failures import send_failures
 from chaos.soak_traffic import JOBS_PER_REQUEST, repeat_calls, send_traffic
-from runstate_api.cli.client.http import new_key, operator_call
-from runstate_api.cli.client.settings import Connection
 
 SPACES = ("first", "second")
 PROGRESS_SECONDS = 60
@@ -38,14 +36,6 @@ REQUIRED_OPERATIONS = (
     "calls.begin",
     "calls.end",
 )
-
-
-def _create_space(cluster: LocalCluster, name: str) -> dict[str, Any]:
-    """Create a space with a key, and return the options of its client."""
-    operator = Connection(tuple(node.url for node in cluster.nodes), cluster.operator_key)
-    space_id = operator_call(operator, "POST", "/admin/v1/spaces", {"name": name})["id"]
-    key = new_key(operator, f"/admin/v1/spaces/{space_id}/keys", {"name": name})["key"]
-    return {"api_key": key, "space_id": space_id, "endpoints": operator.endpoints}
 
 
 def _responses(cluster: LocalCluster) -> Iterator[tuple[dict[str, str], int]]:
@@ -87,8 +77,8 @@ def soak(cluster: LocalCluster, seconds: float, reports: Path) -> list[str]:
     """Send the traffic, print progress and totals, and return the problems found. `reports` is for garbage reports."""
     problems: list[str] = []
     pids = cluster.pids()
-    options = {name: _create_space(cluster, name) for name in SPACES}
-    failing = _create_space(cluster, "failing")
+    options = {name: cluster.create_space(name) for name in SPACES}
+    failing = cluster.create_space("failing")
     problems += send_failures(failing, 0)[1]
     for pid in pids:
         collect_garbage(pid, reports)  # what starting up and first uses leave does not grow

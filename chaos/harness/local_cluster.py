@@ -21,6 +21,8 @@ from chaos.harness.http import read_readiness, read_text
 from chaos.harness.ports import HOST, PortBlock
 from chaos.harness.scratch import scratch_directory
 from runstate_api.cli.client.env_file import API_KEY, SPACE_ID, read_environment_file
+from runstate_api.cli.client.http import new_key, operator_call
+from runstate_api.cli.client.settings import Connection
 from runstate_cluster.config.node_config import NodeConfig
 
 T = TypeVar("T")
@@ -93,6 +95,17 @@ class LocalCluster:
         """Return the sum of a Prometheus sample over the nodes, by default over all."""
         samples = (sample for node in nodes or self.nodes for sample in node.samples(name))
         return sum(sample.value for sample in samples if labels.items() <= sample.labels.items())
+
+    def term(self) -> int:
+        """Return the highest Raft term. Unlike a readiness probe, this waits for an overloaded node."""
+        return max(int(self.metric("runstate_raft_term", [node])) for node in self.nodes)
+
+    def create_space(self, name: str) -> dict[str, Any]:
+        """Create a space with a key, and return the options of its client."""
+        operator = Connection(tuple(node.url for node in self.nodes), self.operator_key)
+        space_id = operator_call(operator, "POST", "/admin/v1/spaces", {"name": name})["id"]
+        key = new_key(operator, f"/admin/v1/spaces/{space_id}/keys", {"name": name})["key"]
+        return {"api_key": key, "space_id": space_id, "endpoints": operator.endpoints}
 
     def _all_ready(self) -> bool:
         states = [node.readiness() for node in self.nodes]

@@ -128,7 +128,7 @@ async def _raise_rate(cluster: LocalCluster, plan: Plan) -> list[Figure]:
 async def _run_step(cluster: LocalCluster, swarm: Swarm, plan: Plan, calls_per_minute: float) -> Step:
     tally, rate = swarm.tally, plan.rate(calls_per_minute)
     errors, lost_leases = tally.errors.total(), tally.lost_leases
-    term, node, leader = await asyncio.to_thread(lambda: (_term(cluster), cluster.leader(), cluster.leader_pid()))
+    term, node, leader = await asyncio.to_thread(lambda: (cluster.term(), cluster.leader(), cluster.leader_pid()))
     followers = [pid for pid in cluster.pids() if pid != leader]
 
     def clocks() -> tuple[float, ...]:
@@ -144,7 +144,7 @@ async def _run_step(cluster: LocalCluster, swarm: Swarm, plan: Plan, calls_per_m
             calls,
             errors=tally.errors.total() - errors,
             lost_leases=tally.lost_leases - lost_leases,
-            elections=_term(cluster) - term,
+            elections=cluster.term() - term,
             leader_cpu=leader_cpu / seconds,
             follower_cpu=follower_cpu / seconds,
             generator_cpu=generator_cpu / seconds,
@@ -160,11 +160,11 @@ async def _kill_leader(cluster: LocalCluster, plan: Plan) -> list[Figure]:
     rate = plan.rate(plan.calls_per_minute[0])
     async with connected_swarm(_shared(cluster), plan.agents, plan.timing) as swarm:
         await swarm.call(rate, plan.step_seconds / 4)
-        term = await asyncio.to_thread(_term, cluster)
+        term = await asyncio.to_thread(cluster.term)
         killed_at = await asyncio.to_thread(cluster.kill_leader)
         calls = await swarm.call(rate, plan.failover_seconds)
     cluster.wait_all_ready()
-    elections = _term(cluster) - term
+    elections = cluster.term() - term
     print(f"  leader kill: {swarm.tally}", file=sys.stderr)
     served_at = min((one.scheduled_at + one.seconds for one in calls if one.succeeded), default=None)
     moments = {"first call served": served_at, f"calls back within {SLOW_MS} ms": recovered_at(calls)}
@@ -205,11 +205,6 @@ def _figure(label: str, unit: str, value: float, **fields: Any) -> Figure:
 
 def _shared(cluster: LocalCluster) -> Shared:
     return Shared.create([node.url for node in cluster.nodes], cluster.space_path, cluster.api_key)
-
-
-def _term(cluster: LocalCluster) -> int:
-    """Return the highest Raft term. Unlike a readiness probe, this waits for an overloaded node."""
-    return max(int(cluster.metric("runstate_raft_term", [node])) for node in cluster.nodes)
 
 
 def _records(cluster: LocalCluster) -> int:

@@ -5,7 +5,7 @@ from decimal import Decimal
 import pytest
 
 from chaos.testbed.llm_provider import Provider
-from ops.bench import sizes
+from ops.bench import overload, sizes
 from ops.bench.__main__ import run_part
 from ops.bench.framework.figures import RejectedRun
 from ops.bench.framework.load import Load, UnexpectedResponse
@@ -63,6 +63,12 @@ def test_service_fails_if_a_charge_differs_from_the_bill(monkeypatch):
 def test_sizes_reports_each_kind_of_record(capsys):
     sizes.main(["--records", "100"])
     assert [line.split()[0] for line in capsys.readouterr().out.splitlines()[1:]] == ["Run", "Held", "Once", "Pending"]
+
+
+def test_overload_reports_calls_and_kept_leases(capsys):
+    overload.main(["--clients", "4", "--seconds", "5", "--runs", "1"])
+    rate, failed, lost, *_ = capsys.readouterr().out.splitlines()[1].split()
+    assert (int(rate) > 0, failed, lost) == (True, "0", "0")
 
 
 def test_a_failed_grpc_call_is_not_counted_as_an_operation():
