@@ -117,8 +117,27 @@ async def approve(rs, build, done):
     stop.set()
     await worker
     return done and await job.aresult()
+
+async def choose(rs, build, done):
+    async def quote(trip):
+        return build
+
+    async def handle(trip):
+        return [await runstate.step(quote)(trip), *await runstate.areceive_any(["yes", "no"])]
+
+    trips, stop = rs.queue("trips", handle, durable=True, keep_history="1d"), asyncio.Event()
+    ended, waiting = await trips.asend("ended"), await trips.asend("waiting")
+    await (waiting if done else ended).asend("no", build)
+    worker = asyncio.create_task(rs.aserve(queues=[trips], signal=stop, handle_signals=False))
+    await ended.aresult()
+    while (await waiting.astatus()).state != ("succeeded" if done else "delayed"):
+        await asyncio.sleep(0.05)
+    stop.set()
+    await worker
+    return done and ([step.content.result for step in await ended.asteps(content=True)], await waiting.aresult())
 """
 WRITE_AT_LEVEL_4 = "import agent, asyncio, runstate; asyncio.run(agent.approve(runstate.run('nightly'), 'old', False))"
+WRITE_AT_LEVEL_5 = "import agent, asyncio, runstate; asyncio.run(agent.choose(runstate.run('nightly'), 'old', False))"
 WRITE_AFTER_SNAPSHOT = "import runstate; runstate.Runstate(run='nightly').once(lambda: 'in the WAL', name='late')()"
 
 
@@ -148,6 +167,8 @@ def written(request, tmp_path_factory, port):
             run_baseline(written, "-c", WRITE_AT_LEVEL_3)
         if level >= 4:
             run_baseline(written, "-c", WRITE_AT_LEVEL_4)
+        if level >= 5:
+            run_baseline(written, "-c", WRITE_AT_LEVEL_5)
         if level >= 2:
             run_baseline(written, "-c", WRITE_AT_LEVEL_2)
             wait_for_segments(written.variables)
@@ -215,6 +236,9 @@ def check_contents(rs, written):
     if written.level >= 4:
         approve = runpy.run_path(str(written.folder / "agent.py"), run_name="agent")["approve"]
         assert asyncio.run(asyncio.wait_for(approve(rs, "new", True), 60)) == ["old", "old", "old", "new", "old"]
+    if written.level >= 5:
+        choose = runpy.run_path(str(written.folder / "agent.py"), run_name="agent")["choose"]
+        assert asyncio.run(asyncio.wait_for(choose(rs, "new", True), 60)) == (["old", "old"], ["old", "no", "new"])
 
 
 def admit_all(queue):
@@ -309,7 +333,8 @@ def test_the_export_imports(written, port, tmp_path):
     with up(tmp_path, port, "--nodes", "1") as started:
         variables = started.wait_ready()
         space_id = command(tmp_path, "space", "import", "export")
-        key = json.loads(command(tmp_path, "key", "create", "--space", space_id, "--json"))["key"]
+        permissions = "--permissions=work,resource_config,read,content"
+        key = json.loads(command(tmp_path, "key", "create", "--space", space_id, permissions, "--json"))["key"]
         command(tmp_path, "space", "export", space_id, "again")
         before, after = ((tmp_path / name).read_text().splitlines() for name in ("export", "again"))
         assert [json.loads(line)["type"] for line in after] == [json.loads(line)["type"] for line in before]
