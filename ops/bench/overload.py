@@ -8,6 +8,7 @@ The figures are those of ops/docs/reference/capacity.md. Each run has a new clus
 import argparse
 import asyncio
 import math
+import random
 import resource
 import time
 from collections.abc import Mapping, Sequence
@@ -23,7 +24,9 @@ from chaos.harness.local_cluster import LocalCluster, deployed_election_timeout_
 from runstate import AsyncRunstate, Runstate, RunstateError
 from runstate_api.cli.core.table import table
 
-_PROCESSES = 2  # for the busy clients
+# With more clients, or if all start at once, a process cannot read its responses in time, and overloads only itself.
+_CLIENTS_PER_PROCESS = 300
+_RAMP_SHARE = 1 / 3  # of the measured time, and before it
 _HOLDERS, _LEASE_SECONDS = 50, 10
 _QUIET_PAUSE_SECONDS = 0.2
 _HEADER = ("Calls/s", "Failed calls", "Lost leases", "Elections", "Quiet client's p99, s")
@@ -33,14 +36,17 @@ async def _echo(key: str) -> str:
     return key
 
 
-async def _call_in_a_loop(client: Runstate, name: str, until: float) -> tuple[int, int]:
-    """Return how many calls succeeded by `until`, and how many failed at any time."""
+async def _call_in_a_loop(client: Runstate, name: str, seconds: float) -> tuple[int, int]:
+    """Return how many calls succeeded in the measured time, and how many failed at any time."""
+    since = time.monotonic() + _RAMP_SHARE * seconds
+    until = since + seconds
+    await asyncio.sleep(random.uniform(0, _RAMP_SHARE * seconds))
     succeeded = failed = 0
     call, numbers = client.once(_echo), count()
     while time.monotonic() < until:
         try:
             await call(f"{name}:{next(numbers)}")
-            succeeded += time.monotonic() < until
+            succeeded += since <= time.monotonic() < until
         except RunstateError:
             failed += 1
     return succeeded, failed
@@ -48,8 +54,7 @@ async def _call_in_a_loop(client: Runstate, name: str, until: float) -> tuple[in
 
 def _run_busy_clients(options: Mapping[str, Any], names: range, seconds: float) -> list[tuple[int, int]]:
     async def run() -> list[tuple[int, int]]:
-        until = time.monotonic() + seconds
-        return await asyncio.gather(*(_call_in_a_loop(client, name, until) for name, client in clients.items()))
+        return await asyncio.gather(*(_call_in_a_loop(client, name, seconds) for name, client in clients.items()))
 
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
@@ -77,9 +82,10 @@ async def _measure(cluster: LocalCluster, clients: int, seconds: float) -> list[
             await (await holder.scopes.join("holders")).claim(str(number)).acquire(lease_seconds=_LEASE_SECONDS)
             for number, holder in enumerate(holders)
         ]
-        pool = stack.enter_context(ProcessPoolExecutor(_PROCESSES, get_context("spawn")))
+        processes = math.ceil(clients / _CLIENTS_PER_PROCESS)
+        pool = stack.enter_context(ProcessPoolExecutor(processes, get_context("spawn")))
         term = await asyncio.to_thread(cluster.term)
-        shares = [range(first, clients, _PROCESSES) for first in range(_PROCESSES)]
+        shares = [range(first, clients, processes) for first in range(processes)]
         busy = asyncio.gather(
             *(asyncio.wrap_future(pool.submit(_run_busy_clients, busy_space, share, seconds)) for share in shares)
         )
@@ -101,7 +107,7 @@ async def _measure(cluster: LocalCluster, clients: int, seconds: float) -> list[
 def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(prog="ops.bench.overload", description="Measure an overloaded cluster.")
     parser.add_argument("--clients", type=int, default=2400, help="number of busy clients")
-    parser.add_argument("--seconds", type=float, default=30, help="duration of each run")
+    parser.add_argument("--seconds", type=float, default=30, help="measured time of each run")
     parser.add_argument("--runs", type=int, default=5, help="number of runs")
     options, rows = parser.parse_args(arguments), []
     shortest, longest = deployed_election_timeout_ms()
