@@ -112,7 +112,8 @@ def test_every_block_of_the_pages_is_run() -> None:
     counts = {title: len(blocks) for title, blocks in BLOCKS.items()}
     agents = (*CALLS, f"{PYDANTIC} with Anthropic", f"{LANGGRAPH} with Anthropic")
     clients = ("Gemini", "Claude on Bedrock and Vertex", "boto3", "LiteLLM")  # in test_clients.py
-    others = ("Tenants", "AI SDK")  # in test_tools.py, and in tests/typescript/test_provider_examples.py
+    # The first runs in test_tools.py, and the others in tests/typescript/test_provider_examples.py.
+    others = ("Tenants", "AI SDK", "Current prices in TypeScript")
     # Their Python blocks run in test_durable_recipes.py.
     mcp = ("MCP in the Agents SDK", "MCP in pydantic-ai", "MCP in the AI SDK")
     in_both_languages = {"A tool that writes to the context": 2, "Sessions": 2}
