@@ -16,6 +16,7 @@ tests.
 from __future__ import annotations
 
 import asyncio
+import gc
 import json
 import os
 import secrets
@@ -129,5 +130,9 @@ async def _main() -> None:
 
 if __name__ == "__main__":
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # on Ctrl-C, keep serving until the tests have exited
+    # By default, collections take a seventh of the CPU time. Unlike a node, this process needs the full ones, because
+    # a closed server is a reference cycle.
+    gc.freeze()
+    gc.set_threshold(20_000)
     uvloop.run(_main())
     os._exit(0)  # skip interpreter cleanup; there is no state to save
