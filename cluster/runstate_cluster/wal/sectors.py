@@ -72,9 +72,9 @@ def size_of(record_bytes: int) -> int:
 
 def decode(sector: bytes) -> Sector | None:
     """Decode a sector, or return None if it is all zeros. Raises CorruptionError on a checksum mismatch."""
+    if sector == _ZERO:
+        return None
     if _CHECKSUM.unpack_from(sector)[0] != zlib.crc32(sector[_CHECKSUM.size :]) or len(sector) != SECTOR_BYTES:
-        if sector == _ZERO:
-            return None
         raise CorruptionError("sector checksum mismatch")
     owner, sequence, place = _HEADER.unpack_from(sector, _CHECKSUM.size)
     return Sector(owner, sequence, place, sector[_HEAD_BYTES:])
