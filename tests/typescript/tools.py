@@ -16,4 +16,4 @@ def run(*command: str | Path, cwd: Path) -> str:
 
 def tsc(project: Path) -> None:
     # In so short a run, V8's optimizing compiler costs more CPU time than it saves.
-    run("node", "--no-opt", TOOLS / "tsc", cwd=project)
+    run("node", "--no-opt", TOOLS / "tsc", "--pretty", cwd=project)

@@ -26,6 +26,7 @@ from chaos.harness import node_sdk
 from chaos.harness.builds import NO_PUBLIC_CAS
 from chaos.harness.processes import Program
 from tests.quiet import assert_quiet, showing_warnings
+from tests.typescript.tools import tsc
 
 _PARTS = re.compile(
     r"^(?:#+ (?P<title>[^\n]+)"
@@ -109,8 +110,7 @@ def compile_typescript(folders: Mapping[str, Sequence[Block]], project: Path) ->
     (project / "tsconfig.json").write_text(
         json.dumps({"compilerOptions": {**options, "typeRoots": [str(tools / "@types")]}})
     )
-    done = subprocess.run([tools / ".bin/tsc", "--pretty"], cwd=project, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
+    tsc(project)
 
 
 def run(
