@@ -4,9 +4,9 @@
 
 PYTHON ?= python3
 VENV ?= .venv
-# Parallel workers, sized for two cores. Tests of real processes mostly wait, so `make test-slow` runs more of them.
+# Parallel workers, sized for two cores. More only make each test last longer, while its idle nodes use CPU time.
 JOBS ?= 4
-SLOW_JOBS ?= 6
+SLOW_JOBS ?= 4
 # `make test` warns if it takes longer than this after installation.
 TEST_BUDGET_SECONDS ?= 300
 # Flags of `runstate up`, for example: make up UP="--nodes 1 --port 8080"

@@ -7,6 +7,7 @@ import os
 import signal
 import sys
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -24,6 +25,12 @@ sys.dont_write_bytecode = False
 # The state machine tests build a new store after every entry. At the default threshold of 700 allocations, each store
 # survives into the oldest generation, where it is expensive to collect.
 gc.set_threshold(20_000)
+
+# By default, a process that a message wakes preempts the sender, and both lose their CPU caches. Children inherit this
+# policy. Only parallel runs use it, because only they have more runnable processes than cores.
+if "PYTEST_XDIST_WORKER" in os.environ and sys.platform == "linux":
+    with suppress(OSError):  # a sandbox may forbid it
+        os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
 
 # A client without settings must not find the cluster that `make up` runs in the clone. For the same reason, start a
 # program without settings in a temporary directory.
