@@ -1,8 +1,9 @@
 """Overload a cluster with busy SDK clients, and measure what that does to the leases and calls of another space.
 
-    python -m ops.bench.overload [--clients 2400] [--seconds 30] [--runs 5]
+    python -m ops.bench.overload [--clients 2400] [--seconds 30] [--runs 5] [--election-timeouts MIN,MAX ...]
 
-The figures are those of ops/docs/reference/capacity.md. Each run has a new cluster.
+The figures are those of ops/docs/reference/capacity.md. Each run has a new cluster. A run without shed requests has
+not overloaded the nodes.
 """
 
 import argparse
@@ -14,7 +15,7 @@ import time
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import AsyncExitStack, ExitStack
-from itertools import count
+from itertools import count, product
 from multiprocessing import get_context
 from typing import Any
 
@@ -29,7 +30,7 @@ _CLIENTS_PER_PROCESS = 300
 _RAMP_SHARE = 1 / 3  # of the measured time, and before it
 _HOLDERS, _LEASE_SECONDS = 50, 10
 _QUIET_PAUSE_SECONDS = 0.2
-_HEADER = ("Calls/s", "Failed calls", "Lost leases", "Elections", "Quiet client's p99, s")
+_HEADER = ("Calls/s", "Failed calls", "Lost leases", "Elections", "Quiet client's p99, s", "Shed", "Timeout, ms")
 
 
 async def _echo(key: str) -> str:
@@ -101,6 +102,7 @@ async def _measure(cluster: LocalCluster, clients: int, seconds: float) -> list[
             str(sum(lease.signal.is_set() for lease in leases)),
             str(await asyncio.to_thread(cluster.term) - term),
             f"{latencies[math.ceil(0.99 * len(latencies)) - 1]:.2f}",
+            f"{await asyncio.to_thread(cluster.metric, 'runstate_requests_shed_total'):.0f}",
         ]
 
 
@@ -108,14 +110,19 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(prog="ops.bench.overload", description="Measure an overloaded cluster.")
     parser.add_argument("--clients", type=int, default=2400, help="number of busy clients")
     parser.add_argument("--seconds", type=float, default=30, help="measured time of each run")
-    parser.add_argument("--runs", type=int, default=5, help="number of runs")
+    parser.add_argument("--runs", type=int, default=5, help="number of runs with each election timeout")
+    parser.add_argument(
+        "--election-timeouts",
+        nargs="+",
+        default=[",".join(map(str, deployed_election_timeout_ms()))],
+        metavar="MIN,MAX",
+        help="values of the node option election_timeout_ms, which take turns",
+    )
     options, rows = parser.parse_args(arguments), []
-    shortest, longest = deployed_election_timeout_ms()
-    # Real clients have many addresses, but these share one.
-    settings = {"election_timeout_ms": f"{shortest},{longest}", "connections_of_address": "0"}
-    for _ in range(options.runs):
-        with local_cluster(3, options=settings) as cluster:
-            rows.append(uvloop.run(_measure(cluster, options.clients, options.seconds)))
+    for _, timeout_ms in product(range(options.runs), options.election_timeouts):
+        # Real clients have many addresses, but these share one.
+        with local_cluster(3, options={"election_timeout_ms": timeout_ms, "connections_of_address": "0"}) as cluster:
+            rows.append([*uvloop.run(_measure(cluster, options.clients, options.seconds)), timeout_ms])
     print(table(_HEADER, rows))
 
 

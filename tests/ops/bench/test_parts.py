@@ -67,8 +67,8 @@ def test_sizes_reports_each_kind_of_record(capsys):
 
 def test_overload_reports_calls_and_kept_leases(capsys):
     overload.main(["--clients", "4", "--seconds", "5", "--runs", "1"])
-    rate, failed, lost, *_ = capsys.readouterr().out.splitlines()[1].split()
-    assert (int(rate) > 0, failed, lost) == (True, "0", "0")
+    rate, failed, lost, *_, timeout_ms = capsys.readouterr().out.splitlines()[1].split()
+    assert (int(rate) > 0, failed, lost, timeout_ms) == (True, "0", "0", "500,1000")
 
 
 def test_a_failed_grpc_call_is_not_counted_as_an_operation():
