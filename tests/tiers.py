@@ -23,6 +23,7 @@ LONG_FILES = {
         "incidents/test_incidents.py",
         "integration/storage/test_busy_service.py",
         "statemachine/test_released_logs.py",
+        "statemachine/test_scripts.py",
         "typescript/test_package.py",
         "typescript/test_suite.py",
     )

@@ -1,5 +1,6 @@
 """Type checkers infer the SDK's types on the oldest and newest supported Python versions."""
 
+import os
 import subprocess
 import sys
 from pathlib import Path
@@ -24,7 +25,7 @@ def test_sdk_passes_strict_type_checking(tmp_path: Path, release: str) -> None:
         "--config-file",
         "",
         "--cache-dir",
-        tmp_path,
+        os.devnull,
     ]
     done = subprocess.run(
         [*command, "--python-version", release, TYPED, SDK / "runstate"],

@@ -11,7 +11,7 @@ import pytest
 from runstate_statemachine.machine import Outcome
 from runstate_statemachine.schema.log_entry import decode_entry, decode_operation
 from tests.statemachine.replay import StateDigest, digests
-from tests.statemachine.support.driver import Driver
+from tests.statemachine.support.driver import SingleDriver
 
 WHAT_TO_DO = "Put the change behind a feature level (statemachine/DESIGN.md, Changing what apply does)"
 
@@ -39,21 +39,18 @@ def replay_here(entries: list[bytes]) -> Log:
     return Log(entries, list(abridge(digests(entries))))
 
 
-class LogDriver(Driver):
-    """A driver that keeps the digests of its log. It has one replica, because the logs are costly to apply."""
+class LogDriver(SingleDriver):
+    """A driver that keeps the digests of its log."""
 
     def __init__(self, level: int) -> None:
-        super().__init__(checked=False, begun=False)
-        self.second, self._digest, self._digests = self.first, StateDigest(self.first), []
+        super().__init__(begun=False)
+        self._digest, self._digests = StateDigest(self.first), []
         self._begin(level)
 
     def append(self, data: bytes) -> list[Outcome]:
-        self.log.append((len(self.log) + 1, data))
-        entry = decode_entry(data)
-        self.applied = self.first.apply(len(self.log), entry)
-        self._check(entry)
+        outcomes = super().append(data)
         self._digests.append(self._digest.update())
-        return self.applied.outcomes
+        return outcomes
 
     def written(self) -> Log:
         return Log([data for _, data in self.log], list(abridge(self._digests)))

@@ -264,6 +264,21 @@ class Driver:
         return blake2b(b"%d" % len(self.log), digest_size=16).digest()
 
 
+class SingleDriver(Driver):
+    """A driver with one replica, for a log that is costly to apply."""
+
+    def __init__(self, *, begun: bool = True) -> None:
+        super().__init__(checked=False, begun=begun)
+        self.second = self.first
+
+    def append(self, data: bytes) -> list[Outcome]:
+        self.log.append((len(self.log) + 1, data))
+        entry = decode_entry(data)
+        self.applied = self.first.apply(len(self.log), entry)
+        self._check(entry)
+        return self.applied.outcomes
+
+
 def _space_of(declared: Any, space: str) -> str:
     return "" if declared.access is Access.OPERATOR else space
 

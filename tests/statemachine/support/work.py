@@ -10,10 +10,15 @@ def executed_lines(action):
     def count(frame, event, argument):
         nonlocal lines
         lines += 1
+        return count
+
+    def enter(frame, event, argument):
+        nonlocal lines
+        lines += 1
         return count if "runstate_statemachine" in frame.f_code.co_filename else None
 
     previous = sys.gettrace()
-    sys.settrace(count)
+    sys.settrace(enter)
     try:
         action()
     finally:

@@ -5,7 +5,7 @@ from random import Random
 import pytest
 
 from runstate_statemachine.primitives.queues import dispatch, lifecycle, unparking
-from tests.statemachine.support.driver import Driver
+from tests.statemachine.support.driver import Driver, SingleDriver
 from tests.statemachine.support.money import Money
 from tests.statemachine.support.work import executed_lines
 
@@ -56,7 +56,7 @@ class Shop:
 
 @pytest.mark.parametrize("waiting", [100, pytest.param(10_000, marks=pytest.mark.slow)])
 def test_waiting_keys_do_not_slow_another_key_or_fail_jobs(waiting):
-    shop = Shop(Driver(reload_every=10**9, checked=False))
+    shop = Shop(Driver(reload_every=10**9, checked=False) if waiting == 100 else SingleDriver())
     shop.budget("set-key-limit", key="paying", limit_minor="100000")
 
     def cost():
