@@ -7,6 +7,8 @@ Security Policy allows only these scripts, and only HTML created by the Trusted 
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Mapping
+from functools import cache
 from hashlib import blake2b
 from importlib.resources import files
 from importlib.resources.abc import Traversable
@@ -54,21 +56,27 @@ _FILE_ROUTES = (
 )
 
 
+@cache  # `runstate.testing` builds a server for each test
+def _pages() -> Mapping[tuple[str, ...], tuple[str, Page]]:
+    """Return each file's ETag and response, by its path."""
+    return {path: (tag, page) for path, tag, page in _load(files("runstate_api").joinpath("console"), ())}
+
+
+def _load(folder: Traversable, path: tuple[str, ...]) -> Iterator[tuple[tuple[str, ...], str, Page]]:
+    for entry in folder.iterdir():
+        if entry.is_dir():
+            yield from _load(entry, (*path, entry.name))
+        elif content_type := CONTENT_TYPES.get(entry.name.rpartition(".")[2]):
+            body = entry.read_bytes()
+            tag = f'"{blake2b(body, digest_size=12).hexdigest()}"'
+            yield (*path, entry.name), tag, Page(200, content_type, body, f"{_HEADERS}ETag: {tag}\r\n")
+
+
 class ConsolePage:
     """The console's files, loaded at startup. A request is only a lookup in this table and never touches the disk."""
 
     def __init__(self) -> None:
-        self._pages: dict[tuple[str, ...], tuple[str, Page]] = {}
-        self._load(files("runstate_api").joinpath("console"), ())
-
-    def _load(self, folder: Traversable, path: tuple[str, ...]) -> None:
-        for entry in folder.iterdir():
-            if entry.is_dir():
-                self._load(entry, (*path, entry.name))
-            elif content_type := CONTENT_TYPES.get(entry.name.rpartition(".")[2]):
-                body = entry.read_bytes()
-                tag = f'"{blake2b(body, digest_size=12).hexdigest()}"'
-                self._pages[*path, entry.name] = tag, Page(200, content_type, body, f"{_HEADERS}ETag: {tag}\r\n")
+        self._pages = _pages()
 
     def endpoints(self) -> list[NodeEndpoint]:
         html = CONTENT_TYPES["html"]

@@ -12,6 +12,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Callable, Iterator, Mapping
+from functools import cache
 from typing import Any, TypeVar
 
 import msgspec
@@ -54,7 +55,8 @@ _PATTERNS = {
 }
 
 
-def bounds(request: type[Any]) -> dict[str, str]:
+@cache
+def bounds(request: type[Any]) -> Mapping[str, str]:
     """Map each field's JSON name to a description of its constraint.
 
     Nested fields are named `outer.inner` and `list[].inner`. A map's names are `map[key]`, and its values `map[...]`.
