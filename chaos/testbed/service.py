@@ -95,9 +95,11 @@ class Service:
 
 
 @contextmanager
-def service(provider: Provider, port: int, examples: Path | None = None) -> Iterator[tuple[LocalCluster, Service]]:
+def service(
+    provider: Provider, port: int, examples: Path | None = None, nodes: int = 3
+) -> Iterator[tuple[LocalCluster, Service]]:
     """Start the provider and a cluster. On exit, stop them and all processes of the service."""
-    with provider, local_cluster(3) as cluster, ExitStack() as cleanup:
+    with provider, local_cluster(nodes) as cluster, ExitStack() as cleanup:
         yield cluster, Service(cluster.environment, cluster.data.parent, provider, port, cleanup, examples=examples)
 
 

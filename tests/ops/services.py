@@ -2,17 +2,15 @@
 
 import asyncio
 import json
-import subprocess
-import sys
 from collections import Counter
 from contextlib import contextmanager
 from decimal import Decimal
 
 import httpx
 
-from chaos.harness.builds import tree_environ
 from chaos.harness.waiting import eventually
 from chaos.testbed.llm_provider import Provider
+from tests.api.support import cli
 from tests.quiet import assert_quiet, showing_warnings
 
 AT_CAP = r"failed on attempt .*BudgetExceededError"
@@ -73,10 +71,9 @@ def quiet(running, *expected):
 
 
 def command(running, *arguments):
-    line = [sys.executable, "-m", "runstate_api.cli", *arguments, "--json"]
-    done = subprocess.run(line, env=tree_environ() | running.environment, capture_output=True, check=False)
-    assert done.returncode == 0, done.stderr
-    return json.loads(done.stdout)
+    done = cli.run(running.directory, *arguments, "--json", environ=dict(running.environment))
+    assert done.status == 0, done.err
+    return json.loads(done.out)
 
 
 def charges(running):

@@ -209,9 +209,9 @@ def test_the_released_service_keeps_running_while_its_cluster_is_upgraded_and_ra
 
 @pytest.fixture(scope="module")
 def deployment():
-    """A cluster and a front end without workers. Each test has its own customers, and leaves no failed job."""
+    """A node and a front end without workers. Each test has its own customers, and leaves no failed job."""
     provider = RecordingProvider()
-    with PortBlock() as block, service(provider, block.ports[0], GATHER_SERVICE) as (_, running):
+    with PortBlock() as block, service(provider, block.ports[0], GATHER_SERVICE, nodes=1) as (_, running):
         with quiet(running):
             running.start_web()
         customers = Customers(running.url)

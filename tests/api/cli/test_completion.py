@@ -58,9 +58,10 @@ screen+=$(zpty -r shell)
 cat errors >&2
 cat offered
 """
+# The tests share the dump of the system's completions. With `fpath`, a dump would include the script.
 ZSH_LOADS = {
-    "eval": 'compinit -u -D; eval "$(cat script)"',
-    "source": "compinit -u -D; source <(cat script)",
+    "eval": 'compinit -u -d ~/../zcompdump; eval "$(cat script)"',
+    "source": "compinit -u -d ~/../zcompdump; source <(cat script)",
     "fpath": "cp script folder/_runstate; fpath=(~/folder $fpath); compinit -u -D",
 }
 

@@ -18,7 +18,8 @@ def test_timeouts_pass_in_real_time(memory_server):
     async def hang(_):
         await asyncio.Event().wait()
 
-    with freeze_time("2024-01-01"), serving(client):
+    # If another test has imported these packages, freezegun would load all their lazy modules.
+    with freeze_time("2024-01-01", ignore=["openai", "huggingface_hub"]), serving(client):
         with pytest.raises(TimeoutError):
             unserved.send(1).result(timeout="50ms")
         with pytest.raises(TimeoutError):

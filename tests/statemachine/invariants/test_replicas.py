@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.statemachine.invariants.test_properties import happen
-from tests.statemachine.support.driver import Driver
+from tests.statemachine.support.driver import SingleDriver
 from tests.statemachine.support.faults import FaultyDriver
 from tests.statemachine.support.script import Script
 from tests.statemachine.test_scripts import SCRIPTS
@@ -44,7 +44,7 @@ def test_state_does_not_depend_on_the_hash_seed() -> None:
 
 def log_of(path: Path) -> list[bytes]:
     """Return the log that a golden script produces."""
-    script = Script(Driver(reload_every=1_000, checked=False))
+    script = Script(SingleDriver())
     script.run(path.read_text(encoding="utf-8"))
     return [data for _, data in script.driver.log]
 
