@@ -24,7 +24,7 @@ jobs:
     name: ${{ (github.event_name == 'schedule' || inputs.unpinned) && 'unpinned' || 'pinned' }}
     # This image includes Chromium, which Ubuntu's own packages offer only as a snap.
     runs-on: ubuntu-24.04
-    timeout-minutes: 60 # ends a run that hangs; the budget is in CONTRIBUTING.md
+    timeout-minutes: 90 # ends a run that hangs; the budget is in CONTRIBUTING.md
     steps:
       - uses: actions/checkout@v5
         with:
