@@ -8,11 +8,15 @@ from typing import TypeVar
 
 T = TypeVar("T")
 
+# The limit of any wait that is expected to succeed. It only ends a test that hangs, so it allows for a very slow host.
+HANG_SECONDS = 120
+# The limit of a wait that a default lease (30 s) or long poll (25 s) would also end, which would hide a fault.
+BEFORE_EXPIRY_SECONDS = 20
 POLL_SECONDS = 0.02
 SLOWEST_POLL_SECONDS = 0.2
 
 
-def eventually(condition: Callable[[], T], *, within_seconds: float, what: Callable[[], str] | str) -> T:
+def eventually(condition: Callable[[], T], *, within_seconds: float = HANG_SECONDS, what: Callable[[], str] | str) -> T:
     """Poll until `condition` returns a true value, and return that value. Raises AssertionError on timeout.
 
     `what` describes the condition in the error. If it is a function, it is called on timeout and can report the last

@@ -10,6 +10,7 @@ import runstate.testing
 from chaos.harness.cluster import Cluster
 from runstate_api import cli
 from tests.api.support.cli_space import Space
+from tests.sdk.support.timers import long_timers as long_timers
 
 _shared_parser = cache(cli.parser)
 

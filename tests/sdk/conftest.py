@@ -10,6 +10,7 @@ from runstate._transport import endpoints
 from runstate.testing import Server, server
 from tests.integration.conftest import pytest_runtest_makereport as pytest_runtest_makereport
 from tests.sdk.support.settings import space_of
+from tests.sdk.support.timers import long_timers as long_timers
 
 
 @pytest.fixture(scope="module")

@@ -1,0 +1,23 @@
+"""Lengthen the SDK's own timers, so that a slow or paused test sends the same requests as a fast one."""
+
+import pytest
+
+from chaos.harness.waiting import HANG_SECONDS
+from runstate.config import DEFAULT_ATTEMPT_SECONDS
+
+LONG_TIMERS = {
+    "runstate.verbs.runs.POLL_INTERVAL_SECONDS": 3600,
+    "runstate._transport.retrying.FIRST_ATTEMPT_SECONDS": DEFAULT_ATTEMPT_SECONDS,
+    "runstate._transport.http.CONNECT_SECONDS": HANG_SECONDS,
+    "runstate._operations.acquire.OVERTIME_SECONDS": HANG_SECONDS,
+    "runstate._operations.acquire.LEAVE_SECONDS": HANG_SECONDS,
+    "runstate._runtime.worker_loop.PATIENCE_SECONDS": HANG_SECONDS,
+}
+
+
+@pytest.fixture(autouse=True)
+def long_timers(request, monkeypatch):
+    """A test can patch a timer again. Tests with real nodes keep the defaults, because failover depends on them."""
+    if "shared_cluster" not in request.fixturenames and not request.node.get_closest_marker("default_timers"):
+        for name, seconds in LONG_TIMERS.items():
+            monkeypatch.setattr(name, seconds)
