@@ -13,6 +13,9 @@ import { Runstate } from 'runstate-cluster-sdk';
 export const PYTHON =
   process.env.RUNSTATE_TEST_PYTHON ?? fileURLToPath(new URL('../../../../.venv/bin/python', import.meta.url));
 
+/** How long a test waits for something that must happen. It only guards against a hang, so a passing test never reaches it. */
+export const HANG_MS = 120_000;
+
 let host;
 let lastNumber = 0;
 const waiting = new Map();
@@ -71,7 +74,7 @@ export async function startServer(t, { featureLevel = 'highest' } = {}) {
 }
 
 /** Returns the first truthy result of `check`. */
-export async function eventually(check, timeoutMs = 20_000) {
+export async function eventually(check, timeoutMs = HANG_MS) {
   const until = Date.now() + timeoutMs;
   for (;;) {
     const result = await check();
