@@ -131,6 +131,7 @@ def run(plan: Plan, directory: Path, progress: Callable[[str], None]) -> Outcome
             ) as load,
             LeadershipMonitor(cluster) as leadership,
         ):
+            workers.wait_started()
             load.wait_for_more(WARM_UP_RESPONSES)
             outcome.began_ns = time.monotonic_ns()
             outcome.verdicts.append(

@@ -9,6 +9,7 @@ from types import TracebackType
 from chaos.harness.builds import tree_environ
 from chaos.harness.cluster import Space
 from chaos.harness.processes import Program
+from chaos.harness.waiting import eventually
 from chaos.history import Observation, read_history
 from chaos.workloads import node_worker
 from chaos.workloads.worker import history_path
@@ -59,6 +60,14 @@ class WorkerProcesses:
         else:
             command = [sys.executable, "-m", "chaos.workloads", name, *self._arguments]
         return Program(name, command, self.folder / f"{name}.log", environ={**tree_environ(), **self._space.environ()})
+
+    def wait_started(self) -> None:
+        """Wait until each worker has recorded something. On a slow machine, early faults would otherwise miss them."""
+        paths = [history_path(self.folder, program.name) for program in self.programs]
+        eventually(
+            lambda: all(path.exists() and path.stat().st_size for path in paths),
+            what=lambda: "\n".join(["the workers' first rounds", *(each.log_tail() for each in self.programs)]),
+        )
 
     def pick(self) -> Program:
         """Return a random worker, and assert that it has not crashed."""
