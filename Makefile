@@ -15,9 +15,13 @@ UP ?=
 PORT ?= 8000
 # Arguments of pytest, for example: make test TESTS=tests/cluster
 TESTS ?=
+# Options that .ci/run adds to those arguments.
+CI_OPTIONS ?=
+# The mean time in seconds that a test of `make test-pauses` runs before a pause.
+PAUSES ?= 1
 # Arguments of the benchmarks, for example: make bench BENCH="claims tasks"
 BENCH ?=
-# Number of simulation seeds, and the first seed.
+# Number of seeds for `make simulate` and `make fuzz`, and the first seed.
 SEEDS ?= 100
 SEED_FROM ?= 1
 # Arguments of the chaos suite, for example: make chaos CHAOS="--seed 7 --runs 1"
@@ -47,11 +51,11 @@ BUILD_VERSIONS := --build-constraint ops/pinned-dev.txt
 endif
 # One worker runs all tests of a file, so that they share its cluster, browser or wheel. Files run in alphabetical
 # order, after the LONG_FILES of tests/tiers.py. By default those with the fewest tests run last, and they take the longest.
-PYTEST = $(BIN)/python -m pytest --dist loadfile --no-loadscope-reorder
+PYTEST = $(BIN)/python -m pytest --dist loadfile --no-loadscope-reorder $(CI_OPTIONS)
 # Runs a task of sdk/typescript, after `npm ci` if the lock file is newer than node_modules.
 TYPESCRIPT := $(BIN)/python -m chaos.harness.node_sdk
 
-.PHONY: help install install-typescript install-dev demo up service test test-slow check check-python check-release check-typescript build-typescript simulate chaos chaos-long soak format generate docs docs-links bench bench-publish bench-llm pins release clean
+.PHONY: help install install-typescript install-dev demo up service test test-commit test-slow test-pauses check check-python check-release check-typescript build-typescript simulate fuzz chaos chaos-long soak format generate docs docs-links bench bench-publish bench-llm pins release clean
 .DEFAULT_GOAL := help
 
 help:
@@ -61,8 +65,11 @@ help:
 	@echo "make install   create the virtual environment, with the command .venv/bin/runstate"
 	@echo "make test      make check without the TypeScript lint, then the fast tests (some: TESTS=tests/cluster)"
 	@echo "make test-slow that lint and the other tests: faults, released clients, browser, packaging, upgrades (CONTRIBUTING.md)"
+	@echo "make test-commit  the part of make test-slow that .ci/run includes for each commit"
+	@echo "make test-pauses  find races: pause the processes of the SDK and API tests at random (TESTS=tests/sdk/llm)"
 	@echo "make check     format, lint, types, import contracts, generated files"
 	@echo "make simulate  inject faults into simulated clusters under virtual time (SEEDS=1000 SEED_FROM=1 JOBS=2)"
+	@echo "make fuzz      interrupt generated durable programs, and compare them with an oracle (SEEDS=1000 SEED_FROM=1)"
 	@echo "make chaos     inject faults into real nodes and clients, and check the guarantees (CHAOS=\"--seed 7\")"
 	@echo "make chaos-long  the same for an hour"
 	@echo "make soak      20 minutes of SDK traffic on three nodes: no stall, no 429, no leak, exact totals (MINUTES=2)"
@@ -104,9 +111,14 @@ $(VENV)/.collected-fast $(VENV)/.collected-slow: $(VENV)/.collected-%: $(VENV)/.
 	@$(BIN)/python -m pytest --collect-only --tier $* >/dev/null || true  # the test run reports any error
 	@touch $@
 
-test-slow: $(VENV)/.installed-dev
+test-commit test-slow: test-%: $(VENV)/.installed-dev
 	@$(MAKE) --no-print-directory -j 2 check-typescript check-release $(VENV)/.collected-slow
-	$(PYTEST) -n $(SLOW_JOBS) --tier slow --since $$(date +%s) $(TESTS)
+	$(PYTEST) -n $(SLOW_JOBS) --tier $* --since $$(date +%s) $(TESTS)
+
+# A pause uses no CPU time, so more workers run at once.
+test-pauses: $(VENV)/.installed-dev $(VENV)/.installed-test-slow
+	$(PYTEST) -n 12 --pauses $(PAUSES) \
+		$(or $(TESTS),tests/typescript/test_suite.py tests/api tests/generator tests/sdk --ignore tests/sdk/test_pythons.py)
 
 check: $(VENV)/.installed-dev
 	@$(MAKE) --no-print-directory -j 2 check-python check-typescript
@@ -131,6 +143,9 @@ build-typescript: $(VENV)/.installed-dev
 
 simulate: $(VENV)/.installed-dev
 	@$(BIN)/python -m tests.simulation --seeds $(SEEDS) --seed-from $(SEED_FROM) --jobs $(JOBS)
+
+fuzz: $(VENV)/.installed-dev
+	@$(BIN)/python -m tests.generator --seeds $(SEEDS) --seed-from $(SEED_FROM) --jobs $(JOBS)
 
 # CHAOS comes last, so it overrides these defaults.
 chaos: $(VENV)/.installed-dev

@@ -15,7 +15,7 @@ import pytest
 from chaos.harness.cluster import Cluster
 from runstate import _env_file
 
-pytest_plugins = ["tests.costs", "tests.leaks", "tests.pauses", "tests.tiers"]
+pytest_plugins = ["tests.costs", "tests.leaks", "tests.pauses", "tests.skips", "tests.tiers"]
 
 # Containers often set this variable. The suite starts thousands of processes, and without bytecode caching each node
 # spends 1.5 s of CPU compiling its imports.

@@ -1,4 +1,7 @@
-"""Pytest plugin that splits the suite into a fast and a slow tier. CONTRIBUTING.md says what belongs in each."""
+"""Pytest plugin that splits the suite into a fast and a slow tier. CONTRIBUTING.md says what belongs in each.
+
+The commit tier is the part of the slow tier that `.ci/run` includes without `--full`.
+"""
 
 import re
 from collections.abc import Iterable
@@ -8,6 +11,8 @@ from pathlib import Path
 import pytest
 from hypothesis import is_hypothesis_test, settings
 
+from tests.earlier_build import RELEASED_LEVELS, baseline_id
+
 TESTS = Path(__file__).parent
 # Every test in these folders is slow. The fast tier does not import them, so they may use the `test-slow` extra.
 SLOW_FOLDERS = {
@@ -16,6 +21,18 @@ SLOW_FOLDERS = {
 }
 # Nor does it import a file that marks all its tests as slow, because every worker would pay for that.
 SLOW_FILE = re.compile(r"^pytestmark = \[?pytest\.mark\.slow\b", re.MULTILINE)
+# The commit tier has the slow tests whose IDs begin with one of these patterns.
+COMMIT_TIER = [
+    r"tests/api/",
+    r"tests/chaos/test_leader_kill.py",
+    r"tests/generator/",
+    rf"tests/integration/storage/test_baseline_data.py.*\[{baseline_id(RELEASED_LEVELS[-1])}",
+    r"tests/sdk/(?!test_pythons.py)",
+    rf"tests/statemachine/test_released_logs.py.*\[{RELEASED_LEVELS[-1]}-",
+    r"tests/statemachine/test_two_builds.py::test_constants",
+    r"tests/test_released_names.py",
+    r"tests/typescript/test_suite.py",
+]
 # These files take much longer than the others. They run first, because a core would be idle if they ran last.
 LONG_FILES = {
     TESTS / name
@@ -45,7 +62,7 @@ def seeds(values: Iterable[int], fast: int = 1) -> pytest.MarkDecorator:
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--tier", choices=("fast", "slow"), help="run only the tests of this tier (default: both)")
+    parser.addoption("--tier", choices=("fast", "slow", "commit"), help="run only this tier (default: all tests)")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -59,11 +76,26 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 
 
 @pytest.hookimpl(tryfirst=True)  # before Hypothesis scans all modules for constants, which takes seconds
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+def pytest_collection_modifyitems(session: pytest.Session, config: pytest.Config, items: list[pytest.Item]) -> None:
     if tier := config.getoption("--tier"):
-        config.hook.pytest_deselected(items=[item for item in items if _tier_of(item) != tier])
-        items[:] = [item for item in items if _tier_of(item) == tier]
+        config.hook.pytest_deselected(items=[item for item in items if not _is_in(tier, item)])
+        items[:] = [item for item in items if _is_in(tier, item)]
         items.sort(key=lambda item: item.path not in LONG_FILES)
+    if tier == "commit" and config.args_source is pytest.Config.ArgsSource.TESTPATHS and not session.testsfailed:
+        _check_commit_tier(items)
+
+
+def _check_commit_tier(items: list[pytest.Item]) -> None:
+    """Without this check, a renamed test would leave the tier unnoticed."""
+    for pattern in COMMIT_TIER:
+        if not any(re.match(pattern, item.nodeid) for item in items):
+            raise pytest.UsageError(f"no slow test matches {pattern}; update COMMIT_TIER in tests/tiers.py")
+
+
+def _is_in(tier: str, item: pytest.Item) -> bool:
+    if tier == "commit":
+        return _tier_of(item) == "slow" and any(re.match(pattern, item.nodeid) for pattern in COMMIT_TIER)
+    return _tier_of(item) == tier
 
 
 def _tier_of(item: pytest.Item) -> str:

@@ -3,11 +3,17 @@ name: CI
 on:
   push:
     branches: [main]
+    tags: ["v*"]
   pull_request:
   schedule:
-    - cron: "17 4 * * 1"
+    - cron: "17 2 * * *"
+    - cron: "17 4 * * 1" # with unpinned packages
   workflow_dispatch:
     inputs:
+      full:
+        description: Run all tests instead of those for each commit
+        type: boolean
+        default: true
       unpinned:
         description: Install the newest Python packages instead of the pinned ones
         type: boolean
@@ -21,7 +27,7 @@ concurrency:
 
 jobs:
   test:
-    name: ${{ (github.event_name == 'schedule' || inputs.unpinned) && 'unpinned' || 'pinned' }}
+    name: ${{ (github.event.schedule == '17 4 * * 1' || inputs.unpinned) && 'unpinned' || 'pinned' }}
     # This image includes Chromium, which Ubuntu's own packages offer only as a snap.
     runs-on: ubuntu-24.04
     timeout-minutes: 90 # ends a run that hangs; the budget is in CONTRIBUTING.md
@@ -30,17 +36,18 @@ jobs:
         with:
           fetch-depth: 0 # the upgrade tests extract the released builds from git
           persist-credentials: false
-      # With the SDK's oldest and newest Python on PATH, .ci/run needs no micromamba. The last version is the default.
+      # With the SDK's other Python versions on PATH, .ci/run needs no micromamba. The last version is the default.
       - uses: actions/setup-python@v6
         with:
           python-version: |
             3.10
             3.14
+            3.15
             3.11
       - uses: actions/setup-node@v5
         with:
           node-version: 22
-      - run: .ci/run TESTS="--costs -ra" # -ra also lists the skipped tests
+      - run: .ci/run ${{ (github.event_name == 'schedule' || github.ref_type == 'tag' || inputs.full) && '--full' || '' }}
         env:
           PYTHON: python3.11
-          UNPINNED: ${{ (github.event_name == 'schedule' || inputs.unpinned) && '1' || '' }}
+          UNPINNED: ${{ (github.event.schedule == '17 4 * * 1' || inputs.unpinned) && '1' || '' }}

@@ -10,6 +10,8 @@ from runstate import testing
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    config.addinivalue_line("markers", "slow: has no effect here")
+    for marker in ("slow", "real_time"):
+        config.addinivalue_line("markers", f"{marker}: has no effect here")
+    config.addinivalue_line("markers", "default_timers: opts out of the `long_timers` fixture")
     with mock.patch.object(sys, "executable", os.environ["SERVER_PYTHON"]):
         testing._host()
