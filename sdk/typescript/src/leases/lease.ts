@@ -12,6 +12,7 @@ import { instant } from '../runtime/clock.js';
 import { describeError } from '../runtime/log.js';
 import { retry } from '../runtime/retry.js';
 import { LinkedController } from '../runtime/signals.js';
+import { timings } from '../runtime/timings.js';
 import { expiryError, isFinal, type LeaseTerms } from './messages.js';
 import type { RenewalThread } from './renewal-thread.js';
 import { SharedLease } from './shared-state.js';
@@ -71,7 +72,7 @@ export class Lease {
     this.#shared.trust(sentAt, seconds);
     this.#shared.markChecked();
     this.#shared.expiresAt = Date.parse(grant.expiresAt);
-    const terms = { spaceId, renewal, seconds, sentAt, automatic };
+    const terms = { spaceId, renewal, seconds, sentAt, automatic, renewalMs: timings.renewalMs };
     this.#id = owner.thread.track(owner.config, terms, this.#shared, (reason) => this.onLost(reason));
   }
 

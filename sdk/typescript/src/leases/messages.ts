@@ -21,6 +21,8 @@ export interface LeaseTerms {
   sentAt: Instant;
   /** Whether to renew it automatically. The loss of any lease is reported. */
   automatic: boolean;
+  /** The value of `timings.renewalMs`, which the renewal thread cannot read. */
+  renewalMs?: number;
 }
 
 type MembersChanged = { type: 'members'; clientId: number; list: MemberList };

@@ -96,7 +96,8 @@ class Entry {
   }
 
   #schedule(): void {
-    this.dueAt = this.#sentAt.monotonic + this.#shortest * 1000 * RENEW_SHARE * uniform(0.8, 1);
+    const intervalMs = Math.min(this.#shortest * 1000 * RENEW_SHARE, this.terms.renewalMs ?? Infinity);
+    this.dueAt = this.#sentAt.monotonic + intervalMs * uniform(0.8, 1);
   }
 }
 

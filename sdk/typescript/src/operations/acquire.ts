@@ -12,6 +12,7 @@ import { clamp, elapsedSince, type Instant, keepAlive, now, sleep, startIoTimer,
 import { detach } from '../runtime/detached.js';
 import { debug } from '../runtime/log.js';
 import { abortable, type LinkedController, withController } from '../runtime/signals.js';
+import { timings } from '../runtime/timings.js';
 import type { Space } from '../session/space.js';
 import type { Operation, Wire } from '../transport/routes.js';
 import type { Reply, SendOptions } from '../transport/transport.js';
@@ -19,7 +20,7 @@ import { ignoreLoss, sendWithRetries } from './background-retry.js';
 import type { WaitTarget } from './deadlocks/reports.js';
 import { waiting } from './deadlocks/waits.js';
 import { duringAttempt } from './job-context.js';
-import { HOLD_MS_MAX, OVERTIME_MS, pauseIfEarly } from './long-poll.js';
+import { HOLD_MS_MAX, pauseIfEarly } from './long-poll.js';
 
 export const LEASE_SECONDS = 30;
 const WAITER_TTL_MS_MAX = 86_400_000; // how long a waiter can keep its position across long polls
@@ -27,7 +28,6 @@ const STILL_WAITING = 202; // the long poll timed out, and the waiter keeps its 
 const ORPHAN_CHECK_MS = [100, 1500]; // a waiter outlives its client by a second
 const ARRIVAL_MS = 100;
 const REJOIN_MS = 500;
-const REPLAY_MS = 2000;
 const REJECTIONS = ['INSUFFICIENT_BUDGET', 'NOT_FOUND', 'VALIDATION_FAILED']; // after these, a request holds nothing
 
 export type Granted = Wire<'ClaimGranted'> | Wire<'UnitsGranted'> | Wire<'HoldAcquired'>;
@@ -139,7 +139,7 @@ export async function acquire<G extends Granted>(
   let shortage: Shortage = {};
   const timeout = (cause?: unknown): TimeoutError => timeoutError(resource, timeoutMs, shortage, cause);
   const waitInQueue = async (controller: LinkedController): Promise<Acquisition<G>> => {
-    const cancel = startIoTimer(timeoutMs + OVERTIME_MS, () => controller.abort(timeout()));
+    const cancel = startIoTimer(timeoutMs + timings.overtimeMs, () => controller.abort(timeout()));
     try {
       for (;;) {
         const leftMs = clamp(until - now(), 0, WAITER_TTL_MS_MAX);
@@ -171,7 +171,7 @@ export async function acquire<G extends Granted>(
 
 /** Returns the time limit that `acquire` gives a wait during an outage. */
 export function overtime<G extends Granted>(resource: Resource<G>, timeoutMs: number): Overtime {
-  return { ms: timeoutMs + OVERTIME_MS, error: () => timeoutError(resource, timeoutMs, {}) };
+  return { ms: timeoutMs + timings.overtimeMs, error: () => timeoutError(resource, timeoutMs, {}) };
 }
 
 function timeoutError<G extends Granted>(
@@ -315,7 +315,7 @@ async function releaseOrphan<G extends Granted>(
       await sleep(ARRIVAL_MS); // it may be in flight to another caller of this client
       // If the grant belongs to this request, resending it replays the response with the token. Otherwise the resent
       // request joins the wait queue, and must wait for its grant, which would become another orphan.
-      if (!leases.has(identity)) return replayAndRelease({ withinMs: REPLAY_MS });
+      if (!leases.has(identity)) return replayAndRelease({ withinMs: timings.orphanReplayMs });
     }
   }
 }

@@ -3,13 +3,13 @@
 import { isOutage, isTransient } from '../codes.js';
 import { clamp, now, sleep, uniform } from '../runtime/clock.js';
 import { backoff, retry } from '../runtime/retry.js';
+import { timings } from '../runtime/timings.js';
 import type { Space } from '../session/space.js';
 import type { SendOptions } from '../transport/transport.js';
 import { duringAttempt } from './job-context.js';
 
 export const HOLD_MS_MAX = 30_000; // the server's limit on a long poll
 export const HOLD_MS = 25_000;
-export const OVERTIME_MS = 2000; // grace period after the timeout of a wait, for retries
 const EARLY_MS = 500;
 
 /** When a wait ends: at the time `until` by `now()`, or when the signal aborts. */
@@ -48,7 +48,7 @@ export function pollWhile<T>(space: Space, poll: Poll<T>, waits: (found: T) => b
       const heldUntil = now() + holdMs();
       const send = (waitMs: number): Promise<T> => {
         // The transport would resend the same `waitMs`, so a longer overload is left to `retryTransient`.
-        const { busyUntil = until === Infinity ? Infinity : now() + OVERTIME_MS } = wait;
+        const { busyUntil = until === Infinity ? Infinity : now() + timings.overtimeMs } = wait;
         return poll(waitMs, { holdMs: waitMs, busyUntil, signal });
       };
       const found = await retryTransient(space, () => send(holdMs()), { until, signal });

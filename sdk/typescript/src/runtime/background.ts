@@ -3,8 +3,7 @@
 import { startTimer, waitAtMost } from './clock.js';
 import { attach, detach } from './detached.js';
 import { debug } from './log.js';
-
-const GRACE_MS = 3000; // how long the end of the process, or closing the client, waits for a task
+import { timings } from './timings.js';
 
 const delayed = new Map<() => void, Background>(); // the functions that start delayed tasks, and their owners
 let watchesExit = false;
@@ -19,7 +18,7 @@ export class Background {
   /** Starts a task. It keeps the process alive only for the grace period. */
   spawn(task: () => Promise<unknown>): void {
     const running = detach(async () => task()).catch((error: unknown) => debug('a background task failed: %s', error));
-    const grace = attach(() => waitAtMost(running, GRACE_MS)).finally(() => this.#graces.delete(grace));
+    const grace = attach(() => waitAtMost(running, timings.graceMs)).finally(() => this.#graces.delete(grace));
     this.#graces.add(grace);
   }
 

@@ -21,9 +21,9 @@ import { outsideCalls } from '../runtime/call-state.js';
 import { startIoTimer } from '../runtime/clock.js';
 import { isDetached } from '../runtime/detached.js';
 import { onAbort } from '../runtime/signals.js';
+import { timings } from '../runtime/timings.js';
 import { proxyCredentials, requestTunnel, TunnelAgent, type TunnelOptions } from './tunnel.js';
 
-const CONNECT_MS = 1500;
 // A node closes idle connections after 75 s. Closing them first avoids sending a request on one that is about to close.
 const IDLE_MS = 30_000;
 
@@ -143,7 +143,8 @@ export class HttpClient {
     return new Promise<Response>((resolve, reject) => {
       let connected = false;
       const watchConnect = (socket: Socket): void => {
-        const cancel = startIoTimer(CONNECT_MS, () => fail(new Error(`no connection within ${CONNECT_MS} ms`)));
+        const { connectMs } = timings;
+        const cancel = startIoTimer(connectMs, () => fail(new Error(`no connection within ${connectMs} ms`)));
         cleanups.push(cancel);
         socket.once('connect', cancel);
       };

@@ -18,6 +18,7 @@ import { clamp, elapsedSince, type Instant, instant, now, sleep, uniform } from 
 import { debug } from '../runtime/log.js';
 import { withController } from '../runtime/signals.js';
 import { SingleFlightCache } from '../runtime/single-flight.js';
+import { timings } from '../runtime/timings.js';
 import { nextTurn } from '../runtime/turns.js';
 import { VERSION } from '../version.js';
 import { Coalescer } from './coalescing.js';
@@ -30,7 +31,6 @@ import { header, isInconclusive, isShed, responseError } from './responses.js';
 import type { Operation } from './routes.js';
 import { newWorkKind, WriteLimit } from './write-limit.js';
 
-const FIRST_ATTEMPT_MS = 2500;
 const BURST = { requests: 64, retries: 2 };
 // How long an overloaded node may queue a request before it sheds it. Retries outlast fresh requests.
 const MAX_QUEUE_MS = 1000;
@@ -149,7 +149,7 @@ export class Transport {
       this.#requireActive(signal);
       const left = { withinMs: withinMs - stalledMs, busyUntil: now() + busyMs - stalledMs };
       // A hurried attempt would leave its outcome unknown.
-      if (left.withinMs < Math.min(FIRST_ATTEMPT_MS, withinMs / 2)) throw notSent(stalledMs);
+      if (left.withinMs < Math.min(timings.firstAttemptMs, withinMs / 2)) throw notSent(stalledMs);
       try {
         const served = await this.#send(request, { ...options, ...left });
         this.#writes.record(true);
@@ -173,7 +173,7 @@ export class Transport {
     };
 
     // A short first attempt leaves time for another node. Without retries, it would only fail a slow request.
-    const firstMs = options.attemptMs ?? (this.#config.retries === 0 ? this.#config.attemptMs : FIRST_ATTEMPT_MS);
+    const firstMs = options.attemptMs ?? (this.#config.retries === 0 ? this.#config.attemptMs : timings.firstAttemptMs);
     let sentAt = instant();
     const [tried, permanent] = [new Set<Endpoint>(), new Map<Endpoint, Error>()];
     let leftMs = withinMs + holdMs;

@@ -15,12 +15,11 @@ import { detach } from '../runtime/detached.js';
 import { debug } from '../runtime/log.js';
 import { LinkedController } from '../runtime/signals.js';
 import { SingleFlightCache } from '../runtime/single-flight.js';
+import { timings } from '../runtime/timings.js';
 import type { Space } from '../session/space.js';
 import type { Wire } from '../transport/routes.js';
 import { contexts, type RunInfo } from './context.js';
 import { isStable, openRun, type Origin } from './run-origins.js';
-
-const POLL_INTERVAL_MS = 5000;
 
 /** The run of the innermost `use`. */
 export const usedRun = callStorage<Run>();
@@ -220,7 +219,7 @@ export class Run {
       return found.#polling ? found.#refresh().then(() => true) : undefined;
     };
     void detach(async () => {
-      do await sleep(POLL_INTERVAL_MS);
+      do await sleep(timings.runPollMs);
       while (await pollIfActive());
     });
   }

@@ -8,11 +8,11 @@ import { LeaseLostError } from '../../errors.js';
 import { sleep } from '../../runtime/clock.js';
 import { attach, detach } from '../../runtime/detached.js';
 import { debug } from '../../runtime/log.js';
+import { timings } from '../../runtime/timings.js';
 import type { Connection } from '../../session/session.js';
 import type { Space } from '../../session/space.js';
 import type { LeasedMessage } from './deliveries.js';
 
-const INTERVAL_MS = 1500;
 const IDS_MAX = 1000; // the server's limit for one request
 
 /** The running deliveries by space ID. A set is here for as long as its polling loop runs. */
@@ -32,7 +32,7 @@ function runningIn(space: Space): Set<LeasedMessage> {
   watched.set(space.connection, bySpace.set(space.id, running));
   void detach(async () => {
     do {
-      await sleep(INTERVAL_MS);
+      await sleep(timings.cancellationPollMs);
       await check(space, running).catch((error: unknown) => debug('failed to check for cancelled jobs: %s', error));
     } while (running.size > 0);
     bySpace.delete(space.id);

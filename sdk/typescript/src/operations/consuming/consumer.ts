@@ -14,6 +14,7 @@ import { LeaseLostError, StoppedError } from '../../errors.js';
 import { now, sleep, uniform, waitAtMost } from '../../runtime/clock.js';
 import { describeError, errorReport } from '../../runtime/log.js';
 import { abortable, LinkedController, whenAborted } from '../../runtime/signals.js';
+import { timings } from '../../runtime/timings.js';
 import { drained } from '../../runtime/turns.js';
 import type { Space } from '../../session/space.js';
 import { CallTracker } from '../call-tracking.js';
@@ -27,7 +28,6 @@ import { classify, isMisconfiguration } from './verdicts.js';
 const MIN_POLL_INTERVAL_MS = 250; // between polls that return nothing
 const REFUSAL_PAUSE_MS = { first: 250, max: 10_000 };
 const LOST_GRACE_MS = 5000; // how long a shutdown waits for a handler that has lost its lease
-const CHARGE_WAIT_MS = 1000; // how long a shutdown waits for the budget charges of unfinished handlers
 const STARVED_MS = 10_000; // how long a shutdown lets other workers start the tasks that a handler waits for
 
 /** The reason with which the SDK aborts `stop` or `force`. Its message follows "because" in the log. */
@@ -201,7 +201,7 @@ export class Consumer {
 
     // Charge first, because returning a job frees its reservation for other workers.
     const unpaid = [...this.#working.keys()].flatMap((job) => [...job.unpaid]);
-    await waitAtMost(Promise.all(unpaid.map((bill) => bill.payUnknown())), CHARGE_WAIT_MS);
+    await waitAtMost(Promise.all(unpaid.map((bill) => bill.payUnknown())), timings.chargeWaitMs);
     const returns = [...this.#working.keys()].map((job) => {
       const { lease, description, isGivingUp } = job.delivery;
       if (!lease.ended && !lease.isLost && !isGivingUp) {

@@ -9,12 +9,13 @@ import { hasCode } from '../../codes.js';
 import { LeaseLostError } from '../../errors.js';
 import type { Lease } from '../../leases/lease.js';
 import { type Instant, now, uniform } from '../../runtime/clock.js';
+import { timings } from '../../runtime/timings.js';
 import { TimeSlice } from '../../runtime/turns.js';
 import type { Space } from '../../session/space.js';
 import { inSpace, operation, type Wire } from '../../transport/routes.js';
 import type { SendOptions } from '../../transport/transport.js';
 import { sendWithRetries } from '../background-retry.js';
-import { HOLD_MS_MAX, OVERTIME_MS } from '../long-poll.js';
+import { HOLD_MS_MAX } from '../long-poll.js';
 import { LeasedMessage, type Message } from './deliveries.js';
 
 const ADMIT_MAX = 64; // the server's limit on the tasks of one request
@@ -57,7 +58,7 @@ export async function receive(unpinned: Space, request: Receive): Promise<Leased
     const { offers, sentAt } = await poll(
       space,
       { ...request, max, waitMs },
-      { idempotencyKey, holdMs: waitMs, busyUntil: waitMs > 0 ? now() + OVERTIME_MS : undefined, signal },
+      { idempotencyKey, holdMs: waitMs, busyUntil: waitMs > 0 ? now() + timings.overtimeMs : undefined, signal },
     );
     if (offers.length === 0) {
       if (space.isInDoubt(idempotencyKey)) withdraw();

@@ -1,0 +1,21 @@
+/** The client's fixed timers. They are not options: only the SDK's own tests change them, so read one where it is used. */
+export const timings = {
+  /** How long opening a connection may take. */
+  connectMs: 1500,
+  /** The timeout of a request's first attempt. */
+  firstAttemptMs: 2500,
+  /** The grace period after the timeout of a wait, for retries. */
+  overtimeMs: 2000,
+  /** How long the client resends an abandoned request, to learn what it must release. */
+  orphanReplayMs: 2000,
+  /** How long the end of the process, or closing the client, waits for a background task. */
+  graceMs: 3000,
+  /** How long a shutdown waits for the budget charges of unfinished handlers. */
+  chargeWaitMs: 1000,
+  /** The interval between reads of a run's state while a call is in progress. */
+  runPollMs: 5000,
+  /** The interval between checks whether running jobs were cancelled. */
+  cancellationPollMs: 1500,
+  /** The longest interval between renewals of a lease, however long it is. */
+  renewalMs: Infinity,
+};
