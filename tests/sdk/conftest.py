@@ -5,12 +5,15 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from chaos.harness.cluster import Cluster, Space
+from chaos.harness.waiting import HANG_SECONDS
 from runstate._runtime import clock
+from runstate._runtime.loop import private_loop
 from runstate._transport import endpoints
 from runstate.testing import Server, server
 from tests.integration.conftest import pytest_runtest_makereport as pytest_runtest_makereport
 from tests.sdk.support.settings import space_of
 from tests.sdk.support.timers import long_timers as long_timers
+from tests.sdk.support.timers import make_advanceable
 
 
 @pytest.fixture(scope="module")
@@ -39,6 +42,13 @@ def short_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
+def long_close(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let a closing client or consumer finish its clean-up. A test that closes one during an outage would be slow."""
+    monkeypatch.setattr("runstate._session.session.CLOSE_SECONDS", HANG_SECONDS)
+    monkeypatch.setattr("runstate._operations.consuming.consumer.CANCEL_GRACE_SECONDS", HANG_SECONDS)
+
+
+@pytest.fixture
 def advance_client(monkeypatch: pytest.MonkeyPatch) -> Callable[[float], None]:
     """Return a function that moves the lease clock of this process forward by some seconds, until the test ends."""
 
@@ -47,3 +57,9 @@ def advance_client(monkeypatch: pytest.MonkeyPatch) -> Callable[[float], None]:
         monkeypatch.setattr(clock, "now", lambda: now() + seconds)
 
     return advance
+
+
+@pytest.fixture
+def advance_loop(monkeypatch: pytest.MonkeyPatch) -> Callable[[float], None]:
+    """Like `advance_client`, for the clock of the SDK's request timeouts and retries."""
+    return make_advanceable(private_loop().loop, monkeypatch)

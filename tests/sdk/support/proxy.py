@@ -8,6 +8,7 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from chaos.harness.ports import HOST
+from chaos.harness.waiting import HANG_SECONDS
 
 
 class Proxy:
@@ -80,7 +81,7 @@ class Proxy:
         return len(self._connections)
 
     def _do(self, call: Any) -> Any:
-        return asyncio.run_coroutine_threadsafe(call, self._loop).result(10)
+        return asyncio.run_coroutine_threadsafe(call, self._loop).result(HANG_SECONDS)
 
     async def _set(self, flows: bool) -> None:
         if flows:
