@@ -1,4 +1,4 @@
-"""Run the SDK on the oldest and the newest supported Python, against a server on this interpreter."""
+"""Run the SDK on the oldest and the two newest supported Pythons, against a server on this interpreter."""
 
 import subprocess
 import sys
@@ -18,6 +18,7 @@ VERSION_DEPENDENT = [
     "values/test_lazy_annotations.py",
     "values/test_signatures.py",
     "verbs/test_async_methods.py",
+    "verbs/test_comprehensions.py",
     "verbs/test_deadlocks.py",
 ]
 

@@ -34,6 +34,7 @@ _NAMES = {"LOAD_GLOBAL", "LOAD_DEREF", "LOAD_FAST", "LOAD_FAST_BORROW", "LOAD_FA
 _RESULTS: dict[str, list[str]] = {"PUSH_NULL": [""], "COPY": ["?", "?"], "LOAD_SUPER_ATTR": ["?", "?"]}
 _RESULTS |= {name: [] for name in dis.opmap if re.match("PRECALL|KW_NAMES|EXTENDED_ARG|NOT_TAKEN|POP_JUMP", name)}
 _RESULTS |= {name: ["<tuple>"] for name in ("LOAD_CONST", "BUILD_TUPLE", "LIST_TO_TUPLE", "CALL_INTRINSIC_1")}
+_COMPREHENSION_SETUP = re.compile("LOAD_FAST_AND_CLEAR|MAKE_CELL|SWAP|BUILD_(LIST|SET|MAP)|EXTENDED_ARG")
 _ANNOTATION = re.compile(r"([\w.]+\.)?(Awaitable|Coroutine)(\[.*\])?")
 
 FORWARDING: set[CodeType] = set()  # the code of SDK wrappers, whose result is of the same kind as that of `__wrapped__`
@@ -116,8 +117,17 @@ def expected_by(caller: FrameType) -> Returns:
     if following[0].opname == "GET_AWAITABLE":
         return Returns.COROUTINE
     enters = (following[-1].opname, following[-1].argrepr) == ("LOAD_SPECIAL", "__aexit__")
-    is_object = enters or following[0].opname in ("GET_AITER", "BEFORE_ASYNC_WITH")
+    is_object = enters or following[0].opname == "BEFORE_ASYNC_WITH" or _starts_async_for(trace[index:])
     return Returns.ASYNC_OBJECT if is_object else Returns.VALUE
+
+
+def _starts_async_for(trace: list[tuple[dis.Instruction, list[str]]]) -> bool:
+    """Return whether these instructions begin by iterating over the top of the stack with `async for`.
+
+    From Python 3.15, a comprehension is set up before its GET_AITER, and a generator expression contains its own.
+    """
+    first, stack = next(entry for entry in trace if not _COMPREHENSION_SETUP.fullmatch(entry[0].opname))
+    return first.opname == "GET_AITER" or (first.opname == "CALL" and stack[-2:-1] == ["<async for>"])
 
 
 def _returns_coroutine(function: Any, args: Sequence[Any], depth: int) -> bool:
@@ -178,6 +188,11 @@ def _trace(code: CodeType) -> list[tuple[dis.Instruction, list[str]]]:
             top = [""] * effect + [f"{stack[-1]}.{each.argval}"]
         elif each.opname in _CALLS:
             top = [f"{_callee(each, stack)}()"]
+        elif isinstance(each.argval, CodeType) and each.argval.co_name == "<genexpr>":
+            loops = [inner.opname for inner in dis.get_instructions(each.argval) if inner.opname.endswith("ITER")]
+            top = ["<async for>" if loops[:1] == ["GET_AITER"] else "?"]
+        elif each.opname in ("MAKE_FUNCTION", "SET_FUNCTION_ATTRIBUTE") and stack[-1] == "<async for>":
+            top = stack[-1:]
         stack = _after(stack, effect, top)
     return trace
 
