@@ -12,7 +12,7 @@ import pytest
 
 import runstate
 import runstate.testing
-from chaos.harness.waiting import eventually
+from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, HANG_SECONDS, eventually
 from runstate import ConfigError, LeaseLostError
 
 pytestmark = pytest.mark.slow
@@ -52,7 +52,7 @@ def test_advance_expires_leases_and_signals_their_holders(server: runstate.testi
 def test_advance_grants_an_expired_claim_to_its_waiter(server: runstate.testing.Server) -> None:
     dead = server.client(worker="dead")
     run = dead.scopes.join("r")
-    run.claim("k").acquire(lease_seconds=10)
+    run.claim("k").acquire(lease_seconds=20)
     generations: list[int] = []
 
     def wait() -> None:
@@ -61,9 +61,9 @@ def test_advance_grants_an_expired_claim_to_its_waiter(server: runstate.testing.
 
     waiting = threading.Thread(target=wait)
     waiting.start()
-    eventually(lambda: dead.diagnostics.waits()["waitingClaims"], within_seconds=20, what="in line")
-    server.advance(11)
-    waiting.join(20)
+    eventually(lambda: dead.diagnostics.waits()["waitingClaims"], what="in line")
+    server.advance(21)
+    waiting.join(BEFORE_EXPIRY_SECONDS)
     assert generations == [2]
 
 
@@ -111,10 +111,10 @@ with runstate.testing.server() as server:
     print(runstate.testing._started._process.pid, flush=True)
     os.kill(os.getpid(), 9)
 """
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60)
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=HANG_SECONDS)
     assert (done.returncode, done.stderr) == (-9, "")
     pid = int(done.stdout)
-    eventually(lambda: not _runs(pid), within_seconds=20, what="its end")
+    eventually(lambda: not _runs(pid), what="its end")
 
 
 def _runs(pid: int) -> bool:

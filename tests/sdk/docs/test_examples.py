@@ -13,14 +13,13 @@ import pytest
 from chaos.harness.builds import tree_environ
 from chaos.harness.cluster import Space
 from chaos.harness.processes import Program
-from chaos.harness.waiting import eventually
+from chaos.harness.waiting import HANG_SECONDS, eventually
 from tests.quiet import assert_quiet, showing_warnings
 from tests.sdk.support.pythons import SDK
 
 pytestmark = pytest.mark.slow
 
 EXAMPLES = SDK / "examples"
-END_SECONDS = 60
 
 Start = Callable[..., Program]
 
@@ -51,7 +50,7 @@ def start(shared_space: Space, tmp_path: Path, request: pytest.FixtureRequest) -
 def said(*programs: Program, warns: Sequence[str] = ()) -> str:
     """Wait for the programs to exit successfully with no other warnings, and return their combined output."""
     for program in programs:
-        assert program.wait(END_SECONDS) == 0, program.log_tail()
+        assert program.wait(HANG_SECONDS) == 0, program.log_tail()
         assert_quiet(program.output(), *warns)
     return "".join(program.output() for program in programs)
 
@@ -88,7 +87,7 @@ def test_agents_never_overdraw_their_budget(start: Start) -> None:
 def test_a_fleet_reviews_everything(start: Start) -> None:
     workers = [start("worker_fleet") for _ in range(2)]
     for worker in workers:
-        eventually(lambda worker=worker: "started in run" in worker.output(), within_seconds=30, what=worker.log_tail)
+        eventually(lambda worker=worker: "started in run" in worker.output(), what=worker.log_tail)
     assert "30 documents reviewed" in said(start("worker_fleet", "send"))
     assert len(set(re.findall(r"(report-\d+).pdf: reviewed", said(*workers, warns=["simulated failure"])))) == 30
 
@@ -104,7 +103,7 @@ def pause_between_writes(leader, path):
 
     The ledger is locked meanwhile, because a process that is paused in a transaction blocks every other writer.
     """
-    with closing(sqlite3.connect(path, timeout=30)) as ledger:
+    with closing(sqlite3.connect(path, timeout=HANG_SECONDS)) as ledger:
         ledger.execute("BEGIN EXCLUSIVE")
         (lines,) = ledger.execute("SELECT count(*) FROM lines").fetchone()
         if lines % 3 == 0:
@@ -113,13 +112,14 @@ def pause_between_writes(leader, path):
         return True
 
 
+@pytest.mark.real_time("pauses a process for longer than the example's lease of 3 s")
 def test_paused_leader_is_fenced_out(start: Start, tmp_path: Path) -> None:
     sleeper = start("leader")
-    eventually(lambda: "is the leader, term" in sleeper.output(), within_seconds=30, what=sleeper.log_tail)
+    eventually(lambda: "is the leader, term" in sleeper.output(), what=sleeper.log_tail)
     (path,) = tmp_path.glob("ledger-*.db")
-    eventually(lambda: pause_between_writes(sleeper, path), within_seconds=30, what=sleeper.log_tail)
+    eventually(lambda: pause_between_writes(sleeper, path), what=sleeper.log_tail)
     other = start("leader")
-    eventually(lambda: "is the leader, term" in other.output(), within_seconds=30, what=other.log_tail)
+    eventually(lambda: "is the leader, term" in other.output(), what=other.log_tail)
     sleeper.resume()
     assert re.search(r"lost leadership: term \d+ is over", said(sleeper, other, warns=["claim 'leader' was lost"]))
     with sqlite3.connect(path) as ledger:

@@ -6,6 +6,7 @@ Each test supplies the functions that a guide leaves undefined, such as `researc
 import ast
 import asyncio
 import threading
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -15,7 +16,7 @@ import pytest
 
 import runstate
 import runstate.testing
-from chaos.harness.waiting import eventually
+from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, eventually
 from runstate import AsyncRunstate, Runstate
 from runstate.testing import Server
 
@@ -82,6 +83,7 @@ def test_quota_and_pool_guide_runs(server: Server, monkeypatch: pytest.MonkeyPat
             assert names["html"] == "<html>"
 
     monkeypatch.setattr(httpx.AsyncHTTPTransport, "handle_async_request", refuse)
+    server.advance(61 - time.time() % 60)  # so that the window of the quota does not end during the test
     asyncio.run(main())
     assert [str(request.url) for request in asked] == ["https://search.example.com/v1/query?q=acme"]
     assert search_api.calls == ["acme funding rounds"]
@@ -116,7 +118,11 @@ def test_admission_guide_runs(server: Server, monkeypatch: pytest.MonkeyPatch, c
         box = server.client().scope(run_id).mailbox("pages")
         results.extend(box.submit({}, key=f"page:{url}").result()["outcome"] for url in urls[:2])
         try:
-            eventually(lambda: "attempt 2 failed: broken" in said(), within_seconds=20, what="a second attempt")
+            eventually(
+                lambda: "attempt 2 failed: broken" in said(),
+                within_seconds=BEFORE_EXPIRY_SECONDS,
+                what="a second attempt",
+            )
         finally:
             loop, task = working
             loop.call_soon_threadsafe(task.cancel)
@@ -168,7 +174,7 @@ def test_verbs_of_the_concepts_page_run(server: Server) -> None:
     assert look(1) == 2
     assert not seen[0].is_set()
     eval(stop, names)
-    serving.join(30)
+    serving.join(BEFORE_EXPIRY_SECONDS)
     assert not serving.is_alive()
     assert runstate.status().run.state == "stopped"
     eval(finish, names)  # the run has already ended

@@ -48,12 +48,12 @@ def test_task_and_slot_of_a_killed_worker_go_to_another(
         run = client.scopes.create()
         needs: Any = {"pools": [{"name": "killed", "units": 1}]}
         ticket = run.mailbox("pages").submit({"url": "stuck"}, key="k", requirements=needs)
-        with page_worker(shared_space, run.id, tmp_path, "killed", LEASE_SECONDS="30") as worker:
+        with page_worker(shared_space, run.id, tmp_path, "killed", LEASE_SECONDS="600") as worker:
             assert ticket.await_admission()["holder"] == "page-worker-1"
-            eventually(lambda: b"stuck" in worker.log_path.read_bytes(), within_seconds=20, what="the work has begun")
+            eventually(lambda: b"stuck" in worker.log_path.read_bytes(), what="the work has begun")
             assert run.mailbox("pages").admit() is None
             worker.kill()
-        memory_server.advance(31)
+        memory_server.advance(601)
         work = run.mailbox("pages").admit(wait_ms=20_000)
         assert work is not None
         assert (work.attempt, work.task.id, work.delivery.task_key) == (2, ticket.id, "k")
@@ -79,12 +79,12 @@ def test_admitted_resources_are_held_as_long_as_the_delivery(memory_server: Serv
             box = run.mailbox("needy")
             for key in "abc":
                 await box.submit(key, key=key, requirements=needs)
-            work = await box.admit(lease_seconds=60)
+            work = await box.admit(lease_seconds=600)
             assert work is not None
             assert [len(ids) for ids in work.resources.values()] == [1, 1, 1]
             async with work.delivery:
                 for _ in range(3):  # twice its lease; each step triggers a renewal
-                    memory_server.advance(40)
+                    memory_server.advance(400)
                 assert await box.admit() is None
                 assert (await run.pool("gpu").status())["unitsAvailable"] == 0
             assert (await run.pool("gpu").status())["unitsAvailable"] == 2

@@ -109,6 +109,7 @@ def test_rejects_invalid_amounts_and_settings(blocking: Runstate, name: str) -> 
     assert caught.value.details["differs"] == ["currency"]
 
 
+@pytest.mark.usefixtures("long_close")
 def test_a_cancelled_reserve_leaves_nothing_reserved(shared_space: Space, name: str) -> None:
     """Cancel at many points around the moment of the reservation."""
 
@@ -121,9 +122,10 @@ def test_a_cancelled_reserve_leaves_nothing_reserved(shared_space: Space, name: 
                 await (await asking).void(usage_key="came in time")
 
     in_a_run(shared_space, work)
-    eventually(lambda: sums(shared_space, name) == (0, 0), within_seconds=10, what="all is free again")
+    eventually(lambda: sums(shared_space, name) == (0, 0), what="all is free again")
 
 
+@pytest.mark.usefixtures("long_close")
 def test_settlement_is_sent_even_if_its_caller_is_cancelled(shared_space: Space, name: str) -> None:
     async def work(client: AsyncRunstate, run: ScopeHandle) -> None:
         for step in range(20):
@@ -134,18 +136,18 @@ def test_settlement_is_sent_even_if_its_caller_is_cancelled(shared_space: Space,
             await asyncio.wait([settling])
 
     in_a_run(shared_space, work)
-    eventually(lambda: sums(shared_space, name) == (200, 0), within_seconds=10, what="all are settled")
+    eventually(lambda: sums(shared_space, name) == (200, 0), what="all are settled")
 
 
 def test_reservation_is_released_at_its_deadline(
     memory_server: Server, shared_space: Space, blocking: Runstate, name: str
 ) -> None:
     run = blocking.scopes.create()
-    soon = datetime.now(UTC) + timedelta(seconds=60)
+    soon = datetime.now(UTC) + timedelta(seconds=600)
     held = run.budget(name).reserve(amount="10", settle_by=soon)
     with pytest.raises(BudgetExceededError):
         run.budget(name).reserve(amount="0.01")
-    memory_server.advance(61)
+    memory_server.advance(601)
     assert sums(shared_space, name) == (0, 0)
     with pytest.raises(ConflictError, match="RELEASED"):
         held.settle(amount="1", usage_key="late")

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS
 from runstate import ConfigError, ConflictError, NotFoundError
 from runstate.testing import Server, server
 
@@ -92,7 +93,7 @@ def test_resuming_a_queue_wakes_a_long_poll(cluster, rs, poll) -> None:
             polling.result(0.1)
         assert (queue.status()["paused"], queue.status()["ready"]) == (True, 1)
         assert done(rs.mailboxes.resume("crawl"))["paused"] is False
-        assert polling.result(10) is not None
+        assert polling.result(BEFORE_EXPIRY_SECONDS) is not None
 
 
 def test_level_1_names_the_remedy() -> None:

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from chaos.harness.cluster import Space
-from chaos.harness.waiting import eventually
+from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, HANG_SECONDS, eventually
 from runstate import (
     AsyncRunstate,
     ConflictError,
@@ -61,7 +61,7 @@ def in_a_run(space: Space, work: Any) -> None:
 
 def test_claim_lifecycle(shared_space: Space) -> None:
     async def work(client: AsyncRunstate, run: ScopeHandle) -> None:
-        lease = await run.claim("key/ä:%").acquire(lease_seconds=20)
+        lease = await run.claim("key/ä:%").acquire(lease_seconds=600)
         assert (lease.key, lease.generation, lease.is_lost, bool(lease.signal)) == ("key/ä:%", 1, False, False)
         assert lease.token() not in repr(lease)
         assert await run.claim("key/ä:%").try_acquire() == {"kind": "busy"}
@@ -69,8 +69,8 @@ def test_claim_lifecycle(shared_space: Space) -> None:
             await run.claim("key/ä:%").acquire()
         assert (held.value.code, held.value.details["holder"]) == ("CLAIM_HELD", client.holder)
         until = lease.expires_at
-        await lease.renew(lease_seconds=40)
-        assert 15 < (lease.expires_at - until).total_seconds() < 25
+        await lease.renew(lease_seconds=1200)
+        assert 595 < (lease.expires_at - until).total_seconds() < 600 + HANG_SECONDS
         await lease.release({"done": 3})
         await lease.release()
         assert not lease.is_lost
@@ -91,7 +91,7 @@ def test_blocking_claim_lifecycle(shared_space: Space, blocking: Runstate) -> No
     assert run.claim("k").run(lambda lease: lease.generation) == 2
     with run.claim("k").acquire(wait=True) as lease:
         assert lease.generation == 3
-    taken = run.claim("k").try_acquire(lease_seconds=5)
+    taken = run.claim("k").try_acquire(lease_seconds=600)
     assert taken["kind"] == "acquired"
     taken["lease"].release("seen")
     assert row(shared_space, run.id, "k")["observation"] == "seen"
@@ -128,7 +128,7 @@ def test_waiters_are_served_in_order_across_clients(shared_space: Space, blockin
     def wait(number: int) -> None:
         with Runstate(**options(shared_space)) as client:
             claim = client.scope(run.id).claim("k")
-            claim.acquire(wait=True, timeout_ms=20_000).release(order.append(number))
+            claim.acquire(wait=True, timeout_ms=HANG_SECONDS * 1000).release(order.append(number))
 
     def in_line() -> bool:
         return row(shared_space, run.id, "k")["waiting"] == len(threads)
@@ -136,7 +136,7 @@ def test_waiters_are_served_in_order_across_clients(shared_space: Space, blockin
     for number in range(4):
         threads.append(threading.Thread(target=wait, args=[number]))
         threads[-1].start()
-        eventually(in_line, within_seconds=10, what="in line")
+        eventually(in_line, what="in line")
     first.release()
     for thread in threads:
         thread.join()
@@ -188,7 +188,7 @@ def test_claim_is_acquired_again_if_its_lease_expired_before_the_response_arrive
         monkeypatch.setattr(lease_renewer, "is_due", lambda lease: True)  # as after a slow response
         proxy.keep_back(lambda request: b"/renew" in request)
         acquiring = threads.submit(run.claim("k").acquire, lease_seconds=20)
-        eventually(lambda: proxy.late, within_seconds=20, what="the first renewal")
+        eventually(lambda: proxy.late, what="the first renewal")
         memory_server.advance(25)
         proxy.resume()
         with acquiring.result() as lease:
@@ -205,7 +205,7 @@ def test_late_grant_is_released_if_no_node_receives_its_first_renewal(
     monkeypatch.setattr(LeaseRenewer, "begin_after_wait", unreachable)
     with pytest.raises(UnavailableError):
         run.claim("k").acquire(lease_seconds=600)
-    eventually(lambda: row(shared_space, run.id, "k")["state"] == "RELEASED", within_seconds=20, what="the release")
+    eventually(lambda: row(shared_space, run.id, "k")["state"] == "RELEASED", what="the release")
 
 
 @pytest.mark.slow
@@ -227,7 +227,7 @@ def test_cancelled_wait_leaves_no_waiter_or_claim(shared_space: Space) -> None:
             await release
         for step in range(25):
             # A late grant is released, so the next client need not wait for the lease to expire.
-            async with await run.claim(f"k{step}").acquire(wait=True, timeout_ms=5_000) as lease:
+            async with await run.claim(f"k{step}").acquire(wait=True, timeout_ms=BEFORE_EXPIRY_SECONDS * 1000) as lease:
                 assert lease.generation <= 3
 
     in_a_run(shared_space, work)
@@ -242,7 +242,7 @@ def test_a_cancelled_acquire_leaves_no_claim(shared_space: Space) -> None:
             with contextlib.suppress(asyncio.CancelledError):
                 await (await asking).release()
         for step in range(25):
-            async with await run.claim(f"k{step}").acquire(wait=True, timeout_ms=5_000) as lease:
+            async with await run.claim(f"k{step}").acquire(wait=True, timeout_ms=BEFORE_EXPIRY_SECONDS * 1000) as lease:
                 assert lease.generation <= 2
 
     in_a_run(shared_space, work)
@@ -251,12 +251,12 @@ def test_a_cancelled_acquire_leaves_no_claim(shared_space: Space) -> None:
 def test_release_is_sent_even_if_its_caller_is_cancelled(shared_space: Space) -> None:
     async def work(client: AsyncRunstate, run: ScopeHandle) -> None:
         for step in range(10):
-            lease = await run.claim("k").acquire(wait=True, timeout_ms=5_000)
+            lease = await run.claim("k").acquire(wait=True, timeout_ms=BEFORE_EXPIRY_SECONDS * 1000)
             releasing = asyncio.ensure_future(lease.release())
             await asyncio.sleep(step * 0.0003)
             releasing.cancel()
             await asyncio.wait([releasing])
-        await (await run.claim("k").acquire(wait=True, timeout_ms=5_000)).release()
+        await (await run.claim("k").acquire(wait=True, timeout_ms=BEFORE_EXPIRY_SECONDS * 1000)).release()
 
     in_a_run(shared_space, work)
 
@@ -279,9 +279,7 @@ def test_undelivered_release_is_retried(shared_space: Space) -> None:
         again.release("seen again")
         assert row(shared_space, run.id, "again")["observation"] == "seen again"
         for key in ("once", "block"):
-            eventually(
-                lambda key=key: row(shared_space, run.id, key)["state"] == "RELEASED", within_seconds=20, what=key
-            )
+            eventually(lambda key=key: row(shared_space, run.id, key)["state"] == "RELEASED", what=key)
         assert row(shared_space, run.id, "once")["observation"] == "seen"
 
 
@@ -292,7 +290,7 @@ def test_revoked_claim_cancels_the_work_and_raises_lease_lost(memory_server: Ser
         async def handler(lease: Any) -> None:
             revoke(memory_server, run.id)
             try:
-                await asyncio.sleep(30)
+                await asyncio.sleep(600)
             except asyncio.CancelledError:
                 said.append("cancelled")
                 raise
@@ -309,7 +307,7 @@ def test_revoked_claim_cancels_the_work_and_raises_lease_lost(memory_server: Ser
 
         def plain(lease: Any) -> None:
             revoke(memory_server, run.id)
-            assert lease.signal.wait(20)
+            assert lease.signal.wait(BEFORE_EXPIRY_SECONDS)
             said.append("seen")
 
         with pytest.raises(LeaseLostError):
@@ -334,7 +332,7 @@ def test_external_cancellation_propagates_and_releases_the_claim(shared_space: S
         async def hold() -> None:
             async with run.claim("k"):
                 entered.set()
-                await asyncio.sleep(30)
+                await asyncio.sleep(600)
 
         holding = asyncio.ensure_future(hold())
         await entered.wait()
@@ -351,13 +349,13 @@ def test_blocking_work_sees_the_signal_and_the_block_raises(memory_server: Serve
     with pytest.raises(LeaseLostError):  # noqa: PT012, SIM117
         with run.claim("k").acquire() as lease:
             revoke(memory_server, run.id)
-            assert lease.signal.wait(20)
+            assert lease.signal.wait(BEFORE_EXPIRY_SECONDS)
             with pytest.raises(LeaseLostError):
                 lease.raise_if_lost()
     with pytest.raises(LookupError):  # noqa: PT012, SIM117
         with run.claim("k").acquire() as lease:
             revoke(memory_server, run.id)
-            assert lease.signal.wait(20)
+            assert lease.signal.wait(BEFORE_EXPIRY_SECONDS)
             raise LookupError
 
 
@@ -366,7 +364,7 @@ def test_cancelled_run_is_the_cause_of_the_lost_lease(memory_server: Server, blo
     lease = run.claim("k").acquire()
     run.cancel()
     memory_server.advance(0)  # triggers a renewal
-    assert lease.signal.wait(20)
+    assert lease.signal.wait(BEFORE_EXPIRY_SECONDS)
     assert isinstance(lease.signal.reason, ScopeCancelledError)
     with pytest.raises(LeaseLostError) as caught:
         lease.raise_if_lost()

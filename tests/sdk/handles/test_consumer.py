@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from chaos.harness.cluster import Space
-from chaos.harness.waiting import eventually
+from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, HANG_SECONDS, eventually
 from runstate import (
     AsyncRunstate,
     AuthError,
@@ -22,6 +22,7 @@ from runstate import (
     ScopeHandle,
     UnavailableError,
 )
+from runstate.testing import Server
 from tests.sdk.support.proxy import Proxy
 from tests.sdk.support.settings import options
 
@@ -46,11 +47,15 @@ def test_consumer_respects_concurrency_and_stops_with_its_run(shared_space: Spac
     async def work(client: AsyncRunstate, run: ScopeHandle) -> None:
         box, inside, most = run.mailbox("jobs"), 0, 0
         tickets = [await box.submit(number, key=str(number)) for number in range(12)]
+        overlapped = asyncio.Event()
 
         async def handler(data: int, delivery: Delivery) -> None:
             nonlocal inside, most
             inside += 1
             most = max(most, inside)
+            if inside > 1:
+                overlapped.set()
+            await overlapped.wait()
             await asyncio.sleep(0.05)
             inside -= 1
             if data % 2:
@@ -61,7 +66,7 @@ def test_consumer_respects_concurrency_and_stops_with_its_run(shared_space: Spac
         assert outcomes == [number * 2 if number % 2 else None for number in range(12)]
         assert 1 < most <= 4
         await run.complete()
-        await asyncio.wait_for(consuming, 20)
+        await asyncio.wait_for(consuming, BEFORE_EXPIRY_SECONDS)
 
     in_a_run(shared_space, work)
 
@@ -74,12 +79,12 @@ def test_sync_handlers_are_not_limited_by_a_thread_pool(shared_space: Space) -> 
         tickets = [await box.submit(number, key=str(number)) for number in range(40)]
 
         def handler(data: int, delivery: Delivery) -> None:
-            together.wait(30)
+            together.wait(HANG_SECONDS)
 
         consuming = asyncio.ensure_future(box.consume(handler, concurrency=40, stop_event=stop))
         assert {(await ticket.result())["state"] for ticket in tickets} == {"SUCCEEDED"}
         stop.set()
-        await asyncio.wait_for(consuming, 20)
+        await asyncio.wait_for(consuming, BEFORE_EXPIRY_SECONDS)
 
     in_a_run(shared_space, work)
 
@@ -106,7 +111,7 @@ def test_on_error_sees_each_failure_and_can_reject(shared_space: Space, blocking
     assert tickets["again"].result()["outcome"] == 2
     assert tickets["never"].result()["reason"] == "handler_error: LookupError: never"
     stop.set()
-    consumer.join(20)
+    consumer.join(BEFORE_EXPIRY_SECONDS)
     assert not consumer.is_alive()
     assert sorted(told) == ["again 1", "never 1"]
 
@@ -126,12 +131,13 @@ def test_stopped_consumer_finishes_its_delivery_and_takes_no_more(shared_space: 
         done, _ = await asyncio.wait([consuming], timeout=0.5)
         assert not done
         go_on.set()
-        await asyncio.wait_for(consuming, 20)
+        await asyncio.wait_for(consuming, BEFORE_EXPIRY_SECONDS)
         assert [(await ticket.status())["state"] for ticket in tickets] == ["SUCCEEDED", "PENDING", "PENDING"]
 
     in_a_run(shared_space, work)
 
 
+@pytest.mark.usefixtures("long_close")
 def test_shutdown_timeout_returns_unfinished_deliveries(shared_space: Space, blocking: Runstate) -> None:
     async def work(client: AsyncRunstate, run: ScopeHandle) -> None:
         box, stop = run.mailbox("jobs"), asyncio.Event()
@@ -141,7 +147,7 @@ def test_shutdown_timeout_returns_unfinished_deliveries(shared_space: Space, blo
         async def handler(data: int, delivery: Delivery) -> None:
             stop.set()
             try:
-                await asyncio.sleep(60)
+                await asyncio.sleep(600)
             except asyncio.CancelledError:
                 said.append("cancelled")
                 raise
@@ -159,14 +165,14 @@ def test_shutdown_timeout_returns_unfinished_deliveries(shared_space: Space, blo
 
     def plain(data: int, delivery: BlockingDelivery) -> None:
         stop.set()
-        if delivery.signal.wait(30):
+        if delivery.signal.wait(HANG_SECONDS):
             seen.set()
 
     run.mailbox("jobs").consume(plain, lease_seconds=600, stop_event=stop, shutdown_timeout=0.1)
     again = run.mailbox("jobs").receive()
     assert again is not None
     assert again.attempt == 1
-    assert seen.wait(10)
+    assert seen.wait(HANG_SECONDS)
 
 
 def test_a_consumer_that_is_cancelled_leaves_nothing_behind(shared_space: Space) -> None:
@@ -181,15 +187,21 @@ def test_a_consumer_that_is_cancelled_leaves_nothing_behind(shared_space: Space)
             await asyncio.sleep(0.002)
             done.add(data)
 
+        async def has_messages() -> bool:
+            status = await box.status()
+            return status["ready"] + status["leased"] > 0
+
         for step in range(25):
             await box.submit(step, key=str(step))
             consuming = asyncio.ensure_future(box.consume(handler, lease_seconds=600))
             await asyncio.sleep(step * 0.001)
             consuming.cancel()
             await asyncio.wait([consuming])
-        while (delivery := await box.receive(wait_ms=500)) is not None:
-            done.add(delivery.data)
-            await delivery.complete()
+        async with asyncio.timeout(HANG_SECONDS):
+            while (delivery := await box.receive(wait_ms=500)) or await has_messages():
+                if delivery is not None:
+                    done.add(delivery.data)
+                    await delivery.complete()
         assert done == set(range(25))
         assert (await box.status())["leased"] == 0
 
@@ -233,7 +245,7 @@ def test_awaitables_returned_by_callbacks_are_awaited(shared_space: Space, block
         consumer.start()
         assert ticket.result()["state"] == "SUCCEEDED"
         stop.set()
-        consumer.join(20)
+        consumer.join(BEFORE_EXPIRY_SECONDS)
         assert not consumer.is_alive()
         assert told == [f"failed {data}", f"done {data}"]
         told.clear()
@@ -246,7 +258,7 @@ def end(run: BlockingScopeHandle) -> None:
     thread.join()
 
 
-def test_a_lost_delivery_ends_its_handler_and_not_the_consumer(shared_space: Space) -> None:
+def test_a_lost_delivery_ends_its_handler_and_not_the_consumer(shared_space: Space, memory_server: Server) -> None:
     async def work(client: AsyncRunstate, run: ScopeHandle) -> None:
         box, said = run.mailbox("jobs"), list[Any]()
         lost = await box.submit("lost", key="lost")
@@ -254,16 +266,19 @@ def test_a_lost_delivery_ends_its_handler_and_not_the_consumer(shared_space: Spa
 
         async def handler(data: str, delivery: Delivery) -> None:
             if data == "lost":
-                await lost.cancel()
                 try:
-                    await asyncio.sleep(60)
+                    await lost.cancel()
+                    memory_server.advance(0)  # triggers a renewal
+                    await asyncio.sleep(600)
                 finally:
                     said.append(delivery.is_lost)
 
-        consuming = asyncio.ensure_future(box.consume(handler, lease_seconds=1, on_error=lambda *_: said.append("no")))
+        consuming = asyncio.ensure_future(
+            box.consume(handler, lease_seconds=600, on_error=lambda *_: said.append("no"))
+        )
         assert (await kept.result())["state"] == "SUCCEEDED"
         await run.cancel()
-        await asyncio.wait_for(consuming, 20)
+        await asyncio.wait_for(consuming, BEFORE_EXPIRY_SECONDS)
         assert said == [True]
 
     in_a_run(shared_space, work)
@@ -294,7 +309,7 @@ def test_a_consumer_ends_with_its_client(shared_space: Space) -> None:
     consumer.start()
     assert box.submit(1, key="k").result()["state"] == "SUCCEEDED"
     client.close()
-    consumer.join(20)
+    consumer.join(BEFORE_EXPIRY_SECONDS)
     assert "closed" in str(raised)
 
 
@@ -316,9 +331,9 @@ def test_a_consumer_outlives_a_node(crashable_cluster: Any) -> None:
             node.program.kill()
             assert box.submit(number, key=f"{number} again").result()["outcome"] == number
             node.start()
-            eventually(lambda node=node: node.ready, within_seconds=30, what="the node is back")
+            eventually(lambda node=node: node.ready, what="the node is back")
         stop.set()
-        consumer.join(20)
+        consumer.join(BEFORE_EXPIRY_SECONDS)
         assert not consumer.is_alive()
 
 

@@ -23,7 +23,7 @@ def held_with_a_waiter(server: Server, holder: Runstate, run_id: str, key: str) 
         server.client(worker="waits").scope(run_id).claim(key).acquire(wait=True).release()
 
     waiting = threading.Thread(target=wait)
-    with holder.scope(run_id).claim(key):
+    with holder.scope(run_id).claim(key).acquire(lease_seconds=600):
         waiting.start()
         yield
     waiting.join()
@@ -32,8 +32,8 @@ def held_with_a_waiter(server: Server, holder: Runstate, run_id: str, key: str) 
 def test_diagnostics_list_workers_and_waiters(memory_server: Server) -> None:
     client = memory_server.client(worker="works")
     run = client.scopes.create()
-    with held_with_a_waiter(memory_server, client, run.id, "k"), run.claim("other"):
-        eventually(lambda: client.diagnostics.waits()["waitingClaims"], within_seconds=20, what="in line")
+    with held_with_a_waiter(memory_server, client, run.id, "k"), run.claim("other").acquire(lease_seconds=600):
+        eventually(lambda: client.diagnostics.waits()["waitingClaims"], what="in line")
         found = client.diagnostics.run(run.id)
         assert found["run"]["id"] == run.id
         assert [(worker["holder"], sorted(worker["keys"])) for worker in found["workers"]] == [
@@ -60,7 +60,7 @@ def test_diagnostics_list_workers_and_waiters(memory_server: Server) -> None:
 def test_run_details_are_read_across_pages(memory_server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     client: Runstate = memory_server.client(worker="works")
     run = client.scopes.create()
-    leases = [run.claim(f"k{number}").acquire(lease_seconds=60 + number) for number in range(7)]
+    leases = [run.claim(f"k{number}").acquire(lease_seconds=600 + number) for number in range(7)]
     whole, space = client.diagnostics.run(run.id), client._space
     ask, asked = space.request, 0
 

@@ -1,14 +1,13 @@
 """Tests that async and blocking readers get each event once and in order, despite node failures and cancellation."""
 
 import asyncio
-import contextlib
 import threading
 from typing import Any
 
 import pytest
 
 from chaos.harness.cluster import Cluster
-from chaos.harness.waiting import eventually
+from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, HANG_SECONDS, eventually
 from runstate import AsyncRunstate, ConfigError, CursorExpiredError, Runstate, UnavailableError, ValidationError
 from runstate.testing import Server
 from tests.sdk.support.proxy import Proxy
@@ -83,7 +82,7 @@ def test_stop_event_ends_a_waiting_watch(memory_server: Server, kind: str) -> No
         memory_server.advance(601)
     else:
         stop.set()
-    waiting.join(10)
+    waiting.join(BEFORE_EXPIRY_SECONDS)
     assert not waiting.is_alive()
     assert list(client.events.watch(stop_event=stop)) == []
 
@@ -100,8 +99,9 @@ def test_cancelled_read_loses_no_event(memory_server: Server) -> None:
             async def read() -> None:
                 told.append((await events.__anext__())["aggregate"]["id"])
 
-            with contextlib.suppress(asyncio.TimeoutError):  # the first call fixes the start position
-                await asyncio.wait_for(read(), 0.2)
+            reading = asyncio.ensure_future(read())
+            await asyncio.to_thread(eventually, lambda: events._cursor, what="the first read fixes the start position")
+            reading.cancel()
             for step in range(40):
                 reading = asyncio.ensure_future(read())
                 lease = await run.claim(f"k{step}").acquire()
@@ -110,7 +110,7 @@ def test_cancelled_read_loses_no_event(memory_server: Server) -> None:
                 await asyncio.wait([reading])
                 await lease.release()
             while len(told) < 40:
-                await asyncio.wait_for(read(), 10)
+                await asyncio.wait_for(read(), BEFORE_EXPIRY_SECONDS)
             assert told == [f"k{step}" for step in range(40)]
             await events.aclose()
             assert [event async for event in events] == []
@@ -133,7 +133,7 @@ def test_concurrent_readers_get_each_event_once(memory_server: Server) -> None:
     keys = [f"k{number}" for number in range(40)]
     own(run, *keys)
     for thread in reading:
-        thread.join(20)
+        thread.join(BEFORE_EXPIRY_SECONDS)
     assert sorted(told) == sorted(keys)
 
 
@@ -147,12 +147,12 @@ def test_watch_loses_no_event_in_a_long_outage(memory_server: Server) -> None:
         told: list[str] = []
         reading.start()
         own(run, "a")
-        eventually(lambda: len(proxy.requests) > 8, within_seconds=30, what="several calls in vain")
+        eventually(lambda: len(proxy.requests) > 8, what="several calls in vain")
         assert told == []
         with pytest.raises(UnavailableError):
             client.events.watch()
         proxy.cut_replies(lambda request: False)
-        reading.join(20)
+        reading.join(HANG_SECONDS)
         assert told == ["a"]
 
 
@@ -171,7 +171,7 @@ def test_a_client_that_is_closed_ends_the_watch(memory_server: Server) -> None:
     reading.start()
     reading.join(0.3)
     client.close()
-    reading.join(10)
+    reading.join(BEFORE_EXPIRY_SECONDS)
     assert len(failures) == 1
 
 
@@ -214,7 +214,7 @@ def test_every_event_comes_once_and_in_order_whichever_node_dies(crashable_clust
             crashable_cluster.restart([node])
         own(run, "k", "end")
         for thread in watching:
-            thread.join(60)
+            thread.join(HANG_SECONDS)
     last = told["blocking"][-1]
     assert last > 60
     assert told["blocking"] == list(range(1, last + 1))

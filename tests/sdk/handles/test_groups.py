@@ -6,6 +6,7 @@ from collections.abc import Iterator
 import pytest
 
 from chaos.harness.cluster import Space
+from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS
 from runstate import (
     AsyncRunstate,
     BlockingMailboxRef,
@@ -28,7 +29,7 @@ def client(shared_space: Space) -> Iterator[Runstate]:
 def finish(box: BlockingMailboxRef, count: int) -> None:
     """Complete this many tasks of the child runs."""
     for _ in range(count):
-        delivery = box.receive(include_descendants=True, wait_ms=10_000)
+        delivery = box.receive(include_descendants=True, wait_ms=BEFORE_EXPIRY_SECONDS * 1000)
         assert delivery is not None
         delivery.complete(result={"payload": delivery.data})
 
@@ -100,7 +101,7 @@ def test_async_wait_returns_when_the_group_is_finalized(shared_space: Space, cli
             assert delivery is not None
             await delivery.complete()
             await group.accept(ticket.id)
-            assert (await asyncio.wait_for(waiting, 20))["outcome"] == "SUCCEEDED"
+            assert (await asyncio.wait_for(waiting, BEFORE_EXPIRY_SECONDS))["outcome"] == "SUCCEEDED"
             cancelled = await run.groups.create(mailbox="drafts", condition="ALL_TERMINAL")
             await cancelled.submit(1, key="k")
             await run.cancel()

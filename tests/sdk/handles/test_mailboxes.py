@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from chaos.harness.cluster import Space
-from chaos.harness.waiting import eventually
+from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, HANG_SECONDS, eventually
 from runstate import (
     AsyncRunstate,
     ConflictError,
@@ -83,7 +83,7 @@ def test_message_lifecycle(shared_space: Space) -> None:
         assert (await box.send({"n": 1}, work_key="a")) == {**first, "created": False}
         await box.send({"n": 2}, priority=5, deadline=datetime.now(UTC) + timedelta(hours=1))
         await box.send({"n": 3}, delay_seconds=3600)
-        taken = [await box.receive(lease_seconds=60), await run.mailbox_by_id((await box.status())["id"]).receive()]
+        taken = [await box.receive(lease_seconds=600), await run.mailbox_by_id((await box.status())["id"]).receive()]
         assert [(one.data, one.attempt, one.scope_id) for one in taken if one] == [
             ({"n": 2}, 1, run.id),
             ({"n": 1}, 1, run.id),
@@ -94,8 +94,8 @@ def test_message_lifecycle(shared_space: Space) -> None:
         assert low is not None
         assert (high.task_id, high.deadline is None, low.deadline) == (None, False, None)
         before = high.expires_at
-        await high.renew(120)
-        assert 50 < (high.expires_at - before).total_seconds() < 70
+        await high.renew(1200)
+        assert 595 < (high.expires_at - before).total_seconds() < 600 + HANG_SECONDS
         await high.complete()
         await high.complete()
         await high.retry()
@@ -156,16 +156,16 @@ def test_delivery_block_renews_then_completes_or_retries(memory_server: Server, 
     async def work(client: AsyncRunstate, run: ScopeHandle) -> None:
         box = run.mailbox("jobs")
         ticket = await box.submit({}, key="k")
-        delivery = await box.receive(lease_seconds=60)
+        delivery = await box.receive(lease_seconds=600)
         assert delivery is not None
         with pytest.raises(LookupError):  # noqa: PT012
             async with delivery:
                 for _ in range(3):  # twice its lease; each step triggers a renewal
-                    memory_server.advance(40)
+                    memory_server.advance(400)
                 assert not delivery.is_lost
                 raise LookupError("no such page")
         assert (await ticket.status())["lastError"] == "LookupError: no such page"
-        again = await box.receive(lease_seconds=60)
+        again = await box.receive(lease_seconds=600)
         assert again is not None
         assert again.attempt == 2
         async with again:
@@ -184,7 +184,7 @@ def test_a_block_ends_when_its_delivery_is_lost(memory_server: Server, shared_sp
             async with delivery:
                 await ticket.cancel()
                 memory_server.advance(0)  # triggers a renewal
-                await asyncio.sleep(30)
+                await asyncio.sleep(600)
 
     in_a_run(shared_space, work)
     run = blocking.scopes.create()
@@ -195,7 +195,7 @@ def test_a_block_ends_when_its_delivery_is_lost(memory_server: Server, shared_sp
         with delivery:
             ticket.cancel()
             memory_server.advance(0)
-            assert delivery.signal.wait(20)
+            assert delivery.signal.wait(BEFORE_EXPIRY_SECONDS)
 
 
 def test_completion_during_an_outage_is_recorded_afterwards(
@@ -208,7 +208,7 @@ def test_completion_during_an_outage_is_recorded_afterwards(
         Proxy(shared_space.cluster.nodes[0].url) as proxy,
         Runstate(**options(shared_space, [proxy.url], retries=0)) as client,
     ):
-        delivery = client.scope(run).mailbox("jobs").receive(lease_seconds=60)
+        delivery = client.scope(run).mailbox("jobs").receive(lease_seconds=600)
         assert delivery is not None
         with delivery:
             outage = iter([True] * 3)
@@ -230,7 +230,7 @@ def test_a_block_that_is_cancelled_leaves_its_delivery_to_others(shared_space: S
             assert delivery is not None
             async with delivery:
                 entered.set()
-                await asyncio.sleep(30)
+                await asyncio.sleep(600)
 
         holding = asyncio.ensure_future(hold())
         await entered.wait()
@@ -250,7 +250,7 @@ def test_cancellation_while_entering_a_block_returns_the_delivery(shared_space: 
     async def work(client: AsyncRunstate, run: ScopeHandle) -> None:
         async def enter(delivery: Delivery) -> None:
             async with delivery:
-                await asyncio.sleep(30)
+                await asyncio.sleep(600)
 
         for step in range(25):
             box = (await run.child()).mailbox("jobs")
@@ -262,7 +262,7 @@ def test_cancellation_while_entering_a_block_returns_the_delivery(shared_space: 
             entering.cancel()
             with pytest.raises(asyncio.CancelledError):
                 await entering
-            again = await box.receive(wait_ms=10_000)
+            again = await box.receive(wait_ms=BEFORE_EXPIRY_SECONDS * 1000)
             assert again is not None
             await again.complete()
 
@@ -297,7 +297,7 @@ def test_cancelled_receive_uses_no_attempt(shared_space: Space, wait_ms: int, ad
                 assert delivery is not None
                 await delivery.complete()
                 continue
-            delivery = await ask(box, 10_000)
+            delivery = await ask(box, BEFORE_EXPIRY_SECONDS * 1000)
             assert (delivery.data, delivery.attempt) == (step, 1)
             await delivery.complete()
 
@@ -344,4 +344,4 @@ def test_a_pickled_mailbox_and_ticket_work(shared_space: Space, blocking: Runsta
     copy = pickle.loads(pickle.dumps(box))
     ticket = pickle.loads(pickle.dumps(copy.submit(1, key="k")))
     assert ticket.status()["state"] == "PENDING"
-    eventually(box.receive, within_seconds=5, what="the message")
+    eventually(box.receive, what="the message")

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from chaos.harness.cluster import Space
-from chaos.harness.waiting import eventually
+from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, HANG_SECONDS, eventually
 from runstate import (
     AsyncRunstate,
     ConflictError,
@@ -51,10 +51,10 @@ def looked(space: Space, name: str) -> dict[str, Any]:
 
 
 def until_free(space: Space, name: str) -> None:
-    """Wait until the pool has no holders or waiters, with a timeout much shorter than a lease."""
+    """Wait until the pool has no holders or waiters, with a timeout shorter than a lease."""
     eventually(
         lambda: (looked(space, name)["unitsInUse"], looked(space, name)["waiting"]) == (0, 0),
-        within_seconds=10,
+        within_seconds=BEFORE_EXPIRY_SECONDS,
         what=lambda: f"a free pool: {looked(space, name)}",
     )
 
@@ -62,7 +62,7 @@ def until_free(space: Space, name: str) -> None:
 def test_slot_lifecycle(shared_space: Space, pool: str) -> None:
     async def work(client: AsyncRunstate, run: ScopeHandle) -> None:
         browser = run.pool(pool)
-        lease = await browser.acquire(units=2, lease_seconds=20)
+        lease = await browser.acquire(units=2, lease_seconds=600)
         assert (lease.units, lease.generation, lease.is_lost, bool(lease.signal)) == (2, 1, False, False)
         assert lease.token() not in repr(lease)
         assert await browser.try_acquire() == {"kind": "capacity-unavailable"}
@@ -73,8 +73,8 @@ def test_slot_lifecycle(shared_space: Space, pool: str) -> None:
         assert (status["unitsTotal"], status["unitsInUse"], status["waiting"]) == (2, 2, 0)
         assert [(grant["id"], grant["units"]) for grant in status["grants"]] == [(lease.grant_id, 2)]
         until = lease.expires_at
-        await lease.renew(lease_seconds=40)
-        assert 15 < (lease.expires_at - until).total_seconds() < 25
+        await lease.renew(lease_seconds=1200)
+        assert 595 < (lease.expires_at - until).total_seconds() < 600 + HANG_SECONDS
         await lease.release()
         await lease.release()
         again = await run.pool_by_id(status["id"]).try_acquire()
@@ -144,7 +144,7 @@ def test_waiters_are_served_in_order_across_clients(shared_space: Space, blockin
     for number in range(4):
         threads.append(threading.Thread(target=wait, args=[number]))
         threads[-1].start()
-        eventually(in_line, within_seconds=10, what="in line")
+        eventually(in_line, what="in line")
     first.release()
     for thread in threads:
         thread.join()
@@ -176,9 +176,9 @@ def test_cancelling_a_run_ends_its_waits(shared_space: Space, blocking: Runstate
 
     thread = threading.Thread(target=wait)
     thread.start()
-    eventually(lambda: looked(shared_space, pool)["waiting"] == 1, within_seconds=10, what="in line")
+    eventually(lambda: looked(shared_space, pool)["waiting"] == 1, what="in line")
     run.cancel()
-    thread.join(10)
+    thread.join(BEFORE_EXPIRY_SECONDS)
     assert len(ends) == 1
     held.release()
     until_free(shared_space, pool)
@@ -242,11 +242,11 @@ def test_waiter_keeps_its_position_across_long_polls(shared_space: Space, blocki
     for number in range(4):
         threads.append(threading.Thread(target=wait, args=[number]))
         threads[-1].start()
-        eventually(lambda: len(places()) == len(threads), within_seconds=10, what="in line")
+        eventually(lambda: len(places()) == len(threads), what="in line")
     before = places()
     with pytest.raises(WaitTimeoutError, match="within 400 ms"):
         run.pool(pool).acquire(timeout_ms=400)
-    eventually(lambda: places() == before, within_seconds=10, what=lambda: f"{places()} as {before}")
+    eventually(lambda: places() == before, within_seconds=BEFORE_EXPIRY_SECONDS, what=lambda: f"{places()} as {before}")
     held.release()
     for thread in threads:
         thread.join()
@@ -293,7 +293,7 @@ def test_slots_that_are_lost_cancel_the_work(memory_server: Server, shared_space
         async def handler(lease: Any) -> None:
             await child.cancel()
             memory_server.advance(0)  # triggers a renewal
-            await asyncio.sleep(30)
+            await asyncio.sleep(600)
 
         with pytest.raises(LeaseLostError) as caught:
             await child.pool(pool).run(handler)

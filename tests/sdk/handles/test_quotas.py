@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from chaos.harness.cluster import Space
-from chaos.harness.waiting import eventually
+from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, eventually
 from runstate import (
     AsyncRunstate,
     NotFoundError,
@@ -47,7 +47,7 @@ def quota(blocking: Runstate) -> str:
     """The name of a quota of three units a day."""
     now = datetime.now(UTC)
     if (now.hour, now.minute) == (23, 59):
-        eventually(lambda: datetime.now(UTC).hour == 0, within_seconds=70, what="the next day")
+        eventually(lambda: datetime.now(UTC).hour == 0, what="the next day")
     name = f"quota/ü {next(_names)}"
     return str(blocking.quotas.ensure(name, units_per_window=3, window_seconds=DAY)["name"])
 
@@ -68,7 +68,7 @@ def widen(space: Space, name: str, units: int) -> None:
 def until_waiting(space: Space, name: str, number: int) -> None:
     eventually(
         lambda: looked(space, name)["waiting"] == number,
-        within_seconds=10,
+        within_seconds=BEFORE_EXPIRY_SECONDS,
         what=lambda: f"{number} in line: {looked(space, name)}",
     )
 
@@ -92,7 +92,7 @@ def test_quota_lifecycle(shared_space: Space, quota: str) -> None:
         widen(shared_space, quota, 6)
         late = await waiting
         assert (late["units"], late["remaining"], late["windowStart"]) == (2, 1, taken["windowStart"])
-        until = (await calls.cooldown(60, "it said 429"))["cooldownUntil"]
+        until = (await calls.cooldown(600, "it said 429"))["cooldownUntil"]
         assert (await calls.status())["cooldownUntil"] == until
         assert await calls.try_take() == {"kind": "exhausted"}
 
@@ -141,7 +141,7 @@ def test_waiters_are_served_in_order_across_clients(shared_space: Space, blockin
         until_waiting(shared_space, quota, len(threads))
     for number, units in enumerate([4, 6, 7, 9]):
         widen(shared_space, quota, units)
-        threads[number].join(10)
+        threads[number].join(BEFORE_EXPIRY_SECONDS)
         assert order == list(range(number + 1))
 
 
@@ -176,7 +176,7 @@ def test_wait_fails_when_the_run_ends_or_the_limit_drops_below_it(
         thread.start()
         until_waiting(shared_space, quota, 1)
         end()
-        thread.join(10)
+        thread.join(BEFORE_EXPIRY_SECONDS)
         assert type(ends.pop()) is kind
         widen(shared_space, quota, 3)
     assert looked(shared_space, quota)["waiting"] == 0

@@ -103,6 +103,7 @@ def test_rejects_invalid_schedules(blocking: Runstate) -> None:
             timers.create(**wrong)
 
 
+@pytest.mark.usefixtures("long_close")
 def test_a_cancelled_create_leaves_no_timer(shared_space: Space) -> None:
     """Cancel at many points around the timer's creation."""
     runs: list[str] = []
@@ -122,7 +123,7 @@ def test_a_cancelled_create_leaves_no_timer(shared_space: Space) -> None:
         found = events(shared_space, shared_space.cluster.nodes[0], kind)
         return {event["aggregate"]["id"] for event in found if event["scopeId"] == runs[0]}
 
-    eventually(lambda: seen("timer.created") == seen("timer.cancelled"), within_seconds=10, what="all are cancelled")
+    eventually(lambda: seen("timer.created") == seen("timer.cancelled"), what="all are cancelled")
     assert seen("timer.created")
 
 

@@ -132,7 +132,7 @@ def interruptions():
     with gevent.Timeout(15):  # half of a lease
         while (status := rs.status()).workers or status.waiting:
             gevent.sleep(0.05)
-    with rs.slots(NAME, max=1, timeout=5):
+    with rs.slots(NAME, max=1, timeout=15):
         pass
 
 

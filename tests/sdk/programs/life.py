@@ -1,6 +1,7 @@
 """Exercise most SDK features on the current interpreter. On success, print only "well" and exit with status 0."""
 
 import asyncio
+import contextlib
 import os
 import sys
 import threading
@@ -43,11 +44,12 @@ async def main(run_id: str) -> None:
 async def lose(client: AsyncRunstate, run: runstate.ScopeHandle, cancelled: bool) -> None:
     """Check that losing a claim and being cancelled by another task are reported differently."""
     child, entered = await run.child(), asyncio.Event()
+    lease = await child.claim("b").acquire(lease_seconds=600)
 
     async def work() -> None:
-        async with await child.claim("b").acquire(lease_seconds=1):
+        async with lease:
             entered.set()
-            await asyncio.sleep(30)
+            await asyncio.sleep(600)
 
     working = asyncio.ensure_future(work())
     await entered.wait()
@@ -55,8 +57,10 @@ async def lose(client: AsyncRunstate, run: runstate.ScopeHandle, cancelled: bool
         working.cancel()
     else:
         await child.cancel()
+        with contextlib.suppress(LeaseLostError):
+            await lease.renew()  # detects the loss
     try:
-        await asyncio.wait_for(working, 20)
+        await working
     except LeaseLostError:
         assert not cancelled
     except asyncio.CancelledError:

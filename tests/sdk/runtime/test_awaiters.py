@@ -10,6 +10,7 @@ from itertools import count
 
 import pytest
 
+from chaos.harness.waiting import HANG_SECONDS
 from runstate._runtime import awaiters, frame_leases
 from runstate._runtime.loop import run_async, run_sync
 from runstate._runtime.sync_bridge import resolve_awaitable, run_coroutine
@@ -34,11 +35,11 @@ class Probe:
         self.seen = []
 
     async def _search(self):
-        until = time.monotonic() + (5 if self.expected is CERTAIN else 0.05)
+        until = time.monotonic() + 0.05
         while CERTAIN not in self.seen and (time.monotonic() < until or self.expected not in self.seen):
             await asyncio.sleep(0.005)
             self.seen.append(awaiters.blocked_leases(frame_leases.CALLER.get()).get(LEASE))
-            assert time.monotonic() < until + 5, self.seen[-1]
+            assert time.monotonic() < until + HANG_SECONDS, self.seen[-1]
 
     def block(self):
         run_sync(self._search())
@@ -77,9 +78,9 @@ BLOCKING = {
     "asyncio.run": (CERTAIN, lambda probe: asyncio.run(probe.wait())),
     "run_coroutine": (CERTAIN, lambda probe: run_coroutine(probe.wait())),
     "join": (CERTAIN, lambda probe: started(probe.block).join()),
-    "join with a timeout": (UNCERTAIN, lambda probe: started(probe.block).join(30)),
+    "join with a timeout": (UNCERTAIN, lambda probe: started(probe.block).join(HANG_SECONDS)),
     "result": (CERTAIN, in_pool(lambda pool, call: pool.submit(call).result())),
-    "result with a timeout": (UNCERTAIN, in_pool(lambda pool, call: pool.submit(call).result(30))),
+    "result with a timeout": (UNCERTAIN, in_pool(lambda pool, call: pool.submit(call).result(HANG_SECONDS))),
     "map": (CERTAIN, in_pool(lambda pool, call: list(pool.map(lambda _: call(), [1])))),
     "shutdown": (CERTAIN, in_pool(lambda pool, call: pool.submit(call))),
     "wait for all": (CERTAIN, in_pool(lambda pool, call: futures.wait([pool.submit(call)]))),
@@ -105,7 +106,7 @@ async def task_group(probe):
 
 
 async def timeout_block(probe):
-    async with asyncio.timeout(30):
+    async with asyncio.timeout(HANG_SECONDS):
         await probe.wait()
 
 
@@ -152,10 +153,12 @@ def awaiting(name, expected, reach, *marks):
         awaiting("a nested loop", CERTAIN, blocking_bridge),
         awaiting("to_thread", CERTAIN, lambda probe: asyncio.to_thread(probe.block)),
         awaiting("a thread that uses the loop", CERTAIN, back_to_the_loop),
-        awaiting("wait_for", UNCERTAIN, lambda probe: asyncio.wait_for(probe.wait(), 30)),
+        awaiting("wait_for", UNCERTAIN, lambda probe: asyncio.wait_for(probe.wait(), HANG_SECONDS)),
         awaiting("timeout", UNCERTAIN, timeout_block, since_3_11),
         awaiting(
-            "wait with a timeout", UNCERTAIN, lambda p: asyncio.wait([asyncio.ensure_future(p.wait())], timeout=30)
+            "wait with a timeout",
+            UNCERTAIN,
+            lambda p: asyncio.wait([asyncio.ensure_future(p.wait())], timeout=HANG_SECONDS),
         ),
         awaiting("wait for the first", UNCERTAIN, race),
         awaiting("a task that it never awaits", UNRELATED, unawaited_task),
@@ -174,11 +177,11 @@ def test_an_async_holder_waits_through(expected, reach):
 def test_only_a_timeout_inside_the_block_makes_it_uncertain(inside):
     async def timeout_inside(probe):
         with frame_leases.FrameLease(LEASE):
-            async with asyncio.timeout(30):
+            async with asyncio.timeout(HANG_SECONDS):
                 await probe.wait()
 
     async def timeout_outside(probe):
-        async with asyncio.timeout(30):
+        async with asyncio.timeout(HANG_SECONDS):
             with frame_leases.FrameLease(LEASE):
                 await probe.wait()
 
@@ -189,7 +192,7 @@ def test_another_task_of_the_loop_does_not_count():
     async def case(probe):
         async def holder():
             with frame_leases.FrameLease(LEASE):
-                await asyncio.sleep(30)
+                await asyncio.sleep(600)
 
         other = asyncio.ensure_future(holder())
         await asyncio.sleep(0)

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from chaos.harness.builds import tree_environ
+from chaos.harness.waiting import HANG_SECONDS
 
 PROGRAM = Path(__file__).parents[1] / "programs" / "greenlets.py"
 
@@ -20,7 +21,7 @@ def run(when, scenario, variables):
         env=tree_environ() | variables,
         capture_output=True,
         text=True,
-        timeout=90,
+        timeout=HANG_SECONDS,
         check=False,
     )
     assert (done.returncode, done.stdout, done.stderr) == (0, "well\n", ""), done.stderr
@@ -37,5 +38,6 @@ def test_patching_after_import_or_first_use_works(memory_server, when, scenario)
     run(when, scenario, memory_server.environ())
 
 
+@pytest.mark.real_time("computes for longer than a real lease")
 def test_leases_are_renewed_while_a_greenlet_computes(memory_server):
     run("first", "computing", memory_server.environ())

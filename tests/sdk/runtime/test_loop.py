@@ -20,7 +20,7 @@ from unittest import mock
 
 import pytest
 
-from chaos.harness.waiting import eventually
+from chaos.harness.waiting import HANG_SECONDS, eventually
 from runstate import UnavailableError
 from runstate._runtime.loop import private_loop, run_async, run_sync
 
@@ -144,22 +144,24 @@ def test_shielded_call_survives_cancellation_at_any_time() -> None:
             await asyncio.wait([task])
 
     asyncio.run(caller())
-    eventually(lambda: sorted(done) == [*range(10)], within_seconds=5, what="told")
+    eventually(lambda: sorted(done) == [*range(10)], what="told")
 
 
 def test_result_is_discarded_when_the_callers_loop_is_closed() -> None:
     given_up: list[str] = []
     own = asyncio.new_event_loop()
+    closed = asyncio.Event()
 
     async def bring() -> str:
-        await asyncio.sleep(0.05)
+        await closed.wait()
         return "late"
 
     task = own.create_task(run_async(bring(), given_up.append))
     own.run_until_complete(asyncio.sleep(0.01))
     task._log_destroy_pending = False  # type: ignore[attr-defined]  # the caller is thrown away with its loop
     own.close()
-    eventually(lambda: given_up == ["late"], within_seconds=5, what="given up")
+    private_loop().post(closed.set)
+    eventually(lambda: given_up == ["late"], what="given up")
 
 
 def test_ctrl_c_ends_a_blocking_call_and_cancels_it() -> None:
@@ -167,18 +169,18 @@ def test_ctrl_c_ends_a_blocking_call_and_cancels_it() -> None:
     given_up: list[int] = []
 
     async def call() -> int:
+        timer.start()
         try:
-            await asyncio.sleep(30)
+            await asyncio.sleep(600)
         except asyncio.CancelledError:
             ended.append(True)
         return 7
 
     timer = threading.Timer(0.1, signal.pthread_kill, [threading.main_thread().ident, signal.SIGINT])
-    timer.start()
     with pytest.raises(KeyboardInterrupt):
         run_sync(call(), given_up.append)
     timer.join()
-    eventually(lambda: ended and given_up == [7], within_seconds=5, what="cancelled, and the result given up")
+    eventually(lambda: ended and given_up == [7], what="cancelled, and the result given up")
 
 
 class Interrupted:
@@ -222,7 +224,7 @@ def test_result_is_delivered_or_discarded_after_ctrl_c_at_any_line() -> None:
         return interrupted.line
 
     while interrupted.call(lambda: taken.append(run_sync(bring(), taken.append))):
-        eventually(lambda: taken == brought, within_seconds=5, what=lambda: f"{brought[-1]} is taken or given up")
+        eventually(lambda: taken == brought, what=lambda: f"{brought[-1]} is taken or given up")
     assert brought[-1] == interrupted.line > 10
 
 
@@ -255,10 +257,10 @@ def test_result_is_discarded_when_the_calling_coroutine_is_closed() -> None:
     task = own.create_task(caller)
     own.call_soon(own.stop)  # after one iteration, in which the result cannot arrive
     own.run_forever()
-    assert brought.wait(5)
+    assert brought.wait(HANG_SECONDS)
     run_sync(asyncio.sleep(0))
     caller.close()
-    eventually(lambda: given_up == ["late"], within_seconds=5, what="given up")
+    eventually(lambda: given_up == ["late"], what="given up")
     task._log_destroy_pending = False  # type: ignore[attr-defined]
     own.close()
 
@@ -277,12 +279,12 @@ def test_shielded_call_runs_even_if_the_caller_cannot_wait() -> None:
         run_async(tell("no loop"), shield=True).send(None)
     with pytest.raises(RuntimeError, match="wait for itself"):
         run_sync(in_its_own_thread())
-    eventually(lambda: done == ["no loop", "own thread"], within_seconds=5, what="told")
+    eventually(lambda: done == ["no loop", "own thread"], what="told")
 
 
 def test_waiting_calls_use_no_cpu() -> None:
     async def caller() -> None:
-        task = asyncio.ensure_future(run_async(asyncio.sleep(30)))
+        task = asyncio.ensure_future(run_async(asyncio.sleep(600)))
         await asyncio.sleep(0.05)
         before = time.process_time()
         await asyncio.sleep(1.0)
@@ -337,7 +339,11 @@ def forked(work: Any) -> int:
 PROGRAM = """
 import asyncio, contextlib, threading
 from runstate import UnavailableError
+from runstate._runtime import loop
 from runstate._runtime.loop import private_loop, run_sync
+
+loop.EXIT_SECONDS = 600
+waiting = threading.Event()
 
 async def begin():
     private_loop().spawn(work())
@@ -347,6 +353,7 @@ async def work():
     print("told", flush=True)
 
 async def endless():
+    waiting.set()
     try:
         await asyncio.Event().wait()
     finally:
@@ -356,9 +363,9 @@ def wait():
     with contextlib.suppress(UnavailableError):
         run_sync(endless())
 
-run_sync(begin())
 threading.Thread(target=wait, daemon=True).start()
-run_sync(asyncio.sleep(0.05))
+waiting.wait()
+run_sync(begin())
 """
 
 
@@ -368,7 +375,7 @@ def test_exit_waits_for_background_tasks_and_cancels_other_calls() -> None:
         env=environ(),
         capture_output=True,
         text=True,
-        timeout=30,
+        timeout=HANG_SECONDS,
         check=False,
     )
     assert (done.returncode, done.stdout.split(), done.stderr) == (0, ["told", "cancelled"], "")
@@ -389,7 +396,7 @@ threading.Thread(target=lambda: (threading.main_thread().join(), run_sync(resolv
 
 def test_host_names_resolve_after_the_main_thread_has_ended() -> None:
     command = [sys.executable, "-W", "error", "-c", AFTER_MAIN]
-    done = subprocess.run(command, env=environ(), capture_output=True, text=True, timeout=30, check=False)
+    done = subprocess.run(command, env=environ(), capture_output=True, text=True, timeout=HANG_SECONDS, check=False)
     assert (done.stdout.split(), done.stderr) == (["True", "True"], "")
 
 
@@ -398,7 +405,7 @@ def test_slow_lookup_does_not_block_the_loop(monkeypatch: pytest.MonkeyPatch, th
     answer = threading.Event()
 
     def look_up(*_: object) -> None:
-        raise socket.gaierror("unknown name" if answer.wait(10) else "the loop was blocked")
+        raise socket.gaierror("unknown name" if answer.wait(HANG_SECONDS) else "the loop was blocked")
 
     async def resolve() -> None:
         private_loop().loop.call_later(0.01, answer.set)

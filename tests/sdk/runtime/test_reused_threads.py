@@ -12,7 +12,7 @@ from typing import TypeVar
 
 import pytest
 
-from chaos.harness.waiting import eventually
+from chaos.harness.waiting import HANG_SECONDS, eventually
 from runstate._runtime import threads as module
 from runstate._runtime.threads import ReusedThreads, run_in_thread
 
@@ -41,7 +41,7 @@ def threads(monkeypatch: pytest.MonkeyPatch) -> Iterator[ReusedThreads]:
 def call(threads: ReusedThreads, function: Callable[[], T]) -> T:
     """Return the function's result once its thread is idle."""
     result = asyncio.run(run_in_thread(function, threads))
-    eventually(lambda: threads._idle, within_seconds=30, what="the thread is idle")
+    eventually(lambda: threads._idle, what="the thread is idle")
     return result
 
 
@@ -59,7 +59,7 @@ def test_the_next_call_gets_the_thread_but_not_the_context_variables(threads: Re
 
 def test_no_call_waits_for_a_thread(threads: ReusedThreads) -> None:
     async def meet() -> list[int]:
-        barrier = threading.Barrier(50, timeout=30)
+        barrier = threading.Barrier(50, timeout=HANG_SECONDS)
         return await asyncio.gather(*[run_in_thread(barrier.wait, threads) for _ in range(50)])
 
     call(threads, lambda: None)
@@ -77,11 +77,13 @@ def test_an_idle_thread_keeps_neither_the_function_nor_its_result(threads: Reuse
 
 def test_idle_threads_end_without_losing_a_call(threads: ReusedThreads, monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> list[threading.Thread]:
-        return [await asyncio.wait_for(run_in_thread(threading.current_thread, threads), 30) for _ in range(300)]
+        return [
+            await asyncio.wait_for(run_in_thread(threading.current_thread, threads), HANG_SECONDS) for _ in range(300)
+        ]
 
     monkeypatch.setattr(module, "IDLE_SECONDS", 0.00005)  # so that calls meet threads that are timing out
     used = asyncio.run(main())
-    eventually(lambda: not any(thread.is_alive() for thread in used), within_seconds=30, what="the threads end")
+    eventually(lambda: not any(thread.is_alive() for thread in used), what="the threads end")
 
 
 def test_a_busy_thread_ends_after_its_call_once_closed(threads: ReusedThreads) -> None:
@@ -90,12 +92,14 @@ def test_a_busy_thread_ends_after_its_call_once_closed(threads: ReusedThreads) -
         return threading.current_thread()
 
     thread = asyncio.run(run_in_thread(work, threads))
-    thread.join(30)
+    thread.join(HANG_SECONDS)
     assert not thread.is_alive()
 
 
 @pytest.mark.slow
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
 def test_the_threads_keep_neither_a_forked_child_nor_the_process_alive() -> None:
-    done = subprocess.run([sys.executable, "-c", FORK_AND_EXIT], capture_output=True, text=True, timeout=60, check=True)
+    done = subprocess.run(
+        [sys.executable, "-c", FORK_AND_EXIT], capture_output=True, text=True, timeout=HANG_SECONDS, check=True
+    )
     assert done.stdout == "0\n"

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from chaos.harness.waiting import HANG_SECONDS
 from runstate import StoppedError
 from runstate._runtime.shutdown import handle_shutdown_signals
 from runstate._runtime.sync_bridge import run_coroutine
@@ -50,7 +51,7 @@ def test_flag_can_be_set_by_a_signal_handler_at_any_line() -> None:
 
     thread = threading.Thread(target=run, daemon=True)  # a daemon, so that a deadlock cannot block exit
     thread.start()
-    thread.join(20)
+    thread.join(HANG_SECONDS)
     assert not thread.is_alive()
     assert len(lines) > 10
 
@@ -103,7 +104,7 @@ def test_synchronous_code_inside_a_loop_gets_the_real_outcome_of_a_wait() -> Non
         flag = Flag()
         assert not flag.wait("10ms")
         threading.Timer(0.05, flag.set).start()
-        assert flag.wait(20)
+        assert flag.wait(HANG_SECONDS)
         assert flag.is_set()
 
     asyncio.run(notebook_cell())
@@ -119,6 +120,6 @@ def test_wait_can_be_awaited_and_cancelled_as_a_task() -> None:
         with pytest.raises(asyncio.CancelledError):
             await cancelled
         flag.set()
-        assert await asyncio.gather(waiting, asyncio.wait_for(flag.wait(), 20)) == [True, True]
+        assert await asyncio.gather(waiting, asyncio.wait_for(flag.wait(), HANG_SECONDS)) == [True, True]
 
     asyncio.run(main())

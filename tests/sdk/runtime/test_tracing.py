@@ -11,7 +11,7 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
 import runstate
-from chaos.harness.waiting import eventually
+from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, HANG_SECONDS, eventually
 from runstate import LeaseLostError, NonRetryableError, RetryLater, TaskFailedError
 from runstate._runtime import tracing
 from runstate.testing import Server, server
@@ -103,8 +103,8 @@ def test_trace_follows_a_job_through_a_wait_a_failure_and_a_retry(memory_server,
         assert request.send(["tides", "winds"]).id == job.id
     with serving(client):
         with pytest.raises(TaskFailedError):
-            job.result(10)
-        assert job.retry().result(10) == [5, 5]
+            job.result(BEFORE_EXPIRY_SECONDS)
+        assert job.retry().result(BEFORE_EXPIRY_SECONDS) == [5, 5]
 
     spans = {span.context.span_id: span for span in exporter.get_finished_spans()}
     seen = sorted((span.name, spans[span.parent.span_id].name) for span in attempts(exporter))
@@ -124,7 +124,7 @@ def test_durable_wait_is_no_error_but_a_timeout_is(memory_server, exporter):
     exporter.clear()
     client = memory_server.client(run="waits")
 
-    @client.queue("waits", durable=True, timeout="5s", attempts=1)
+    @client.queue("waits", durable=True, timeout="10m", attempts=1)
     async def waits(_):
         return await runstate.areceive("approval")
 
@@ -134,11 +134,11 @@ def test_durable_wait_is_no_error_but_a_timeout_is(memory_server, exporter):
 
     with serving(client):
         job = waits.send(1)
-        eventually(lambda: attempts(exporter), within_seconds=10, what="the wait")
+        eventually(lambda: attempts(exporter), what="the wait")
         job.send("approval", "yes")
-        assert job.result(10) == "yes"
+        assert job.result(BEFORE_EXPIRY_SECONDS) == "yes"
         with pytest.raises(TaskFailedError):
-            hangs.send(1).result(10)
+            hangs.send(1).result(BEFORE_EXPIRY_SECONDS)
     outcomes = sorted((span.name, span.status.is_ok) for span in attempts(exporter))
     assert outcomes == [("process hangs", False), ("process waits", True), ("process waits", True)]
 
@@ -169,7 +169,7 @@ def test_handler_without_a_span_passes_on_the_context_of_its_job():
 def test_cancellation_and_deploy_are_no_errors(memory_server, exporter, is_async, end):
     exporter.clear()
     client, started, stopped = memory_server.client(run=f"{end}-{is_async}"), threading.Event(), threading.Event()
-    work = runstate.step(lambda: started.set() or stopped.wait(10), name="work")
+    work = runstate.step(lambda: started.set() or stopped.wait(HANG_SECONDS), name="work")
 
     def handler(_):
         work()
@@ -180,10 +180,10 @@ def test_cancellation_and_deploy_are_no_errors(memory_server, exporter, is_async
 
     job = client.queue("ends", async_handler if is_async else handler, durable=True).send(1)
     with serving(client) as stop:
-        assert started.wait(10)
+        assert started.wait(HANG_SECONDS)
         job.cancel() if end == "cancel" else stop.set()
         stopped.set()
-        eventually(lambda: attempts(exporter), within_seconds=10, what="the attempt's end")
+        eventually(lambda: attempts(exporter), within_seconds=BEFORE_EXPIRY_SECONDS, what="the attempt's end")
     assert job.status().state != "succeeded"
     assert [span.status.is_ok for span in attempts(exporter)] == [True]
 
@@ -202,7 +202,7 @@ def test_stopped_request_is_no_error_in_a_handler_that_waits(memory_server, expo
     with runstate.use(request):
         waits.send(1)
     with serving(client):
-        assert sent.wait(10)
+        assert sent.wait(HANG_SECONDS)
         request.stop()
-        eventually(lambda: attempts(exporter), within_seconds=10, what="the attempt's end")
+        eventually(lambda: attempts(exporter), within_seconds=BEFORE_EXPIRY_SECONDS, what="the attempt's end")
     assert [span.status.is_ok for span in attempts(exporter)] == [True]

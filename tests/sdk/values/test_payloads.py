@@ -9,6 +9,7 @@ import pytest
 from fsspec.asyn import AsyncFileSystem
 from fsspec.implementations.local import LocalFileSystem
 
+from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS
 from runstate import (
     ConfigError,
     LeaseLostError,
@@ -137,7 +138,7 @@ def test_cancelling_the_caller_ends_the_retries(store, tmp_path, monkeypatch):
         await asyncio.wait([writing])
 
     asyncio.run(main())
-    threads[0].join(10)
+    threads[0].join(BEFORE_EXPIRY_SECONDS)
     assert not threads[0].is_alive()
 
 
