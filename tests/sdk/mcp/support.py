@@ -7,6 +7,7 @@ from contextlib import asynccontextmanager
 
 from mcp import Client
 
+from chaos.harness.waiting import HANG_SECONDS
 from runstate.mcp.agents import Agents
 from runstate.mcp.server import build
 
@@ -64,7 +65,7 @@ def in_loop(test):
 
 async def until(call, condition):
     """Repeat a call until its result meets the condition, and return that result."""
-    async with asyncio.timeout(30):
+    async with asyncio.timeout(HANG_SECONDS):
         while not condition(result := await call()):
             await asyncio.sleep(0.02)
     return result

@@ -3,11 +3,14 @@
 import asyncio
 from dataclasses import replace
 
+from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS
 from runstate import UnavailableError
 from runstate._session.session import Space
 from runstate.mcp.check import find_conflicts
+from runstate.mcp.settings import REQUEST_SECONDS
 from tests.sdk.mcp.support import in_loop, serving, two_agents, until
 from tests.sdk.support.proxy import Proxy
+from tests.sdk.support.timers import make_advanceable
 
 
 @in_loop
@@ -18,7 +21,7 @@ async def test_lost_leases_are_reported_once_in_the_next_result(settings, memory
         await ann.once_begin(key="report")
         await ann.lock(paths=["x"])
         await bob.lock(paths=["y"])
-        await asyncio.to_thread(memory_server.advance, 60)
+        await asyncio.to_thread(memory_server.advance, 601)
         lost = (await ann.locks())["lost"]
         assert all(item.pop("reason") for item in lost)
         assert lost == [
@@ -45,12 +48,16 @@ async def test_lost_leases_that_do_not_fit_follow_in_later_results(settings, mem
 
 
 @in_loop
-async def test_an_idle_agent_loses_everything_while_an_active_one_does_not(settings):
-    async with two_agents(replace(settings, idle_seconds=0.7)) as (ann, bob):
+async def test_an_idle_agent_loses_everything_while_an_active_one_does_not(settings, monkeypatch):
+    advance = make_advanceable(asyncio.get_running_loop(), monkeypatch)
+    async with two_agents(replace(settings, idle_seconds=600)) as (ann, bob):
         await ann.task_add(title="fix")
         await ann.task_next()
         await ann.lock(paths=["x"])
         await bob.lock(paths=["y"])
+        advance(300)
+        assert not (await bob.lock(paths=["x"]))["acquired"]
+        advance(301)
         await until(lambda: bob.lock(paths=["x"]), lambda result: result["acquired"])
         assert (await bob.task_next(wait_seconds=25))["task"]["attempt"] == 1
         result = await ann.locks()
@@ -60,10 +67,14 @@ async def test_an_idle_agent_loses_everything_while_an_active_one_does_not(setti
 
 
 @in_loop
-async def test_a_check_of_its_own_locked_file_keeps_an_agent_active(settings):
-    async with two_agents(replace(settings, idle_seconds=0.7)) as (ann, bob):
+async def test_a_check_of_its_own_locked_file_keeps_an_agent_active(settings, monkeypatch):
+    advance = make_advanceable(asyncio.get_running_loop(), monkeypatch)
+    async with two_agents(replace(settings, idle_seconds=600)) as (ann, bob):
         await ann.lock(paths=["x"])
         await bob.lock(paths=["y"])
+        advance(300)
+        assert await find_conflicts(replace(settings, agent="ann"), ["x", "y"])
+        advance(301)
         await until(lambda: find_conflicts(replace(settings, agent="ann"), ["x", "y"]), lambda found: not found)
         assert [lock["yours"] for lock in (await ann.locks())["locks"]] == [True]
 
@@ -102,9 +113,8 @@ async def test_repositories_share_locks_but_not_messages_and_end_separately(sett
 
 @in_loop
 async def test_the_server_works_once_the_cluster_has_started_and_after_an_outage(
-    settings, memory_server, tmp_path, monkeypatch
+    settings, memory_server, tmp_path, advance_loop
 ):
-    monkeypatch.setattr("runstate.mcp.settings.REQUEST_SECONDS", 0.5)
     env_file = tmp_path / "env"
     with Proxy(memory_server.url) as proxy:
         async with serving(replace(settings, env_file=env_file, run=None)) as agent:
@@ -112,7 +122,7 @@ async def test_the_server_works_once_the_cluster_has_started_and_after_an_outage
             variables = memory_server.environ() | {"RUNSTATE_ENDPOINTS": proxy.url, "RUNSTATE_RUN": "from-file"}
             env_file.write_text("".join(f"{name}={value}\n" for name, value in variables.items()))
             await agent.lock(paths=["x"])
-            proxy.lose(lambda request: True)
+            proxy.lose(lambda request: not advance_loop(REQUEST_SECONDS))
             assert "cluster is unavailable" in await agent.error("lock", paths=["y"])
             proxy.lose(None)
             status = await agent.status()
@@ -152,5 +162,5 @@ async def test_parallel_calls_of_one_agent_for_one_key_do_not_wait_for_each_othe
         waiting = asyncio.gather(*(ann.lock(paths=["x"], wait_seconds=25) for _ in range(2)))
         await until(bob.status, lambda status: status["waiters"])
         await bob.unlock(paths=["x"])
-        async with asyncio.timeout(15):
+        async with asyncio.timeout(BEFORE_EXPIRY_SECONDS):
             assert [result["acquired"] for result in await waiting] == [True, True]

@@ -15,11 +15,15 @@ import pytest
 from mcp import Client, StdioServerParameters
 from mcp.client.stdio import stdio_client
 
+from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS
 from ops.docgen import pages
 from tests.sdk.mcp.support import Caller, git, in_loop, repository, until
 from tests.sdk.support.settings import empty_space
 
-pytestmark = pytest.mark.slow
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.real_time("a server has 3 s to release its leases at exit, and then its client kills it"),
+]
 
 MODULE = [sys.executable, "-m", "runstate.mcp"]
 CLI = [sys.executable, "-m", "runstate_api.cli", "mcp"]
@@ -106,7 +110,7 @@ async def test_a_clean_exit_releases_everything_and_writes_only_protocol(project
             await until(second.status, lambda status: status["waiters"])
 
             first.stdin.close() if ending == "stdin" else first.terminate()
-            assert await asyncio.wait_for(first.wait(), 20) == 0
+            assert await asyncio.wait_for(first.wait(), BEFORE_EXPIRY_SECONDS) == 0
             assert all(json.loads(line)["jsonrpc"] == "2.0" for line in (await first.stdout.read()).splitlines())
         finally:
             first.stdin.close()

@@ -8,16 +8,19 @@ import os
 import threading
 import time
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 from chaos.harness.cluster import Cluster, Space
-from chaos.harness.waiting import eventually
+from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, HANG_SECONDS, eventually
 from runstate import AsyncRunstate, LeaseLostError, Runstate
 from runstate._runtime import clock
 from runstate._runtime.loop import run_sync
+from runstate._session import lease_renewer
 from runstate._session.lease import Lease, Renewal
+from runstate.testing import Server
 from tests.sdk.runtime.test_loop import forked
 from tests.sdk.support.proxy import Proxy
 from tests.sdk.support.settings import options
@@ -28,10 +31,20 @@ def claim(space: Space, scope_id: str, key: str) -> dict[str, Any]:
     return dict(found)
 
 
-def until_renewed(lease: Any) -> None:
-    """Wait for the next background renewal."""
+@pytest.fixture
+def make_due(monkeypatch: pytest.MonkeyPatch, advance_client: Callable[[float], None]) -> Callable[[], None]:
+    """Return a function that advances the client's clock to the next background renewal of a 600 s lease."""
+    monkeypatch.setattr(lease_renewer, "TICK_SECONDS", 0.02)
+    monkeypatch.setattr(lease_renewer, "ATTEMPT_SECONDS", (HANG_SECONDS, HANG_SECONDS))
+    return lambda: advance_client(200)
+
+
+def until_renewed(lease: Any, make_due: Callable[[], None]) -> None:
+    """Cause the next background renewal, and wait for it."""
     before = lease.expires_at
-    eventually(lambda: lease.is_lost or lease.expires_at != before, within_seconds=10, what="a renewal")
+    time.sleep(0.002)  # a renewal in the same millisecond would not change the expiry time
+    make_due()
+    eventually(lambda: lease.is_lost or lease.expires_at != before, what="a renewal")
     assert not lease.is_lost
 
 
@@ -43,6 +56,7 @@ def burn(seconds: float) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.real_time("computes for longer than a real lease")
 def test_cpu_bound_work_keeps_its_claim_for_three_leases(shared_space: Space) -> None:
     async def main() -> None:
         async with AsyncRunstate(**options(shared_space)) as client:
@@ -59,6 +73,7 @@ def test_cpu_bound_work_keeps_its_claim_for_three_leases(shared_space: Space) ->
     asyncio.run(main())
 
 
+@pytest.mark.real_time("compares the client's deadline with the real expiry")
 def test_partitioned_client_reports_the_loss_before_the_lease_expires(shared_space: Space) -> None:
     """In sync and async code, the lost signal is set while the cluster still lists the client as the owner."""
     told: list[dict[str, Any]] = []
@@ -67,7 +82,7 @@ def test_partitioned_client_reports_the_loss_before_the_lease_expires(shared_spa
         lease = run.claim("blocking").acquire(lease_seconds=4)
 
         def wait() -> None:
-            assert lease.signal.wait(20)
+            assert lease.signal.wait(HANG_SECONDS)
             told.append(claim(shared_space, run.id, "blocking"))
 
         async def main() -> None:
@@ -75,7 +90,7 @@ def test_partitioned_client_reports_the_loss_before_the_lease_expires(shared_spa
             async with await other.scope(run.id).claim("async").acquire(lease_seconds=4):
                 proxy.freeze()
                 try:
-                    await asyncio.sleep(30)
+                    await asyncio.sleep(600)
                 finally:
                     told.append(claim(shared_space, run.id, "async"))
 
@@ -90,16 +105,21 @@ def test_partitioned_client_reports_the_loss_before_the_lease_expires(shared_spa
             lease.raise_if_lost()
 
 
-def test_lease_survives_a_short_partition(shared_space: Space) -> None:
+def test_lease_survives_a_short_partition(
+    shared_space: Space, make_due: Callable[[], None], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(lease_renewer, "ATTEMPT_SECONDS", (0.1, 0.1))
     with Proxy(shared_space.cluster.nodes[0].url) as proxy, Runstate(**options(shared_space, [proxy.url])) as client:
         run = client.scopes.create()
-        with run.claim("k").acquire(lease_seconds=4) as lease:
+        with run.claim("k").acquire(lease_seconds=600) as lease:
             until, deadline = lease.expires_at, lease._lease.deadline
             proxy.freeze()
-            assert not lease.signal.wait(2.0)  # covers the first renewal
+            make_due()
+            eventually(lambda: proxy.open > 1, what="the renewal is resent on a new connection")
+            assert not lease.is_lost
             assert lease._lease.deadline == deadline
             proxy.resume()
-            eventually(lambda: lease.expires_at > until, within_seconds=3, what="renewed")
+            eventually(lambda: lease.expires_at > until, what="renewed")
 
 
 @pytest.mark.slow
@@ -118,6 +138,7 @@ def test_leases_survive_a_paused_leader(crashable_cluster: Cluster) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.real_time("measures the cost of renewals over real leases")
 def test_a_thousand_leases_of_one_process_are_renewed_in_a_few_requests(shared_space: Space) -> None:
     with Proxy(shared_space.cluster.nodes[0].url) as proxy:
 
@@ -147,40 +168,41 @@ def test_a_thousand_leases_of_one_process_are_renewed_in_a_few_requests(shared_s
                 ]
                 assert sum(row["state"] == "HELD" for row in listed) == 1000
                 await run.cancel()
-                await asyncio.wait_for(asyncio.gather(*[lease.signal.wait() for lease in leases]), 10)
+                await asyncio.wait_for(asyncio.gather(*[lease.signal.wait() for lease in leases]), HANG_SECONDS)
 
         asyncio.run(main())
 
 
-def test_rejected_renewal_in_a_batch_loses_only_its_own_lease(shared_space: Space) -> None:
+def test_rejected_renewal_in_a_batch_loses_only_its_own_lease(
+    shared_space: Space, make_due: Callable[[], None]
+) -> None:
     with Runstate(**options(shared_space)) as client:
         run, other = client.scopes.create(), client.scopes.create()
-        leases = [run.claim(f"k{number}").acquire(lease_seconds=2) for number in range(3)]
-        ending = other.claim("k").acquire(lease_seconds=2)
+        leases = [run.claim(f"k{number}").acquire(lease_seconds=600) for number in range(3)]
+        ending = other.claim("k").acquire(lease_seconds=600)
         shared_space.do(shared_space.cluster.nodes[0], "POST", "/claims/k1/revoke", {"scopeId": run.id})
         other.complete()
-        assert leases[1].signal.wait(5)
-        assert ending.signal.wait(5)
+        make_due()
+        assert leases[1].signal.wait(HANG_SECONDS)
+        assert ending.signal.wait(HANG_SECONDS)
         assert leases[1].signal.reason.code == "STALE_CLAIM"
         assert ending.signal.reason.code == "SCOPE_CANCELLED"
-        until_renewed(leases[0])
+        until_renewed(leases[0], make_due)
         assert not leases[2].is_lost
 
 
-def test_explicit_renewal_changes_the_lease_duration(shared_space: Space) -> None:
+def test_explicit_renewal_changes_the_lease_duration(shared_space: Space, make_due: Callable[[], None]) -> None:
     with Runstate(**options(shared_space)) as client:
         run = client.scopes.create()
-        with run.claim("k").acquire(lease_seconds=60) as lease:
-            lease.renew(lease_seconds=2)
-            assert lease._lease.deadline - clock.now() <= 2 * 0.95
-            until_renewed(lease)
-            lease.renew(lease_seconds=60)
-            # A 2 s renewal may have been in flight, and may complete later.
-            eventually(
-                lambda: lease._lease.deadline - clock.now() > 50, within_seconds=10, what="it lasts for a minute"
-            )
+        with run.claim("k").acquire(lease_seconds=3600) as lease:
+            lease.renew(lease_seconds=600)
+            assert lease._lease.deadline - clock.now() <= 600 * 0.95
+            until_renewed(lease, make_due)
+            lease.renew(lease_seconds=3600)
+            # A 600 s renewal may have been in flight, and may complete later.
+            eventually(lambda: lease._lease.deadline - clock.now() > 3000, what="it lasts for an hour")
         lease.renew()  # a no-op after the release
-        lost = run.claim("k").acquire(lease_seconds=2)
+        lost = run.claim("k").acquire(lease_seconds=600)
         shared_space.do(shared_space.cluster.nodes[0], "POST", "/claims/k/revoke", {"scopeId": run.id})
         with pytest.raises(LeaseLostError):
             lost.renew()
@@ -188,16 +210,23 @@ def test_explicit_renewal_changes_the_lease_duration(shared_space: Space) -> Non
 
 
 @pytest.mark.slow
-def test_lease_survives_a_delayed_shorter_renewal(shared_space: Space) -> None:
-    """A 2 s renewal is still in flight when a one-minute renewal completes, and then shortens the lease."""
+def test_lease_survives_a_delayed_shorter_renewal(
+    shared_space: Space, make_due: Callable[[], None], memory_server: Server
+) -> None:
+    """A 600 s renewal is still in flight when a one-hour renewal completes, and then shortens the lease."""
     with Proxy(shared_space.cluster.nodes[0].url) as proxy, Runstate(**options(shared_space, [proxy.url])) as client:
         run = client.scopes.create()
-        lease = run.claim("k").acquire(lease_seconds=2)
-        proxy.keep_back(lambda request: b'"leaseSeconds":2}' in request)
-        eventually(lambda: proxy.late, within_seconds=5, what="a renewal on its way")
-        lease.renew(lease_seconds=60)
+        lease = run.claim("k").acquire(lease_seconds=600)
+        proxy.keep_back(lambda request: b'"leaseSeconds":600}' in request)
+        make_due()
+        eventually(lambda: proxy.late, what="a renewal on its way")
+        lease.renew(lease_seconds=3600)
+        longer = claim(shared_space, run.id, "k")["leaseExpiresAt"]
         proxy.resume()
-        assert not lease.signal.wait(4)
+        eventually(lambda: claim(shared_space, run.id, "k")["leaseExpiresAt"] < longer, what="the lease is shortened")
+        until_renewed(lease, make_due)
+        memory_server.advance(1200)
+        assert not lease.is_lost
         assert claim(shared_space, run.id, "k")["state"] == "HELD"
         lease.release()
 
@@ -222,18 +251,21 @@ def test_shortest_concurrent_renewal_sets_the_deadline(in_doubt: bool) -> None:
     assert answered(60, now + 3) == pytest.approx(9.5 if in_doubt else 57)
 
 
-def test_lease_survives_an_abandoned_shorter_renewal(shared_space: Space) -> None:
+def test_lease_survives_an_abandoned_shorter_renewal(shared_space: Space, make_due: Callable[[], None]) -> None:
     with Proxy(shared_space.cluster.nodes[0].url) as proxy:
 
         async def main() -> None:
             async with AsyncRunstate(**options(shared_space, [proxy.url])) as client:
                 run = await client.scopes.create()
-                lease = await run.claim("k").acquire(lease_seconds=60)
-                proxy.lose(lambda request: b'"leaseSeconds":2}' in request)
-                with pytest.raises(asyncio.TimeoutError):
-                    await asyncio.wait_for(lease.renew(lease_seconds=2), 0.3)
+                lease = await run.claim("k").acquire(lease_seconds=3600)
+                proxy.lose(lambda request: b'"leaseSeconds":600}' in request)
+                renewing = asyncio.ensure_future(lease.renew(lease_seconds=600))
+                await asyncio.to_thread(eventually, lambda: b"/renew" in b"".join(proxy.requests), what="the renewal")
+                renewing.cancel()
+                with pytest.raises(asyncio.CancelledError):
+                    await renewing
                 for _ in range(2):  # the abandoned renewal may still arrive, so the interval stays short
-                    await asyncio.to_thread(until_renewed, lease)
+                    await asyncio.to_thread(until_renewed, lease, make_due)
 
         asyncio.run(main())
 
@@ -245,22 +277,23 @@ def test_unrenewed_lease_is_reported_lost_at_expiry(
         client.mailboxes.ensure("lapsing")
         run = client.scopes.create()
         run.mailbox("lapsing").send(1)
-        delivery = run.mailbox("lapsing").receive(lease_seconds=60)
+        delivery = run.mailbox("lapsing").receive(lease_seconds=600)
         assert delivery is not None
-        lease = run.claim("k").acquire(lease_seconds=60)
+        lease = run.claim("k").acquire(lease_seconds=600)
         lease.close()
-        advance_client(60)
+        advance_client(600)
         for held in (delivery, lease):
-            assert held.signal.wait(10)
+            assert held.signal.wait(HANG_SECONDS)
             with pytest.raises(LeaseLostError, match="was not renewed in time"):
                 held.raise_if_lost()
 
 
+@pytest.mark.real_time("holds the GIL for longer than a real lease")
 def test_lease_that_was_lost_because_renewals_could_not_run_names_the_gil(shared_space, caplog):
     with Runstate(**options(shared_space)) as client:
         lease = client.scopes.create().claim("k").acquire(lease_seconds=1)
         ctypes.PyDLL(None).usleep(1_050_000)  # keeps the GIL
-        assert lease.signal.wait(10)
+        assert lease.signal.wait(HANG_SECONDS)
     assert "its renewals could not run" in str(lease.signal.reason)
     assert "held the GIL, or the process was suspended. Use a longer lease" in caplog.text
 
@@ -277,10 +310,12 @@ def test_deadline_counts_from_the_first_attempt(shared_space: Space, advance_cli
         lease.release()
 
 
-def test_a_forked_process_holds_nothing_and_its_parent_loses_nothing(shared_space: Space) -> None:
+def test_a_forked_process_holds_nothing_and_its_parent_loses_nothing(
+    shared_space: Space, make_due: Callable[[], None]
+) -> None:
     client = Runstate(**options(shared_space))
     run = client.scopes.create()
-    lease = run.claim("k").acquire(lease_seconds=2)
+    lease = run.claim("k").acquire(lease_seconds=600)
     session = client._space.session.id
 
     def child() -> bool:
@@ -295,7 +330,7 @@ def test_a_forked_process_holds_nothing_and_its_parent_loses_nothing(shared_spac
         return True
 
     assert forked(child) == 0
-    until_renewed(lease)
+    until_renewed(lease, make_due)
     assert claim(shared_space, run.id, "k")["state"] == "HELD"
     assert claim(shared_space, run.id, "childs")["state"] == "RELEASED"
     lease.release()
@@ -325,17 +360,18 @@ def test_forked_child_does_not_end_its_parents_delivery(shared_space: Space) -> 
         assert ticket.result()["state"] == "SUCCEEDED"
 
 
-def test_a_parent_that_forked_still_closes_its_connections(shared_space: Space) -> None:
+def test_a_parent_that_forked_still_closes_its_connections(shared_space: Space, tmp_path: Path) -> None:
     """If the child kept them open, the server would not notice that the parent abandoned a call."""
     with Proxy(shared_space.cluster.nodes[0].url) as proxy, Runstate(**options(shared_space, [proxy.url])) as client:
         client.scopes.create()
         reading, writing = os.pipe()
-        thread = threading.Thread(target=forked, args=[lambda: os.read(reading, 1)])
+        started = tmp_path / "started"
+        thread = threading.Thread(target=forked, args=[lambda: started.touch() or os.read(reading, 1)])
         thread.start()
-        time.sleep(0.2)  # the child lives, and blocks
+        eventually(started.exists, what="the child")
         assert proxy.open == 1
         client.close()
-        eventually(lambda: proxy.open == 0, within_seconds=5, what="closed")
+        eventually(lambda: proxy.open == 0, within_seconds=BEFORE_EXPIRY_SECONDS, what="closed")
         os.write(writing, b"x")
         thread.join()
         os.close(reading)
@@ -344,20 +380,21 @@ def test_a_parent_that_forked_still_closes_its_connections(shared_space: Space) 
 
 @pytest.mark.slow
 def test_garbage_collected_client_stops_renewing_and_disconnects(
-    shared_space: Space,
+    shared_space: Space, make_due: Callable[[], None]
 ) -> None:
     with Proxy(shared_space.cluster.nodes[0].url) as proxy:
         client = Runstate(**options(shared_space, [proxy.url]))
         run_id = client.scopes.create().id
-        lease = client.scope(run_id).claim("k").acquire(lease_seconds=4)
+        lease = client.scope(run_id).claim("k").acquire(lease_seconds=600)
         signal = lease.signal
         del client
         gc.collect()
-        assert not signal.wait(5)  # the claim's owner needs nothing else
+        for _ in range(4):  # longer than the lease; the claim's owner needs nothing else
+            until_renewed(lease, make_due)
         del lease
         gc.collect()
-        assert signal.wait(10)
-        eventually(lambda: proxy.open == 0, within_seconds=5, what="closed")
+        assert signal.wait(HANG_SECONDS)
+        eventually(lambda: proxy.open == 0, within_seconds=BEFORE_EXPIRY_SECONDS, what="closed")
 
 
 def test_renewer_is_idle_without_leases(monkeypatch: pytest.MonkeyPatch, shared_space: Space) -> None:
@@ -365,9 +402,9 @@ def test_renewer_is_idle_without_leases(monkeypatch: pytest.MonkeyPatch, shared_
     with Runstate(**options(shared_space)) as client:
         run = client.scopes.create()
         for _ in range(20):
-            run.claim("k").acquire().release()
+            run.claim("k").acquire(lease_seconds=600).release()
         leases = client._space.session.leases
         assert len(leases) == 0
-        eventually(lambda: leases._timer is None, within_seconds=3, what="no timer")
+        eventually(lambda: leases._timer is None, what="no timer")
         assert (len(leases._due), len(leases._deadlines)) == (0, 0)
         run_sync(asyncio.sleep(0))

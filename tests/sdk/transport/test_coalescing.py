@@ -122,16 +122,14 @@ def test_cancelling_a_call_does_not_affect_its_batch(memory_server: Server, prox
                 await asyncio.sleep(0)
                 tasks[0].cancel()
                 tasks[1].cancel()
-                while not together(proxy):
+                while not proxy.late:
                     await asyncio.sleep(0.001)
                 tasks[2].cancel()
+                proxy.resume()
                 return await asyncio.gather(*tasks, return_exceptions=True)
 
-            proxy.freeze()
-            leaving = asyncio.ensure_future(run_async(some_leave()))
-            await asyncio.sleep(0.2)
-            proxy.resume()
-            replies = await leaving
+            proxy.keep_back(lambda request: b"/batch " in request)
+            replies = await run_async(some_leave())
             assert [reply.body["key"] for reply in replies[3:]] == [f"c{number}" for number in range(3, MANY)]
             assert all(isinstance(reply, asyncio.CancelledError) for reply in replies[:3])
 

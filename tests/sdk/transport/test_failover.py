@@ -11,7 +11,7 @@ import pytest
 
 from chaos.harness.cluster import Cluster, Node, Space
 from chaos.harness.ports import HOST
-from chaos.harness.waiting import eventually
+from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, eventually
 from runstate import AsyncRunstate, Runstate, ScopeHandle, UnavailableError
 from runstate._transport.endpoints import Endpoint, Endpoints
 from runstate._transport.http import Response
@@ -120,7 +120,7 @@ def test_unsent_request_is_reported_as_not_applied(shared_cluster: Cluster) -> N
             with pytest.raises(UnavailableError, match="nothing was changed") as caught:
                 client.scopes.create()
             assert not caught.value.outcome_unknown
-            assert 0.9 < time.monotonic() - begun < 5
+            assert 0.9 < time.monotonic() - begun < BEFORE_EXPIRY_SECONDS
 
 
 @pytest.fixture
@@ -159,7 +159,7 @@ def test_stalled_node_costs_one_attempt(shared_cluster: Cluster) -> None:
             proxy.resume()
             assert lease.generation == 1
             lease.release()
-        eventually(lambda: proxy.open == 0, within_seconds=5, what="all connections closed")
+        eventually(lambda: proxy.open == 0, within_seconds=BEFORE_EXPIRY_SECONDS, what="all connections closed")
 
 
 def test_requests_go_to_the_leader_first(shared_cluster: Cluster) -> None:
@@ -200,8 +200,12 @@ def test_a_cancelled_call_closes_its_connection(shared_cluster: Cluster) -> None
             waiting.cancel()
             with pytest.raises(asyncio.CancelledError):
                 await waiting
-            await asyncio.to_thread(lambda: eventually(lambda: proxy.open < before, within_seconds=5, what="closed"))
-            await asyncio.to_thread(lambda: eventually(lambda: in_line() == 0, within_seconds=5, what="left the line"))
+            await asyncio.to_thread(
+                lambda: eventually(lambda: proxy.open < before, within_seconds=BEFORE_EXPIRY_SECONDS, what="closed")
+            )
+            await asyncio.to_thread(
+                lambda: eventually(lambda: in_line() == 0, within_seconds=BEFORE_EXPIRY_SECONDS, what="left the line")
+            )
             await held.release()
 
     with Proxy(shared_cluster.nodes[0].url) as proxy:

@@ -6,6 +6,7 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
+from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, HANG_SECONDS
 from runstate._transport.http import HttpClient, NoResponse
 
 
@@ -26,7 +27,7 @@ def test_a_timeout_retires_idle_connections_and_spares_requests_in_flight() -> N
         async with RawTestServer(handle) as server:
             wire = HttpClient()
 
-            async def get(path: str, seconds: float = 5.0) -> int:
+            async def get(path: str, seconds: float = HANG_SECONDS) -> int:
                 return (await wire.send("GET", f"http://{server.host}:{server.port}", path, {}, None, seconds)).status
 
             poll = asyncio.create_task(get("/poll"))
@@ -43,7 +44,7 @@ def test_a_timeout_retires_idle_connections_and_spares_requests_in_flight() -> N
             assert len(seen - silent) == 1
             await wire.close()
 
-    asyncio.run(asyncio.wait_for(scenario(), 20))
+    asyncio.run(asyncio.wait_for(scenario(), BEFORE_EXPIRY_SECONDS))
 
 
 def test_a_put_to_a_node_that_dies_before_responding_may_have_been_applied() -> None:
@@ -58,9 +59,9 @@ def test_a_put_to_a_node_that_dies_before_responding_may_have_been_applied() -> 
         server = await asyncio.start_server(respond_then_die, "127.0.0.1", 0)
         wire, url = HttpClient(), f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
         try:
-            await wire.send("GET", url, "/", {}, None, 30)
+            await wire.send("GET", url, "/", {}, None, HANG_SECONDS)
             with pytest.raises(NoResponse):
-                await wire.send("PUT", url, "/", {}, b"{}", 30)
+                await wire.send("PUT", url, "/", {}, b"{}", HANG_SECONDS)
         finally:
             await wire.close()
 

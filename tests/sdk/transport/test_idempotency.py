@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from chaos.harness.waiting import eventually
+from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, eventually
 from runstate import Runstate
 from runstate._transport import idempotency
 from runstate_api.testing.server import MemoryServer
@@ -42,7 +42,11 @@ def run(work, feature_level, expected):
             for number in range(CALLS):
                 work(rs, number)
             stored = server.replica.machine.store.rows(RESPONSES)
-            eventually(lambda: expected(len(stored)), within_seconds=10, what=lambda: f"{len(stored)} are stored")
+            eventually(
+                lambda: expected(len(stored)),
+                within_seconds=BEFORE_EXPIRY_SECONDS,
+                what=lambda: f"{len(stored)} are stored",
+            )
 
     async def main():
         server = MemoryServer(feature_level)

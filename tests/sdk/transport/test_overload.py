@@ -5,14 +5,16 @@ import json
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 from aiohttp import web
 
+from chaos.harness.waiting import HANG_SECONDS
 from runstate import AsyncRunstate, RateLimitError, RunstateError, TimeoutError, UnavailableError
 from runstate._operations import acquire
 from runstate._runtime import clock
-from runstate._runtime.loop import run_async
+from runstate._runtime.loop import private_loop, run_async
 from runstate._session.batch import submit_many
 from runstate._session.session import Space
 from runstate._transport import retrying
@@ -64,7 +66,7 @@ def run(nodes: Sequence[Node], work: Callable[[Space], Awaitable[Any]] = write, 
 
     async def attempt(space: Space) -> Any:
         try:
-            return await asyncio.wait_for(work(space), 8)
+            return await asyncio.wait_for(work(space), HANG_SECONDS)
         except RunstateError as error:
             return error
 
@@ -104,7 +106,7 @@ def test_a_waiter_that_may_be_served_while_its_poll_is_shed_counts_its_lease_fro
     granted = web.json_response({"token": "t", "leaseExpiresAt": ""})
     node = Node(web.json_response({}, status=acquire.STILL_WAITING), shed(), granted)
     request = acquire.AcquireRequest("claim", "/claims", {"ttlSeconds": 60}, "CLAIM_HELD", lambda body: ("", ("k", 1)))
-    got = run([node], lambda space: acquire.acquire(space, request, lease_seconds=30, wait=True, timeout_ms=500))
+    got = run([node], lambda space: acquire.acquire(space, request, lease_seconds=30, wait=True, timeout_ms=30_000))
     assert got.lease.sent_at <= node.arrivals[1]
 
 
@@ -120,7 +122,7 @@ def test_the_outcome_stays_unknown_after_an_unanswered_attempt() -> None:
 
 
 def test_a_waiting_call_does_not_divert_others_and_ends_when_the_client_closes() -> None:
-    node, other = Node(shed(20_000)), Node()
+    node, other = Node(shed(600_000)), Node()
 
     async def work(space: Space) -> None:
         waiting = asyncio.ensure_future(write(space))
@@ -130,13 +132,13 @@ def test_a_waiting_call_does_not_divert_others_and_ends_when_the_client_closes()
         await space.session.transport.close()
         await waiting
 
-    assert "closed during the request (nothing was changed)" in str(run([node, other], work))
+    assert "closed during the request (nothing was changed)" in str(run([node, other], work, timeout="1h"))
     assert (len(node.requests), other.requests) == (2, [])
 
 
 def test_a_node_at_its_connection_limit_is_left_for_another_at_once() -> None:
-    full, other = Node(shed(20_000, full=True)), Node()
-    assert run([full, other]).status == 200
+    full, other = Node(shed(600_000, full=True)), Node()
+    assert run([full, other], timeout="1h").status == 200
     assert (len(full.requests), len(other.requests)) == (1, 1)
 
 
@@ -144,7 +146,8 @@ def test_a_node_at_its_connection_limit_is_left_for_another_at_once() -> None:
 def test_shed_writes_are_retried_in_batches(whole: bool) -> None:
     items = web.json_response({"results": [{"status": 429, "body": SHED, "retryAfter": 0.05}] * 20})
     node = Node(shed(50) if whole else items)
-    run([node], lambda space: asyncio.gather(*[write(space) for _ in range(20)]), timeout=4)
+    # The timeout exceeds a first attempt but not the doubled one, so each retry has a different time left.
+    run([node], lambda space: asyncio.gather(*[write(space) for _ in range(20)]), timeout=18, request_timeout_ms=18_000)
     assert (node.sizes[0], sum(node.sizes[1:])) == (20, 20)
     assert len(node.sizes) <= 6, "the waits can end in more than one step of the grid"
     assert set(node.header("X-Max-Queue-Ms")[1:]) == {"2000"}
@@ -158,14 +161,18 @@ def test_shed_writes_are_retried_in_batches(whole: bool) -> None:
     ],
 )
 def test_callers_with_their_own_backoff_share_one_timeout(
-    work: Callable[[Space], Awaitable[Any]], kind: type[RunstateError], monkeypatch: pytest.MonkeyPatch
+    work: Callable[[Space], Awaitable[Any]],
+    kind: type[RunstateError],
+    monkeypatch: pytest.MonkeyPatch,
+    advance_loop: Callable[[float], None],
 ) -> None:
     """The second request starts late, and must not wait out a 429 that ends after the first one's timeout."""
     monkeypatch.setattr(retrying, "LAST_ATTEMPT_SECONDS", 0)
     monkeypatch.setattr(Coalescer, "sleep_until", None)
-    monkeypatch.setattr("runstate._session.retry.BUSY_PAUSES", (0.25, 0.25))
+    monkeypatch.setattr("runstate._session.retry.BUSY_PAUSES", (25, 25))
+    monkeypatch.setattr(private_loop(), "pause", AsyncMock(side_effect=advance_loop))
     backlog = web.json_response({"error": {"code": "BACKLOG_FULL", "message": "full"}}, status=409)
-    error = run([Node(backlog, shed(200), shed(200))], work, timeout=0.4)
+    error = run([Node(backlog, shed(20_000), shed(20_000))], work, timeout=40)
     assert type(error) is kind
 
 
@@ -174,13 +181,13 @@ def test_a_decorator_waits_out_an_overload_only_within_its_own_timeout(
     memory_server: Server, monkeypatch: pytest.MonkeyPatch, path: str
 ) -> None:
     rs, send = memory_server.client(), HttpClient.send
-    limit, slots = rs.limit("x", max=9, per="day", timeout=5), rs.slots("y", max=9, timeout=5)
+    limit, slots = rs.limit("x", max=9, per="day", timeout=15), rs.slots("y", max=9, timeout=15)
     call = {"/wait": limit(lambda: 1), "/acquire": slots(lambda: 1), "/calls/begin": slots(limit(lambda: 1))}[path]
     call()
 
     async def overloaded(http: HttpClient, method: str, url: str, target: str, *rest: Any) -> Response:
         if target.endswith(path):
-            return Response(429, {"Retry-After": "10"}, json.dumps(SHED).encode())
+            return Response(429, {"Retry-After": "18"}, json.dumps(SHED).encode())
         return await send(http, method, url, target, *rest)
 
     monkeypatch.setattr(HttpClient, "send", overloaded)

@@ -1,15 +1,16 @@
 """Request encoding, retries and error responses."""
 
 import asyncio
+from collections.abc import Callable
 from unittest.mock import patch
 
 import pytest
 
 from chaos.harness.cluster import Cluster, Space
-from chaos.harness.waiting import eventually
+from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, eventually
 from runstate import ConflictError, Runstate, UnavailableError, ValidationError
 from runstate import TimeoutError as RunstateTimeoutError
-from runstate._runtime.loop import run_async, run_sync
+from runstate._runtime.loop import private_loop, run_async, run_sync
 from runstate._transport.encoding import drop_none, encode_json, quote_segment
 from runstate._transport.http import Response
 from runstate._transport.retrying import _error, _RetryLoop
@@ -69,10 +70,12 @@ def test_lost_quorum_is_reported_as_an_unknown_outcome(crashable_cluster: Cluste
     assert caught.value.outcome_unknown
 
 
-def test_request_with_backoff_waits_for_a_full_backlog(shared_space: Space) -> None:
+def test_request_with_backoff_waits_for_a_full_backlog(
+    shared_space: Space, advance_loop: Callable[[float], None]
+) -> None:
     """Here, a full queue rejects sends until a worker settles a message."""
     node = shared_space.cluster.nodes[0]
-    with Runstate(**options(shared_space)) as client, Runstate(**options(shared_space, timeout=0.5)) as hurried:
+    with Runstate(**options(shared_space)) as client, Runstate(**options(shared_space, timeout=20)) as hurried:
         run = client.scopes.create()
         mailbox = shared_space.do(node, "POST", "/mailboxes", {"name": "small", "backlogLimit": 1})["id"]
         space = client._space
@@ -81,7 +84,10 @@ def test_request_with_backoff_waits_for_a_full_backlog(shared_space: Space) -> N
         with pytest.raises(ConflictError) as caught:
             run_sync(space.request("POST", path, body))
         assert (caught.value.code, caught.value.retryable) == ("BACKLOG_FULL", True)
-        with pytest.raises(RunstateTimeoutError, match=r"too busy after 0\.5 s"):
+        with (
+            patch.object(private_loop(), "pause", side_effect=advance_loop),
+            pytest.raises(RunstateTimeoutError, match="too busy after 20 s"),
+        ):
             run_sync(hurried._space.request_with_backoff("POST", path, body))
 
         def settle() -> None:
@@ -151,4 +157,4 @@ def test_a_frozen_node_does_not_keep_a_client_from_closing(shared_space: Space) 
             client.scopes.create()
         client.close()
         proxy.resume()
-        eventually(lambda: proxy.open == 0, within_seconds=5, what="closed")
+        eventually(lambda: proxy.open == 0, within_seconds=BEFORE_EXPIRY_SECONDS, what="closed")

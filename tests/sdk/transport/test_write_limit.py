@@ -1,6 +1,7 @@
 """A client limits its new writes in flight."""
 
 import asyncio
+from collections.abc import Callable
 from typing import Any
 from unittest.mock import AsyncMock
 
@@ -21,13 +22,25 @@ def one_slot(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 class SlowNode(Node):
-    def __init__(self, seconds: float, *responses: web.Response) -> None:
-        super().__init__(*responses)
-        self.seconds = seconds
+    """Calls `pass_time` before each response."""
+
+    def __init__(self, pass_time: Callable[[], None] = lambda: None) -> None:
+        super().__init__()
+        self.pass_time = pass_time
 
     async def respond(self, request: web.Request) -> web.Response:
         response = await super().respond(request)
-        await asyncio.sleep(self.seconds)
+        self.pass_time()
+        return response
+
+
+class SilentNode(SlowNode):
+    """Keeps each request until the client disconnects."""
+
+    async def respond(self, request: web.Request) -> web.Response:
+        response = await super().respond(request)
+        while request.transport is not None:
+            await asyncio.sleep(0.005)
         return response
 
 
@@ -46,23 +59,24 @@ def test_each_kind_is_fifo_and_the_kinds_take_turns() -> None:
     assert [request.url.name for request in node.requests] == ["a", "b", "events", "c", "d"]
 
 
-def test_the_timeout_and_the_lease_start_when_a_write_is_sent() -> None:
-    node = SlowNode(0.1)
-    replies = run([node], lambda space: post(space, *["/claims"] * 12), timeout=1)
+def test_the_timeout_and_the_lease_start_when_a_write_is_sent(advance_loop: Callable[[float], None]) -> None:
+    node = SlowNode(lambda: advance_loop(2))
+    replies = run([node], lambda space: post(space, *["/claims"] * 12), timeout=20)
     assert [reply.status for reply in replies] == [200] * 12
     assert node.arrivals[-2] < replies[-1].sent_at <= node.arrivals[-1]
 
 
-def test_a_full_backlog_is_retried_after_a_long_wait() -> None:
+def test_a_full_backlog_is_retried_after_a_long_wait(advance_loop: Callable[[float], None]) -> None:
     full = web.json_response({"error": {"code": "BACKLOG_FULL"}}, status=429, headers={"Retry-After-Ms": "1"})
 
     async def work(space: Space) -> int:
         transport = space.session.transport
         await transport._writes.acquire("tasks")
-        asyncio.get_running_loop().call_later(0.6, transport._writes.release)
+        asyncio.get_running_loop().call_later(24, transport._writes.release)
+        asyncio.get_running_loop().call_soon(advance_loop, 24)
         return (await space.request_with_backoff("POST", "/tasks")).status
 
-    assert run([Node(full)], work, timeout=0.5) == 200
+    assert run([Node(full)], work, timeout=20) == 200
 
 
 def test_releases_long_polls_and_replays_need_no_slot() -> None:
@@ -76,9 +90,9 @@ def test_releases_long_polls_and_replays_need_no_slot() -> None:
     assert run([Node()], work) is None
 
 
-def test_in_an_outage_waiting_writes_fail_unsent() -> None:
-    node = SlowNode(1)
-    errors = run([node], lambda space: post(space, *["/tasks"] * 4), timeout=0.5)
+def test_in_an_outage_waiting_writes_fail_unsent(advance_loop: Callable[[float], None]) -> None:
+    node = SilentNode(lambda: advance_loop(21))
+    errors = run([node], lambda space: post(space, *["/tasks"] * 4), timeout=20)
     assert all("was not sent" in error.message and not error.outcome_unknown for error in errors[1:])
     assert len(set(node.header("Idempotency-Key"))) == 1
 
@@ -102,7 +116,7 @@ def test_a_cancelled_write_is_neither_sent_nor_undone_and_keeps_no_slot(at_its_t
 
 
 def test_closing_the_client_fails_waiting_writes() -> None:
-    node = SlowNode(0.5)
+    node = SilentNode()
 
     async def work(space: Space) -> list[Any]:
         calls = post(space, *["/tasks"] * 3)
