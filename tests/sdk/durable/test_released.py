@@ -18,6 +18,8 @@ from tests.sdk.durable.released import archives  # noqa: E402
 from tests.sdk.durable.released.calls import model_calls  # noqa: E402
 
 BEFORE_DURABLE_JOBS = {"0.1.0"}
+SUPERSEDED = {"0.3.0"}  # a further archive of the same release has all their scenarios
+ARCHIVES = [pytest.param(name, marks=pytest.mark.slow if name in SUPERSEDED else ()) for name in archives.releases()]
 
 
 @pytest.fixture(params=archives.WORKERS)
@@ -27,7 +29,7 @@ def worker(request):
     return request.param
 
 
-@pytest.mark.parametrize("version", archives.releases())
+@pytest.mark.parametrize("version", ARCHIVES)
 def test_resumes_the_jobs_of_a_release(version, worker, tmp_path):
     with zipfile.ZipFile(archives.releases()[version]) as archive:
         archive.extractall(tmp_path)
@@ -45,6 +47,17 @@ def test_every_earlier_release_has_histories():
 def test_the_next_release_records_every_api_format():
     """An earlier release cannot record a new format. Add one to `released/calls.py` and `llm_conversations.json`."""
     assert {api_of(call["path"]) for call in model_calls()["same"]} == set(FORMATS)
+
+
+@pytest.mark.parametrize(
+    ("edited", "found"), [([], "0.3.0-2"), (["waits.py"], "0.3.0-2"), (["waits.py", "waits.mjs"], None)]
+)
+def test_the_recorder_notices_a_program_that_was_not_extended(edited, found, tmp_path):
+    with zipfile.ZipFile(archives.releases()["0.3.0-2"]) as archive:
+        archive.extractall(tmp_path)
+    for name in edited:
+        (tmp_path / name).write_text("another scenario")
+    assert archives.find_same_program(tmp_path) == found
 
 
 @pytest.mark.slow

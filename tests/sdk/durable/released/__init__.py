@@ -1,14 +1,18 @@
 """The durable jobs that each release has parked, which every later SDK must resume.
 
 `VERSION.zip` is written once, by `python -m tests.sdk.durable.released` at the release's commit. Never change it. It
-contains the programs too, so an edit to those in this folder affects only the next release.
+contains the programs too, so an edit to those in `python/` and `typescript/` affects only the next archive.
+`VERSION-2.zip` adds scenarios that the first archive of its release lacks.
 
 | File in the archive | Contents |
 | --- | --- |
-| `program.py`, `program.mjs`, `calls.json` | The handlers, and the model calls that they make |
+| `*.py`, `*.mjs`, `calls.json` | The handlers, and the model calls that they make |
 | `WORKER.backup` | The server's state after the worker died |
 | `WORKER.json` | The server's address, the worker's report, and the results of the jobs under that release |
 | `commit` | The commit whose SDKs and server recorded them |
 
 A backup keeps every ID, as an upgrade does. An export does not, and the SDKs ignore the imported IDs of child jobs.
+
+A stored program cannot be repaired. A scenario must therefore resume even if a process is frozen for five seconds, and
+should not report the wording of the SDK's messages.
 """

@@ -1,5 +1,6 @@
 """Store the histories of the release that is checked out: `python -m tests.sdk.durable.released`."""
 
+import argparse
 import subprocess
 import sys
 import tempfile
@@ -15,9 +16,18 @@ def git(*arguments):
     return subprocess.run(["git", *arguments], cwd=ROOT, stdout=subprocess.PIPE, text=True, check=True).stdout
 
 
+def parse_arguments():
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--number", type=int, metavar="N", help="write VERSION-N.zip, a further archive of a release")
+    parser.add_argument("--same-programs", action="store_true", help="allow the programs of an earlier archive")
+    return parser.parse_args()
+
+
 def main():
     """Write the archive. Return an error message if this tree must not."""
-    archive = archives.FOLDER / f"{runstate.__version__}.zip"
+    arguments = parse_arguments()
+    suffix = "" if arguments.number is None else f"-{arguments.number}"
+    archive = archives.FOLDER / f"{runstate.__version__}{suffix}.zip"
     if archive.exists():
         return f"{archive} exists, and a release's histories never change. Check out the new release's commit."
     if changed := git("status", "--porcelain", "--", "sdk", "api", "cluster", "statemachine"):
@@ -27,6 +37,11 @@ def main():
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         archives.copy_programs(folder)
+        if not arguments.same_programs and (earlier := archives.find_same_program(folder)):
+            return (
+                f"a program is the same as in {earlier}.zip, so it covers nothing that was added since. Extend both "
+                "programs, or pass --same-programs if this release adds nothing to that SDK's durable jobs."
+            )
         (folder / "commit").write_text(git("rev-parse", "HEAD"))
         for worker in archives.WORKERS:
             archives.record(folder, worker)

@@ -1,6 +1,7 @@
 """Write a release's archive, and resume the jobs in one."""
 
 import asyncio
+import fnmatch
 import io
 import json
 import shutil
@@ -25,20 +26,33 @@ WORKERS = {
     "python-async": [sys.executable, "program.py", "async"],
     "typescript": ["node", "program.mjs"],
 }
+PROGRAMS = {"python": "*.py", "typescript": "*.mjs"}  # by folder
 DOWNTIME_MS = 3_600_000  # longer than the dead worker's leases
-TIMEOUT_SECONDS = 120
+TIMEOUT_SECONDS = 180  # longer than the programs' own limit, whose error says what hangs
 
 
 def releases():
-    """Return the archives by version."""
+    """Return the archives by name."""
     return {path.stem: path for path in sorted(FOLDER.glob("*.zip"))}
 
 
 def copy_programs(folder):
     """Put the programs of the next release into a folder."""
-    for name in ("program.py", "program.mjs"):
-        shutil.copy(FOLDER / name, folder)
+    for language, pattern in PROGRAMS.items():
+        for path in (FOLDER / language).glob(pattern):
+            shutil.copy(path, folder)
     (folder / "calls.json").write_text(json.dumps(model_calls(), indent=1))
+
+
+def find_same_program(folder):
+    """Return the name of an archive whose program for either SDK equals that in a folder, or None."""
+    for name, path in releases().items():
+        with zipfile.ZipFile(path) as archive:
+            for pattern in PROGRAMS.values():
+                stored = {each: archive.read(each) for each in fnmatch.filter(archive.namelist(), pattern)}
+                if stored == {each.name: each.read_bytes() for each in folder.glob(pattern)}:
+                    return name
+    return None
 
 
 def record(folder, worker):
@@ -79,7 +93,8 @@ def resume(folder, worker, stored):
 
 def check(stored, resumed):
     """Compare the report of a worker that has resumed jobs with what their release stored."""
-    parked, expected = stored["parked"], stored["resumed"]
+    parked = stored["parked"]
+    expected = stored["resumed"]
     assert sorted(set(resumed["effects"]) & set(parked["effects"])) == [], "finished work ran again"
     assert resumed["results"] == expected["results"], "the jobs ended differently"
     assert resumed["saw"] == parked["saw"], "the handlers saw other values"
@@ -101,7 +116,9 @@ class _BackupClocks(Clocks):
 
 
 def _restore(backup):
-    server, reader, loader = MemoryServer(), Reader(io.BytesIO(backup)), Loader()
+    server = MemoryServer()
+    reader = Reader(io.BytesIO(backup))
+    loader = Loader()
     for name, data in reader:
         loader.add(name, data)
     deque(loader.finish(), 0)

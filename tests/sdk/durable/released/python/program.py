@@ -1,0 +1,80 @@
+"""Durable jobs that one worker parks and another resumes: `program.py sync|async park|resume`.
+
+Later SDKs run a stored copy of this folder, so it uses only the public API. The program reads the IDs of the parked
+jobs from standard input, and prints `REPORT`.
+"""
+
+import json
+import os
+import sys
+import threading
+
+import children
+import identity
+import models
+import steps
+import waits
+from models import ask
+from modes import step
+from scenario import PHASE, REPORT, act, client, queue
+
+import runstate
+
+SCENARIOS = models.SCENARIOS | steps.SCENARIOS | waits.SCENARIOS | children.SCENARIOS | identity.SCENARIOS
+
+
+@step()
+async def in_progress(name):
+    REPORT["keys"][name] = runstate.context().key
+    REPORT["saw"][f"{name}, in the step"] = [await act(f"{name}: reserve"), await ask(f"{name}: confirm")]
+    return [await SCENARIOS[name].pause(), await act(f"{name}: notify")]
+
+
+async def handle(name):
+    scenario = SCENARIOS[name]
+    REPORT["saw"][name] = await scenario.before()
+    if not scenario.in_step:
+        return await scenario.pause()
+    return [await in_progress(name), await ask(f"{name}: sum up")]
+
+
+QUEUES = {
+    "jobs": queue("jobs", durable=True, non_retryable=[steps.FINAL_ERROR])(handle),
+    "versioned": queue("versioned", durable=True, version=2 if PHASE == "park" else 3, keep_history="7d")(handle),
+}
+
+
+def find_job(name):
+    return QUEUES[SCENARIOS[name].queue].job(REPORT["jobs"][name])
+
+
+def park():
+    for name, scenario in SCENARIOS.items():
+        REPORT["jobs"][name] = QUEUES[scenario.queue].send(name).id
+        for topic, data in scenario.messages:
+            find_job(name).send(topic, data)
+    threading.Thread(target=client.serve, daemon=True).start()
+    for name, scenario in SCENARIOS.items():
+        try:
+            scenario.park(find_job(name))
+        except AssertionError as error:
+            raise AssertionError(f"{name!r} was not parked: {find_job(name).status()}") from error
+
+
+def resume():
+    REPORT["jobs"] = json.load(sys.stdin)
+    for name, scenario in SCENARIOS.items():
+        for topic, data in scenario.answers:
+            find_job(name).send(topic, data)
+    threading.Thread(target=client.serve, daemon=True).start()
+    for name, scenario in SCENARIOS.items():
+        try:
+            REPORT["results"][name] = scenario.finish(find_job(name))
+        except runstate.TaskFailedError as error:
+            REPORT["results"][name] = f"failed: {error}"
+
+
+if __name__ == "__main__":
+    park() if PHASE == "park" else resume()
+    print(json.dumps(REPORT), flush=True)
+    os._exit(0)  # like a crash, this returns no job

@@ -1,0 +1,37 @@
+"""Scenarios of waits for messages."""
+
+from modes import receive, receive_any
+from scenario import Scenario, approval, approved, wait_delayed
+
+
+async def messages():
+    return [await receive("chat"), await receive("other", timeout=0), await receive("chat", timeout="3d")]
+
+
+async def approval_and_unread_message():
+    return [await approval(), await receive("chat")]
+
+
+async def several_topics():
+    return [
+        await receive_any(["sms", "email"]),
+        await receive_any(["email", "sms", "email"], timeout="3d"),
+        await receive_any(["sms", "fax"], timeout=0),
+    ]
+
+
+SCENARIOS = {
+    "messages": approved(
+        before=messages,
+        pause=approval_and_unread_message,
+        messages=[("chat", {"text": "Zoë 😀", "order": 2**63}), ("chat", "second"), ("chat", "unread")],
+    ),
+    # The deadline passes between the workers.
+    "deadline": Scenario(pause=lambda: receive("approval", timeout="10m"), park=wait_delayed),
+    "several topics, answered": Scenario(
+        several_topics, in_step=False, messages=[("sms", "first"), ("email", "second")]
+    ),
+    "several topics, open": approved(
+        pause=lambda: receive_any(["rejection", "approval", "abort"], timeout="3d"), in_step=False
+    ),
+}

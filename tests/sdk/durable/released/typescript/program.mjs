@@ -1,0 +1,72 @@
+// Durable jobs that one worker parks and another resumes: `program.mjs park|resume`.
+//
+// Later SDKs run a stored copy of this folder, so it uses only the public API. It follows the Python program.
+
+import { json } from 'node:stream/consumers';
+import { context, step, TaskFailedError } from 'runstate-cluster-sdk';
+import children from './children.mjs';
+import identity from './identity.mjs';
+import models, { ask } from './models.mjs';
+import { act, client, PHASE, queue, REPORT } from './scenario.mjs';
+import steps, { Blocked } from './steps.mjs';
+import waits from './waits.mjs';
+
+const SCENARIOS = { ...models, ...steps, ...waits, ...children, ...identity };
+
+const inProgress = step(
+  async (name) => {
+    REPORT.keys[name] = context().key;
+    REPORT.saw[`${name}, in the step`] = [await act(`${name}: reserve`), await ask(`${name}: confirm`)];
+    return [await SCENARIOS[name].pause(), await act(`${name}: notify`)];
+  },
+  { name: 'inProgress' },
+);
+
+async function handle(name) {
+  const scenario = SCENARIOS[name];
+  REPORT.saw[name] = await scenario.before();
+  if (!scenario.inStep) return scenario.pause();
+  return [await inProgress(name), await ask(`${name}: sum up`)];
+}
+
+const QUEUES = {
+  jobs: queue('jobs', handle, { durable: true, nonRetryable: [Blocked] }),
+  versioned: queue('versioned', handle, { durable: true, version: PHASE === 'park' ? 2 : 3, keepHistory: '7d' }),
+};
+
+const findJob = (name) => QUEUES[SCENARIOS[name].queue].job(REPORT.jobs[name]);
+
+async function park() {
+  for (const [name, scenario] of Object.entries(SCENARIOS)) {
+    REPORT.jobs[name] = (await QUEUES[scenario.queue].send(name)).id;
+    for (const [topic, data] of scenario.messages) await findJob(name).send(topic, data);
+  }
+  client.serve();
+  for (const [name, scenario] of Object.entries(SCENARIOS)) {
+    try {
+      await scenario.park(findJob(name));
+    } catch (cause) {
+      throw new Error(`'${name}' was not parked: ${JSON.stringify(await findJob(name).status())}`, { cause });
+    }
+  }
+}
+
+async function resume() {
+  REPORT.jobs = await json(process.stdin);
+  for (const [name, scenario] of Object.entries(SCENARIOS)) {
+    for (const [topic, data] of scenario.answers) await findJob(name).send(topic, data);
+  }
+  client.serve();
+  for (const [name, scenario] of Object.entries(SCENARIOS)) {
+    try {
+      REPORT.results[name] = await scenario.finish(findJob(name));
+    } catch (error) {
+      if (!(error instanceof TaskFailedError)) throw error;
+      REPORT.results[name] = `failed: ${error.message}`;
+    }
+  }
+}
+
+await (PHASE === 'park' ? park() : resume());
+const report = JSON.stringify(REPORT, (_, value) => (typeof value === 'bigint' ? `${value}n` : value));
+process.stdout.write(report, () => process.exit(0)); // like a crash, this returns no job
