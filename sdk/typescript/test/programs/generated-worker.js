@@ -1,0 +1,116 @@
+// A worker that interprets generated programs. It is the TypeScript version of tests/generator/worker.py.
+
+import { createHash } from 'node:crypto';
+import runstate, { Meter } from 'runstate-cluster-sdk';
+
+const settings = JSON.parse(process.argv[2]);
+const { queueOptions, version } = settings;
+const hangTimeout = `${settings.hangSeconds}s`;
+
+runstate.configure({ run: settings.run, timeout: hangTimeout });
+const meter = new Meter('openai', { budget: '1000', prices: { 'gpt-4o': { input: '2.50', output: '10' } } });
+const once = runstate.once(act, { name: 'once', lease: queueOptions.lease });
+const childQueue = runstate.queue('children', (call) => act(call), queueOptions);
+const durable = { durable: true, version, replayTimeout: hangTimeout };
+const programs = runstate.queue('programs', handle, { ...durable, ...queueOptions });
+
+/** The error of a `failing-effect` node. */
+class EffectError extends Error {}
+
+function mix(...parts) {
+  return createHash('sha256').update(parts.join('|')).digest('hex').slice(0, 8);
+}
+
+function handle({ name, program }) {
+  return run(name, program, mix(name, runstate.jobVersion()));
+}
+
+async function run(job, node, value) {
+  const { kind, id, children } = node;
+  const tag = `${id}.${value}`;
+  const call = { job, kind, tag };
+  switch (kind) {
+    case 'sequence':
+      return runEach(job, children, value);
+    case 'loop':
+      return runEach(job, [...children, ...children], value);
+    case 'step':
+      return step(node, () => runEach(job, children, value));
+    case 'version':
+      return run(job, children[version === 2 && runstate.jobVersion() === 2 ? 1 : 0], value);
+    case 'parallel':
+      return mix(...(await Promise.all(children.map((child) => run(job, child, value)))));
+    case 'effect':
+    case 'failing-effect':
+      try {
+        return await step(node, () => act(call));
+      } catch (error) {
+        if (!(error instanceof EffectError)) throw error;
+        return mix(error.message, 'error');
+      }
+    case 'model':
+    case 'failing-model':
+    case 'stream':
+      return post(meter.fetch, call);
+    case 'ask':
+      await step(node, () => act(call));
+      return runstate.receive(id);
+    case 'ask-any': {
+      await step(node, () => act(call));
+      const { topic, data } = await runstate.receiveAny(['idle', id], { timeout: '30d' });
+      return topic === id ? data : topic;
+    }
+    case 'timer':
+      return (await runstate.receive(id, { timeout: `${settings.timerSeconds}s` })) ?? mix(tag);
+    case 'gather':
+      return mix(...(await childQueue.gather(['a', 'b'].map((part) => ({ ...call, tag: `${tag}.${part}` })))));
+    case 'plain':
+      return post(fetch, call);
+    case 'child':
+      return childQueue(call);
+    case 'once':
+      return once(call);
+    case 'emit':
+      await runstate.emit('progress');
+      return value;
+    default:
+      throw new Error(`the worker has no case for '${kind}'`);
+  }
+}
+
+async function runEach(job, nodes, value) {
+  for (const node of nodes) value = await run(job, node, value);
+  return value;
+}
+
+function step({ kind, id }, body) {
+  return runstate.step(body, { name: kind, errors: [EffectError], key: () => id })();
+}
+
+async function act(call) {
+  const reply = await post(fetch, call, runstate.context().key);
+  if (call.kind === 'failing-effect') throw new EffectError(call.tag);
+  return reply;
+}
+
+async function post(send, call, key = null) {
+  const messages = [{ role: 'user', content: call.tag.split('.')[0] }];
+  const body = JSON.stringify({ model: 'gpt-4o', messages, max_tokens: 50, stream: call.kind === 'stream' });
+  const headers = {
+    'content-type': 'application/json',
+    'x-call': JSON.stringify({ ...call, key, worker: settings.worker }),
+    connection: 'close', // or a slow worker could reuse a connection just as it expires
+  };
+  const response = await send(settings.provider, { method: 'POST', body, headers });
+  const text = await response.text();
+  if (response.status === 400) return mix(call.tag, 'error');
+  return Array.from(text.matchAll(/"content": ?"(\w+)"/g), (match) => match[1]).join('');
+}
+
+// The children's queue stops last, or a parent would wait for another worker.
+const stop = new AbortController();
+await Promise.all([
+  runstate.serve({ queues: [programs] }).then(() => stop.abort()),
+  runstate.serve({ queues: [childQueue], signal: stop.signal, handleSignals: false }),
+]);
+process.exit(0);

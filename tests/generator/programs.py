@@ -1,0 +1,99 @@
+"""Generate correct durable programs. A node is a JSON object with a `kind`, a unique `id` and `children`."""
+
+import hashlib
+import random
+from dataclasses import dataclass
+from itertools import count
+
+DEPTH = 2
+
+# The kinds of node, with their weights.
+RECORDED = {
+    "effect": 4,  # a step
+    "failing-effect": 1,  # a step that raises an error, which its caller catches
+    "model": 2,
+    "failing-model": 1,  # a model call that the provider rejects
+    "stream": 2,  # a model call whose stream is read to its end
+    "ask": 3,  # a step that asks a question, and then `receive`
+    "ask-any": 2,  # the same with `receive_any`
+    "timer": 1,  # a wait that times out
+    "gather": 1,  # two child jobs
+}
+UNRECORDED = {
+    "plain": 2,  # a slow read, which each replay repeats
+    "child": 1,  # a call of a queue, whose wait for the result has no record
+    "once": 1,
+    "emit": 1,
+}
+COMPOUND = {
+    "parallel": 4,
+    "step": 2,
+    "loop": 2,  # runs its children twice, so that only their order tells equal calls apart
+    "version": 1,  # runs its first child in a job of version 1, and otherwise its second
+}
+
+
+@dataclass(frozen=True)
+class Style:
+    """A family of programs.
+
+    Attributes:
+        leaves: The weights of the nodes without children.
+        bare_leaves: The same in a parallel branch that is not a step. Without them, every branch is a step.
+        finishes_branches: Whether a job must do all the work that it can before it sleeps.
+    """
+
+    leaves: dict[str, int]
+    bare_leaves: dict[str, int] | None = None
+    finishes_branches: bool = True
+
+
+STYLES = {
+    "step-branches": Style(RECORDED | UNRECORDED),
+    # Beside a wait, a slow worker leaves a bare branch until the next wake.
+    "bare-branches": Style(RECORDED | UNRECORDED, bare_leaves=RECORDED, finishes_branches=False),
+}
+
+
+def mix(*parts):
+    """Return a short hash of some strings."""
+    return hashlib.sha256("|".join(parts).encode()).hexdigest()[:8]
+
+
+def generate(style, seed):
+    """Return a program. It begins with an effect, which reveals the job's version."""
+    rng = random.Random(seed)
+    ids = count()
+
+    def node(kind, children=()):
+        return {"kind": kind, "id": f"n{next(ids)}", "children": list(children)}
+
+    def block(kind, depth, leaves):
+        return node(kind, [draw(depth, leaves) for _ in range(rng.randint(1, 3))])
+
+    def branch(depth):
+        if style.bare_leaves and rng.random() < 0.7:
+            return block("sequence", depth, style.bare_leaves)
+        return block("step", depth, style.leaves)
+
+    def draw(depth, leaves):
+        weights = COMPOUND if rng.random() < 0.3 * depth else leaves
+        [kind] = rng.choices(list(weights), list(weights.values()))
+        match kind:
+            case "parallel":
+                return node(kind, [branch(depth - 1) for _ in range(rng.randint(2, 3))])
+            case "version":
+                return node(kind, [block("sequence", depth - 1, leaves) for _ in range(2)])
+            case "step":
+                return block(kind, depth - 1, style.leaves)
+            case "loop":
+                return block(kind, depth - 1, leaves)
+        return node(kind)
+
+    return node("sequence", [node("effect"), *(draw(DEPTH, style.leaves) for _ in range(3))])
+
+
+def outline(node, indent=""):
+    """Return a program as indented text."""
+    children = [outline(child, indent + "  ") for child in node["children"]]
+    return "\n".join([f"{indent}{node['kind']} {node['id']}", *children])

@@ -1,0 +1,44 @@
+"""The outside world of the generated programs: a model provider that also receives their other effects."""
+
+import asyncio
+import json
+from concurrent.futures import Future
+from dataclasses import dataclass, field, replace
+
+from chaos.testbed.llm_provider import Provider
+from tests.generator.programs import mix
+
+
+@dataclass
+class Call:
+    """One run of an effect, as the worker describes it in the header `x-call`."""
+
+    job: str
+    kind: str
+    tag: str
+    key: str | None  # the idempotency key of a step, a child job or a `once` call
+    worker: int  # the workers of a trial are numbered from 1
+    released: Future = field(default_factory=Future, repr=False)
+
+
+class GatedProvider(Provider):
+    """Passes each call to `on_call`, and replies with the hash of its tag once it is released. Errors are not held."""
+
+    def __init__(self, on_call):
+        super().__init__()
+        self.calls = []
+        self._on_call = on_call
+
+    def held(self):
+        return [call for call in self.calls if not call.released.done()]
+
+    def behavior_for(self, body, behavior):
+        call = Call(**json.loads(self.requests[-1]["headers"]["x-call"]))
+        number = str(len(self.calls))  # as the payer, it tells `generate` which call it has
+        self._on_call(call)
+        self.calls.append(call)
+        status = 400 if call.kind == "failing-model" else None
+        return replace(behavior, text=mix(call.tag), status=status, payers=[number])
+
+    async def generate(self, body, behavior):
+        await asyncio.shield(asyncio.wrap_future(self.calls[int(behavior.payers[0])].released))

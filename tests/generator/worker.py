@@ -1,0 +1,175 @@
+"""A worker that interprets generated programs: `python -m tests.generator.worker SETTINGS`, as `Trial` starts it.
+
+The interpreter is written once, as coroutines. With `Threads` they never suspend, and the SDK sees only synchronous
+functions. A step or a model call is identified by its node alone, so the two rounds of a loop make equal calls with
+different results.
+"""
+
+import asyncio
+import json
+import re
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from contextvars import copy_context
+
+import httpx2
+
+import runstate
+import runstate.llm
+from runstate._operations.durable.calls import run_blocking
+from tests.generator.programs import mix
+
+
+class Tasks:
+    """Runs a program with the SDK's async forms."""
+
+    def __init__(self, meter, **connection):
+        self.metered = meter.async_client(**connection)
+        self.unmetered = httpx2.AsyncClient(**connection)
+
+    def adapt(self, function):
+        return function
+
+    async def call(self, function, *args, **options):
+        return await function(*args, **options)
+
+    async def verb(self, owner, name, *args, **options):
+        return await getattr(owner, f"a{name}")(*args, **options)
+
+    async def parallel(self, branches):
+        return await asyncio.gather(*branches)
+
+
+class Threads:
+    """Runs a program with the SDK's synchronous forms."""
+
+    def __init__(self, meter, **connection):
+        self.metered = meter.client(**connection)
+        self.unmetered = httpx2.Client(**connection)
+
+    def adapt(self, function):
+        return lambda argument: run_blocking(function(argument))
+
+    async def call(self, function, *args, **options):
+        return function(*args, **options)
+
+    async def verb(self, owner, name, *args, **options):
+        function = owner if name == "call" else getattr(owner, name)
+        return function(*args, **options)
+
+    async def parallel(self, branches):
+        with ThreadPoolExecutor(len(branches)) as pool:
+            futures = [pool.submit(copy_context().run, run_blocking, branch) for branch in branches]
+            return [future.result() for future in futures]
+
+
+class EffectError(Exception):
+    """The error of a `failing-effect` node."""
+
+
+class Interpreter:
+    """Defines the worker's queues. A `call` has the `job`, `kind` and `tag` of an effect."""
+
+    def __init__(self, settings):
+        self.settings = settings
+        hang_seconds = settings["hangSeconds"]
+        runstate.configure(run=settings["run"], timeout=hang_seconds)
+        meter = runstate.llm.Meter("openai", budget="1000", prices={"gpt-4o": {"input": "2.50", "output": "10"}})
+        mode = {"async": Tasks, "threads": Threads}[settings["mode"]]
+        # The provider has no TLS, and loading the trust store is slow.
+        self.mode = mode(meter, trust_env=False, verify=False, timeout=None)
+        options = settings["queueOptions"]
+        self.once = runstate.once(self.mode.adapt(self.act), name="once", lease=options["lease"])
+        self.children = runstate.queue("children", self.mode.adapt(self.act), **options)
+        durable = {"durable": True, "version": settings["version"], "replay_timeout": hang_seconds}
+        self.programs = runstate.queue("programs", self.mode.adapt(self.handle), **durable, **options)
+
+    async def serve(self):
+        """Serve until SIGTERM. The children's queue stops last, or a parent would wait for another worker."""
+        stop = asyncio.Event()
+        async with asyncio.TaskGroup() as group:
+            group.create_task(runstate.aserve(queues=[self.children], signal=stop, handle_signals=False))
+            await runstate.aserve(queues=[self.programs])
+            stop.set()
+
+    async def handle(self, job):
+        return await self.run(job["name"], job["program"], mix(job["name"], str(runstate.job_version())))
+
+    async def run(self, job, node, value):
+        mode = self.mode
+        children = node["children"]
+        tag = f"{node['id']}.{value}"
+        call = {"job": job, "kind": node["kind"], "tag": tag}
+        match node["kind"]:
+            case "sequence":
+                return await self.run_each(job, children, value)
+            case "loop":
+                return await self.run_each(job, children * 2, value)
+            case "step":
+                return await self.step(node, self.run_each, job, children, value)
+            case "version":
+                is_new = self.settings["version"] == 2 and runstate.job_version() == 2
+                return await self.run(job, children[1 if is_new else 0], value)
+            case "parallel":
+                return mix(*await mode.parallel([self.run(job, child, value) for child in children]))
+            case "effect" | "failing-effect":
+                try:
+                    return await self.step(node, self.act, call)
+                except EffectError as error:
+                    return mix(str(error), "error")
+            case "model" | "failing-model" | "stream":
+                return await self.post(mode.metered, call)
+            case "ask":
+                await self.step(node, self.act, call)
+                return await mode.verb(runstate, "receive", node["id"])
+            case "ask-any":
+                await self.step(node, self.act, call)
+                topic, data = await mode.verb(runstate, "receive_any", ["idle", node["id"]], timeout="30d")
+                return data if topic == node["id"] else topic
+            case "timer":
+                message = await mode.verb(runstate, "receive", node["id"], timeout=self.settings["timerSeconds"])
+                return message or mix(tag)
+            case "gather":
+                calls = [call | {"tag": f"{tag}.{part}"} for part in "ab"]
+                return mix(*await mode.verb(self.children, "gather", calls))
+            case "plain":
+                return await self.post(mode.unmetered, call)
+            case "child":
+                return await mode.verb(self.children, "call", call)
+            case "once":
+                return await mode.call(self.once, call)
+            case "emit":
+                await mode.verb(runstate, "emit", "progress")
+                return value
+        raise ValueError(f"the worker has no case for {node['kind']!r}")
+
+    async def run_each(self, job, nodes, value):
+        for node in nodes:
+            value = await self.run(job, node, value)
+        return value
+
+    async def step(self, node, function, *args):
+        async def body(node_id):
+            return await function(*args)
+
+        return await self.mode.call(runstate.step(self.mode.adapt(body), name=node["kind"]), node["id"])
+
+    async def act(self, call):
+        reply = await self.post(self.mode.unmetered, call, runstate.context().key)
+        if call["kind"] == "failing-effect":
+            raise EffectError(call["tag"])
+        return reply
+
+    async def post(self, client, call, key=None):
+        messages = [{"role": "user", "content": call["tag"].partition(".")[0]}]
+        body = {"model": "gpt-4o", "messages": messages, "max_tokens": 50, "stream": call["kind"] == "stream"}
+        # Without `close`, a slow worker could reuse a connection just as it expires.
+        headers = {"x-call": json.dumps(call | {"key": key, "worker": self.settings["worker"]}), "connection": "close"}
+        response = await self.mode.call(client.post, self.settings["provider"], json=body, headers=headers)
+        if response.status_code == 400:
+            return mix(call["tag"], "error")
+        return "".join(re.findall(r'"content": ?"(\w+)"', response.text))
+
+
+if __name__ == "__main__":
+    asyncio.run(Interpreter(json.loads(sys.argv[1])).serve())
