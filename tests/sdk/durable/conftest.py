@@ -1,8 +1,13 @@
 """A client with its own run, and a scene for each test."""
 
+import threading
+from types import SimpleNamespace
+
 import pytest
 
-from tests.sdk.durable.scene import Scene
+from runstate._operations.durable import calls, check, routines, store
+from runstate._runtime import clock
+from tests.sdk.durable.scene import ReplayClock, Scene
 from tests.sdk.verbs.conftest import client as client
 from tests.sdk.verbs.conftest import name as name
 
@@ -10,3 +15,23 @@ from tests.sdk.verbs.conftest import name as name
 @pytest.fixture
 def scene(client, name):
     return Scene(client, name)
+
+
+@pytest.fixture
+def replay_clock(monkeypatch):
+    """Replace the clock by which a worker finds that a replay is stuck, or that a branch is idle."""
+    made = ReplayClock()
+    for module in (calls, check, routines, store):
+        monkeypatch.setattr(module, "clock", SimpleNamespace(now=clock.now, monotonic=made.monotonic))
+    stop = threading.Event()
+    ticker = threading.Thread(target=made.tick, args=[stop])
+    ticker.start()
+    yield made
+    stop.set()
+    ticker.join()
+
+
+@pytest.fixture
+def short_stall(monkeypatch):
+    """Report a certain divergence at once."""
+    monkeypatch.setattr(calls, "CERTAIN_STALL_SECONDS", 0.05)

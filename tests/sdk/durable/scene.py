@@ -4,23 +4,59 @@ import asyncio
 import itertools
 import json
 import threading
+import time
 
 import httpx2
 
 import runstate
-from chaos.harness.waiting import eventually
+from chaos.harness.waiting import HANG_SECONDS, eventually
 from runstate import TaskFailedError, step
 from tests.sdk.support.workers import serving
 
+# With the defaults, a job that is stuck would continue after 30 seconds, and its test would pass.
+PATIENT = {"lease": "10m", "replay_timeout": "10m"}
 STUCK = {"replay_timeout": 0.5}  # for programs whose replay gets stuck
 
 
 def wait_for(condition):
-    return eventually(condition, within_seconds=20, what="the job to get there")
+    return eventually(condition, what="the job to get there")
+
+
+async def until(condition):
+    """Wait inside a handler. The test's own wait for the job guards against a hang."""
+    while not condition():
+        await asyncio.sleep(0.01)
 
 
 def opening(system, user):
     return [{"role": "system", "content": system}, {"role": "user", "content": user}]
+
+
+class ReplayClock:
+    """A clock that stands still while this process does not run, so that a pause never looks like a stuck replay."""
+
+    TICK_SECONDS = 0.02
+
+    def __init__(self):
+        self._lock = threading.Lock()
+        self._read_at = time.monotonic()
+        self._seconds = self._read_at
+
+    def monotonic(self):
+        with self._lock:
+            now = time.monotonic()
+            self._seconds += min(now - self._read_at, 2 * self.TICK_SECONDS)
+            self._read_at = now
+            return self._seconds
+
+    def advance(self, seconds):
+        with self._lock:
+            self._seconds += seconds
+
+    def tick(self, stop):
+        """Read the clock regularly, so that a longer gap between two readings can only be a pause."""
+        while not stop.wait(self.TICK_SECONDS):
+            self.monotonic()
 
 
 class Scene:
@@ -115,7 +151,7 @@ class Scene:
         async def handle(_):
             return await program()
 
-        options = {"durable": True, "attempts": 4, "backoff": 0, **options}
+        options = {"durable": True, "attempts": 4, "backoff": 0, **PATIENT, **options}
         self.job = self.client.queue(self.name, handle, **options).send("ticket")
 
     def pause(self):
@@ -127,7 +163,7 @@ class Scene:
         """Return the job's result, or the text of its failure."""
         with serving(self.client):
             try:
-                return self.job.result(30)
+                return self.job.result(HANG_SECONDS)
             except TaskFailedError as error:
                 return f"failed: {error}"
 

@@ -10,17 +10,20 @@ import pytest
 from pydantic import BaseModel
 
 import runstate
+from chaos.harness.waiting import HANG_SECONDS
 from runstate import AuthError, ConfigError, RetryLater, Runstate, TaskFailedError, areceive, job_version, step
 from runstate._runtime.loop import run_sync
-from tests.sdk.durable.scene import STUCK, wait_for
+from tests.sdk.durable.scene import PATIENT, STUCK, until, wait_for
 from tests.sdk.support.workers import serving
+
+pytestmark = pytest.mark.usefixtures("replay_clock", "short_stall")
 
 
 def checked(scene):
     """Return the result of the scene's job on a worker that checks it, or the text of its failure."""
     with serving(scene.client, check_replay=True):
         try:
-            return scene.job.result(30)
+            return scene.job.result(HANG_SECONDS)
         except TaskFailedError as error:
             return str(error)
 
@@ -49,7 +52,7 @@ def test_a_synchronous_job_fails_if_its_replay_returns_another_result(client, na
     job = client.queue(name, lambda _: {"seat": next(seats)}, durable=True).send("ticket")
     expected = r'DivergedError: check_replay: .* returns \{"seat":2\} instead of \{"seat":1\}'
     with serving(client, check_replay=True), pytest.raises(TaskFailedError, match=expected):
-        job.result(30)
+        job.result(HANG_SECONDS)
     assert job.status().attempt == 1
 
 
@@ -72,8 +75,10 @@ def test_a_job_fails_if_its_replay_diverges(scene, call, expected):
 
 def test_a_model_call_that_is_cancelled_both_times_passes(scene):
     async def program():
+        call = asyncio.ensure_future(scene.ask("slow", hang=True))
+        await until(lambda: scene.paid[0])
         with suppress(asyncio.TimeoutError):
-            await asyncio.wait_for(scene.ask("slow", hang=True), 0.2)
+            await asyncio.wait_for(call, 0.2)
         return "gave up"
 
     scene.start(program)
@@ -96,7 +101,7 @@ def deploy(scene, program, **options):
         return await program()
 
     with reader(scene.client) as other:
-        other.queue(scene.name, handle, durable=True, **STUCK, **options)
+        other.queue(scene.name, handle, durable=True, **PATIENT | options)
         return other.check_replay(progress=False)
 
 
@@ -195,9 +200,9 @@ def test_a_check_tries_versions_and_counts_the_jobs_of_each(scene):
         jobs.append(queue.send(len(jobs)))
         with serving(scene.client):
             wait_for(lambda: jobs[-1].status().state == "delayed")
-    report = deploy(scene, lambda: program(2), version=2)
+    report = deploy(scene, lambda: program(2), version=2, **STUCK)
     assert (report.passed, report.versions) == (3, {scene.name: {1: 1, 2: 2}})
-    rolled_back = deploy(scene, lambda: program(2))
+    rolled_back = deploy(scene, lambda: program(2), **STUCK)
     assert [each.job_id for each in sorted(rolled_back.diverged, key=lambda each: each.job_id)] == [
         job.id for job in jobs[1:]
     ]
@@ -250,7 +255,7 @@ def test_a_check_takes_no_capacity_and_reads_stored_results(client, name):
         (lambda scene: scene.client.atogether("all", 1), "its handler sends PUT /barriers/by-name/all outside a step"),
         (lambda scene: scene.client.once(scene._act, name="new")("x"), "needs a new result of once 'new'"),
         (lambda scene: scene.http.post("http://provider.test/v1/files"), "its handler uses POST /v1/files"),
-        (lambda scene: asyncio.sleep(60), "makes no progress before the wait for 'ok' (record 1)"),
+        (lambda scene: asyncio.sleep(600), "makes no progress before the wait for 'ok' (record 1)"),
         (lambda scene: postpone(), "pauses before the wait for 'ok' (record 1)"),
     ],
     ids=["write", "once", "upload", "slow", "postponed"],
@@ -261,7 +266,7 @@ def test_a_job_is_unchecked_if_its_replay_must_stop_early(scene, action, expecte
         await areceive("ok")
 
     park(scene, lambda: areceive("ok"))
-    report = deploy(scene, program)
+    report = deploy(scene, program, **(STUCK if "no progress" in expected else {}))
     assert (report.ok, report.diverged, scene.effects) == (False, [], [])
     assert expected in report.unchecked[0].cause
 

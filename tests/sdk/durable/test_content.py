@@ -9,6 +9,7 @@ import pytest
 
 import runstate
 import runstate.testing
+from chaos.harness.waiting import HANG_SECONDS
 from runstate import AuthError, ConfigError, RetryLater, Runstate, StepContent, ToolCall, areceive, areceive_any, step
 from runstate._operations.durable import content
 from runstate._runtime.loop import run_sync
@@ -116,7 +117,7 @@ def test_the_last_deploy_decides_even_if_it_only_replays(client, name, before, a
     deployed.append(client.queue(name, handle, durable=True, keep_history=after))
     job.wake()
     with serving(client, queues=deployed):
-        job.result(30)
+        job.result(HANG_SECONDS)
     assert [each.result for each in contents(job) if each] == expected
 
 

@@ -8,14 +8,18 @@ import pytest
 
 import runstate
 from runstate import ConfigError, TaskFailedError, step
-from runstate._operations.durable import calls, identity
-from tests.sdk.durable.scene import STUCK, opening, wait_for
+from runstate._operations.durable import identity
+from tests.sdk.durable.scene import PATIENT, STUCK, opening, wait_for
 from tests.sdk.durable.test_steps import finish, pause
+
+pytestmark = pytest.mark.usefixtures("replay_clock", "short_stall")
+
+POSTPONED_SECONDS = 600
 
 
 @pytest.fixture(autouse=True)
-def _short_stall(monkeypatch):
-    monkeypatch.setattr(calls, "CERTAIN_STALL_SECONDS", 0.05)
+def _long_postponement(monkeypatch):
+    monkeypatch.setattr(identity, "LATER_VERSION_SECONDS", POSTPONED_SECONDS)
 
 
 class Shop:
@@ -34,7 +38,7 @@ class Shop:
         async def in_a_thread(order):
             await asyncio.to_thread(refund, order)
 
-        options = {"durable": True, "backoff": 0, "replay_timeout": 0.2, **options}
+        options = {"durable": True, "backoff": 0, **PATIENT, "replay_timeout": 0.2, **options}
         self.queue = self.client.queue(self.name, refund if self.blocking else in_a_thread, **options)
 
     def park(self, order):
@@ -95,13 +99,13 @@ def test_a_worker_postpones_a_job_of_a_later_version_for_free(client, name, memo
         return runstate.job_version()
 
     client.setup(budgets={name: {"limit": "5"}})
-    options = {"durable": True, "attempts": 1, "budget": {"name": name, "reserve": "0.25"}}
+    options = {"durable": True, "attempts": 1, "budget": {"name": name, "reserve": "0.25"}, **PATIENT}
     pause(client, job := client.queue(name, after, version=2, **options).send("order-17"))
     job.send("ok", True)
     client.queue(name, before, **options)
     for _ in range(2):
         pause(client, job)
-        memory_server.advance(5)
+        memory_server.advance(POSTPONED_SECONDS)
         wait_for(lambda: job.status().state == "waiting")
     assert caplog.text.count(f"job {job.id} has run under version 2, so it waits for a worker") == 1
     client.queue(name, after, version=2, **options)
@@ -121,7 +125,7 @@ def test_an_old_job_waits_for_the_worker_whose_new_call_it_has_made(client, name
                 act("notify")
             return runstate.receive("second")
 
-        return client.queue(name, handle, durable=True, version=version, attempts=1)
+        return client.queue(name, handle, durable=True, version=version, attempts=1, **PATIENT)
 
     jobs = [deploy(1).send(notifies) for notifies in (True, False)]
     for version, topic in ((1, "first"), (2, "second")):
@@ -134,7 +138,7 @@ def test_an_old_job_waits_for_the_worker_whose_new_call_it_has_made(client, name
     assert finish(client, jobs[1]) is True
     pause(client, jobs[0])
     deploy(2)
-    memory_server.advance(5)
+    memory_server.advance(POSTPONED_SECONDS)
     assert (finish(client, jobs[0]), effects) == (True, ["notify"])
 
 

@@ -12,11 +12,13 @@ import httpx2
 import pytest
 
 import runstate
+from chaos.harness.waiting import HANG_SECONDS
 from runstate import RetryLater, Runstate, StepContent, TaskFailedError, step
 from runstate._operations.billing import holds
 from runstate._operations.durable import store
 from runstate._transport.http import HttpClient
 from runstate.llm import Meter
+from tests.sdk.durable.scene import PATIENT
 from tests.sdk.llm.test_formats import response_of
 from tests.sdk.support.fixtures import cases
 from tests.sdk.support.settings import options
@@ -47,7 +49,7 @@ class Chunks(httpx2.SyncByteStream, httpx2.AsyncByteStream):
         for item in self.items:
             if isinstance(item, Exception):
                 raise item
-            yield item if isinstance(item, bytes) else b"" * item.wait(10)
+            yield item if isinstance(item, bytes) else b"" * item.wait(HANG_SECONDS)
 
     async def __aiter__(self):
         chunks = iter(self)
@@ -98,9 +100,9 @@ class World:
             return await program()
 
         handler = (lambda _: asyncio.run(program())) if self.blocking else handle
-        self.job = self.client.queue(self.name, handler, durable=True, backoff=0, **options).send(1)
+        self.job = self.client.queue(self.name, handler, durable=True, backoff=0, **PATIENT | options).send(1)
         with serving(self.client):
-            return self.job.result(20)
+            return self.job.result(HANG_SECONDS)
 
     def run_twice(self, program, **options):
         """Return what a program saw when it ran, which must be what it saw when it was replayed."""
@@ -142,7 +144,9 @@ def test_replays_every_format_byte_for_byte(world):
 
 @pytest.mark.parametrize("streams", [False, True])
 def test_a_replay_is_free_and_the_history_has_the_cost_and_a_summary(world, streams):
-    world.connect(lambda _: stream_of(*EVENTS) if streams else httpx2.Response(200, json=REPLY), budget="5", rpm=1)
+    world.connect(
+        lambda _: stream_of(*EVENTS) if streams else httpx2.Response(200, json=REPLY), budget="5", rpm=1, timeout=0
+    )
     world.run_twice(lambda: world.post(body=STREAMED if streams else REQUEST), keep_history="1d")
     (call,) = world.job.steps(content=True)
     assert (call.kind, call.name, call.state, call.parent) == ("model", "gpt-4o", "succeeded", None)
@@ -172,7 +176,7 @@ def test_a_settlement_shares_the_request_of_its_record(world, monkeypatch, respo
         return str(await asyncio.to_thread(world.spent))
 
     monkeypatch.setattr(HttpClient, "send", noting)
-    monkeypatch.setattr(holds, "POSTPONE_SECONDS", 60)
+    monkeypatch.setattr(holds, "POSTPONE_SECONDS", 600)
     world.connect(lambda _: respond(), budget="5")
     assert Decimal(world.run(program)) == Decimal("0.0026")
     assert any(paths >= {"steps", "settle"} for paths in batches)
@@ -181,6 +185,7 @@ def test_a_settlement_shares_the_request_of_its_record(world, monkeypatch, respo
 def test_a_settlement_whose_record_fails_arrives_before_the_client_closes(world, shared_space, monkeypatch):
     monkeypatch.setattr(store, "BYTES_MAX", 10_000)
     monkeypatch.setattr(holds, "POSTPONE_SECONDS", 0.3)
+    monkeypatch.setattr("runstate._session.session.CLOSE_SECONDS", HANG_SECONDS)
     world.connect(lambda _: long_reply(), budget="5")
     with pytest.raises(TaskFailedError, match="history is full"):
         world.run(world.post)
@@ -382,7 +387,7 @@ def test_a_spent_budget_fails_the_job_although_it_was_swallowed(world):
     world.client.setup(budgets={world.name: {"limit": "1"}}, update=True)
     world.connect(lambda _: httpx2.Response(200, json=REPLY), budgets={world.name: {}})
     with serving(world.client):
-        assert world.job.retry().result(20) == "done"
+        assert world.job.retry().result(HANG_SECONDS) == "done"
     assert world.sent == 5
 
 
@@ -392,7 +397,7 @@ def test_nested_meters_record_a_call_once(client, name):
     http = Meter(name, rpm=100, runstate=client).client(transport=inner.transport(provider))
     job = client.queue(name, lambda _: http.post(URL, json=REQUEST).status_code, durable=True).send(1)
     with serving(client):
-        assert (job.result(20), len(job.steps())) == (200, 1)
+        assert (job.result(HANG_SECONDS), len(job.steps())) == (200, 1)
 
 
 @pytest.mark.parametrize("in_step", [False, True])
@@ -405,7 +410,7 @@ def test_warns_about_a_call_that_is_not_recorded(client, name, caplog, in_step):
 
     queue = client.queue(name, runstate.step(generate) if in_step else generate, durable=True)
     with serving(client):
-        queue.send(1).result(20)
+        queue.send(1).result(HANG_SECONDS)
     assert ("does not record meter.call" in caplog.text) is not in_step
 
 

@@ -7,9 +7,9 @@ import httpx2
 import pytest
 
 from runstate import NonRetryableError, RetryLater, areceive, step
-from tests.sdk.durable.scene import STUCK, wait_for
+from tests.sdk.durable.scene import STUCK, until, wait_for
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("replay_clock")]
 
 DIVERGED = "failed: DivergedError: the handler did not repeat"
 
@@ -286,8 +286,9 @@ def test_an_unrecorded_delay_swaps_equal_calls_unless_each_agent_is_a_step(scene
 
 def test_a_hedged_request_keeps_its_winner(scene):
     async def program():
-        calls = [asyncio.ensure_future(scene.ask("draft", delay=delay)) for delay in (60, 0.1)]
+        calls = [asyncio.ensure_future(scene.ask("draft", delay=delay)) for delay in (600, 0.1)]
         done, rest = await asyncio.wait(calls, return_when=asyncio.FIRST_COMPLETED)
+        await until(lambda: scene.paid[0] == 2)
         rest.pop().cancel()
         await scene.act(done.pop().result())
         await scene.crash()
@@ -353,12 +354,27 @@ def test_new_work_waits_for_a_slow_branch(scene):
     assert scene.effects == ["a", "|", "b"]
 
 
+async def give_up_on_a_step(scene, result, may_finish):
+    """Raise TimeoutError. In the first run, the timeout begins only after the cluster has recorded the step's start."""
+
+    @step
+    async def slow():
+        timeout.reschedule(asyncio.get_running_loop().time() + 0.1)
+        await may_finish.wait()
+        return result
+
+    async with asyncio.timeout(0.1 if scene.again else None) as timeout:
+        return await slow()
+
+
 def test_a_step_that_its_caller_gave_up_on_times_out_again(scene):
     async def program():
+        may_finish = asyncio.Event()
         try:
-            await scene.act(await asyncio.wait_for(scene.work("slow", 1), 0.1))
+            await scene.act(await give_up_on_a_step(scene, "slow", may_finish))
         except TimeoutError:
             await scene.act("gave up")
+        may_finish.set()
         await scene.crash()
 
     assert scene.restart(program, after=2) is None
@@ -367,10 +383,12 @@ def test_a_step_that_its_caller_gave_up_on_times_out_again(scene):
 
 def test_a_timeout_fires_again_although_its_step_finished_before_the_next_call(scene):
     async def program():
+        may_finish = asyncio.Event()
         try:
-            price = await asyncio.wait_for(scene.work(100, 0.3), 0.1)
+            price = await give_up_on_a_step(scene, 100, may_finish)
         except TimeoutError:
             price = 50
+        may_finish.set()
         await asyncio.to_thread(wait_for, lambda: [each.state for each in scene.job.steps()][:1] == ["succeeded"])
         await areceive("ok")
         return price

@@ -11,12 +11,13 @@ from decimal import Decimal
 import pytest
 
 import runstate
+from chaos.harness.waiting import HANG_SECONDS
 from runstate import ConfigError, ConflictError, NonRetryableError, RetryLater, Runstate, TaskFailedError, step
 from runstate._operations.consuming import refusals
 from runstate._operations.durable import store
 from runstate._session.session import Space
 from runstate.testing import server
-from tests.sdk.durable.scene import wait_for
+from tests.sdk.durable.scene import PATIENT, wait_for
 from tests.sdk.support.proxy import Proxy
 from tests.sdk.support.settings import options
 from tests.sdk.support.workers import serving
@@ -35,12 +36,12 @@ class Declined(Exception):
 
 
 def start(client, name, handler, **settings):
-    return client.queue(name, handler, **{"durable": True, "backoff": 0, **settings}).send(1)
+    return client.queue(name, handler, **{"durable": True, "backoff": 0, **PATIENT, **settings}).send(1)
 
 
 def finish(client, job):
     with serving(client):
-        return job.result(20)
+        return job.result(HANG_SECONDS)
 
 
 def pause(client, job):
@@ -316,7 +317,7 @@ def test_a_full_space_refuses_a_start_but_takes_the_results_after_it(client, nam
     @step
     async def first():
         calls.append("first")
-        await asyncio.to_thread(refused.wait, 10)
+        await asyncio.to_thread(refused.wait, HANG_SECONDS)
 
     @step
     async def second():
@@ -411,7 +412,7 @@ def test_a_handler_sends_a_message_once(client, name):
 
     queue = client.queue(name, child, durable=True)
     with serving(client, queues=[queue]):
-        queue.send(1).result(20)
+        queue.send(1).result(HANG_SECONDS)
     job.wake()
     assert finish(client, job) == ["done"]
 
@@ -488,7 +489,7 @@ def test_a_stopping_worker_finishes_its_step_and_returns_the_job(client, name):
     job = start(client, name, lambda _: [work(n) for n in range(3)], attempts=1)
     with serving(client) as stop:
         stops.append(stop)
-        stop.wait(20)
+        stop.wait(HANG_SECONDS)
     assert (calls, job.status().state) == ([0, 1], "waiting")
     finish(client, job)
     assert calls == [0, 1, 2]
@@ -502,7 +503,7 @@ def test_a_replaced_attempt_cannot_append_and_stops(client, name, memory_server)
         attempt = runstate.context().attempt
         if attempt == 1:
             began.set()
-            resume.wait(20)
+            resume.wait(HANG_SECONDS)
         return attempt
 
     def handle(_):
@@ -514,9 +515,9 @@ def test_a_replaced_attempt_cannot_append_and_stops(client, name, memory_server)
 
     job = start(client, name, handle, concurrency=2)
     with serving(client):
-        began.wait(20)
-        memory_server.advance("1m")
-        job.result(20)
+        began.wait(HANG_SECONDS)
+        memory_server.advance("11m")
+        job.result(HANG_SECONDS)
         resume.set()
         wait_for(lambda: len(calls) == 2)
     assert calls == [2, "Interrupted"]

@@ -27,7 +27,7 @@ from chaos.harness import node_sdk
 from chaos.harness.builds import ROOT, tree_environ
 from chaos.harness.waiting import eventually
 from tests.earlier_build import baseline_tree
-from tests.typescript.peers import NODE_PROGRAMS, WAIT_SECONDS, Peer
+from tests.typescript.peers import NODE_PROGRAMS, Peer
 
 pytestmark = pytest.mark.slow
 
@@ -180,7 +180,7 @@ class Upgrade:
                 assert peer.alive, peer.log_tail()
                 return job.status().state not in ("waiting", "running")
 
-            eventually(is_at_rest, within_seconds=WAIT_SECONDS, what=lambda n=name: f"{n} on {peer.log_tail()}")
+            eventually(is_at_rest, what=lambda n=name: f"{n} on {peer.log_tail()}")
 
 
 @pytest.fixture(scope="module", params=[python_workers, node_workers], ids=["python", "typescript"])

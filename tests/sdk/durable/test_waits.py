@@ -9,10 +9,14 @@ from contextvars import copy_context
 import pytest
 
 import runstate
+from chaos.harness.waiting import HANG_SECONDS
 from runstate import ConfigError, RetryLater, areceive, areceive_any, step
 from runstate._operations.durable.routines import ROUTINE
 from runstate.testing import server
+from tests.sdk.durable.scene import until
 from tests.sdk.durable.test_steps import finish, pause, start
+
+pytestmark = pytest.mark.usefixtures("replay_clock")
 
 IMPATIENT = {"replay_timeout": 0.5}
 
@@ -166,13 +170,18 @@ def test_a_reminder_loop_warns_and_does_not_keep_the_answer_from_its_wait(scene,
     assert "_work' starts only at its next wake" in warning
 
 
-def test_a_slow_branch_never_acts_on_a_connection_that_the_handler_has_closed(scene):
+def test_a_slow_branch_never_acts_on_a_connection_that_the_handler_has_closed(scene, replay_clock):
     async def program():
+        handler = ROUTINE.get()
         is_open = True
 
         @step
         async def read(number):  # as a tool does, it returns its error as text
-            await asyncio.sleep(0 if scene.again else 0.2)
+            if number == 2 and not scene.again:
+                await until(lambda: handler.waits)
+                replay_clock.advance(600)  # the time for other branches ends during this step
+                await until(handler.execution.closed.is_set)
+                await asyncio.sleep(0.2)
             return "row" if is_open else "closed"
 
         @step
@@ -184,7 +193,7 @@ def test_a_slow_branch_never_acts_on_a_connection_that_the_handler_has_closed(sc
         finally:
             is_open = False
 
-    scene.restart(program, approve=True, **IMPATIENT)
+    scene.restart(program, approve=True)
     assert scene.effects == ["|", ["row"]]
 
 
@@ -201,7 +210,7 @@ def test_a_tool_that_gets_no_thread_before_the_pause_warns(client, name, caplog)
 
 
 def test_the_worker_has_threads_for_many_synchronous_tools_of_an_async_handler(scene):
-    look_up = step(lambda: all_started.wait(10), name="look up")
+    look_up = step(lambda: all_started.wait(HANG_SECONDS), name="look up")
     all_started = threading.Barrier(40)
     scene.start(lambda: asyncio.gather(*[asyncio.to_thread(look_up) for _ in range(40)]), concurrency=2)
     assert sorted(scene.finish()) == list(range(40))
@@ -254,8 +263,18 @@ def test_an_error_beside_a_wait_counts_as_if_it_had_come_first(scene, is_caught)
         assert "order-17" in scene.run(program, attempts=1)
 
 
-def test_the_time_of_other_branches_does_not_extend_a_wait(scene):
+def test_the_time_of_other_branches_does_not_extend_a_wait(scene, replay_clock):
+    async def program():
+        handler = ROUTINE.get()
+
+        @step
+        async def slow():
+            await until(lambda: handler.waits)
+            replay_clock.advance(300)
+
+        await asyncio.gather(areceive("ok", timeout="1h"), slow())
+
     events = scene.client.events(types="task.postponed")
-    scene.start(lambda: asyncio.gather(areceive("ok", timeout="1h"), scene.work("slow", 0.5)))
+    scene.start(program)
     scene.pause()
-    assert 3_540_000 < next(events).data["delayMs"] <= 3_599_500
+    assert 3_240_000 < next(events).data["delayMs"] <= 3_300_000
