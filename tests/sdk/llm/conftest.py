@@ -4,7 +4,7 @@ from decimal import Decimal
 
 import pytest
 
-from chaos.harness.waiting import eventually
+from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, eventually
 from chaos.testbed.llm_provider import Provider
 from runstate.llm import Meter, accounting
 from runstate.testing import server
@@ -31,7 +31,7 @@ class Cluster:
 
     def settled(self):
         """Wait until nothing is reserved, and return the amount spent."""
-        eventually(lambda: not self.money()[1], within_seconds=10, what="the settlement")
+        eventually(lambda: not self.money()[1], within_seconds=BEFORE_EXPIRY_SECONDS, what="the settlement")
         return self.money()[0]
 
 

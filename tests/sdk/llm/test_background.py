@@ -8,6 +8,7 @@ import httpx2
 import pytest
 
 import runstate
+from chaos.harness.waiting import HANG_SECONDS
 from runstate.llm import Meter
 from runstate.llm.adapters import background
 from runstate.testing import server
@@ -43,7 +44,7 @@ def create(meter, reply=QUEUED):
 def spending(cluster, **query):
     url = f"{cluster.server.url}/v1/spaces/{cluster.server.space_id}/spending"
     headers = {"authorization": f"Bearer {cluster.server.api_key}"}
-    return httpx2.get(url, params=query, headers=headers, trust_env=False).json()["spending"]
+    return httpx2.get(url, params=query, headers=headers, trust_env=False, timeout=HANG_SECONDS).json()["spending"]
 
 
 @pytest.mark.parametrize("level", [2, 3, 4])

@@ -16,7 +16,7 @@ import httpx2
 import pytest
 
 import runstate
-from chaos.harness.waiting import eventually
+from chaos.harness.waiting import HANG_SECONDS, eventually
 from runstate.llm.adapters import forwarder
 
 pytestmark = pytest.mark.slow
@@ -28,7 +28,8 @@ KEY = "sk-private"
 
 @pytest.fixture
 def agent():
-    with httpx2.Client(trust_env=False, verify=False, headers={"authorization": f"Bearer {KEY}"}) as client:
+    headers = {"authorization": f"Bearer {KEY}"}
+    with httpx2.Client(trust_env=False, verify=False, headers=headers, timeout=HANG_SECONDS) as client:
         yield client
 
 
@@ -130,13 +131,13 @@ def test_stream_is_not_buffered_and_ends_with_the_block(cluster, meter, provider
 
 
 def test_agent_that_leaves_ends_its_call(cluster, meter, provider):
-    provider.enqueue(delay_seconds=60)
+    provider.enqueue(delay_seconds=600)
     with meter.endpoint(provider.url) as url:
         with contextlib.closing(HTTPConnection(urlsplit(url).netloc)) as agent:
             agent.request("POST", f"{urlsplit(url).path}/v1/chat/completions", json.dumps(REQUEST))
-            eventually(lambda: provider.requests, within_seconds=10, what="the call")
+            eventually(lambda: provider.requests, what="the call")
         assert cluster.settled() > 0
-        eventually(lambda: provider.stats()["open"] == 0, within_seconds=10, what="the provider's disconnect")
+        eventually(lambda: provider.stats()["open"] == 0, what="the provider's disconnect")
 
 
 def test_broken_response_does_not_look_complete(meter, provider, agent):

@@ -12,7 +12,7 @@ import httpx2
 import pytest
 
 import runstate
-from chaos.harness.waiting import eventually
+from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, HANG_SECONDS, eventually
 from runstate.llm import Meter, accounting
 from runstate.testing import server
 from tests.sdk.support.proxy import Proxy
@@ -28,14 +28,14 @@ def chat(model="gpt-4o-mini", text="Name a river.", **fields):
     return {"model": model, "messages": [{"role": "user", "content": text}], "max_tokens": 100, **fields}
 
 
-def post(meter, url, body, *, sync=True, path=CHAT, **options):
+def post(meter, url, body, *, sync=True, path=CHAT, timeout=HANG_SECONDS, **options):
     async def send():
-        async with meter.async_client(verify=False, **options) as client:
+        async with meter.async_client(verify=False, timeout=timeout, **options) as client:
             return await client.post(url + path, json=body)
 
     if not sync:
         return asyncio.run(send())
-    with meter.client(verify=False, **options) as client:  # loading certificates is slow
+    with meter.client(verify=False, timeout=timeout, **options) as client:  # loading certificates is slow
         return client.post(url + path, json=body)
 
 
@@ -86,7 +86,7 @@ def test_the_estimate_can_be_replaced(cluster, provider, settlements):
 
 
 def test_a_call_larger_than_the_quota_takes_all_of_it_even_after_the_limit_is_lowered(cluster, provider):
-    meter = cluster.meter(tpm=100_000, refund=False, timeout=5)
+    meter = cluster.meter(tpm=100_000, refund=False, timeout=BEFORE_EXPIRY_SECONDS)
     post(meter, provider.url, chat())
     cluster.rs.quotas.update("llm:tpm", units_per_window=1000)
     cluster.server.advance(60)
@@ -106,7 +106,7 @@ def test_a_model_has_its_own_limits_and_cooldown(cluster, provider):
     meter = cluster.meter(rpm=100, models={"gpt-4o": {"rpm": 50, "budget": 1}}, timeout=0)
     post(meter, provider.url, chat("gpt-4o"))
     assert cluster.money("llm:gpt-4o") == cluster.money() == (provider.bill, 0)
-    provider.enqueue(status=429, retry_after="60")
+    provider.enqueue(status=429, retry_after="600")
     post(meter, provider.url, chat("gpt-4o"))
     with pytest.raises(runstate.TimeoutError, match="llm:gpt-4o:rpm"):
         post(meter, provider.url, chat("gpt-4o"))
@@ -116,20 +116,20 @@ def test_a_model_has_its_own_limits_and_cooldown(cluster, provider):
 @both
 @pytest.mark.parametrize("limits", [{}, {"tpm": 9000}], ids=["budget only", "quota"])
 def test_a_429_is_free_and_pauses_other_workers(cluster, provider, limits, sync):
-    provider.enqueue(status=429, retry_after="120")
+    provider.enqueue(status=429, retry_after="1200")
     response = post(cluster.meter(**limits), provider.url, chat(), sync=sync)
     assert (response.status_code, cluster.money()) == (429, (0, 0))
     assert "injected error" in response.text
     other = cluster.meter(**limits, timeout=0, runstate=cluster.server.client())
-    cluster.server.advance(100)
+    cluster.server.advance(1000)
     with pytest.raises(runstate.TimeoutError, match="is in a cooldown until 20"):
         post(other, provider.url, chat())
-    cluster.server.advance(21)
+    cluster.server.advance(201)
     assert post(other, provider.url, chat()).status_code == 200
 
 
 def test_a_meter_bypasses_the_limits_that_it_omits(cluster, provider):
-    provider.enqueue(status=429, retry_after="120")
+    provider.enqueue(status=429, retry_after="1200")
     post(cluster.meter(rpm=10), provider.url, chat())
     assert post(cluster.meter(budget=None, timeout=0), provider.url, chat()).status_code == 200
     assert cluster.money() == (0, 0)
@@ -162,13 +162,14 @@ def test_a_connection_that_never_opens_costs_nothing(cluster, provider, sync):
 
 @both
 @pytest.mark.parametrize(
-    ("behavior", "error"), [({"delay_seconds": 30}, httpx2.ReadTimeout), ({"cut_after": 2}, httpx2.TransportError)]
+    ("behavior", "error"), [({"delay_seconds": 600}, httpx2.ReadTimeout), ({"cut_after": 2}, httpx2.TransportError)]
 )
 def test_a_call_that_breaks_off_is_charged_an_estimate_only_if_it_had_a_response(
     cluster, provider, behavior, error, sync
 ):
     provider.enqueue(**behavior)
-    meter, timeout = cluster.meter(prices=OUTPUT_PRICE), httpx2.Timeout(10, read=0.1)
+    meter = cluster.meter(prices=OUTPUT_PRICE)
+    timeout = httpx2.Timeout(HANG_SECONDS, read=0.1 if error is httpx2.ReadTimeout else HANG_SECONDS)
     with pytest.raises(error):
         post(meter, provider.url, chat("local-model", stream=True, max_tokens=1000), sync=sync, timeout=timeout)
     assert cluster.money() == (ESTIMATE if "cut_after" in behavior else 10 * RESERVATION, 0)
@@ -204,21 +205,22 @@ def test_an_abandoned_stream_is_charged_and_frees_its_slot(cluster, provider, mo
 
 @pytest.mark.parametrize("closed", [False, True])
 def test_an_async_stream_that_is_left_unread_is_charged_its_usage_unless_it_is_closed(cluster, provider, closed):
-    provider.enqueue(chunk_delay_seconds=30 if closed else 0.01)
+    provider.enqueue(chunk_delay_seconds=600 if closed else 0.01)
 
     async def main():
-        async with cluster.meter(prices=OUTPUT_PRICE).async_client(verify=False) as client:
+        async with cluster.meter(prices=OUTPUT_PRICE).async_client(verify=False, timeout=HANG_SECONDS) as client:
             response = await open_stream(client, provider)
             if closed:
                 await response.aclose()
             assert await asyncio.to_thread(cluster.settled) == (ESTIMATE if closed else Decimal("0.02"))
-            await asyncio.to_thread(eventually, lambda: not provider.stats()["open"], within_seconds=10, what="the end")
+            await asyncio.to_thread(eventually, lambda: not provider.stats()["open"], what="the end")
             assert closed or (await response.aread()).endswith(b"[DONE]\n\n")
 
     asyncio.run(main())
 
 
 @pytest.mark.slow
+@pytest.mark.real_time("a paused reader is idle")
 @both
 def test_slow_provider_does_not_trigger_the_idle_timeout(cluster, provider, monkeypatch, sync):
     monkeypatch.setattr(accounting, "IDLE_SECONDS", 0.3)
@@ -228,15 +230,15 @@ def test_slow_provider_does_not_trigger_the_idle_timeout(cluster, provider, monk
 
 
 def test_cancellation_charges_a_sent_call_but_not_a_waiting_one(cluster, provider):
-    provider.configure(delay_seconds=30)
+    provider.configure(delay_seconds=600)
     meter = cluster.meter(prices=OUTPUT_PRICE, concurrency=1)
 
     async def main():
-        async with meter.async_client(verify=False) as client:
+        async with meter.async_client(verify=False, timeout=HANG_SECONDS) as client:
             calls = []
             for ready in (lambda: provider.requests, lambda: cluster.scope.pool("llm:concurrency").status()["waiting"]):
                 calls.append(asyncio.create_task(client.post(provider.url + CHAT, json=chat("local-model"))))
-                await asyncio.to_thread(eventually, ready, within_seconds=10, what="the call")
+                await asyncio.to_thread(eventually, ready, what="the call")
             for call in reversed(calls):
                 call.cancel()
                 await asyncio.wait([call])
@@ -257,6 +259,7 @@ def test_calls_wait_for_reserved_money_and_stop_at_the_ceiling(cluster, provider
 
 
 @pytest.mark.slow
+@pytest.mark.real_time("the HTTP timeout must be shorter than the wait")
 def test_the_wait_for_capacity_is_not_part_of_the_http_timeout(cluster, provider):
     meter = cluster.meter()
     provider.enqueue(status=429, retry_after="1")
@@ -348,7 +351,7 @@ def test_a_block_is_charged_what_it_reports(cluster):
     with pytest.raises(KeyError), call():
         raise KeyError
     with call() as metered:
-        metered.report_rejection(retry_after="1m")
+        metered.report_rejection(retry_after="10m")
     assert cluster.money() == (Decimal("0.507") + RESERVATION, 0)
     with pytest.raises(runstate.TimeoutError), call():
         pass
@@ -365,7 +368,7 @@ def test_meter_that_bypasses_the_budget_of_another_warns_once(cluster, provider,
     post(Meter("local", runstate=cluster.rs), provider.url, chat("local-model"))
     free._account.bypass.due_at = 0  # a minute later
     post(free, provider.url, chat())
-    eventually(lambda: caplog.messages, within_seconds=10, what="the warning")
+    eventually(lambda: caplog.messages, what="the warning")
     post(free, provider.url, chat())
     (warning,) = caplog.messages
     assert f"meter 'llm': its calls are neither limited by budget {bypassed!r}" in warning

@@ -194,7 +194,7 @@ def test_a_call_that_an_inner_meter_refuses_or_that_is_cancelled_in_its_wait_cos
         async with outer.async_client(transport=busy.async_transport(replying())) as client:
             call = asyncio.create_task(client.post("http://127.0.0.1" + CHAT, json=LOCAL))
             pool = cluster.scope.pool("busy:concurrency")
-            await asyncio.to_thread(eventually, lambda: pool.status()["waiting"], within_seconds=10, what="the wait")
+            await asyncio.to_thread(eventually, lambda: pool.status()["waiting"], what="the wait")
             call.cancel()
             await asyncio.wait([call])
 

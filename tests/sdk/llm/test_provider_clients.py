@@ -12,6 +12,7 @@ from operator import attrgetter
 import pytest
 
 import runstate
+from chaos.harness.waiting import HANG_SECONDS
 from tests.quiet import MOCK_HOST
 
 pytestmark = pytest.mark.slow
@@ -60,7 +61,7 @@ def connect(api, provider, http_client, *, sync):
         kind, url = anthropic.Anthropic if sync else anthropic.AsyncAnthropic, provider.url
     else:
         kind, url = openai.OpenAI if sync else openai.AsyncOpenAI, provider.url + "/v1"
-    return kind(base_url=url, api_key="test", http_client=http_client)
+    return kind(base_url=url, api_key="test", http_client=http_client, timeout=HANG_SECONDS)
 
 
 def create(api, provider, meter, *, sync, **fields):
@@ -172,7 +173,9 @@ def test_a_transport_of_the_older_httpx_is_metered(cluster, provider):
 
 def run_program(program, provider):
     environ = {**os.environ, "OPENAI_BASE_URL": provider.url + "/v1", "OPENAI_API_KEY": "test"}
-    done = subprocess.run([sys.executable, "-c", program], env=environ, capture_output=True, text=True, timeout=60)
+    done = subprocess.run(
+        [sys.executable, "-c", program], env=environ, capture_output=True, text=True, timeout=HANG_SECONDS
+    )
     assert done.returncode == 0, done.stderr
     return done.stdout, done.stderr
 
@@ -186,7 +189,7 @@ def test_the_example_of_the_manual(cluster, provider):
 
 
 def test_a_process_exits_with_a_stream_left_open_and_is_charged(cluster, provider):
-    provider.configure(chunk_delay_seconds=0.05, output_tokens=2000, tokens_per_chunk=1)
+    provider.configure(chunk_delay_seconds=0.05, output_tokens=4000, tokens_per_chunk=1)  # outlasts HANG_SECONDS
     assert run_program(LEFT_OPEN, provider) == ("", "")
     cluster.server.advance(60)
     assert cluster.settled() > 0.00512  # the input, and at least a typical output
