@@ -3,6 +3,7 @@
 import asyncio
 import json
 import threading
+import time
 from concurrent.futures import Future
 from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
@@ -11,13 +12,13 @@ from decimal import Decimal
 import runstate
 import runstate.testing
 from chaos.harness import http
-from chaos.harness.waiting import eventually
+from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, HANG_SECONDS, eventually
 from chaos.testbed.llm_provider import Provider
 from tests.incidents.programs import APPROVERS
 
-WAIT_SECONDS = 30
 POLL_SECONDS = 0.5
-NEED_APPROVAL = ("approval", "durable", "waiting")  # only these programs are polled
+PROGRESS_POLL_SECONDS = 3
+NEED_APPROVAL = ("approval", "durable", "waiting")  # only these programs are polled often
 FEE = Decimal("0.25")  # what a finished request of `waiting` costs, besides its model calls
 # The options of a program's queue of requests. With one attempt, a job fails if anything uses that up.
 REQUEST_OPTIONS = {
@@ -112,7 +113,7 @@ class Scene(ExitStack):
         self.edited, self._approved = set(), set()
         self._request_options = REQUEST_OPTIONS.get(row.program, {})
         self.is_durable = "durable" in self._request_options
-        self._poll_seconds = POLL_SECONDS if row.program in NEED_APPROVAL else WAIT_SECONDS
+        self._poll_seconds = POLL_SECONDS if row.program in NEED_APPROVAL else PROGRESS_POLL_SECONDS
         self.provider = HoldingProvider(row.step.holds, mid_step=row.mid_step)
         (folder / "journal").touch()
         (folder / "effects").touch()
@@ -149,7 +150,9 @@ class Scene(ExitStack):
 
     def api(self, method, path, body=None):
         url, key = self.server.url, self.server.api_key
-        reply = http.call(url, method, f"/v1/spaces/{self.server.space_id}{path}", body, key=key)
+        reply = http.call(
+            url, method, f"/v1/spaces/{self.server.space_id}{path}", body, key=key, within_seconds=HANG_SECONDS
+        )
         assert reply.status in (200, 201), reply.body
         return reply.body
 
@@ -264,7 +267,19 @@ class Scene(ExitStack):
         assert [text for text in texts if reason not in text or "nack" in text] == [], f"expected {reason!r}"
 
     def wait(self, condition, what):
-        return eventually(condition, within_seconds=WAIT_SECONDS, what=what)
+        """Wait for as long as the row makes progress. A stuck row must fail before an expiring lease rescues it."""
+        first_seen_at = {}
+
+        def poll():
+            began = time.monotonic()
+            if result := condition():
+                return result
+            progress = (self.folder / "journal").stat().st_size, len(self.provider.calls)
+            idle_seconds = began - first_seen_at.setdefault(progress, time.monotonic())
+            assert idle_seconds < BEFORE_EXPIRY_SECONDS, f"no progress for {idle_seconds:.0f} s waiting for: {what}"
+            return None
+
+        return eventually(poll, what=what)
 
 
 def _close_server(closing):

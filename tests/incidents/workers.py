@@ -25,6 +25,7 @@ import httpx2
 import runstate
 import runstate.llm
 from chaos.harness import http, node_sdk
+from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS
 from runstate._operations.job_context import JOB
 from runstate._runtime.checking import is_checking
 from runstate._runtime.loop import run_sync
@@ -263,7 +264,7 @@ def node_worker(url, settings):
     """Run the worker in the process of incident-worker.js that listens at `url`."""
 
     def post(path):
-        reply = http.call(url, "POST", path, settings)
+        reply = http.call(url, "POST", path, settings, within_seconds=BEFORE_EXPIRY_SECONDS)
         assert reply.status == 200, reply.body
         return reply.body
 
