@@ -39,6 +39,7 @@ LONG_FILES = {
     for name in (
         "incidents/test_incidents.py",
         "integration/storage/test_busy_service.py",
+        "sdk/durable/test_waiting_parents.py",
         "statemachine/test_released_logs.py",
         "statemachine/test_scripts.py",
         "typescript/test_package.py",

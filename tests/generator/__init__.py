@@ -1,7 +1,7 @@
 """Test durable jobs with generated programs: random correct handlers that are interrupted and compared with an oracle.
 
-    pytest tests/generator                                          the few seeds of each commit
-    python -m tests.generator --seeds 50 --seed-from 100 --jobs 2   a sweep
+    pytest tests/generator             the few seeds of each commit
+    make fuzz SEEDS=50 SEED_FROM=100   a sweep
 
 A *program* is a tree of nodes such as steps, model calls, waits and parallel branches (`programs`). It is the input of
 a job, whose handler interprets it with tasks or threads (`worker`), or in TypeScript (`generated-worker.js` in

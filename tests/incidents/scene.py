@@ -12,10 +12,11 @@ from decimal import Decimal
 import runstate
 import runstate.testing
 from chaos.harness import http
-from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, HANG_SECONDS, eventually
+from chaos.harness.waiting import HANG_SECONDS, eventually
 from chaos.testbed.llm_provider import Provider
 from tests.incidents.programs import APPROVERS
 
+STALL_SECONDS = 30  # the default lease
 POLL_SECONDS = 0.5
 PROGRESS_POLL_SECONDS = 3
 NEED_APPROVAL = ("approval", "durable", "waiting")  # only these programs are polled often
@@ -276,7 +277,7 @@ class Scene(ExitStack):
                 return result
             progress = (self.folder / "journal").stat().st_size, len(self.provider.calls)
             idle_seconds = began - first_seen_at.setdefault(progress, time.monotonic())
-            assert idle_seconds < BEFORE_EXPIRY_SECONDS, f"no progress for {idle_seconds:.0f} s waiting for: {what}"
+            assert idle_seconds < STALL_SECONDS, f"no progress for {idle_seconds:.0f} s waiting for: {what}"
             return None
 
         return eventually(poll, what=what)
