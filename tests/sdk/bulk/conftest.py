@@ -69,6 +69,7 @@ def traffic(monkeypatch: pytest.MonkeyPatch) -> Traffic:
         return response
 
     monkeypatch.setattr(HttpClient, "send", recording)
+    monkeypatch.setattr("runstate._session.cancellations.INTERVAL_SECONDS", 3600)  # its polls would count as writes
     return recorded
 
 

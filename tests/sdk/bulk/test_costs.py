@@ -9,6 +9,8 @@ import pytest
 from chaos.harness.cluster import Space
 from chaos.harness.waiting import eventually
 from runstate import ConflictError, Runstate
+from runstate._session import batch
+from runstate._session.retry import retry_busy
 from runstate.testing import server
 from tests.sdk.bulk.conftest import Traffic
 from tests.sdk.support.settings import options
@@ -84,7 +86,7 @@ def test_a_budgeted_job_reads_nothing_and_is_charged_before_the_next_starts(
     queue = client.queue(name, budget={"name": name, "reserve": 1, "cost": lambda _: 4.75})(plain)
     jobs = [queue.send(number) for number in range(3)]
     with serving(client):
-        eventually(lambda: len(traffic.to("/admit-many")) >= 3, within_seconds=20, what="the third job is polled for")
+        eventually(lambda: len(traffic.to("/admit-many")) >= 3, what="the third job is polled for")
     assert [each for request in traffic.requests for each in request if each.path.startswith("/tasks/tsk")] == []
     assert [client.scope(client.run_id()).task(job.id).status()["state"] for job in jobs] == [
         "SUCCEEDED",
@@ -122,13 +124,18 @@ def test_large_inputs_and_results_take_several_requests(client: Runstate, name: 
     assert max(len(each.body["messages"]) for each in traffic.to("/complete-many")) == 2
 
 
-def test_gather_waits_while_the_backlog_is_full(client: Runstate, shared_space: Space, name: str) -> None:
+def test_gather_waits_while_the_backlog_is_full(
+    client: Runstate, shared_space: Space, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     client.mailboxes.ensure(name, backlog_limit=8)
     with (
-        Runstate(**options(shared_space, run=name, timeout="500ms")) as impatient,
-        pytest.raises(ConflictError) as full,
+        Runstate(**options(shared_space, run=name, timeout=500)) as impatient,
+        monkeypatch.context() as patch,
     ):
-        impatient.queue(name).gather(range(9))
+        # Only the wait for room is short. A short timeout of the client would also apply to each request.
+        patch.setattr(batch, "retry_busy", lambda send, seconds: retry_busy(send, seconds / 1000))
+        with pytest.raises(ConflictError) as full:
+            impatient.queue(name).gather(range(9))
     assert full.value.code == "BACKLOG_FULL"
     queue = client.queue(name, concurrency=8)(immediate)
     with serving(client):

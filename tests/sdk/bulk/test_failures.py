@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from chaos.harness.cluster import Space
-from chaos.harness.waiting import eventually
+from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, HANG_SECONDS, eventually
 from runstate import AsyncRunstate, Delivery, MailboxRef, Runstate, RunstateError, TaskTicket
 from runstate._operations.consuming import deliveries
 from runstate._session import lease_renewer
@@ -31,7 +31,7 @@ def with_tasks(space: Space, name: str, count: int, work: Work, **settings: Any)
             await client.mailboxes.ensure(name, max_attempts=1)
             box = (await client.scopes.create()).mailbox(name)
             tickets = [await box.submit(number, key=str(number)) for number in range(count)]
-            await asyncio.wait_for(work(box, tickets), 60)
+            await asyncio.wait_for(work(box, tickets), HANG_SECONDS)
 
     asyncio.run(main())
 
@@ -132,7 +132,7 @@ def test_a_worker_can_reuse_threads_which_end_with_it(
     else:
         asyncio.run(consume())
     assert len(set(used)) < len(used)
-    eventually(lambda: not any(thread.is_alive() for thread in used), within_seconds=30, what="the threads end")
+    eventually(lambda: not any(thread.is_alive() for thread in used), what="the threads end")
 
 
 @pytest.mark.parametrize("during", ["/admit-many", "/renew", "/recv"])
@@ -158,7 +158,7 @@ def test_a_consumer_that_is_cancelled_before_a_response_leaves_no_lease(
         consuming = asyncio.ensure_future(
             box.consume(handler, admit=during != "/recv", concurrency=8, lease_seconds=600)
         )
-        assert await asyncio.to_thread(applied.wait, 30)
+        assert await asyncio.to_thread(applied.wait, HANG_SECONDS)
         assert (await box.status())["leased"] > 1
         consuming.cancel()
         await asyncio.wait([consuming])
@@ -230,12 +230,12 @@ def test_a_stuck_completion_does_not_hold_up_the_others(shared_space: Space, nam
     async def withhold(operations: list[Operation]) -> None:
         if has(operations, "/complete") and not stuck.is_set():
             stuck.set()
-            await asyncio.to_thread(may_end.wait, 60)
+            await asyncio.to_thread(may_end.wait, HANG_SECONDS)
 
     async def work(box: MailboxRef, tickets: list[TaskTicket]) -> None:
         async def handler(data: int, _: Delivery) -> None:
             if data:
-                await asyncio.to_thread(stuck.wait, 30)
+                await asyncio.to_thread(stuck.wait, HANG_SECONDS)
 
         traffic.after, stop = withhold, asyncio.Event()
         consuming = asyncio.ensure_future(box.consume(handler, admit=True, concurrency=2, stop_event=stop))
@@ -251,7 +251,7 @@ def test_the_keys_of_bulk_requests_are_acknowledged(
     client: Runstate, name: str, traffic: Traffic, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(idempotency, "BATCH_KEYS", 1)
-    queue = client.queue(name, concurrency=4)(lambda number: number)
+    queue = client.queue(name, concurrency=4, lease="10m")(lambda number: number)
     with serving(client):
         assert queue.gather(range(12)) == list(range(12))
 
@@ -260,4 +260,8 @@ def test_the_keys_of_bulk_requests_are_acknowledged(
         empty = sum(body.count(b'"status":204') + (not body) for body in traffic.responses)
         return traffic.writes - 2 * len(traffic.to("/acknowledge")) - empty
 
-    eventually(lambda: unacknowledged() <= 1, within_seconds=10, what=lambda: f"{unacknowledged()} keys remain")
+    eventually(
+        lambda: unacknowledged() <= 1,
+        within_seconds=BEFORE_EXPIRY_SECONDS,
+        what=lambda: f"{unacknowledged()} keys remain",
+    )

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from chaos.harness.waiting import eventually
+from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, HANG_SECONDS, eventually
 from runstate import ConfigError, Runstate, TimeoutError, UnavailableError
 from runstate._operations import acquire
 from runstate._operations.billing.holds import acquire_hold
@@ -25,12 +25,16 @@ NOTHING = (0, 0, ("0.00", "0.00"))
 SETTLED = (1, 0, ("0.0004", "0.00"))
 
 
-def hold(rs, timeout_ms=20_000):
+def hold(rs, timeout_ms=BEFORE_EXPIRY_SECONDS * 1000):
     return acquire_hold(rs._space, rs.run_id(), ALL, label="the call", timeout_ms=timeout_ms, charge_on_expiry=True)
 
 
 def until(rs, state):
-    eventually(lambda: (taken(rs), held(rs), money(rs)) == state, within_seconds=30, what=f"the state is {state}")
+    eventually(
+        lambda: (taken(rs), held(rs), money(rs)) == state,
+        within_seconds=BEFORE_EXPIRY_SECONDS,
+        what=f"the state is {state}",
+    )
 
 
 def is_acquire(request):
@@ -74,12 +78,12 @@ def test_request_that_arrives_after_its_caller_was_cancelled_gets_nothing(rs, pr
 
     async def main():
         call = asyncio.ensure_future(run_async(hold(client)))
-        await asyncio.to_thread(eventually, lambda: proxy.late, within_seconds=20, what="the request is delayed")
+        await asyncio.to_thread(eventually, lambda: proxy.late, what="the request is delayed")
         call.cancel()
         await asyncio.wait([call])
 
     asyncio.run(main())
-    run_sync(private_loop().drain(20))
+    run_sync(private_loop().drain(BEFORE_EXPIRY_SECONDS))
     proxy.resume()
     run_sync(run_sync(hold(client)).settle(USED))
     until(rs, SETTLED)
@@ -100,7 +104,7 @@ def test_caller_cancelled_at_any_time_is_not_charged(rs):
             await asyncio.sleep(step * 0.0003)
             call.cancel()
             await asyncio.wait([call])
-            await run_async(private_loop().drain(20))
+            await run_async(private_loop().drain(BEFORE_EXPIRY_SECONDS))
 
     asyncio.run(main())
     until(rs, (0, 0, (f"{len(started)}.00", "0.00")))
@@ -119,14 +123,15 @@ def test_timeout_names_the_short_resource_and_takes_nothing(rs, monkeypatch, tim
 
 
 @pytest.mark.slow
+@pytest.mark.default_timers
 def test_waiter_and_settlement_survive_the_loss_of_the_leader(crashable_cluster):
     with Runstate(**options(crashable_cluster.space())) as rs:
         rs.setup(limits={"x": {"max": 10, "per": "day"}}, slots={"x": {"max": 1}}, budgets={"x": {"limit": 10}})
         first, pool = run_sync(hold(rs)), rs.scopes.create().pool("x")
 
         async def main():
-            second = asyncio.ensure_future(run_async(hold(rs, 60_000)))
-            await asyncio.to_thread(eventually, lambda: pool.status()["waiting"], within_seconds=20, what="it waits")
+            second = asyncio.ensure_future(run_async(hold(rs, HANG_SECONDS * 1000)))
+            await asyncio.to_thread(eventually, lambda: pool.status()["waiting"], what="it waits")
             crashable_cluster.leader().program.kill()
             await run_async(first.settle(USED))
             await run_async((await second).release())

@@ -5,7 +5,7 @@ import re
 
 import pytest
 
-from chaos.harness.waiting import eventually
+from chaos.harness.waiting import HANG_SECONDS, eventually
 from runstate import UnavailableError
 from runstate._operations import background_retry
 from runstate._operations.billing import charges
@@ -44,7 +44,7 @@ def faults(monkeypatch):
 def retry(faults):
     """End the faults, and make the attempt that closing the client would make."""
     faults.clear()
-    run_sync(private_loop().drain(20))
+    run_sync(private_loop().drain(HANG_SECONDS))
 
 
 def spent(rs):
@@ -114,7 +114,6 @@ def test_retry_hours_after_a_purge_charges_once(faults, options, fault):
         purge = run_sync(rs._space.request("POST", "/purges", {"scopeId": run})).body["id"]
         eventually(
             lambda: run_sync(rs._space.request("GET", f"/purges/{purge}")).body["purged"],
-            within_seconds=20,
             what="the run is purged",
         )
         retry(faults)

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from chaos.harness.waiting import eventually
+from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, HANG_SECONDS, eventually
 from runstate import BlockingPoolLease, PoolLease, Runstate
 from runstate.testing import Server
 from tests.sdk.runtime.test_loop import forked
@@ -24,7 +24,9 @@ def client(memory_server: Server, request: pytest.FixtureRequest) -> Iterator[Ru
 
 
 def until_nothing_is_held(client: Runstate) -> None:
-    eventually(lambda: not client._space.session.leases, within_seconds=5, what="everything is handed back")
+    eventually(
+        lambda: not client._space.session.leases, within_seconds=BEFORE_EXPIRY_SECONDS, what="everything is handed back"
+    )
 
 
 def in_thread(call: Callable[[], Any]) -> Any:
@@ -32,7 +34,7 @@ def in_thread(call: Callable[[], Any]) -> Any:
     given: list[Any] = []
     thread = threading.Thread(target=lambda: given.append(call()))
     thread.start()
-    thread.join(20)
+    thread.join(HANG_SECONDS)
     return given[0]
 
 
@@ -52,7 +54,7 @@ def test_dropped_generator_releases_its_lease(client: Runstate) -> None:
         async with client.slots("pool") as context:
             assert client.context() is context
 
-    asyncio.run(asyncio.wait_for(main(), 10))
+    asyncio.run(asyncio.wait_for(main(), BEFORE_EXPIRY_SECONDS))
 
 
 def test_block_releases_its_own_lease_from_any_task(memory_server: Server, client: Runstate) -> None:
@@ -115,7 +117,7 @@ def test_child_forked_in_a_block_stops_polling_its_run(client: Runstate, monkeyp
     def child() -> bool:
         with slots:
             assert client._run._polling_loop is not None
-        return eventually(lambda: client._run._polling_loop is None, within_seconds=5, what="looked at no more")
+        return eventually(lambda: client._run._polling_loop is None, what="looked at no more")
 
     with slots:
         assert forked(child) == 0

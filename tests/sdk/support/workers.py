@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
+from chaos.harness.waiting import HANG_SECONDS
 from runstate import Runstate
 from runstate.signals import Flag
 
@@ -26,6 +27,6 @@ def serving(worker: Runstate, **options: Any) -> Iterator[Flag]:
         yield stop
     finally:
         stop.set()
-        thread.join(30)
+        thread.join(HANG_SECONDS)
     assert not thread.is_alive()
     assert not failures, failures

@@ -5,7 +5,10 @@ from collections.abc import Iterator
 import pytest
 
 from runstate import Runstate
+from runstate._runtime import clock
+from runstate._runtime.loop import private_loop
 from runstate.testing import server
+from runstate.verbs.queues.attempt import Attempt
 from runstate_statemachine.schema.log_entry import FEATURE_LEVEL
 from tests.sdk.support.settings import options
 
@@ -26,3 +29,12 @@ def name(request):
 def client(shared_space, name):
     with Runstate(**options(shared_space, run=name)) as made:
         yield made
+
+
+@pytest.fixture
+def start_timeout(monkeypatch):
+    """Return a function that starts the `timeout=` of the latest attempt. No other attempt times out."""
+    start_timer = Attempt._start_timer
+    timers = []
+    monkeypatch.setattr(Attempt, "_start_timer", lambda attempt, seconds, _: timers.append((attempt, seconds)))
+    return lambda: private_loop().loop.call_soon_threadsafe(start_timer, *timers.pop(), clock.monotonic())

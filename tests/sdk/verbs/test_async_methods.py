@@ -9,6 +9,7 @@ from unittest import mock
 
 import pytest
 
+from chaos.harness.waiting import HANG_SECONDS
 from runstate import context, report_cost
 from tests.sdk.verbs.capacity.support import held, money, taken
 from tests.sdk.verbs.capacity.support import rs as rs
@@ -72,7 +73,7 @@ DISGUISED = {
 
 
 def stacked(rs, function):
-    limited = rs.slots("x", timeout=5)(rs.limit("x")(function))
+    limited = rs.slots("x", timeout=HANG_SECONDS)(rs.limit("x")(function))
     return rs.once(name="double")(rs.budget("x", reserve=1, cost=lambda result: result / 10)(limited))
 
 
@@ -89,7 +90,7 @@ def test_first_call_waits_without_blocking_the_loop(rs, kind):
 
 
 def test_awaited_call_of_an_opaque_function_does_not_block_the_loop(rs):
-    call = rs.slots("x", timeout=5)(lambda number, **options: opaque(number))
+    call = rs.slots("x", timeout=HANG_SECONDS)(lambda number, **options: opaque(number))
 
     async def wait(form, *args, **kwargs):
         match form:
@@ -191,7 +192,7 @@ def test_result_that_is_awaitable_and_iterable_keeps_both_uses(rs):
         async def __aiter__(self):
             yield held(rs)
 
-    pages = rs.budget("x", reserve=1)(rs.slots("x", timeout=5)(rs.limit("x")(lambda: Paginator())))
+    pages = rs.budget("x", reserve=1)(rs.slots("x", timeout=HANG_SECONDS)(rs.limit("x")(lambda: Paginator())))
 
     async def main():
         assert await pages() == 2

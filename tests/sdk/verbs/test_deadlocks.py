@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from chaos.harness.builds import tree_environ
-from chaos.harness.waiting import eventually
+from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, HANG_SECONDS, eventually
 from runstate import DeadlockError, Runstate, TaskFailedError, TimeoutError
 from runstate._operations.deadlocks import reports, waits
 from runstate._runtime import awaiters
@@ -59,7 +59,7 @@ def reported(monkeypatch):
 def errors_of(*calls):
     """Run the calls at the same time, and return the exceptions that they raise."""
     with ThreadPoolExecutor(len(calls)) as pool:
-        return [error for future in [pool.submit(call) for call in calls] if (error := future.exception(30))]
+        return [error for future in [pool.submit(call) for call in calls] if (error := future.exception(HANG_SECONDS))]
 
 
 def test_one_call_chain_is_detected_at_both_levels(each_level):
@@ -103,7 +103,7 @@ def test_a_job_that_waits_for_itself_fails_at_both_levels(each_level):
         return job(number)
 
     with serving(each_level), pytest.raises(TaskFailedError, match="DeadlockError: deadlock: "):
-        job.send(1).result(20)
+        job.send(1).result(HANG_SECONDS)
 
 
 def test_a_handler_that_takes_the_slot_of_its_own_job_fails_at_both_levels(each_level):
@@ -116,7 +116,7 @@ def test_a_handler_that_takes_the_slot_of_its_own_job_fails_at_both_levels(each_
 
     with serving(each_level):
         with pytest.raises(TaskFailedError, match=r"deadlock: .*pool 'gpu'"):
-            job.send(1).result(20)
+            job.send(1).result(HANG_SECONDS)
         status = each_level.scopes.create().pool("gpu").status()
     assert (status["waiting"], status["unitsInUse"]) == (0, 0)
 
@@ -138,7 +138,7 @@ def test_the_victim_leaves_the_wait_queue_and_its_timeout_handler_applies(client
     assert isinstance(raised.value, DeadlockError)
     assert raised.value.code == "DEADLOCK"
     assert len(raised.value.details["cycle"]) == 1
-    with client.slots(name, timeout=5):
+    with client.slots(name, timeout=BEFORE_EXPIRY_SECONDS):
         pass
 
 
@@ -147,7 +147,7 @@ def test_one_of_the_callers_that_fill_a_pool_fails(client, name):
 
     @client.slots(name, max=3)
     def outer():
-        full.wait(10)
+        full.wait(HANG_SECONDS)
         with client.slots(name):
             pass
 
@@ -159,11 +159,11 @@ def test_the_wait_with_the_shorter_timeout_fails_when_pools_are_taken_in_opposit
 
     def take(first, second, timeout):
         with client.slots(f"{first} {name}", max=1):
-            both.wait(10)
+            both.wait(HANG_SECONDS)
             with client.slots(f"{second} {name}", timeout=timeout):
                 pass
 
-    (error,) = errors_of(lambda: take("a", "b", 60), lambda: take("b", "a", 20))
+    (error,) = errors_of(lambda: take("a", "b", 600), lambda: take("b", "a", HANG_SECONDS))
     assert [label[:7] for label in error.details["cycle"]] == ["pool 'b", "pool 'a"]
 
 
@@ -204,7 +204,7 @@ def test_jobs_that_wait_for_each_other_through_gather_and_once(client, name):
         return await summary(title)
 
     with serving(client), pytest.raises(TaskFailedError, match=r"job .*Emma.* -> ") as raised:
-        book.send("Emma").result(20)
+        book.send("Emma").result(HANG_SECONDS)
     assert all(part in str(raised.value) for part in ("a group of jobs", "of queue 'chapters", "of queue 'books"))
 
 
@@ -216,7 +216,7 @@ def test_a_job_that_holds_the_slot_that_its_child_needs(client, name):
         return job.gather([depth - 1]) if depth else 0
 
     with serving(client, concurrency=2), pytest.raises(TaskFailedError, match=r"\(pending\) -> pool '"):
-        job.send(1).result(20)
+        job.send(1).result(HANG_SECONDS)
 
 
 def test_a_task_that_the_holder_does_not_await_is_not_reported(client, name, reported):
@@ -242,12 +242,12 @@ def test_nested_slots_wait_for_a_holder_that_is_not_blocked(client, name, report
     def other():
         with client.slots(name, max=2):
             entered.set()
-            eventually(lambda: len(reported) > 5, within_seconds=10, what="several reports")
+            eventually(lambda: len(reported) > 5, what="several reports")
 
     def nested():
-        entered.wait(10)
+        entered.wait(HANG_SECONDS)
         with client.slots(name), client.slots(name):
-            eventually(lambda: reported[-1]["waits"] == [], within_seconds=10, what="the withdrawal")
+            eventually(lambda: reported[-1]["waits"] == [], what="the withdrawal")
 
     assert errors_of(other, nested) == []
 
@@ -268,9 +268,7 @@ def test_a_cycle_that_cannot_be_proved_is_logged(client, name, monkeypatch, capl
     async def crawl(depth):
         if depth:
             child = asyncio.create_task(crawl(depth - 1))
-            await asyncio.to_thread(
-                eventually, lambda: "deadlock: pool '" in caplog.text, within_seconds=10, what="a warning"
-            )
+            await asyncio.to_thread(eventually, lambda: "deadlock: pool '" in caplog.text, what="a warning")
             return [child]
         return []
 
@@ -317,7 +315,7 @@ def test_two_processes_that_call_each_other(memory_server, tmp_path, mode):
             assert [a.stdout.readline(), b.stdout.readline()] == ["holding\n"] * 2
             print(file=a.stdin, flush=True)
             print(file=b.stdin, flush=True)
-            failure, result = sorted(process.communicate(timeout=40)[0] for process in (a, b))
+            failure, result = sorted(process.communicate(timeout=HANG_SECONDS)[0] for process in (a, b))
         finally:
             a.kill()
             b.kill()

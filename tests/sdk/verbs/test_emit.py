@@ -8,6 +8,7 @@ from types import MappingProxyType
 
 import pytest
 
+from chaos.harness.waiting import HANG_SECONDS
 from runstate import ConfigError, LeaseLostError, ValidationError, context, use
 from runstate.testing import server
 from tests.sdk.support.workers import serving
@@ -57,7 +58,7 @@ def test_event_names_its_job_only_during_the_attempt_and_in_its_space(client, na
 
         with serving(client):
             job = read.send(3)
-            job.result(10)
+            job.result(HANG_SECONDS)
         assert next(other.events(types="progress", after="start")).job_id is None
     saved[0].run(client.emit, "progress")
     during, after = next(events), next(events)

@@ -8,6 +8,7 @@ import pytest
 
 import runstate
 import runstate.testing
+from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, HANG_SECONDS
 from runstate import ConfigError, NotFoundError, ResourceExhaustedError, context
 from runstate._operations.consuming import refusals
 from runstate._runtime.loop import run_sync
@@ -36,10 +37,10 @@ def test_once_runs_again_after_its_ttl(client, memory_server, name, stacked):
 def test_waiter_gets_a_result_whose_ttl_is_zero(client, monkeypatch):
     started, waiting, wait, numbers = threading.Event(), threading.Event(), decorator.wait_while_held, itertools.count()
     monkeypatch.setattr(decorator, "wait_while_held", lambda *args, **more: waiting.set() or wait(*args, **more))
-    fetch = client.once(lambda: [started.set(), waiting.wait(30), next(numbers)][-1], name="fetch", ttl=0)
+    fetch = client.once(lambda: [started.set(), waiting.wait(HANG_SECONDS), next(numbers)][-1], name="fetch", ttl=0)
     with ThreadPoolExecutor() as pool:
         first = pool.submit(fetch)
-        assert started.wait(30)
+        assert started.wait(HANG_SECONDS)
         assert (fetch(), first.result(), fetch()) == (0, 0, 1)
 
 
@@ -49,7 +50,7 @@ def test_queue_ttl_expires_jobs_and_groups(client, memory_server, name):
     job = refresh.send("acme")
     assert refresh.send("acme").id == job.id
     with serving(client):
-        assert (job.result(30), refresh("acme"), job.result(), refresh.gather(["acme"])) == (1, 2, 1, [3])
+        assert (job.result(HANG_SECONDS), refresh("acme"), job.result(), refresh.gather(["acme"])) == (1, 2, 1, [3])
     memory_server.advance("1h")
     with pytest.raises(NotFoundError, match="ttl="):
         job.result()
@@ -80,7 +81,7 @@ def test_full_space_uses_no_attempt_but_spending_is_charged(client, name, monkey
         return context().attempt
 
     with serving(client):
-        assert work.send(1).result(30) == 1
+        assert work.send(1).result(BEFORE_EXPIRY_SECONDS) == 1
     assert (attempts, client.scope(client.run_id()).budget(name).status()["spent"]) == ([1, 1, 1], "3.00")
     assert "could not continue and keeps its attempts" in caplog.text
 

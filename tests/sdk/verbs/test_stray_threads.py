@@ -6,6 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from chaos.harness.waiting import HANG_SECONDS
 from runstate import use
 from runstate._runtime import reporting
 from runstate.llm import Meter
@@ -73,7 +74,7 @@ def test_thread_pool_in_a_handler_is_reported_if_its_job_has_a_run(client, name,
     with use(client.child(key="acme")):
         job = queue.send("May")
     with serving(client):
-        job.result(10)
+        job.result(HANG_SECONDS)
     assert caplog.text.count(WARNING) == 1
 
 

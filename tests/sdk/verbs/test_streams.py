@@ -15,6 +15,7 @@ import httpx
 import pydantic
 import pytest
 
+from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, HANG_SECONDS
 from runstate import ConfigError, LeaseLostError, TimeoutError, context, report_cost
 from tests.sdk.verbs.capacity.support import held, money, taken, until_released
 from tests.sdk.verbs.capacity.support import rs as rs
@@ -81,7 +82,7 @@ async def open_stream():
 
 
 def covered(rs, function, cost=sum):
-    return rs.budget("x", reserve=1, cost=cost)(rs.slots("x", timeout=10)(rs.limit("x")(function)))
+    return rs.budget("x", reserve=1, cost=cost)(rs.slots("x", timeout=BEFORE_EXPIRY_SECONDS)(rs.limit("x")(function)))
 
 
 def lose_lease(rs):
@@ -298,8 +299,9 @@ def test_once_and_queue_reject_generators(rs):
 @pytest.mark.slow
 def test_stream_that_is_open_at_exit_is_charged_and_released(rs):
     program = "import pickle, sys; rs = pickle.load(sys.stdin.buffer); "
+    program += f"from runstate._runtime import loop; loop.EXIT_SECONDS = {HANG_SECONDS}; "
     program += "stream = rs.budget('x', reserve=1)(rs.slots('x', lambda: (yield)))(); next(stream)"
     done = subprocess.run(
-        [sys.executable, "-c", program], input=pickle.dumps(rs), capture_output=True, check=True, timeout=60
+        [sys.executable, "-c", program], input=pickle.dumps(rs), capture_output=True, check=True, timeout=HANG_SECONDS
     )
     assert (done.stderr, held(rs), money(rs)) == (b"", 0, ("1.00", "0.00"))

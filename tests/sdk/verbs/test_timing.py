@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from chaos.harness.cluster import Space
-from chaos.harness.waiting import eventually
+from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, HANG_SECONDS, eventually
 from runstate import ConfigError, ConflictError, NotFoundError, Runstate, StoppedError, TimeoutError
 from runstate.testing import server
 from runstate.verbs import timing
@@ -59,7 +59,7 @@ def arrived(client: Runstate, name: str) -> int:
 
 
 def test_named_sleep_uses_one_timer(client: Runstate) -> None:
-    begun = time.monotonic()
+    """A sleep that started a timer of its own would outlast the time limit of the test."""
     timer = client.scope(client.run_id()).timers.create(after_seconds=1, name="nap")
     at_once(lambda: client.sleep("nap", "500s"), lambda: asyncio.run(client.asleep("nap", 500)))
     assert timer.fire_at is not None
@@ -68,10 +68,10 @@ def test_named_sleep_uses_one_timer(client: Runstate) -> None:
     client.sleep("past", until=datetime.now(UTC) - timedelta(hours=1))
     client.sleep("written", until="2020-01-31T09:00:00Z")
     client.sleep("local", until=datetime.now())
-    assert time.monotonic() - begun < 60
 
 
 @pytest.mark.slow
+@pytest.mark.real_time("the released client sleeps by its own clock, which the test cannot advance")
 def test_a_process_that_is_restarted_sleeps_only_for_the_rest(
     shared_space: Space, client: Runstate, run: str, tmp_path: Path
 ) -> None:
@@ -88,7 +88,7 @@ def test_a_process_that_is_restarted_sleeps_only_for_the_rest(
             except NotFoundError:
                 return False
 
-        eventually(is_armed, within_seconds=10, what="the timer is armed")
+        eventually(is_armed, what="the timer is armed")
         dies.program.kill()
     fires_at = timers.create(name="nap").fire_at
     assert fires_at is not None
@@ -100,11 +100,12 @@ def test_a_process_that_is_restarted_sleeps_only_for_the_rest(
         woke.append(again)
     for program in woke:
         with program:
-            assert 0 <= program.wait_for("woke", within_seconds=30) - fires_at.timestamp() < 8
+            assert 0 <= program.wait_for("woke", within_seconds=HANG_SECONDS) - fires_at.timestamp() < 8
 
 
 def test_the_end_of_the_run_wakes_the_sleepers(shared_space: Space, client: Runstate, run: str) -> None:
     with Runstate(**options(shared_space, run=run)) as other:
+        client.run_id()  # after the stop, the client would start a new run of this name
         ending = threading.Timer(0.2, other.stop)
         ending.start()
         with pytest.raises(StoppedError):
@@ -150,7 +151,7 @@ def test_together_counts_each_thread_and_task(client: Runstate) -> None:
     async def tasks() -> list[int]:
         async def task() -> int:
             came.append(1)
-            await client.atogether("all", 8, timeout="60s")
+            await client.atogether("all", 8, timeout=f"{HANG_SECONDS}s")
             return len(came)
 
         return await asyncio.gather(task(), task(), task())
@@ -183,8 +184,8 @@ def test_clients_of_one_worker_count_separately_and_do_not_affect_another_cluste
                 other.together("start", 2, timeout=0)
 
         assert (arrived(first, "start"), arrived(other, "start")) == (0, 0)
-        waiting = threads.submit(first.together, "start", 2, timeout="20s")
-        eventually(lambda: arrived(first, "start") == 1, within_seconds=20, what="the first client waits")
+        waiting = threads.submit(first.together, "start", 2, timeout=BEFORE_EXPIRY_SECONDS)
+        eventually(lambda: arrived(first, "start") == 1, what="the first client waits")
         arrive_elsewhere()
         second.together("start", 2, timeout=0)
         waiting.result()
@@ -201,19 +202,20 @@ def test_cancelled_arrivals_count_once(client: Runstate) -> None:
             coming.cancel()
             await asyncio.wait([coming])
         coming = asyncio.ensure_future(client.atogether("two", 2))  # on a busy machine, none has arrived so far
-        await asyncio.to_thread(eventually, partial(arrived, client, "two"), within_seconds=20, what="an arrival")
+        await asyncio.to_thread(eventually, partial(arrived, client, "two"), what="an arrival")
         coming.cancel()
         await asyncio.wait([coming])
 
     asyncio.run(main())
     assert arrived(client, "two") == 1
-    assert at_once(*[lambda: client.together("two", 2, timeout="60s")] * 2) == [None, None]
+    assert at_once(*[lambda: client.together("two", 2, timeout=f"{HANG_SECONDS}s")] * 2) == [None, None]
 
 
 def test_together_rejects_a_zero_count_and_ends_with_its_run(shared_space: Space, client: Runstate, run: str) -> None:
     with pytest.raises(ConfigError, match="count"):
         client.together("x", 0)
     with Runstate(**options(shared_space, run=run)) as other:
+        client.run_id()  # after the stop, the client would start a new run of this name
         ending = threading.Timer(0.2, other.stop)
         ending.start()
         with pytest.raises(StoppedError):
@@ -244,7 +246,6 @@ def test_workers_with_the_released_client_meet_ours(
     try:
         eventually(
             lambda: all(sum("goes" in line for line in program.seen()) >= 5 for program in programs),
-            within_seconds=60,
             what=lambda: "\n".join(program.program.log_tail() for program in programs),
         )
         client.stop()

@@ -11,6 +11,7 @@ from uuid import UUID
 import pydantic
 import pytest
 
+from chaos.harness.waiting import HANG_SECONDS
 from runstate import ConfigError, OnceFailedError, ResultTooLargeError, Runstate, TaskFailedError
 from runstate._values import payloads
 from tests.sdk.support.settings import options
@@ -101,7 +102,7 @@ def test_a_job_reads_its_input_and_writes_its_result_across_outages_of_the_store
     payloads.check_store(queue._store)
     outage()
     with serving(storing):
-        assert len(job.result(10)) == 70_000
+        assert len(job.result(HANG_SECONDS)) == 70_000
 
 
 @pytest.mark.parametrize("size", [10, 200_000])
@@ -119,7 +120,7 @@ def test_jobs_take_and_return_typed_values(storing, name, size, is_async):
     queue = storing.queue(name, afetch if is_async else fetch, budget=budget, attempts=1)
     good, bad = Request(UUID(int=1), "x" * size), Request(UUID(int=0), "x" * size)
     with serving(storing):
-        assert pickle.loads(pickle.dumps(queue.send(good))).result(10) == Page(text=good.text + "1")
+        assert pickle.loads(pickle.dumps(queue.send(good))).result(HANG_SECONDS) == Page(text=good.text + "1")
         assert queue.gather([good, bad], accept=lambda page, request: page.fetched and request.id) == [
             Page(text=good.text + "1")
         ]
@@ -164,7 +165,7 @@ def test_an_input_that_does_not_fit_the_annotation_is_retried_for_a_newer_worker
     memory_server.advance(60)
     client.queue(name, lambda request: request["url"])
     with serving(client):
-        assert job.result(10) == "https://example.com"
+        assert job.result(HANG_SECONDS) == "https://example.com"
 
 
 def test_a_handler_with_two_parameters_is_rejected_when_it_is_defined(client, name):

@@ -11,7 +11,7 @@ from decimal import Decimal
 import pytest
 
 import runstate
-from chaos.harness.waiting import eventually
+from chaos.harness.waiting import HANG_SECONDS, eventually
 from runstate import ConfigError, ConflictError, NotFoundError, Runstate, StoppedError, context, use
 from runstate._runtime.loop import run_sync
 from runstate._session.session import Space
@@ -158,11 +158,11 @@ def test_handlers_run_under_the_use_of_their_job(client, name, sync, sent, monke
     with serving(client):
         with use(request):
             job = whole.send(1)
-        assert job.result(30) == [request.run_id(), "r1", [request.run_id()]]
+        assert job.result(HANG_SECONDS) == [request.run_id(), "r1", [request.run_id()]]
         service = [client.run_id(), None, [client.run_id()]]
-        assert whole.send(1).result(30) == service
+        assert whole.send(1).result(HANG_SECONDS) == service
         with use(request):
-            assert request.queue(name).send(2).result(30) == service
+            assert request.queue(name).send(2).result(HANG_SECONDS) == service
     assert not [path for method, path, _ in sent if method == "GET" and path.startswith("/scopes")]
 
 
@@ -189,16 +189,16 @@ def test_ended_request_signals_its_handler_and_is_no_failure(client, name, fast_
     def work(wait):
         if wait:
             started.set()
-            signalled.append(context().signal.wait(30))
+            signalled.append(context().signal.wait(HANG_SECONDS))
             client.once(where)()
 
     with serving(client):
         with use(request):
             job = work.send(True)
-        assert started.wait(30)
+        assert started.wait(HANG_SECONDS)
         request.stop()
         with pytest.raises(StoppedError):
-            job.result(30)
+            job.result(HANG_SECONDS)
         work(False)
     assert signalled == [True]
     assert not [record for record in caplog.records if record.levelno >= logging.WARNING]
@@ -242,13 +242,13 @@ def test_worker_keeps_nothing_of_its_requests(client, name, fast_polls):
         for _ in range(count):
             with use(client.child()):
                 jobs.append(work.send(1))
-        assert len({job.result(30) for job in jobs}) == count
+        assert len({job.result(HANG_SECONDS) for job in jobs}) == count
         return len(client._space.session.cache._values)
 
     with serving(client):
         assert serve(1) == serve(20)
         # A connection or a timer keeps the context in which it was created.
-        eventually(lambda: gc.collect() >= 0 and len(entered) <= 6, within_seconds=20, what="the runs are freed")
+        eventually(lambda: gc.collect() >= 0 and len(entered) <= 6, what="the runs are freed")
 
 
 def test_older_cluster_rejects_only_what_it_lacks():

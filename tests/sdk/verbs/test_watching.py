@@ -74,9 +74,9 @@ def test_status_reports_state_workers_and_waiters(memory_server: Server, client:
         memory_server.client().scope(run.id).claim("k").acquire(wait=True).release()
 
     waiting = threading.Thread(target=wait)
-    with run.claim("k") as lease:
+    with run.claim("k").acquire(lease_seconds=600) as lease:  # a renewal would change the status
         waiting.start()
-        status = eventually(lambda: (s := client.status()).waiting and s, within_seconds=20, what="in line")
+        status = eventually(lambda: (s := client.status()).waiting and s, what="in line")
         assert status.waiting == [Waiting("claim", "k", 1)]
         assert status.workers == [WorkerStatus("w", 1, lease.expires_at)]
         assert asyncio.run(client.astatus()) == status

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from chaos.harness.waiting import eventually
+from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, eventually
 from runstate import Runstate
 from runstate.testing import server
 
@@ -32,4 +32,8 @@ def money(rs: Runstate, name: str = "x") -> tuple[str, str]:
 
 
 def until_released(rs: Runstate) -> None:
-    eventually(lambda: not held(rs) and money(rs)[1] == "0.00", within_seconds=10, what="everything is released")
+    eventually(
+        lambda: not held(rs) and money(rs)[1] == "0.00",
+        within_seconds=BEFORE_EXPIRY_SECONDS,
+        what="everything is released",
+    )

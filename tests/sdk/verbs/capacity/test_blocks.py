@@ -7,6 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from chaos.harness.waiting import HANG_SECONDS
 from runstate import BudgetExceededError, ConfigError, ValidationError, context, report_cost
 from tests.sdk.verbs.capacity.support import held, money, taken
 from tests.sdk.verbs.capacity.support import rs as rs
@@ -51,7 +52,7 @@ def test_threads_and_tasks_share_one_budget_object(rs):
 
     def in_thread(cost):
         with budget:
-            threads.wait(20)
+            threads.wait(HANG_SECONDS)
             if cost:
                 report_cost(cost)
 

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from chaos.harness.cluster import Space
-from chaos.harness.waiting import eventually
+from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, HANG_SECONDS, eventually
 from runstate import BudgetExceededError, ConfigError, NotFoundError, Runstate, RunstateError, StoppedError
 from tests.clients.lookups import row
 from tests.clients.program import ClientProgram
@@ -134,12 +134,15 @@ def test_cancelled_calls_leave_nothing_reserved(shared_space: Space, client: Run
         whole = time.monotonic() - begun
         for step in range(60):
             asking = asyncio.ensure_future(ask(step))
-            await asyncio.sleep(whole * step / 30)
+            # However fast the first call was, the last one ends.
+            await asyncio.wait([asking], timeout=whole * step / 30 if step < 59 else HANG_SECONDS)
             asking.cancel()
             await asyncio.wait([asking])
 
     asyncio.run(main())
-    eventually(lambda: sums(shared_space, name)[1] == 0, within_seconds=10, what="nothing is reserved")
+    eventually(
+        lambda: sums(shared_space, name)[1] == 0, within_seconds=BEFORE_EXPIRY_SECONDS, what="nothing is reserved"
+    )
     spent, _ = sums(shared_space, name)
     assert spent == 7 * len(done) + 20 * (len(started) - len(done))
     assert 1 < len(done) < 61
@@ -261,4 +264,4 @@ def test_call_that_ends_during_an_outage_is_charged_afterwards(shared_space: Spa
         assert ask() == "done"
         assert sums(shared_space, name) == (0, 30)
         proxy.lose(None)
-        eventually(lambda: sums(shared_space, name) == (25, 0), within_seconds=60, what="charged")
+        eventually(lambda: sums(shared_space, name) == (25, 0), what="charged")

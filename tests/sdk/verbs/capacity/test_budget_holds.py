@@ -4,7 +4,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from chaos.harness.waiting import eventually
+from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, eventually
 from runstate import BudgetExceededError, ConfigError, TimeoutError, Waiting
 from runstate._operations.billing import charges
 from runstate._runtime.loop import run_sync
@@ -14,7 +14,7 @@ from tests.sdk.verbs.capacity.support import rs as rs
 
 
 def test_call_waits_for_reserved_money_but_not_for_spent_money(rs):
-    ask = rs.budget("x", lambda: "0.0004", reserve=6, cost=str, timeout=20)
+    ask = rs.budget("x", lambda: "0.0004", reserve=6, cost=str, timeout=BEFORE_EXPIRY_SECONDS)
     with ThreadPoolExecutor() as pool:
         with rs.budget("x", reserve=6) as call:
             with pytest.raises(TimeoutError, match="other calls have reserved the rest of budget 'x'; retry"):
@@ -22,9 +22,13 @@ def test_call_waits_for_reserved_money_but_not_for_spent_money(rs):
             with pytest.raises(BudgetExceededError, match="pass timeout="):
                 rs.budget("x", lambda: None, reserve=6, on_expiry="charge")()
             waiter = pool.submit(ask)
-            eventually(lambda: rs.status().waiting == [Waiting("budget", "x", 1)], within_seconds=20, what="it waits")
+            eventually(
+                lambda: rs.status().waiting == [Waiting("budget", "x", 1)],
+                within_seconds=BEFORE_EXPIRY_SECONDS,
+                what="it waits",
+            )
             call.report_cost(4)
-        waiter.result(20)
+        waiter.result(BEFORE_EXPIRY_SECONDS)
     assert money(rs) == ("4.0004", "0.00")
     with pytest.raises(BudgetExceededError):
         ask()

@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from chaos.harness.waiting import eventually
+from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, HANG_SECONDS, eventually
 from runstate import ConfigError, ConflictError, NotFoundError, Runstate
 from runstate.testing import Server, server
 from tests.sdk.support.workers import serving
@@ -152,17 +152,17 @@ def test_invalid_queue_settings_change_nothing(rs, queues, fault) -> None:
 
 @pytest.mark.parametrize("raised", [{"max": 2, "per": "day"}, {"max": 1, "per": "second"}])
 def test_raising_a_limit_wakes_its_waiters(cluster, rs, raised) -> None:
-    search = rs.limit("search", len, max=1, per="day", timeout=15)
+    search = rs.limit("search", len, max=1, per="day", timeout=HANG_SECONDS)
     search("")
     with ThreadPoolExecutor() as threads:
         waiting = threads.submit(search, "abc")
         eventually(
             lambda: rs.scopes.join("changes").quota("search").status()["waiting"] == 1,
-            within_seconds=10,
+            within_seconds=BEFORE_EXPIRY_SECONDS,
             what="a waiter",
         )
         cluster.client().setup(limits={"search": raised}, update=True)
-        assert waiting.result(10) == 3
+        assert waiting.result(BEFORE_EXPIRY_SECONDS) == 3
 
 
 def test_a_running_worker_uses_a_doubled_limit(cluster, rs) -> None:
@@ -170,10 +170,10 @@ def test_a_running_worker_uses_a_doubled_limit(cluster, rs) -> None:
     crawl = rs.queue("crawl", len, limit="search")
     jobs = [crawl.send("x" * size) for size in range(4)]
     with serving(rs):
-        assert [job.result(timeout=10) for job in jobs[:2]] == [0, 1]
+        assert [job.result(timeout=BEFORE_EXPIRY_SECONDS) for job in jobs[:2]] == [0, 1]
         assert rs.scopes.join("changes").mailbox("crawl").status()["ready"] == 2
         cluster.client().setup(limits={"search": {"max": 4, "per": "day"}}, update=True)
-        assert [job.result(timeout=10) for job in jobs[2:]] == [2, 3]
+        assert [job.result(timeout=BEFORE_EXPIRY_SECONDS) for job in jobs[2:]] == [2, 3]
 
 
 def test_a_queue_with_earlier_settings_uses_the_updated_ones(cluster, rs, caplog) -> None:
@@ -224,13 +224,17 @@ def test_a_worker_settles_with_a_budget_that_was_created_again(cluster, rs, cost
     with serving(rs):
         assert ask("a") == 1
         eventually(
-            lambda: producer.budget("llm").status()["reserved"] == "0.00", within_seconds=10, what="a settlement"
+            lambda: producer.budget("llm").status()["reserved"] == "0.00",
+            within_seconds=BEFORE_EXPIRY_SECONDS,
+            what="a settlement",
         )
         operator.setup(queues={"ask": {"budget": None}}, update=True)
         operator.budgets.delete("llm")
         operator.setup(budgets={"llm": {"limit": 50}})
         assert ask("ab") == 2
         eventually(
-            lambda: producer.budget("llm").status()["reserved"] == "0.00", within_seconds=10, what="a settlement"
+            lambda: producer.budget("llm").status()["reserved"] == "0.00",
+            within_seconds=BEFORE_EXPIRY_SECONDS,
+            what="a settlement",
         )
     assert producer.budget("llm").status()["spent"] == spent

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from chaos.harness.waiting import eventually
+from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, HANG_SECONDS, eventually
 from runstate import (
     BudgetExceededError,
     ConfigError,
@@ -48,7 +48,9 @@ def rs(memory: Server) -> Runstate:
 def spent(rs: Runstate, name: str = "llm") -> str:
     """Return the exact spending, once nothing is reserved."""
     budget = rs.scopes.create().budget(name)
-    eventually(lambda: budget.status()["reserved"] == "0.00", within_seconds=20, what="nothing is reserved")
+    eventually(
+        lambda: budget.status()["reserved"] == "0.00", within_seconds=BEFORE_EXPIRY_SECONDS, what="nothing is reserved"
+    )
     return budget.status()["spent"]
 
 
@@ -129,7 +131,7 @@ def test_a_call_cancelled_while_it_waits_for_a_slot_is_free(rs: Runstate) -> Non
 
     async def main() -> None:
         call = asyncio.ensure_future(rs.budget(**PRICED)(slot(asyncio.sleep))(0))
-        await asyncio.to_thread(eventually, lambda: pool.status()["waiting"], within_seconds=20, what="it waits")
+        await asyncio.to_thread(eventually, lambda: pool.status()["waiting"], what="it waits")
         call.cancel()
         await asyncio.wait([call])
 
@@ -169,14 +171,14 @@ def test_jobs_that_gather_no_longer_needs_are_charged(rs: Runstate, memory: Serv
     both = threading.Barrier(2)
 
     def ask(slow: bool) -> None:
-        both.wait(20)
+        both.wait(HANG_SECONDS)
         if slow:
-            eventually(rs.context().signal.is_set, within_seconds=20, what="the job is cancelled")
+            eventually(rs.context().signal.is_set, what="the job is cancelled")
             if reaction == "raises":
                 raise InterruptedError
 
     async def aask(slow: bool) -> None:
-        await asyncio.to_thread(both.wait, 20)
+        await asyncio.to_thread(both.wait, HANG_SECONDS)
         if slow:
             await asyncio.Event().wait()
 
@@ -184,24 +186,27 @@ def test_jobs_that_gather_no_longer_needs_are_charged(rs: Runstate, memory: Serv
     with serving(rs):
         queue.gather([False, True], need=1)
         memory.advance(60)
-        eventually(lambda: spent(rs) == charge, within_seconds=20, what="the late charge")
+        eventually(lambda: spent(rs) == charge, what="the late charge")
     assert spent(rs) == charge
 
 
 @BOTH_LEVELS
 @pytest.mark.parametrize("decorated", [False, True])
-def test_a_thread_left_running_at_shutdown_is_charged(rs: Runstate, decorated: bool) -> None:
+def test_a_thread_left_running_at_shutdown_is_charged(
+    rs: Runstate, decorated: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("runstate._operations.consuming.consumer.CHARGE_WAIT_SECONDS", HANG_SECONDS)
     started, finish = threading.Event(), threading.Event()
     priced: dict[str, Any] = {"name": "llm", "reserve": 0.02, "cost": float}
 
     def ask(_: int) -> float:
         started.set()
-        finish.wait(30)
+        finish.wait(HANG_SECONDS)
         return 0.03
 
     async def main() -> None:
         worker = asyncio.ensure_future(rs.aserve())
-        await asyncio.to_thread(started.wait, 20)
+        await asyncio.to_thread(started.wait, HANG_SECONDS)
         for _ in range(2):
             worker.cancel()
             await asyncio.sleep(0.01)
@@ -211,7 +216,7 @@ def test_a_thread_left_running_at_shutdown_is_charged(rs: Runstate, decorated: b
     asyncio.run(main())
     assert spent(rs) == "0.02"
     finish.set()
-    eventually(lambda: spent(rs) == "0.03", within_seconds=20, what="the difference is charged")
+    eventually(lambda: spent(rs) == "0.03", what="the difference is charged")
 
 
 @pytest.mark.parametrize("level", [1])
@@ -221,7 +226,7 @@ def test_a_sub_cent_queue_stops_at_its_budget_at_level_1(rs: Runstate, caplog: p
     for number in range(11):
         queue.send(number)
     with serving(rs):
-        eventually(lambda: caplog.text.count("did not start") > 1, within_seconds=20, what="the last job is retried")
+        eventually(lambda: caplog.text.count("did not start") > 1, what="the last job is retried")
     assert (len(done), spent(rs)) == (10, "0.10")
 
 
@@ -245,10 +250,10 @@ def test_different_budgets_of_producer_and_worker_are_both_enforced(
     rs.queue("q", done.append, budget={"name": "llm", "reserve": 0.06})
     producer = memory.client(run="charges").queue("q", budget={"name": "team", "reserve": 0.02})
     with serving(rs):
-        producer.send(1).result(timeout=20)
+        producer.send(1).result(timeout=HANG_SECONDS)
         assert (spent(rs), spent(rs, "team")) == ("0.06", "0.02")
         producer.send(2)
-        eventually(lambda: "did not start" in caplog.text, within_seconds=20, what="'llm' refuses the second job")
+        eventually(lambda: "did not start" in caplog.text, what="'llm' refuses the second job")
     assert (done, spent(rs), spent(rs, "team")) == ([1], "0.06", "0.02")
 
 

@@ -9,7 +9,7 @@ from contextlib import suppress
 
 import pytest
 
-from chaos.harness.waiting import eventually
+from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, HANG_SECONDS, eventually
 from runstate import ConfigError, RunstateError, StoppedError, TaskFailedError, TimeoutError, report_cost, report_units
 from tests.sdk.support.workers import serving
 from tests.sdk.verbs.capacity.support import money, taken
@@ -58,9 +58,9 @@ def test_refund_admits_a_waiter_and_debt_blocks_the_next_call(rs):
     with ThreadPoolExecutor() as pool:
         with rs.limit("x", units=8, cost="reported") as call:
             waiter = pool.submit(ask)
-            eventually(lambda: quota.status()["waiting"], within_seconds=20, what="it waits")
+            eventually(lambda: quota.status()["waiting"], within_seconds=BEFORE_EXPIRY_SECONDS, what="it waits")
             pool.submit(call.report_units, 1).result()
-        assert (waiter.result(20), taken(rs)) == (12, 13)
+        assert (waiter.result(BEFORE_EXPIRY_SECONDS), taken(rs)) == (12, 13)
     with pytest.raises(TimeoutError, match="limit 'x' has too few units left; retry"):
         rs.limit("x", lambda: 1, units=0, cost=int, timeout=0)()
     with pytest.raises(ConfigError, match="the block under limit 'x' has ended"):
@@ -117,9 +117,10 @@ def test_async_stream_block_and_cancelled_call(rs):
 @pytest.mark.slow
 def test_stream_that_is_open_at_exit_is_settled(rs):
     program = "import pickle, sys, runstate; rs = pickle.load(sys.stdin.buffer); "
+    program += f"from runstate._runtime import loop; loop.EXIT_SECONDS = {HANG_SECONDS}; "
     program += "stream = rs.limit('x', lambda: (yield runstate.report_units(7)), units=2, cost=len)(); next(stream)"
     done = subprocess.run(
-        [sys.executable, "-c", program], input=pickle.dumps(rs), capture_output=True, check=True, timeout=60
+        [sys.executable, "-c", program], input=pickle.dumps(rs), capture_output=True, check=True, timeout=HANG_SECONDS
     )
     assert (done.stderr, taken(rs)) == (b"", 7)
 
@@ -155,9 +156,9 @@ def test_queue_handler_settles_each_attempt(rs):
         return 6 // units
 
     with serving(rs):
-        assert ask.send(3).result(20) == 2
+        assert ask.send(3).result(HANG_SECONDS) == 2
         with pytest.raises(TaskFailedError):
-            ask.send(0).result(20)
+            ask.send(0).result(HANG_SECONDS)
     assert (taken(rs), money(rs)) == (3, ("0.50", "0.00"))
 
 

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from chaos.harness.cluster import Space
+from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS
 from runstate import ConfigError, ConflictError, Runstate, StoppedError, TimeoutError, ValidationError
 from tests.clients.program import ClientProgram
 from tests.clients.worker_group import WorkerGroup
@@ -70,7 +71,7 @@ def test_a_call_waits_for_its_units(shared_space: Space, client: Runstate, quota
     until_waiting(shared_space, quota, 1)
     assert ran == [0]
     widen(shared_space, quota, 2)
-    waiting.join(10)
+    waiting.join(BEFORE_EXPIRY_SECONDS)
     assert ran == [0, 2]
 
 
@@ -110,7 +111,7 @@ def test_the_end_of_the_run_ends_the_wait(shared_space: Space, client: Runstate,
     waiting.start()
     until_waiting(shared_space, quota, 1)
     client.stop()
-    waiting.join(10)
+    waiting.join(BEFORE_EXPIRY_SECONDS)
     assert len(ends) == 1
     with pytest.raises(StoppedError):
         client.limit(quota, len)("")
@@ -141,6 +142,8 @@ def test_processes_with_this_client_and_a_released_one_share_a_limit(
         for version in ("ours", "ours", "0.3.0"):
             crowd.start(version, "quota_on_and_on.py", node, quota, 2, 10)
         crowd.more(lambda: crowd.count("called"), 20)
+        for program in crowd.programs:
+            program.wait_for("called")  # SIGTERM would kill a program that is still starting
         crowd.terminate()
         told = crowd.count("called")
 

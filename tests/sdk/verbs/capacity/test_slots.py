@@ -12,7 +12,7 @@ import pytest
 
 from chaos.harness.cluster import Cluster, Space
 from chaos.harness.concurrency import peak_units
-from chaos.harness.waiting import eventually
+from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, eventually
 from runstate import (
     ConfigError,
     ConflictError,
@@ -53,7 +53,7 @@ def looked(space: Space, name: str) -> dict[str, Any]:
 def until_free(space: Space, name: str) -> None:
     eventually(
         lambda: (looked(space, name)["unitsInUse"], looked(space, name)["waiting"]) == (0, 0),
-        within_seconds=10,
+        within_seconds=BEFORE_EXPIRY_SECONDS,
         what=lambda: f"a free pool: {looked(space, name)}",
     )
 
@@ -163,7 +163,7 @@ def test_the_end_of_the_run_ends_waits_and_takes_the_slot(
 
     async def hold() -> None:
         async with client.slots(pool):
-            await asyncio.sleep(60)
+            await asyncio.sleep(600)
 
     def wait() -> None:
         with client.slots(pool):
@@ -177,16 +177,16 @@ def test_the_end_of_the_run_ends_waits_and_takes_the_slot(
 
     holding = threading.Thread(target=note, args=[lambda: asyncio.run(hold())])
     holding.start()
-    eventually(lambda: looked(shared_space, pool)["unitsInUse"] == 1, within_seconds=10, what="held")
+    eventually(lambda: looked(shared_space, pool)["unitsInUse"] == 1, within_seconds=BEFORE_EXPIRY_SECONDS, what="held")
     waiting = threading.Thread(target=note, args=[wait])
     waiting.start()
-    eventually(lambda: looked(shared_space, pool)["waiting"] == 1, within_seconds=10, what="in line")
+    eventually(lambda: looked(shared_space, pool)["waiting"] == 1, within_seconds=BEFORE_EXPIRY_SECONDS, what="in line")
     with Runstate(**options(shared_space, run=client._space.session.options.run)) as other:
         other.stop()
-    waiting.join(10)
+    waiting.join(BEFORE_EXPIRY_SECONDS)
     assert ends
     memory_server.advance(0)  # triggers a renewal
-    holding.join(15)
+    holding.join(BEFORE_EXPIRY_SECONDS)
     assert len(ends) == 2
     until_free(shared_space, pool)
 
@@ -247,7 +247,7 @@ def test_lost_slot_raises_lease_lost(memory_server: Server, shared_space: Space,
     @client.slots(pool, max=1)
     async def work() -> None:
         lose()
-        await asyncio.sleep(60)
+        await asyncio.sleep(600)
 
     with pytest.raises(LeaseLostError):
         asyncio.run(work())
@@ -257,13 +257,14 @@ def test_lost_slot_raises_lease_lost(memory_server: Server, shared_space: Space,
         lose()
         context = client.context()
         assert context is not None
-        assert context.signal.wait(20)
+        assert context.signal.wait(BEFORE_EXPIRY_SECONDS)
 
     with pytest.raises(LeaseLostError):
         plain()
 
 
 @pytest.mark.slow
+@pytest.mark.real_time("the five-second lease of a killed process expires, while the others renew theirs")
 def test_processes_with_this_client_and_released_ones_share_slots(
     shared_space: Space, tmp_path: Path, pool: str
 ) -> None:
@@ -275,6 +276,8 @@ def test_processes_with_this_client_and_released_ones_share_slots(
         dying.wait_for("took")
         crowd.kill(dying)
         crowd.more(lambda: crowd.count("took"), 30)
+        for program in crowd.living:
+            program.wait_for("took")  # SIGTERM would kill a program that is still starting
         crowd.terminate()
     assert peak_units(all_holds(crowd.programs)) == 2
     until_free(shared_space, pool)

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from chaos.harness.waiting import eventually
+from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, eventually
 from runstate import (
     BudgetExceededError,
     ConfigError,
@@ -170,7 +170,7 @@ def test_jobs_charge_their_run_and_fail_when_it_has_spent_its_total(rs) -> None:
                 step(3)
         with use(request(rs, "zed")):
             assert step(4) == 4
-        eventually(lambda: spent(rs, "requests") == {"acme": 2, "zed": 1}, within_seconds=10, what="the charges")
+        eventually(lambda: spent(rs, "requests") == {"acme": 2, "zed": 1}, what="the charges")
     assert caught.value.attempts == 0
 
 
@@ -180,7 +180,7 @@ def test_a_worker_reserves_its_own_budget_in_the_key_of_the_job(rs) -> None:
     rs.setup(queues={"step": {"budget": {"name": "customers", "reserve": 1}}}, update=True)
     rs.queue("step", abs, budget={"name": "customers", "reserve": 1})
     with serving(rs):
-        eventually(lambda: spent(rs, "customers") == {"acme": 1}, within_seconds=10, what="the charge")
+        eventually(lambda: spent(rs, "customers") == {"acme": 1}, what="the charge")
 
 
 def test_a_job_fails_at_once_if_its_key_is_spent_or_unknown_but_not_if_it_is_reserved(rs) -> None:
@@ -190,7 +190,7 @@ def test_a_job_fails_at_once_if_its_key_is_spent_or_unknown_but_not_if_it_is_res
     with serving(rs), busy.budget("customers", reserve=10):
         for run in (request(rs, "acme"), rs.child("untagged"), busy):
             with use(run), pytest.raises(TaskFailedError, match="budget 'customers") as caught:
-                step.send(1).result(timeout=10)
+                step.send(1).result(timeout=BEFORE_EXPIRY_SECONDS)
             failures.append((str(caught.value).partition(":")[0], caught.value.attempts))
     assert failures == [("BudgetExceededError", 1), ("ValidationError", 1), ("BudgetExceededError", 2)]
 

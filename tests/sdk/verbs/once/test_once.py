@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from chaos.harness.cluster import Space
-from chaos.harness.waiting import eventually
+from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, eventually
 from runstate import ConfigError, OnceFailedError, ResultTooLargeError, Runstate, RunstateError, StoppedError
 from tests.sdk.support.proxy import Proxy
 from tests.sdk.support.settings import options
@@ -76,7 +76,7 @@ def test_work_runs_once_after_an_outage_longer_than_its_lease(
         proxy.keep_back(lambda request: b"/once" in request)
 
         def end_outage() -> None:
-            eventually(lambda: proxy.late, within_seconds=20, what="the request is delayed")
+            eventually(lambda: proxy.late, what="the request is delayed")
             advance_client(60)
             proxy.resume()
 
@@ -91,7 +91,7 @@ def test_work_runs_once_after_an_outage_longer_than_its_lease(
 def test_async_function_runs_once_per_argument(client: Runstate) -> None:
     ran: list[int] = []
 
-    @client.once(name="double", lease="10s")
+    @client.once(name="double", lease="10m")
     async def twice(number: int) -> int:
         ran.append(number)
         await asyncio.sleep(0.1)
@@ -132,11 +132,11 @@ def test_cancelled_work_is_taken_over_at_once_and_has_not_failed(client: Runstat
 
     async def slow() -> int:
         begun.set()
-        await asyncio.sleep(30)
+        await asyncio.sleep(600)
         return 1
 
     async def cancelled() -> None:
-        task = asyncio.ensure_future(client.once(slow, name="slow")())
+        task = asyncio.ensure_future(client.once(slow, name="slow", lease="10m")())
         await asyncio.to_thread(begun.wait)
         task.cancel()
         with pytest.raises(asyncio.CancelledError):
@@ -144,14 +144,12 @@ def test_cancelled_work_is_taken_over_at_once_and_has_not_failed(client: Runstat
 
     asyncio.run(cancelled())
 
-    def quick() -> int:
+    async def quick() -> int:
         context = other.context()
         assert context is not None
         return context.attempt
 
-    started = time.monotonic()
-    assert other.once(quick, name="slow")() == 1
-    assert time.monotonic() - started < 10
+    assert asyncio.run(asyncio.wait_for(other.once(quick, name="slow")(), BEFORE_EXPIRY_SECONDS)) == 1
 
 
 def test_cancelled_acquire_does_not_block_other_callers(client: Runstate) -> None:
@@ -169,7 +167,7 @@ def test_cancelled_acquire_does_not_block_other_callers(client: Runstate) -> Non
     async def sleepy(step: int) -> None:
         @client.once(name=f"w{step}")
         async def work() -> int:
-            await asyncio.sleep(30)
+            await asyncio.sleep(600)
             return -1
 
         await work()
@@ -179,7 +177,7 @@ def test_cancelled_acquire_does_not_block_other_callers(client: Runstate) -> Non
         async def work() -> int:
             return step
 
-        return await asyncio.wait_for(work(), 10)
+        return await asyncio.wait_for(work(), BEFORE_EXPIRY_SECONDS)
 
     asyncio.run(main())
 

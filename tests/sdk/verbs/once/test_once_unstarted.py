@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from chaos.harness.waiting import HANG_SECONDS
 from runstate import BudgetExceededError, OnceFailedError, Runstate
 from runstate._session.lease_renewer import LeaseRenewer
 
@@ -99,7 +100,7 @@ def test_cancelling_just_after_the_grant_releases_the_key(rs: Runstate, monkeypa
         first = asyncio.ensure_future(render())
         await asyncio.wait([first])
         assert first.cancelled()
-        return await asyncio.wait_for(render(), 10)
+        return await asyncio.wait_for(render(), HANG_SECONDS)
 
     assert asyncio.run(main()) == 1
 

@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from chaos.harness.waiting import eventually
+from chaos.harness.waiting import HANG_SECONDS, eventually
 from runstate import LeaseLostError, UnavailableError
 from runstate._session import lease_renewer, retry
 from runstate._session.session import Space
@@ -55,10 +55,10 @@ def test_result_is_recorded_after_an_outage(client, name, outage, kind, stacked)
 
 def test_lease_is_renewed_while_the_result_is_retried(client, memory_server, outage):
     async def slow(send):
-        await asyncio.to_thread(memory_server.advance, 20)  # also renews all leases that are renewed automatically
+        await asyncio.to_thread(memory_server.advance, 240)  # also renews all leases that are renewed automatically
 
     outage["/once/complete"] = [slow] * 3
-    assert client.once(lambda: "paid for", name="report", lease=30)() == "paid for"
+    assert client.once(lambda: "paid for", name="report", lease="10m")() == "paid for"
 
 
 def test_renewal_that_is_rejected_after_a_lost_response_is_no_loss(client, outage, caplog):
@@ -87,7 +87,7 @@ def test_waiter_survives_an_outage(client, outage):
         if started.is_set():
             return "second attempt"
         started.set()
-        eventually(lambda: not outage["/once"], within_seconds=20, what="the second caller waits")
+        eventually(lambda: not outage["/once"], what="the second caller waits")
         outage["/once/acquire"] = [unsent]
         raise LookupError
 
@@ -95,7 +95,7 @@ def test_waiter_survives_an_outage(client, outage):
     outage["/once"] = [unsent] * 2
     with ThreadPoolExecutor() as pool:
         first = pool.submit(report)
-        assert started.wait(20)
+        assert started.wait(HANG_SECONDS)
         assert report() == "second attempt"
         assert isinstance(first.exception(), LookupError)
     assert not outage["/once/acquire"]

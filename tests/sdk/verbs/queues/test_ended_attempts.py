@@ -8,7 +8,7 @@ from queue import Queue
 import pytest
 
 import runstate
-from chaos.harness.waiting import eventually
+from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, HANG_SECONDS, eventually
 from runstate import LeaseLostError, RunstateError, StoppedError, TaskFailedError, use
 from runstate._runtime.loop import run_sync
 from runstate.llm import Meter
@@ -51,21 +51,28 @@ def test_wait_ends_when_the_job_is_cancelled(client, name, wait):
     WAITS["limit"](client)
     with client.scope(client.run_id()).claim("taken").acquire(), serving(client):
         job = request.send(None)
-        assert waiting.wait(10)
+        assert waiting.wait(BEFORE_EXPIRY_SECONDS)
         job.cancel("the user pressed stop")
         notice(client)
-        error = outcomes.get(timeout=10)
+        error = outcomes.get(timeout=BEFORE_EXPIRY_SECONDS)
     assert isinstance(error, LeaseLostError)
     assert "the job was cancelled: the user pressed stop" in str(error)
 
 
-def test_unnamed_gather_cancels_its_jobs_when_its_attempt_times_out(client, name):
+def test_unnamed_gather_cancels_its_jobs_when_its_attempt_times_out(client, name, start_timeout):
     steps = client.queue(f"{name} steps")
-    request = client.queue(name, lambda _: steps.gather(range(3)), timeout=0.5, attempts=1)
-    with serving(client), pytest.raises(TaskFailedError, match="timeout"):
-        request(None)
+    request = client.queue(name, lambda _: steps.gather(range(3)), timeout=0.2, attempts=1)
+    client.mailboxes.ensure(steps.name)
     mailbox = client.scope(client.run_id()).mailbox(steps.name)
-    eventually(lambda: mailbox.status()["ready"] == 0, within_seconds=10, what="the steps are cancelled")
+    with serving(client):
+        job = request.send(None)
+        eventually(lambda: mailbox.status()["ready"] == 3, what="the steps are sent")
+        start_timeout()
+        with pytest.raises(TaskFailedError, match="timeout"):
+            job.result(HANG_SECONDS)
+    eventually(
+        lambda: mailbox.status()["ready"] == 0, within_seconds=BEFORE_EXPIRY_SECONDS, what="the steps are cancelled"
+    )
 
 
 def test_ended_attempt_can_clean_up_but_not_spend(client, name):
@@ -88,7 +95,7 @@ def test_ended_attempt_can_clean_up_but_not_spend(client, name):
 
     with serving(client):
         request.send(None)
-        assert refused.get(timeout=10).status().state == "waiting"
+        assert refused.get(timeout=HANG_SECONDS).status().state == "waiting"
     client.mailboxes.ensure(unserved.name)
     assert client.scope(client.run_id()).mailbox(unserved.name).status()["ready"] == 0
 
@@ -115,24 +122,25 @@ def test_once_function_that_swallows_the_refusal_stores_nothing(client, name):
     with serving(client):
         job = request.send(None)
         with pytest.raises(TaskFailedError):
-            job.result(10)
-        assert job.retry().result(10) == "paid for and checked"
+            job.result(BEFORE_EXPIRY_SECONDS)
+        assert job.retry().result(BEFORE_EXPIRY_SECONDS) == "paid for and checked"
     assert calls == ["finished"]
 
 
-def test_next_attempt_need_not_wait_for_the_once_key_of_a_stuck_thread(client, name):
+def test_next_attempt_need_not_wait_for_the_once_key_of_a_stuck_thread(client, name, start_timeout):
     stuck, done = threading.Event(), threading.Event()
 
     @client.once(name=name, lease="10m")
     def step():
         if not stuck.is_set():
             stuck.set()
-            done.wait(20)
+            start_timeout()
+            done.wait(600)
         return "second"
 
-    request = client.queue(name, lambda _: step(), timeout=0.5, attempts=2, backoff=0)
+    request = client.queue(name, lambda _: step(), timeout=0.2, attempts=2, backoff=0)
     with serving(client):
-        assert request(None) == "second"
+        assert request.send(None).result(HANG_SECONDS) == "second"
         done.set()
 
 
@@ -152,14 +160,14 @@ def test_signal_says_why_the_attempt_ended(client, name, memory_server, ending, 
     def work(waits):
         if waits:
             contexts.put(context := runstate.context())
-            context.signal.wait(20)
+            context.signal.wait(HANG_SECONDS)
             errors.put(context.signal.reason)
         else:
-            eventually(contexts.qsize, within_seconds=10, what="the other job runs")
+            eventually(contexts.qsize, what="the other job runs")
 
     with serving(client), use(run):
         work.gather([True, False], need=1) if ending == "gather" else work.send(True)
-        job = work.job(contexts.get(timeout=10).job_id)
+        job = work.job(contexts.get(timeout=HANG_SECONDS).job_id)
         if ending == "cancel":
             job.cancel("no longer needed, its run has ended")
         elif ending == "stop":
@@ -167,16 +175,16 @@ def test_signal_says_why_the_attempt_ended(client, name, memory_server, ending, 
         elif ending == "expiry":
             memory_server.advance(60)
         notice(client)
-        assert str(errors.get(timeout=10)).startswith(reason)
+        assert str(errors.get(timeout=HANG_SECONDS)).startswith(reason)
 
 
 @pytest.mark.parametrize("own_run", [True, False], ids=["the request's run", "the worker's run"])
 def test_result_survives_finish_for_longer_than_the_lease(client, name, memory_server, own_run):
-    @client.queue(name, lease="10s")
+    @client.queue(name, lease="10m")
     def research(_):
         client.finish()
         for _ in range(3):
-            memory_server.advance(6)
+            memory_server.advance("4m")
         return "report"
 
     run = client.child() if own_run else client
@@ -208,9 +216,9 @@ def test_finish_is_left_to_the_next_attempt_if_the_worker_shuts_down(client, nam
     with use(client.child()):
         job = client.queue(name, lambda _: "report").send(None)
     with serving(leaving, shutdown_timeout=0):
-        assert finished.wait(10)
+        assert finished.wait(BEFORE_EXPIRY_SECONDS)
     with serving(client):
-        assert job.result(10) == "report"
+        assert job.result(BEFORE_EXPIRY_SECONDS) == "report"
 
 
 @pytest.mark.parametrize("stacked", [False, True])
@@ -221,17 +229,19 @@ def test_reservation_of_a_budget_call_ends_with_the_jobs_lease(client, name, mem
     def pay(blocks):
         if blocks:
             started.set()
-            resume.wait(20)
+            resume.wait(HANG_SECONDS)
 
     step = client.once(pay) if stacked else pay
     step(False)  # a stack begins with one request once it knows the budget
     request = client.queue(name, lambda _: step(True) if runstate.context().attempt == 1 else pay(False), concurrency=2)
     with serving(client):
         job = request.send(None)
-        assert started.wait(10)
+        assert started.wait(BEFORE_EXPIRY_SECONDS)
         memory_server.advance(60)
-        job.result(10)
+        job.result(BEFORE_EXPIRY_SECONDS)
         assert job.status().attempt == 2
         resume.set()
         budget = client.scope(client.run_id()).budget(name)
-        eventually(lambda: budget.status()["spent"] == "0.03", within_seconds=10, what="the late charge")
+        eventually(
+            lambda: budget.status()["spent"] == "0.03", within_seconds=BEFORE_EXPIRY_SECONDS, what="the late charge"
+        )

@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from chaos.harness.waiting import eventually
+from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, HANG_SECONDS, eventually
 from runstate import ConfigError, ConflictError, NonRetryableError, OnceFailedError, TaskFailedError
 from runstate.testing import server
 from runstate.verbs.queues import failed_jobs
@@ -60,13 +60,15 @@ def test_retry_starts_a_generation_that_every_handle_follows(invert, broken):
     job, other = invert.send(0), invert.send(0)
     for _ in range(2):
         with pytest.raises(TaskFailedError) as caught:
-            job.result(10)
+            job.result(BEFORE_EXPIRY_SECONDS)
         assert caught.value.attempts == 2
         job.retry()
     with pytest.raises(TaskFailedError):
-        job.result(10)
+        job.result(BEFORE_EXPIRY_SECONDS)
     broken.clear()
-    assert asyncio.run(other.aretry()).result(10) == job.result(10) == invert(0) == 0
+    assert (
+        asyncio.run(other.aretry()).result(BEFORE_EXPIRY_SECONDS) == job.result(BEFORE_EXPIRY_SECONDS) == invert(0) == 0
+    )
     assert job.id == other.id
     with pytest.raises(ConflictError, match="SUCCEEDED"):
         job.retry()
@@ -109,7 +111,7 @@ def test_failures_of_a_finished_gather_can_be_listed_and_retried(invert, broken,
     assert sorted(error.input for error in invert.failed()) == [0, 7, 19]
     broken.clear()
     assert invert.retry_failed() == 3
-    assert [results[index].job.result(10) for index in (0, 7, 19)] == [0, -7, -19]
+    assert [results[index].job.result(BEFORE_EXPIRY_SECONDS) for index in (0, 7, 19)] == [0, -7, -19]
     assert (invert.failed(), invert.retry_failed()) == ([], 0)
 
 
@@ -127,9 +129,9 @@ def test_a_retried_job_reruns_only_its_failed_once_calls(client):
     with serving(client):
         job = queue.send("a")
         with pytest.raises(TaskFailedError):
-            job.result(10)
+            job.result(HANG_SECONDS)
         fixed.append(True)
-        assert job.retry().result(10) == ["fetch", "parse"]
+        assert job.retry().result(HANG_SECONDS) == ["fetch", "parse"]
     assert calls == ["fetch", "parse", "parse"]
 
 
@@ -194,15 +196,15 @@ def test_forget_waits_for_a_running_call(client):
     @client.once
     def slow():
         calls.append(1)
-        release.wait(10)
+        release.wait(HANG_SECONDS)
         return len(calls)
 
     with ThreadPoolExecutor() as pool:
         first = pool.submit(slow)
-        eventually(lambda: calls, within_seconds=10, what="the work to start")
+        eventually(lambda: calls, within_seconds=BEFORE_EXPIRY_SECONDS, what="the work to start")
         forgetting = pool.submit(slow.forget)
         threading.Timer(0.2, release.set).start()
-        assert (first.result(10), forgetting.result(10), slow()) == (1, True, 2)
+        assert (first.result(BEFORE_EXPIRY_SECONDS), forgetting.result(BEFORE_EXPIRY_SECONDS), slow()) == (1, True, 2)
 
 
 def test_feature_level_1_gets_a_clear_error():

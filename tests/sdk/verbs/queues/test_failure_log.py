@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from chaos.harness.waiting import HANG_SECONDS
 from runstate import TaskFailedError, use
 from tests.sdk.support.workers import serving
 
@@ -23,7 +24,7 @@ def test_only_the_final_failure_is_an_error(client, name, caplog, handler, error
     with use(request):
         job = queue.send("missing")
     with serving(client), pytest.raises(TaskFailedError):
-        job.result(10)
+        job.result(HANG_SECONDS)
     assert [(each.levelname, each.runstate_attempt) for each in caplog.records] == [("WARNING", 1), ("ERROR", 2)]
     last = caplog.records[-1]
     assert isinstance(last.exc_info[1], error)

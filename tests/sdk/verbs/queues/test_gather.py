@@ -11,9 +11,10 @@ from typing import Any
 import pytest
 
 from chaos.harness.cluster import Space
-from chaos.harness.waiting import eventually
+from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, HANG_SECONDS, eventually
 from runstate import ConfigError, Runstate, StoppedError, TaskFailedError, TimeoutError
 from runstate._operations import long_poll
+from runstate._transport.retrying import Transport
 from runstate.testing import Server
 from runstate.verbs.queues import gather_group
 from tests.sdk.support.proxy import Proxy
@@ -36,13 +37,13 @@ def worker(memory_server: Server, shared_space: Space, request: pytest.FixtureRe
     A job is {"number": …}. It fails if `bad` is set, and waits for the end of its run if `slow` is set.
     """
     with Runstate(**options(shared_space, run=request.node.name)) as made:
-        # A worker learns at its next renewal that a job was cancelled, so a short lease frees it sooner.
-        @made.queue(name, concurrency=20, attempts=1, lease="6s")
+
+        @made.queue(name, concurrency=20, attempts=1, lease="10m")
         async def work(job: dict[str, Any]) -> int:
             if job.get("bad"):
                 raise ValueError("a bad one")
             if job.get("slow"):
-                await asyncio.sleep(60)
+                await asyncio.sleep(600)
             number: int = job["number"]
             await asyncio.sleep(0.005 * (5 - number % 5))  # jobs finish out of order
             return number
@@ -91,14 +92,18 @@ def test_gather_returns_the_needed_results_in_input_order(shared_space: Space, w
     async def judged(result: int, job: dict[str, Any]) -> bool:
         if next(judging) == 2:
             two_at_once.set()
-        await asyncio.wait_for(two_at_once.wait(), 30)  # times out unless results are checked concurrently
+        await asyncio.wait_for(
+            two_at_once.wait(), BEFORE_EXPIRY_SECONDS
+        )  # times out unless results are checked concurrently
         return result > 10
 
     async def main() -> list[Any]:
         return await queue.agather(jobs(*numbers), need=9, accept=judged)
 
     assert asyncio.run(main()) == list(range(11, 20))
-    eventually(lambda: not unfinished(shared_space, name), within_seconds=10, what="nothing is left over")
+    eventually(
+        lambda: not unfinished(shared_space, name), within_seconds=BEFORE_EXPIRY_SECONDS, what="nothing is left over"
+    )
 
 
 def test_gather_raises_and_cancels_the_rest_when_it_cannot_finish(
@@ -118,7 +123,7 @@ def test_gather_raises_and_cancels_the_rest_when_it_cannot_finish(
     for wrong in (0, 3, True, "some"):
         with pytest.raises(ConfigError, match="need"):
             queue.gather(jobs(1, 2), need=wrong)  # type: ignore[arg-type]
-    eventually(lambda: not unfinished(shared_space, name), within_seconds=10, what="nothing is left over")
+    eventually(lambda: not unfinished(shared_space, name), what="nothing is left over")
 
 
 @pytest.mark.slow
@@ -140,17 +145,18 @@ def test_a_cancelled_gather_leaves_nothing(shared_space: Space, worker: Runstate
         found: list[Any] = shared_space.do(node, "GET", f"/scopes?parentId={run_id}&state=ACTIVE")["scopes"]
         return found
 
-    eventually(lambda: not open_gates(), within_seconds=10, what=lambda: f"no gate is open: {open_gates()}")
-    eventually(lambda: not unfinished(shared_space, name), within_seconds=10, what="nothing is left over")
+    eventually(lambda: not open_gates(), what=lambda: f"no gate is open: {open_gates()}")
+    eventually(lambda: not unfinished(shared_space, name), what="nothing is left over")
 
 
 def test_stopping_the_run_ends_a_gather(worker: Runstate, name: str) -> None:
     for want in ({}, {"need": 1}):
         child = worker.child()
+        child.run_id()
         stopping = threading.Timer(0.3, child.stop)
         stopping.start()
         with pytest.raises(StoppedError):
-            child.queue(name).gather(jobs(1, 2, slow=True), timeout=5, **want)
+            child.queue(name).gather(jobs(1, 2, slow=True), timeout=BEFORE_EXPIRY_SECONDS, **want)
         stopping.join()
 
 
@@ -160,20 +166,31 @@ def test_gather_and_result_survive_a_partition(
     """The outage lasts longer than the client's request timeout. The jobs and their waiters both continue."""
     monkeypatch.setattr(gather_group, "LONG_POLL_SECONDS", 0.2)
     monkeypatch.setattr(long_poll, "LONG_POLL_SECONDS", 0.2)
+    request = Transport.request
+    polled = set[str]()
+
+    def hurry_polls(transport: Transport, method: str, path: str, *arguments: Any, **more: Any) -> Any:
+        """Only the waits get a short timeout, because a slow submission would fail the test."""
+        if method == "GET" and more.get("long_poll_seconds"):
+            polled.add(path)
+            more["within_seconds"] = 0.5
+        return request(transport, method, path, *arguments, **more)
+
+    monkeypatch.setattr(Transport, "request", hurry_polls)
     go_on, begun, results = threading.Event(), list[int](), dict[str, Any]()
     queue = f"gather/ü {next(_names)}"
 
     @worker.queue(queue, concurrency=4)
     def work(number: int) -> int:
         begun.append(number)
-        go_on.wait(60)
+        go_on.wait(HANG_SECONDS)
         return number
 
     run = worker._space.session.config.run
     with (
         serving(worker, queues=[work]),
         Proxy(shared_space.cluster.nodes[0].url) as proxy,
-        Runstate(**options(shared_space, [proxy.url], run=run, timeout="500ms")) as producer,
+        Runstate(**options(shared_space, [proxy.url], run=run)) as producer,
     ):
         jobs = producer.queue(queue)
         one = jobs.send(0)
@@ -188,13 +205,15 @@ def test_gather_and_result_survive_a_partition(
         ]
         for thread in threads:
             thread.start()
-        eventually(lambda: len(begun) == 4, within_seconds=20, what="all jobs have begun")
+        eventually(lambda: len(begun) == 4, what="all jobs have begun")
+        eventually(lambda: len(polled) == 3, what="all callers wait")
         proxy.freeze()
-        eventually(lambda: caplog.text.count("no node served") >= 3, within_seconds=20, what="nobody got an answer")
+        caplog.clear()
+        eventually(lambda: caplog.text.count("no node served") >= 3, what="nobody got an answer")
         proxy.resume()
         go_on.set()
         for thread in threads:
-            thread.join(30)
+            thread.join(HANG_SECONDS)
     assert results == {"all": [1, 2], "one": [3], "job": 0}
 
 
@@ -269,5 +288,8 @@ def test_failed_job_does_not_end_a_gather_with_duplicate_inputs(
         return number
 
     with serving(each_level):
-        assert work.gather(numbers, need=2, accept=lambda result, _: result in expected, timeout=30) == expected
+        assert (
+            work.gather(numbers, need=2, accept=lambda result, _: result in expected, timeout=BEFORE_EXPIRY_SECONDS)
+            == expected
+        )
     assert "failed to cancel" not in caplog.text

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from chaos.harness.waiting import eventually
+from chaos.harness.waiting import HANG_SECONDS, eventually
 from runstate import RetryLater, TimeoutError
 from runstate._runtime import worker_loop
 from tests.sdk.support.workers import serving
@@ -44,8 +44,8 @@ def test_any_other_blocking_call_is_reported_while_it_waits(client, name, caplog
     with serving(client):
         with browser:
             job = blocks.send(1)
-            eventually(lambda: "asyncio.to_thread" in caplog.text, within_seconds=10, what="the warning")
-        assert job.result(10) == "rendered"
+            eventually(lambda: "asyncio.to_thread" in caplog.text, what="the warning")
+        assert job.result(HANG_SECONDS) == "rendered"
 
 
 def test_waits_outside_the_workers_loop_are_quiet(client, name, caplog):
@@ -57,7 +57,7 @@ def test_waits_outside_the_workers_loop_are_quiet(client, name, caplog):
         return await in_thread.acall(text) + await asyncio.to_thread(count, text) + count.send(text).status().attempt
 
     async def notebook():
-        return outer.send("tides").result(10)
+        return outer.send("tides").result(HANG_SECONDS)
 
     with serving(client):
         assert asyncio.run(notebook()) == 16

@@ -6,7 +6,7 @@ import threading
 
 import pytest
 
-from chaos.harness.waiting import eventually
+from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, HANG_SECONDS, eventually
 from runstate import ConfigError, NotFoundError, TaskFailedError, UnavailableError, context
 from runstate._session import cancellations
 from runstate._transport.retrying import Transport
@@ -37,30 +37,28 @@ def test_cancelled_handler_gets_the_reason_before_its_renewal_and_can_be_retried
     @client.queue(name, concurrency=2, lease="10m")
     def report(topic):
         signals[topic] = context().signal
-        finish.wait(30)
+        finish.wait(HANG_SECONDS)
         return "done"
 
     with serving(client):
         job, other = report.send("all"), report.send("other")
         eventually(
             lambda: len(signals) == 2 and any(len(ids) == 2 for ids in polls),
-            within_seconds=10,
             what="one poll covers both jobs",
         )
         assert job.status().state == "running"
         status = job.cancel("the user closed the tab")
         assert (status.state, status.error) == ("cancelled", "the user closed the tab")
-        eventually(signals["all"].is_set, within_seconds=10, what="the handler's signal is set")
+        eventually(signals["all"].is_set, what="the handler's signal is set")
         assert "the user closed the tab" in str(signals["all"].reason)
         assert not signals["other"].is_set()
         with pytest.raises(TaskFailedError, match="the user closed the tab") as caught:
             job.result()
         assert (caught.value.input, caught.value.__cause__) == ("all", None)
         finish.set()
-        assert [job.retry().result(10), other.result(10)] == ["done", "done"]
+        assert [job.retry().result(HANG_SECONDS), other.result(HANG_SECONDS)] == ["done", "done"]
         eventually(
             lambda: not client._space.leases._cancellations._polling,
-            within_seconds=10,
             what="the idle worker stops polling",
         )
 
@@ -98,7 +96,7 @@ def test_older_cluster_gets_no_request_that_needs_level_3(polls):
         queue = client.queue("q", lambda seconds: asyncio.sleep(seconds))
         with serving(client):
             job = queue.send(0.1)
-            job.result(10)
+            job.result(HANG_SECONDS)
         assert (job.status().state, polls) == ("succeeded", [])
         run = client.scope(client.run_id())
         for call in (
@@ -122,7 +120,7 @@ def test_events_are_those_of_the_handler_until_the_job_ends(client, name):
     @client.queue(name)
     def read(pages):
         client.emit("progress", {"page": 0})
-        resume.wait(30)
+        resume.wait(HANG_SECONDS)
         for page in range(1, pages):
             client.emit("progress", {"page": page})
 
@@ -145,6 +143,6 @@ def test_events_end_when_the_run_of_a_waiting_job_is_stopped(client, name):
         reading = asyncio.ensure_future(anext(job.aevents(), "ended"))
         assert not (await asyncio.wait([reading], timeout=0.05))[0]
         await request.astop()
-        assert await asyncio.wait_for(reading, 10) == "ended"
+        assert await asyncio.wait_for(reading, BEFORE_EXPIRY_SECONDS) == "ended"
 
     asyncio.run(main())

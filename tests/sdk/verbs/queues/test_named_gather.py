@@ -5,6 +5,7 @@ import hashlib
 
 import pytest
 
+from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS
 from runstate import ConflictError, NonRetryableError, Runstate, StoppedError, TaskFailedError, TimeoutError
 from runstate.verbs.queues import gather_group, named_group
 from tests.sdk.support.settings import options
@@ -31,7 +32,12 @@ def abandon(client, queue, inputs, **more):
 
 
 def admit(client, queue):
-    return client.scope(client.run_id()).mailbox(queue.name).admit(wait_ms=10_000, include_descendants=True).delivery
+    return (
+        client.scope(client.run_id())
+        .mailbox(queue.name)
+        .admit(wait_ms=BEFORE_EXPIRY_SECONDS * 1000, include_descendants=True)
+        .delivery
+    )
 
 
 def complete(delivery):
@@ -51,9 +57,9 @@ def test_successor_of_a_crashed_caller_pays_for_no_input_twice(client, name, mem
     with serving(client):
         with pytest.raises(MemoryError):
             part.gather(range(8), name="parts", progress=crash)
-        assert part.gather(range(8), name="parts", timeout=10) == list(range(8))
+        assert part.gather(range(8), name="parts", timeout=BEFORE_EXPIRY_SECONDS) == list(range(8))
     memory_server.advance("1h")
-    assert part.gather(range(7, -1, -1), name="parts", timeout=10) == list(range(7, -1, -1))
+    assert part.gather(range(7, -1, -1), name="parts", timeout=BEFORE_EXPIRY_SECONDS) == list(range(7, -1, -1))
     assert paid == list(range(8))
 
 
@@ -70,7 +76,7 @@ def test_rejoin_chooses_the_results_that_ended_first(client, name, memory_server
         return result != 5
 
     for _ in ("open", "finalized"):
-        assert queue.gather(range(12), name="parts", need=2, accept=accept, timeout=10) == [7, 9]
+        assert queue.gather(range(12), name="parts", need=2, accept=accept, timeout=BEFORE_EXPIRY_SECONDS) == [7, 9]
     assert queue.job(deliveries[1].task_id).status().state == "cancelled"
     assert not caplog.text
 
@@ -81,7 +87,9 @@ def test_concurrent_callers_share_the_jobs(client, name, need):
     queue = client.queue(name, lambda number: paid.append(number) or number)
 
     async def main():
-        return await asyncio.gather(*[queue.agather(range(6), name="parts", need=need, timeout=10) for _ in range(2)])
+        return await asyncio.gather(
+            *[queue.agather(range(6), name="parts", need=need, timeout=BEFORE_EXPIRY_SECONDS) for _ in range(2)]
+        )
 
     with serving(client):
         assert asyncio.run(main()) == [list(range(6 if need == "all" else need))] * 2
@@ -101,7 +109,7 @@ def test_rejoin_waits_for_a_retried_member(client, name, shared_space, caplog, n
     with Runstate(**options(shared_space, api_key=key, run=name)) as other:
         for _ in ("running", "succeeded"):
             results = other.queue(name).gather(
-                inputs, name="parts", need=need, timeout=10, progress=lambda *_: complete(retried)
+                inputs, name="parts", need=need, timeout=BEFORE_EXPIRY_SECONDS, progress=lambda *_: complete(retried)
             )
             assert results == [0, 1]
     assert not caplog.text
@@ -117,14 +125,14 @@ def test_unreachable_need_fails_every_caller(client, name):
     with serving(client):
         for _ in range(2):
             with pytest.raises(TaskFailedError, match=r"need=2.*provider is down"):
-                part.gather([0, 0, 1], name="parts", need=2, timeout=10)
+                part.gather([0, 0, 1], name="parts", need=2, timeout=BEFORE_EXPIRY_SECONDS)
 
 
 def test_end_of_the_run_ends_a_rejoined_call(client, name):
     queue = client.queue(name)
     complete(abandon(client, queue, [0, 1])[0])
     with pytest.raises(StoppedError):
-        queue.gather([0, 1], name="parts", timeout=10, progress=lambda *_: client.stop())
+        queue.gather([0, 1], name="parts", timeout=BEFORE_EXPIRY_SECONDS, progress=lambda *_: client.stop())
 
 
 def test_name_cannot_be_reused_for_a_different_call(client, name):

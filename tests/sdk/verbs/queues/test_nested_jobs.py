@@ -5,7 +5,7 @@ import threading
 
 import pytest
 
-from chaos.harness.waiting import eventually
+from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, HANG_SECONDS, eventually
 from runstate import Runstate
 from runstate._operations.consuming import consumer
 from tests.sdk.support.settings import options
@@ -18,7 +18,7 @@ def test_a_handler_can_call_its_own_queue(client, name):
         return number if number < 2 else fibonacci(number - 1) + fibonacci(number - 2)
 
     with serving(client):
-        assert fibonacci.send(8).result(20) == 21
+        assert fibonacci.send(8).result(BEFORE_EXPIRY_SECONDS) == 21
 
 
 def test_an_async_handler_can_gather_from_its_own_queue(client, name):
@@ -27,7 +27,7 @@ def test_an_async_handler_can_gather_from_its_own_queue(client, name):
         return 1 if len(path) == 2 else 1 + sum(await size.agather([path + "a", path + "b"]))
 
     with serving(client):
-        assert size.send("").result(20) == 7
+        assert size.send("").result(BEFORE_EXPIRY_SECONDS) == 7
 
 
 @pytest.mark.slow
@@ -36,12 +36,12 @@ def test_a_handler_can_wait_for_its_own_queue_through_another_worker(shared_spac
         first = client.queue(f"{name} 1", lambda depth: client.queue(f"{name} 2")(depth) if depth else "done")
         other.queue(f"{name} 2", lambda depth: other.queue(f"{name} 1")(depth - 1))
         with serving(client), serving(other):
-            assert first.send(1).result(30) == "done"
+            assert first.send(1).result(BEFORE_EXPIRY_SECONDS) == "done"
 
 
 def test_a_handler_that_waits_for_another_queue_keeps_its_slot(client, name):
     release, started = threading.Event(), []
-    child = client.queue(f"{name} child", lambda _: release.wait(10), concurrency=2)
+    child = client.queue(f"{name} child", lambda _: release.wait(HANG_SECONDS), concurrency=2)
 
     @client.queue(name)
     def parent(number):
@@ -50,12 +50,12 @@ def test_a_handler_that_waits_for_another_queue_keeps_its_slot(client, name):
 
     with serving(client):
         jobs = [parent.send(1), parent.send(2)]
-        eventually(lambda: started, within_seconds=10, what="the work to start")
+        eventually(lambda: started, what="the work to start")
         with pytest.raises(TimeoutError):
             jobs[1].result(0.3)
         assert started == [1]
         release.set()
-        assert jobs[1].result(10)
+        assert jobs[1].result(HANG_SECONDS)
 
 
 def test_gathering_pages_that_link_to_each_other_names_the_cycle(client, name):
@@ -67,7 +67,7 @@ def test_gathering_pages_that_link_to_each_other_names_the_cycle(client, name):
         return [str(each) for each in crawl.gather(links[page], return_exceptions=True)]
 
     with serving(client):
-        cyclic, plain = crawl.send("a").result(20)
+        cyclic, plain = crawl.send("a").result(HANG_SECONDS)
     assert cyclic.startswith("DeadlockError: deadlock: job 'a' -> job 'b' -> job 'a'")
     assert (plain, sorted(fetched)) == ("[]", ["a", "b", "c"])
 
@@ -91,7 +91,7 @@ def test_a_shutdown_returns_a_job_that_waits_for_this_worker(client, name, same_
     inner = outer if same_queue else client.queue(f"{name} inner", parent)
     with serving(client) as stop:
         job = outer.send(1)
-        assert stop.wait(10)
+        assert stop.wait(BEFORE_EXPIRY_SECONDS)
     with serving(client):
-        assert job.result(10) == "done"
+        assert job.result(BEFORE_EXPIRY_SECONDS) == "done"
     assert started == [1, 1]

@@ -2,6 +2,7 @@
 
 import pytest
 
+from chaos.harness.waiting import HANG_SECONDS
 from runstate import NonRetryableError, TaskFailedError
 from runstate.verbs.queues.options import OPTIONS
 from tests.sdk.support.workers import serving
@@ -28,14 +29,14 @@ def test_worker_warns_once_of_each_option_that_a_producer_omits(client, name, ca
 
 def test_worker_is_quiet_if_producers_declare_its_options(client, name, caplog, memory_server):
     queue = client.queue(name, len, **DECLARED)
-    queue.schedule("nightly", every="10s")
+    queue.schedule("nightly", every="10m")
     fired = client.events(types="timer.fired")
-    memory_server.advance(10)
+    memory_server.advance("10m")
     with serving(client):
         queue(LOGINS[0])
         queue.gather(LOGINS)
         queue.gather(LOGINS, name="named")
-        queue.job(next(fired).data["taskId"]).result(10)
+        queue.job(next(fired).data["taskId"]).result(HANG_SECONDS)
     queue.unschedule("nightly")
     assert not caplog.messages
 

@@ -5,6 +5,7 @@ from uuid import UUID
 
 import pytest
 
+from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, HANG_SECONDS
 from runstate import ConfigError, context
 from tests.sdk.support.workers import serving
 
@@ -20,7 +21,7 @@ def test_small_customer_does_not_wait_for_a_large_one(client, name):
         queue.send(["large", number])
     small = queue.send(["small", 0])
     with serving(client):
-        small.result(10)
+        small.result(HANG_SECONDS)
     assert started.index("small") == 1
 
 
@@ -37,7 +38,7 @@ def test_gathered_jobs_keep_their_order_through_a_retry(client, name):
         seen[job[0]].append(job[1])
 
     with serving(client):
-        deliver.gather([[user, number] for number in range(4) for user in "ab"], timeout=10)
+        deliver.gather([[user, number] for number in range(4) for user in "ab"], timeout=BEFORE_EXPIRY_SECONDS)
     assert seen == {"a": [0, 1, 2, 3], "b": [0, 1, 2, 3]}
 
 

@@ -15,7 +15,7 @@ import pytest
 
 import runstate
 from chaos.harness.cluster import Space
-from chaos.harness.waiting import eventually
+from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, HANG_SECONDS, eventually
 from runstate import (
     AuthError,
     ConfigError,
@@ -108,7 +108,7 @@ def test_job_is_deduplicated_by_key_and_can_be_pickled(
         job.result(timeout=0.2)
     worker.queue(name, lambda document: document["text"])
     with serving(worker):
-        assert pickle.loads(pickle.dumps(job)).result("10s") == "x"
+        assert pickle.loads(pickle.dumps(job)).result(f"{HANG_SECONDS}s") == "x"
 
 
 def test_coroutine_returned_by_a_sync_handler_is_awaited(worker: Runstate, name: str) -> None:
@@ -206,7 +206,7 @@ def test_job_acquires_its_requirements_and_is_charged(shared_space: Space, worke
         (row,) = [row for row in shared_space.do(node, "GET", "/budgets")["budgets"] if row["name"] == name]
         return row["spentMinor"], row["reservedMinor"]
 
-    eventually(lambda: books() == ("80", "0"), within_seconds=10, what=lambda: str(books()))
+    eventually(lambda: books() == ("80", "0"), what=lambda: str(books()))
 
 
 def test_rejects_invalid_and_conflicting_queue_settings(worker: Runstate, producer: Runstate, name: str) -> None:
@@ -250,19 +250,19 @@ def test_finishing_the_run_stops_its_workers(worker: Runstate, producer: Runstat
     @worker.queue(name)
     def wait(number: int) -> int:
         begun.set()
-        may_end.wait(30)
+        may_end.wait(HANG_SECONDS)
         return number
 
     serving_thread = threading.Thread(target=worker.serve)
     serving_thread.start()
     running, pending = producer.queue(name).send(1), producer.queue(name).send(2)
-    assert begun.wait(10)
+    assert begun.wait(BEFORE_EXPIRY_SECONDS)
     producer.finish()
     with pytest.raises(StoppedError):
-        pending.result(10)
+        pending.result(BEFORE_EXPIRY_SECONDS)
     may_end.set()
-    assert running.result(10) == 1, "a job running at shutdown must have its result recorded"
-    serving_thread.join(10)
+    assert running.result(BEFORE_EXPIRY_SECONDS) == 1, "a job running at shutdown must have its result recorded"
+    serving_thread.join(BEFORE_EXPIRY_SECONDS)
     assert not serving_thread.is_alive()
     with pytest.raises(StoppedError):
         worker.serve()
@@ -280,7 +280,7 @@ def test_graceful_shutdown_uses_no_attempt(worker: Runstate, producer: Runstate,
         assert context is not None
         return context.attempt
 
-    queue = worker.queue(name, handler, attempts=1)
+    queue = worker.queue(name, handler, attempts=1, lease="10m")
 
     async def main() -> None:
         for step in range(steps):
@@ -292,7 +292,7 @@ def test_graceful_shutdown_uses_no_attempt(worker: Runstate, producer: Runstate,
             await asyncio.wait([serving])
             assert serving.cancelled()
         serving = asyncio.ensure_future(worker.aserve())
-        attempts = await asyncio.wait_for(asyncio.gather(*[queue(step) for step in range(steps)]), 10)
+        attempts = await asyncio.wait_for(asyncio.gather(*[queue(step) for step in range(steps)]), HANG_SECONDS)
         assert attempts == [1] * steps
         serving.cancel()
         await asyncio.wait([serving])
@@ -305,16 +305,16 @@ def test_forced_shutdown_returns_every_job(worker: Runstate, producer: Runstate,
     """Cancel twice, at many points around a job's delivery."""
 
     async def never(number: int) -> int:
-        await asyncio.sleep(60)
+        await asyncio.sleep(600)
         return number
 
     def silent(number: int) -> int:
         context = runstate.context()
         assert context is not None
-        context.signal.wait(60)
+        context.signal.wait(600)
         return number
 
-    queues = {number: worker.queue(name, (silent, never)[number % 2], attempts=1) for number in range(30)}
+    queues = {number: worker.queue(name, (silent, never)[number % 2], attempts=1, lease="10m") for number in range(30)}
 
     async def main() -> None:
         for number, queue in queues.items():
@@ -329,7 +329,7 @@ def test_forced_shutdown_returns_every_job(worker: Runstate, producer: Runstate,
             assert serving.cancelled()
         serving = asyncio.ensure_future(producer.aserve(queues=[producer.queue(name, abs, attempts=1)]))
         # Well before any lease expires.
-        await asyncio.wait_for(asyncio.gather(*map(producer.queue(name).acall, queues)), 15)
+        await asyncio.wait_for(asyncio.gather(*map(producer.queue(name).acall, queues)), HANG_SECONDS)
         serving.cancel()
         await asyncio.wait([serving])
 
@@ -353,7 +353,7 @@ def test_first_cancellation_drains_and_second_returns_the_jobs(worker: Runstate,
             assert context is not None
             begun.append(number)
             plain_signals.append(context.signal)
-            context.signal.wait(30)
+            context.signal.wait(HANG_SECONDS)
             return -number
 
         worker.queue(name, aware)
@@ -365,8 +365,8 @@ def test_first_cancellation_drains_and_second_returns_the_jobs(worker: Runstate,
         await asyncio.sleep(0.1)
         assert not serving.done()
         may_end.set()
-        assert await job.aresult(10) == 1
-        await asyncio.wait([serving], timeout=10)
+        assert await job.aresult(BEFORE_EXPIRY_SECONDS) == 1
+        await asyncio.wait([serving], timeout=BEFORE_EXPIRY_SECONDS)
         assert serving.cancelled()
 
         may_end.clear()
@@ -378,13 +378,15 @@ def test_first_cancellation_drains_and_second_returns_the_jobs(worker: Runstate,
         serving.cancel()
         await asyncio.sleep(0.1)
         serving.cancel()
-        await asyncio.wait([serving], timeout=10)
+        await asyncio.wait([serving], timeout=BEFORE_EXPIRY_SECONDS)
         assert serving.cancelled()
         assert plain_signals[0].is_set()
 
         heir = producer.queue(name, lambda number: number), producer.queue(f"{name} plain", lambda number: number)
         serving = asyncio.ensure_future(producer.aserve(queues=heir))
-        assert [await job.aresult(10) for job in jobs] == [2, 3], "must happen immediately, not after a lease expires"
+        assert [await job.aresult(BEFORE_EXPIRY_SECONDS) for job in jobs] == [2, 3], (
+            "must happen immediately, not after a lease expires"
+        )
         serving.cancel()
         await asyncio.wait([serving])
 
@@ -399,14 +401,14 @@ def test_stuck_thread_of_a_cancelled_job_does_not_block_shutdown(
     @worker.queue(name)
     def deaf(number: int) -> None:
         begun.set()
-        may_end.wait(60)
+        may_end.wait(600)
 
     job = deaf.send(1)
     with serving(worker):
-        assert begun.wait(10)
+        assert begun.wait(HANG_SECONDS)
         shared_space.do(shared_space.cluster.nodes[0], "POST", f"/tasks/{job.id}/cancel", {"reason": "nobody wants it"})
         with pytest.raises(TaskFailedError, match="nobody wants it"):
-            job.result(10)
+            job.result(HANG_SECONDS)
         memory_server.advance(0)  # triggers a renewal
     assert not may_end.is_set()
     may_end.set()
@@ -416,9 +418,10 @@ def test_stuck_thread_of_a_cancelled_job_does_not_block_shutdown(
 def test_first_ctrl_c_drains_and_second_returns_the_jobs(shared_space: Space, tmp_path: Path, name: str) -> None:
     (node,) = shared_space.cluster.nodes
     slow, interrupted = [str(tmp_path / "may end")], [str(tmp_path / "may end elsewhere")]
+    settings = json.dumps({"concurrency": 2, "lease": "10m"})
     with WorkerGroup(shared_space, tmp_path, RUNSTATE_RUN=name) as crowd:
         for kind in ("plain", "async"):
-            worker = crowd.start(OURS, "queue_serve.py", node, name, kind, json.dumps({"concurrency": 2}))
+            worker = crowd.start(OURS, "queue_serve.py", node, name, kind, settings)
             jobs = [{"number": f"{kind} slow", "until": slow}, {"number": f"{kind} interrupted", "until": interrupted}]
             producer = crowd.start(OURS, "queue_send.py", node, name, "send", json.dumps(jobs), "{}")
             crowd.until(lambda worker=worker: len(said([worker], "began")) == 2)
@@ -427,11 +430,11 @@ def test_first_ctrl_c_drains_and_second_returns_the_jobs(shared_space: Space, tm
             crowd.until(lambda worker=worker: said([worker], "ended"))
             crowd.forget(worker)
             worker.program.send(signal.SIGINT)
-            assert worker.program.wait(10) == -signal.SIGINT
+            assert worker.program.wait(HANG_SECONDS) == -signal.SIGINT
             Path(interrupted[0]).touch()
             heir = crowd.start(OURS, "queue_serve.py", node, name, kind, "{}")
             # Well before the first worker's lease expires.
-            results = [one["result"] for one in producer.finish(within_seconds=15)["outcomes"]]
+            results = [one["result"] for one in producer.finish(within_seconds=HANG_SECONDS)["outcomes"]]
             assert [(result["by"], result["attempt"]) for result in results] == [
                 (worker.program.pid, 1),
                 (heir.program.pid, 1),

@@ -6,6 +6,7 @@ from collections import Counter
 import pytest
 
 import runstate
+from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, HANG_SECONDS
 from runstate import ConfigError, NonRetryableError, TaskFailedError, use
 from tests.sdk.support.workers import serving
 
@@ -27,7 +28,7 @@ class Steps:
 
 def failure(job):
     with pytest.raises(TaskFailedError) as raised:
-        job.result(20)
+        job.result(HANG_SECONDS)
     return raised.value
 
 
@@ -40,7 +41,7 @@ def test_each_retry_reopens_a_failed_step_one_time(client, name):
         assert f"`runstate retry {job.id}`" in failure(job).traceback
         assert "bug in 1" in str(failure(job.retry()))
         steps.broken.clear()
-        assert job.retry().result(20) == list(range(6))
+        assert job.retry().result(HANG_SECONDS) == list(range(6))
     assert steps.calls == {0: 1, 1: 3, 2: 1, 3: 1, 4: 1, 5: 1}
 
 
@@ -56,7 +57,7 @@ def test_retry_reopens_nothing_if_the_gather_has_enough_results(client, name):
     with serving(client):
         failure(job := request.send(None))
         broken.clear()
-        assert job.retry().result(20) == [1, 2]
+        assert job.retry().result(HANG_SECONDS) == [1, 2]
     assert steps.calls == {0: 1, 1: 1, 2: 1}
 
 
@@ -75,7 +76,7 @@ def test_request_vacates_its_slot_for_a_resent_step_that_calls_its_queue(client,
     with serving(client):
         failure(job := request.send("tides"))
         broken.clear()
-        assert job.retry().result(20) == ["inner"]
+        assert job.retry().result(BEFORE_EXPIRY_SECONDS) == ["inner"]
 
 
 def test_retry_fills_the_gaps_of_a_gather_without_need(client, name):
@@ -90,7 +91,7 @@ def test_retry_fills_the_gaps_of_a_gather_without_need(client, name):
     with serving(client):
         failure(job := request.send(None))
         steps.broken.clear()
-        assert job.retry().result(20) == [0, 1, 2]
+        assert job.retry().result(HANG_SECONDS) == [0, 1, 2]
     assert steps.calls == {0: 1, 1: 2, 2: 1}
 
 
@@ -102,7 +103,7 @@ def test_program_outside_a_job_continues_a_gather_after_its_failed_step_was_retr
 
     async def fail_the_first():
         call = asyncio.create_task(queue.agather(inputs, name="steps", need=need))
-        work = await asyncio.to_thread(mailbox.admit, wait_ms=10_000, include_descendants=True)
+        work = await asyncio.to_thread(mailbox.admit, wait_ms=BEFORE_EXPIRY_SECONDS * 1000, include_descendants=True)
         work.delivery.reject("bug")
         await call
 
@@ -112,7 +113,7 @@ def test_program_outside_a_job_continues_a_gather_after_its_failed_step_was_retr
     assert queue.retry_failed() == 1
     client.queue(name, lambda number: number)
     with serving(client):
-        assert len(queue.gather(inputs, name="steps", need=need, timeout=20)) == need
+        assert len(queue.gather(inputs, name="steps", need=need, timeout=BEFORE_EXPIRY_SECONDS)) == need
 
 
 @pytest.mark.parametrize("through", ["call", "gather"])
@@ -143,7 +144,7 @@ def test_retry_passes_through_the_new_jobs_of_an_unnamed_gather(client, name):
     with serving(client):
         failure(job := request.send(None))
         steps.broken.clear()
-        assert job.retry().result(20) == [7]
+        assert job.retry().result(HANG_SECONDS) == [7]
 
 
 def test_later_attempt_of_a_retry_reopens_a_failed_once_key(client, name):
@@ -164,7 +165,7 @@ def test_later_attempt_of_a_retry_reopens_a_failed_once_key(client, name):
     with serving(client):
         failure(job := request.send(None))
         state["fixed"] = True
-        assert job.retry().result(20) == "plan"
+        assert job.retry().result(HANG_SECONDS) == "plan"
 
 
 def test_first_id_leads_to_the_events_and_the_result_of_the_retry(client, name):
@@ -182,7 +183,7 @@ def test_first_id_leads_to_the_events_and_the_result_of_the_retry(client, name):
         fixed.append(True)
         request.retry_failed()
         assert [event.data for event in request.job(first_id).events()] == [{"fixed": True}]
-        assert request.job(first_id).result(20) == "report"
+        assert request.job(first_id).result(HANG_SECONDS) == "report"
 
 
 def test_failures_are_listed_and_retried_by_tag(client, name):

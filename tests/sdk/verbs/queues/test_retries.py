@@ -9,6 +9,7 @@ from datetime import timedelta
 import pytest
 
 import runstate
+from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, HANG_SECONDS
 from runstate import Backoff, ConfigError, NonRetryableError, TaskFailedError
 from tests.sdk.support.workers import serving
 
@@ -62,7 +63,7 @@ def test_default_backoff_outlasts_a_five_second_outage(client, name, memory_serv
             delays.append(next_delay_ms(events))
             memory_server.advance(delays[-1] / 1000)
         with pytest.raises(TaskFailedError) as caught:
-            job.result(10)
+            job.result(BEFORE_EXPIRY_SECONDS)
     assert caught.value.attempts == 5
     assert all(limit / 2 <= delay <= limit for delay, limit in zip(delays, [1000, 2000, 4000, 8000], strict=True))
 
@@ -100,17 +101,19 @@ def test_a_final_error_is_not_retried(client, name, error, in_once):
 
     queue = client.queue(name, client.once(fetch) if in_once else fetch, non_retryable=LookupError)
     with serving(client), pytest.raises(TaskFailedError, match="404"):
-        queue.send("a").result(10)
+        queue.send("a").result(HANG_SECONDS)
     assert calls == ["a"]
 
 
-def test_timeout_cancels_an_async_handler_and_retries(client, name):
+def test_timeout_cancels_an_async_handler_and_retries(client, name, start_timeout):
     cancelled = []
 
     @client.queue(name, timeout="200ms", backoff=0)
     async def fetch(url):
         try:
-            await asyncio.sleep(60 if runstate.context().attempt == 1 else 0)
+            if runstate.context().attempt == 1:
+                start_timeout()
+                await asyncio.sleep(600)
         except asyncio.CancelledError:
             cancelled.append(url)
             raise
@@ -118,13 +121,13 @@ def test_timeout_cancels_an_async_handler_and_retries(client, name):
 
     with serving(client):
         job = fetch.send("a")
-        assert job.result(10) == 2
+        assert job.result(BEFORE_EXPIRY_SECONDS) == 2
     assert cancelled == ["a"]
     error = client.scopes.join(name).task(job.id).status()["lastError"]
     assert error == "TimeoutError: the attempt exceeded timeout=0.2 s"
 
 
-def test_timeout_frees_the_worker_from_a_stuck_thread_and_charges_its_reservation(client, name):
+def test_timeout_frees_the_worker_from_a_stuck_thread_and_charges_its_reservation(client, name, start_timeout):
     client.setup(budgets={name: {"limit": 10}}, slots={name: {"max": 1}})
     release, signals = threading.Event(), []
 
@@ -132,12 +135,13 @@ def test_timeout_frees_the_worker_from_a_stuck_thread_and_charges_its_reservatio
     def fetch(url):
         if url == "stuck":
             signals.append(runstate.context().signal)
-            release.wait(30)
+            start_timeout()
+            release.wait(600)
         return url
 
     with serving(client):
         stuck = fetch.send("stuck")
-        assert fetch.send("next").result(10) == "next"
+        assert fetch.send("next").result(BEFORE_EXPIRY_SECONDS) == "next"
         assert signals[0].is_set()
         release.set()
     with pytest.raises(TaskFailedError, match="exceeded timeout"):
@@ -146,24 +150,25 @@ def test_timeout_frees_the_worker_from_a_stuck_thread_and_charges_its_reservatio
 
 
 @pytest.mark.slow
-def test_timeout_lets_the_once_key_of_a_stuck_thread_expire(client, name):
+def test_timeout_lets_the_once_key_of_a_stuck_thread_expire(client, name, start_timeout):
     release, signals = threading.Event(), []
 
     @client.queue(name, timeout="200ms", backoff=0)
-    @client.once(lease=5)
+    @client.once(lease="10m")
     def fetch(url):
         signals.append(runstate.context().signal)
         if len(signals) == 1:
-            release.wait(60)
+            start_timeout()
+            release.wait(600)
         return len(signals)
 
     with serving(client):
-        assert fetch.send("a").result(20) == 2
+        assert fetch.send("a").result(BEFORE_EXPIRY_SECONDS) == 2
         assert signals[0].is_set()
         release.set()
 
 
-def test_timeout_gives_up_the_slot_of_a_stream_that_a_stuck_thread_reads(client, name):
+def test_timeout_gives_up_the_slot_of_a_stream_that_a_stuck_thread_reads(client, name, start_timeout):
     release, signals = threading.Event(), []
 
     @client.slots(name, max=1)
@@ -174,18 +179,21 @@ def test_timeout_gives_up_the_slot_of_a_stream_that_a_stuck_thread_reads(client,
     def crawl(url):
         for signal in pages():
             signals.append(signal)
-            release.wait(60)
+            start_timeout()
+            release.wait(600)
 
     with serving(client):
         with pytest.raises(TaskFailedError, match="timeout"):
-            crawl.send("a").result(20)
+            crawl.send("a").result(HANG_SECONDS)
         lost = signals[0].is_set()
         release.set()
     assert lost
 
 
 @pytest.mark.parametrize("times_out", [False, True])
-def test_failed_attempt_frees_its_open_stream_without_garbage_collection(client, name, monkeypatch, times_out):
+def test_failed_attempt_frees_its_open_stream_without_garbage_collection(
+    client, name, start_timeout, monkeypatch, times_out
+):
     monkeypatch.setattr(logging.getLogger("runstate"), "disabled", True)  # captured records keep the traceback
     pages = client.slots(name, lambda: (yield), max=1)
 
@@ -197,6 +205,7 @@ def test_failed_attempt_frees_its_open_stream_without_garbage_collection(client,
     async def stuck(url):
         stream = pages()
         next(stream)
+        start_timeout()
         await asyncio.Event().wait()
 
     queue = client.queue(name, stuck if times_out else broken, timeout="500ms", attempts=1)
@@ -204,12 +213,13 @@ def test_failed_attempt_frees_its_open_stream_without_garbage_collection(client,
     try:
         with serving(client):
             with pytest.raises(TaskFailedError):
-                queue.send("a").result(20)
-            assert client.slots(name, lambda: "free", timeout=5)() == "free"
+                queue.send("a").result(BEFORE_EXPIRY_SECONDS)
+            assert client.slots(name, lambda: "free", timeout=BEFORE_EXPIRY_SECONDS)() == "free"
     finally:
         gc.enable()
 
 
+@pytest.mark.real_time("the handler must return within a time limit that its wait has exceeded")
 def test_timeout_does_not_count_the_wait_for_a_slot(client, name):
     queue = client.queue(name, client.slots(name, max=1)(lambda url: url), timeout="200ms", attempts=1)
     with serving(client):
@@ -217,7 +227,7 @@ def test_timeout_does_not_count_the_wait_for_a_slot(client, name):
             job = queue.send("a")
             with pytest.raises(TimeoutError, match="has not ended"):
                 job.result(0.7)
-        assert job.result(10) == "a"
+        assert job.result(HANG_SECONDS) == "a"
 
 
 def test_priority_and_delay_order_the_jobs(client, name, memory_server):
@@ -228,9 +238,9 @@ def test_priority_and_delay_order_the_jobs(client, name, memory_server):
     queue.send("normal")
     asyncio.run(queue.asend("high", priority=1))
     with serving(client):
-        queue.send("low").result(10)
+        queue.send("low").result(BEFORE_EXPIRY_SECONDS)
         memory_server.advance("5m")
-        queue.send("delayed").result(10)
+        queue.send("delayed").result(BEFORE_EXPIRY_SECONDS)
     assert started == ["high", "normal", "low", "delayed"]
     with pytest.raises(ConfigError, match="priority"):
         queue.send("a", priority=0.5)

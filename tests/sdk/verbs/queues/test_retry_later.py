@@ -6,6 +6,7 @@ import threading
 
 import pytest
 
+from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS
 from runstate import ConfigError, RetryLater, TaskFailedError, context, report_cost
 from runstate.testing import server
 from tests.sdk.support.workers import serving
@@ -24,14 +25,14 @@ def test_postponed_job_frees_its_worker_and_uses_no_attempt(client, name, caplog
 
     with serving(client):
         job = research.send("needs approval")
-        assert research.send("ordinary").result(10) == ["ordinary", 1]
+        assert research.send("ordinary").result(BEFORE_EXPIRY_SECONDS) == ["ordinary", 1]
         event, status = next(events), job.status()
         assert (event.job_id, event.data["delayMs"]) == (job.id, 259_200_000)
         assert (status.state, status.attempt, status.error) == ("delayed", 0, None)
         assert (status.delayed_until - event.at).total_seconds() == pytest.approx(259_200, abs=5)
         approved.add("needs approval")
         asyncio.run(job.awake())
-        assert job.result(10) == ["needs approval", 1]
+        assert job.result(BEFORE_EXPIRY_SECONDS) == ["needs approval", 1]
     assert not caplog.text
 
 
@@ -56,7 +57,7 @@ def test_stacked_decorators_release_everything_and_know_the_job(rs, caplog):
             assert next(events).type == "task.postponed"
             assert (held(rs), money(rs)) == (0, (spent, "0.00"))
             rs.scope(rs.run_id()).task(job.id).wake()
-        assert job.result(10) == "a"
+        assert job.result(BEFORE_EXPIRY_SECONDS) == "a"
     assert seen == [(job.id, 1)] * 3
     assert not caplog.text
 

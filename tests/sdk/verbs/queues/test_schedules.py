@@ -6,6 +6,7 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
+from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, HANG_SECONDS
 from runstate import ConfigError, context, use
 from runstate.verbs.queues import schedules
 from tests.sdk.support.workers import serving
@@ -24,11 +25,11 @@ def test_cluster_sends_the_scheduled_time_after_the_scheduler_has_gone(client, n
         return when + timedelta(0)
 
     with memory_server.client(run=name) as scheduler:
-        assert scheduler.queue(name, partition=len).schedule("nightly", every="10s") is None
-    first = fire(client, memory_server, digest, 10)
+        assert scheduler.queue(name, partition=len).schedule("nightly", every="10m") is None
+    first = fire(client, memory_server, digest, 600)
     with serving(client):
-        when = first.result(10)
-        assert fire(client, memory_server, digest, 10).result(10) - when == timedelta(seconds=10)
+        when = first.result(BEFORE_EXPIRY_SECONDS)
+        assert fire(client, memory_server, digest, 600).result(BEFORE_EXPIRY_SECONDS) - when == timedelta(minutes=10)
     assert first.status().partition == "nightly"
     assert [digest.unschedule("nightly"), asyncio.run(digest.aunschedule("nightly"))] == [True, False]
 
@@ -48,7 +49,7 @@ def test_updated_schedule_sends_its_input_with_the_options_of_the_queue(client, 
     assert [task[field] for field in ("ttlMs", "label", "partition", "perPartition")] == [3_600_000, "None", "None", 2]
     assert name in str(task["requirements"])
     with serving(client):
-        assert job.result(10) == [None, "acme"]
+        assert job.result(HANG_SECONDS) == [None, "acme"]
 
 
 @pytest.mark.parametrize(

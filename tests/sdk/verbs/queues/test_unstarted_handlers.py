@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from chaos.harness.waiting import eventually
+from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, eventually
 from runstate import BudgetExceededError, NotFoundError, Runstate
 from runstate._operations.call_tracking import never_started
 from runstate._operations.consuming import refusals
@@ -51,7 +51,9 @@ class Worker:
             try:
                 meanwhile()
                 eventually(
-                    lambda: self.ticket.status()["state"] in ("SUCCEEDED", "FAILED"), within_seconds=20, what="ended"
+                    lambda: self.ticket.status()["state"] in ("SUCCEEDED", "FAILED"),
+                    within_seconds=BEFORE_EXPIRY_SECONDS,
+                    what="ended",
                 )
             finally:
                 self.stop.set()
@@ -74,7 +76,7 @@ def test_a_refused_job_is_retried_after_growing_pauses(
     money, slot = run.budget("llm").reserve(amount=1), run.pool("gpu").acquire()
 
     def free() -> None:
-        eventually(lambda: "again within 0.04 s" in caplog.text, within_seconds=20, what="the third pause")
+        eventually(lambda: "again within 0.04 s" in caplog.text, what="the third pause")
         money.void(usage_key="free")
         slot.release()
 

@@ -13,6 +13,7 @@ import time
 import pytest
 
 import runstate.testing
+from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, HANG_SECONDS, eventually
 from runstate import ConfigError, TaskFailedError
 from runstate._operations.consuming.deliveries import LeasedMessage
 from tests.sdk.support.settings import options
@@ -43,13 +44,17 @@ def status(client, job):
     return found["state"], found["attempt"]
 
 
+async def until_logged(caplog, text):
+    await asyncio.to_thread(eventually, lambda: text in caplog.text, what=f"the log says {text!r}")
+
+
 def serve_until_failed(client, job):
     """Serve in the main thread, where an exception could end the process. Return the job's error."""
     stop, errors = threading.Event(), []
 
     def wait():
         try:
-            job.result(10)
+            job.result(BEFORE_EXPIRY_SECONDS)
         except TaskFailedError as error:
             errors.append(error)
         finally:
@@ -90,7 +95,7 @@ def test_exit_in_a_task_of_a_handler_fails_only_the_attempt(client, name, error)
 def test_aserve_tells_ctrl_c_from_a_keyboard_interrupt_of_its_handler(client, name, caplog):
     async def handler(_):
         signal.raise_signal(signal.SIGINT)
-        await asyncio.sleep(0.05)
+        await until_logged(caplog, f"queue {name!r} is stopping")
         raise KeyboardInterrupt
 
     job = client.queue(name, handler, attempts=1).send(1)
@@ -126,7 +131,7 @@ def test_aserve_leaves_sigterm_to_a_program_that_handles_it(client, name):
 def test_sigterm_stops_every_aserve_after_its_running_job(client, name, caplog):
     async def paid_call(prompt):
         signal.raise_signal(signal.SIGTERM)
-        await asyncio.sleep(0.05)
+        await until_logged(caplog, f"queue {name!r} is stopping")
 
     busy, idle = client.queue(name, paid_call), client.queue(f"{name} idle", len)
 
@@ -174,7 +179,8 @@ def test_job_whose_result_is_in_flight_is_not_logged_as_unfinished(client, name,
 
     async def send_slowly(*arguments):
         stop.set()
-        await asyncio.sleep(0.3)
+        await until_logged(caplog, "is stopping")
+        await asyncio.sleep(0.2)  # outlasts the shutdown timeout
         return await send(*arguments)
 
     monkeypatch.setattr(LeasedMessage, "_send", send_slowly)
@@ -201,9 +207,9 @@ def test_sigterm_ends_a_child_that_a_handler_has_just_forked(client, name):
             children[-1].terminate()
         return [child.join() or child.exitcode for child in children]
 
-    job = client.queue(name, convert).send(5)
+    job = client.queue(name, convert).send(HANG_SECONDS)
     client.serve(signal=stop)
-    assert job.result(10) == [-signal.SIGTERM] * 3
+    assert job.result(HANG_SECONDS) == [-signal.SIGTERM] * 3
 
 
 def test_handler_of_a_cancelled_job_gets_the_reason(client, name, memory_server):
@@ -212,36 +218,39 @@ def test_handler_of_a_cancelled_job_gets_the_reason(client, name, memory_server)
     def export(_):
         signals.append(runstate.context().signal)
         started.set()
-        signals[0].wait(20)
+        signals[0].wait(HANG_SECONDS)
 
     job = client.queue(name, export).send("all")
     with serving(client):
-        assert started.wait(10)
+        assert started.wait(HANG_SECONDS)
         client.scope(client.run_id()).task(job.id).cancel("the user pressed stop")
         memory_server.advance(1)  # also renews the lease
-        assert signals[0].wait(10)
+        assert signals[0].wait(HANG_SECONDS)
         assert str(signals[0].reason) == "the job was cancelled: the user pressed stop"
 
 
 def test_error_of_a_job_whose_last_lease_expired_says_that_its_worker_died(client, name, memory_server):
     job = client.queue(name, attempts=1).send("huge")
-    assert client.scope(client.run_id()).mailbox(name).admit(lease_seconds=5) is not None
-    memory_server.advance(6)
+    assert client.scope(client.run_id()).mailbox(name).admit(lease_seconds=600) is not None
+    memory_server.advance(601)
     with pytest.raises(TaskFailedError, match="the worker died") as caught:
-        job.result(10)
+        job.result(HANG_SECONDS)
     assert caught.value.reason == "attempts_exhausted"
 
 
-DAEMON_WORKER = """
+DAEMON_WORKER = f"""
 import asyncio, atexit, threading
 atexit.register(lambda: worker.join(1))  # after the SDK's own handler, so that the thread has time to complain
 import runstate as rs
+from runstate._runtime import loop
+loop.EXIT_SECONDS = {HANG_SECONDS}
+loop.CUT_OFF_SECONDS = {HANG_SECONDS}
 busy = threading.Event()
 double, slow = rs.queue("double", lambda n: 2 * n), rs.queue("slow", lambda _: (busy.set(), rs.sleep("1h")))
 @rs.queue("waiting")
 async def waiting(_):
     await slow.asend(1)
-    await asyncio.sleep(60)
+    await asyncio.sleep(600)
 (worker := threading.Thread(target=rs.serve, daemon=True)).start()
 print(double(2), waiting.send(1) and busy.wait())
 """

@@ -9,11 +9,17 @@ from typing import Any
 import pytest
 
 import runstate
+from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, HANG_SECONDS
+from runstate._operations.billing import holds
 from runstate._runtime.loop import private_loop, run_sync
 from runstate._session.session import Space
 from runstate.testing import Server, server
 
 FOUR = ("once", "limit", "slots", "budget")
+# These are far apart, so that advancing the clock by one of them expires no longer lease.
+KEY_LEASE_SECONDS = 200
+SLOT_LEASE_SECONDS = 400
+HOLD_LEASE_SECONDS = 600
 
 
 class World:
@@ -25,7 +31,7 @@ class World:
         seen: The `context()` and the argument of each run of the function, and the argument of each `cost`.
     """
 
-    def __init__(self, made: Server, order: Sequence[str], kind: str, timeout: float = 20) -> None:
+    def __init__(self, made: Server, order: Sequence[str], kind: str, timeout: float = BEFORE_EXPIRY_SECONDS) -> None:
         self.server, self.order, self.kind, self.timeout = made, order, kind, timeout
         self.rs, self.rival = made.client(worker="ann"), made.client(worker="bob")
         self.body: Callable[[Any], Any] = lambda topic: {"pages": 7}
@@ -55,9 +61,9 @@ class World:
 
         rs, waits = self.rs, {"timeout": self.timeout}
         decorators = {
-            "once": lambda function: rs.once(function, name="research", attempts=2, lease=10),
+            "once": lambda function: rs.once(function, name="research", attempts=2, lease=KEY_LEASE_SECONDS),
             "limit": rs.limit("x", max=50, per="day", **waits),
-            "slots": rs.slots("x", max=1, lease=20, **waits),
+            "slots": rs.slots("x", max=1, lease=SLOT_LEASE_SECONDS, **waits),
             "budget": rs.budget("x", limit=10, reserve=0.40, cost=cost),
             "limit-cost": rs.limit("x", max=50, per="day", units=5, cost=lambda result: 2, **waits),
             "budget-hold": rs.budget("x", limit=10, reserve=0.40, cost=cost, on_expiry="charge", **waits),
@@ -73,7 +79,7 @@ class World:
 
     def state(self) -> dict[str, Any]:
         """Return the usage of the resources, after background requests have finished."""
-        run_sync(private_loop().drain(10))
+        run_sync(private_loop().drain(HANG_SECONDS))
         money = self.scope.budget("x").status()
         return {
             "taken": self.scope.quota("x").status()["consumed"],
@@ -85,9 +91,12 @@ class World:
 
 @contextmanager
 def world(
-    order: Sequence[str] = FOUR, kind: str = "sync", *, level: int | None = None, timeout: float = 20
+    order: Sequence[str] = FOUR, kind: str = "sync", *, level: int | None = None, timeout: float = BEFORE_EXPIRY_SECONDS
 ) -> Iterator[World]:
-    with server(feature_level=level) as made:
+    with server(feature_level=level) as made, pytest.MonkeyPatch.context() as patch:
+        # No option sets the lease of a hold. Merged requests use the constant, and single ones the default argument.
+        patch.setattr(holds, "LEASE_SECONDS", HOLD_LEASE_SECONDS)
+        patch.setitem(holds.acquire_hold.__kwdefaults__, "lease_seconds", HOLD_LEASE_SECONDS)
         yield World(made, order, kind, timeout)
 
 

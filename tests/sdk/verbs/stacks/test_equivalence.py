@@ -7,10 +7,17 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 import runstate
-from chaos.harness.waiting import eventually
+from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, eventually
 from runstate._runtime.loop import run_sync
-from runstate.verbs import runs, wrapper
-from tests.sdk.verbs.stacks.support import FOUR, World, record_writes, world
+from runstate.verbs import wrapper
+from tests.sdk.verbs.stacks.support import (
+    FOUR,
+    KEY_LEASE_SECONDS,
+    SLOT_LEASE_SECONDS,
+    World,
+    record_writes,
+    world,
+)
 
 pytestmark = pytest.mark.slow
 
@@ -84,9 +91,7 @@ def slots_after_a_wait(w):
     with ThreadPoolExecutor() as pool:
         with w.rival.slots("x"):
             calling = pool.submit(outcome, w)
-            eventually(
-                lambda: calling.done() or w.scope.pool("x").status()["waiting"], within_seconds=20, what="a wait"
-            )
+            eventually(lambda: calling.done() or w.scope.pool("x").status()["waiting"], what="a wait")
             while_waiting = w.state()
         return while_waiting, calling.result()
 
@@ -95,7 +100,7 @@ def slots_after_a_wait(w):
 def interrupted(w):
     async def cancel():
         asyncio.current_task().cancel()
-        await asyncio.sleep(60)
+        await asyncio.sleep(600)
 
     w.body = raising(KeyboardInterrupt()) if w.kind == "sync" else lambda _: cancel()
     interruption = outcome(w)
@@ -108,7 +113,7 @@ def losing(w, seconds):
     def body(_):
         w.server.advance(seconds)
         lost = runstate.context().signal.is_set()
-        return asyncio.sleep(60) if lost and w.kind == "async" else "late"
+        return asyncio.sleep(600) if lost and w.kind == "async" else "late"
 
     w.body = body
     return outcome(w)
@@ -116,12 +121,12 @@ def losing(w, seconds):
 
 @scenario
 def lost_key(w):
-    return losing(w, 15)
+    return losing(w, KEY_LEASE_SECONDS + 5)
 
 
 @scenario
 def lost_key_and_slots(w):
-    return losing(w, 25)
+    return losing(w, SLOT_LEASE_SECONDS + 5)
 
 
 @scenario
@@ -129,7 +134,7 @@ def key_expires_unnoticed(w):
     """The loss shows only in the response to the end."""
 
     def body(_):
-        w.server._host.request("advance", server=w.server._number, seconds=15)
+        w.server._host.request("advance", server=w.server._number, seconds=KEY_LEASE_SECONDS + 5)
         return "late"
 
     w.body = body
@@ -164,7 +169,7 @@ def stream(w):
 
 def observe(order, kind, name):
     times_out = name in ("slots_time_out", "refused_money_uses_no_attempt")
-    with world(order, kind, timeout=0.05 if times_out else 20) as w:
+    with world(order, kind, timeout=0.05 if times_out else BEFORE_EXPIRY_SECONDS) as w:
         result = SCENARIOS[name](w)
         state = w.state()
         page = w.rival.events.list(limit=500)["events"]
@@ -199,8 +204,6 @@ def cases():
 @pytest.mark.parametrize("name", SCENARIOS)
 @pytest.mark.parametrize(("order", "kind"), list(cases()))
 def test_merging_changes_nothing(order, kind, name, monkeypatch):
-    # On a busy machine, the periodic read could see the run end in only one of the two observations.
-    monkeypatch.setattr(runs, "POLL_INTERVAL_SECONDS", 3600)
     merged = observe(order, kind, name)
     monkeypatch.setattr(wrapper, "LAYERS_MAX", 1)
     writes = record_writes(monkeypatch)

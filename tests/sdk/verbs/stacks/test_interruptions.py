@@ -9,7 +9,7 @@ import runstate
 from runstate._runtime.loop import private_loop
 from runstate._session.session import Space
 from runstate.verbs.calls import stacks
-from tests.sdk.verbs.stacks.support import FOUR, world
+from tests.sdk.verbs.stacks.support import FOUR, HOLD_LEASE_SECONDS, KEY_LEASE_SECONDS, world
 
 pytestmark = pytest.mark.slow
 
@@ -59,7 +59,7 @@ def test_cancellation_during_the_begin(order, moment, monkeypatch):
         async def cancelling(real):
             reply = real.close() if moment == "unsent" else await real
             loop.call_soon_threadsafe(task.cancel)
-            return reply if moment == "undelivered" else await asyncio.sleep(60)
+            return reply if moment == "undelivered" else await asyncio.sleep(600)
 
         intercept(monkeypatch, "/calls/begin", cancelling)
         await w.function("acme")
@@ -82,7 +82,7 @@ def test_cancellation_during_the_end_stores_the_result(monkeypatch):
         intercept(monkeypatch, "/calls/end", cancelling)
         await w.function("acme")
 
-    monkeypatch.setattr(stacks, "LINGER_SECONDS", 60)
+    monkeypatch.setattr(stacks, "LINGER_SECONDS", 600)
     with world(kind="async") as w:
         with pytest.raises(asyncio.CancelledError):
             asyncio.run(main())
@@ -113,7 +113,7 @@ def test_a_begin_that_never_arrived_takes_no_units(monkeypatch):
 
 
 def test_an_unknown_outcome_of_the_end_charges_once(monkeypatch):
-    monkeypatch.setattr(stacks, "LINGER_SECONDS", 60)
+    monkeypatch.setattr(stacks, "LINGER_SECONDS", 600)
     with world() as w:
         intercept(monkeypatch, "/calls/end", lose_response)
         assert w.call() == {"pages": 7}
@@ -141,7 +141,7 @@ def delay_response(w, seconds):
     return delay
 
 
-@pytest.mark.parametrize(("order", "seconds"), [(FOUR, 15), (WITH_HOLDS, 60)])
+@pytest.mark.parametrize(("order", "seconds"), [(FOUR, KEY_LEASE_SECONDS + 5), (WITH_HOLDS, HOLD_LEASE_SECONDS + 5)])
 def test_a_lease_that_expired_in_transit_is_acquired_again_near_the_cap(order, seconds, monkeypatch):
     async def refund_slowly(real):
         await asyncio.sleep(0.3)
@@ -164,7 +164,7 @@ def test_cancellation_during_the_refund_after_an_expiry_releases_the_outer_steps
             await asyncio.sleep(0.3)
             return await real
 
-        intercept(monkeypatch, "/calls/begin", delay_response(w, 15))
+        intercept(monkeypatch, "/calls/begin", delay_response(w, KEY_LEASE_SECONDS + 5))
         intercept(monkeypatch, "/calls/end", cancelling)
         await w.function("acme")
 

@@ -7,7 +7,7 @@ import itertools
 import pytest
 
 import runstate
-from chaos.harness.waiting import eventually
+from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, eventually
 from runstate.verbs.calls import stacks
 from tests.sdk.support.workers import serving
 from tests.sdk.verbs.stacks.support import FOUR, record_writes, world
@@ -18,7 +18,7 @@ SINGLE_BEGINS = ["once/acquire", "allowances/wait", "permits/acquire", "budgets/
 
 @pytest.fixture
 def writes(monkeypatch):
-    monkeypatch.setattr(stacks, "LINGER_SECONDS", 60)  # so that a slow machine does not split an end
+    monkeypatch.setattr(stacks, "LINGER_SECONDS", 600)  # so that a slow machine does not split an end
     return record_writes(monkeypatch)
 
 
@@ -153,7 +153,7 @@ def test_a_contended_inner_decorator_wastes_no_write(writes):
 
 def test_slots_are_released_while_an_outer_cost_is_computed():
     def cost(result):
-        eventually(lambda: not w.state()["held"], within_seconds=20, what="the slot is released")
+        eventually(lambda: not w.state()["held"], within_seconds=BEFORE_EXPIRY_SECONDS, what="the slot is released")
         return 0.25
 
     with world(("budget", "slots")) as w:
