@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from chaos.harness.waiting import HANG_SECONDS
 from runstate_api.auth.credentials import KEYS_MAX, KeyFileError, load_credentials, read_keys
 from runstate_cluster.config.node_config import NodeConfig
 
@@ -76,7 +77,7 @@ def test_reload_rotates_keys_and_ignores_an_invalid_file(
         async def becomes(content: str, *keys: str) -> None:
             (tmp_path / "new").write_text(content)
             os.replace(tmp_path / "new", path)
-            async with asyncio.timeout(20):
+            async with asyncio.timeout(HANG_SECONDS):
                 while credentials.operators != digests(*keys):
                     await asyncio.sleep(0.01)
 
@@ -84,7 +85,7 @@ def test_reload_rotates_keys_and_ignores_an_invalid_file(
         await becomes(f"{OLD}\n{NEW}\n", OLD, NEW)
         await becomes(NEW, NEW)
         path.write_text("half")
-        async with asyncio.timeout(20):
+        async with asyncio.timeout(HANG_SECONDS):
             while "failed to reload the operator keys, keeping the previous ones" not in caplog.text:
                 await asyncio.sleep(0.01)
         assert credentials.operators == digests(NEW)

@@ -8,9 +8,10 @@ from functools import partial
 
 import pytest
 
+from chaos.harness.waiting import HANG_SECONDS
 from runstate_api.auth.rate_limits import WINDOW_SECONDS
 from runstate_api.core.limits import ClientLimits
-from tests.api.support.server import Api, Reply, serving
+from tests.api.support.server import Api, Reply, run_steadily, serving
 
 AT_ONCE = 2 * int(WINDOW_SECONDS)  # the burst at 2 requests per second
 
@@ -20,7 +21,7 @@ def limited(limits: ClientLimits, test: Callable[[Api], Coroutine[None, None, No
         async with serving(limits=limits) as api:
             await test(api)
 
-    asyncio.run(scenario())
+    run_steadily(scenario())
 
 
 async def until_refused(call: Callable[[], Coroutine[None, None, Reply]]) -> Reply:
@@ -120,7 +121,7 @@ def test_long_polls_are_limited_per_key() -> None:
         at_once = await asyncio.gather(*(api.call("POST", "/claims", claim | {"waitMs": 50}) for _ in range(20)))
         assert sorted(reply.code for reply in at_once) == ["CLAIM_HELD"] * 2 + ["RATE_LIMITED"] * 18
         polls = [asyncio.create_task(wait()) for _ in range(2)]
-        async with asyncio.timeout(20):
+        async with asyncio.timeout(HANG_SECONDS):
             while len(api.server._registry) < 2:
                 await asyncio.sleep(0)
         refused = await wait()

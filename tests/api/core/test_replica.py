@@ -9,6 +9,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 import aiohttp
+import pytest
 import uvloop
 
 from runstate_api.app import serve_http
@@ -62,6 +63,7 @@ async def node(config: NodeConfig) -> AsyncIterator[Api]:
         await replica.stop(1.0)
 
 
+@pytest.mark.real_time("starts real nodes")
 def test_acknowledged_writes_survive_a_restart(tmp_path: Path) -> None:
     async def scenario() -> None:
         settings = config(tmp_path)
@@ -77,7 +79,7 @@ def test_acknowledged_writes_survive_a_restart(tmp_path: Path) -> None:
                 *[api.call("POST", "/claims", {**body, "key": f"k{number}"}) for number in range(50)]
             )
             assert {reply.status for reply in replies} == {201}
-            waiting = asyncio.create_task(api.call("POST", "/claims", {**body, "holder": "next", "waitMs": 20_000}))
+            waiting = asyncio.create_task(api.call("POST", "/claims", {**body, "holder": "next", "waitMs": 25_000}))
             await eventually(lambda: len(api.server._registry) == 1)
             assert (await api.call("POST", "/claims/k/release", {"token": first["token"]})).status == 200
             assert (await waiting)["generation"] == 2

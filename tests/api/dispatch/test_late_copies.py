@@ -39,7 +39,7 @@ async def test_a_stalled_copy_is_rejected_and_a_later_retry_is_not(api, waiting)
     writer.write(data[-1:])
     assert await reader.readline() == b"HTTP/1.1 409 Conflict\r\n"
     writer.close()
-    api.replica.clocks.advance(1_000)
+    api.replica.clocks.advance(10_000)  # longer than the retry can wait in the socket
     assert (await api.call("POST", "/claims", body | waiting, idempotency_key="i")).status == 201
 
 
@@ -73,7 +73,7 @@ async def test_a_retried_operation_keeps_its_position_in_a_batch(api):
     body, release = await held_claim(api)
     await api.call("POST", "/claims", body, idempotency_key="first")
     await release()
-    api.replica.clocks.advance(1_000)
+    api.replica.clocks.advance(10_000)  # longer than the retry can wait in the socket
     items = [{"method": "POST", "path": "/claims", "body": body, "idempotencyKey": key} for key in ("first", "second")]
     assert [one["status"] for one in (await api.call("POST", "/batch", {"operations": items}))["results"]] == [201, 409]
 

@@ -10,6 +10,7 @@ from typing import Any
 import aiohttp
 import pytest
 
+from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS
 from runstate_statemachine.schema.log_entry import decode_operation
 from tests.api.support.server import Api, Reply, served
 
@@ -26,9 +27,16 @@ def held_for(monkeypatch: pytest.MonkeyPatch, seconds: float) -> Iterator[None]:
 
 
 async def eventually(true: Any) -> None:
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(BEFORE_EXPIRY_SECONDS):
         while not true():
             await asyncio.sleep(0.001)
+
+
+async def disconnect(api: Api, request: asyncio.Task[Reply]) -> None:
+    """Cancel a request in flight, and wait until the server has noticed."""
+    connections = list(api.server._http)
+    request.cancel()
+    await eventually(lambda: any(one.lost for one in connections))
 
 
 @served
@@ -115,7 +123,7 @@ async def test_retry_after_an_error_is_executed_again(api: Api) -> None:
     refused = await asyncio.gather(*[api.call("POST", "/claims", body, idempotency_key="i") for _ in range(3)])
     assert {reply.code for reply in refused} == {"CLAIM_HELD"}
     await api.call("POST", "/claims/k/release", {"token": claim["token"]})
-    api.replica.clocks.advance(1_000)
+    api.replica.clocks.advance(10_000)  # longer than the retry can wait in the socket
     assert (await api.call("POST", "/claims", body, idempotency_key="i")).status == 201
 
 
@@ -198,7 +206,7 @@ async def test_put_of_an_existing_resource_writes_no_entry(api: Api) -> None:
 # ---------------------------------------------------------------------- wait queues
 
 
-def waiting(api: Api, run: str, holder: str, wait_ms: int = 20_000, **options: Any) -> asyncio.Task[Reply]:
+def waiting(api: Api, run: str, holder: str, wait_ms: int = 25_000, **options: Any) -> asyncio.Task[Reply]:
     body = {**CLAIM, "scopeId": run, "holder": holder, "waitMs": wait_ms}
     return asyncio.create_task(api.call("POST", "/claims", body, **options))
 
@@ -253,8 +261,7 @@ async def test_reconnecting_waiter_keeps_its_position(api: Api) -> None:
     await eventually(lambda: len(api.server._registry) == 1)
     second = waiting(api, run, "second")
     await eventually(lambda: len(api.server._registry) == 2)
-    first.cancel()
-    await asyncio.sleep(0.01)
+    await disconnect(api, first)
     again = waiting(api, run, "first", idempotency_key="i")
     await eventually(lambda: api.server.handler.in_flight == 3)
     await api.call("POST", "/claims/k/release", {"token": claim["token"]})

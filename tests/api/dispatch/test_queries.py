@@ -7,13 +7,14 @@ from typing import Any
 
 import pytest
 
+from chaos.harness.waiting import HANG_SECONDS
 from tests.api.dispatch.test_operations import eventually
 from tests.api.support.server import Api, Reply, served
 
 ONCE = {"key": "w", "holder": "h", "holderSession": "s"}
 
 
-def poll(api: Api, run: str, wait_ms: int = 20_000) -> asyncio.Task[Reply]:
+def poll(api: Api, run: str, wait_ms: int = 25_000) -> asyncio.Task[Reply]:
     return asyncio.create_task(api.call("GET", f"/once?scopeId={run}&key=w&waitMs={wait_ms}"))
 
 
@@ -177,7 +178,7 @@ async def test_accepts_any_wait_duration(api: Api, wait: int) -> None:
 async def test_polls_of_one_key_share_their_watch_topics(api: Api) -> None:
     run, token = await held(api)
     tasks = [poll(api, run) for _ in range(50)]
-    async with asyncio.timeout(60):
+    async with asyncio.timeout(HANG_SECONDS):
         while len(api.server._registry) < 50:
             await asyncio.sleep(0.01)
     assert len(api.server._registry._watchers) == 2  # the key, and its run

@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from chaos.harness.waiting import HANG_SECONDS
 from runstate_api.core import shared_rounds
 from runstate_api.core.shared_rounds import ROUND_SECONDS, SharedRounds
 from runstate_statemachine.core.declarations import OPERATIONS
@@ -72,7 +73,7 @@ async def test_routine_renewal_does_not_delay_a_batch(api, waiting):
     run = await api.run()
     routine, pressing = await renewal(api, run, "routine"), await renewal(api, run, "pressing", 12)
     api.replica.clocks.advance(10_000)
-    async with asyncio.timeout(5):
+    async with asyncio.timeout(HANG_SECONDS):
         assert [one["status"] for one in (await batch(api, pressing, routine))["results"]] == [200, 200]
         assert [one["status"] for one in (await batch(api, routine, acquire(run, "new")))["results"]] == [200, 201]
 

@@ -6,6 +6,7 @@ import asyncio
 
 import pytest
 
+from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS
 from runstate_statemachine.leasing.wait_queue import WAITERS, unconfirmed
 from runstate_statemachine.primitives.pools.state import SIGNAL_MS
 from tests.api.support.server import Api, Reply, served
@@ -31,7 +32,7 @@ async def test_a_live_pool_waiter_passes_dead_ones(api: Api, client: str) -> Non
                 if reply.status == 201:
                     return reply
 
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(BEFORE_EXPIRY_SECONDS):
         acquiring = asyncio.create_task(acquire())
         for _ in range(2):
             while True:

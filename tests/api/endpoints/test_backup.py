@@ -10,6 +10,7 @@ from typing import Any
 import aiohttp
 import pytest
 
+from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS
 from runstate_api.endpoints import backup
 from runstate_cluster.backup.format import BackupError, Reader
 from runstate_cluster.backup.verify import verify_backup
@@ -97,7 +98,7 @@ async def test_concurrent_backups_are_limited_and_stalled_ones_are_dropped(
         stalled.append(writer)
     refused = await api.operate("GET", "/backup")
     assert refused.code == "SERVICE_RATE_LIMITED"
-    async with asyncio.timeout(30):
+    async with asyncio.timeout(BEFORE_EXPIRY_SECONDS):
         while closed < backup.CONCURRENT_BACKUPS_MAX:
             await asyncio.sleep(0.01)
     for writer in stalled:

@@ -8,6 +8,7 @@ import zlib
 
 import pytest
 
+from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS
 from runstate_api.core.limits import BODY_BYTES, BODY_BYTES_FREE
 from runstate_api.http import body as http_body
 from runstate_api.http.body import BodyBudget
@@ -110,7 +111,7 @@ async def test_large_bodies_share_a_memory_budget(api: Api, monkeypatch: pytest.
         reader, writer = await asyncio.open_connection("127.0.0.1", api.port)
         writer.write(f"{head}Content-Length: {BODY_BYTES}\r\n\r\n".encode() + padded[:-1])
         slow.append((reader, writer))
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(BEFORE_EXPIRY_SECONDS):
         while handler.body_budget.bytes < 2 * BODY_BYTES - 2:
             await asyncio.sleep(0)
     reply = await api.call("POST", "/scopes", padded)
@@ -120,7 +121,7 @@ async def test_large_bodies_share_a_memory_budget(api: Api, monkeypatch: pytest.
     slow[0][1].write(padded[-1:])
     assert (await slow[0][0].readuntil(b"\r\n\r\n")).startswith(b"HTTP/1.1 201 ")
     slow[1][1].transport.abort()  # a disconnect also releases the memory
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(BEFORE_EXPIRY_SECONDS):
         while handler.body_budget.bytes:
             await asyncio.sleep(0)
     assert (await api.call("POST", "/scopes", padded)).status == 201

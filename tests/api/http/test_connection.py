@@ -12,6 +12,7 @@ import socket
 import pytest
 from aiohttp import web
 
+from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS
 from runstate_api.core import limits
 from runstate_api.http import body as http_body
 from runstate_api.http.connection import Connection
@@ -121,7 +122,7 @@ async def test_connection_over_the_limit_gets_429(api: Api) -> None:
 
 
 async def _ends(reader: asyncio.StreamReader) -> bytes:
-    async with asyncio.timeout(20):
+    async with asyncio.timeout(BEFORE_EXPIRY_SECONDS):
         return await reader.read()
 
 
@@ -163,7 +164,7 @@ async def test_client_that_does_not_read_is_disconnected(api: Api, monkeypatch: 
     room = api.server._http.limiter
     before = room.count
     _, writer = await asyncio.open_connection("127.0.0.1", api.port, limit=1024)
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(BEFORE_EXPIRY_SECONDS):
         while room.count == before:
             await asyncio.sleep(0.01)
         writer.write(b"GET /openapi.json HTTP/1.1\r\nHost: x\r\n\r\n" * 200)  # some 50 MB

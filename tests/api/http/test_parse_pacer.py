@@ -4,6 +4,7 @@ import asyncio
 import socket
 from contextlib import ExitStack
 
+from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS
 from runstate_api.http import parse_pacer
 from tests.api.dispatch.test_operations import eventually
 from tests.api.support.server import served
@@ -21,7 +22,7 @@ async def test_simultaneous_requests_are_parsed_a_few_at_a_time(api, monkeypatch
             for client in clients:
                 client.sendall(b"GET /healthz HTTP/1.1\r\nHost: x\r\n\r\n")
             counts = {served_before}
-            async with asyncio.timeout(5):
+            async with asyncio.timeout(BEFORE_EXPIRY_SECONDS):
                 while max(counts) < served_before + 10:
                     await asyncio.sleep(0)
                     counts.add(requests["healthz", 200, ""])

@@ -7,8 +7,10 @@ from typing import Any
 
 import pytest
 
+from chaos.harness.waiting import HANG_SECONDS
 from runstate_api.core import limits
 from runstate_api.http.slow_clients import SlowClients
+from tests.api.support.server import run_steadily
 
 
 class Writing:
@@ -43,7 +45,7 @@ def test_oldest_reader_is_evicted_when_too_much_is_unread() -> None:
         assert [one.aborted for one in (young, new, large)] == [True, True, True]
         assert readers.bytes == 0
 
-    asyncio.run(scenario())
+    run_steadily(scenario())
 
 
 def test_reader_is_dropped_only_when_it_stops_reading(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -52,14 +54,14 @@ def test_reader_is_dropped_only_when_it_stops_reading(monkeypatch: pytest.Monkey
     async def scenario() -> None:
         readers = SlowClients(bytes_max=4 << 30)
         (_, reading), (_, asleep) = (enter(readers, 1 << 30) for _ in range(2))
-        async with asyncio.timeout(20):
+        async with asyncio.timeout(HANG_SECONDS):
             while not asleep.aborted:
                 reading.left -= limits.READER_BYTES
                 await asyncio.sleep(0.01)
         assert not reading.aborted
-        async with asyncio.timeout(20):
+        async with asyncio.timeout(HANG_SECONDS):
             while not reading.aborted:
                 await asyncio.sleep(0.01)
         assert readers.bytes == 0
 
-    asyncio.run(scenario())
+    run_steadily(scenario())

@@ -16,12 +16,14 @@ import pytest
 import uvloop
 
 import runstate
+from chaos.harness.waiting import HANG_SECONDS
 from runstate_api.app import serve_http
 from runstate_api.http.listener import listen
 from runstate_api.http.tls import load_certificate
 from runstate_cluster.config.node_config import NodeConfig
 from runstate_cluster.tls.ca import CLIENTS, Authority
 from runstate_cluster.tls.contexts import CertificateError
+from tests.api.dispatch.test_operations import eventually
 from tests.api.support.cli import run
 from tests.api.support.replica import LocalReplica
 
@@ -78,7 +80,7 @@ def test_rejects_a_certificate_that_clients_would_reject(files: Files) -> None:
 
 def ends_at(port: int, context: ssl.SSLContext) -> str:
     with (
-        socket.create_connection(("127.0.0.1", port), timeout=10) as plain,
+        socket.create_connection(("127.0.0.1", port), timeout=HANG_SECONDS) as plain,
         context.wrap_socket(plain, server_hostname="127.0.0.1") as greeted,
     ):
         told = greeted.getpeercert()
@@ -87,7 +89,7 @@ def ends_at(port: int, context: ssl.SSLContext) -> str:
 
 
 def test_serves_https_clients_and_reloads_the_certificate(
-    files: Files, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+    files: Files, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr("runstate_api.auth.credentials.POLL_INTERVAL_S", 0.05)
     files.put("127.0.0.1")
@@ -128,13 +130,14 @@ def test_serves_https_clients_and_reloads_the_certificate(
 
             before = await asyncio.to_thread(ends_at, port, context)
             files.put("127.0.0.1", days=80)
-            async with asyncio.timeout(20):
+            async with asyncio.timeout(HANG_SECONDS):
                 while await asyncio.to_thread(ends_at, port, context) == before:
                     await asyncio.sleep(0.02)
             async with kept.get(f"{url}/healthz") as answer:  # on the existing connection
                 assert answer.status == 200
+            caplog.clear()
             shutil.copy(files.authority.certificate, files.certificate)  # fits neither the key nor the host
-            await asyncio.sleep(0.2)
+            await eventually(lambda: "failed to reload" in caplog.text)
             assert await asyncio.to_thread(ends_at, port, context) != before
 
     uvloop.run(scenario())
@@ -163,14 +166,14 @@ def test_oldest_pending_handshakes_are_evicted(files: Files) -> None:
             reader, writer = await asyncio.open_connection("127.0.0.1", port)
             ended.append(asyncio.create_task(reader.read()))
             writers.append(writer)
-        async with asyncio.timeout(8):  # before the handshake timeout
+        async with asyncio.timeout(HANG_SECONDS):  # before the handshake timeout
             assert await asyncio.gather(*ended[:5]) == [b""] * 5
             context = ssl.create_default_context(cafile=str(files.authority.certificate))
             writers.append((await asyncio.open_connection("127.0.0.1", port, ssl=context))[1])
             (await served).close()
         assert sum(one.done() for one in ended) == 6
         listening.close()
-        async with asyncio.timeout(8):
+        async with asyncio.timeout(HANG_SECONDS):
             await asyncio.gather(*ended, return_exceptions=True)
         for writer in writers:
             writer.close()

@@ -5,8 +5,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
+from chaos.harness.waiting import HANG_SECONDS
 from runstate_api.http.connection import Connection
 from runstate_api.longpoll.client_presence import ClientPresence
+from tests.api.support.server import run_steadily
 
 
 class Link(Connection):
@@ -34,7 +36,7 @@ def test_client_is_gone_when_its_only_connection_is_lost() -> None:
         link.lose()
         assert (presence.connected, presence.gone, calls) == (False, True, [1])
 
-    asyncio.run(scenario())
+    run_steadily(scenario())
 
 
 def test_joining_a_lost_connection_leaves_the_client_gone() -> None:
@@ -45,7 +47,7 @@ def test_joining_a_lost_connection_leaves_the_client_gone() -> None:
         presence.on_gone(lambda: calls.append(1))
         assert (presence.gone, calls) == (True, [1])
 
-    asyncio.run(scenario())
+    run_steadily(scenario())
 
 
 def test_client_is_present_while_one_connection_remains() -> None:
@@ -59,7 +61,7 @@ def test_client_is_present_while_one_connection_remains() -> None:
         two.lose()
         assert presence.gone
 
-    asyncio.run(scenario())
+    run_steadily(scenario())
 
 
 def test_client_can_reconnect_within_the_grace_period() -> None:
@@ -74,10 +76,10 @@ def test_client_can_reconnect_within_the_grace_period() -> None:
         two.lose()
         gone = asyncio.Event()
         presence.on_gone(gone.set)
-        async with asyncio.timeout(5):
+        async with asyncio.timeout(HANG_SECONDS):
             await gone.wait()
 
-    asyncio.run(scenario())
+    run_steadily(scenario())
 
 
 def test_close_stops_watching_connections() -> None:
@@ -88,4 +90,4 @@ def test_close_stops_watching_connections() -> None:
         assert not link._watchers
         assert not presence.connected
 
-    asyncio.run(scenario())
+    run_steadily(scenario())

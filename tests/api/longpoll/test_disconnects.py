@@ -13,7 +13,7 @@ from runstate_api.longpoll.waiter_groups import Waiter, WaiterGroup
 from runstate_api.longpoll.watchers import EndReason
 from runstate_statemachine.core.declarations import Offer
 from runstate_statemachine.schema.log_entry import decode_operation
-from tests.api.dispatch.test_operations import eventually, held_for
+from tests.api.dispatch.test_operations import disconnect, eventually, held_for
 from tests.api.support.mailbox import WAIT_MS, Box, payloads, settled
 from tests.api.support.server import Api, served
 
@@ -125,8 +125,7 @@ async def test_rolled_back_task_releases_its_resources(api: Api) -> None:
     admission = asyncio.create_task(box.admit())
     await eventually(lambda: box.written("tasks.admit") == 1)
     assert (await api.call("GET", f"/budgets/{money}"))["availableMinor"] == "0"
-    admission.cancel()
-    await asyncio.sleep(0.02)
+    await disconnect(api, admission)
     taken.set()
     await eventually(lambda: box.written("messages.take-back") == 1)
     assert (await api.call("GET", f"/budgets/{money}"))["availableMinor"] == "10"
@@ -144,8 +143,7 @@ async def test_delivery_with_an_idempotency_key_is_not_rolled_back(api: Api) -> 
     async def slow(operation: bytes, **options: Any) -> Any:
         outcome = await real(operation, **options)
         if decode_operation(operation).name == "messages.receive":
-            first.cancel()
-            await asyncio.sleep(0.02)
+            await disconnect(api, first)
         return outcome
 
     api.replica.propose = slow  # type: ignore[method-assign]
@@ -190,8 +188,7 @@ async def test_reconnecting_waiter_keeps_its_position(api: Api) -> None:
     box = await Box.made(api)
     (first,) = await box.park(idempotency_key="i")
     (second,) = await box.park()
-    first.cancel()
-    await asyncio.sleep(0.01)
+    await disconnect(api, first)
     again = asyncio.create_task(box.receive(WAIT_MS, idempotency_key="i"))
     await eventually(lambda: api.server.handler.in_flight == 3)
     await box.send(1)

@@ -10,6 +10,7 @@ from urllib.parse import urlencode
 import msgspec
 import pytest
 
+from chaos.harness.waiting import HANG_SECONDS
 from runstate_api.endpoints import event_stream
 from runstate_statemachine.core.events import TRIM
 from runstate_statemachine.schema.log_entry import encode_operation
@@ -195,6 +196,6 @@ async def test_stream_gets_an_event_that_occurs_while_it_writes_to_a_slow_client
             apply(api, ("events.emit", {"scopeId": run, "type": type_}))
 
     monkeypatch.setattr(event_stream.StreamedResponse, "write", slow_write)
-    async with Reader(api, f"?scopeId={run}") as reader, asyncio.timeout(5):
+    async with Reader(api, f"?scopeId={run}") as reader, asyncio.timeout(HANG_SECONDS):
         await api.call("POST", "/events", {"scopeId": run, "type": "first"})
         assert [(await reader.event())["type"] for _ in range(2)] == ["first", "second"]

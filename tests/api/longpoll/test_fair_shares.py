@@ -7,12 +7,11 @@ from collections.abc import Sequence
 from typing import Any
 
 import pytest
-import uvloop
 
 from runstate_statemachine.schema import log_entry
 from tests.api.dispatch.test_operations import eventually
 from tests.api.support.mailbox import ME, WAIT_MS, Box, settled
-from tests.api.support.server import Api, Reply, served, serving
+from tests.api.support.server import Api, Reply, run_steadily, served, serving
 
 SINGLE = 0  # instead of a number of slots: a worker that uses `POST /tasks/admit`
 
@@ -98,8 +97,7 @@ def test_at_feature_level_1_a_bulk_admission_fails_instead_of_waiting(monkeypatc
             assert (await single)["taskKey"] == "t"
 
     monkeypatch.setattr(log_entry, "FEATURE_LEVEL", 1)
-    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-        runner.run(scenario())
+    run_steadily(scenario())
 
 
 @served

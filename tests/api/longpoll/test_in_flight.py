@@ -8,6 +8,7 @@ from contextlib import suppress
 from runstate_api.longpoll.client_presence import ClientPresence
 from runstate_api.longpoll.in_flight import InFlight, InFlightOperation, track_presence
 from tests.api.longpoll.test_client_presence import Link
+from tests.api.support.server import run_steadily
 
 
 def test_operation_is_registered_while_it_runs() -> None:
@@ -36,7 +37,7 @@ def test_retries_wait_for_the_operation_to_end() -> None:
         await asyncio.gather(*waiting[1:])
         assert waiting[0].cancelled()
 
-    asyncio.run(scenario())
+    run_steadily(scenario())
 
 
 def test_connection_of_a_retry_counts_as_presence() -> None:
@@ -54,7 +55,7 @@ def test_connection_of_a_retry_counts_as_presence() -> None:
             assert running.presence.gone
         await asyncio.gather(*waiting)
 
-    asyncio.run(scenario())
+    run_steadily(scenario())
 
 
 def test_presence_tracks_the_first_request_and_all_retries() -> None:
@@ -75,4 +76,4 @@ def test_presence_tracks_the_first_request_and_all_retries() -> None:
         with track_presence(early, None) as presence:
             assert presence.gone, "a client without an idempotency key cannot resume"
 
-    asyncio.run(scenario())
+    run_steadily(scenario())

@@ -21,7 +21,7 @@ async def used_up(api: Api) -> tuple[str, str]:
     return run, quota
 
 
-def waiting(api: Api, run: str, quota: str, wait_ms: int = 20_000, **options: Any) -> asyncio.Task[Reply]:
+def waiting(api: Api, run: str, quota: str, wait_ms: int = 25_000, **options: Any) -> asyncio.Task[Reply]:
     body = {"scopeId": run, "holder": "h", "units": 1, "ttlSeconds": 600, "waitMs": wait_ms}
     return asyncio.create_task(api.call("POST", f"/allowances/{quota}/wait", body, **options))
 
@@ -43,7 +43,7 @@ async def test_waiter_is_granted_when_the_window_opens(api: Api) -> None:
     assert (reply.status, reply["state"]) == (200, "GRANTED")
     assert reply["consumptionId"].startswith("con_")
     assert not second.done()
-    polled = asyncio.create_task(api.call("GET", f"/allowance-waiters/{reply['waiterId']}?waitMs=20000"))
+    polled = asyncio.create_task(api.call("GET", f"/allowance-waiters/{reply['waiterId']}?waitMs=25000"))
     assert (await polled).body == reply.body
     api.replica.advance(60_000)
     assert (await second)["state"] == "GRANTED"
@@ -83,7 +83,7 @@ async def test_a_long_poll_of_a_waiter_ends_with_its_run(api: Api) -> None:
     run, quota = await used_up(api)
     waiter = await waiting(api, run, quota, wait_ms=0)
     assert (waiter.status, waiter["state"]) == (201, "WAITING")
-    poll = asyncio.create_task(api.call("GET", f"/allowance-waiters/{waiter['waiterId']}?waitMs=20000"))
+    poll = asyncio.create_task(api.call("GET", f"/allowance-waiters/{waiter['waiterId']}?waitMs=25000"))
     await eventually(lambda: len(api.server._registry) == 1)
     await api.call("POST", f"/scopes/{run}/cancel")
     assert (await poll)["state"] == "CANCELLED"

@@ -14,8 +14,8 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-import uvloop
 
+from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS
 from runstate_api.core.counters import HttpCounters
 from runstate_api.core.replica import Unavailable
 from runstate_api.core.shared_rounds import SharedRounds
@@ -27,6 +27,7 @@ from runstate_statemachine.core.declarations import Offer
 from runstate_statemachine.machine import ApplyResult, Outcome
 from runstate_statemachine.schema.errors import SCOPE_CANCELLED, ApiError
 from tests.api.longpoll.test_client_presence import Link
+from tests.api.support.server import run_steadily
 from tests.tiers import seeds
 
 KINDS = ("a", "b")  # what a request asks for; "any" is served by both
@@ -199,7 +200,7 @@ class Scene:
 
     async def come_to_rest(self) -> None:
         try:
-            async with asyncio.timeout(3):
+            async with asyncio.timeout(BEFORE_EXPIRY_SECONDS):
                 while self.kept_waiting():
                     await asyncio.sleep(0.001)
         except TimeoutError:
@@ -225,7 +226,7 @@ def test_long_polls_never_miss_a_wakeup(seed: int, rough: str) -> None:
             await scene.shop.dawdle()
         proposals = scene.shop.proposals
         scene.shop.apply(lambda: setattr(scene.shop, "ended", True))
-        async with asyncio.timeout(3):
+        async with asyncio.timeout(BEFORE_EXPIRY_SECONDS):
             while scene.waiting:
                 await asyncio.sleep(0)
         assert scene.ended[ApiError] >= 10
@@ -235,5 +236,4 @@ def test_long_polls_never_miss_a_wakeup(seed: int, rough: str) -> None:
         contention = scene.parking._contention
         assert (contention._pending, contention._blocked) == ({}, {})
 
-    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-        runner.run(scenario())
+    run_steadily(scenario())

@@ -9,6 +9,7 @@ from runstate_api.longpoll.client_presence import ClientPresence
 from runstate_api.longpoll.watchers import RECENT_ENTRIES, EndReason, WatchRegistry
 from runstate_statemachine.machine import ApplyResult
 from tests.api.support.replica import LocalReplica
+from tests.api.support.server import run_steadily
 
 
 def with_hub(test: Callable[[LocalReplica, WatchRegistry], Awaitable[None]]) -> Callable[[], None]:
@@ -17,7 +18,7 @@ def with_hub(test: Callable[[LocalReplica, WatchRegistry], Awaitable[None]]) -> 
             replica = LocalReplica()
             await test(replica, WatchRegistry(replica))
 
-        asyncio.run(scenario())
+        run_steadily(scenario())
 
     return run
 

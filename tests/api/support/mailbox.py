@@ -12,7 +12,7 @@ from runstate_statemachine.schema.log_entry import decode_operation, encode_oper
 from tests.api.dispatch.test_operations import eventually
 from tests.api.support.server import Api, Reply
 
-WAIT_MS = 20_000
+WAIT_MS = 25_000
 ME = {"holder": "h", "holderSession": "s"}
 
 

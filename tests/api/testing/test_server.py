@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from chaos.harness.http import NO_RESPONSE, call
+from chaos.harness.waiting import HANG_SECONDS
 
 
 class Host:
@@ -35,7 +36,7 @@ def host() -> Iterator[Host]:
     try:
         yield made
     finally:
-        made.process.communicate(timeout=20)
+        made.process.communicate(timeout=HANG_SECONDS)
     assert made.process.returncode == 0
 
 
