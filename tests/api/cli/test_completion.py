@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from chaos.harness.waiting import HANG_SECONDS
 from runstate_api.cli import main
 
 # The words typed so far, including the partial one, and an expected completion ("" for no completions).
@@ -82,7 +83,7 @@ def ask(shell: str, typed: str, zsh_load: str = "eval") -> list[str]:
     """Return the shell's completions. Any output on standard error is a bug in the script."""
     Path(".zshrc").write_text(ZSHRC.format(load=ZSH_LOADS[zsh_load]))
     flags = {"bash": ["-c", BASH, "bash"], "fish": ["-N", "-c", FISH], "zsh": ["-f", "-c", ZSH, "zsh"]}[shell]
-    ran = subprocess.run([shell, *flags, typed], capture_output=True, text=True, check=True, timeout=60)
+    ran = subprocess.run([shell, *flags, typed], capture_output=True, text=True, check=True, timeout=HANG_SECONDS)
     assert ran.stderr == ""
     return [word.removesuffix("/") for word in ran.stdout.split()]
 

@@ -228,6 +228,7 @@ def is_running(process: psutil.Process) -> bool:
 
 
 @pytest.mark.slow
+@pytest.mark.real_time("starts real nodes")
 def test_demo_survives_both_faults_and_cleans_up(demo: Program, tmp_path: Path) -> None:
     children = children_at_work(demo)
     assert demo.wait(HANG_SECONDS) == 0, demo.log_tail()
@@ -244,6 +245,7 @@ def test_demo_survives_both_faults_and_cleans_up(demo: Program, tmp_path: Path) 
 
 
 @pytest.mark.slow
+@pytest.mark.real_time("starts real nodes")
 def test_ctrl_c_removes_all_processes_and_files(demo: Program, tmp_path: Path) -> None:
     children = children_at_work(demo)
     demo.send(signal.SIGINT)
@@ -258,6 +260,7 @@ def test_ctrl_c_removes_all_processes_and_files(demo: Program, tmp_path: Path) -
 
 
 @pytest.mark.slow
+@pytest.mark.real_time("starts real nodes")
 def test_no_process_outlives_a_killed_demo(demo: Program) -> None:
     children = children_at_work(demo)
     demo.kill()

@@ -55,7 +55,7 @@ def busy_meter(server: Server) -> Iterator[str]:
         try:
             for holder, needs in (("bob", key), ("cat", money("12.0001")), ("dan", tokens)):
                 threads.submit(hold, holder, nightly, needs, send, waitMs=30_000)
-            eventually(lambda: waiters() == 3, within_seconds=20, what="three waiters")
+            eventually(lambda: waiters() == 3, what="three waiters")
             yield nightly
         finally:
             do("POST", f"/scopes/{nightly}/cancel", {})  # ends the waits

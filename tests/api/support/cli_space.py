@@ -9,6 +9,8 @@ from chaos.harness.cli import CommandResult
 from chaos.harness.http import call
 from runstate_api.cli import main
 
+LEASE_SECONDS = 600
+
 
 class Space:
     """A private space with its keys in the environment, where commands find it."""
@@ -50,7 +52,7 @@ class Space:
     def admit(self, scope_id: str, queue_id: str, holder: str = "w") -> Any:
         """Admit the next task for a worker."""
         body = {"scopeId": scope_id, "mailboxId": queue_id, "holder": holder, "holderSession": "s"}
-        return self.do("POST", "/tasks/admit", body)
+        return self.do("POST", "/tasks/admit", body | {"leaseSeconds": LEASE_SECONDS})
 
     def fail_next(self, scope_id: str, queue_id: str, holder: str = "w", **nack: object) -> str:
         """Admit the next task and fail it, by default for good. Return its ID."""
@@ -61,4 +63,4 @@ class Space:
     def claim(self, scope_id: str, key: str, holder: str) -> Any:
         """Acquire a claim for a holder."""
         body = {"scopeId": scope_id, "key": key, "holder": holder, "holderSession": holder}
-        return self.do("POST", "/claims", body)
+        return self.do("POST", "/claims", body | {"leaseSeconds": LEASE_SECONDS})

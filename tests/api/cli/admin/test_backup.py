@@ -13,6 +13,7 @@ import pytest
 from chaos.harness.builds import tree_environ
 from chaos.harness.cli import operator_flags
 from chaos.harness.cluster import Cluster
+from chaos.harness.waiting import HANG_SECONDS
 from tests.api.support.cli import run
 from tests.forward_proxy import closed_port
 
@@ -44,7 +45,11 @@ def test_backup_can_be_piped_to_verify(shared_cluster: Cluster, tmp_path: Path) 
         env=tree_environ(),
     ) as backup:
         checked = subprocess.run(
-            [*command, "verify", "-"], stdin=backup.stdout, capture_output=True, env=tree_environ(), timeout=60
+            [*command, "verify", "-"],
+            stdin=backup.stdout,
+            capture_output=True,
+            env=tree_environ(),
+            timeout=HANG_SECONDS,
         )
         assert backup.communicate()[1].startswith(b"cluster ")
     assert (backup.returncode, checked.returncode) == (0, 0)

@@ -7,11 +7,11 @@ import pytest
 from chaos.harness.cli import operator_flags
 from chaos.harness.cluster import Cluster
 from chaos.harness.ports import free_addresses
-from chaos.harness.waiting import eventually
+from chaos.harness.waiting import HANG_SECONDS, eventually
 from runstate_api.cli.core.errors import EXIT_REMOVED, EXIT_USAGE
 from tests.api.support.cli import run
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.real_time("starts real nodes")]
 
 
 def test_a_learner_that_never_starts_is_shown_and_can_be_removed(tmp_path):
@@ -46,14 +46,15 @@ def test_a_learner_with_a_wrong_address_is_promoted_only_when_it_is_corrected(tm
         node.start()
         eventually(
             lambda: f"does not respond at {wrong}" in leader.program.output() and node.readiness().get("learner"),
-            within_seconds=120,
             what="a learner that has caught up",
         )
         assert (
             "still a learner: it is connected"
             in run(tmp_path, "member", "add", node.id, wrong, "--wait", "2", *flags).err
         )
-        corrected = run(tmp_path, "member", "add", node.id, cluster.member_address(node), "--wait", "120", *flags)
+        corrected = run(
+            tmp_path, "member", "add", node.id, cluster.member_address(node), "--wait", str(HANG_SECONDS), *flags
+        )
         assert corrected.out.endswith(f"{node.id} is a voter.\n")
 
 
@@ -63,9 +64,7 @@ def test_removal_keeps_the_quorum_and_works_through_the_removed_node(tmp_path):
         leader, (dead, other) = cluster.leader(), cluster.followers()
         flags = (*operator_flags(cluster), "--endpoints", leader.url)
         dead.program.kill()
-        eventually(
-            lambda: "unreachable" in run(tmp_path, "member", "list", *flags).out, within_seconds=60, what="a lost node"
-        )
+        eventually(lambda: "unreachable" in run(tmp_path, "member", "list", *flags).out, what="a lost node")
         refused = run(tmp_path, "member", "remove", other.id, *flags)
         assert f"cannot count on {dead.id}; start, admit or remove {dead.id} first" in refused.err
 
@@ -74,7 +73,7 @@ def test_removal_keeps_the_quorum_and_works_through_the_removed_node(tmp_path):
         assert json.loads(removed.out) == {"nodeId": leader.id, "voters": [other.id]}
         dead.start()
         for node in (leader, dead):
-            assert node.program.wait(120) == EXIT_REMOVED
+            assert node.program.wait(HANG_SECONDS) == EXIT_REMOVED
             assert f"{node.id} was removed from the cluster" in node.program.log_tail()
         assert cluster.leader() is other
         assert (

@@ -2,18 +2,19 @@
 
 import json
 import re
-import time
 import urllib.request
 from collections.abc import Callable
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from chaos.harness.cli import operator_flags
 from chaos.harness.cluster import Cluster
 from chaos.harness.ports import PortBlock
-from chaos.harness.waiting import eventually
+from chaos.harness.waiting import HANG_SECONDS, eventually
 from runstate_api.cli import main
 from runstate_api.cli.client.readiness import Probe
 from runstate_statemachine.schema.types import time_text
@@ -29,7 +30,7 @@ def rows(out: str) -> dict[str, list[str]]:
 
 def views_given(url: str) -> float:
     """Return how many cluster status requests that node has served."""
-    with urllib.request.urlopen(f"{url}/metrics", timeout=10) as answer:
+    with urllib.request.urlopen(f"{url}/metrics", timeout=HANG_SECONDS) as answer:
         lines = answer.read().decode().splitlines()
     return sum(
         float(line.split()[1])
@@ -126,7 +127,9 @@ def test_the_last_backup_is_the_newest_of_any_node(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """With separate backup directories, a node knows only its own backups, so the leader may report none."""
-    taken = {"http://n1": None, "http://n2": time_text(int((time.time() - 90) * 1000)), "http://n3": None}
+    now = datetime.now(UTC)
+    monkeypatch.setattr("runstate_api.cli.admin.status.datetime", Mock(wraps=datetime, now=lambda zone: now))
+    taken = {"http://n1": None, "http://n2": time_text(int((now.timestamp() - 90) * 1000)), "http://n3": None}
     probes = [ready("n1", "leader"), ready("n2", "follower"), ready("n3", "follower")]
     told(monkeypatch, probes, lambda url: {"backupMinutes": 60, "lastBackupAt": taken[url]})
     assert main(["status", "--endpoints", ",".join(taken)]) == 0
@@ -147,6 +150,7 @@ def test_lag_is_unknown_for_a_node_that_never_replicated(
     assert rows(capsys.readouterr().out)["http://n2"][:6] == ["n2", "-", "-", "-", "-", lag]
 
 
+@pytest.mark.real_time("starts real nodes")
 def test_reports_clock_skew(tmp_path: Path) -> None:
     with Cluster(tmp_path / "cluster") as cluster:
         wrong = cluster.nodes[0]
@@ -158,7 +162,7 @@ def test_reports_clock_skew(tmp_path: Path) -> None:
             assert shown.status == 0
             return bool(re.search(f"{wrong.id}: clock is (3600.|3599.)[0-9] s behind the cluster's time", shown.out))
 
-        eventually(told, within_seconds=15, what="the clock of one node is called wrong")
+        eventually(told, what="the clock of one node is called wrong")
 
 
 def test_reports_degraded_then_no_leader_as_nodes_fail(crashable_cluster: Cluster, tmp_path: Path) -> None:
@@ -172,7 +176,7 @@ def test_reports_degraded_then_no_leader_as_nodes_fail(crashable_cluster: Cluste
 
     other.program.kill()
     left = next(node for node in crashable_cluster.nodes if node.alive)
-    eventually(lambda: left.readiness().get("leader") is None, within_seconds=10, what="the last one leads no more")
+    eventually(lambda: left.readiness().get("leader") is None, what="the last one leads no more")
     shown = run(tmp_path, "status", *operator_flags(crashable_cluster))
     assert shown.status == 2
     assert rows(shown.out)[left.url][1] in ("follower", "candidate")

@@ -23,7 +23,7 @@ def test_a_meters_cooldown_quota_is_listed_only_during_a_pause(space, command):
     space.scope()
     quota = space.do("PUT", "/allowances/by-name/llm:cooldown", {"unitsLimit": 1_000_000, "windowSeconds": 1})
     assert "llm:cooldown" not in space.run(command).out
-    space.do("POST", f"/allowances/{quota['id']}/cooldown", {"seconds": 60})
+    space.do("POST", f"/allowances/{quota['id']}/cooldown", {"seconds": 600})
     assert "llm:cooldown" in space.run(command).out
 
 

@@ -9,6 +9,7 @@ import sys
 import pytest
 
 from chaos.harness import node_sdk
+from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, HANG_SECONDS
 from tests.api.cli.export.test_jobs import move as move
 from tests.api.support.server import served
 
@@ -35,7 +36,7 @@ threading.Thread(target=runstate.serve, kwargs={"signal": (stop := threading.Eve
 job = parent.send("a")
 if sys.argv[-1] == "approve":
     job.send("ok", "yes")
-    print(json.dumps(job.result(20)))
+    print(json.dumps(job.result(int(sys.argv[-2]))))
 while job.status().state in ("waiting", "running"):
     time.sleep(0.02)
 stop.set()
@@ -57,7 +58,7 @@ const [parent, stop] = [runstate.queue('parent', handle, { durable: true }), new
 const [worker, job] = [runstate.serve({ signal: stop.signal }), await parent.send('a')];
 if (process.argv.at(-1) === 'approve') {
   await job.send('ok', 'yes');
-  console.log(JSON.stringify(await job.result({ timeout: 20 })));
+  console.log(JSON.stringify(await job.result({ timeout: Number(process.argv.at(-2)) })));
 }
 while (['waiting', 'running'].includes((await job.status()).state)) await sleep(20);
 stop.abort();
@@ -76,8 +77,9 @@ async def test_a_replay_has_the_results_of_its_child_jobs(api, move, language):
 
     async def run(action):
         settings = {"RUNSTATE_ENDPOINTS": api.url, "RUNSTATE_SPACE_ID": api.space, "RUNSTATE_API_KEY": api.key}
-        options = {"env": os.environ | settings, "cwd": node_sdk.PACKAGE, "text": True, "timeout": 60}
-        return (await asyncio.to_thread(subprocess.check_output, [*command, action], **options)).splitlines()
+        options = {"env": os.environ | settings, "cwd": node_sdk.PACKAGE, "text": True, "timeout": HANG_SECONDS}
+        line = [*command, str(BEFORE_EXPIRY_SECONDS), action]
+        return (await asyncio.to_thread(subprocess.check_output, line, **options)).splitlines()
 
     assert await run("wait") == ["child 1", "child 0", "child -1", "child 2"]
     await move(api, format_=4)

@@ -42,7 +42,7 @@ def start(tmp_path):
 
     with ExitStack() as stack:
         yield start
-    eventually(lambda: is_stopped(tmp_path), within_seconds=30, what="the cluster to stop")
+    eventually(lambda: is_stopped(tmp_path), what="the cluster to stop")
 
 
 def ask(process, line):
@@ -55,6 +55,7 @@ def is_stopped(folder):
         return True
 
 
+@pytest.mark.real_time("starts real nodes")
 def test_cluster_runs_only_during_the_command_and_keeps_its_data(start, tmp_path):
     for name in ("first", "second"):
         process = start(name)
@@ -63,6 +64,7 @@ def test_cluster_runs_only_during_the_command_and_keeps_its_data(start, tmp_path
     assert json.loads((tmp_path / ".runstate" / "cluster.json").read_text())["nodes"] == 1
 
 
+@pytest.mark.real_time("starts real nodes")
 def test_cluster_outlives_the_command_that_started_it_until_the_last_has_been_killed(start):
     first = start("first", stderr=subprocess.PIPE)  # which must close when it ends
     assert ask(first, "a") == "a by first"
@@ -74,11 +76,13 @@ def test_cluster_outlives_the_command_that_started_it_until_the_last_has_been_ki
     os.killpg(second.pid, signal.SIGKILL)
 
 
+@pytest.mark.real_time("starts real nodes")
 def test_commands_that_start_at_once_share_one_cluster(start):
     both = start("first"), start("second")
     assert len({ask(each, "a") for each in both} - {""}) == 1
 
 
+@pytest.mark.real_time("starts real nodes")
 def test_ctrl_c_reaches_the_command_while_its_cluster_still_runs(start, tmp_path):
     process = start("first")
     ask(process, "a")
@@ -86,6 +90,7 @@ def test_ctrl_c_reaches_the_command_while_its_cluster_still_runs(start, tmp_path
     assert (process.stdout.read(), process.wait(), is_stopped(tmp_path)) == ("interrupted by first\n", 3, True)
 
 
+@pytest.mark.real_time("starts real nodes")
 def test_command_does_not_run_if_the_node_keeps_dying(start, tmp_path, capfd):
     (tmp_path / ".runstate" / "n1").mkdir(parents=True)
     (tmp_path / ".runstate" / "cluster.json").write_text('{"nodes": 1}')

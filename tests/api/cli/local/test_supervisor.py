@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from chaos.harness.waiting import HANG_SECONDS
 from runstate_api.cli.local import supervisor
 from runstate_api.cli.local.supervisor import Program, Supervisor, describe_exit, last_log_line
 
@@ -33,7 +34,7 @@ class Reports:
         self._changed.set()
 
     async def matching(self, found: Callable[[str], bool], number: int = 1) -> list[str]:
-        async with asyncio.timeout(20):
+        async with asyncio.timeout(HANG_SECONDS):
             while len(matching := [line for line in self.lines if found(line)]) < number:
                 self._changed.clear()
                 await self._changed.wait()
@@ -41,7 +42,7 @@ class Reports:
 
 
 async def until_says(path: Path, text: str) -> None:
-    async with asyncio.timeout(20):
+    async with asyncio.timeout(HANG_SECONDS):
         while not path.exists() or text not in path.read_text():
             await asyncio.sleep(0.01)
 
@@ -62,7 +63,7 @@ def test_restarts_with_backoff_and_reports_the_cause(tmp_path: Path) -> None:
         supervised = Supervisor([dying], reports)
         supervised.start()
         died = await reports.matching(lambda line: "died" in line, number=5)
-        await supervised.stop(5)
+        await supervised.stop(HANG_SECONDS)
         said = "n1 died: exit status 1; last log line: the disk is full; restarting in {} s"
         assert died[:5] == [said.format(pause) for pause in ("0.02", "0.04", "0.08", "0.08", "0.08")]
         assert supervised.pids() == {}
@@ -79,10 +80,10 @@ def test_killed_process_is_reported_by_signal_and_restarted(tmp_path: Path) -> N
         first = supervised.pids()["n1"]
         supervised._processes["n1"].send_signal(signal.SIGKILL)
         await reports.matching(lambda line: line.startswith(KILLED))
-        async with asyncio.timeout(20):
+        async with asyncio.timeout(HANG_SECONDS):
             while supervised.pids().get("n1", first) == first:
                 await asyncio.sleep(0.01)
-        await supervised.stop(5)
+        await supervised.stop(HANG_SECONDS)
 
     asyncio.run(run())
 
@@ -94,7 +95,7 @@ def test_ignores_log_lines_of_an_earlier_process(tmp_path: Path) -> None:
         supervised = Supervisor([program(tmp_path, "")], reports)
         supervised.start()
         (line, *_) = await reports.matching(lambda line: "died" in line)
-        await supervised.stop(5)
+        await supervised.stop(HANG_SECONDS)
         assert line.startswith("n1 died: exit status 0; no log output; ")
 
     asyncio.run(run())
@@ -106,7 +107,7 @@ def test_reports_a_command_that_fails_to_start(tmp_path: Path) -> None:
         supervised = Supervisor([Program("n1", (str(tmp_path / "none"),), tmp_path / "log")], reports)
         supervised.start()
         await reports.matching(lambda line: "failed to start: [Errno 2]" in line)
-        await supervised.stop(5)
+        await supervised.stop(HANG_SECONDS)
 
     asyncio.run(run())
 
@@ -119,7 +120,7 @@ def test_stop_terminates_every_process(tmp_path: Path) -> None:
         for name in ("n1", "n2", "n3"):
             await until_says(tmp_path / f"{name}.log", "up")
         assert len(set(supervised.pids().values())) == 3
-        await supervised.stop(20)
+        await supervised.stop(HANG_SECONDS)
         assert supervised.pids() == {}
         assert reports.lines == []
 
@@ -147,7 +148,7 @@ def test_stop_interrupts_the_backoff(tmp_path: Path, monkeypatch: pytest.MonkeyP
         supervised = Supervisor([program(tmp_path, "")], reports)
         supervised.start()
         await reports.matching(lambda line: "died" in line)
-        await supervised.stop(20)
+        await supervised.stop(HANG_SECONDS)
 
     asyncio.run(run())
 
@@ -160,7 +161,7 @@ def test_large_log_is_rotated(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -
         supervised = Supervisor([program(tmp_path, FOREVER)], Reports())
         supervised.start()
         await until_says(tmp_path / "n1.log", "up\n")
-        await supervised.stop(20)
+        await supervised.stop(HANG_SECONDS)
 
     asyncio.run(run())
     assert (tmp_path / "n1.log").read_text() == "up\n"

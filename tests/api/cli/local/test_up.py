@@ -55,13 +55,14 @@ def test_reports_an_unusable_directory(tmp_path: Path) -> None:
     assert ran.err.startswith("runstate: failed to open file: ")
 
 
+@pytest.mark.real_time("starts real nodes")
 def test_existing_cluster_keeps_its_size_and_rejects_a_second_up_a_resize_and_a_restore(tmp_path: Path) -> None:
     with PortBlock() as block:
         port = str(block.ports[0])
         command = [sys.executable, "-m", "runstate_api.cli", "up", "--nodes", "1", "--port", port]
         first = Program("up", command, tmp_path / "up.log", environ=tree_environ(), directory=tmp_path)
         try:
-            eventually(lambda: "Ctrl-C stops" in first.output(), within_seconds=40, what=first.log_tail)
+            eventually(lambda: "Ctrl-C stops" in first.output(), what=first.log_tail)
             second = run(tmp_path, "up", "--nodes", "1", "--port", str(block.ports[4]))
             assert second.status == 70
             assert f"`runstate up` is already running in .runstate (process {first.pid})" in second.err
@@ -74,7 +75,7 @@ def test_existing_cluster_keeps_its_size_and_rejects_a_second_up_a_resize_and_a_
             "up", [*command[:4], "--port", port], tmp_path / "2", environ=tree_environ(), directory=tmp_path
         )
         with closing(resumed):
-            eventually(lambda: "Ctrl-C stops" in resumed.output(), within_seconds=40, what=resumed.log_tail)
+            eventually(lambda: "Ctrl-C stops" in resumed.output(), what=resumed.log_tail)
             assert ("starting 1 node in" in resumed.output(), resumed.terminate()) == (True, 0)
         larger = run(tmp_path, "up", "--nodes", "3", "--port", port)
         assert larger.status == 70
@@ -84,7 +85,7 @@ def test_existing_cluster_keeps_its_size_and_rejects_a_second_up_a_resize_and_a_
             "up", [*command[:4], *restoring, "--port", port], tmp_path / "3", environ=tree_environ(), directory=tmp_path
         )
         try:
-            eventually(lambda: "Ctrl-C stops" in grown.output(), within_seconds=60, what=grown.log_tail)
+            eventually(lambda: "Ctrl-C stops" in grown.output(), what=grown.log_tail)
             assert "runstate: restored as cluster " in grown.output()
             assert grown.terminate() == 0
         finally:
@@ -113,7 +114,7 @@ def test_reports_why_a_node_cannot_start(tmp_path: Path) -> None:
         up = Program("up", command, tmp_path / "up.log", environ=tree_environ(), directory=tmp_path)
         try:
             died = "n1 died: exit status 64; last log line: data = "
-            eventually(lambda: died in up.output(), within_seconds=20, what=up.log_tail)
+            eventually(lambda: died in up.output(), what=up.log_tail)
             assert "must be a directory; restarting in" in up.output()
             assert up.terminate() == 0
         finally:

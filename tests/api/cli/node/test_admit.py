@@ -7,12 +7,13 @@ import pytest
 
 from chaos.harness.cli import operator_flags
 from chaos.harness.cluster import Cluster
-from chaos.harness.waiting import eventually
+from chaos.harness.waiting import HANG_SECONDS, eventually
 from tests.api.support.cli import run
 
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.real_time("starts real nodes")
 def test_node_with_a_new_disk_is_a_learner_until_admitted(tmp_path: Path) -> None:
     with Cluster(tmp_path / "cluster") as cluster:
         cluster.start()
@@ -47,16 +48,16 @@ def test_node_with_a_new_disk_is_a_learner_until_admitted(tmp_path: Path) -> Non
             assert admitted.out.startswith(f"{replaced.id} is a voter with incarnation ")
         eventually(
             lambda: run(tmp_path, "status", *operator_flags(cluster)).status == 0,
-            within_seconds=20,
             what="all is well again",
         )
-        assert run(tmp_path, *probe, "--ready", "--wait", "60").status == 0
+        assert run(tmp_path, *probe, "--ready", "--wait", str(HANG_SECONDS)).status == 0
 
         # With the third node down, the other two form a quorum only because the new incarnation is a voter.
         other.program.kill()
         assert space.do(replaced, "PUT", "/runs/after", {})
 
 
+@pytest.mark.real_time("starts real nodes")
 def test_node_is_promoted_only_once_it_replicates(tmp_path: Path) -> None:
     """A learner that is not replicating yet cannot be promoted either. It is promoted once it replicates."""
     with Cluster(tmp_path / "cluster") as cluster:
@@ -73,7 +74,6 @@ def test_node_is_promoted_only_once_it_replicates(tmp_path: Path) -> None:
         asking = ("node", "admit", replaced.id, "--wait", "0", *operator_flags(cluster))
         eventually(
             lambda: f"{replaced.id} is still a learner" in run(tmp_path, *asking).err,
-            within_seconds=20,
             what="it is admitted",
         )
         replaced.program.kill()
@@ -81,7 +81,6 @@ def test_node_is_promoted_only_once_it_replicates(tmp_path: Path) -> None:
         replaced.start()
         eventually(
             lambda: run(tmp_path, "status", *operator_flags(cluster)).status == 0,
-            within_seconds=20,
             what="it counts by itself",
         )
 

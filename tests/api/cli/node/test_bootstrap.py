@@ -10,6 +10,7 @@ from tests.api.support.cli import run
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.real_time("starts real nodes")
 def test_bootstrap_forms_a_cluster_and_is_idempotent(tmp_path: Path) -> None:
     with Cluster(tmp_path / "cluster") as cluster:
         for node in cluster.nodes:

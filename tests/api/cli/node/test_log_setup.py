@@ -53,6 +53,7 @@ def test_json_format_has_one_line_per_record(capsys: pytest.CaptureFixture[str])
     assert second["error"].splitlines()[-1] == "KeyError: 'ü'"
 
 
+@pytest.mark.real_time("starts real nodes")
 def test_request_is_logged_with_its_request_id(tmp_path: Path) -> None:
     options = {"log_level": "debug", "log_format": "json"}
     with Cluster(tmp_path / "cluster", count=1, options=options) as cluster:

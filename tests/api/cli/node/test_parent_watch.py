@@ -6,6 +6,8 @@ import sys
 
 import pytest
 
+from chaos.harness.waiting import HANG_SECONDS
+
 CHILD = """
 import os, signal, sys
 from runstate_api.cli.node.parent_watch import die_with
@@ -28,7 +30,7 @@ def test_the_child_dies_when_its_supervisor_is_killed(number: signal.Signals) ->
         tied = supervisor.stdout.readline()
         assert tied.startswith("True ")
         supervisor.send_signal(number)
-        supervisor.wait(20)
+        supervisor.wait(HANG_SECONDS)
         # The pipe reaches EOF when the last process that holds it exits.
         assert supervisor.stdout.read() == ""
 

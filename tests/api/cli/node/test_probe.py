@@ -13,7 +13,7 @@ from chaos.harness.builds import tree_environ
 from chaos.harness.cli import CommandResult
 from chaos.harness.cluster import Cluster, Node
 from chaos.harness.processes import Program
-from chaos.harness.waiting import eventually
+from chaos.harness.waiting import HANG_SECONDS, eventually
 from runstate_api.cli import main
 from tests.api.support.cli import run
 
@@ -31,6 +31,7 @@ def probe(node: Node, *flags: str) -> CommandResult:
     return run(node.config_path.parent, "node", "probe", "--config", str(node.config_path), *flags)
 
 
+@pytest.mark.real_time("starts real nodes")
 def test_probes_liveness_and_readiness_and_sighup_reloads_logging(node: Node, tmp_path: Path) -> None:
     assert probe(node) == CommandResult(
         1, "", f"runstate: n1 at {node.url.removeprefix('http://')}: Connection refused\n"
@@ -39,22 +40,22 @@ def test_probes_liveness_and_readiness_and_sighup_reloads_logging(node: Node, tm
     command = [sys.executable, "-m", "runstate_api.cli", "node", "--config", str(node.config_path)]
     program = Program("node", command, tmp_path / "log", environ=tree_environ())
     try:
-        assert probe(node, "--wait", "30").status == 0, program.log_tail()
+        assert probe(node, "--wait", str(HANG_SECONDS)).status == 0, program.log_tail()
         waits = probe(node, "--ready")
         assert waits.status == 1
         assert "the node is waiting for `runstate bootstrap`" in waits.err
         assert run(tmp_path, "bootstrap", "--quiet-period", "0", "--config", str(node.config_path)).status == 0
-        assert probe(node, "--ready", "--wait", "30").status == 0, program.log_tail()
+        assert probe(node, "--ready", "--wait", str(HANG_SECONDS)).status == 0, program.log_tail()
 
         file = node.config_path.read_text()
         node.config_path.write_text('log_format = "json"\nheartbeat_ms = 40\n' + file)
         program.send(signal.SIGHUP)
-        eventually(lambda: "heartbeat_ms changed" in program.output(), within_seconds=20, what=program.log_tail)
+        eventually(lambda: "heartbeat_ms changed" in program.output(), what=program.log_tail)
         assert '"message": "SIGHUP: log_level is info, log_format is json"' in program.output()
 
         node.config_path.write_text('log_format = "nothing"\n' + file)
         program.send(signal.SIGHUP)
-        eventually(lambda: "SIGHUP: failed to reload" in program.output(), within_seconds=20, what=program.log_tail)
+        eventually(lambda: "SIGHUP: failed to reload" in program.output(), what=program.log_tail)
         assert program.terminate() == 0
     finally:
         program.close()

@@ -9,7 +9,7 @@ import pytest
 from chaos.harness.cli import CommandResult, operator_flags
 from chaos.harness.cli import run as run_process
 from chaos.harness.cluster import Cluster, Node, Space
-from chaos.harness.waiting import eventually
+from chaos.harness.waiting import HANG_SECONDS, eventually
 from runstate_api.cli.node.recover import ACCEPT_FLAG
 from runstate_cluster.bootstrap.force_new_cluster import CHECKED, ENDED, OWNED, PLANNED
 from runstate_cluster.storage.data_directory import open_data_directory
@@ -17,7 +17,7 @@ from runstate_cluster.wal.store import AFTER_COMMIT, BEFORE_COMMIT
 from runstate_statemachine.core.cluster_record import GENERATION_SHIFT
 from tests.api.support.cli import run
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600), pytest.mark.real_time("starts real nodes")]
 
 STEPS = [PLANNED, BEFORE_COMMIT, AFTER_COMMIT, OWNED, CHECKED, ENDED]
 CLAIM = {"key": "lock", "holder": "h", "holderSession": "s", "leaseSeconds": 600}
@@ -45,7 +45,7 @@ def lost(tmp_path: Path) -> Iterator[tuple[Cluster, Space, Node, int]]:
         left = cluster.node("n2")
         run_id = space.do(left, "PUT", "/runs/kept", {})["id"]
         generation = space.do(left, "POST", "/claims", {**CLAIM, "scopeId": run_id})["generation"]
-        eventually(lambda: len(set(cluster.digests().values())) == 1, within_seconds=10, what="all have it")
+        eventually(lambda: len(set(cluster.digests().values())) == 1, what="all have it")
         for node in cluster.nodes:
             node.program.kill()
         cluster.nodes[0].data.rename(tmp_path / "old-n1")
@@ -87,7 +87,6 @@ def test_sole_survivor_becomes_a_cluster_that_empty_nodes_join(
             lambda node=node: (
                 f"n2 belongs to cluster {cluster_id}, but n1 belongs to {old_id}: check" in node.program.output()
             ),
-            within_seconds=20,
             what=f"the refusal at {node.id}",
         )
         assert "start the other with an empty data directory" in node.program.output()
@@ -97,7 +96,7 @@ def test_sole_survivor_becomes_a_cluster_that_empty_nodes_join(
     # Empty nodes join and become voters automatically. Any two nodes then form a quorum.
     shutil.rmtree(old.data)
     cluster.restart([old, cluster.node("n3")])
-    eventually(lambda: counted(cluster, left) == {"n1", "n2", "n3"}, within_seconds=20, what="all count")
+    eventually(lambda: counted(cluster, left) == {"n1", "n2", "n3"}, what="all count")
     assert run(tmp_path, "status", *operator_flags(cluster)).status == 0
     left.program.kill()
     both = [old, cluster.node("n3")]
@@ -134,7 +133,7 @@ def test_resumes_after_a_kill_at_every_step(lost: tuple[Cluster, Space, Node, in
         if step == ENDED:
             break
         left.start()
-        assert left.program.wait(20) == 70, step
+        assert left.program.wait(HANG_SECONDS) == 70, step
         assert "was interrupted: run `runstate recover` again" in left.program.output(), step
         told = recover(left)
         assert (told.status, "was interrupted: confirm it again to resume" in told.err) == (70, True), step
@@ -164,7 +163,7 @@ def test_rejects_a_directory_with_nothing_to_recover(lost: tuple[Cluster, Space,
 
     new = cluster.node("n3")
     new.start()
-    eventually(lambda: "or for `runstate bootstrap`" in new.program.output(), within_seconds=20, what="it waits")
+    eventually(lambda: "or for `runstate bootstrap`" in new.program.output(), what="it waits")
     refused = recover(new, ACCEPT_FLAG)
     assert refused.status == 70
     assert f"is in use by process {new.program.pid}: stop that process" in refused.err

@@ -11,6 +11,7 @@ from tests.api.support.cli import run
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.real_time("starts real nodes")
 def test_nothing_is_restored_while_another_node_may_have_data(tmp_path: Path) -> None:
     with Cluster(tmp_path / "cluster") as cluster:
         first = cluster.nodes[0]

@@ -13,7 +13,7 @@ from chaos.harness.cli import run
 from chaos.harness.cluster import Cluster
 from chaos.harness.ports import PortBlock
 from chaos.harness.processes import Program
-from chaos.harness.waiting import eventually
+from chaos.harness.waiting import HANG_SECONDS, eventually
 
 pytestmark = pytest.mark.slow
 
@@ -28,7 +28,7 @@ def test_node_waits_for_bootstrap_and_stops_on_sigterm(single: Cluster) -> None:
         (node,) = single.nodes
         node.start()
         waiting = "the node is waiting for `runstate bootstrap`, or is still replaying its log"
-        eventually(lambda: node.readiness().get("reason") == waiting, within_seconds=20, what=node.program.log_tail)
+        eventually(lambda: node.readiness().get("reason") == waiting, what=node.program.log_tail)
         assert node.program.terminate() == 0
 
 
@@ -53,6 +53,7 @@ def test_log_lines_have_time_level_and_logger(single: Cluster) -> None:
             assert logger.endswith(":")
 
 
+@pytest.mark.real_time("starts real nodes")
 def test_secrets_are_not_logged(tmp_path: Path) -> None:
     with Cluster(tmp_path / "cluster", count=1, options={"log_level": "debug"}) as cluster:
         (node,) = cluster.start().nodes
@@ -82,9 +83,9 @@ def test_ctrl_c_stops_a_node_without_a_supervisor(single: Cluster, tmp_path: Pat
         command = [sys.executable, "-m", "runstate_api.cli", "node", "--config", str(node.config_path)]
         program = Program("alone", command, tmp_path / "alone.log", environ=tree_environ())
         try:
-            eventually(lambda: "node" in node.readiness(), within_seconds=20, what=program.log_tail)
+            eventually(lambda: "node" in node.readiness(), what=program.log_tail)
             program.send(signal.SIGINT)
-            assert program.wait(15) == 0, program.log_tail()
+            assert program.wait(HANG_SECONDS) == 0, program.log_tail()
         finally:
             program.close()
 

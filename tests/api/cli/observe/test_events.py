@@ -2,7 +2,7 @@
 
 import json
 
-from tests.api.support.cli_space import Space
+from tests.api.support.cli_space import LEASE_SECONDS, Space
 
 
 def test_lists_the_latest_events_oldest_first(space: Space) -> None:
@@ -29,7 +29,7 @@ def test_filters_by_run_type_and_subject(space: Space) -> None:
 def test_takeover_shows_both_holders(space: Space) -> None:
     run = space.scope()
     space.claim(run, "file", "ann")
-    space.server.advance(60)
+    space.server.advance(LEASE_SECONDS + 30)
     space.claim(run, "file", "bob")
     (line,) = space.run("events", "--kind", "takeover").out.splitlines()[1:]
     assert line.split()[1:3] == ["claim.acquired", "file"]

@@ -7,7 +7,7 @@ import pytest
 
 from runstate_api.cli.client.space_reader import SpaceReader
 from runstate_api.cli.observe.explain import ordinal
-from tests.api.support.cli_space import Space
+from tests.api.support.cli_space import LEASE_SECONDS, Space
 
 DURABLE_WORKER = {"holder": "w", "holderSession": "s", "historyFormat": 1}
 
@@ -45,7 +45,7 @@ def test_a_failed_task_shows_its_input_error_traceback_and_every_attempt(space: 
     task = space.submit(run, queue, "q:943c6d3c", input={"url": "https://example.com/ü\x9b2J"}, label="page 7")
     space.fail_next(run, queue, "ann", retry=True, error="TimeoutError: slow")
     space.admit(run, queue, "bob")
-    space.server.advance(60)
+    space.server.advance(LEASE_SECONDS + 30)
     space.fail_next(run, queue, "cleo", error="KeyError: 'title'\nsee above", traceback="Traceback:\n\tparse\x1b[2J")
     lines = space.run("explain", task).out.splitlines()
     assert re.fullmatch(r"The job 'page 7' failed \w+ ago, after 3 attempts", lines[0])
@@ -69,7 +69,7 @@ def test_an_earlier_error_is_not_blamed_for_an_expired_lease(space: Space) -> No
     task = space.submit(run, queue, input="x" * 60_000)
     space.fail_next(run, queue, retry=True, error="first", traceback="Traceback: first")
     space.admit(run, queue, "bob")
-    space.server.advance(60)
+    space.server.advance(LEASE_SECONDS + 30)
     shown = space.run("explain", task).out
     assert "\nLast error:\n  the worker died, or could not renew its lease in time (worker 'bob')\n" in shown
     assert "Traceback" not in shown

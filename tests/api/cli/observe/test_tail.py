@@ -10,7 +10,7 @@ import pytest
 from chaos.harness.builds import tree_environ
 from chaos.harness.cluster import Cluster
 from chaos.harness.processes import Program
-from chaos.harness.waiting import eventually
+from chaos.harness.waiting import HANG_SECONDS, eventually
 
 pytestmark = pytest.mark.slow
 
@@ -30,7 +30,7 @@ def test_every_event_comes_once_and_in_order_whichever_node_dies(crashable_clust
         return [json.loads(line)["payload"]["name"] for line in tail.output().splitlines() if line.startswith("{")]
 
     try:
-        eventually(lambda: names() == ["first"], within_seconds=30, what=tail.log_tail)
+        eventually(lambda: names() == ["first"], what=tail.log_tail)
         wanted = ["first"]
         for victim in (leader, None):
             if victim is not None:
@@ -39,18 +39,18 @@ def test_every_event_comes_once_and_in_order_whichever_node_dies(crashable_clust
                 wanted.append(f"r{len(wanted)}-{number}")
                 path = f"/runs/{wanted[-1]}"
                 space.retry_while_unavailable(lambda path=path: space.call(cluster.leader(), "PUT", path, {}))  # type: ignore[misc]
-            eventually(lambda: names() == wanted, within_seconds=30, what=tail.log_tail)
+            eventually(lambda: names() == wanted, what=tail.log_tail)
             if victim is not None:
                 cluster.restart([victim])
         for node in cluster.nodes:
             node.program.kill()
-        eventually(lambda: "no event will be missed" in tail.output(), within_seconds=30, what=tail.log_tail)
+        eventually(lambda: "no event will be missed" in tail.output(), what=tail.log_tail)
         cluster.restart(cluster.nodes)
         space.do(cluster.leader(), "PUT", "/runs/last", {})
-        eventually(lambda: names() == [*wanted, "last"], within_seconds=40, what=tail.log_tail)
+        eventually(lambda: names() == [*wanted, "last"], what=tail.log_tail)
         assert "reconnected after" in tail.output()
         tail.send(signal.SIGINT)
-        assert tail.wait(15) == 130
+        assert tail.wait(HANG_SECONDS) == 130
         assert "Traceback" not in tail.output()
     finally:
         tail.close()

@@ -13,7 +13,7 @@ from fcntl import ioctl
 import pytest
 
 from chaos.harness.builds import tree_environ
-from chaos.harness.waiting import eventually
+from chaos.harness.waiting import HANG_SECONDS, eventually
 from runstate_api.cli.core.screen import CLOSE, OPEN
 from tests.api.support.cli_space import Space
 
@@ -42,13 +42,13 @@ class Terminal:
                 return False
             return text in self.shown
 
-        eventually(look, within_seconds=30, what=lambda: f"{text!r} in {self.shown[-2_000:]!r}")
+        eventually(look, what=lambda: f"{text!r} in {self.shown[-2_000:]!r}")
         self.shown = self.shown.partition(text)[2]
 
     def ended(self) -> int:
         """Return the exit status, and check that the terminal settings were restored."""
         self.shows(CLOSE)
-        status = self.process.wait(15)
+        status = self.process.wait(HANG_SECONDS)
         assert termios.tcgetattr(self.theirs) == self.before
         return status
 
