@@ -5,15 +5,16 @@ import { describe } from 'node:test';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { AuthError, context, jobVersion, receive, reportCost, RetryLater, step } from 'runstate-cluster-sdk';
 import { forever } from '../queues/helpers.js';
-import { eventually } from '../support/server.js';
+import { withSteadyClock } from '../support/clocks.js';
+import { eventually, HANG_SECONDS } from '../support/server.js';
 import { STUCK, test } from './scene.js';
 
 /** Returns the result of a program on a worker that checks it, or the text of its failure. */
 async function checked(scene, program, options) {
   await scene.start(program, options);
   await scene.job.send('ok', true);
-  scene.serve({ checkReplay: true, shutdownTimeout: 20 });
-  return scene.job.result({ timeout: 20 }).catch((error) => error.message);
+  scene.serve({ checkReplay: true, shutdownTimeout: HANG_SECONDS });
+  return scene.job.result({ timeout: HANG_SECONDS }).catch((error) => error.message);
 }
 
 describe('the check before a job succeeds', { concurrency: true }, () => {
@@ -50,7 +51,8 @@ describe('the check before a job succeeds', { concurrency: true }, () => {
   ]) {
     test(`fails a job whose replay ${what}`, async (s) => {
       let starts = 0;
-      assert.match(await checked(s, () => call(s, starts++), STUCK), expected);
+      const options = what.startsWith('changes') ? STUCK : {};
+      assert.match(await checked(s, () => call(s, starts++), options), expected);
       assert.deepEqual([starts, s.effects.length + s.paid[0] <= 1], [2, true]);
     });
   }
@@ -68,8 +70,8 @@ async function reader({ server }, permissions = ['read', 'content']) {
 /** Checks the scene's job with another handler, and a key that can only read. */
 async function deploy(scene, program, options) {
   const other = await reader(scene);
-  other.queue('tickets', program, { durable: true, ...STUCK, ...options });
-  return other.checkReplay({ progress: false });
+  other.queue('tickets', program, { durable: true, replayTimeout: HANG_SECONDS, ...options });
+  return withSteadyClock(() => other.checkReplay({ progress: false }));
 }
 
 async function park(scene, program, options) {
@@ -109,7 +111,7 @@ describe('the check before a deploy', { concurrency: true }, () => {
     const {
       ok,
       diverged: [{ jobId, queue, cause }],
-    } = await deploy(s, program);
+    } = await deploy(s, program, STUCK);
     assert.deepEqual([ok, jobId, queue], [false, s.job.id, 'tickets']);
     assert.match(cause, /The call that came instead differs in: message 1 \(user\)\.$/);
   });
@@ -128,7 +130,7 @@ describe('the check before a deploy', { concurrency: true }, () => {
       };
       const program = () => Promise.all(['finance', 'legal'].map((who) => step(approve, { name: 'approve' })(who)));
       await park(s, program);
-      const { diverged, unchecked } = await deploy(s, program);
+      const { diverged, unchecked } = await deploy(s, program, STUCK);
       assert.deepEqual(
         [diverged.map(({ cause }) => expected.test(cause)), unchecked, s.effects],
         [change ? [true] : [], [], []],
@@ -167,9 +169,9 @@ describe('the check before a deploy', { concurrency: true }, () => {
       ids.push(s.job.id);
       await s.pause();
     }
-    const { passed, versions } = await deploy(s, program(2), { version: 2 });
+    const { passed, versions } = await deploy(s, program(2), { version: 2, ...STUCK });
     assert.deepEqual([passed, versions], [3, { tickets: { 1: 1, 2: 2 } }]);
-    const { diverged } = await deploy(s, program(2));
+    const { diverged } = await deploy(s, program(2), STUCK);
     assert.deepEqual(diverged.map(({ jobId }) => jobId).sort(), ids.slice(1));
     assert.ok(diverged.some(({ cause }) => cause === 'it waits for a worker with at least version 2.'));
   });
@@ -213,7 +215,7 @@ describe('the check before a deploy', { concurrency: true }, () => {
     test(`leaves a job unchecked after ${what}`, async (s) => {
       const program = async () => (s.again && (await action(s)), receive('ok'));
       await park(s, program);
-      const { ok, diverged, unchecked } = await deploy(s, program);
+      const { ok, diverged, unchecked } = await deploy(s, program, action === forever ? STUCK : {});
       assert.deepEqual([ok, diverged, s.effects], [false, [], []]);
       assert.ok(unchecked[0].cause.includes(expected), unchecked[0].cause);
     });
@@ -233,7 +235,7 @@ describe('the check before a deploy', { concurrency: true }, () => {
     await Promise.all([queue.send('not begun'), s.job.cancel()]);
     [s.again, most] = [true, 0];
     const write = t.mock.method(process.stderr, 'write', () => true);
-    await s.rs.checkReplay({ concurrency: 2 });
+    await withSteadyClock(() => s.rs.checkReplay({ concurrency: 2 }));
     assert.ok(most <= 2);
     assert.deepEqual(
       write.mock.calls.map(({ arguments: [text] }) => text.replace('checkReplay: ', '').trim()),

@@ -8,9 +8,11 @@ import { inspect } from 'node:util';
 import OpenAI from 'openai';
 import { context, Meter, receive, refusalOf, step } from 'runstate-cluster-sdk';
 import { Background } from '../../dist/runtime/background.js';
+import { holdTimers } from '../support/clocks.js';
 import { cases } from '../support/fixtures.js';
 import { frame } from '../support/providers.js';
-import { aborted, deferred } from '../support/server.js';
+import { aborted, deferred, HANG_MS } from '../support/server.js';
+import { FREQUENT_CHECKS, useTimings } from '../support/timings.js';
 import { test } from './scene.js';
 
 const URL = 'http://provider.test/v1/chat/completions';
@@ -69,6 +71,7 @@ describe('a settlement', () => {
   }
 
   test('arrives before the client closes, although its record fails', async (scene) => {
+    useTimings({ graceMs: HANG_MS });
     const post = connect(scene, () => replyOf(13 << 20), { budget: '5' });
     assert.match(await scene.run(async () => (await post(REQUEST)).text()), /history is full/);
     await scene.rs.close();
@@ -144,14 +147,18 @@ describe('a replay', () => {
     assert.deepEqual(await states(scene), ['model succeeded', 'model failed']);
   });
 
-  test("repeats a client's timeout, and then its retry", async (scene) => {
-    const hang = async (signal) => Promise.reject(await aborted(signal));
+  test("repeats a client's timeout, and then its retry", async (scene, t) => {
+    const timeOut = holdTimers(t, 600_000);
+    const hang = async (signal) => {
+      await timeOut();
+      throw await aborted(signal);
+    };
     connect(scene, ({ signal }) => (scene.firstTime('call') ? hang(signal) : Response.json(REPLY)));
     const client = new OpenAI({
       apiKey: 'test',
       baseURL: 'http://provider.test/v1',
       fetch: scene.meter.fetch,
-      timeout: 1000,
+      timeout: 600_000,
     });
     assert.deepEqual(await scene.runTwice(() => client.chat.completions.create(REQUEST)), REPLY);
     assert.deepEqual([scene.paid[0], await states(scene)], [2, ['model failed', 'model succeeded']]);
@@ -306,6 +313,7 @@ describe('a live call', () => {
   });
 
   test('is aborted when its job is cancelled', async (scene) => {
+    useTimings(FREQUENT_CHECKS);
     const sent = deferred();
     const post = connect(scene, async ({ signal }) => (sent.resolve(signal), Promise.reject(await aborted(signal))));
     await scene.start(() => post(REQUEST, { signal: context().signal }));

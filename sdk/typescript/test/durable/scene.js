@@ -6,7 +6,7 @@ import { setTimeout as sleep } from 'node:timers/promises';
 import { context, Meter, receive, RetryLater, step, TaskFailedError } from 'runstate-cluster-sdk';
 import { decode } from '../../dist/operations/durable/store.js';
 import { forever, start } from '../queues/helpers.js';
-import { aborted, deferred, eventually } from '../support/server.js';
+import { aborted, deferred, eventually, HANG_SECONDS } from '../support/server.js';
 
 /** For programs whose replay gets stuck. */
 export const STUCK = { replayTimeout: 0.5 };
@@ -138,16 +138,16 @@ class Scene {
 
   /** Runs the job until it waits. */
   async pause() {
-    const worker = this.serve({ shutdownTimeout: 20 }, this.rs);
+    const worker = this.serve({ shutdownTimeout: HANG_SECONDS }, this.rs);
     await eventually(() => this.#isDelayed());
     await worker.stop();
   }
 
   /** Returns the job's result, or the text of its failure. */
   async finish() {
-    const worker = this.serve({ shutdownTimeout: 20 }, this.rs);
+    const worker = this.serve({ shutdownTimeout: HANG_SECONDS }, this.rs);
     try {
-      return await this.job.result({ timeout: 20 });
+      return await this.job.result({ timeout: HANG_SECONDS });
     } catch (error) {
       if (!(error instanceof TaskFailedError)) throw error;
       return `failed: ${error.message}`;

@@ -14,8 +14,9 @@ import {
   step,
 } from 'runstate-cluster-sdk';
 import { start } from '../queues/helpers.js';
+import { holdTimers } from '../support/clocks.js';
 import { json, nextRequest, operations } from '../support/proxy.js';
-import { aborted, deferred, eventually, range } from '../support/server.js';
+import { aborted, BEFORE_EXPIRY_MS, deferred, eventually, range } from '../support/server.js';
 import { test } from './scene.js';
 
 class Declined extends RangeError {
@@ -299,7 +300,7 @@ describe('an interrupt', () => {
       { budget: { name: 'search', reserve: 0.5 } },
     );
     await scene.pause();
-    for (const key of ['draft', 'report']) await run.claim(key).run(() => {}, { timeoutMs: 5000 });
+    for (const key of ['draft', 'report']) await run.claim(key).run(() => {}, { timeoutMs: BEFORE_EXPIRY_MS });
     assert.equal(await spent(scene), 0);
     await scene.job.send('ok', true);
     assert.deepEqual(await scene.finish(), ['page', true]);
@@ -316,12 +317,16 @@ describe('an interrupt', () => {
     assert.deepEqual(scene.server.warnings, []);
   });
 
-  test('warns about a step that waits for the interrupted call', async (scene) => {
+  test('warns about a step that waits for the interrupted call', async (scene, t) => {
+    const timeOut = holdTimers(t, 3_600_000);
     const program = () => {
       const approval = receive('ok');
       return step(() => approval, { name: 'publish' })();
     };
-    assert.match(await scene.run(program, { replayTimeout: 0.1, timeout: 0.5, attempts: 1 }), /exceeded its timeout/);
+    const result = scene.run(program, { replayTimeout: 0.1, timeout: '1h', attempts: 1 });
+    await eventually(() => scene.warned('needs a lock'));
+    await timeOut();
+    assert.match(await result, /exceeded its timeout/);
     assert.equal(scene.warned('needs a lock or a promise of code that has paused'), 1);
   });
 

@@ -37,10 +37,10 @@ describe('quota handles', { concurrency: true }, () => {
 
   it('grant nothing during a cooldown', async (t) => {
     const { quota, server } = await startQuota(t);
-    const { cooldownUntil } = await quota.cooldown(29.5, 'the provider returned 429');
+    const { cooldownUntil } = await quota.cooldown(599.5, 'the provider returned 429');
     assert.equal((await quota.status()).cooldownUntil, cooldownUntil);
     assert.equal((await quota.tryTake()).kind, 'exhausted');
-    await server.advance(31);
+    await server.advance(601);
     assert.equal((await quota.tryTake()).kind, 'consumed');
   });
 

@@ -1,8 +1,10 @@
 import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
 import { startRun } from '../support/claims.js';
+import { useWallClock } from '../support/clocks.js';
 import { json, nextRequest } from '../support/proxy.js';
-import { eventually, range } from '../support/server.js';
+import { BEFORE_EXPIRY_MS, eventually, range } from '../support/server.js';
+import { DEFAULTS, useTimings } from '../support/timings.js';
 
 describe('a claim', { concurrency: true }, () => {
   it('has one owner at a time, each with a higher generation', async (t) => {
@@ -64,10 +66,11 @@ describe('a claim', { concurrency: true }, () => {
       const message = new RegExp(`claim 'a' within ${timeoutMs} ms`);
       await assert.rejects(run.claim('a').acquire({ wait: true, timeoutMs }), { name: 'TimeoutError', message });
     }
-    await eventually(async () => (await row('a')).waiting === 0);
+    await eventually(async () => (await row('a')).waiting === 0, BEFORE_EXPIRY_MS);
   });
 
   it('times out while no node responds', async (t) => {
+    useTimings({ overtimeMs: DEFAULTS.overtimeMs });
     const { run, proxy } = await startRun(t);
     proxy.fault = ({ method }) => (method === 'POST' ? 'hang' : undefined);
     await assert.rejects(run.claim('a').acquire({ wait: true, timeoutMs: 10 }), { name: 'TimeoutError' });
@@ -90,12 +93,15 @@ describe('a claim', { concurrency: true }, () => {
   });
 
   it('is acquired again if its lease expired before the response arrived', async (t) => {
-    const { server, proxy, run, row } = await startRun(t);
-    proxy.fault = nextRequest('/claims', 'hold-response');
-    const acquiring = run.claim('a').acquire({ leaseSeconds: 5 });
-    await eventually(() => row('a'));
-    await server.advance(6);
-    assert.equal((await acquiring).generation, 2);
+    const clock = useWallClock();
+    const { server, proxy, run } = await startRun(t);
+    const expire = async () => {
+      clock.aheadMs = 300_000; // the client renews so old a grant before it uses it
+      await server.advance(601);
+    };
+    const faults = [() => 'lose-response', expire];
+    proxy.fault = () => faults.shift()?.();
+    assert.equal((await run.claim('a').acquire({ leaseSeconds: 600 })).generation, 2);
   });
 
   it('rejects invalid options without a request', async (t) => {
@@ -112,7 +118,7 @@ describe('a claim', { concurrency: true }, () => {
 
   it('is released in the background after an outage', async (t) => {
     const { server, proxy, run, row } = await startRun(t, { retries: 0 });
-    const lease = await run.claim('a').acquire();
+    const lease = await run.claim('a').acquire({ leaseSeconds: 600 });
     proxy.fault = () => 'reset';
     await assert.rejects(lease.release(), { name: 'UnavailableError' });
     proxy.fault = nextRequest('/release', 'reset');
@@ -123,7 +129,7 @@ describe('a claim', { concurrency: true }, () => {
   it("returns its function's result although the release meets an outage", async (t) => {
     const { proxy, run, row } = await startRun(t, { retries: 0 });
     proxy.fault = nextRequest('/release', 'reset');
-    assert.equal(await run.claim('a').run(() => 'done'), 'done');
+    assert.equal(await run.claim('a').run(() => 'done', { leaseSeconds: 600 }), 'done');
     await eventually(async () => (await row('a')).state !== 'HELD');
   });
 });
@@ -173,7 +179,10 @@ for (const [kind, { path, of }] of Object.entries(RESOURCES)) {
       return { unitsInUse: state === 'HELD' ? 1 : 0, waiting };
     };
     const reaches = (units, waiters) =>
-      eventually(() => usage().then(({ unitsInUse, waiting }) => unitsInUse === units && waiting === waiters));
+      eventually(
+        () => usage().then(({ unitsInUse, waiting }) => unitsInUse === units && waiting === waiters),
+        BEFORE_EXPIRY_MS,
+      );
     return { ...setup, reaches, controller: new AbortController() };
   }
 
@@ -221,10 +230,13 @@ for (const [kind, { path, of }] of Object.entries(RESOURCES)) {
     }
 
     it('releases a grant if the abort comes during its first renewal', async (t) => {
+      const clock = useWallClock();
       const { proxy, run, reaches, controller } = await start(t);
-      const delay = nextRequest(path, 'hold-response');
-      proxy.fault = (request) => (request.path.endsWith('/renew') ? controller.abort() : delay(request));
-      const acquiring = of(run).acquire({ wait: false, leaseSeconds: 6, signal: controller.signal });
+      proxy.fault = (request) => {
+        if (request.path.endsWith(path)) clock.aheadMs = 300_000; // the client renews so old a grant before it uses it
+        if (request.path.endsWith('/renew')) controller.abort();
+      };
+      const acquiring = of(run).acquire({ wait: false, leaseSeconds: 600, signal: controller.signal });
       await assert.rejects(acquiring, { name: 'AbortError' });
       await eventually(() => proxy.requests.some((request) => request.path.endsWith('/release')));
       await reaches(0, 0);

@@ -4,9 +4,11 @@ import { describe, it } from 'node:test';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { Leases } from '../../dist/leases/leases.js';
 import { renewals, startRun } from '../support/claims.js';
+import { realTime } from '../support/clocks.js';
 import { startProgram } from '../support/program.js';
 import { json } from '../support/proxy.js';
 import { deferred, eventually, startServer } from '../support/server.js';
+import { FREQUENT_CHECKS, useTimings } from '../support/timings.js';
 
 const lost = (lease) => eventually(() => lease.signal.aborted);
 
@@ -18,9 +20,10 @@ async function renewed(lease) {
 
 describe('a lease', { concurrency: true }, () => {
   it('is renewed in a batch with others, and a rejection loses only itself', async (t) => {
+    useTimings({ renewalMs: 2000 });
     const { server, proxy, run, revoke } = await startRun(t);
     const keys = Array.from({ length: 100 }, (_, index) => `file:${index}`);
-    const [revoked, ...others] = await Promise.all(keys.map((key) => run.claim(key).acquire({ leaseSeconds: 6 })));
+    const [revoked, ...others] = await Promise.all(keys.map((key) => run.claim(key).acquire()));
     const expiries = others.map((lease) => lease.expiresAt);
     await revoke('file:0');
     await lost(revoked);
@@ -33,6 +36,7 @@ describe('a lease', { concurrency: true }, () => {
   });
 
   it('is renewed although each thread has its own clock origin, as under Bun and Deno', async (t) => {
+    useTimings(FREQUENT_CHECKS);
     const source = `
       import { setTimeout as sleep } from 'node:timers/promises';
       import rs from 'runstate-cluster-sdk';
@@ -41,7 +45,7 @@ describe('a lease', { concurrency: true }, () => {
       const work = async (lease) => {
         for (const granted = lease.expiresAt; lease.expiresAt <= granted; await sleep(20)) lease.throwIfLost();
       };
-      await rs.scope(process.env.RUN_ID).claim('a').run(work, { leaseSeconds: 5 });`;
+      await rs.scope(process.env.RUN_ID).claim('a').run(work);`;
     const program = startProgram(t, source, (await startRun(t)).env);
     assert.deepEqual([await program.exited, program.stderr], [0, '']);
   });
@@ -59,6 +63,7 @@ describe('a lease', { concurrency: true }, () => {
   });
 
   it('is lost in an outage, before the server lets it expire', async (t) => {
+    await realTime(t, "the lease must run out on the renewal thread's clock");
     const { proxy, run } = await startRun(t);
     const lease = await run.claim('a').acquire({ leaseSeconds: 4 });
     proxy.fault = () => 'hang'; // only now, because a slow acquisition includes a renewal
@@ -76,16 +81,18 @@ describe('a lease', { concurrency: true }, () => {
     ['a response without results', json(200, {})],
   ]) {
     it(`survives ${name}`, async (t) => {
+      useTimings(FREQUENT_CHECKS);
       const { proxy, run } = await startRun(t);
-      const lease = await run.claim('a').acquire({ leaseSeconds: 5 });
+      const lease = await run.claim('a').acquire({ leaseSeconds: 600 });
       const faults = [fault];
       proxy.fault = () => faults.pop();
+      await eventually(() => faults.length === 0);
       await renewed(lease);
-      assert.deepEqual(faults, []);
     });
   }
 
   it('uses the duration of a manual renewal from then on', async (t) => {
+    await realTime(t, 'the next renewal must be due after a third of a real lease');
     const { proxy, run } = await startRun(t);
     const lease = await run.claim('a').acquire({ leaseSeconds: 600 });
     await assert.rejects(lease.renew(0), { name: 'ConfigError' });

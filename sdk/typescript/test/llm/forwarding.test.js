@@ -24,6 +24,7 @@ async function startProvider(t, respond = (_, response) => response.end(REPLY)) 
     await text(request);
     respond(request, response.setHeader('content-type', 'application/json'));
   });
+  provider.keepAliveTimeout = 0; // after a pause, it would close a connection that a client is reusing
   await once(provider.listen(0, '127.0.0.1'), 'listening');
   t.after(() => provider.close().closeAllConnections());
   return { url: `http://127.0.0.1:${provider.address().port}` };

@@ -4,7 +4,8 @@ import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
 import { context, Meter, refusalOf, RetryLater, use } from 'runstate-cluster-sdk';
 import { operations } from '../support/proxy.js';
-import { aborted, deferred, eventually } from '../support/server.js';
+import { aborted, BEFORE_EXPIRY_MS, deferred, eventually, HANG_SECONDS } from '../support/server.js';
+import { FREQUENT_CHECKS, useTimings } from '../support/timings.js';
 import { gated } from '../support/verbs.js';
 import { forever, start } from './helpers.js';
 
@@ -29,12 +30,13 @@ describe("the reason of a handler's signal", { concurrency: true }, () => {
     ['the job was cancelled', ({ job }) => job.cancel()],
     ['the job was cancelled: the run has ended', ({ job }) => job.cancel('the run has ended')],
     ['the job was cancelled, because its run has ended', ({ server }) => server.client().stop()],
-    ['the attempt was replaced: the lease expired', ({ server }) => server.advance(6)],
+    ['the attempt was replaced: the lease expired', ({ server }) => server.advance(31)],
     ['the attempt was replaced: the worker shut down, and returned it to its queue', ({ worker }) => worker.stop()],
   ]) {
     it(`is "${message}"`, async (t) => {
+      useTimings(FREQUENT_CHECKS);
       const started = await start(t);
-      const running = await runJob(started, forever, { lease: '5s', attempts: 2 });
+      const running = await runJob(started, forever, { attempts: 2 });
       await end({ ...started, ...running });
       const { name, message: found } = await aborted(running.signal);
       assert.deepEqual([name, found], ['LeaseLostError', message]);
@@ -43,10 +45,11 @@ describe("the reason of a handler's signal", { concurrency: true }, () => {
   }
 
   it('names the gather that has enough results', async (t) => {
+    useTimings(FREQUENT_CHECKS);
     const { rs, serve } = await start(t);
     const slow = gated();
     const handler = (input) => (input === 'slow' ? slow() : slow.started.then(() => input));
-    const steps = rs.queue('steps', handler, { concurrency: 2, lease: '5s' });
+    const steps = rs.queue('steps', handler, { concurrency: 2 });
     serve();
     await steps.gather(['slow', 'fast'], { need: 1 });
     const { message } = await aborted((await slow.started).signal);
@@ -71,12 +74,13 @@ describe('an interrupted attempt', { concurrency: true }, () => {
       serve();
       await work.started;
       await server.advance(60);
-      assert.equal(await job.result({ timeout: 10 }), 'report');
+      assert.equal(await job.result({ timeout: HANG_SECONDS }), 'report');
       work.resolve();
     });
   }
 
   it('starts no paid call, but can clean up', async (t) => {
+    useTimings(FREQUENT_CHECKS);
     const started = await start(t);
     const { rs, server } = started;
     const provider = t.mock.fn(async () => Response.json({}));
@@ -125,7 +129,10 @@ describe('an interrupted attempt', { concurrency: true }, () => {
     const { outcome, signal } = await runJob(started, () => allEnd().then(allEnd), { timeout: 0.5 });
     await outcome;
     assert.equal(signal.reason.name, 'TimeoutError');
-    await eventually(async () => (await server.http('GET', '/ops/waits')).waitingAllowances.length === 0);
+    await eventually(
+      async () => (await server.http('GET', '/ops/waits')).waitingAllowances.length === 0,
+      BEFORE_EXPIRY_MS,
+    );
     holder.resolve();
     await holding;
   });
@@ -140,6 +147,7 @@ describe('an interrupted attempt', { concurrency: true }, () => {
   });
 
   it('of consume is refused too', async (t) => {
+    useTimings(FREQUENT_CHECKS);
     const { rs } = await start(t);
     await rs.mailboxes.ensure('reviews');
     const queue = rs.scope(await rs.runId()).mailbox('reviews');
@@ -182,10 +190,11 @@ describe('finish in a handler', { concurrency: true }, () => {
   for (const featureLevel of ['highest', 3]) {
     for (const own of ['its request', "the worker's run"]) {
       it(`keeps the lease and the result for ${own}, at feature level ${featureLevel}`, async (t) => {
+        useTimings(FREQUENT_CHECKS);
         const { server, rs, serve, proxied } = await start(t, { featureLevel });
         const [{ proxy, client }, work] = [await proxied(), gated()];
-        client.queue('research', () => client.finish().then(work), { lease: '5s' });
-        serve({ shutdownTimeout: 20 }, client);
+        client.queue('research', () => client.finish().then(work));
+        serve({ shutdownTimeout: HANG_SECONDS }, client);
         const run = own === 'its request' ? rs.child('request') : rs;
         const send = () => rs.queue('research').send('tides');
         const job = await (run === rs ? send() : use(run, send));

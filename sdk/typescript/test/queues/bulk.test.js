@@ -5,7 +5,7 @@ import { describe, it } from 'node:test';
 import { context } from 'runstate-cluster-sdk';
 import { json, nextRequest, operations } from '../support/proxy.js';
 import { startProgram } from '../support/program.js';
-import { deferred, eventually, range } from '../support/server.js';
+import { deferred, eventually, HANG_SECONDS, range } from '../support/server.js';
 import { forever, start } from './helpers.js';
 
 const ADMIT_MANY = 'POST /tasks/admit-many';
@@ -25,7 +25,7 @@ async function startWithJobs(t, inputs, { featureLevel, ...clientOptions } = {})
     client,
     jobs,
     sent: (route) => operations(proxy).filter((each) => each === route).length,
-    results: () => Promise.all(jobs.map((job) => job.result({ timeout: 20 }).catch((error) => error))),
+    results: () => Promise.all(jobs.map((job) => job.result({ timeout: HANG_SECONDS }).catch((error) => error))),
     work(handler, options, worker = client) {
       const queues = [worker.queue('echo', handler, { attempts: 1, concurrency: 32, ...options })];
       return started.serve({ queues }, worker);
@@ -171,7 +171,7 @@ describe('jobs that were admitted together', { concurrency: true }, () => {
   });
 
   it('record each result before the next handler blocks the event loop', async (t) => {
-    const { server, jobs } = await startWithJobs(t, [200, 60_000]);
+    const { server, jobs } = await startWithJobs(t, [200, 3_600_000]);
     const source = `
       import runstate from 'runstate-cluster-sdk';
       const build = (ms) => Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, ms);
@@ -179,7 +179,7 @@ describe('jobs that were admitted together', { concurrency: true }, () => {
       await runstate.serve();
     `;
     const program = startProgram(t, source, server.env);
-    assert.equal(await jobs[0].result({ timeout: 20 }), 'timed-out');
+    assert.equal(await jobs[0].result({ timeout: HANG_SECONDS }), 'timed-out');
     program.kill('SIGKILL');
   });
 });

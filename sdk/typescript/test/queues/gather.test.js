@@ -5,6 +5,7 @@ import { describe, it } from 'node:test';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { ConfigError, context, StoppedError } from 'runstate-cluster-sdk';
 import { aborted, deferred, eventually, range } from '../support/server.js';
+import { FREQUENT_CHECKS, useTimings } from '../support/timings.js';
 import { forever, start } from './helpers.js';
 
 /** Serves a queue that returns its input, except that the job 'bad' fails and those from 'slow' on never end. */
@@ -38,12 +39,13 @@ describe('gather', { concurrency: true }, () => {
   });
 
   it('aborts a job that is no longer needed, without a warning or a truncated once result', async (t) => {
+    useTimings(FREQUENT_CHECKS);
     const { rs, server, serve } = await start(t);
     const [started, ended] = [deferred(), deferred()];
     const untilAborted = () => (started.resolve(), aborted(context().signal).then(() => 'half'));
     const ask = rs.once(untilAborted, { name: 'ask' });
     const handler = (input) => (input === 'fast' ? started.promise.then(() => input) : ask().finally(ended.resolve));
-    const race = rs.queue('race', handler, { concurrency: 2, lease: 5 });
+    const race = rs.queue('race', handler, { concurrency: 2 });
     serve();
     assert.deepEqual(await race.gather(['slow', 'fast'], { need: 1 }), ['fast']);
     await ended.promise;

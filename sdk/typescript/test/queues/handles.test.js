@@ -3,7 +3,8 @@
 import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
 import { ConfigError, ConflictError, LeaseLostError, ResultTooLargeError, StoppedError } from 'runstate-cluster-sdk';
-import { aborted, deferred, eventually, range } from '../support/server.js';
+import { aborted, deferred, eventually, HANG_MS, range } from '../support/server.js';
+import { FREQUENT_CHECKS, useTimings } from '../support/timings.js';
 import { forever, start } from './helpers.js';
 
 async function startMailbox(t, settings) {
@@ -27,17 +28,17 @@ describe('a mailbox', { concurrency: true }, () => {
   it('delivers by priority, once for each work key, and only after a delay', async (t) => {
     const { server, mailbox } = await startMailbox(t);
     const deadline = new Date(Date.now() + 86_400_000);
-    await mailbox.send('later', { delaySeconds: 20 });
+    await mailbox.send('later', { delaySeconds: 300 });
     const sent = await mailbox.send({ id: 2n ** 62n }, { workKey: 'pr-7', deadline });
     assert.equal((await mailbox.send('again', { workKey: 'pr-7' })).messageId, sent.messageId);
     await mailbox.send('urgent', { priority: 5 });
-    assert.equal((await mailbox.receive()).data, 'urgent');
-    const { id, data, attempt, taskId, ...delivery } = await mailbox.receive();
+    assert.equal((await mailbox.receive({ leaseSeconds: 600 })).data, 'urgent');
+    const { id, data, attempt, taskId, ...delivery } = await mailbox.receive({ leaseSeconds: 600 });
     assert.deepEqual([id, data, attempt, taskId], [sent.messageId, { id: 2n ** 62n }, 1, undefined]);
     assert.deepEqual(new Date(delivery.deadline), deadline);
     assert.equal(await mailbox.receive({ waitMs: 50 }), null);
-    await server.advance(21);
-    assert.equal((await mailbox.receive({ waitMs: 10_000 })).data, 'later');
+    await server.advance(301);
+    assert.equal((await mailbox.receive({ waitMs: HANG_MS })).data, 'later');
   });
 
   it("delivers a child run's messages only on request, and none after the run has ended", async (t) => {
@@ -66,7 +67,7 @@ describe('a mailbox', { concurrency: true }, () => {
         });
         if (fault === 'hold-response') await ticket.awaitAdmission().then(() => controller.abort());
         await rejected;
-        assert.equal((await mailbox[method]({ waitMs: 20_000 })).attempt, 1);
+        assert.equal((await mailbox[method]({ waitMs: HANG_MS })).attempt, 1);
       });
     }
   }
@@ -91,7 +92,7 @@ describe('a delivery', { concurrency: true }, () => {
     await (await mailbox.receive()).retry({ delaySeconds: 60, error: new Error('busy') });
     assert.equal(await mailbox.receive(), null);
     await server.advance(61);
-    const delivery = await mailbox.receive({ waitMs: 10_000 });
+    const delivery = await mailbox.receive({ waitMs: HANG_MS });
     assert.equal(delivery.attempt, 2);
     await delivery.reject(new TypeError('not Markdown'));
     assert.equal((await mailbox.status()).dead, 1);
@@ -109,7 +110,7 @@ describe('a delivery', { concurrency: true }, () => {
     await assert.rejects(delivery.complete(), LeaseLostError);
     assert.ok(delivery.signal.aborted);
     await delivery.retry();
-    assert.equal((await mailbox.receive({ waitMs: 10_000 })).attempt, 2);
+    assert.equal((await mailbox.receive({ waitMs: HANG_MS })).attempt, 2);
   });
 
   it('is retried if the function of run throws, and completed if it returns', async (t) => {
@@ -124,9 +125,10 @@ describe('a delivery', { concurrency: true }, () => {
   });
 
   it('is renewed during run, which throws if the task is cancelled', async (t) => {
+    useTimings(FREQUENT_CHECKS);
     const { mailbox } = await startMailbox(t);
     const ticket = await mailbox.submit('a.md', { key: 'a' });
-    const delivery = await mailbox.receive({ leaseSeconds: 9 });
+    const delivery = await mailbox.receive();
     const work = async ({ expiresAt, signal }) => {
       await eventually(() => delivery.expiresAt > expiresAt);
       await ticket.cancel('superseded');

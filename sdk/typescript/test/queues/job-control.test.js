@@ -6,6 +6,7 @@ import { setTimeout as sleep } from 'node:timers/promises';
 import { context, RetryLater } from 'runstate-cluster-sdk';
 import { json, nextRequest, operations } from '../support/proxy.js';
 import { aborted, deferred, eventually } from '../support/server.js';
+import { DEFAULTS, FREQUENT_CHECKS, useTimings } from '../support/timings.js';
 import { gated } from '../support/verbs.js';
 import { start } from './helpers.js';
 
@@ -58,6 +59,7 @@ describe('job control', { concurrency: true }, () => {
   });
 
   it('cancel reaches a handler before its renewal, even after a failed read, and the job can be retried', async (t) => {
+    useTimings({ cancellationPollMs: DEFAULTS.cancellationPollMs });
     const { proxied, serve } = await start(t);
     const { proxy, client } = await proxied();
     proxy.fault = nextRequest('/cancellations', json(500, { error: { code: 'INTERNAL', message: 'failed' } }));
@@ -80,6 +82,7 @@ describe('job control', { concurrency: true }, () => {
   });
 
   it("cancel ends a handler's waits and its unnamed gather, and refuses it new ones", async (t) => {
+    useTimings(FREQUENT_CHECKS);
     const { rs, serve, states } = await start(t);
     const [step, ended] = [rs.queue('step'), deferred()];
     const handler = async () => {
@@ -117,14 +120,20 @@ describe('job control', { concurrency: true }, () => {
   });
 
   it('an idle worker does not ask for cancellations', async (t) => {
+    useTimings({ cancellationPollMs: 100 });
     const { proxied, serve } = await start(t);
     const { proxy, client } = await proxied();
-    const echo = client.queue('echo', (input) => input);
+    const reads = () => operations(proxy).filter((route) => route === 'POST /messages/cancellations').length;
+    // The first read stays open until the worker is idle, so that no other is on its way then.
+    const idle = deferred();
+    proxy.fault = nextRequest('/cancellations', idle.promise);
+    const echo = client.queue('echo', () => eventually(reads));
     serve({}, client);
     await echo(1);
-    proxy.requests.length = 0;
-    await sleep(2000);
-    assert.ok(!operations(proxy).includes('POST /messages/cancellations'));
+    await eventually(() => operations(proxy).filter((route) => route === 'POST /tasks/admit').length > 1);
+    idle.resolve();
+    await sleep(1000);
+    assert.equal(reads(), 1);
   });
 
   it('a handle rejects a job of another queue before any change', async (t) => {

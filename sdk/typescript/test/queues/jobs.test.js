@@ -3,6 +3,7 @@
 import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
 import { ConfigError, context, ResultTooLargeError, StoppedError, TaskFailedError } from 'runstate-cluster-sdk';
+import { realTime } from '../support/clocks.js';
 import { deferred, eventually, range } from '../support/server.js';
 import { start } from './helpers.js';
 
@@ -102,6 +103,7 @@ describe('a queue call', { concurrency: true }, () => {
   });
 
   it("waits while the backlog is full, for up to the client's timeout", async (t) => {
+    await realTime(t, 'the short timeout also limits each request');
     const { server, rs, serve, proxied } = await start(t);
     await rs.mailboxes.ensure('reviews', { backlogLimit: 1 });
     await rs.queue('reviews', (path) => path).send('a.ts');

@@ -5,7 +5,7 @@ import { describe, it } from 'node:test';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { context } from 'runstate-cluster-sdk';
 import { nextRequest, operations, requested } from '../support/proxy.js';
-import { eventually, range } from '../support/server.js';
+import { eventually, HANG_MS, range } from '../support/server.js';
 import { start } from './helpers.js';
 
 const name = 'parts';
@@ -17,7 +17,7 @@ async function startParts(t) {
   const queue = started.rs.scope(await started.rs.runId()).mailbox('part');
   const take = async (count) => {
     const taken = [];
-    while (taken.length < count) taken.push(await queue.receive({ includeDescendants: true, waitMs: 20_000 }));
+    while (taken.length < count) taken.push(await queue.receive({ includeDescendants: true, waitMs: HANG_MS }));
     return taken;
   };
   return { ...started, part: started.rs.queue('part', { ttl: 0 }), take };

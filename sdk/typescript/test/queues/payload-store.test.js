@@ -2,6 +2,7 @@
 
 import assert from 'node:assert/strict';
 import { it } from 'node:test';
+import { HANG_MS } from '../support/server.js';
 import { start } from './helpers.js';
 
 const REFERENCE = { '$runstate.payload': { sha256: 'ab'.repeat(32), bytes: 100_000 } };
@@ -40,7 +41,7 @@ it('a result that is a reference is an error', async (t) => {
   await rs.mailboxes.ensure('pages');
   for (const call of [() => pages('a'), () => pages.gather(['a'])]) {
     const failing = assert.rejects(call, UNREADABLE);
-    const delivery = await rs.scope(scopeId).mailbox('pages').receive({ waitMs: 20_000, includeDescendants: true });
+    const delivery = await rs.scope(scopeId).mailbox('pages').receive({ waitMs: HANG_MS, includeDescendants: true });
     await Promise.all([delivery.complete({ payload: REFERENCE }), failing]);
   }
   const target = { scopeId, key: 'page:a' };

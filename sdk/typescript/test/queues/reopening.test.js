@@ -4,7 +4,7 @@ import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
 import { context, TaskFailedError, use } from 'runstate-cluster-sdk';
 import { json, nextRequest } from '../support/proxy.js';
-import { deferred, eventually, range } from '../support/server.js';
+import { deferred, eventually, HANG_MS, HANG_SECONDS, range } from '../support/server.js';
 import { start } from './helpers.js';
 
 const failure = (promise) => promise.then(assert.fail, (error) => (assert.ok(error instanceof TaskFailedError), error));
@@ -35,7 +35,7 @@ async function startParts(t, work) {
   const mailbox = started.rs.scope(await started.rs.runId()).mailbox('part');
   const take = async (count) => {
     const taken = [];
-    while (taken.length < count) taken.push(await mailbox.receive({ includeDescendants: true, waitMs: 20_000 }));
+    while (taken.length < count) taken.push(await mailbox.receive({ includeDescendants: true, waitMs: HANG_MS }));
     return taken;
   };
   const part = started.rs.queue('part');
@@ -157,7 +157,7 @@ describe('a retried request', { concurrency: true }, () => {
     serve();
     const { job } = await failure(outer('tides'));
     broken = false;
-    assert.deepEqual(await (await job.retry()).result({ timeout: 15 }), ['inner']);
+    assert.deepEqual(await (await job.retry()).result({ timeout: HANG_SECONDS }), ['inner']);
   });
 
   it('passes its retry on with a job that it sends', async (t) => {
@@ -281,7 +281,7 @@ describe("a customer's cap", { concurrency: true }, () => {
       holder: 'w',
       holderSession: 's',
       includeDescendants: true,
-      waitMs: 20_000,
+      waitMs: 30_000,
     };
     for (const cause of [undefined, { code: 'INSUFFICIENT_BUDGET', budget: 'llm' }]) {
       const { message, token } = await server.http('POST', `/mailboxes/${id}/recv`, worker);

@@ -4,6 +4,7 @@ import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
 import { context, NotFoundError, reportCost, TaskFailedError } from 'runstate-cluster-sdk';
 import { aborted, deferred, eventually, range } from '../support/server.js';
+import { FREQUENT_CHECKS, useTimings } from '../support/timings.js';
 import { start } from './helpers.js';
 
 const PRICED = { name: 'llm', reserve: 0.004, cost: () => 0.0004 };
@@ -126,6 +127,7 @@ describe('the budget of a queue', { concurrency: true }, () => {
     [fail, 0.0044],
   ]) {
     it(`is charged for a job that gather has cancelled, and that ${reaction === fail ? 'throws' : 'returns'}`, async (t) => {
+      useTimings(FREQUENT_CHECKS);
       const { rs, serve, spends } = await startWithBudget(t, 2);
       const both = deferred();
       const handler = async (slow) => {
@@ -133,7 +135,7 @@ describe('the budget of a queue', { concurrency: true }, () => {
         both.resolve();
         return reaction(await aborted(context().signal));
       };
-      const ask = rs.queue('ask', handler, { budget: PRICED, concurrency: 2, lease: 5 });
+      const ask = rs.queue('ask', handler, { budget: PRICED, concurrency: 2 });
       serve();
       await ask.gather([false, true], { need: 1 });
       await spends(amount);

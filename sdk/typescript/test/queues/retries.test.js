@@ -3,7 +3,7 @@ import { describe, it } from 'node:test';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { context, NonRetryableError, Runstate, StoppedError, TaskFailedError } from 'runstate-cluster-sdk';
 import { RetryPolicy } from '../../dist/verbs/queues/retries.js';
-import { deferred, eventually, range } from '../support/server.js';
+import { deferred, eventually, HANG_SECONDS, range } from '../support/server.js';
 import { forever, start } from './helpers.js';
 
 const failure = (promise) => promise.then(assert.fail, (error) => error);
@@ -298,12 +298,12 @@ it('gathering pages that link to each other names the cycle', async (t) => {
     (await crawl.gather(links[page], { returnExceptions: true })).map(String),
   );
   serve();
-  assert.match((await crawl('a', { timeout: 15 }))[0], /deadlock: job 'a' -> job 'b' -> job 'a'/);
+  assert.match((await crawl('a', { timeout: HANG_SECONDS }))[0], /deadlock: job 'a' -> job 'b' -> job 'a'/);
 });
 
 it('a handler that waits for its own queue vacates its slot', async (t) => {
   const { rs, serve } = await start(t);
   const sum = rs.queue('sum', async (n) => n && n + (n % 2 ? await sum(n - 1) : (await sum.gather([n - 1]))[0]));
   serve();
-  assert.equal(await sum(4, { timeout: 15 }), 10);
+  assert.equal(await sum(4, { timeout: HANG_SECONDS }), 10);
 });

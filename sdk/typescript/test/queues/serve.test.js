@@ -4,7 +4,8 @@ import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
 import { ConfigError, context, NotFoundError, StoppedError, UnavailableError } from 'runstate-cluster-sdk';
 import { startProgram } from '../support/program.js';
-import { aborted, deferred, eventually } from '../support/server.js';
+import { aborted, BEFORE_EXPIRY_MS, deferred, eventually, HANG_SECONDS } from '../support/server.js';
+import { DEFAULTS, useTimings } from '../support/timings.js';
 import { forever, start } from './helpers.js';
 
 // The job 'quick' ends at once, and any other on SIGUSR2.
@@ -64,10 +65,11 @@ describe('a worker process', { concurrency: true }, () => {
     assert.equal(await program.exited, 'SIGINT');
     assert.match(program.stderr, /returning job .* because the worker received a second SIGINT/);
     serve();
-    assert.equal(await job.result({ timeout: 20 }), 1);
+    assert.equal(await job.result({ timeout: HANG_SECONDS }), 1);
   });
 
   it('exits after a third Ctrl-C if the cluster does not respond', async (t) => {
+    useTimings({ firstAttemptMs: DEFAULTS.firstAttemptMs });
     const { server, rs, proxied } = await start(t);
     const { proxy } = await proxied();
     await rs.queue('reviews', { attempts: 1 }).send('a.ts');
@@ -95,7 +97,7 @@ describe('a worker process', { concurrency: true }, () => {
       '',
     ]);
     serve();
-    assert.equal(await job.result({ timeout: 20 }), 1);
+    assert.equal(await job.result({ timeout: HANG_SECONDS }), 1);
   });
 
   it('stays alive while idle, and exits when another process stops the run', async (t) => {
@@ -143,7 +145,7 @@ describe('serve', { concurrency: true }, () => {
     await assert.rejects(serve().ended, StoppedError);
   });
 
-  it('ends with its run even if all its handlers ignore their signals', { timeout: 20_000 }, async (t) => {
+  it('ends with its run even if all its handlers ignore their signals', { timeout: BEFORE_EXPIRY_MS }, async (t) => {
     const { rs, serve } = await start(t);
     const handler = t.mock.fn(forever);
     const job = await rs.queue('reviews', handler).send('a.ts');

@@ -7,7 +7,8 @@ import { runInNewContext } from 'node:vm';
 import { context, Meter, use } from 'runstate-cluster-sdk';
 import { start } from '../queues/helpers.js';
 import { operations } from '../support/proxy.js';
-import { aborted, deferred, eventually, range, startServer } from '../support/server.js';
+import { aborted, BEFORE_EXPIRY_MS, deferred, eventually, range, startServer } from '../support/server.js';
+import { FREQUENT_CHECKS, useTimings } from '../support/timings.js';
 
 const currentId = () => context().run.id;
 const request = (rs, key) => rs.child('request', { key, tags: { customer: key } });
@@ -190,6 +191,7 @@ describe('a job that is sent under use', { concurrency: true }, () => {
   });
 
   test('gets its signal when the request ends, which the worker survives and does not log', async (t) => {
+    useTimings(FREQUENT_CHECKS);
     const { server, rs, serve } = await start(t);
     const started = deferred();
     const handler = async (action) => {
@@ -234,7 +236,7 @@ describe('a job that is sent under use', { concurrency: true }, () => {
     await Promise.all(range(8).map((key) => use(request(rs, `${key}`), () => research('tides'))));
     setFlagsFromString('--expose-gc');
     const collect = runInNewContext('gc');
-    await eventually(() => (collect(), seen.every((run) => run.deref() === undefined)));
+    await eventually(() => (collect(), seen.every((run) => run.deref() === undefined)), BEFORE_EXPIRY_MS);
     assert.equal(seen.length, 9);
   });
 });

@@ -5,6 +5,7 @@ import { describe, test } from 'node:test';
 import { StoppedError } from 'runstate-cluster-sdk';
 import { startProgram } from '../support/program.js';
 import { deferred, eventually, startServer } from '../support/server.js';
+import { useTimings } from '../support/timings.js';
 import { startProxied } from './support.js';
 
 const state = async (rs) => (await rs.status()).run.state;
@@ -77,6 +78,7 @@ describe('runs', { concurrency: true }, () => {
   });
 
   test('running work sees its signal abort when another client stops the run', async (t) => {
+    useTimings({ runPollMs: 100 });
     const server = await startServer(t);
     const [worker, started] = [server.client(), deferred()];
     const crawl = worker.limit(

@@ -5,7 +5,7 @@ import { describe, it } from 'node:test';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { context } from 'runstate-cluster-sdk';
 import { start } from '../queues/helpers.js';
-import { deferred, eventually } from '../support/server.js';
+import { BEFORE_EXPIRY_MS, deferred, eventually, HANG_SECONDS } from '../support/server.js';
 
 /** Returns a function that resolves once it has been called twice. */
 function meeting() {
@@ -16,7 +16,7 @@ function meeting() {
 
 /** Waits for the warning about a suspected cycle, and then for the report that would confirm a certain one. */
 async function suspected(warned) {
-  await eventually(() => warned('possible deadlock: '), 40_000);
+  await eventually(() => warned('possible deadlock: '));
   await sleep(1000);
 }
 
@@ -71,7 +71,7 @@ describe('work that waits for itself', { concurrency: true }, () => {
       const claim = rs.scope(await rs.runId()).claim('file:a');
       const again = () => claim.acquire({ wait: true, timeoutMs: Infinity });
       await assert.rejects(claim.run(again), { name: 'DeadlockError', message: /claim 'file:a'/ });
-      await claim.acquire({ wait: true, timeoutMs: 10_000 }); // the abandoned waiter does not keep it
+      await claim.acquire({ wait: true, timeoutMs: BEFORE_EXPIRY_MS }); // the abandoned waiter does not keep it
     });
   });
 
@@ -107,7 +107,7 @@ describe('work that waits for itself', { concurrency: true }, () => {
   it('gets a TimeoutError that names the cycle, and uses an attempt, if the wait has a timeout', async (t) => {
     const { rs, serve } = await start(t);
     await rs.pools.ensure('browser', { capacity: 1 });
-    const render = rs.queue('pages', rs.slots('browser', assert.fail, { timeout: 6 }), {
+    const render = rs.queue('pages', rs.slots('browser', assert.fail, { timeout: 12 }), {
       slots: 'browser',
       attempts: 1,
     });
@@ -120,7 +120,7 @@ describe('work that waits for itself', { concurrency: true }, () => {
     const outer = rs.queue('outer', (depth) => (depth > 0 ? inner(depth) : 'done'));
     const inner = rs.queue('inner', (depth) => outer(depth - 1));
     serve();
-    assert.equal(await outer(2, { timeout: 50 }), 'done');
+    assert.equal(await outer(2, { timeout: HANG_SECONDS }), 'done');
   });
 
   it('sends no report at feature level 1', async (t) => {

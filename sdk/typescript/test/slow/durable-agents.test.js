@@ -8,6 +8,7 @@ import { generateText, jsonSchema, stepCountIs, streamText, tool } from 'ai';
 import { context, Meter, receive, step } from 'runstate-cluster-sdk';
 import { startProgram } from '../support/program.js';
 import { test } from '../durable/scene.js';
+import { HANG_SECONDS } from '../support/server.js';
 
 const TURNS = 4;
 
@@ -147,7 +148,7 @@ describe('after SIGTERM, a worker finishes the tool and exits, and the next one 
       assert.equal(first.stdout, 'paid\nrefund 1\npaid\nrefund 2\n');
       assert.match(first.stderr, /^runstate: [^\n]* it received SIGTERM; waiting for 1 running job\n$/);
       const second = startProgram(t, worker, env);
-      assert.equal(await job.result({ timeout: 20 }), 'done');
+      assert.equal(await job.result({ timeout: HANG_SECONDS }), 'done');
       second.kill('SIGTERM');
       await second.exited;
       assert.deepEqual([second.stdout, (await job.status()).attempt], ['paid\nrefund 3\npaid\n', 1]);

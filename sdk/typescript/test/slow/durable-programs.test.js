@@ -6,7 +6,7 @@ import { describe } from 'node:test';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { NonRetryableError, receive, RetryLater, step } from 'runstate-cluster-sdk';
 import { forever } from '../queues/helpers.js';
-import { deferred, range } from '../support/server.js';
+import { deferred, eventually, range } from '../support/server.js';
 import { HttpError, STUCK, test } from '../durable/scene.js';
 
 const DIVERGED = 'failed: DivergedError: the handler did not repeat';
@@ -261,6 +261,7 @@ describe('with parallel calls', () => {
       const controller = new AbortController();
       const ask = (delay) => scene.ask('draft', 'x', { delay, signal: controller.signal });
       const winner = await Promise.race([ask(60_000), ask(100)]);
+      await eventually(() => scene.paid[0] === 2);
       controller.abort();
       await scene.act(winner);
       await scene.crash();

@@ -2,8 +2,10 @@ import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { startRun } from '../support/claims.js';
+import { realTime } from '../support/clocks.js';
 import { startProgram } from '../support/program.js';
-import { eventually } from '../support/server.js';
+import { eventually, HANG_MS } from '../support/server.js';
+import { FREQUENT_CHECKS, useTimings } from '../support/timings.js';
 
 const PRELUDE = `
   import assert from 'node:assert/strict';
@@ -17,7 +19,7 @@ const PRELUDE = `
 
 const PERMISSION = process.allowedNodeEnvironmentFlags.has('--permission') ? 'permission' : 'experimental-permission';
 const NO_WORKERS = [`--${PERMISSION}`, '--allow-fs-read=*', '--no-warnings'];
-const OPTIONS = { concurrency: 4, timeout: 120_000 };
+const OPTIONS = { concurrency: 4 };
 
 async function succeeds(program) {
   assert.equal(await program.exited, 0, program.stderr);
@@ -30,6 +32,7 @@ async function runProgram(t, source, flags) {
 
 describe('a blocked event loop', OPTIONS, () => {
   it('keeps a lease for longer than its duration', async (t) => {
+    await realTime(t, 'the event loop must stay blocked for longer than a real lease');
     const source = `
       await run.claim('a').run(async (lease) => {
         block(6000);
@@ -40,6 +43,7 @@ describe('a blocked event loop', OPTIONS, () => {
   });
 
   it('loses its leases after maxBlocked', async (t) => {
+    await realTime(t, 'the event loop must stay blocked for longer than a real lease');
     const source = `
       rs.configure({ maxBlocked: '100ms' });
       const lease = await run.claim('a').acquire({ leaseSeconds: 3 });
@@ -48,9 +52,10 @@ describe('a blocked event loop', OPTIONS, () => {
   });
 
   it('learns of a revocation from throwIfLost', async (t) => {
+    useTimings(FREQUENT_CHECKS);
     const { env, revoke } = await startRun(t);
     const source = `
-      const lease = await run.claim('a').acquire({ leaseSeconds: 5 });
+      const lease = await run.claim('a').acquire();
       console.log('held');
       assert.throws(() => blockUntilLost(lease), (error) => error.cause.status === 409);
       assert.ok(lease.signal.aborted);`;
@@ -61,6 +66,7 @@ describe('a blocked event loop', OPTIONS, () => {
   });
 
   it('does not time out a request whose response has arrived', async (t) => {
+    await realTime(t, 'the response must arrive within a real timeout');
     const source = `
       rs.configure({ timeout: '2s', retries: 0 });
       await run.status();
@@ -142,9 +148,12 @@ describe('a suspend that outlasts a lease', OPTIONS, () => {
 
 describe('the renewal thread', OPTIONS, () => {
   it('is replaced by timers, with one warning, where threads are not allowed', async (t) => {
+    useTimings(FREQUENT_CHECKS);
     const source = `
-      const leases = [await run.claim('a').acquire({ leaseSeconds: 3 }), await run.claim('b').acquire()];
-      await sleep(4000);
+      const leases = [await run.claim('a').acquire(), await run.claim('b').acquire()];
+      for (const lease of [...leases, ...leases]) {
+        for (const before = lease.expiresAt; lease.expiresAt <= before; await sleep(20)) lease.throwIfLost();
+      }
       await Promise.all(leases.map((lease) => lease.renew()));`;
     const { stderr } = await runProgram(t, source, NO_WORKERS);
     assert.match(stderr, /^runstate: failed to start the lease renewal thread .* on the event loop .*\n$/);
@@ -173,6 +182,7 @@ describe('the renewal thread', OPTIONS, () => {
 
 describe('a process', OPTIONS, () => {
   it('exits with an idle client and a lease, without anything that keeps it alive', async (t) => {
+    await realTime(t, "the process must exit before any of the client's timers could end");
     const source = `
       await (await run.claim('a').acquire({ leaseSeconds: 600 })).renew();
       setTimeout(() => process.exit(1), 2500).unref();`;
@@ -184,14 +194,20 @@ describe('a process', OPTIONS, () => {
     const held = await rival.claim('a').acquire();
     const faults = ['reset', { status: 503 }, 'reset'];
     proxy.fault = () => faults.pop();
-    const source = `await run.claim('a').run(() => console.log('mine'), { wait: true, leaseSeconds: 2 });`;
+    // After so long a wait, it also stays alive for the first renewal.
+    const source = `
+      process.on('SIGUSR2', () => (suspend(300_000), console.error('suspended')));
+      await run.claim('a').run(() => console.log('mine'), { wait: true, leaseSeconds: 600 });`;
     const program = startProgram(t, PRELUDE + source, { ...env, RUNSTATE_ENDPOINTS: proxy.url });
     await eventually(async () => (await row('a')).waiting === 1);
+    program.kill('SIGUSR2');
+    await eventually(() => program.stderr.includes('suspended'));
     await held.release();
     assert.equal((await succeeds(program)).stdout, 'mine\n');
   });
 
   it('releases an abandoned grant before it exits', async (t) => {
+    useTimings({ graceMs: HANG_MS });
     const { env, proxy, row } = await startRun(t);
     const faults = ['lose-response'];
     proxy.fault = () => faults.pop();

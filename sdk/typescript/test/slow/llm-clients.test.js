@@ -10,6 +10,7 @@ import Anthropic from '@anthropic-ai/sdk';
 import OpenAI from 'openai';
 import { BudgetExceededError, Meter, refusalOf } from 'runstate-cluster-sdk';
 import { parseAmount } from '../../dist/money.js';
+import { holdTimers } from '../support/clocks.js';
 import { deferred, eventually, PYTHON, range } from '../support/server.js';
 import { startClient } from '../support/verbs.js';
 
@@ -117,9 +118,10 @@ describe("the charge equals the provider's bill", () => {
   });
 
   it("for the client's retries after a 500 and a 429, which pauses other clients", async (t) => {
+    const retry = holdTimers(t, 50_000);
     const started = await start(t);
     await control('enqueue', { status: 500 });
-    await control('enqueue', { status: 429, retry_after: '1' });
+    await control('enqueue', { status: 429, retry_after: '50' });
     const call = CALLS.chat(started).then();
     await eventually(
       async () =>
@@ -130,7 +132,8 @@ describe("the charge equals the provider's bill", () => {
             .catch(() => ({}))
         ).cooldownUntil,
     );
-    await started.server.advance(2);
+    await started.server.advance(51);
+    await retry();
     await call;
     assert.equal(started.attempts.length, 3);
     await started.assertBilled();
@@ -155,6 +158,7 @@ for (const api of ['chat', 'messages']) {
     });
 
     it('is rejected by the meter after half of its timeout, and can abort the wait', async (t) => {
+      holdTimers(t, 4000);
       const started = await start(t, { concurrency: 1 });
       const free = await occupy(started.meter);
       const refusal = await call(started, {}, { timeout: 4000 }).catch(refusalOf);

@@ -3,7 +3,7 @@
 import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
 import { context, NonRetryableError, reportCost } from 'runstate-cluster-sdk';
-import { json, operations, readsRun } from '../support/proxy.js';
+import { json, operations } from '../support/proxy.js';
 import { BEGIN, END, FOUR, RESULT, startStack } from '../support/stacks.js';
 
 const BEHAVIOURS = {
@@ -85,8 +85,6 @@ async function observe(t, verbs, { unmerged, fault = () => {} } = {}) {
     await rs.take('search', { units: (await run.quota('search').status()).remaining });
     await call('finds no units', { through: impatient });
   }
-  // If the client's periodic read saw the run stop, the last call would fail without a request, and with another error.
-  proxy.fault = (request) => (readsRun(request) ? 'hang' : fault(request));
   await rs.stop();
   await call('starts after the run');
   return { log, warnings: server.warnings, sent: operations(proxy) };

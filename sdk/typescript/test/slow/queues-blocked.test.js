@@ -3,6 +3,7 @@
 import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
 import { start } from '../queues/helpers.js';
+import { realTime } from '../support/clocks.js';
 import { startProgram } from '../support/program.js';
 import { eventually } from '../support/server.js';
 
@@ -19,6 +20,7 @@ const WORKER = `
 `;
 
 async function startBlockedWorker(t) {
+  await realTime(t, 'the event loop must stay blocked for longer than a real lease');
   const started = await start(t);
   const { proxy } = await started.proxied();
   const sent = (text) => proxy.requests.filter(({ path }) => path.endsWith(text)).length;

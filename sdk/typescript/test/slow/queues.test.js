@@ -3,9 +3,11 @@
 import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
 import { forever, start } from '../queues/helpers.js';
+import { realTime } from '../support/clocks.js';
 import { startProgram } from '../support/program.js';
 import { operations } from '../support/proxy.js';
-import { eventually, range } from '../support/server.js';
+import { eventually, HANG_MS, HANG_SECONDS, range } from '../support/server.js';
+import { FREQUENT_CHECKS, useTimings } from '../support/timings.js';
 
 describe('queues', { concurrency: true }, () => {
   it('gather 1,000 results in few requests', async (t) => {
@@ -37,7 +39,7 @@ describe('queues', { concurrency: true }, () => {
       stopped ??= worker.stop();
       return depth && 1 + (await count(depth - 1));
     });
-    const worker = serve({ shutdownTimeout: 60 });
+    const worker = serve({ shutdownTimeout: HANG_SECONDS });
     await count.send(1);
     await eventually(() => stopped !== undefined);
     await stopped;
@@ -46,6 +48,7 @@ describe('queues', { concurrency: true }, () => {
   });
 
   it('keep a job whose handler blocks the event loop for longer than its lease', async (t) => {
+    await realTime(t, 'the event loop must stay blocked for longer than a real lease');
     const { server, rs } = await start(t);
     const source = `
       import runstate from 'runstate-cluster-sdk';
@@ -58,10 +61,11 @@ describe('queues', { concurrency: true }, () => {
     assert.equal(program.stderr, '');
   });
 
-  it('stop waiting at shutdown for a handler that has lost its lease', { timeout: 60_000 }, async (t) => {
+  it('stop waiting at shutdown for a handler that has lost its lease', { timeout: HANG_MS }, async (t) => {
+    useTimings(FREQUENT_CHECKS);
     const { rs, serve, warned } = await start(t);
     const handler = t.mock.fn(forever);
-    const job = await rs.queue('builds', handler, { lease: '5s' }).send('a.ts');
+    const job = await rs.queue('builds', handler).send('a.ts');
     const worker = serve({ shutdownTimeout: Infinity });
     await eventually(() => handler.mock.callCount() === 1);
     await rs
@@ -74,6 +78,7 @@ describe('queues', { concurrency: true }, () => {
 });
 
 it('gather submits to a full queue for longer than the timeout of the client, while jobs are accepted', async (t) => {
+  await realTime(t, 'the short timeout also limits each request');
   const { server, serve } = await start(t);
   const rs = server.client({ timeout: 2 });
   await rs.mailboxes.ensure('echo', { backlogLimit: 1 });

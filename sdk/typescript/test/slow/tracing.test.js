@@ -7,6 +7,7 @@ import { suppressTracing } from '@opentelemetry/core';
 import { context, receive, RetryLater } from 'runstate-cluster-sdk';
 import { forever, start } from '../queues/helpers.js';
 import { deferred, eventually } from '../support/server.js';
+import { FREQUENT_CHECKS, useTimings } from '../support/timings.js';
 import { recordSpans } from '../support/tracing.js';
 
 const ended = recordSpans();
@@ -125,13 +126,14 @@ describe('tracing', { concurrency: true }, () => {
   for (const [what, expected, interrupt] of [
     ['returned at shutdown', 'ok', ({ worker }) => worker.stop()],
     ['cancelled', 'ok', ({ job }) => job.cancel()],
-    ['replaced', 'LeaseLostError', ({ server }) => server.advance(6)],
+    ['replaced', 'LeaseLostError', ({ server }) => server.advance(31)],
   ]) {
     it(`ends the span of a handler that never returns, if its job is ${what}`, async (t) => {
+      useTimings(FREQUENT_CHECKS);
       const { rs, server, serve } = await start(t);
       const started = deferred();
       const handler = () => (started.resolve(context()), forever());
-      const [job, worker] = [await rs.queue(what, handler, { lease: '5s' }).send(1), serve()];
+      const [job, worker] = [await rs.queue(what, handler).send(1), serve()];
       await started.promise;
       await interrupt({ worker, job, server });
       assert.deepEqual((await spans(`process ${what}`, 1)).map(outcome), [expected]);

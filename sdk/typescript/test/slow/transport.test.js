@@ -1,7 +1,7 @@
 import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
 import { startRun } from '../support/claims.js';
-import { eventually } from '../support/server.js';
+import { BEFORE_EXPIRY_MS, eventually } from '../support/server.js';
 
 describe('many concurrent calls', () => {
   it('acquire and release 2,000 claims in few requests, with one signal', async (t) => {
@@ -27,8 +27,11 @@ describe('many concurrent calls', () => {
       await eventually(async () => (await pool.status()).waiting === 60);
       controller.abort();
       await Promise.all([held.release(), ...calls.map((call) => assert.rejects(call, { name: 'AbortError' }))]);
-      await pool.run(() => {}, { units: 3, timeoutMs: 20_000 });
-      await eventually(() => pool.status().then(({ waiting, unitsInUse }) => waiting + unitsInUse === 0));
+      await pool.run(() => {}, { units: 3, timeoutMs: BEFORE_EXPIRY_MS });
+      await eventually(
+        () => pool.status().then(({ waiting, unitsInUse }) => waiting + unitsInUse === 0),
+        BEFORE_EXPIRY_MS,
+      );
     });
   }
 });

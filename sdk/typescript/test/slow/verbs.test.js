@@ -3,9 +3,11 @@
 import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
 import { context, LeaseLostError, StoppedError } from 'runstate-cluster-sdk';
+import { realTime } from '../support/clocks.js';
 import { startProgram } from '../support/program.js';
 import { requested } from '../support/proxy.js';
 import { aborted, eventually } from '../support/server.js';
+import { DEFAULTS, FREQUENT_CHECKS, useTimings } from '../support/timings.js';
 import { abortable, gated, startClient } from '../support/verbs.js';
 
 const priced = { reserve: 0.4, limit: 10, cost: (response) => response.usd };
@@ -17,12 +19,13 @@ describe('wrapped functions', { concurrency: true }, () => {
       ['throws', abortable, 0.4],
     ]) {
       it(`charge ${spent} for a call that ${outcome} after it lost its slot, at feature level ${featureLevel}`, async (t) => {
+        useTimings(FREQUENT_CHECKS);
         const { rs, server, balance } = await startClient(t, { featureLevel });
         const work = make();
-        const ask = rs.budget('llm', rs.slots('gpu', work, { max: 1, lease: 5 }), priced);
+        const ask = rs.budget('llm', rs.slots('gpu', work, { max: 1 }), priced);
         const call = assert.rejects(ask(), LeaseLostError);
         const { signal, throwIfLost } = await work.started;
-        await server.advance(6);
+        await server.advance(31);
         assert.ok((await aborted(signal)) instanceof LeaseLostError);
         assert.throws(throwIfLost, LeaseLostError);
         if (outcome === 'returns') work.resolve({ usd: 0.31 });
@@ -52,20 +55,22 @@ describe('wrapped functions', { concurrency: true }, () => {
   }
 
   it('stop waiting for a slot when the lease of an outer once is lost', async (t) => {
+    useTimings(FREQUENT_CHECKS);
     const { rs, run, server, holds } = await startClient(t);
     await rs.setup({ slots: { gpu: { max: 1 } } });
-    await run.pool('gpu').acquire();
+    await run.pool('gpu').acquire({ leaseSeconds: 600 });
     const call = assert.rejects(
-      rs.once(rs.slots('gpu', assert.fail), { name: 'research', lease: 5 })(),
+      rs.once(rs.slots('gpu', assert.fail, { timeout: '10m' }), { name: 'research' })(),
       LeaseLostError,
     );
     await holds({ keys: 1, slots: 1, waiters: 1 });
-    await server.advance(6);
+    await server.advance(31);
     await call;
     await holds({ slots: 1 });
   });
 
   it('see their signal abort when another client stops the run', async (t) => {
+    useTimings({ runPollMs: DEFAULTS.runPollMs });
     const { rs, server } = await startClient(t);
     const work = gated();
     const call = rs.limit('search', work, { max: 60, per: 'minute' })();
@@ -77,6 +82,7 @@ describe('wrapped functions', { concurrency: true }, () => {
   });
 
   it('give up storing a result when an outage outlasts the lease, and are charged afterwards', async (t) => {
+    await realTime(t, "the lease must run out on the renewal thread's clock");
     const { balance, proxied } = await startClient(t);
     const { proxy, client } = await proxied({ retries: 0 });
     const ask = () => ((proxy.fault = () => 'reset'), { usd: 0.31 });

@@ -30,6 +30,7 @@ export async function startForwardProxy(t, statuses = {}) {
     sockets.push(inner.on('error', () => {}));
     outer.pipe(inner).pipe(outer);
   });
+  server.keepAliveTimeout = 0; // after a pause, it would close a connection that a client is reusing
   await once(server.listen(0, '127.0.0.1'), 'listening');
   t.after(() => server.close() && sockets.forEach((socket) => socket.destroy()));
   return { url: `http://ann:s3cret@127.0.0.1:${server.address().port}`, seen };

@@ -4,12 +4,14 @@ import { spawn } from 'node:child_process';
 import { once } from 'node:events';
 import { fileURLToPath } from 'node:url';
 import { eventually } from './server.js';
+import { timingsFlag } from './timings.js';
 
 const PACKAGE = fileURLToPath(new URL('../..', import.meta.url));
 
 /** Starts an ES module from its source text. It is killed when the test `t` ends. */
 export function startProgram(t, source, env, flags = []) {
-  const child = spawn(process.execPath, [...flags, '--input-type=module', '--eval', source], { cwd: PACKAGE, env });
+  const args = [...flags, timingsFlag(), '--input-type=module', '--eval', source];
+  const child = spawn(process.execPath, args, { cwd: PACKAGE, env });
   const program = {
     stdout: '',
     stderr: '',

@@ -120,6 +120,7 @@ export async function startProviders(t) {
     const [type, content] = FORMATS.find(([pattern]) => pattern.test(path))[1](body.stream || /stream/i.test(path));
     response.writeHead(200, { 'content-type': type }).end(content);
   });
+  server.keepAliveTimeout = 0; // after a pause, it would close a connection that a client is reusing
   await once(server.listen(0, '127.0.0.1'), 'listening');
   t.after(() => server.close().closeAllConnections());
   return Object.assign(providers, { url: `http://127.0.0.1:${server.address().port}` });

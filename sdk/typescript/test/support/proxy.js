@@ -5,9 +5,6 @@ import http from 'node:http';
 import { text } from 'node:stream/consumers';
 import { eventually } from './server.js';
 
-const RUN_POLL_MS = 5000; // how often a client reads its run's state while a call is in progress
-const runPolls = new WeakSet();
-
 /**
  * Starts a proxy that ends when the test `t` does. `proxy.fault(request)` decides what happens to each request:
  *
@@ -20,16 +17,11 @@ const runPolls = new WeakSet();
  */
 export async function startProxy(t, target) {
   const proxy = { requests: [], fault: () => undefined };
-  let nextPollAt = performance.now() + RUN_POLL_MS;
   const server = http.createServer(async (incoming, outgoing) => {
     const { method, url: path, headers } = incoming;
     const request = { method, path, headers, body: await text(incoming).catch(() => undefined) };
     if (request.body === undefined) return;
     proxy.requests.push(request);
-    if (readsRun(request) && performance.now() >= nextPollAt) {
-      runPolls.add(request);
-      nextPollAt = performance.now() + RUN_POLL_MS;
-    }
     const fault = await proxy.fault(request);
     if (fault === 'hang') return;
     if (fault === 'reset') return outgoing.destroy();
@@ -42,13 +34,10 @@ export async function startProxy(t, target) {
     forwarded.on('error', () => outgoing.destroy()).end(request.body);
     outgoing.on('close', () => outgoing.writableEnded || forwarded.destroy());
   });
+  server.keepAliveTimeout = 0; // after a pause, it would close a connection that a client is reusing
   await once(server.listen(0, '127.0.0.1'), 'listening');
   t.after(() => server.close().closeAllConnections());
   return Object.assign(proxy, { url: `http://127.0.0.1:${server.address().port}` });
-}
-
-export function readsRun({ method, path }) {
-  return method === 'GET' && /\/scopes\/\w+$/.test(path);
 }
 
 export function json(status, body, headers = {}) {
@@ -70,17 +59,11 @@ export function requested(proxy, pattern) {
   return eventually(() => proxy.requests.some(({ path }) => pattern.test(path)));
 }
 
-/**
- * Returns the routes of the operations that the proxy has received, also inside batches, without IDs or queries.
- *
- * It omits the periodic read of the run, which appears only if a test is slow. More frequent reads are listed.
- */
+/** Returns the routes of the operations that the proxy has received, also inside batches, without IDs or queries. */
 export function operations(proxy) {
   const route = ({ method, path }) =>
     `${method} ${path.replace(/^\/v1\/spaces\/[^/]+|\?.*/g, '').replace(/\/[a-z]+_\w+/g, '/*')}`;
-  return proxy.requests
-    .filter((request) => !runPolls.has(request))
-    .flatMap((request) =>
-      request.path.endsWith('/batch') ? JSON.parse(request.body).operations.map(route) : [route(request)],
-    );
+  return proxy.requests.flatMap((request) =>
+    request.path.endsWith('/batch') ? JSON.parse(request.body).operations.map(route) : [route(request)],
+  );
 }

@@ -9,12 +9,15 @@ import { after } from 'node:test';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { fileURLToPath } from 'node:url';
 import { Runstate } from 'runstate-cluster-sdk';
+import { HANG_MS } from './timings.js';
+
+export { BEFORE_EXPIRY_MS, HANG_MS, HANG_SECONDS } from './timings.js';
 
 export const PYTHON =
   process.env.RUNSTATE_TEST_PYTHON ?? fileURLToPath(new URL('../../../../.venv/bin/python', import.meta.url));
 
-/** How long a test waits for something that must happen. It only guards against a hang, so a passing test never reaches it. */
-export const HANG_MS = 120_000;
+/** The number of servers whose tests have not ended. */
+export let openServers = 0;
 
 let host;
 let lastNumber = 0;
@@ -33,6 +36,7 @@ function command(fields) {
 
 /** Starts an empty server that ends, with its clients, when the test `t` does. */
 export async function startServer(t, { featureLevel = 'highest' } = {}) {
+  openServers++;
   const {
     server,
     url,
@@ -44,6 +48,7 @@ export async function startServer(t, { featureLevel = 'highest' } = {}) {
   t.after(async () => {
     await Promise.all(clients.map((client) => client.close()));
     await command({ do: 'close', server });
+    openServers--;
   });
   return {
     url,
@@ -54,7 +59,8 @@ export async function startServer(t, { featureLevel = 'highest' } = {}) {
 
     client(options = {}) {
       const logger = { warn: (message) => warnings.push(message) };
-      const client = new Runstate({ apiKey, spaceId, endpoints: url, logger, ...options });
+      // One attempt may take the whole default timeout of its request.
+      const client = new Runstate({ apiKey, spaceId, endpoints: url, logger, requestTimeoutMs: 30_000, ...options });
       clients.push(client);
       return client;
     },
@@ -75,11 +81,11 @@ export async function startServer(t, { featureLevel = 'highest' } = {}) {
 
 /** Returns the first truthy result of `check`. */
 export async function eventually(check, timeoutMs = HANG_MS) {
-  const until = Date.now() + timeoutMs;
+  const until = performance.now() + timeoutMs;
   for (;;) {
     const result = await check();
     if (result) return result;
-    if (Date.now() > until) throw new Error(`still false after ${timeoutMs} ms: ${check}`);
+    if (performance.now() > until) throw new Error(`still false after ${timeoutMs} ms: ${check}`);
     await sleep(20);
   }
 }

@@ -27,8 +27,7 @@ export function stack(rs, verbs, fn, { unmerged, timeout } = {}) {
 /**
  * Starts a server, and a stack behind a proxy. A first call has declared its resources.
  *
- * `impatient` is the same stack with a timeout of 0. Use it only where a timeout is expected, because it also times out
- * if a busy machine delays a response by two seconds.
+ * `impatient` is the same stack with a timeout of 0.
  */
 export async function startStack(t, verbs, fn, { featureLevel, unmerged, ...clientOptions } = {}) {
   const started = await startClient(t, { featureLevel });

@@ -2,7 +2,7 @@
 
 import { context } from 'runstate-cluster-sdk';
 import { startProxy } from './proxy.js';
-import { aborted, deferred, eventually, startServer } from './server.js';
+import { aborted, BEFORE_EXPIRY_MS, deferred, eventually, startServer } from './server.js';
 
 /** Starts a server and a client `rs`, with functions that read what the server holds. */
 export async function startClient(t, options) {
@@ -29,7 +29,10 @@ export async function startClient(t, options) {
     held,
     /** Waits until `held()` has these counts, and 0 for the others. */
     holds: (counts = {}) =>
-      eventually(async () => Object.entries(await held()).every(([name, count]) => count === (counts[name] ?? 0))),
+      eventually(
+        async () => Object.entries(await held()).every(([name, count]) => count === (counts[name] ?? 0)),
+        BEFORE_EXPIRY_MS,
+      ),
     /** Returns a budget's amounts as numbers. */
     async balance(name = 'llm') {
       const { spent, reserved } = await run.budget(name).status();

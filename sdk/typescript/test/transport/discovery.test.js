@@ -4,6 +4,7 @@ import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
 import { Runstate } from 'runstate-cluster-sdk';
 import { Endpoints } from '../../dist/transport/endpoints.js';
+import { realTime } from '../support/clocks.js';
 import { startNode, transportTo } from '../support/nodes.js';
 import { json } from '../support/proxy.js';
 import { eventually } from '../support/server.js';
@@ -89,6 +90,7 @@ describe('a removed node', { concurrency: true }, () => {
   });
 
   it('is a possible cause of a lost lease without discovery', async (t) => {
+    await realTime(t, "the lease must run out on the renewal thread's clock");
     const { lease, n1, n2 } = await claimAndFail(t, { retries: 0 });
     await assert.rejects(lease.renew(1));
     const message = new RegExp(`renewed in time.*${n1.url} may have been removed.*${n2.url}.*discoverNodes`);

@@ -7,12 +7,14 @@ import { Endpoints } from '../../dist/transport/endpoints.js';
 import { startNode, stoppedNode, transportTo } from '../support/nodes.js';
 import { json } from '../support/proxy.js';
 import { deferred, eventually } from '../support/server.js';
+import { DEFAULTS, useTimings } from '../support/timings.js';
 
 const WRITE = { method: 'POST', path: '/v1/spaces/s/scopes', body: { name: 'café 😀' } };
 const READ = { method: 'GET', path: '/v1/spaces/s/scopes' };
 
 async function startRawNode(t, handler) {
   const server = http.createServer(handler);
+  server.keepAliveTimeout = 0; // after a pause, it would close a connection that a client is reusing
   await once(server.listen(0, '127.0.0.1'), 'listening');
   t.after(() => server.close().closeAllConnections());
   return { url: `http://127.0.0.1:${server.address().port}` };
@@ -21,6 +23,7 @@ async function startRawNode(t, handler) {
 describe('failover', { concurrency: true }, () => {
   for (const fault of ['reset', 'hang', { status: 502 }, { status: 503 }, { status: 504 }]) {
     it(`retries a write on another node with the same key after ${fault.status ?? fault}`, async (t) => {
+      useTimings({ firstAttemptMs: DEFAULTS.firstAttemptMs });
       const [bad, good] = [await startNode(t, () => fault), await startNode(t, () => json(201, { id: 'r1' }))];
       const reply = await transportTo(t, [bad, good]).request(WRITE);
       assert.deepEqual([reply.body, reply.inDoubt], [{ id: 'r1' }, true]);
@@ -46,6 +49,7 @@ describe('failover', { concurrency: true }, () => {
   });
 
   it('gives the only attempt the full request timeout', async (t) => {
+    useTimings({ firstAttemptMs: DEFAULTS.firstAttemptMs });
     const node = await startNode(t, () => sleep(2700, json(200, {})));
     assert.equal((await transportTo(t, [node], { retries: 0 }).request(WRITE)).status, 200);
   });

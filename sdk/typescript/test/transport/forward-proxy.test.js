@@ -7,7 +7,7 @@ import { cases } from '../support/fixtures.js';
 import { basic, startForwardProxy as startProxy } from '../support/forward-proxy.js';
 import { stoppedNode } from '../support/nodes.js';
 import { startProgram } from '../support/program.js';
-import { eventually, startServer } from '../support/server.js';
+import { eventually, HANG_MS, startServer } from '../support/server.js';
 import { caFile, startFront } from '../support/tls.js';
 
 const rejection = (promise) => promise.then(assert.fail, (thrown) => thrown);
@@ -93,7 +93,7 @@ for (const scheme of ['http', 'https']) {
       });
     }
 
-    it('fails at once with a wrong password, and does not show it', { timeout: 60_000 }, async (t) => {
+    it('fails at once with a wrong password, and does not show it', { timeout: HANG_MS }, async (t) => {
       const [[server, endpoints], { url }] = [await start(t), await startProxy(t)];
       const rs = server.client({ endpoints, caFile, proxy: url.replace('s3cret', 'wr0ng'), timeout: '1h' });
       const error = await rejection(rs.scopes.create());
@@ -110,7 +110,7 @@ for (const scheme of ['http', 'https']) {
 
     if (scheme === 'http') return;
 
-    it("verifies the node's certificate inside the tunnel", { timeout: 60_000 }, async (t) => {
+    it("verifies the node's certificate inside the tunnel", { timeout: HANG_MS }, async (t) => {
       const [server, proxy] = [await startServer(t), await startProxy(t)];
       const rs = server.client({
         endpoints: await startFront(t, server, 'n2'),

@@ -6,6 +6,7 @@ import { now } from '../../dist/runtime/clock.js';
 import { startNode, transportTo } from '../support/nodes.js';
 import { json, nextRequest, operations } from '../support/proxy.js';
 import { eventually, range } from '../support/server.js';
+import { DEFAULTS, useTimings } from '../support/timings.js';
 import { startClient } from '../support/verbs.js';
 
 const WRITE = { method: 'POST', path: '/v1/spaces/s/claims', body: {} };
@@ -18,6 +19,7 @@ const sent = (node, name) => node.requests.map(({ headers }) => headers[name]);
 
 describe('a shed request', { concurrency: true }, () => {
   it('is resent to the same node after Retry-After, and a lease counts from then', async (t) => {
+    useTimings({ firstAttemptMs: DEFAULTS.firstAttemptMs });
     const [node, other, began] = [await startScripted(t, shed(150)), await startNode(t), now()];
     const { sentAt, inDoubt } = await transportTo(t, [node, other]).request(WRITE);
     assert.ok(sentAt.monotonic - began >= 148 && !inDoubt);
@@ -104,6 +106,7 @@ describe('under overload', { concurrency: true }, () => {
   });
 
   it('a wait keeps to its own timeout', async (t) => {
+    useTimings({ overtimeMs: DEFAULTS.overtimeMs });
     const { client, proxy } = await (await startClient(t)).proxied();
     const [call, job] = [stack(client, { timeout: 5 }), await client.queue('pages').send('a.html')];
     await call();

@@ -4,7 +4,7 @@ import { describe, it } from 'node:test';
 import { sleep, startTimer } from '../../dist/runtime/clock.js';
 import { SingleFlightCache } from '../../dist/runtime/single-flight.js';
 import { startProgram } from '../support/program.js';
-import { deferred } from '../support/server.js';
+import { deferred, HANG_MS } from '../support/server.js';
 
 describe('timers', () => {
   it('wait for 30 days, which is more than setTimeout can', (t) => {
@@ -61,7 +61,7 @@ describe('a cached lookup', { concurrency: true }, () => {
     assert.equal(await startProgram(t, source, {}).exited, 0);
   });
 
-  it('lets the process exit when its caller has aborted', { timeout: 30_000 }, async (t) => {
+  it('lets the process exit when its caller has aborted', { timeout: HANG_MS }, async (t) => {
     const source = `${IMPORTS}
       await cache.get(['gpu'], () => sleep(3_600_000), AbortSignal.timeout(10)).catch(() => {});`;
     assert.equal(await startProgram(t, source, {}).exited, 0);

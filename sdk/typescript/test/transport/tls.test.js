@@ -3,15 +3,16 @@ import { writeFileSync } from 'node:fs';
 import { describe, it } from 'node:test';
 import tls from 'node:tls';
 import { startProgram } from '../support/program.js';
-import { eventually, startServer } from '../support/server.js';
+import { eventually, HANG_MS, startServer } from '../support/server.js';
+import { FREQUENT_CHECKS, useTimings } from '../support/timings.js';
 import { caFile, startFront } from '../support/tls.js';
 
 describe('TLS', { concurrency: true }, () => {
   it('trusts caFile for requests and renewals', async (t) => {
+    useTimings(FREQUENT_CHECKS);
     const server = await startServer(t);
     const run = await server.client({ endpoints: await startFront(t, server, 'n1'), caFile }).scopes.create();
-    // The lease must outlast the start of the renewal thread and its handshake, also on a busy machine.
-    const lease = await run.claim('file:a').acquire({ leaseSeconds: 15 });
+    const lease = await run.claim('file:a').acquire();
     const first = lease.expiresAt;
     await eventually(() => lease.expiresAt > first);
     assert.equal(lease.isLost, false);
@@ -33,7 +34,7 @@ describe('TLS', { concurrency: true }, () => {
     ['an unknown CA', 'n1', {}, /unable to verify|self.signed/],
     ["another host's certificate", 'n2', { caFile }, /does not match/],
   ]) {
-    it(`rejects ${name} without retrying, and names the remedy`, { timeout: 30_000 }, async (t) => {
+    it(`rejects ${name} without retrying, and names the remedy`, { timeout: HANG_MS }, async (t) => {
       const server = await startServer(t);
       const rs = server.client({ endpoints: await startFront(t, server, node), timeout: '1h', ...options });
       const error = await rs.scopes.create().then(assert.fail, (thrown) => thrown);

@@ -4,7 +4,8 @@ import { describe, it } from 'node:test';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { BudgetExceededError, LeaseLostError, reportCost, Runstate, StoppedError } from 'runstate-cluster-sdk';
 import { nextRequest } from '../support/proxy.js';
-import { eventually } from '../support/server.js';
+import { eventually, HANG_MS } from '../support/server.js';
+import { useTimings } from '../support/timings.js';
 import { abortable, gated, startClient } from '../support/verbs.js';
 
 const flat = { reserve: 0.4, limit: 10 };
@@ -155,6 +156,7 @@ for (const featureLevel of ['highest', 1]) {
       ['/settle', 'reset', 0],
     ]) {
       it(`a fault (${fault}) in ${path}${retries === 0 ? ' that outlasts the call' : ''}: its cost, once`, async (t) => {
+        useTimings({ graceMs: HANG_MS });
         const { server, balance, proxied } = await startClient(t, { featureLevel });
         const { proxy, client } = await proxied({ retries });
         proxy.fault = nextRequest(path, fault);
@@ -206,6 +208,7 @@ describe('budget', { concurrency: true }, () => {
   });
 
   it('releases a reservation whose caller aborted before the response arrived', async (t) => {
+    useTimings({ graceMs: HANG_MS });
     const { rs, balance, proxied } = await startClient(t);
     await rs.setup({ budgets: { llm: { limit: 10 } } });
     const [{ proxy, client }, controller] = [await proxied(), new AbortController()];

@@ -4,7 +4,8 @@ import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
 import { startProgram } from '../support/program.js';
 import { json } from '../support/proxy.js';
-import { eventually } from '../support/server.js';
+import { eventually, HANG_MS } from '../support/server.js';
+import { useTimings } from '../support/timings.js';
 import { gated, startClient } from '../support/verbs.js';
 
 const priced = { reserve: 1, limit: 9, cost: Number };
@@ -50,6 +51,7 @@ describe('a late charge', { concurrency: true }, () => {
     [3, /charge$/, 'lose-response'],
   ]) {
     it(`is retried at level ${featureLevel} after ${fault.body ?? fault}`, async (t) => {
+      useTimings({ graceMs: HANG_MS });
       const before = outlastReservation;
       const { balance, server, proxy, client } = await call(t, { featureLevel, fault: on(path, fault), before });
       assert.match(server.warnings.join(), /failed to charge 3 USD, retrying/);
@@ -62,6 +64,7 @@ describe('a late charge', { concurrency: true }, () => {
   for (const options of [{}, { onExpiry: 'charge' }]) {
     for (const fault of ['reset', 'lose-response']) {
       it(`counts once after a fault (${fault}) and a purge, with ${JSON.stringify(options)}`, async (t) => {
+        useTimings({ graceMs: HANG_MS });
         const { balance, server, proxy, client, rs } = await call(t, { options, fault: on(/settle$/, fault) });
         const scopeId = await client.runId();
         await rs.scope(scopeId).cancel();
@@ -93,9 +96,20 @@ describe('a late charge', { concurrency: true }, () => {
       proxy.fault = ({ path }) => (/settle$/.test(path) && ++attempts < 3 ? rejection(429, 'RATE_LIMITED') : undefined);
       const source = `
         import { Runstate } from 'runstate-cluster-sdk';
+        import { Background } from './dist/runtime/background.js';
+        import { keepAlive } from './dist/runtime/clock.js';
+        import { timings } from './dist/runtime/timings.js';
+        // The third attempt is not due for an hour, so only the ending can start it.
+        const { spawnLater } = Background.prototype;
+        const delayed = new Promise((resolve) => {
+          Background.prototype.spawnLater = function (_, task) {
+            resolve(spawnLater.call(this, 3_600_000, task));
+          };
+        });
         const rs = new Runstate();
         await rs.budget('llm', () => 3, { reserve: 1, limit: 9, cost: Number })();
-        ${ending && 'await new Promise((resolve) => setTimeout(resolve, 1500));'}
+        await keepAlive(delayed);
+        timings.graceMs = ${HANG_MS};
         ${ending}`;
       const program = startProgram(t, source, { ...server.env, RUNSTATE_ENDPOINTS: proxy.url });
       assert.deepEqual([await program.exited, await balance()], [0, { spent: 3, reserved: 0 }]);

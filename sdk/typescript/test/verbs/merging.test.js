@@ -6,7 +6,11 @@ import { context } from 'runstate-cluster-sdk';
 import { nextRequest, operations } from '../support/proxy.js';
 import { eventually } from '../support/server.js';
 import { BEGIN, DAY, END, FOUR, RESULT, stack, startStack } from '../support/stacks.js';
+import { FREQUENT_CHECKS, useTimings } from '../support/timings.js';
 import { gated } from '../support/verbs.js';
+
+/** Omits the renewals and the reports of waits, which appear only if a call is slow. */
+const calls = (proxy) => operations(proxy).filter((route) => !/\/(renew|waits)/.test(route));
 
 describe('a merged stack', { concurrency: true }, () => {
   for (const verbs of [FOUR, ['once', 'tokens', 'held', 'slots'], ['limit', 'budget', 'slots']]) {
@@ -16,7 +20,7 @@ describe('a merged stack', { concurrency: true }, () => {
       );
       assert.deepEqual(await wrapper('returns'), RESULT);
       await assert.rejects(wrapper('throws'), /a bad answer/);
-      assert.deepEqual(operations(proxy), [BEGIN, END, BEGIN, END]);
+      assert.deepEqual(calls(proxy), [BEGIN, END, BEGIN, END]);
       await holds();
     });
   }
@@ -24,7 +28,7 @@ describe('a merged stack', { concurrency: true }, () => {
   it('sends one request for a known result, and acquires nothing', async (t) => {
     const { wrapper, proxy, run } = await startStack(t, FOUR, assert.fail);
     await wrapper('first');
-    assert.deepEqual(operations(proxy), [BEGIN]);
+    assert.deepEqual(calls(proxy), [BEGIN]);
     assert.equal((await run.quota('search').status()).remaining, 99);
   });
 
@@ -48,10 +52,7 @@ describe('a merged stack', { concurrency: true }, () => {
     assert.deepEqual(await balance(), { spent: 0, reserved: 0 });
     work.resolve();
     assert.deepEqual((await Promise.all([call, holder]))[0], RESULT);
-    assert.deepEqual(
-      operations(proxy).filter((route) => !route.includes('/waits')),
-      [BEGIN, 'POST /permits/*/acquire', BEGIN, END],
-    );
+    assert.deepEqual(calls(proxy), [BEGIN, 'POST /permits/*/acquire', BEGIN, END]);
   });
 
   it('merges less often while its first resource is contended', async (t) => {
@@ -62,7 +63,7 @@ describe('a merged stack', { concurrency: true }, () => {
     await slot.release();
     proxy.requests.length = 0;
     await impatient('acme');
-    assert.deepEqual(operations(proxy), [BEGIN, END]);
+    assert.deepEqual(calls(proxy), [BEGIN, END]);
   });
 
   it('takes nothing for an inner wrapper whose own signal has aborted', async (t) => {
@@ -80,12 +81,13 @@ describe('a merged stack', { concurrency: true }, () => {
   });
 
   it('renews the leases that it acquired together', async (t) => {
+    useTimings(FREQUENT_CHECKS);
     const { client, proxy } = await startStack(t, FOUR, assert.fail);
     const renewed = () =>
       ['POST /once/renew', 'POST /grants/*/renew'].every((route) => operations(proxy).includes(route));
-    const inner = client.slots('browser', () => eventually(renewed), { max: 1, lease: 5 });
-    assert.equal(await client.once(inner, { name: 'slow', lease: 5 })(), true);
-    assert.equal(operations(proxy)[0], BEGIN);
+    const inner = client.slots('browser', () => eventually(renewed), { max: 1 });
+    assert.equal(await client.once(inner, { name: 'slow' })(), true);
+    assert.equal(calls(proxy)[0], BEGIN);
   });
 });
 
@@ -121,6 +123,7 @@ describe('a merged request that gets no response', { concurrency: true }, () => 
   });
 
   it('to begin ends with the timeout of an outermost slots wrapper', async (t) => {
+    useTimings({ overtimeMs: 100 });
     const { impatient, proxy } = await startStack(t, ['slots', 'budget'], assert.fail);
     proxy.fault = nextRequest('/calls/begin', 'hang');
     await assert.rejects(impatient('acme'), { name: 'TimeoutError', message: /pool 'browser' within 0 ms/ });
