@@ -12,10 +12,11 @@ import pytest
 from chaos.harness.builds import tree_environ
 from chaos.harness.node_sdk import PACKAGE
 from chaos.harness.processes import Program
-from chaos.harness.waiting import eventually
+from chaos.harness.waiting import HANG_SECONDS, eventually
 
 NODE_PROGRAMS = PACKAGE / "test" / "programs"
-WAIT_SECONDS = 60
+# Added to the environment of a Node peer of an in-memory server, this lets it outlast a pause of that server.
+LONG_TIMERS = {"NODE_OPTIONS": f"--import={(PACKAGE / 'test' / 'support' / 'timings.js').as_uri()}"}
 
 
 class Peer(Program):
@@ -32,13 +33,13 @@ class Peer(Program):
             assert enough or alive, self.log_tail()
             return enough
 
-        eventually(poll, within_seconds=WAIT_SECONDS, what=lambda: f"{count} × {kind} from {self.log_tail()}")
+        eventually(poll, within_seconds=HANG_SECONDS, what=lambda: f"{count} × {kind} from {self.log_tail()}")
         return self.reports(kind)
 
     def outcome(self) -> dict[str, Any]:
         """Wait for `peer.js` to exit by itself, and return the result or error of its action."""
         [outcome] = self.wait_for("outcome")
-        assert self.wait(WAIT_SECONDS) == 0, self.log_tail()
+        assert self.wait(HANG_SECONDS) == 0, self.log_tail()
         return outcome
 
 

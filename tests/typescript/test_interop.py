@@ -15,8 +15,9 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 
 import runstate
 import runstate.testing
-from chaos.harness.waiting import eventually
-from tests.typescript.peers import WAIT_SECONDS
+from chaos.harness.waiting import HANG_SECONDS, eventually
+from tests.sdk.support.timers import long_timers as long_timers
+from tests.typescript.peers import LONG_TIMERS
 from tests.typescript.peers import peers as peers
 
 pytestmark = pytest.mark.slow
@@ -38,7 +39,7 @@ def rs(server):
 
 @pytest.fixture
 def node(server, peers):
-    return partial(peers.node, server.environ())
+    return partial(peers.node, server.environ() | LONG_TIMERS)
 
 
 def with_worker(rs, call):
@@ -171,7 +172,7 @@ def test_both_languages_declare_and_serve_a_queue_with_requirements(server, rs, 
     def serve_in_node():
         assert node("setup", **resources).outcome() == {"result": None}
         worker = node("serve", options=options)
-        assert review.send("b.md").result(WAIT_SECONDS) == {"input": "b.md", "by": "node", "usd": 0.0004}
+        assert review.send("b.md").result(HANG_SECONDS) == {"input": "b.md", "by": "node", "usd": 0.0004}
         worker.send(signal.SIGTERM)
         assert worker.outcome() == {"result": None}
 
@@ -182,7 +183,7 @@ def test_both_languages_declare_and_serve_a_queue_with_requirements(server, rs, 
     assert run.quota("search").status()["consumed"] == 4
     eventually(
         lambda: Decimal(run.budget("llm").status()["spent"]) == Decimal(spent),
-        within_seconds=WAIT_SECONDS,
+        within_seconds=HANG_SECONDS,
         what=lambda: f"two charges: {run.budget('llm').status()}",
     )
 
@@ -190,7 +191,7 @@ def test_both_languages_declare_and_serve_a_queue_with_requirements(server, rs, 
 def test_a_job_that_fails_in_node_fails_its_python_producer(rs, node):
     node("serve", options={"attempts": 1}, error="ファイルがない")
     with pytest.raises(runstate.TaskFailedError, match="RangeError: ファイルがない"):
-        rs.queue("reviews", attempts=1).send("a.md").result(WAIT_SECONDS)
+        rs.queue("reviews", attempts=1).send("a.md").result(HANG_SECONDS)
 
 
 def test_a_job_that_fails_in_python_fails_its_node_producer(rs, node):
@@ -228,7 +229,7 @@ def test_node_rejoins_a_named_gather_that_python_abandoned(rs, node):
 def test_node_workers_serve_a_gather_from_python(rs, node):
     node("serve")
     inputs = ["a.md", None, {"id": 2**63 - 1}]
-    assert [result["input"] for result in rs.queue("reviews").gather(inputs, timeout=WAIT_SECONDS)] == inputs
+    assert [result["input"] for result in rs.queue("reviews").gather(inputs, timeout=HANG_SECONDS)] == inputs
 
 
 @pytest.mark.parametrize("traced", [True, False], ids=["with a tracer", "without"])
@@ -279,13 +280,13 @@ def test_a_sleep_ends_at_the_time_that_the_first_language_set(server, rs, node, 
 
         in_python = asyncio.create_task(rs.asleep("cool-off", "1h")) if first == "python" else None
         in_node = node("sleep", name="cool-off", duration="1h") if first == "node" else None
-        await asyncio.to_thread(eventually, has_timer, within_seconds=WAIT_SECONDS, what="the timer exists")
+        await asyncio.to_thread(eventually, has_timer, within_seconds=HANG_SECONDS, what="the timer exists")
         await asyncio.to_thread(server.advance, "59m")
         in_python = in_python or asyncio.create_task(rs.asleep("cool-off", "1h"))
         in_node = in_node or node("sleep", name="cool-off", duration="1h")
         assert (in_python.done(), in_node.reports("outcome")) == (False, [])
         await asyncio.to_thread(server.advance, "2m")
-        await asyncio.wait_for(in_python, WAIT_SECONDS)
+        await asyncio.wait_for(in_python, HANG_SECONDS)
         return in_node
 
     assert asyncio.run(main()).outcome() == {"result": None}
@@ -296,4 +297,4 @@ def test_a_barrier_counts_arrivals_from_both_languages(rs, node):
         rs.together("merge", 3, timeout=0.05)
     waiting = [node("together", name="merge", count=3) for _ in range(2)]
     assert [peer.outcome() for peer in waiting] == [{"result": None}] * 2
-    rs.together("merge", 3, timeout=WAIT_SECONDS)
+    rs.together("merge", 3, timeout=HANG_SECONDS)

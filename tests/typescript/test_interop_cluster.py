@@ -9,11 +9,11 @@ import pytest
 
 from chaos.harness import members
 from chaos.harness.cluster import Cluster, Space
-from chaos.harness.waiting import eventually
+from chaos.harness.waiting import HANG_SECONDS, eventually
 from runstate import Runstate
 from tests.cluster.support.certificates import Authority
 from tests.integration.conftest import pytest_runtest_makereport as pytest_runtest_makereport
-from tests.typescript.peers import WAIT_SECONDS, Peer
+from tests.typescript.peers import Peer
 from tests.typescript.peers import peers as peers
 
 pytestmark = pytest.mark.slow
@@ -62,13 +62,13 @@ def test_both_languages_share_results_limits_and_queues_while_the_leader_and_wor
     # The last charge may still be in flight. The reservations of killed workers end with their jobs' leases.
     eventually(
         lambda: Decimal(listed(space, "budgets")[0]["reserved"]) == 0,
-        within_seconds=WAIT_SECONDS,
+        within_seconds=HANG_SECONDS,
         what=lambda: f"no reservation remains: {listed(space, 'budgets')}",
     )
     with client(space) as rs:
         rs.finish()
     for survivor in survivors.values():
-        assert survivor.wait(WAIT_SECONDS) == 0, survivor.log_tail()
+        assert survivor.wait(HANG_SECONDS) == 0, survivor.log_tail()
 
     # The survivors ran each key and each job once.
     executions = [(language, one) for language, peer in survivors.items() for one in peer.reports("ran")]
@@ -117,7 +117,7 @@ def assert_keeps_its_claim(space: Space, holder: Peer, lease_seconds: int, unblo
         return datetime.fromisoformat(claim["leaseExpiresAt"])
 
     outlived = expiry() + timedelta(seconds=lease_seconds)
-    eventually(lambda: expiry() > outlived, within_seconds=WAIT_SECONDS, what="a renewal after a whole lease")
+    eventually(lambda: expiry() > outlived, within_seconds=HANG_SECONDS, what="a renewal after a whole lease")
     unblock.touch()
     assert holder.outcome() == {"result": "kept"}
     assert listed(space, "claims", query) == []

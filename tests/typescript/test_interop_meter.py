@@ -7,6 +7,8 @@ import pytest
 import runstate
 import runstate.testing
 from chaos.testbed.llm_provider import Provider
+from tests.sdk.support.timers import long_timers as long_timers
+from tests.typescript.peers import LONG_TIMERS
 from tests.typescript.peers import peers as peers
 
 pytestmark = pytest.mark.slow
@@ -26,7 +28,7 @@ def test_both_meters_draw_on_the_same_limits_and_budget(peers):
                 return client.post(f"{url}/chat/completions", json={**REQUEST, **fields}).status_code
 
         def node(*requests):
-            peer = peers.node(server.environ(), "meter", options=options, url=url, requests=requests)
+            peer = peers.node(server.environ() | LONG_TIMERS, "meter", options=options, url=url, requests=requests)
             return peer.outcome()["result"]
 
         # The reservation of this request fits the budget only until Python has spent a part of it.

@@ -14,6 +14,8 @@ import pytest
 
 from chaos.harness.builds import NO_PUBLIC_CAS
 from chaos.harness.node_sdk import PACKAGE
+from chaos.harness.pauser import EXEMPTIONS_VARIABLE
+from chaos.harness.waiting import HANG_SECONDS
 
 
 def find(*patterns: str) -> list[Path]:
@@ -23,7 +25,6 @@ def find(*patterns: str) -> list[Path]:
 
 
 # The files of a group share processes, because starting Node and its Python server costs more than most files' tests.
-# Keep a group below 70 CPU seconds, or it may exceed TIMEOUT_SECONDS on a busy machine.
 SLOW_GROUPS = {
     "queues": find("queues/*", "slow/queues*"),
     "verbs": find("verbs/*", "llm/*", "slow/merging", "slow/overload", "slow/verbs"),
@@ -37,8 +38,11 @@ OWN_PROCESS = sorted(UNGROUPED.intersection(find("slow/**/*")))
 CORE = sorted(UNGROUPED.difference(OWN_PROCESS))
 # The tests mostly wait, so several processes run at once.
 PROCESSES = 4
-# Below pytest's timeout, so that the output of a run that hangs is shown.
-TIMEOUT_SECONDS = 280
+# With `--pauses`, a run can stand still for most of the time.
+TIMEOUT_SECONDS = 1800 if EXEMPTIONS_VARIABLE in os.environ else 600
+
+# pytest's own timeout comes later, so that the output of a run that hangs is shown.
+pytestmark = pytest.mark.timeout(TIMEOUT_SECONDS + HANG_SECONDS)
 
 
 def test_core(tmp_path: Path) -> None:
