@@ -86,10 +86,24 @@ def test_full_space_uses_no_attempt_but_spending_is_charged(client, name, monkey
     assert "could not continue and keeps its attempts" in caplog.text
 
 
+def count_records(rs):
+    """Leave out the record of an API key's last use, which the server adds after a minute of real time."""
+
+    def count_used_keys():
+        return sum(key["lastUsedAt"] is not None for key in run_sync(rs._space.request("GET", "/keys")).body["keys"])
+
+    while True:
+        used = count_used_keys()
+        total = run_sync(rs._space.request("GET", "/usage")).body["space"]["records"]
+        if count_used_keys() == used:
+            return total - used
+
+
 @pytest.mark.slow
 def test_records_of_a_service_level_off_over_60_days():
     with runstate.testing.server() as server:
-        rs, records = server.client(), []
+        rs = server.client()
+        records = {}
         meter = Meter("llm", rpm=500, tpm=200_000, budget=50, prices={"m": {"input": 1, "output": 1}}, runstate=rs)
 
         @rs.run("cache").once(ttl="3d")
@@ -108,6 +122,7 @@ def test_records_of_a_service_level_off_over_60_days():
                 read(-day - 1)  # these two are in the run that never ends
                 read.gather([day])
                 server.advance("1d")
-                records.append(run_sync(rs._space.request("GET", "/usage")).body["space"]["records"])
+                if day in (0, 32, 45, 59):
+                    records[day] = count_records(rs)
     # The last to level off are the totals of customers, after 30 days without a charge.
     assert records[0] < records[32] == records[45] == records[59]
