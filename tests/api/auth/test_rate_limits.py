@@ -11,7 +11,8 @@ import pytest
 from chaos.harness.waiting import HANG_SECONDS
 from runstate_api.auth.rate_limits import WINDOW_SECONDS
 from runstate_api.core.limits import ClientLimits
-from tests.api.support.server import Api, Reply, run_steadily, serving
+from tests.api.support.server import Api, Reply, serving
+from tests.api.support.steady_loop import run_steadily
 
 AT_ONCE = 2 * int(WINDOW_SECONDS)  # the burst at 2 requests per second
 

@@ -10,7 +10,7 @@ import pytest
 from chaos.harness.waiting import HANG_SECONDS
 from runstate_api.core import limits
 from runstate_api.http.slow_clients import SlowClients
-from tests.api.support.server import run_steadily
+from tests.api.support.steady_loop import run_steadily
 
 
 class Writing:

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from chaos.harness.waiting import HANG_SECONDS
 from runstate_api.http.connection import Connection
 from runstate_api.longpoll.client_presence import ClientPresence
-from tests.api.support.server import run_steadily
+from tests.api.support.steady_loop import run_steadily
 
 
 class Link(Connection):

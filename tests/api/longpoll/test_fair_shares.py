@@ -11,7 +11,8 @@ import pytest
 from runstate_statemachine.schema import log_entry
 from tests.api.dispatch.test_operations import eventually
 from tests.api.support.mailbox import ME, WAIT_MS, Box, settled
-from tests.api.support.server import Api, Reply, run_steadily, served, serving
+from tests.api.support.server import Api, Reply, served, serving
+from tests.api.support.steady_loop import run_steadily
 
 SINGLE = 0  # instead of a number of slots: a worker that uses `POST /tasks/admit`
 

@@ -8,7 +8,7 @@ from contextlib import suppress
 from runstate_api.longpoll.client_presence import ClientPresence
 from runstate_api.longpoll.in_flight import InFlight, InFlightOperation, track_presence
 from tests.api.longpoll.test_client_presence import Link
-from tests.api.support.server import run_steadily
+from tests.api.support.steady_loop import run_steadily
 
 
 def test_operation_is_registered_while_it_runs() -> None:

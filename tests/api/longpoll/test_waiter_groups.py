@@ -27,7 +27,7 @@ from runstate_statemachine.core.declarations import Offer
 from runstate_statemachine.machine import ApplyResult, Outcome
 from runstate_statemachine.schema.errors import SCOPE_CANCELLED, ApiError
 from tests.api.longpoll.test_client_presence import Link
-from tests.api.support.server import run_steadily
+from tests.api.support.steady_loop import run_steadily
 from tests.tiers import seeds
 
 KINDS = ("a", "b")  # what a request asks for; "any" is served by both

@@ -9,7 +9,7 @@ from runstate_api.longpoll.client_presence import ClientPresence
 from runstate_api.longpoll.watchers import RECENT_ENTRIES, EndReason, WatchRegistry
 from runstate_statemachine.machine import ApplyResult
 from tests.api.support.replica import LocalReplica
-from tests.api.support.server import run_steadily
+from tests.api.support.steady_loop import run_steadily
 
 
 def with_hub(test: Callable[[LocalReplica, WatchRegistry], Awaitable[None]]) -> Callable[[], None]:
