@@ -123,7 +123,6 @@ def test_timeout_names_the_short_resource_and_takes_nothing(rs, monkeypatch, tim
 
 
 @pytest.mark.slow
-@pytest.mark.default_timers
 def test_waiter_and_settlement_survive_the_loss_of_the_leader(crashable_cluster):
     with Runstate(**options(crashable_cluster.space())) as rs:
         rs.setup(limits={"x": {"max": 10, "per": "day"}}, slots={"x": {"max": 1}}, budgets={"x": {"limit": 10}})
