@@ -6,7 +6,7 @@ import { setTimeout as sleep } from 'node:timers/promises';
 import { context, Meter, receive, RetryLater, step, TaskFailedError } from 'runstate-cluster-sdk';
 import { decode } from '../../dist/operations/durable/store.js';
 import { forever, start } from '../queues/helpers.js';
-import { aborted, deferred, eventually, HANG_SECONDS } from '../support/server.js';
+import { aborted, BEFORE_EXPIRY_MS, deferred, eventually, HANG_SECONDS } from '../support/server.js';
 
 /** For programs whose replay gets stuck. */
 export const STUCK = { replayTimeout: 0.5 };
@@ -139,7 +139,7 @@ class Scene {
   /** Runs the job until it waits. */
   async pause() {
     const worker = this.serve({ shutdownTimeout: HANG_SECONDS }, this.rs);
-    await eventually(() => this.#isDelayed());
+    await eventually(() => this.#isDelayed(), BEFORE_EXPIRY_MS);
     await worker.stop();
   }
 
@@ -147,7 +147,7 @@ class Scene {
   async finish() {
     const worker = this.serve({ shutdownTimeout: HANG_SECONDS }, this.rs);
     try {
-      return await this.job.result({ timeout: HANG_SECONDS });
+      return await this.job.result({ timeout: BEFORE_EXPIRY_MS / 1000 });
     } catch (error) {
       if (!(error instanceof TaskFailedError)) throw error;
       return `failed: ${error.message}`;
