@@ -16,6 +16,7 @@ EXPECTED = [
     ("tests/ops/bench/test_durable.py::test_steps_are_timed_on_both_systems", "could not import 'dbos'*"),
     ("tests/ops/bench/test_turns.py::test_the_agent_runs_on_every_installed_system", "could not import 'dbos'*"),
     ("tests/ops/bench/test_jobs.py::test_a_quick_run_compares_every_system", "* is not installed.*"),
+    ("tests/ops/bench/test_jobs.py::test_a_worker_that_exits", "* is not installed.*"),
     ("tests/ops/bench/test_parts.py::test_a_quick_run_measures_every_system", "* is not installed.*"),
     ("tests/ops/bench/test_parts.py::test_a_failed_grpc_call", "`etcd` is not installed.*"),
 ]
