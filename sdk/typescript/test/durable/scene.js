@@ -136,10 +136,23 @@ class Scene {
     return (await this.job.status()).state === 'delayed';
   }
 
+  /**
+   * Fails a wait before a replay timeout or an expired lease would rescue a stuck job. Each second of the limit includes
+   * a request, so a pause of this process or of the server uses up only one.
+   */
+  async #unlessStuck(wait) {
+    const ended = wait.then(() => true);
+    for (let seconds = 0; seconds < BEFORE_EXPIRY_MS / 1000; seconds++) {
+      if (await Promise.race([ended, sleep(1000, false, { ref: false })])) return wait;
+      await this.server.http('GET', `/tasks/${this.job.id}`);
+    }
+    throw new Error(`job ${this.job.id} is stuck`);
+  }
+
   /** Runs the job until it waits. */
   async pause() {
     const worker = this.serve({ shutdownTimeout: HANG_SECONDS }, this.rs);
-    await eventually(() => this.#isDelayed(), BEFORE_EXPIRY_MS);
+    await this.#unlessStuck(eventually(() => this.#isDelayed()));
     await worker.stop();
   }
 
@@ -147,7 +160,7 @@ class Scene {
   async finish() {
     const worker = this.serve({ shutdownTimeout: HANG_SECONDS }, this.rs);
     try {
-      return await this.job.result({ timeout: BEFORE_EXPIRY_MS / 1000 });
+      return await this.#unlessStuck(this.job.result({ timeout: HANG_SECONDS }));
     } catch (error) {
       if (!(error instanceof TaskFailedError)) throw error;
       return `failed: ${error.message}`;
