@@ -271,6 +271,11 @@ class Replica:
             raise Unavailable(f"{self.node_id} was removed from the cluster; use another node")
         return self._raft, self._clocks.monotonic() + seconds
 
+    def keep_alive(self) -> None:
+        """Send a leader's overdue heartbeats. Call this often from work that can fill a pass of the event loop."""
+        if self._raft is not None:
+            self._raft.keep_alive.check(self._clocks.monotonic())
+
     def subscribe(self, callback: Callable[[int, ApplyResult], None]) -> None:
         """Call `callback(index, applied)` on the event loop after each entry. It must be fast and must not raise."""
         self._subscribers.append(callback)

@@ -111,6 +111,7 @@ async def open_resources(config: NodeConfig, end: Fatal = fatal) -> NodeResource
         config.peers,
         listen=config.peer_listen or config.peers[config.id],
         heartbeat_ms=config.heartbeat_ms,
+        election_timeout_ms=config.election_timeout_ms[1],
         certificates=certificates,
         allow_plaintext=config.allow_plaintext_peers,
         responder=BootstrapResponder(directory, config.peers.keys(), wal.genesis, lambda: transport.member_list()),

@@ -318,6 +318,20 @@ def rounds_of_another_term_count(patch: pytest.MonkeyPatch) -> None:
 
 
 @mutant
+def repeated_heartbeats_confirm_reads(patch: pytest.MonkeyPatch) -> None:
+    """A repeated heartbeat carries the round that the next read will wait for."""
+    repeat = Replication.repeat_heartbeats
+
+    def with_the_next_round(replication: Any, wall_now_ms: int) -> None:
+        for progress in replication.progress.values():
+            if progress.last_frame is not None:
+                progress.last_frame = structs.replace(progress.last_frame, round=replication.round + 1)
+        repeat(replication, wall_now_ms)
+
+    patch.setattr(Replication, "repeat_heartbeats", with_the_next_round)
+
+
+@mutant
 def read_numbers_start_at_zero(patch: pytest.MonkeyPatch) -> None:
     """Read requests are numbered from 0, so a response to a previous process matches a new request."""
     make = ReadQueue.__init__

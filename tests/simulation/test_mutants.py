@@ -16,7 +16,7 @@ from tests.cluster.raft import (
     test_read_index,
     test_replication,
 )
-from tests.cluster.replica import test_leadership
+from tests.cluster.replica import test_keep_alive, test_leadership
 from tests.cluster.snapshotting import test_installer
 from tests.simulation import test_membership as test_changes
 from tests.simulation import test_one_way
@@ -75,6 +75,7 @@ NOTICED_BY: dict[str, Callable[[], None]] = {
     "installs-below-the-commit-index": (test_installer.test_skips_a_snapshot_at_or_below_the_commit_index),
     "an-install-clears-a-matching-log": (test_installer.test_skips_a_snapshot_whose_last_entry_is_in_the_log),
     "rounds-of-another-term-count": (test_follower.test_response_to_a_stale_term_does_not_echo_its_round),
+    "repeated-heartbeats-confirm-reads": test_keep_alive.test_response_to_a_repeated_heartbeat_confirms_no_read,
     "read-numbers-start-at-zero": test_read_index.test_ignores_a_response_to_a_request_from_before_a_restart,
     "lease-time-ignores-heartbeats": (test_clocks.test_new_leader_resumes_the_latest_lease_time_after_a_grace_period),
     "no-lease-grace-period": test_clocks.test_new_leader_resumes_the_latest_lease_time_after_a_grace_period,

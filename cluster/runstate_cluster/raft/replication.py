@@ -24,6 +24,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TypeAlias
 
+from msgspec import structs
+
 from runstate_cluster.raft.messages import AppendEntries, AppendResponse, Expulsion
 from runstate_cluster.raft.outbox import Outbox
 from runstate_cluster.raft.quorum import Quorum
@@ -72,6 +74,7 @@ class Progress:
     awaited_index: int = 0  # a caller on the follower is waiting for this entry
     in_flight: deque[tuple[int, int]] = field(default_factory=deque)  # (round, bytes) of frames with entries
     in_flight_bytes: int = 0
+    last_frame: AppendEntries | None = None  # the last one that asked for a response
 
     @property
     def match_index(self) -> int:
@@ -174,6 +177,17 @@ class Replication:
             if not sent and (broadcast or now - progress.sent_at >= self._heartbeat_due_s):
                 self._send_empty(node_id, progress, now, quiet=False)
 
+    def repeat_heartbeats(self, wall_now_ms: int) -> None:
+        """Send each follower its last frame again, without entries. This changes no state, so it is safe at any time.
+
+        The frame keeps its round, so the response confirms no read that arrived after the original was sent. It also
+        keeps its lease time, which must not advance during a stall. An old wall time would set back the follower's.
+        """
+        for node_id, progress in self.progress.items():
+            if progress.last_frame is not None:
+                heartbeat = structs.replace(progress.last_frame, entries=[], wall_now_ms=wall_now_ms)
+                self._outbox.send_now(node_id, heartbeat)
+
     def await_applied(self, node_id: str, index: int) -> None:
         """Note that a caller on a follower is waiting for the entry at `index`."""
         progress = self.progress.get(node_id)
@@ -267,6 +281,7 @@ class Replication:
         progress.sent_commit = state.commit_index
         if not quiet:
             progress.sent_at = now
+            progress.last_frame = frame
         return True
 
     # ------------------------------------------------------------------ responses

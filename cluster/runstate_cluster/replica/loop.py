@@ -38,6 +38,7 @@ from runstate_cluster.replica.divergence_check import DivergenceCheck
 from runstate_cluster.replica.exhaustion import ExhaustionGuard
 from runstate_cluster.replica.final_message import FinalMessage
 from runstate_cluster.replica.inbox import Inbox
+from runstate_cluster.replica.keep_alive import KeepAlive
 from runstate_cluster.replica.leadership import Leadership
 from runstate_cluster.replica.members.member_changes import MemberChanges
 from runstate_cluster.replica.members.member_progress import MemberProgress
@@ -183,6 +184,15 @@ class RaftLoop:
             self._failpoints,
             cluster_report=lambda node_id, now: self.member_progress.report_for(node_id, now),
             on_snapshot_needed=lambda node_id, now: self.snapshots.sender.begin(node_id, now),
+        )
+        self.keep_alive = KeepAlive(
+            self.state,
+            self.replication,
+            self.sync_policy,
+            self.wall_clock,
+            deps.transport.flush,
+            min_timeout_s=self._min_timeout_s,
+            max_timeout_s=self._max_timeout_s,
         )
         self.proposer: Proposer = Proposer(
             self.state,
@@ -372,6 +382,7 @@ class RaftLoop:
         self._inbox.close()
         self.sync_policy.close()
         self._ticker.close()
+        self.keep_alive.close()
         self.applier.close()
         self.snapshots.close()
         self.proposer.close()
@@ -398,7 +409,7 @@ class RaftLoop:
     def _tick(self) -> None:
         now = self._clocks.monotonic()
         self.peer_set.tick(now)
-        self.election.check_timeouts(now)
+        self.election.check_timeouts(self._ticker.drained_at)
         self.transfer.tick(now)
         self.transfer_requests.tick(now)
         self.proposer.tick(now)
@@ -419,6 +430,7 @@ class RaftLoop:
         self._failpoints.reach(ITERATION)
         now, state = self._clocks.monotonic(), self.state
         self.lease_clock.skip_stall(now)
+        self.keep_alive.on_iteration(now)
         self._commit(now)
         self.exhaustion.step(now)
         self.proposer.step()

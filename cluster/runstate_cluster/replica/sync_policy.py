@@ -39,6 +39,11 @@ class SyncPolicy:
         self._callbacks: list[Callable[[], None]] = []
         self.in_progress = False
 
+    @property
+    def waits_for_disk(self) -> bool:
+        """Whether the disk is working on a background sync. A busy event loop ends `in_progress` much later."""
+        return self.in_progress and not self._syncer.is_flushed()
+
     def sync(self) -> None:
         """Sync the WAL now, blocking the event loop."""
         if self._wal.dirty:

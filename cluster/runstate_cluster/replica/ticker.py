@@ -55,6 +55,7 @@ class Ticker:
         self._scheduled = False
         self._missed = False  # an iteration was requested during a background sync
         self._input = 0
+        self.drained_at = 0.0  # a tick has seen all input up to this time, and must not count a later silence
         self._restarts = 0
         self._timer: asyncio.TimerHandle | None = None
         self._fires_at = float("inf")
@@ -136,6 +137,7 @@ class Ticker:
             self.schedule()  # only the timeouts must wait; an iteration sends the heartbeats that are due
         quiet = self._input == input_before
         if number >= MAX_PASSES or (number >= MIN_PASSES and quiet):
+            self.drained_at = passed_at
             self._tick_pending = self._busy()
             if self._tick_pending:
                 return

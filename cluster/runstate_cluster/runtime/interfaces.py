@@ -88,6 +88,9 @@ class SyncPort(Protocol):
         allowed to the WAL.
         """
 
+    def is_flushed(self) -> bool:
+        """Return whether the background sync has finished, even if `done` has not been called yet."""
+
     def wait(self) -> None:
         """Block until the background sync has finished. `done` is called soon after this returns."""
 
@@ -275,6 +278,7 @@ class TransportPort(Protocol):
     def setOnNodeDisconnectedCallback(self, callback: Callable[[Any], None]) -> None: ...  # noqa: N802
     def setOnMessageReceivedCallback(self, callback: Callable[[Any, Message], None]) -> None: ...  # noqa: N802
     def send(self, node: Any, message: Message) -> bool: ...
+    def flush(self) -> None: ...
     def peer_info(self, node_id: str) -> PeerInfo | None: ...
     def certificate_expiries(self) -> dict[str, float]: ...
     def set_addresses(self, addresses: Mapping[str, str]) -> None: ...

@@ -90,10 +90,11 @@ class Connection(asyncio.Protocol):
             self._batch_bytes += len(frame)
             return
         self._batching = True
-        self._loop.call_soon(self._flush_batch)
+        self._loop.call_soon(self.flush)
         self._write(frame)
 
-    def _flush_batch(self) -> None:
+    def flush(self) -> None:
+        """Write the batched frames."""
         self._batching = False
         if self._batch:
             frames, self._batch, self._batch_bytes = self._batch, [], 0
@@ -119,7 +120,7 @@ class Connection(asyncio.Protocol):
             if last_frame is None:
                 self._transport.abort()
             else:
-                self._flush_batch()
+                self.flush()
                 self._transport.write(last_frame)
                 self._transport.close()
         self.closed.set()

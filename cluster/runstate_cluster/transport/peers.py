@@ -55,7 +55,7 @@ Responder = Callable[[object], list[object] | None]
 
 
 def idle_timeout_seconds(heartbeat_ms: int) -> float:
-    """Return how long a connection may stay silent: four heartbeats, but at least one second."""
+    """Return how long a connection may always stay silent: four heartbeats, but at least one second."""
     return max(1.0, 4 * heartbeat_ms / 1000)
 
 
@@ -72,6 +72,7 @@ class PeerTransport(Transport):  # type: ignore[misc]
         *,
         listen: str,
         heartbeat_ms: int = 50,
+        election_timeout_ms: int = 0,
         certificates: PeerCertificates | None = None,
         allow_plaintext: bool = False,
         responder: Responder | None = None,
@@ -85,6 +86,7 @@ class PeerTransport(Transport):  # type: ignore[misc]
             addresses: The `peers` option. Its nodes are the members until `set_members` is called.
             listen: The "host:port" to listen on.
             heartbeat_ms: The heartbeat interval, which determines the idle timeout.
+            election_timeout_ms: The longest election timeout. The idle timeout is at least as long.
             certificates: The certificates for mTLS, or None without TLS.
             allow_plaintext: Allow non-loopback addresses without TLS.
             responder: Returns the response to a bootstrap request, or None for any other frame.
@@ -100,7 +102,9 @@ class PeerTransport(Transport):  # type: ignore[misc]
             me.node_id, addresses, encrypted=certificates is not None, allow_plaintext=allow_plaintext
         )
         self._listen = listen
-        self._idle_timeout_seconds = idle_timeout_seconds(heartbeat_ms)
+        self._idle_timeout_seconds = max(idle_timeout_seconds(heartbeat_ms), election_timeout_ms / 1000)
+        # Independent of the election timeout, because a peer can have a shorter one.
+        self._keepalive_seconds = idle_timeout_seconds(heartbeat_ms) / 4
         self._certificates = certificates
         self._allow_plaintext = allow_plaintext
         self._responder = responder
@@ -190,6 +194,11 @@ class PeerTransport(Transport):  # type: ignore[misc]
             connection.close(f"the peer is too slow: more than {BUFFER_MAX_BYTES >> 20} MiB are buffered for it")
             return False
         return True
+
+    def flush(self) -> None:
+        """Write the messages that would otherwise wait for the next iteration of the event loop."""
+        for connection in self._connections.values():
+            connection.flush()
 
     def peer_info(self, node_id: str) -> PeerInfo | None:
         """Return the handshake of a member's current connection, or None if it is not connected."""
@@ -418,7 +427,7 @@ class PeerTransport(Transport):  # type: ignore[misc]
 
     async def _watch(self) -> NoReturn:
         """Close connections that have timed out, and send keepalives on idle ones."""
-        interval = self._idle_timeout_seconds / 4
+        interval = self._keepalive_seconds
         while True:
             await asyncio.sleep(interval)
             self._close_all_if_paused()
@@ -427,7 +436,7 @@ class PeerTransport(Transport):  # type: ignore[misc]
             await _full_pass()
             now = self._loop.time()
             for connection in [*self._connections.values(), *self._unidentified]:
-                if now - connection.heard_at > self._idle_timeout_seconds:
+                if self._checked_at - connection.heard_at > self._idle_timeout_seconds:
                     connection.close(f"nothing received for {now - connection.heard_at:.1f} s")
                 elif connection.info is not None:
                     if now - connection.sent_at >= interval:

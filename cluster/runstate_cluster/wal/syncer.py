@@ -58,6 +58,9 @@ class WalSyncer:
         self._thread.submit(flush, flushed)
         return True
 
+    def is_flushed(self) -> bool:
+        return self._flushed.is_set()
+
     def wait(self) -> None:
         self._flushed.wait()  # if the thread has failed, the watchdog stops the node
 

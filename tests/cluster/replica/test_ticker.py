@@ -119,3 +119,25 @@ def test_iterations_run_while_a_tick_waits_for_a_busy_event_loop() -> None:
         assert max(later - earlier for earlier, later in pairwise([*iterated_at, loop.now])) < 0.5
 
     loop.run(run())
+
+
+def test_tick_counts_silence_only_until_the_last_pass_that_read_input() -> None:
+    loop = VirtualLoop()
+
+    async def run() -> None:
+        unread_s = []
+        ticker = Ticker(
+            SimulatedClocks(loop),
+            _end,
+            lambda: None,
+            lambda: unread_s.append(loop.now - ticker.drained_at),
+            lambda now: now,
+        )
+        ticker.start()
+        while not unread_s:
+            loop.now += 2
+            await asyncio.sleep(0)
+        ticker.close()
+        assert unread_s == [2]
+
+    loop.run(run())

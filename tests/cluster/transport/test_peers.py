@@ -648,6 +648,27 @@ def test_a_silent_connection_is_closed(caplog: pytest.LogCaptureFixture) -> None
     assert "lost the connection to n2: nothing received for 1." in caplog.text
 
 
+def test_a_longer_election_timeout_allows_a_longer_silence() -> None:
+    async def work(one: Member) -> None:
+        began = time.monotonic()
+        raw = await greeted(one)
+        await raw.frames_until_closed()
+        assert time.monotonic() - began >= 1.99
+
+    alone(uvloop.new_event_loop, work, election_timeout_ms=2000)
+
+
+def test_flush_writes_the_messages_of_the_current_pass() -> None:
+    async def work(one: Member, two: Member) -> None:
+        one.send("n2", number=1)
+        one.send("n2", number=2)
+        one.transport.flush()
+        assert one.transport.buffered_bytes(one.transport.peers["n2"]) == 0
+        await until(lambda: [message["number"] for _, message in two.heard] == [1, 2])
+
+    cluster(uvloop.new_event_loop, work)
+
+
 def test_silent_unidentified_connection_is_closed(caplog: pytest.LogCaptureFixture) -> None:
     async def work(one: Member) -> None:
         raw = await Raw.dial(one.transport._listen)

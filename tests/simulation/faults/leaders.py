@@ -1,4 +1,4 @@
-"""Leader faults: a crash around the first entry of a term, a transfer, and several leaders within a second."""
+"""Leader faults: a crash around the first entry of a term, a long pass, and one or several transfers."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 from typing import Any
 
-from tests.simulation.faults.basic import Faults, Kind
+from tests.simulation.faults.basic import STILL_S, Faults, Kind
 from tests.simulation.harness.cluster import SimulatedCluster
 from tests.simulation.harness.virtual_loop import NodeEnded
 
@@ -23,8 +23,16 @@ class LeaderFaults(Faults):
         return {
             "leadership handed over": self.hand_over,
             "leadership handed over three times": self.hand_over_three_times,
+            "leader busy in one long pass": self.run_long_pass,
             **{DIES.format(moment): self._death(moment) for moment in (UNSENT, ON_ONE, UNANSWERED)},
         }
+
+    def run_long_pass(self) -> bool:
+        leader = self.cluster.leader()
+        if leader is None or not leader.awake:
+            return False
+        leader.run_long_pass(self.rng.uniform(*self.rng.choice(STILL_S)))
+        return True
 
     def hand_over(self) -> bool:
         leader = self.cluster.leader()

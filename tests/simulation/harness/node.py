@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from tests.simulation.harness.cluster import SimulatedCluster
 
 JOB_TAKES_S = (0.0005, 0.02)  # duration of a job on the snapshot thread
+KEEP_ALIVE_S = 0.02  # between calls of `Replica.keep_alive` in a long pass
 
 
 @dataclass
@@ -84,6 +85,9 @@ class SimulatedSyncs:
         self.ends_at = node.cluster.loop.now + seconds
         node.cluster.loop.call_later(seconds, node.cluster.network.when_awake, node.id, end)
         return True
+
+    def is_flushed(self) -> bool:
+        return self.node.cluster.loop.now >= self.ends_at
 
     def wait(self) -> None:
         """Block the process until the background sync ends."""
@@ -348,6 +352,20 @@ class SimulatedNode:
         if suspended:
             self._rate = self.clocks.run_at(0.0)
         self.cluster.loop.call_later(seconds, self._wake, pulse, self.life)
+
+    def run_long_pass(self, seconds: float) -> None:
+        """Fill one pass of the event loop with client work. It handles no input, but calls `keep_alive`."""
+        if self.awake:
+            self.sleep(seconds)
+            for step in range(1, int(seconds / KEEP_ALIVE_S)):
+                self.cluster.loop.call_later(step * KEEP_ALIVE_S, self._keep_alive, self.life)
+
+    def _keep_alive(self, life: asyncio.Future[None]) -> None:
+        paused = self.cluster.network.paused
+        if not life.done() and self.id in paused:
+            held = paused.pop(self.id)  # the network would hold back the messages of a paused node
+            self.running.keep_alive()
+            paused[self.id] = held
 
     def _let_clock_run(self) -> None:
         if self._rate is not None:

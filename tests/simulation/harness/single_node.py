@@ -104,6 +104,9 @@ class ScriptedTransport(Transport):  # type: ignore[misc]
         self.sent.append((node.id, message))
         return True
 
+    def flush(self) -> None:
+        pass
+
 
 class ScriptedSyncs:
     """Implements `SyncPort` without delay. If `behind` is set, background syncs stay in progress until `finish`."""
@@ -113,6 +116,7 @@ class ScriptedSyncs:
         self._guard = guard
         self._done: Callable[[float], None] | None = None
         self.behind = False
+        self.flushed = False
         self.waits = 0
 
     def run(self) -> float:
@@ -126,6 +130,9 @@ class ScriptedSyncs:
         self._journal.begin_sync()
         self._done = done
         return True
+
+    def is_flushed(self) -> bool:
+        return self.flushed
 
     def wait(self) -> None:
         self.waits += 1

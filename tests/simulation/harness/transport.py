@@ -121,6 +121,9 @@ class SimulatedTransport(Transport):  # type: ignore[misc]
         self.network.send(connection, self.node_id, node.id, message)
         return True
 
+    def flush(self) -> None:
+        """Do nothing, because this transport batches no messages."""
+
     def connected(self, info: PeerInfo, connection: Connection) -> None:
         self.boot_history.record_boot(info)
         self._forget(info.node_id)
