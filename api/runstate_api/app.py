@@ -114,7 +114,7 @@ class HttpServer:
             body_budget,
         )
         limiter = ConnectionLimiter(connections_allowed(limits.connections), limits.connections_of_address)
-        self._http = Connections(self.handler.handle, responder, self.handler.request_id, limiter)
+        self._http = Connections(self.handler.handle, responder, self.handler.request_id, limiter, replica.keep_alive)
         self._credentials, self._rate_limiter, self._replica = credentials, rate_limiter, replica
         self._listener: Listener | None = None
         self._background_tasks: list[asyncio.Task[NoReturn]] = []

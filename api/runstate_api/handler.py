@@ -31,6 +31,7 @@ from runstate_api.http.response import RenderedResponse, Responder
 from runstate_api.http.router import Router
 from runstate_api.http.streaming import StreamedResponse
 from runstate_api.http.urls import segments, split_target
+from runstate_api.longpoll.leader_watch import LeaderWatch
 from runstate_statemachine.core.declarations import Access
 from runstate_statemachine.machine import Outcome
 from runstate_statemachine.schema.errors import ApiError
@@ -69,6 +70,7 @@ class RequestHandler:
         self._admission = admission
         self._responder = responder
         self._counters = counters
+        self._leader_watch = LeaderWatch(replica)
         self._prefix = f"req_{secrets.token_hex(5)}"
         self._numbers = count(1)
         self._now = asyncio.get_running_loop().time
@@ -106,6 +108,10 @@ class RequestHandler:
             call.set_attempt(attempt)
         if (queue_ms := headers.get("X-Max-Queue-Ms")) is not None:
             call.set_queue_limit(queue_ms)
+        if (wait_ms := headers.get("X-Max-Wait-Ms")) is not None:
+            call.set_wait_limit(wait_ms)
+        if (requirement := headers.get("X-Require-Leader")) is not None:
+            call.set_leader_requirement(requirement)
         # aiohttp passes the last trailer of a chunked body to the next request as a header, such as an API key.
         last = not request.keep_alive or "Transfer-Encoding" in headers or request.version <= HttpVersion10
         keep_alive = not (last or self.draining)
@@ -127,7 +133,9 @@ class RequestHandler:
                 await self._guard.admit(call, endpoint.access)
             if not self._admission.try_admit(endpoint):
                 await self._admission.wait(call, endpoint, connection, call)
-            result = await endpoint.handle(call)
+            result = await (
+                self._leader_watch.handle(endpoint, call) if call.requires_leader else endpoint.handle(call)
+            )
             if isinstance(result, Outcome):
                 code = result.code
                 self._rate_limiter.charge_items(call, endpoint, result)
@@ -143,6 +151,8 @@ class RequestHandler:
             api_error = to_api_error(error, call.id)
             code = api_error.error.code
             keep_alive = keep_alive and request.content.is_eof()  # an unread body would delay the next request
+            if call.requires_leader and not self._replica.ready:
+                keep_alive = False  # a TCP load balancer chooses another node only for a new connection
             response = self._responder.render_error(
                 call.id, api_error, call.read_index, keep_alive=keep_alive, with_body=call.method != "HEAD"
             )

@@ -142,6 +142,9 @@ class Replica(Protocol):
     def lease_now_ms(self) -> int:
         """Return the best estimate of the cluster's lease time."""
 
+    def keep_alive(self) -> None:
+        """Send a leader's overdue heartbeats. Call this often from work that can fill a pass of the event loop."""
+
     def subscribe(self, callback: Callable[[int, ApplyResult], None]) -> None:
         """Call `callback` with the index and result of each entry, immediately after it is applied."""
 

@@ -35,6 +35,7 @@ from runstate_api.http.router import PREFIXES, fields_of
 from runstate_api.longpoll.in_flight import InFlightOperation, track_presence
 from runstate_api.validation.decoders import DecodedOperation, OperationDecoder
 from runstate_statemachine.core.declarations import OPERATIONS, Access, Operation, Park, Wait
+from runstate_statemachine.idempotency.late_copies import FENCES
 from runstate_statemachine.leasing.waiter_probes import needs_confirmation
 from runstate_statemachine.machine import Outcome
 from runstate_statemachine.membership.feature_level import require_operation
@@ -62,13 +63,16 @@ async def wait_in_queue(
     take, keyed = OPERATIONS[wait.take], decoded.idempotency is not None
     waiter, since = msgspec.json.decode(outcome.body), outcome.index
     keeps_position = take.lookup is None and "ttlSeconds" in msgspec.json.decode(decoded.arguments)
-    until = call.started + decoded.wait_ms / 1000
+    until = call.wait_ends_at(decoded.wait_ms / 1000)
     call.waited = True
     with track_presence(call.connection, running) as presence, writes.registry.poll(presence, until) as poll:
         while True:
+            call.timeout_response = (WAITING, waiter) if keeps_position else None
             touched = await poll.wait_touched((wait.topic(waiter),), since=since)
             if touched and not presence.connected and _unconfirmed(writes, call, waiter["waiterId"]):
                 await asyncio.sleep(GRACE_SECONDS)  # a probe must not shorten the client's time to reconnect
+            if not presence.connected and _has_moved(writes, call):
+                raise NoResponse
             leave = not touched or not presence.connected
             if leave and keeps_position and presence.connected:
                 return outcome
@@ -107,6 +111,12 @@ async def confirm_pool_waiter(writes: WritePath, call: Call, waiter_id: str) -> 
     with suppress(Unavailable):  # the waiter keeps its position, and the next poll tries again
         await writes.propose(OPERATIONS["permit-waiters.confirm"], call, None, arguments)
     return True
+
+
+def _has_moved(writes: WritePath, call: Call) -> bool:
+    """Return whether a later attempt of the request was applied. The waiter then belongs to that attempt's node."""
+    fence = writes.replica.machine.store.rows(FENCES).get((call.space, call.idempotency_key))
+    return fence is not None and FIRST_ATTEMPT <= call.attempt < fence.attempt
 
 
 def _unconfirmed(writes: WritePath, call: Call, waiter_id: str) -> bool:

@@ -18,7 +18,7 @@ from aiohttp import web
 from runstate_api.core import limits
 from runstate_api.core.error_mapping import to_api_error
 from runstate_api.http.connection_limits import ConnectionLimiter, address_of
-from runstate_api.http.parse_pacer import ParsePacer
+from runstate_api.http.parse_pacer import ParsePacer, looks_like_renewal
 from runstate_api.http.pause_detector import PauseDetector
 from runstate_api.http.protocol import HttpProtocol, make_server
 from runstate_api.http.read_ahead import ReadAhead
@@ -143,6 +143,7 @@ class Connection(asyncio.Protocol):
     # ------------------------------------------------------------------ asyncio.Protocol
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._all.keep_alive()
         self.transport = cast("asyncio.Transport", transport)
         self.address = address_of(transport.get_extra_info("peername"))
         error = self._all.add(self)
@@ -154,7 +155,8 @@ class Connection(asyncio.Protocol):
         self._http.connection_made(transport)
 
     def data_received(self, data: bytes) -> None:
-        if self._unparsed or (self.idle and not self._all.parse_pacer.try_parse(self._parse_waiting)):
+        self._all.keep_alive()
+        if self._unparsed or (self.idle and not self._all.pacer_for(data).try_parse(self._parse_waiting)):
             assert self.transport is not None
             self._unparsed += data
             self.transport.pause_reading()
@@ -162,6 +164,7 @@ class Connection(asyncio.Protocol):
             self._parse(data)
 
     def _parse_waiting(self) -> None:
+        self._all.keep_alive()
         data, self._unparsed = self._unparsed, b""
         if data and self.transport is not None and not self.lost:
             self.transport.resume_reading()
@@ -196,6 +199,7 @@ class Connection(asyncio.Protocol):
         self._all.slow_clients.remove(self)
 
     def connection_lost(self, exc: Exception | None) -> None:
+        self._all.keep_alive()
         self._all.remove(self)
         if self._http is not None:
             self._http.connection_lost(exc)
@@ -218,6 +222,7 @@ class Connection(asyncio.Protocol):
         self._read_ahead.started(body)
         response = await self._all.handle(self, request, body)
         del body  # may be large, and the client slow
+        self._all.keep_alive()
         if response is None:
             return self.close_without_response()
         if isinstance(response, RenderedResponse):
@@ -256,19 +261,27 @@ Handle: TypeAlias = Callable[
 class Connections:
     """The open connections of one listener, and the protocol factory for new ones.
 
-    `handle` produces the response to a request and must not raise.
+    `handle` produces the response to a request and must not raise. `keep_alive` is called at each event of a
+    connection, because thousands can occur in one pass of the event loop.
     """
 
     def __init__(
-        self, handle: Handle, responder: Responder, request_id: Callable[[], str], limiter: ConnectionLimiter
+        self,
+        handle: Handle,
+        responder: Responder,
+        request_id: Callable[[], str],
+        limiter: ConnectionLimiter,
+        keep_alive: Callable[[], None],
     ) -> None:
         self.handle = handle
+        self.keep_alive = keep_alive
         self.server = make_server()
         self._responder = responder
         self._request_id = request_id
         self.limiter = limiter
         self.slow_clients = SlowClients()
-        self.parse_pacer = ParsePacer()
+        self._parse_pacer = ParsePacer()
+        self._renewal_pacer = ParsePacer()
         self.pause_detector = PauseDetector(self.drop_all)
         self._open: set[Connection] = set()
         self._empty: asyncio.Future[None] | None = None
@@ -278,6 +291,10 @@ class Connections:
 
     def __iter__(self) -> Iterator[Connection]:
         return iter(list(self._open))
+
+    def pacer_for(self, data: bytes) -> ParsePacer:
+        """Return the pacer for a request that starts with `data`. Renewals do not wait behind other requests."""
+        return self._renewal_pacer if looks_like_renewal(data) else self._parse_pacer
 
     def add(self, connection: Connection) -> ApiError | None:
         """Register a new connection. Return the error to reject it with, if it exceeds a limit."""

@@ -7,10 +7,20 @@ leader from sending heartbeats.
 from __future__ import annotations
 
 import asyncio
+import re
 from collections import deque
 from collections.abc import Callable
 
+from runstate_api.core.limits import LINE_BYTES
+
 PARSES_MAX = 64
+
+_RENEWAL = re.compile(rb'/renew[ "]')  # the end of a path, in a request line or in a batch
+
+
+def looks_like_renewal(data: bytes) -> bool:
+    """Guess from its first bytes whether a request renews leases. Admission control decides after parsing."""
+    return _RENEWAL.search(data, 0, LINE_BYTES) is not None
 
 
 class ParsePacer:

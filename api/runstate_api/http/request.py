@@ -6,6 +6,7 @@ nothing to a caller without access.
 
 from __future__ import annotations
 
+import math
 from hashlib import blake2b
 from typing import TYPE_CHECKING
 
@@ -38,6 +39,9 @@ class Call:
         started: When the call arrived, in loop seconds.
         deadline: Until when the call may wait for a leader, in loop seconds.
         queue_seconds: How long the call may wait for its turn, if it is new work on an overloaded node.
+        wait_seconds_max: The limit that the client has set on a long poll, whatever the body or query asks for.
+        requires_leader: The client wants an error if this node stays without a leader.
+        timeout_response: The status and body that a waiting call would get if it timed out now, if they are known.
         read_index: The log index of the local state that the call was evaluated against, or 0.
         invalid: A validation error to raise after authorization.
         held_bytes: The bytes that its body holds in the `BodyBudget`.
@@ -67,10 +71,13 @@ class Call:
         "queue_seconds",
         "read_index",
         "request",
+        "requires_leader",
         "space",
         "started",
         "streaming",
+        "timeout_response",
         "values",
+        "wait_seconds_max",
         "waited",
     )
 
@@ -99,6 +106,9 @@ class Call:
         self.started = started
         self.deadline = deadline
         self.queue_seconds = QUEUE_SECONDS
+        self.wait_seconds_max = math.inf
+        self.requires_leader = False
+        self.timeout_response: tuple[int, object] | None = None
         self.actor = b""
         self.space = ""
         self.read_index = 0
@@ -124,6 +134,27 @@ class Call:
             self.queue_seconds = min(queue_ms / 1000, QUEUE_SECONDS)
         else:
             self.invalid = ApiError(VALIDATION_FAILED, "X-Max-Queue-Ms: must be a whole number of milliseconds")
+
+    def set_wait_limit(self, header: str) -> None:
+        """Parse the X-Max-Wait-Ms header. An invalid value makes the call invalid."""
+        if (wait_ms := _whole_number(header)) is not None:
+            self.wait_seconds_max = wait_ms / 1000
+        else:
+            self.invalid = ApiError(VALIDATION_FAILED, "X-Max-Wait-Ms: must be a whole number of milliseconds")
+
+    def set_leader_requirement(self, header: str) -> None:
+        """Parse the X-Require-Leader header. It makes the call invalid unless a retry would be safe."""
+        if header not in ("true", "false"):
+            self.invalid = ApiError(VALIDATION_FAILED, "X-Require-Leader: must be true or false")
+        elif header == "true" and self.method not in ("GET", "HEAD") and self.idempotency_key is None:
+            text = "X-Require-Leader: a write that is ended must be safe to retry; add an Idempotency-Key header"
+            self.invalid = ApiError(VALIDATION_FAILED, text)
+        else:
+            self.requires_leader = header == "true"
+
+    def wait_ends_at(self, seconds: float) -> float:
+        """Return the loop time at which a long poll ends that asks to wait for `seconds`."""
+        return self.started + min(seconds, self.wait_seconds_max)
 
     def idempotency(self) -> tuple[str, bytes] | None:
         """Return the idempotency key and a fingerprint of the method, path and body, or None without a key.

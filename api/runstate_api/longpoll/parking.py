@@ -64,7 +64,7 @@ class ParkedRequests:
 
         Raises NoResponse if the client has disconnected, and any error of `offer`, `confirm` or `propose`.
         """
-        until = call.started + wait_ms / 1000
+        until = call.wait_ends_at(wait_ms / 1000)
         can_wait = wait_ms > 0 and call.connection is not None
         assert declared.park is not None
         size = getattr(request, declared.park.size_field) if declared.park.size_field else 1
@@ -92,6 +92,7 @@ class ParkedRequests:
                 if not checked:
                     self._rounds.call_next(poll.wake)
                 while True:
+                    call.timeout_response = (NO_CONTENT, None) if checked else None
                     while waiter.queued and await poll.wait_touched(()) and checked:
                         pass
                     if poll.end_reason is EndReason.GONE or not presence.connected:

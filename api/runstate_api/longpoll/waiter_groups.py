@@ -288,6 +288,7 @@ class WaiterGroup:
         failed = position
         offer = None
         while offer is None and failed < len(self._queue):
+            self._registry.keep_alive()  # when a run ends, this loop fails all its waiters
             first = self._queue[failed]
             try:
                 offer = self._offer_for(first)

@@ -111,15 +111,24 @@ def _operation(endpoint: Endpoint, schemas: Schemas) -> dict[str, Any]:
         case _:
             raise AssertionError(endpoint)
     if endpoint.access is Access.SPACE:
-        parameters.append(_parameter("header", "X-Max-Queue-Ms", _QUEUE_SCHEMA))
+        parameters.append(_parameter("header", "X-Max-Queue-Ms", _MS_SCHEMA))
+    if _is_long_poll(endpoint):
+        parameters.append(_parameter("header", "X-Max-Wait-Ms", _MS_SCHEMA))
+        parameters.append(_parameter("header", "X-Require-Leader", {"type": "boolean"}))
     described["parameters"] = parameters
     described["responses"] = successes | responses.failures(endpoint, codes)
     return described
 
 
 _KEY_SCHEMA = {"type": "string", "minLength": 1, "maxLength": 255}
-_QUEUE_SCHEMA = {"type": "integer", "minimum": 0, "maximum": 999_999_999}
+_MS_SCHEMA = {"type": "integer", "minimum": 0, "maximum": 999_999_999}
 _ATTEMPT_SCHEMA = {"type": "integer", "minimum": 1, "maximum": 999_999_999}
+
+
+def _is_long_poll(endpoint: Endpoint) -> bool:
+    if isinstance(endpoint, OperationEndpoint):
+        return endpoint.declared.wait is not None or endpoint.declared.park is not None
+    return isinstance(endpoint, QueryEndpoint) and endpoint.declared.settled is not None
 
 
 def _body(decoder: OperationDecoder, declared: Operation | Query, schemas: Schemas) -> dict[str, Any]:

@@ -164,6 +164,9 @@ class MemoryReplica:
     def check_peer_address(self, node_id: str, address: str) -> None:
         peer_address(address, f"the address of {node_id}", encrypted=False, allow_plaintext=False)
 
+    def keep_alive(self) -> None:
+        """Do nothing, because this replica has no followers."""
+
     def subscribe(self, callback: Callable[[int, ApplyResult], None]) -> None:
         self._subscribers.append(callback)
 

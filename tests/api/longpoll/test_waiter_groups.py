@@ -53,6 +53,7 @@ class Shop:
         self._subscribers: list[Any] = []
         self._jumped: list[Any] = []
         self._now = asyncio.get_running_loop().time
+        self.keep_alive = lambda: None
         self.subscribe = self._subscribers.append
         self.subscribe_jumps = self._jumped.append
 

@@ -126,7 +126,7 @@ def test_request_schemas_state_the_validated_limits(document: dict[str, Any]) ->
     assert "key" not in json.dumps(renew["requestBody"]).replace("ClaimsRenewRequest", "")
     once = operations(document)["once.get"]
     required = {parameter["name"]: parameter["required"] for parameter in once["parameters"]}
-    optional = dict.fromkeys(("waitMs", "includeExpired", "X-Max-Queue-Ms"), False)
+    optional = dict.fromkeys(("waitMs", "includeExpired", "X-Max-Queue-Ms", "X-Max-Wait-Ms", "X-Require-Leader"), False)
     assert required == {"spaceId": True, "scopeId": True, "key": True, **optional}
     # This is the only limit that clamps silently, so the document must state it.
     waits = [schema["properties"]["waitMs"], *(p["schema"] for p in once["parameters"] if p["name"] == "waitMs")]
