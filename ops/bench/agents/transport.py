@@ -1,6 +1,7 @@
 """One simulated agent's connections, with the Python SDK's choice of node, timeouts, retries and idempotency keys.
 
-The SDK's own HTTP client would use about as much CPU time as the leader that it loads.
+The SDK's own HTTP client would use about as much CPU time as the leader that it loads. Unlike the SDK, this transport
+closes a slow renewal before it tries another node, and resends a long poll with its full duration.
 """
 
 import asyncio
@@ -14,7 +15,7 @@ import msgspec
 
 from ops.bench.http_client import HttpConnection
 from runstate._transport.endpoints import Endpoint, Endpoints
-from runstate._transport.http import CONNECT_SECONDS, IDLE_SECONDS, SHED_CODE
+from runstate._transport.http import CONNECT_SECONDS, IDLE_SECONDS, SHED_CODE, SILENCE_SECONDS, enable_keepalive
 from runstate._transport.idempotency import IdempotencyKeys
 from runstate._transport.retrying import FIRST_ATTEMPT_SECONDS, FIRST_QUEUE_MS, RETRY_QUEUE_MS
 from runstate.config import DEFAULT_ATTEMPT_SECONDS, DEFAULT_TIMEOUT_SECONDS
@@ -80,11 +81,15 @@ class Transport:
         content = msgspec.json.encode(body)
         head = f"POST {self._space_path}{path} HTTP/1.1\r\n{self._headers}Idempotency-Key: {key}\r\n"
         head += "Idempotency-Attempt: 1\r\n"
+        if long_poll_seconds:
+            head += "X-Require-Leader: true\r\n"
         queue_ms = FIRST_QUEUE_MS
         deadline, attempt_seconds = self._time() + within_seconds + long_poll_seconds, FIRST_ATTEMPT_SECONDS
         tried: set[Endpoint] = set()
+        follower = self._endpoints.pick_follower() if path.endswith("/renew") else None
         while (left := deadline - self._time()) > 0:
-            endpoint = self._endpoints.pick(tried)
+            endpoint = follower or self._endpoints.pick(tried)
+            follower = None
             if endpoint is None:
                 await asyncio.sleep(min(self._endpoints.backoff_seconds() + 0.01, left))
                 tried.clear()
@@ -119,10 +124,13 @@ class Transport:
         try:
             async with asyncio.timeout(within_seconds):
                 status, head, content = await self._exchange(endpoint, request)
-        except (ConnectionError, TimeoutError):  # another OSError, such as too many open files, is the generator's
+        except (ConnectionError, TimeoutError) as error:  # another OSError, such as EMFILE, is the generator's
             while self._idle[endpoint]:
                 self._idle[endpoint].pop()[0].close()
-            self._endpoints.record_failure(endpoint)
+            if isinstance(error, TimeoutError):
+                self._endpoints.record_timeout(endpoint)
+            else:
+                self._endpoints.record_failure(endpoint)
             return None
         wait_ms = _RETRY_AFTER_MS.search(head) if status >= 300 else None
         wait_seconds = int(wait_ms[1]) / 1000 if wait_ms else 0.0
@@ -143,6 +151,7 @@ class Transport:
             connection = HttpConnection()
             async with asyncio.timeout(CONNECT_SECONDS):
                 await connection.connect(endpoint.origin[2] or 80)
+            enable_keepalive(connection.socket, SILENCE_SECONDS)
         try:
             response = await connection.exchange(request)
         except BaseException:

@@ -5,6 +5,7 @@ The HTTP, gRPC and Redis clients therefore write prepared bytes, and parse as li
 """
 
 import asyncio
+import socket
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Generic, Self, TypeVar, cast
@@ -33,6 +34,10 @@ class Connection(asyncio.Protocol, Generic[ResponseT]):
 
     def close(self) -> None:
         self._transport.close()
+
+    @property
+    def socket(self) -> socket.socket:
+        return cast(socket.socket, self._transport.get_extra_info("socket"))
 
     @property
     def closed(self) -> bool:

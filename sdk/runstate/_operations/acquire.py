@@ -265,7 +265,9 @@ async def _request_grant(
             raise ConflictError(expired, code=request.busy_code, details=reply.body.get("shortage"))
         if clock.now() - reply.sent_at < options.get("long_poll_seconds", 0.0) - EARLY_SECONDS:
             await asyncio.sleep(random.uniform(0.05, 0.2))
-        sent_at = clock.now()  # not the reply's, because the waiter can be served while this request is being shed
+        # An attempt without a response may have got the grant, which the next request would only replay.
+        if not reply.in_doubt:
+            sent_at = clock.now()  # not the reply's, because the waiter can be served while this request is being shed
         reply = await space.request("POST", request.path, body, idempotency_key=idempotency_key, **options)
     seconds = body.get("leaseSeconds", LEASE_SECONDS)
     return record_grant(space, request.label, request.locate(reply.body), seconds, reply.body, sent_at)

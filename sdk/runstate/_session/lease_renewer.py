@@ -14,6 +14,7 @@ import asyncio
 import logging
 import random
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from functools import partial
 from typing import Any, TypeVar
 
 from runstate._runtime import clock
@@ -251,7 +252,7 @@ class LeaseRenewer:
         if len(leases) == 1 or not self._batches:
             for lease in leases[1:]:
                 self._start([lease])
-            self._apply_outcome(leases[0], await self._send_renewal(leases[0], leases[0].seconds))
+            self._apply_outcome(leases[0], await self._send_renewal(leases[0], leases[0].seconds, routine=True))
             return
         requested = [lease.seconds for lease in leases]
         operations = [{"method": "POST", "path": lease.path, "body": _body(lease, lease.seconds)} for lease in leases]
@@ -260,8 +261,8 @@ class LeaseRenewer:
         for lease in leases:
             self._note_sent(lease, lease.seconds)
         try:
-            reply = await self.transport.request(
-                "POST", path, {"operations": operations}, within_seconds=within, attempt_seconds=attempt
+            reply = await self.transport.renew(
+                path, {"operations": operations}, within_seconds=within, attempt_seconds=attempt
             )
         except (NotFoundError, UnsupportedError):
             self._batches = False
@@ -274,15 +275,14 @@ class LeaseRenewer:
                 rejected = result["status"] >= 400
                 self._apply_outcome(lease, refusal(result) if rejected else _renewal(seconds, reply, result["body"]))
 
-    async def _send_renewal(self, lease: Lease, seconds: int) -> Renewal | RunstateError:
-        """Send one renewal, and return its result or error."""
+    async def _send_renewal(self, lease: Lease, seconds: int, *, routine: bool = False) -> Renewal | RunstateError:
+        """Send one renewal, and return its result or error. No caller waits for a `routine` one."""
         within, attempt = _timeouts(lease)
         path = f"/v1/spaces/{lease.space_id}{lease.path}"
         self._note_sent(lease, seconds)
+        send = self.transport.renew if routine else partial(self.transport.request, "POST")
         try:
-            reply = await self.transport.request(
-                "POST", path, _body(lease, seconds), within_seconds=within, attempt_seconds=attempt
-            )
+            reply = await send(path, _body(lease, seconds), within_seconds=within, attempt_seconds=attempt)
         except RunstateError as error:
             return error
         return _renewal(seconds, reply, reply.body)

@@ -4,6 +4,9 @@ The leader is preferred when it is known, so that most requests need no forwardi
 backoff period that doubles with each consecutive failure. If all nodes are in backoff, a new request goes to the one
 whose backoff ends first.
 
+A leader that this client cannot reach may be healthy, so the other nodes keep naming it. Each attempt there costs a
+timeout. The client therefore avoids a node after a timeout, for a period that also doubles, while another node serves.
+
 With discovery, the members' URLs are added to the configured ones for as long as they are members. A configured node
 that was removed from the cluster stays, but is tried last.
 
@@ -23,6 +26,8 @@ from runstate._transport.members import Members, origin
 
 BACKOFF_MIN_SECONDS = 0.1
 BACKOFF_MAX_SECONDS = 2.0
+AVOID_MIN_SECONDS = 2.0
+AVOID_MAX_SECONDS = 30.0
 _DOUBLINGS_MAX = 16  # far beyond BACKOFF_MAX_SECONDS; an unbounded exponent overflows in a long outage
 _FAILURES_BEFORE_NOTICE = 4  # under a second of backoff
 _LOCAL_HOSTS = ("127.0.0.1", "localhost", "::1")
@@ -31,7 +36,7 @@ _LOCAL_HOSTS = ("127.0.0.1", "localhost", "::1")
 class Endpoint:
     """A node's URL and backoff state."""
 
-    __slots__ = ("backoff_until", "failures", "leaving", "origin", "refused", "unreachable", "url")
+    __slots__ = ("avoided_until", "backoff_until", "failures", "leaving", "origin", "refused", "unreachable", "url")
 
     def __init__(self, url: str) -> None:
         self.url = url
@@ -41,6 +46,7 @@ class Endpoint:
         self.unreachable = False  # the last attempt got no response
         self.leaving = False  # the last response said that the node was removed
         self.backoff_until = 0.0
+        self.avoided_until = 0.0
 
 
 class Endpoints:
@@ -53,6 +59,8 @@ class Endpoints:
         self._members = Members()
         self._by_origin = {endpoint.origin: endpoint for endpoint in self.all}
         self._preferred = self.all[0]
+        self._leader: Endpoint | None = None  # as last reported
+        self._follower: Endpoint | None = None
         # True once `report_if_not_started` has nothing to say: it has reported, or a node has responded.
         self.quiet = any(endpoint.origin[1] not in _LOCAL_HOSTS for endpoint in self.all)
 
@@ -65,10 +73,22 @@ class Endpoints:
         left = [endpoint for endpoint in self._ordered() if endpoint not in tried]
         ready = [endpoint for endpoint in left if endpoint.backoff_until <= now]
         if ready:
-            return min(ready, key=self._is_removed)
+            return min(ready, key=lambda endpoint: (self._is_removed(endpoint), endpoint.avoided_until > now))
         if tried:
             return None
         return min(left, key=lambda endpoint: endpoint.backoff_until)
+
+    def pick_follower(self) -> Endpoint | None:
+        """Return a healthy follower, if one is known. It stays the same, so that its connection is reused."""
+        if self._leader is None:
+            return None
+        # A node that has failed may still be catching up after its backoff.
+        since = asyncio.get_running_loop().time() - AVOID_MAX_SECONDS
+        followers = [node for node in self.all if node is not self._leader and not self._is_removed(node)]
+        healthy = [node for node in followers if not node.failures or node.backoff_until < since]
+        if self._follower not in healthy:
+            self._follower = random.choice(healthy) if healthy else None
+        return self._follower
 
     def _ordered(self) -> list[Endpoint]:
         others = [endpoint for endpoint in self.all if endpoint is not self._preferred]
@@ -116,9 +136,11 @@ class Endpoints:
         """Clear the node's backoff, and prefer `leader_url`, the leader that the node reported."""
         endpoint.failures = 0
         endpoint.backoff_until = 0.0
+        endpoint.avoided_until = 0.0
         now = asyncio.get_running_loop().time()
         leader = None if leader_url is None else self._by_origin.get(origin(leader_url))
-        if leader is not None and leader.backoff_until <= now:
+        self._leader = leader
+        if leader is not None and max(leader.backoff_until, leader.avoided_until) <= now:
             self._preferred = leader
         elif (leader is not None or self._preferred.backoff_until > now) and endpoint in self.all:
             self._preferred = endpoint
@@ -134,6 +156,12 @@ class Endpoints:
         # A restarted node accepts requests long before it can serve them. Return only when another names it as leader.
         if endpoint is self._preferred and (others := [node for node in self.all if not node.failures]):
             self._preferred = random.choice(others)
+
+    def record_timeout(self, endpoint: Endpoint) -> None:
+        """Like `record_failure`, for a node that has kept an attempt waiting."""
+        self.record_failure(endpoint)
+        seconds = min(AVOID_MIN_SECONDS * 2.0 ** min(endpoint.failures - 1, _DOUBLINGS_MAX), AVOID_MAX_SECONDS)
+        endpoint.avoided_until = asyncio.get_running_loop().time() + seconds * random.uniform(0.75, 1.0)
 
     def report_if_not_started(self) -> None:
         """Tell the user once if a local cluster has refused every connection so far."""

@@ -22,6 +22,7 @@ import socket
 import ssl
 import weakref
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from email.utils import formatdate
 from typing import Any
@@ -39,8 +40,11 @@ TUNNEL_SHARE = 0.9
 TUNNEL_SECONDS_MAX = 10.0
 # A node closes idle connections after 75 s. Closing them first avoids sending a request on one that is about to close.
 IDLE_SECONDS = 30.0
-# A connection is dead if sent data stays unacknowledged for this long.
-TCP_USER_TIMEOUT_MS = 20_000
+# A connection is dead if the node's host acknowledges neither data nor keepalive probes for this long. The kernel sends
+# those acknowledgements, so a node that is only busy is not silent.
+SILENCE_SECONDS = 6
+PATIENT_SILENCE_SECONDS = 20  # for a client without retries, whose request would fail instead of moving
+KEEPALIVE_IDLE_SECONDS = 3  # then one probe follows each second
 
 _TRUST_REMEDY = (
     "Set ca_file= or RUNSTATE_CA_FILE to the cluster's CA certificate, and use a host name that the node's certificate "
@@ -48,6 +52,7 @@ _TRUST_REMEDY = (
 )
 _PROXY_REMEDY = "Check proxy= or RUNSTATE_PROXY, and that the proxy is running and allows and can reach that URL."
 _CREDENTIALS_REMEDY = "Put a valid user name and password in the proxy's URL, as in http://USER:PASSWORD@HOST:PORT."
+_SILENCE_ERRNOS = (errno.ETIMEDOUT, errno.EHOSTUNREACH, errno.ENETUNREACH)
 _CREDENTIALS_STATUSES = (401, 407)  # tinyproxy answers a wrong password with 401
 
 
@@ -99,10 +104,13 @@ class _Pool:
 class HttpClient:
     """The connections of one client, opened on demand. Use it only on the private loop."""
 
-    def __init__(self, ca_file: str | None = None, proxies: Mapping[str, Proxy] | None = None) -> None:
+    def __init__(
+        self, ca_file: str | None = None, proxies: Mapping[str, Proxy] | None = None, *, patient: bool = False
+    ) -> None:
         """`ca_file` is a CA certificate to trust in addition to the system's. `proxies` are by node URL."""
         self._proxies = {} if proxies is None else proxies  # not copied, because discovery adds to it
         self._ca_file = ca_file
+        self._silence_seconds = PATIENT_SILENCE_SECONDS if patient else SILENCE_SECONDS
         self._tls: ssl.SSLContext | None = None
         self._current: dict[str, _Pool] = {}  # by URL
         self._pools: set[_Pool] = set()  # current and retired
@@ -140,6 +148,12 @@ class HttpClient:
             if not pool.requests and self._current.get(url) is not pool:
                 self._discard(pool)
 
+    def retire(self, url: str) -> None:
+        """Use new connections for later requests to `url`. Requests in flight continue."""
+        pool = self._current.pop(url, None)
+        if pool is not None and not pool.requests:
+            self._discard(pool)
+
     async def _request(
         self,
         pool: _Pool,
@@ -170,7 +184,7 @@ class HttpClient:
                 allow_redirects=False,
                 proxy=proxy.url if proxy else None,
                 proxy_headers=credentials if tunnel else None,
-                middlewares=(watch,) if method in ("PUT", "DELETE") else None,
+                middlewares=(watch,) if method != "POST" else None,
             ) as response:
                 if proxy and not tunnel and response.status >= 300 and not _is_api_error(await response.read()):
                     raise _proxy_refusal(proxy, response.status, relayed=True)
@@ -220,8 +234,7 @@ class HttpClient:
     def _socket(self, address: Any) -> socket.socket:
         family, kind, protocol, _, _ = address
         made = socket.socket(family, kind, protocol)
-        if hasattr(socket, "TCP_USER_TIMEOUT"):
-            made.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, TCP_USER_TIMEOUT_MS)
+        enable_keepalive(made, self._silence_seconds)
         self._sockets.add(made)
         return made
 
@@ -248,18 +261,38 @@ class HttpClient:
         return kept
 
 
+def enable_keepalive(connection: socket.socket, silence_seconds: int) -> None:
+    """Make the kernel close a connection whose peer has been silent for this long."""
+    connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    options = {
+        "TCP_KEEPIDLE": KEEPALIVE_IDLE_SECONDS,
+        "TCP_KEEPALIVE": KEEPALIVE_IDLE_SECONDS,  # its name on macOS
+        "TCP_KEEPINTVL": 1,
+        "TCP_KEEPCNT": silence_seconds - KEEPALIVE_IDLE_SECONDS,
+        "TCP_USER_TIMEOUT": 1000 * silence_seconds,  # no probes are sent while data is unacknowledged
+    }
+    for name, value in options.items():
+        with suppress(AttributeError, OSError):  # platforms and sandboxes support different options
+            connection.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
+
+
 class _ResendWatch:
     """Counts the sends of one request.
 
-    aiohttp sends a PUT or DELETE again if the connection breaks. The first send may have been applied, even if the
-    second one cannot connect.
+    aiohttp sends a GET, PUT or DELETE again if the connection breaks. The first send may have been applied, even if the
+    second one cannot connect. A second send to a silent host would only delay the move to another node.
     """
 
     sends = 0
 
     async def __call__(self, request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType) -> aiohttp.ClientResponse:
         self.sends += 1
-        return await send(request)
+        try:
+            return await send(request)
+        except aiohttp.ClientOSError as error:
+            if error.errno not in _SILENCE_ERRNOS or isinstance(error, aiohttp.ClientConnectorError):
+                raise
+        raise NoResponse("the host has stopped responding")
 
 
 def _classify(error: Exception, proxy: Proxy | None, within_seconds: float) -> AttemptError:

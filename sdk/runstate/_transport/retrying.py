@@ -13,13 +13,11 @@ transport waits for `Retry-After` and sends it again. The node stays out of back
 from __future__ import annotations
 
 import asyncio
-import json
 import logging
 import math
 import random
 from collections.abc import Mapping
-from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from email.utils import parsedate_to_datetime
 from functools import partial
@@ -35,8 +33,8 @@ from runstate._transport.endpoints import Endpoint, Endpoints
 from runstate._transport.http import SHED_CODE, AttemptError, HttpClient, NoResponse, NotSent, Response
 from runstate._transport.idempotency import IdempotencyKeys
 from runstate._transport.paths import require_ids
+from runstate._transport.responses import is_inconclusive, parse_body, response_error
 from runstate._transport.write_limit import WriteLimit, new_work_kind
-from runstate.codes import map_error
 from runstate.config import Config
 from runstate.errors import (
     ConfigError,
@@ -52,15 +50,12 @@ FIRST_ATTEMPT_SECONDS = 2.5
 FIRST_QUEUE_MS = 1_000  # how long an overloaded node may queue a request
 RETRY_QUEUE_MS = 2_000  # the same after it was shed, so that it outlasts new requests
 QUEUE_SHARE = 0.8  # of an attempt's timeout at most, so that the 429 arrives before it
+SLOW_FAILURE_SECONDS = 1.0  # a node that fails sooner is cheap to try again
 SHED_PAUSE_SECONDS = 1.0  # if the response has no Retry-After
+MOVED_POLL_GRACE_SECONDS = 1.0  # for the response of the node that a long poll has moved to
 LAST_ATTEMPT_SECONDS = 0.25  # with less time left, a retry would probably turn a 429 into an unknown outcome
 
 _TRANSIENT_STATUSES = frozenset({502, 503, 504})
-# A node can send these without consulting the log, so they say nothing about an earlier attempt.
-_LOCAL_CODES = frozenset({"RATE_LIMITED", "RESOURCE_EXHAUSTED"})
-_CODES_OF_STATUS = {401: "UNAUTHENTICATED", 403: "FORBIDDEN", 404: "NOT_FOUND", 405: "METHOD_NOT_ALLOWED"}
-_CODES_OF_STATUS |= {409: "CONFLICT", 429: "RATE_LIMITED", 500: "INTERNAL"}
-_CODES_OF_STATUS |= dict.fromkeys((400, 413, 414, 431), "VALIDATION_FAILED")
 _REMOVED = "was removed from the cluster"  # in the 503 of a node that is about to exit
 _USER_AGENT = f"runstate-cluster-sdk/{__version__}"
 
@@ -94,7 +89,7 @@ class Transport:
         discover = partial(_choose_proxy, config.proxy, proxies) if config.discover_nodes else None
         self._endpoints = Endpoints(config.endpoints, discover)
         self.keys = IdempotencyKeys()
-        self._http = HttpClient(config.ca_file, proxies)
+        self._http = HttpClient(config.ca_file, proxies, patient=config.retries == 0)
         self._headers = {"Authorization": f"Bearer {config.api_key}", "User-Agent": _USER_AGENT}
         self._coalescer = Coalescer(self._http, {**self._headers, "Content-Type": "application/json"})
         self._writes = WriteLimit()
@@ -137,16 +132,71 @@ class Transport:
             RunstateError: The server sent an error response.
         """
         self._require_open()
-        headers, data = dict(self._headers), None
+        key = None if method == "GET" or read_only else idempotency_key or self.keys.new()
+        if method == "GET" or long_poll_seconds:
+            require_ids(path)
+        attempts = self._prepare(method, path + _query(query), body, key, long_poll_seconds)
+        if within_seconds is None:
+            within_seconds = self._config.timeout
+        if attempt_seconds is None:
+            attempt_seconds = self._config.attempt_seconds if self._config.retries == 0 else FIRST_ATTEMPT_SECONDS
+        kind = new_work_kind(path)
+        # A key that is in doubt is resent to learn its outcome, usually to release what it acquired.
+        if key is None or kind is None or long_poll_seconds or self.keys.attempt(key) > 1:
+            return await attempts.run(within_seconds, attempt_seconds, busy_until)
+        return await self._run_limited(kind, attempts, within_seconds, attempt_seconds, busy_until)
+
+    async def renew(self, path: str, body: Body, *, within_seconds: float, attempt_seconds: float) -> Reply:
+        """Send a renewal that no caller waits for. It goes to a follower, which spares the leader the HTTP request.
+
+        If it takes longer than `attempt_seconds`, it stays open while a second renewal goes to another node, and so on
+        at doubling intervals. The first outcome counts. On overloaded nodes, a renewal that is abandoned for a retry
+        starts again behind all other new connections.
+        """
+        time = asyncio.get_running_loop().time
+        deadline = time() + within_seconds
+        sent: dict[asyncio.Task[Reply], _RetryLoop] = {}
+        endpoint = self._endpoints.pick_follower()
+        try:
+            while True:
+                self._require_open()
+                left = deadline - time()
+                attempts = self._prepare("POST", path, body, self.keys.new())
+                sent[asyncio.create_task(attempts.run(left, left, math.inf, endpoint))] = attempts
+                is_last = attempt_seconds >= min(left - LAST_ATTEMPT_SECONDS, self._config.attempt_seconds)
+                timeout = None if is_last else attempt_seconds
+                done, _ = await asyncio.wait(sent, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
+                if done:
+                    reply = done.pop().result()
+                    return replace(reply, in_doubt=reply.in_doubt or len(sent) > 1)
+                endpoint = self._pick_other([each.endpoint for each in sent.values() if each.endpoint is not None])
+                attempt_seconds *= 2
+        finally:
+            for task in sent:
+                task.cancel()
+            await asyncio.gather(*sent, return_exceptions=True)
+
+    def _pick_other(self, slow: list[Endpoint]) -> Endpoint | None:
+        """Record that these nodes keep a renewal waiting, and return another one if there is any."""
+        for endpoint in slow:
+            self._endpoints.record_timeout(endpoint)
+        other = self._endpoints.pick(slow)
+        if other is None:
+            for endpoint in slow:
+                self._http.retire(endpoint.url)  # it may be a load balancer, which has other nodes
+        return other
+
+    def _prepare(
+        self, method: str, target: str, body: Body | None, key: str | None, long_poll_seconds: float = 0.0
+    ) -> _RetryLoop:
+        headers = dict(self._headers)
+        data = None
         if body is not None:
             headers["Content-Type"] = "application/json"
             data = body if isinstance(body, bytes) else encode_json(body)
-        if method != "GET" and not read_only:
-            headers["Idempotency-Key"] = idempotency_key or self.keys.new()
-        target = path + _query(query)
-        if method == "GET" or long_poll_seconds:
-            require_ids(path)
-        attempts = _RetryLoop(
+        if key is not None:
+            headers["Idempotency-Key"] = key
+        return _RetryLoop(
             self._endpoints,
             self._http,
             self._config,
@@ -158,15 +208,6 @@ class Transport:
             long_poll_seconds,
             self._coalescer,
         )
-        if within_seconds is None:
-            within_seconds = self._config.timeout
-        if attempt_seconds is None:
-            attempt_seconds = self._config.attempt_seconds if self._config.retries == 0 else FIRST_ATTEMPT_SECONDS
-        key, kind = headers.get("Idempotency-Key"), new_work_kind(path)
-        # A key that is in doubt is resent to learn its outcome, usually to release what it acquired.
-        if key is None or kind is None or long_poll_seconds or self.keys.attempt(key) > 1:
-            return await attempts.run(within_seconds, attempt_seconds, busy_until)
-        return await self._run_limited(kind, attempts, within_seconds, attempt_seconds, busy_until)
 
     async def _run_limited(
         self, kind: str, attempts: _RetryLoop, within_seconds: float, attempt_seconds: float, busy_until: float
@@ -272,15 +313,21 @@ class _RetryLoop:
         self._queue_ms = FIRST_QUEUE_MS
         self._in_doubt = False  # an attempt may have been applied
         self._time = asyncio.get_running_loop().time
+        self.endpoint: Endpoint | None = None  # of the attempt in flight
 
-    async def run(self, within_seconds: float, attempt_seconds: float, busy_until: float) -> Reply:
-        deadline = self._time() + within_seconds + self._long_poll_seconds
+    async def run(
+        self, within_seconds: float, attempt_seconds: float, busy_until: float, first: Endpoint | None = None
+    ) -> Reply:
+        """See `Transport.request`. `first` is the node of the first attempt, if that is not the usual one."""
+        poll_ends_at = self._time() + self._long_poll_seconds
+        deadline = poll_ends_at + within_seconds
+        timeout_response: Response | None = None
         busy_until = min(busy_until, deadline - self._long_poll_seconds - LAST_ATTEMPT_SECONDS)
         sent_at = clock.now()
         attempts, tried = 0, set[Endpoint]()
         permanent: dict[Endpoint, AttemptError] = {}
         while True:
-            endpoint = self._endpoints.pick(tried)
+            endpoint = first if first is not None and not attempts else self._endpoints.pick(tried)
             if endpoint is None:
                 self._endpoints.report_if_not_started()
                 await asyncio.sleep(min(self._endpoints.backoff_seconds() + 0.01, max(deadline - self._time(), 0.0)))
@@ -293,7 +340,8 @@ class _RetryLoop:
             left = deadline - began
             if self._queue_ms == RETRY_QUEUE_MS:  # only writes with the same timeout share a batch
                 left = left // WAKE_GRID_SECONDS * WAKE_GRID_SECONDS
-            response = await self._attempt(endpoint, max(min(timeout, left), 0.05))
+            poll_seconds = max(poll_ends_at - began, 0.0) if attempts else self._long_poll_seconds
+            response = await self._attempt(endpoint, max(min(timeout, left), 0.05), poll_seconds)
             if isinstance(response, Response):
                 return _reply(response, sent_at, self._in_doubt)
             attempts += 1
@@ -301,10 +349,19 @@ class _RetryLoop:
             permanent.pop(endpoint, None)
             if isinstance(response, AttemptError) and response.permanent:
                 permanent[endpoint] = response
+            # If the whole cluster has no leader, a long poll must still end on time, as if it had stayed on its node.
+            if isinstance(response, RunstateError) and (stated := response.details.get("timeoutResponse")):
+                timeout_response = Response(stated["status"], {}, stated["body"])
+                deadline = min(deadline, poll_ends_at + MOVED_POLL_GRACE_SECONDS)
+                busy_until = min(busy_until, deadline)
             retries = self._config.retries
             last = self._time() >= deadline or (retries is not None and attempts > retries)
+            if last and timeout_response is not None:
+                return _reply(timeout_response, sent_at, self._in_doubt)
             if isinstance(response, RunstateError) and response.code == SHED_CODE:
                 if last or not await self._wait_out(response, endpoint, tried, busy_until):
+                    if timeout_response is not None and not self._http.closed:
+                        return _reply(timeout_response, sent_at, self._in_doubt)
                     unknown = self._in_doubt and self._key is not None
                     raise self._unavailable(endpoint, response) if unknown or self._http.closed else response
                 if self._queue_ms != RETRY_QUEUE_MS:
@@ -332,43 +389,58 @@ class _RetryLoop:
         tried.clear()
         return not self._http.closed
 
-    async def _attempt(self, endpoint: Endpoint, within_seconds: float) -> Response | Exception:
+    def _wait_headers(self, within_seconds: float, poll_seconds: float) -> dict[str, str]:
+        """Return the headers that limit how long a node holds an attempt. `poll_seconds` remain of the long poll."""
+        queue_ms = min(self._queue_ms, int((within_seconds - poll_seconds) * QUEUE_SHARE * 1000))
+        headers = {"X-Max-Queue-Ms": str(max(queue_ms, 1))}
+        if self._long_poll_seconds and self._config.retries is None:  # limited retries could run out in an election
+            headers["X-Require-Leader"] = "true"
+        if poll_seconds < self._long_poll_seconds:  # a retry must have the same body, so a header shortens it
+            headers["X-Max-Wait-Ms"] = str(math.ceil(poll_seconds * 1000))
+        return headers
+
+    async def _attempt(self, endpoint: Endpoint, within_seconds: float, poll_seconds: float) -> Response | Exception:
         """Return the node's response, or the exception that makes a retry necessary."""
         send, self._send = self._send, self._resend
         number = 1 if self._key is None else self._keys.attempt(self._key)
-        queue_ms = min(self._queue_ms, int((within_seconds - self._long_poll_seconds) * QUEUE_SHARE * 1000))
-        headers = {**self._headers, "X-Max-Queue-Ms": str(max(queue_ms, 1))}
+        headers = {**self._headers, **self._wait_headers(within_seconds, poll_seconds)}
         if self._key is not None:
             headers["Idempotency-Attempt"] = str(number)
+        began = self._time()
+        self.endpoint = endpoint
         try:
             response = await send(self._method, endpoint.url, self._target, headers, self._data, within_seconds)
         except asyncio.CancelledError:
             self._note_unanswered()
             raise
-        except NotSent as error:
-            self._endpoints.record_failure(endpoint)
-            endpoint.refused, endpoint.unreachable = error.refused, True
-            return error
-        except NoResponse as error:
-            self._endpoints.record_failure(endpoint)
+        except (NotSent, NoResponse) as error:
+            if self._time() - began >= SLOW_FAILURE_SECONDS:
+                self._endpoints.record_timeout(endpoint)
+            else:
+                self._endpoints.record_failure(endpoint)
             endpoint.unreachable = True
-            self._note_unanswered()
+            if isinstance(error, NotSent):
+                endpoint.refused = error.refused
+            else:
+                self._note_unanswered()
             return error
+        finally:
+            self.endpoint = None
         self._endpoints.quiet = True
         endpoint.unreachable = False
-        endpoint.leaving = response.status == 503 and _REMOVED in _error(response).message
+        endpoint.leaving = response.status == 503 and _REMOVED in response_error(response).message
         if members := response.headers.get("X-Raft-Members"):
             self._endpoints.record_members(endpoint, members, current=response.status < 300)
-        if response.status == 429 and (rejection := _error(response)).code == SHED_CODE:
+        if response.status == 429 and (rejection := response_error(response)).code == SHED_CODE:
             self._in_doubt |= number > 1  # from an earlier request with this key
             if response.headers.get("Connection", "").lower() == "close":  # the node is at its connection limit
                 self._endpoints.record_failure(endpoint)
             else:
                 self._endpoints.record_success(endpoint, response.headers.get("X-Raft-Leader"))
             return rejection
-        if response.status in _TRANSIENT_STATUSES or _is_inconclusive(response, self._in_doubt, number):
+        if response.status in _TRANSIENT_STATUSES or is_inconclusive(response, self._in_doubt, number):
             self._note_unanswered()  # even after a 503, the write may still commit
-            rejection = _error(response)
+            rejection = response_error(response)
             self._endpoints.record_failure(endpoint, rejection.retry_after)
             return rejection
         self._endpoints.record_success(endpoint, response.headers.get("X-Raft-Leader"))
@@ -417,73 +489,11 @@ def _query(query: Mapping[str, Any] | None) -> str:
 
 def _reply(response: Response, sent_at: float, in_doubt: bool) -> Reply:
     if response.status >= 300:
-        raise _error(response)
-    body = _json(response)
+        raise response_error(response)
+    body = parse_body(response)
     if body is None and response.status != 204:
         raise UnsupportedError(
             f"the response is not a JSON object: {response.body!r:.80}; check that the endpoint is a runstate node",
             status=response.status,
         )
     return Reply(response.status, body or {}, sent_at, in_doubt)
-
-
-def _is_inconclusive(response: Response, in_doubt: bool, attempt: int) -> bool:
-    """Return whether an error response leaves the request's outcome open.
-
-    Some proxies report a lost response with a status of their own, such as 524. After an attempt that may have been
-    applied, a page is conclusive only if it rejects the request as invalid, and thus would have rejected that one too.
-    """
-    if response.status < 300:
-        return False
-    if envelope := _envelope(response):
-        return attempt > 1 and str(envelope.get("code")) in _LOCAL_CODES
-    return response.status > 504 or (in_doubt and _CODES_OF_STATUS.get(response.status) != "VALIDATION_FAILED")
-
-
-def _envelope(response: Response) -> dict[str, Any]:
-    """Return the `error` object of a response, which is empty if it came from a proxy or load balancer."""
-    envelope = (_json(response) or {}).get("error")
-    return envelope if isinstance(envelope, dict) else {}
-
-
-def _error(response: Response) -> RunstateError:
-    envelope = _envelope(response)
-    code = envelope.get("code") or _CODES_OF_STATUS.get(response.status, "UNAVAILABLE")
-    message = envelope.get("message") or _describe_status(response)
-    return map_error(
-        str(code),
-        response.status,
-        str(message),
-        envelope.get("requestId") or response.headers.get("X-Request-Id"),
-        _retry_after(response.headers),
-        details=envelope.get("details"),
-    )
-
-
-def _describe_status(response: Response) -> str:
-    """Describe an error response that is not a node's."""
-    text = f"HTTP status {response.status}"
-    if response.status < 400:
-        return f"{text}: redirected to {response.headers.get('Location')}; set the endpoint to the final URL"
-    if response.status == 413:
-        return f"{text}: a proxy rejected the body as too large; send less, or raise the proxy's limit to 1 MiB"
-    return f"{text} from a proxy or another server, not from a node"
-
-
-def _json(response: Response) -> dict[str, Any] | None:
-    if not isinstance(response.body, bytes):
-        return response.body
-    try:
-        body = json.loads(response.body)
-    except ValueError:
-        return None
-    return body if isinstance(body, dict) else None
-
-
-def _retry_after(headers: Mapping[str, str]) -> float | None:
-    """Return the most exact wait, in seconds. A date is ignored, because the local clock may be wrong."""
-    for name, per_second in (("Retry-After-Ms", 1000), ("Retry-After", 1)):
-        with suppress(ValueError):
-            if 0 <= (seconds := float(headers.get(name, "")) / per_second) < math.inf:
-                return seconds
-    return None

@@ -243,9 +243,11 @@ def test_attempts_that_fail_at_once_do_not_lengthen_the_next_one(shared_cluster:
     space, timeouts = shared_cluster.space("refusals"), list[float]()
     attempt = _RetryLoop._attempt
 
-    async def refuse_three(loop: _RetryLoop, endpoint: Endpoint, within_seconds: float) -> Response | Exception:
+    async def refuse_three(
+        loop: _RetryLoop, endpoint: Endpoint, within_seconds: float, _: float
+    ) -> Response | Exception:
         timeouts.append(within_seconds)
-        return ConnectionRefusedError() if len(timeouts) <= 3 else await attempt(loop, endpoint, within_seconds)
+        return ConnectionRefusedError() if len(timeouts) <= 3 else await attempt(loop, endpoint, within_seconds, 0)
 
     with patch.object(_RetryLoop, "_attempt", refuse_three), Runstate(**options(space)) as client:
         client.scopes.create()

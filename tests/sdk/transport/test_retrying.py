@@ -13,7 +13,8 @@ from runstate import TimeoutError as RunstateTimeoutError
 from runstate._runtime.loop import private_loop, run_async, run_sync
 from runstate._transport.encoding import drop_none, encode_json, quote_segment
 from runstate._transport.http import Response
-from runstate._transport.retrying import _error, _RetryLoop
+from runstate._transport.responses import response_error
+from runstate._transport.retrying import _RetryLoop
 from tests.sdk.support.proxy import Proxy
 from tests.sdk.support.settings import options
 
@@ -146,7 +147,7 @@ def test_unencodable_values_are_rejected_before_sending() -> None:
     ],
 )
 def test_retry_after_ms_is_preferred_to_retry_after(headers: dict[str, str], seconds: float | None) -> None:
-    assert _error(Response(429, headers, b"")).retry_after == seconds
+    assert response_error(Response(429, headers, b"")).retry_after == seconds
 
 
 def test_a_frozen_node_does_not_keep_a_client_from_closing(shared_space: Space) -> None:

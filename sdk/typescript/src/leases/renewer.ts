@@ -199,7 +199,7 @@ export class Renewer {
     if (entry === undefined) return undefined; // it has ended, or its loss was already reported
     const request = entry.request(seconds ?? entry.seconds);
     this.#watch(entry);
-    const outcome = await this.#send<{ leaseExpiresAt: string }>(entry, request);
+    const outcome = await this.#send<{ leaseExpiresAt: string }>(entry, request, 'request');
     if (!(outcome instanceof RunstateError)) entry.seconds = seconds ?? entry.seconds;
     this.#apply(entry, outcome);
     return outcome instanceof RunstateError ? outcome : undefined;
@@ -211,6 +211,7 @@ export class Renewer {
     const reply = await this.#send<Wire<'BatchResults'>>(
       entries[0]!,
       operation('POST /batch', { body: { operations } }),
+      'renew',
     );
     if (reply instanceof RunstateError) return entries.forEach((entry) => this.#apply(entry, reply));
     const results = batchResults(reply.body, entries.length);
@@ -225,6 +226,7 @@ export class Renewer {
   async #send<Body>(
     { client, shared, seconds, terms }: Entry,
     request: Operation,
+    method: 'request' | 'renew',
   ): Promise<Reply<Body> | RunstateError> {
     const options = {
       withinMs: Math.max(shared.remainingMs, 250),
@@ -232,7 +234,7 @@ export class Renewer {
       onRemoval: (explanation: string) => this.#explain(client, explanation),
     };
     try {
-      const reply = await client.transport.request(inSpace(terms.spaceId, request), options);
+      const reply = await client.transport[method](inSpace(terms.spaceId, request), options);
       this.#explain(client, undefined);
       return reply as Reply<Body>;
     } catch (error) {

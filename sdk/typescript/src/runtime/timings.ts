@@ -4,6 +4,8 @@ export const timings = {
   connectMs: 1500,
   /** The timeout of a request's first attempt. */
   firstAttemptMs: 2500,
+  /** How long a long poll waits before it checks that its host responds, and how long that check may take. */
+  silenceCheckMs: 3500,
   /** The grace period after the timeout of a wait, for retries. */
   overtimeMs: 2000,
   /** How long the client resends an abandoned request, to learn what it must release. */

@@ -4,6 +4,9 @@
  * The leader is preferred when it is known, so that most requests need no forwarding. A node that fails is skipped for
  * a backoff period that doubles with each consecutive failure.
  *
+ * A leader that this client cannot reach may be healthy, so the other nodes keep naming it. Each attempt there costs a
+ * timeout. The client therefore avoids a node after a timeout, for a period that also doubles, while another node serves.
+ *
  * Responses list the cluster's members. With discovery, their URLs are nodes too. A configured node stays even after it was
  * removed from the cluster, as a last resort.
  */
@@ -14,6 +17,8 @@ import { canonical, MemberExchange, type MemberList, parseMembers } from './memb
 
 const BACKOFF_MIN_MS = 100;
 const BACKOFF_MAX_MS = 2000;
+const AVOID_MIN_MS = 2000;
+const AVOID_MAX_MS = 30_000;
 const REFUSALS_BEFORE_NOTICE = 4; // under a second of backoff
 const LOCAL_HOSTS = ['127.0.0.1', 'localhost', '[::1]'];
 
@@ -22,6 +27,7 @@ export interface Endpoint {
   readonly origin: string;
   failures: number;
   backoffUntil: number;
+  avoidedUntil: number;
   /** Whether the last attempt got no response. */
   unreachable: boolean;
   /** How the client knows that the node was removed: from its own last response, or from a list of members. */
@@ -29,7 +35,15 @@ export interface Endpoint {
 }
 
 function newEndpoint(url: string): Endpoint {
-  return { url, origin: new URL(url).origin, failures: 0, backoffUntil: 0, unreachable: false, removed: undefined };
+  return {
+    url,
+    origin: new URL(url).origin,
+    failures: 0,
+    backoffUntil: 0,
+    avoidedUntil: 0,
+    unreachable: false,
+    removed: undefined,
+  };
 }
 
 export class Endpoints {
@@ -40,6 +54,8 @@ export class Endpoints {
   #members: MemberList | undefined;
   #header: { text: string; complete: boolean } | undefined;
   #preferred: Endpoint;
+  #leader: Endpoint | undefined; // as last reported
+  #follower: Endpoint | undefined;
   #mayBeStopped: boolean;
 
   /** `urls` has at least one entry. `discover` turns discovery on, and returns whether a new URL can be used. */
@@ -67,8 +83,24 @@ export class Endpoints {
     if (isReady(preferred) && !preferred.removed && this.all.includes(preferred)) return preferred;
     let ready = this.all.filter(isReady);
     if (ready.some(({ removed }) => !removed)) ready = ready.filter(({ removed }) => !removed);
+    const unavoided = ready.filter(({ avoidedUntil }) => avoidedUntil <= time);
+    if (unavoided.length > 0) ready = unavoided;
     // A random choice spreads the clients of a dead node over the others.
     return ready[Math.floor(Math.random() * ready.length)];
+  }
+
+  /** Returns a healthy follower, if one is known. It stays the same, so that its connection is reused. */
+  pickFollower(): Endpoint | undefined {
+    this.#followMembers();
+    if (this.#leader === undefined) return undefined;
+    // A node that has failed may still be catching up after its backoff.
+    const since = now() - AVOID_MAX_MS;
+    const followers = this.all.filter((each) => each !== this.#leader && !each.removed);
+    const healthy = followers.filter(({ failures, backoffUntil }) => !failures || backoffUntil < since);
+    if (this.#follower === undefined || !healthy.includes(this.#follower)) {
+      this.#follower = healthy[Math.floor(Math.random() * healthy.length)];
+    }
+    return this.#follower;
   }
 
   /** Returns the node whose backoff ends first. */
@@ -79,10 +111,12 @@ export class Endpoints {
   /** Clears the node's backoff, and prefers the leader that it reported, if that is one of the nodes. */
   recordSuccess(endpoint: Endpoint, leaderUrl: string | undefined): void {
     endpoint.failures = endpoint.backoffUntil = 0;
+    endpoint.avoidedUntil = 0;
     if (endpoint.removed === 'reported') endpoint.removed = undefined; // it may be a load balancer
     const origin = leaderUrl && URL.canParse(leaderUrl) ? new URL(leaderUrl).origin : undefined;
     const leader = this.all.find((each) => each.origin === origin);
-    if (leader !== undefined && leader.backoffUntil <= now()) this.#preferred = leader;
+    this.#leader = leader;
+    if (leader !== undefined && Math.max(leader.backoffUntil, leader.avoidedUntil) <= now()) this.#preferred = leader;
     else if (leader !== undefined || this.#preferred.backoffUntil > now()) this.#preferred = endpoint;
   }
 
@@ -99,6 +133,13 @@ export class Endpoints {
       const others = this.all.filter(({ failures }) => !failures);
       this.#preferred = others[Math.floor(Math.random() * others.length)] ?? endpoint;
     }
+  }
+
+  /** Like `recordFailure`, for a node that has kept an attempt waiting. */
+  recordTimeout(endpoint: Endpoint): void {
+    this.recordFailure(endpoint);
+    const avoidMs = Math.min(AVOID_MIN_MS * 2 ** (endpoint.failures - 1), AVOID_MAX_MS);
+    endpoint.avoidedUntil = now() + avoidMs * uniform(0.75, 1);
   }
 
   /** Shares the members with the other users of `exchange` from now on. */

@@ -22,6 +22,7 @@ import { startIoTimer } from '../runtime/clock.js';
 import { isDetached } from '../runtime/detached.js';
 import { onAbort } from '../runtime/signals.js';
 import { timings } from '../runtime/timings.js';
+import { KEEPALIVE_IDLE_MS, SilenceCheck } from './silence.js';
 import { proxyCredentials, requestTunnel, TunnelAgent, type TunnelOptions } from './tunnel.js';
 
 // A node closes idle connections after 75 s. Closing them first avoids sending a request on one that is about to close.
@@ -62,6 +63,8 @@ export interface HttpRequest {
   headers: Readonly<Record<string, string>>;
   data: string | undefined;
   timeoutMs: number;
+  /** Whether the node may hold the request, so that its timeout is too long to notice a silent host. */
+  isLongPoll?: boolean;
   signal: AbortSignal | undefined;
 }
 
@@ -76,6 +79,7 @@ export interface Response {
 interface Pool {
   agent: http.Agent;
   requests: number;
+  silence: SilenceCheck;
 }
 
 export class HttpClient {
@@ -99,14 +103,24 @@ export class HttpClient {
     const pool = this.#pools.get(attempt.url) ?? this.#open(attempt.url);
     pool.requests++;
     try {
-      return await outsideCalls(() => this.#exchange(pool.agent, attempt)); // later calls reuse the socket
+      const response = await outsideCalls(() => this.#exchange(pool, attempt)); // later calls reuse the socket
+      pool.silence.recordResponse();
+      return response;
     } catch (error) {
+      if (error instanceof AttemptError) pool.silence.recordNoResponse();
       // Behind a load balancer, any idle connection may lead to the node that has just failed.
       if (error instanceof NoResponse && this.#pools.get(attempt.url) === pool) this.#pools.delete(attempt.url);
       throw error;
     } finally {
       if (--pool.requests === 0 && this.#pools.get(attempt.url) !== pool) pool.agent.destroy();
     }
+  }
+
+  /** Uses new connections for later requests to `url`. Requests in flight continue. */
+  retire(url: string): void {
+    const pool = this.#pools.get(url);
+    this.#pools.delete(url);
+    if (pool?.requests === 0) pool.agent.destroy();
   }
 
   /** Closes all connections and rejects further requests. */
@@ -125,14 +139,14 @@ export class HttpClient {
     const agent = secure
       ? new (url in this.#proxies ? TunnelAgent : https.Agent)({ ...options, secureContext: this.#secureContext })
       : new http.Agent(options);
-    const pool = { agent, requests: 0 };
+    const pool = { agent, requests: 0, silence: new SilenceCheck() };
     this.#pools.set(url, pool);
     return pool;
   }
 
   #exchange(
-    agent: http.Agent,
-    { url, method, path, headers, data, timeoutMs, signal }: HttpRequest,
+    { agent, silence }: Pool,
+    { url, method, path, headers, data, timeoutMs, isLongPoll, signal }: HttpRequest,
   ): Promise<Response> {
     const base = new URL(url);
     const secure = base.protocol === 'https:';
@@ -182,9 +196,15 @@ export class HttpClient {
       request.on('socket', (socket: Socket) => {
         if (detached) socket.unref();
         connected = request.reusedSocket;
+        if (connected && isLongPoll) {
+          cleanups.push(silence.watch(socket, () => fail(new Error('the host has stopped responding'))));
+        }
         if (connected) return;
         if (!options.openTunnel) watchConnect(socket);
-        socket.once(secure ? 'secureConnect' : 'connect', () => (connected = true));
+        socket.once(secure ? 'secureConnect' : 'connect', () => {
+          connected = true;
+          socket.setKeepAlive(true, KEEPALIVE_IDLE_MS); // the agent does this only after the first response
+        });
       });
       request.on('error', fail).on('response', (response) => {
         const chunks: Buffer[] = [];

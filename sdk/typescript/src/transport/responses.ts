@@ -89,3 +89,9 @@ export function responseError(response: Response): RunstateError {
     details: isPlainObject(error.details) ? error.details : undefined,
   });
 }
+
+/** Returns the response that a long poll would have got at its timeout, if a node without a leader has stated it. */
+export function statedTimeoutResponse(error: RunstateError): Response | undefined {
+  const stated = error.details.timeoutResponse as { status: number; body: unknown } | undefined;
+  return stated && { ...stated, headers: {} };
+}

@@ -14,7 +14,7 @@ import type { TransportConfig } from '../config.js';
 import { RunstateError, UnavailableError, UnsupportedError, ValidationError } from '../errors.js';
 import { isPlainObject, NotJson, stringify } from '../json.js';
 import { chooseProxies } from '../proxy.js';
-import { clamp, elapsedSince, type Instant, instant, now, sleep, uniform } from '../runtime/clock.js';
+import { clamp, elapsedSince, type Instant, instant, now, sleep, startIoTimer, uniform } from '../runtime/clock.js';
 import { debug } from '../runtime/log.js';
 import { withController } from '../runtime/signals.js';
 import { SingleFlightCache } from '../runtime/single-flight.js';
@@ -27,7 +27,7 @@ import { AttemptError, HttpClient, NotSent, type Response } from './http.js';
 import { IdempotencyKeys } from './idempotency.js';
 import type { MemberExchange } from './members.js';
 import { requireIds } from './paths.js';
-import { header, isInconclusive, isShed, responseError } from './responses.js';
+import { header, isInconclusive, isShed, responseError, statedTimeoutResponse } from './responses.js';
 import type { Operation } from './routes.js';
 import { newWorkKind, WriteLimit } from './write-limit.js';
 
@@ -39,6 +39,8 @@ const QUEUE_SHARE = 0.8; // of an attempt's timeout, at most
 const RETRY_AFTER_DEFAULT_MS = 1000;
 const RETRY_GRID_MS = 100; // shed requests wake up together, so that they share batches again
 const LAST_ATTEMPT_MS = 250; // with less time left, a retry would probably turn a 429 into an unknown outcome
+const SLOW_FAILURE_MS = 1000; // a node that fails sooner is cheap to try again
+const MOVED_POLL_GRACE_MS = 1000; // for the response of the node that a long poll has moved to
 const DATE_PRECISION_MS = 1000;
 const TRANSIENT_STATUSES = new Set([502, 503, 504]);
 const REMOVED = 'was removed from the cluster'; // in the 503 of a node that is leaving
@@ -79,6 +81,11 @@ interface Encoded {
   path: string;
   data: string | undefined;
   key: string | undefined;
+}
+
+/** The node of a request's attempt in flight. A caller can also set it, to choose the node of the first attempt. */
+interface Route {
+  endpoint?: Endpoint | undefined;
 }
 
 export class Transport {
@@ -135,6 +142,52 @@ export class Transport {
     return kind === undefined ? this.#send(request, options) : this.#sendLimited(kind, request, options);
   }
 
+  /**
+   * Sends a renewal that no caller waits for. It goes to a follower, which spares the leader the HTTP request.
+   *
+   * If it takes longer than `attemptMs`, it stays open while a second renewal goes to another node, and so on at doubling
+   * intervals. The first outcome counts. On overloaded nodes, a renewal that is abandoned for a retry starts again behind
+   * all other new connections.
+   */
+  async renew(
+    { method, path, body }: Operation,
+    options: Pick<SendOptions, 'onRemoval'> & { withinMs: number; attemptMs: number },
+  ): Promise<Reply> {
+    const data = encodeBody(body);
+    const deadline = now() + options.withinMs;
+    const routes: Route[] = [];
+    const ended = new AbortController();
+    let cancelNext = (): void => {};
+    try {
+      const first = await new Promise<Reply>((resolve, reject) => {
+        const start = (endpoint: Endpoint | undefined, attemptMs: number): void => {
+          const leftMs = deadline - now();
+          const route = { endpoint };
+          routes.push(route);
+          const patient = { ...options, withinMs: leftMs, attemptMs: leftMs, signal: ended.signal };
+          this.#send({ method, path, data, key: this.keys.next() }, patient, route).then(resolve, reject);
+          if (attemptMs < Math.min(leftMs - LAST_ATTEMPT_MS, this.#config.attemptMs)) {
+            cancelNext = startIoTimer(attemptMs, () => start(this.#pickOther(routes), 2 * attemptMs));
+          }
+        };
+        start(this.#endpoints.pickFollower(), options.attemptMs);
+      });
+      return { ...first, inDoubt: first.inDoubt || routes.length > 1 };
+    } finally {
+      cancelNext();
+      ended.abort();
+    }
+  }
+
+  /** Records that these nodes keep a renewal waiting, and returns another one if there is any. */
+  #pickOther(routes: Route[]): Endpoint | undefined {
+    const slow = new Set(routes.flatMap(({ endpoint }) => endpoint ?? []));
+    slow.forEach((endpoint) => this.#endpoints.recordTimeout(endpoint));
+    const other = this.#endpoints.pick(slow);
+    if (other === undefined) slow.forEach(({ url }) => this.#http.retire(url)); // a load balancer has other nodes
+    return other;
+  }
+
   #requireActive(signal: AbortSignal | undefined): void {
     signal?.throwIfAborted();
     if (this.#http.closed)
@@ -163,13 +216,15 @@ export class Transport {
     }
   }
 
-  async #send({ method, path, data, key }: Encoded, options: SendOptions): Promise<Reply> {
+  async #send({ method, path, data, key }: Encoded, options: SendOptions, route: Route = {}): Promise<Reply> {
     const { signal, holdMs = 0, withinMs = this.#config.timeoutMs, busyUntil = Infinity } = options;
     const batchable = method !== 'GET' && holdMs === 0;
     const headers: Record<string, string> = {
       authorization: `Bearer ${this.#config.apiKey}`,
       'user-agent': `runstate-cluster-sdk/${VERSION} node/${process.versions.node}`,
       ...(data !== undefined && { 'content-type': 'application/json' }),
+      // Limited retries could run out in an election.
+      ...(holdMs > 0 && this.#config.retries === Infinity && { 'x-require-leader': 'true' }),
     };
 
     // A short first attempt leaves time for another node. Without retries, it would only fail a slow request.
@@ -177,12 +232,14 @@ export class Transport {
     let sentAt = instant();
     const [tried, permanent] = [new Set<Endpoint>(), new Map<Endpoint, Error>()];
     let leftMs = withinMs + holdMs;
+    const pollEndsAt = now() + holdMs;
+    let timeoutResponse: Response | undefined;
     let inDoubt = false;
     let slowAttempts = 0;
     let shed = false; // whether the last attempt was
     let maxQueueMs = MAX_QUEUE_MS;
     for (let retries = 0; ; retries++) {
-      let endpoint = this.#endpoints.pick(tried);
+      let endpoint = route.endpoint ?? this.#endpoints.pick(tried);
       if (endpoint === undefined && retries > 0 && !shed) {
         const pauseMs = clamp(this.#endpoints.soonest().backoffUntil - now() + 10, 10, leftMs);
         await sleep(pauseMs, signal);
@@ -202,16 +259,21 @@ export class Transport {
       const coalesce = (retries === 0 || burst) && batchable;
       if (coalesce && burst) await nextTurn();
       const began = now();
-      headers['x-max-queue-ms'] = `${Math.floor(clamp((timeoutMs - holdMs) * QUEUE_SHARE, 1, maxQueueMs))}`;
+      const waitMs = retries === 0 ? holdMs : Math.max(Math.ceil(pollEndsAt - began), 0);
+      // A retry must have the same body, so a header shortens it.
+      if (holdMs > 0 && retries > 0) headers['x-max-wait-ms'] = `${waitMs}`;
+      headers['x-max-queue-ms'] = `${Math.floor(clamp((timeoutMs - waitMs) * QUEUE_SHARE, 1, maxQueueMs))}`;
       if (key !== undefined) {
         headers['idempotency-key'] = key;
         headers['idempotency-attempt'] = `${this.keys.attempt(key)}`;
       }
-      const attempt = { url: endpoint.url, method, path, headers, data, timeoutMs, signal };
+      const attempt = { url: endpoint.url, method, path, headers, data, timeoutMs, isLongPoll: holdMs > 0, signal };
+      route.endpoint = endpoint;
       const outcome = await this.#attempt(endpoint, inDoubt, key, () => {
         if (coalesce) return this.#coalescer.send(attempt);
         return batchable ? this.#coalescer.sendAlone(attempt) : this.#http.send(attempt);
       });
+      route.endpoint = undefined;
       if (this.#endpoints.seemsStopped(isRefusal(outcome))) {
         this.#warn?.(`no cluster is running at ${endpoint.url}. Start it with \`runstate up\`. Retrying...`);
       }
@@ -228,7 +290,9 @@ export class Transport {
         const elsewhere = isFull(outcome) && this.#endpoints.pick(tried) !== undefined;
         const pauseMs = elsewhere ? 0 : overloadPauseMs(error);
         leftMs -= pauseMs;
-        if (leftMs - holdMs < LAST_ATTEMPT_MS || now() + pauseMs > busyUntil || retries >= this.#config.retries) {
+        const spareMs = timeoutResponse === undefined ? leftMs - holdMs : leftMs;
+        if (spareMs < LAST_ATTEMPT_MS || now() + pauseMs > busyUntil || retries >= this.#config.retries) {
+          if (timeoutResponse !== undefined) return reply(timeoutResponse, sentAt, inDoubt);
           throw outcomeUnknown ? this.#unavailable(endpoint, error, true) : error;
         }
         if (!elsewhere) {
@@ -250,6 +314,12 @@ export class Transport {
       if (outcome instanceof AttemptError && outcome.permanent) permanent.set(endpoint, outcome);
       const removal = options.onRemoval && this.#endpoints.explainRemoval();
       if (removal) options.onRemoval?.(removal);
+      // If the whole cluster has no leader, a long poll must still end on time, as if it had stayed on its node.
+      if (outcome instanceof RunstateError) timeoutResponse ??= statedTimeoutResponse(outcome);
+      if (timeoutResponse !== undefined) {
+        leftMs = Math.min(leftMs, pollEndsAt + MOVED_POLL_GRACE_MS - now());
+        if (leftMs < 1) return reply(timeoutResponse, sentAt, inDoubt);
+      }
       const hopeless = this.#http.closed || this.#endpoints.all.every((each) => permanent.has(each));
       if (hopeless || leftMs < 1 || retries >= this.#config.retries) {
         // A wrong setting is more useful to report than a node that happens to be down.
@@ -308,7 +378,8 @@ export class Transport {
       if (key !== undefined && !(error instanceof NotSent)) this.keys.noteUnanswered(key); // also after an abort
       if (!(error instanceof AttemptError)) throw error;
       endpoint.unreachable = true;
-      this.#endpoints.recordFailure(endpoint);
+      if (now() - began >= SLOW_FAILURE_MS) this.#endpoints.recordTimeout(endpoint);
+      else this.#endpoints.recordFailure(endpoint);
       return error;
     }
     endpoint.unreachable = false;

@@ -104,6 +104,16 @@ const actions = {
     return rs.scope(runId).claim('report').run(hold, { leaseSeconds });
   },
 
+  /** Opens a connection and leaves it idle. Once a file exists, waits for a message. */
+  async receiveLater({ runId, afterFile }) {
+    const mailbox = rs.scope(runId).mailbox('work');
+    await mailbox.receive();
+    await sleep(200);
+    report('connected');
+    while (!existsSync(afterFile)) await sleep(20);
+    return (await mailbox.receive({ waitMs: 30_000 })).data;
+  },
+
   /** Takes one unit, which opens a connection, and `count` more once a file exists. */
   async takeLater({ count, afterFile }) {
     await rs.take('search');

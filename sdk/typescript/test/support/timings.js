@@ -18,6 +18,7 @@ export const FREQUENT_CHECKS = { renewalMs: 500, cancellationPollMs: 500 };
 const QUIET = {
   connectMs: HANG_MS,
   firstAttemptMs: HANG_MS,
+  silenceCheckMs: HANG_MS,
   overtimeMs: HANG_MS,
   orphanReplayMs: HANG_MS,
   chargeWaitMs: HANG_MS,
