@@ -6,18 +6,22 @@ The seed determines the schedule. Each fault has its own random generator for ch
 import sys
 import time
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import AbstractContextManager, closing, contextmanager
 
 from chaos.harness.builds import tree_environ
+from chaos.harness.cluster import Node
 from chaos.harness.processes import Program
 from chaos.harness.waiting import eventually
 from chaos.injection import flood
 from chaos.injection.disk_faults import DISK_SPACE_FAULTS
 from chaos.injection.membership_faults import MEMBERSHIP_FAULTS
-from chaos.injection.outages import cut, isolated, killed
+from chaos.injection.outages import cut, isolated, killed, silent
 from chaos.injection.registry import FAULTS, FaultContext, fault
+from chaos.testbed.waiting_clients import waiting_clients
 
 __all__ = ["DISK_SPACE_FAULTS", "FAULTS", "MEMBERSHIP_FAULTS"]
+
+STALL_SECONDS_MAX = 20.0  # generous for a loaded machine, but shorter than a long poll
 
 # ---------------------------------------------------------------------- processes
 
@@ -90,24 +94,44 @@ def worker_paused(context: FaultContext) -> Iterator[None]:
 # ---------------------------------------------------------------------- network
 
 
+@contextmanager
+def _checking_waits(context: FaultContext, node: Node, partition: AbstractContextManager[None]) -> Iterator[None]:
+    """Start a partition, and check that clients which wait at the node get their results before it heals."""
+    with waiting_clients(context.cluster, node) as end_waits, partition:
+        seconds = end_waits()
+        assert max(seconds.values()) < STALL_SECONDS_MAX, f"clients kept waiting at {node.id}, in seconds: {seconds}"
+        yield
+
+
+@fault
+def leader_silent(context: FaultContext) -> Iterator[None]:
+    """Drop all packets for the leader, as if its host had lost power."""
+    leader = context.leader
+    with _checking_waits(context, leader, silent(context.cluster, leader)):
+        yield
+
+
 @fault
 def leader_cut_off(context: FaultContext) -> Iterator[None]:
     """Partition the leader from its peers. Clients can still reach it."""
-    with isolated(context.cluster, context.leader):
+    leader = context.leader
+    with _checking_waits(context, leader, isolated(context.cluster, leader)):
         yield
 
 
 @fault
 def leader_not_heard(context: FaultContext) -> Iterator[None]:
     """Block the leader's outbound peer traffic only."""
-    with cut(context.cluster.channels_from(context.leader)):
+    leader = context.leader
+    with _checking_waits(context, leader, cut(context.cluster.channels_from(leader))):
         yield
 
 
 @fault
 def leader_deaf(context: FaultContext) -> Iterator[None]:
     """Block the leader's inbound peer traffic only."""
-    with cut(context.cluster.channels_to(context.leader)):
+    leader = context.leader
+    with _checking_waits(context, leader, cut(context.cluster.channels_to(leader))):
         yield
 
 
@@ -115,7 +139,8 @@ def leader_deaf(context: FaultContext) -> Iterator[None]:
 def two_apart(context: FaultContext) -> Iterator[None]:
     """Partition two nodes from each other. Each still forms a quorum with the third."""
     one, other = context.rng.sample(context.cluster.nodes, 2)
-    with cut([context.cluster.channel(one, other), context.cluster.channel(other, one)]):
+    channels = [context.cluster.channel(one, other), context.cluster.channel(other, one)]
+    with _checking_waits(context, one, cut(channels)):
         yield
 
 

@@ -29,3 +29,10 @@ def cut(channels: Sequence[Channel]) -> Iterator[None]:
 def isolated(cluster: ProxiedCluster, node: Node) -> AbstractContextManager[None]:
     """Partition a node from all other nodes, including those that join later. Clients can still reach it."""
     return cut([*cluster.channels_from(node), *cluster.channels_to(node)])
+
+
+@contextmanager
+def silent(cluster: ProxiedCluster, node: Node) -> Iterator[None]:
+    """Partition a node from all other nodes, and drop the packets of its clients."""
+    with cluster.client_link(node).silenced(), isolated(cluster, node):
+        yield

@@ -55,6 +55,12 @@ class BackgroundLoop:
         self._servers.append(server)
         return f"{HOST}:{server.sockets[0].getsockname()[1]}"
 
+    async def sockets_at(self, address: str) -> list[Any]:
+        """Return the listening socket of a server, and the open ones that it has accepted. Call this on the loop."""
+        listening = [each for server in self._servers for each in server.sockets]
+        connected = [each.get_extra_info("socket") for each in self._open if not each.is_closing()]
+        return [each for each in (*listening, *connected) if f"{HOST}:{each.getsockname()[1]}" == address]
+
     async def dial(self, host: str, port: int) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         """Open a connection that is closed when the loop stops. Call this on the loop."""
         reader, writer = await asyncio.open_connection(host, port)

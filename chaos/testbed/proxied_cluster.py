@@ -100,7 +100,13 @@ class ProxiedCluster(Cluster):
 
     @property
     def urls(self) -> list[str]:
-        return [f"http://{self._clients[node.id].address}" for node in self.all_nodes]
+        return [self.client_url(node) for node in self.all_nodes]
+
+    def client_url(self, node: Node) -> str:
+        return f"http://{self._clients[node.id].address}"
+
+    def client_link(self, node: Node) -> Link:
+        return self._clients[node.id]
 
     def channel(self, source: Node, target: Node) -> Channel:
         """Return the channel that carries traffic from `source` to `target`, whichever of them connected."""

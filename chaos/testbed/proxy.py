@@ -5,17 +5,22 @@ open. No bytes are lost from the middle of a stream. A link that carries HTTP ca
 """
 
 import asyncio
+import ctypes
 import random
 import re
 import socket
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
+import struct
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, suppress
 
 from chaos.testbed.background_loop import BackgroundLoop
 
 RETRANSMIT_SECONDS = 0.2  # TCP's minimum retransmission timeout
 CONNECT_TIMEOUT_SECONDS = 1.0  # how long a new connection waits on a partitioned link
 STALL_SECONDS = (0.1, 1.0)  # until a stalled request arrives
+_SO_ATTACH_FILTER = 26
+_SO_DETACH_FILTER = 27
+_DROP_ALL = ctypes.create_string_buffer(struct.pack("HBBI", 6, 0, 0, 0))  # the BPF instruction "return 0"
 _CHUNK_BYTES = 64 << 10
 _LENGTH = re.compile(rb"\r\ncontent-length: *(\d+)", re.IGNORECASE)
 
@@ -88,6 +93,24 @@ class Link:
     @property
     def channels(self) -> tuple[Channel, Channel]:
         return self.upstream, self.downstream
+
+    @contextmanager
+    def silenced(self) -> Iterator[None]:
+        """Drop the clients' packets, as a host without power does. Needs Linux.
+
+        Cut channels alone resemble a frozen process, because the kernel still acknowledges data and keepalive probes.
+        """
+
+        async def set_option(option: int) -> None:
+            for each in await self._background.sockets_at(self.address):
+                with suppress(FileNotFoundError):  # a socket that was being accepted has no filter to detach
+                    each.setsockopt(socket.SOL_SOCKET, option, struct.pack("HP", 1, ctypes.addressof(_DROP_ALL)))
+
+        self.downstream.cut()
+        self._background.run(set_option(_SO_ATTACH_FILTER))
+        yield
+        self._background.run(set_option(_SO_DETACH_FILTER))
+        self.downstream.heal()
 
     async def carry(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, received: bytes = b"") -> None:
         """Connect a client to the target. `received` is what has already been read from the client."""
