@@ -17,6 +17,7 @@ user on stderr, who would otherwise see nothing until the timeout.
 from __future__ import annotations
 
 import asyncio
+import math
 import random
 import sys
 from collections.abc import Callable, Collection, Sequence
@@ -61,6 +62,7 @@ class Endpoints:
         self._preferred = self.all[0]
         self._leader: Endpoint | None = None  # as last reported
         self._follower: Endpoint | None = None
+        self.shed_at = -math.inf  # when a node last shed a request of this client
         # True once `report_if_not_started` has nothing to say: it has reported, or a node has responded.
         self.quiet = any(endpoint.origin[1] not in _LOCAL_HOSTS for endpoint in self.all)
 

@@ -8,6 +8,7 @@ cannot fix, such as an untrusted certificate.
 
 An overloaded node sheds a request that it has queued for longer than `X-Max-Queue-Ms`, without applying it. The
 transport waits for `Retry-After` and sends it again. The node stays out of backoff, because it still serves renewals.
+If new work times out soon afterwards, it also pauses, because thousands of new connections would add to the overload.
 """
 
 from __future__ import annotations
@@ -52,6 +53,7 @@ RETRY_QUEUE_MS = 2_000  # the same after it was shed, so that it outlasts new re
 QUEUE_SHARE = 0.8  # of an attempt's timeout at most, so that the 429 arrives before it
 SLOW_FAILURE_SECONDS = 1.0  # a node that fails sooner is cheap to try again
 SHED_PAUSE_SECONDS = 1.0  # if the response has no Retry-After
+OVERLOAD_SECONDS = 30.0  # for this long after a request was shed, a timeout means overload rather than a failed node
 MOVED_POLL_GRACE_SECONDS = 1.0  # for the response of the node that a long poll has moved to
 LAST_ATTEMPT_SECONDS = 0.25  # with less time left, a retry would probably turn a 429 into an unknown outcome
 
@@ -144,6 +146,7 @@ class Transport:
         # A key that is in doubt is resent to learn its outcome, usually to release what it acquired.
         if key is None or kind is None or long_poll_seconds or self.keys.attempt(key) > 1:
             return await attempts.run(within_seconds, attempt_seconds, busy_until)
+        attempts.is_new_work = True
         return await self._run_limited(kind, attempts, within_seconds, attempt_seconds, busy_until)
 
     async def renew(self, path: str, body: Body, *, within_seconds: float, attempt_seconds: float) -> Reply:
@@ -314,6 +317,7 @@ class _RetryLoop:
         self._in_doubt = False  # an attempt may have been applied
         self._time = asyncio.get_running_loop().time
         self.endpoint: Endpoint | None = None  # of the attempt in flight
+        self.is_new_work = False
 
     async def run(
         self, within_seconds: float, attempt_seconds: float, busy_until: float, first: Endpoint | None = None
@@ -373,6 +377,8 @@ class _RetryLoop:
             # Nodes that fail at once, such as removed ones, must not lengthen the wait for one that hangs.
             if self._time() - began >= attempt_seconds / 2:
                 attempt_seconds *= 2
+                if self.is_new_work and not last:
+                    await self._pause_if_overloaded(attempt_seconds, busy_until)
             if last or self._http.closed or all(node in permanent for node in self._endpoints.all):
                 # A wrong setting is more useful to report than a node that happens to be down.
                 raise self._unavailable(*(permanent.popitem() if permanent else (endpoint, response)))
@@ -388,6 +394,12 @@ class _RetryLoop:
         await self._coalescer.sleep_until(wake_at)
         tried.clear()
         return not self._http.closed
+
+    async def _pause_if_overloaded(self, seconds: float, until: float) -> None:
+        """Pause for a random part of `seconds`, but leave most of the time before `until` for further attempts."""
+        now = self._time()
+        if now - self._endpoints.shed_at < OVERLOAD_SECONDS and not self._http.closed:
+            await self._coalescer.sleep_until(now + min(seconds * random.uniform(0.25, 1.0), (until - now) / 4))
 
     def _wait_headers(self, within_seconds: float, poll_seconds: float) -> dict[str, str]:
         """Return the headers that limit how long a node holds an attempt. `poll_seconds` remain of the long poll."""
@@ -432,6 +444,7 @@ class _RetryLoop:
         if members := response.headers.get("X-Raft-Members"):
             self._endpoints.record_members(endpoint, members, current=response.status < 300)
         if response.status == 429 and (rejection := response_error(response)).code == SHED_CODE:
+            self._endpoints.shed_at = self._time()
             self._in_doubt |= number > 1  # from an earlier request with this key
             if response.headers.get("Connection", "").lower() == "close":  # the node is at its connection limit
                 self._endpoints.record_failure(endpoint)

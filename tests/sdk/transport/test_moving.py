@@ -1,4 +1,4 @@
-"""Renewals and long polls move to another node. The nodes are scripted, and time is virtual."""
+"""Requests move to another node. The nodes are scripted, and time is virtual."""
 
 import asyncio
 import json
@@ -6,9 +6,9 @@ from dataclasses import dataclass
 
 import pytest
 
-from runstate import UnavailableError
+from runstate import RateLimitError, UnavailableError
 from runstate._transport.http import HttpClient, NoResponse, Response
-from runstate._transport.retrying import Transport
+from runstate._transport.retrying import FIRST_ATTEMPT_SECONDS, Transport
 from runstate.config import Options, resolve
 from tests.simulation.harness.virtual_loop import VirtualLoop
 
@@ -127,6 +127,24 @@ def test_unreachable_leader_is_tried_rarely_and_used_again_once_it_responds(node
     nodes.run({LEADER: (NEVER, OK)}, work)
     assert sum(attempt.url == LEADER and 20 < attempt.at < 50 for attempt in nodes.attempts) <= 2
     assert nodes.urls[-1] == LEADER
+
+
+@pytest.mark.parametrize(
+    ("path", "seconds_since_shed", "pauses"),
+    [("claims", 5, True), ("claims", 60, False), ("claims/k/release", 5, False)],
+)
+def test_only_new_work_pauses_after_a_timeout_and_only_in_an_overload(nodes, path, seconds_since_shed, pauses):
+    async def work(transport):
+        with pytest.raises(RateLimitError):
+            await transport.request("GET", "/v1/whoami", busy_until=0)
+        await asyncio.sleep(seconds_since_shed)
+        nodes.script[LEADER] = NEVER, OK
+        await transport.request("POST", f"/v1/spaces/s/{path}", {})
+
+    nodes.run({LEADER: (0, Response(429, {}, {"error": {"code": "SERVICE_RATE_LIMITED"}}))}, work)
+    _, timed_out, retry = nodes.attempts
+    pause_seconds = retry.at - timed_out.at - FIRST_ATTEMPT_SECONDS
+    assert 1 < pause_seconds < 6 if pauses else pause_seconds == 0
 
 
 def test_moved_poll_asks_for_its_remaining_time(nodes):

@@ -6,7 +6,8 @@
  * paused node still accepts connections.
  *
  * An overloaded node sheds a request with 429 `SERVICE_RATE_LIMITED`. The request then waits for `Retry-After`. The node
- * stays preferred, because it still serves renewals.
+ * stays preferred, because it still serves renewals. If new work times out soon afterwards, it also pauses, because
+ * thousands of new connections would add to the overload.
  */
 
 import { hasCode, isOutage } from '../codes.js';
@@ -40,6 +41,7 @@ const RETRY_AFTER_DEFAULT_MS = 1000;
 const RETRY_GRID_MS = 100; // shed requests wake up together, so that they share batches again
 const LAST_ATTEMPT_MS = 250; // with less time left, a retry would probably turn a 429 into an unknown outcome
 const SLOW_FAILURE_MS = 1000; // a node that fails sooner is cheap to try again
+const OVERLOAD_MS = 30_000; // for this long after a request was shed, a timeout means overload rather than a failed node
 const MOVED_POLL_GRACE_MS = 1000; // for the response of the node that a long poll has moved to
 const DATE_PRECISION_MS = 1000;
 const TRANSIENT_STATUSES = new Set([502, 503, 504]);
@@ -81,6 +83,7 @@ interface Encoded {
   path: string;
   data: string | undefined;
   key: string | undefined;
+  isNewWork?: boolean;
 }
 
 /** The node of a request's attempt in flight. A caller can also set it, to choose the node of the first attempt. */
@@ -101,6 +104,7 @@ export class Transport {
   #lastDate: { time: number; heardAt: Instant } | undefined;
   #featureLevel: number | undefined;
   #pending = 0;
+  #shedAt = -Infinity;
 
   constructor(config: TransportConfig, warn?: (message: string) => void) {
     this.#warn = warn;
@@ -204,7 +208,7 @@ export class Transport {
       // A hurried attempt would leave its outcome unknown.
       if (left.withinMs < Math.min(timings.firstAttemptMs, withinMs / 2)) throw notSent(stalledMs);
       try {
-        const served = await this.#send(request, { ...options, ...left });
+        const served = await this.#send({ ...request, isNewWork: true }, { ...options, ...left });
         this.#writes.record(true);
         return served;
       } catch (error) {
@@ -216,7 +220,11 @@ export class Transport {
     }
   }
 
-  async #send({ method, path, data, key }: Encoded, options: SendOptions, route: Route = {}): Promise<Reply> {
+  async #send(
+    { method, path, data, key, isNewWork }: Encoded,
+    options: SendOptions,
+    route: Route = {},
+  ): Promise<Reply> {
     const { signal, holdMs = 0, withinMs = this.#config.timeoutMs, busyUntil = Infinity } = options;
     const batchable = method !== 'GET' && holdMs === 0;
     const headers: Record<string, string> = {
@@ -283,6 +291,7 @@ export class Transport {
       permanent.delete(endpoint);
       shed = !(outcome instanceof Error);
       if (!(outcome instanceof Error)) {
+        this.#shedAt = now();
         const error = responseError(outcome);
         debug('%s %s was shed at %s: %s', method, path, endpoint.url, error.message);
         const outcomeUnknown = key !== undefined && this.keys.attempt(key) > 1;
@@ -308,7 +317,8 @@ export class Transport {
 
       debug('%s %s failed at %s: %s', method, path, endpoint.url, outcome.message);
       // Nodes that fail at once, such as removed ones, must not lengthen the wait for one that hangs.
-      if (now() - began >= attemptMs / 2) slowAttempts++;
+      const wasSlow = now() - began >= attemptMs / 2;
+      if (wasSlow) slowAttempts++;
       inDoubt ||= !(outcome instanceof NotSent); // even after a 503, the write may still commit
       if (inDoubt) options.onDoubt?.();
       if (outcome instanceof AttemptError && outcome.permanent) permanent.set(endpoint, outcome);
@@ -325,6 +335,14 @@ export class Transport {
         // A wrong setting is more useful to report than a node that happens to be down.
         const [failed, cause] = [...permanent].pop() ?? [endpoint, outcome];
         throw this.#unavailable(failed, cause, inDoubt && method !== 'GET');
+      }
+      if (wasSlow && isNewWork && now() - this.#shedAt < OVERLOAD_MS) {
+        // Most of the time is left for further attempts.
+        const pauseMs = alignedPauseMs(
+          Math.min(2 * attemptMs * uniform(0.25, 1), clamp(busyUntil - now(), 0, leftMs) / 4),
+        );
+        await this.#pause(pauseMs, signal);
+        leftMs -= pauseMs;
       }
     }
   }
@@ -442,10 +460,15 @@ function isFull(response: Response): boolean {
   return isShed(response) && header(response, 'connection')?.toLowerCase() === 'close';
 }
 
-/** Returns the wait before a shed request is sent again: `Retry-After` with jitter, up to the next point of the grid. */
+/** Returns the wait before a shed request is sent again: `Retry-After` with jitter. */
 function overloadPauseMs({ retryAfterMs = RETRY_AFTER_DEFAULT_MS }: RunstateError): number {
+  return alignedPauseMs(retryAfterMs * uniform(1, 1.25));
+}
+
+/** Extends a pause to the next point of the grid. */
+function alignedPauseMs(ms: number): number {
   const time = now();
-  return Math.ceil((time + retryAfterMs * uniform(1, 1.25)) / RETRY_GRID_MS) * RETRY_GRID_MS - time;
+  return Math.ceil((time + ms) / RETRY_GRID_MS) * RETRY_GRID_MS - time;
 }
 
 function notSent(stalledMs: number): UnavailableError {

@@ -80,6 +80,17 @@ describe('a long poll', { concurrency: true }, () => {
   });
 });
 
+it('pauses new work that times out during an overload', async (t) => {
+  const { leader, transport } = await startCluster(t);
+  leader.fault = () => json(429, { error: { code: 'SERVICE_RATE_LIMITED', message: 'overloaded' } });
+  await assert.rejects(transport.request(POLL, { busyUntil: 0 }), { name: 'RateLimitError' });
+  leader.fault = () => 'hang';
+  const began = now();
+  const reply = await transport.request({ method: 'POST', path: '/v1/spaces/s/claims', body: {} }, { attemptMs: 400 });
+  assert.equal(reply.body.node, 'follower');
+  assert.ok(now() - began >= 590, 'the pause lasts at least half as long as the attempt');
+});
+
 it('avoids a leader after repeated timeouts for longer than its backoff', () => {
   const endpoints = new Endpoints(['http://leader:1', 'http://follower:2']);
   const [leader, follower] = endpoints.all;
