@@ -3,12 +3,15 @@
 import asyncio
 import json
 from dataclasses import dataclass
+from unittest.mock import AsyncMock
 
 import pytest
 
 from runstate import RateLimitError, UnavailableError
+from runstate._operations.acquire import AcquireRequest, _request_grant
+from runstate._runtime import clock
 from runstate._transport.http import HttpClient, NoResponse, Response
-from runstate._transport.retrying import FIRST_ATTEMPT_SECONDS, Transport
+from runstate._transport.retrying import FIRST_ATTEMPT_SECONDS, Reply, Transport
 from runstate.config import Options, resolve
 from tests.simulation.harness.virtual_loop import VirtualLoop
 
@@ -164,3 +167,15 @@ def test_poll_ends_on_time_if_no_node_has_a_leader(nodes):
 def test_poll_with_limited_retries_stays_on_a_node_without_a_leader(nodes):
     nodes.run({}, poll, retries=1)
     assert "X-Require-Leader" not in nodes.attempts[0].headers
+
+
+def test_lease_counts_from_a_moved_poll_that_may_have_got_the_grant():
+    first_sent_at = clock.now() - 30
+    space = AsyncMock()
+    space.request.side_effect = [
+        Reply(202, {}, first_sent_at, in_doubt=True),
+        Reply(201, {"token": "t", "leaseExpiresAt": "2027-01-01T00:00:00.000Z"}, clock.now()),
+    ]
+    request = AcquireRequest("claim 'k'", "/claims", {}, "CLAIM_HELD", lambda _: ("/claims/k", ("k", 1)))
+    acquisition = asyncio.run(_request_grant(space, request, {"ttlSeconds": 600}, "key"))
+    assert acquisition.lease.sent_at == first_sent_at
