@@ -18,7 +18,7 @@ from runstate._operations.call_tracking import setting
 from runstate._operations.consuming.delays import DELAY_SECONDS_MAX, RetryLater
 from runstate._operations.durable.content import failure_text, shorten
 from runstate._operations.durable.divergence import BLOCKED_LOOP, Made, Unmatched, describe, digest, explain
-from runstate._operations.durable.routines import ROUTINE, Routine, current_runner
+from runstate._operations.durable.routines import ROUTINE, Phase, Routine, RoutineState, current_runner
 from runstate._operations.durable.rules import STARTS, Kind, Match, Record
 from runstate._runtime import clock, worker_loop
 from runstate._runtime.loop import run_async, run_sync
@@ -135,7 +135,7 @@ class DurableCall:
         until = self._began_at + seconds + TIMEOUT_MARGIN_SECONDS
         self.execution.progress_at = max(self.execution.progress_at, until)
         await self.wait(self.execution.closed, max(until - clock.monotonic(), 0))
-        if self.execution.closed.is_set():
+        if self.execution.phase >= Phase.CLOSED:
             raise self.interrupt()
 
     async def let_replays_finish(self) -> None:
@@ -164,7 +164,7 @@ class DurableCall:
             with self.store.lock:
                 if self.routine.replay.is_next(record):
                     return
-                if execution.closed.is_set() or execution.job.has_ended:
+                if execution.phase >= Phase.CLOSED or execution.job.has_ended:
                     raise self.interrupt()
                 awaited = self.routine.replay.awaited
                 assert awaited is not None
@@ -233,7 +233,7 @@ class DurableCall:
             raise self.interrupt()
         if not self.blocking:  # a call that was cancelled the first time has no record, and is cancelled again
             await self.wait(execution.closed, execution.stall_seconds)
-        if execution.closed.is_set() or self._made is None:
+        if execution.phase >= Phase.CLOSED or self._made is None:
             raise self.interrupt()
         raise self.interrupt(DivergedError(f"the handler comes to {describe(self._made)}, which has no record."))
 
@@ -245,7 +245,7 @@ class DurableCall:
         execution, made = self.execution, self._made
         if made is None or execution.resumes_at == math.inf or execution.interrupt or execution.job.has_ended:
             return
-        if self.routine.is_left:
+        if self.routine.state is RoutineState.LEFT:
             is_late = made.kind != "model" and sys.exc_info()[1] is None
         else:
             is_late = self.routine.is_unwinding or clock.monotonic() >= execution.closes_at
@@ -329,7 +329,7 @@ class DurableCall:
         self.routine.runner, self._is_own = current_runner(), True
         with setting(ROUTINE, self.routine):
             value = await function()
-        if self.routine.waits and not self.routine.is_left:
+        if self.routine.waits and self.routine.state is not RoutineState.LEFT:
             report(
                 f"job {self.execution.job.delivery.message['taskId']} sleeps until its wait for "
                 f"{self.routine.waits[0]!r} ends, although the code around that wait has returned. Nothing wins a race "
@@ -368,7 +368,7 @@ class DurableCall:
         if cause is not None:
             execution.stop(cause)
         for routine in self.routine.lineage():
-            routine.is_cut_short = True
+            routine.advance(RoutineState.CUT_SHORT)
         return Interrupted("this attempt of the durable job has ended; let this exception pass")
 
     async def guard(self, work: Awaitable[T]) -> T:
@@ -387,7 +387,7 @@ class DurableCall:
                 note_paused()
             await self._let_siblings_continue()
             await self._wait_for(list(self.routine.running), self.execution.stall_seconds)
-            self.routine.is_left = True
+            self.routine.advance(RoutineState.LEFT)
             if (task := self.routine.task) is None:
                 raise
             if self.blocking or task is not asyncio.current_task():
@@ -412,7 +412,7 @@ class DurableCall:
         execution, routine = self.execution, self.routine
         while routine.has_branches and not routine.is_closed:
             if clock.monotonic() >= execution.closes_at or (self.blocking and in_a_loop()):
-                execution.closed.set()
+                execution.advance(Phase.CLOSED)
             elif routine.busy or routine.running or clock.monotonic() < routine.active_at + IDLE_SECONDS:
                 await self.wait(execution.closed, IDLE_SECONDS / 2)
             else:

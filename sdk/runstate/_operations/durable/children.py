@@ -11,7 +11,7 @@ from copy import deepcopy
 from dataclasses import replace
 from typing import Any
 
-from runstate._operations.durable.routines import Routine
+from runstate._operations.durable.routines import Phase, Routine
 
 Task = Mapping[str, Any]  # as the HTTP API returns it
 
@@ -55,7 +55,7 @@ def keep(routine: Routine, job_id: str, task: Task) -> None:
     body = {"child": job_id, "task": kept, "seenBy": execution.job.delivery.message["taskId"]}
     with store.lock:
         notes = store.children.setdefault(job_id, [])
-        if not (store.is_half_full or execution.closed.is_set() or (notes and notes[-1].body == body)):
+        if not (store.is_half_full or execution.phase >= Phase.CLOSED or (notes and notes[-1].body == body)):
             notes.append(store.append("note", routine.number, body)[0])
 
 

@@ -20,7 +20,7 @@ from runstate._operations.durable.calls import DurableCall, Interrupted
 from runstate._operations.durable.content import shorten
 from runstate._operations.durable.divergence import Made, describe
 from runstate._operations.durable.identity import next_try
-from runstate._operations.durable.routines import RUNNING, Execution, Routine
+from runstate._operations.durable.routines import RUNNING, Execution, Phase, Routine, RoutineState
 from runstate._operations.durable.rules import HANDLER, Record
 from runstate._runtime.reporting import report, report_once
 from runstate.errors import DivergedError, NonRetryableError
@@ -51,7 +51,7 @@ async def run_handler(execution: Execution, handler: Callable[[], Awaitable[T]],
         return await _conclude(call, work if blocking else asyncio.ensure_future(work))
     finally:
         RUNNING.discard(execution)
-        execution.closed.set()
+        execution.advance(Phase.CLOSED)
         call.routine.cancel_running()
 
 
@@ -63,8 +63,9 @@ async def _conclude(call: DurableCall, work: Awaitable[T]) -> T:
         if execution.job.is_aborted and not isinstance(error, (Exception, Interrupted)):
             raise
         # A failure takes precedence over a wait in another branch, or it would stay unreported until the wait ends.
-        has_failed = isinstance(error, Exception) and not (call.routine.is_left or ends_attempt(error))
-        execution.closed.set()
+        is_left = call.routine.state is RoutineState.LEFT
+        has_failed = isinstance(error, Exception) and not (is_left or ends_attempt(error))
+        execution.advance(Phase.CLOSED)
         await call.drain()
         if not has_failed:
             execution.stop_for_waits()
@@ -72,8 +73,8 @@ async def _conclude(call: DurableCall, work: Awaitable[T]) -> T:
             await _note_failure(call, error)
             raise
     else:
-        interrupted = execution.interrupt is not None or bool(call.routine.waits)
-        execution.closed.set()
+        interrupted = execution.phase is not Phase.OPEN
+        execution.advance(Phase.CLOSED)
         await call.drain()
         if not interrupted:
             return value
@@ -194,7 +195,7 @@ async def _run(call: DurableCall, step: Step, start: Record) -> tuple[Record, Ex
             value = await inner.run_routine(lambda: step.function(key))
             break
         except BaseException as error:
-            if inner.routine.is_cut_short:
+            if inner.routine.state >= RoutineState.CUT_SHORT:
                 raise call.interrupt() from None
             if not isinstance(error, Exception):
                 raise
@@ -215,7 +216,7 @@ async def _run(call: DurableCall, step: Step, start: Record) -> tuple[Record, Ex
         await inner.discard_tails()
         await call.wait(execution.closed, seconds)
         await call.go_live()
-    if inner.routine.is_cut_short:  # it swallowed the interrupt
+    if inner.routine.state >= RoutineState.CUT_SHORT:  # it swallowed the interrupt
         raise call.interrupt()
     try:
         text = json.dumps(step.encode(value))

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from contextlib import AbstractContextManager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass
+from enum import IntEnum, auto
 from typing import Any, Literal
 
 from runstate._operations.call_tracking import call_variable, setting
@@ -40,6 +41,23 @@ def current_runner() -> object:
         return threading.current_thread()
 
 
+class Phase(IntEnum):
+    """How far an attempt has come. It only moves forward. `DESIGN.md` says what each phase allows."""
+
+    OPEN = auto()
+    PAUSING = auto()  # a wait has found no message, and other branches continue
+    CLOSED = auto()  # no further call may start
+    INTERRUPTED = auto()  # the error that ends the attempt is known
+
+
+class RoutineState(IntEnum):
+    """How far an interrupt has come in a routine. It only moves forward."""
+
+    RUNNING = auto()
+    CUT_SHORT = auto()  # a call in it was interrupted, so its result may be incomplete
+    LEFT = auto()  # the interrupt has reached its code, which may then close what its calls use
+
+
 @dataclass(frozen=True)
 class ExecutionSettings:
     """The settings of a durable queue.
@@ -66,8 +84,9 @@ class Execution:
         stopping: Set when the worker shuts down.
         check: None, unless this is a replay check. Then it is what the handler must reach: the last record of its
             "history", or its "result".
+        phase: How far it has come.
         interrupt: The error that ends the attempt, even if the handler catches `Interrupted` and returns.
-        closed: Set when no further call may start: after an interrupt, at `closes_at`, or once the handler has ended.
+        closed: Wakes the waiting calls when the phase reaches `CLOSED`.
         closes_at: Until when other branches may continue after a wait, by `clock.monotonic`.
         resumes_at: The earliest deadline of the waits that found no message, by the same clock.
         unanswered: Whether the last model call was cancelled before its response.
@@ -93,6 +112,7 @@ class Execution:
         self.stall_seconds = settings.stall_seconds
         self.stopping = stopping
         self.check = check
+        self.phase = Phase.OPEN
         self.interrupt: BaseException | None = None
         self.closed = Flag()
         self.closes_at = self.resumes_at = math.inf
@@ -101,6 +121,13 @@ class Execution:
         self.replays: dict[int, Replay] = {}
         self.progress_at = clock.monotonic()
 
+    def advance(self, phase: Phase) -> None:
+        """Move to `phase`, unless the attempt is already past it."""
+        with self.store.lock:
+            self.phase = max(self.phase, phase)
+        if phase >= Phase.CLOSED:
+            self.closed.set()
+
     def stop(self, cause: BaseException) -> None:
         """Let no further call start. The first cause counts, except that an error or a shorter wait replaces a wait."""
         with self.store.lock:
@@ -108,7 +135,7 @@ class Execution:
             seconds = cause.seconds if isinstance(cause, RetryLater) else -1
             if before is None or (isinstance(before, RetryLater) and seconds < before.seconds):
                 self.interrupt = cause
-        self.closed.set()
+        self.advance(Phase.INTERRUPTED)
 
     def is_replaying(self) -> bool:
         """Return whether an unfinished step has records that it has yet to get."""
@@ -131,8 +158,7 @@ class Routine:
         runner: That task or its thread. None after a cancelled call, whose missing record would look like a divergence.
         unmatched: Its calls that had no record although records were left.
         tools: Follows the tool calls of its responses.
-        is_cut_short: Whether a call in it was interrupted, so that its result may be incomplete.
-        is_left: Whether an interrupt has reached its code, which may then close what its calls use.
+        state: How far an interrupt has come in it.
         waits: The names of the waits in it, at any depth, that found no message.
         busy: Its own calls that have neither ended nor been interrupted.
         active_at: When one of them last did either.
@@ -153,7 +179,8 @@ class Routine:
         self.runner: object = None
         self.unmatched: list[Unmatched] = []
         self.tools = ToolWatch(execution.settings.repeatable_tools)
-        self.is_cut_short = self.is_left = self.has_branches = False
+        self.state = RoutineState.RUNNING
+        self.has_branches = False
         self.waits: list[str] = []
         self.busy: set[object] = set()
         self.active_at = 0.0
@@ -169,15 +196,21 @@ class Routine:
         if self._parent is not None:
             yield from self._parent.lineage()
 
+    def advance(self, state: RoutineState) -> None:
+        """Move to `state`, unless the routine is already past it."""
+        with self.execution.store.lock:
+            self.state = max(self.state, state)
+
     @property
     def is_unwinding(self) -> bool:
         """Whether an interrupt may be the cause of an error or a cancellation in it."""
-        return self.execution.interrupt is not None or any(routine.is_left for routine in self.lineage())
+        is_left = any(routine.state is RoutineState.LEFT for routine in self.lineage())
+        return is_left or self.execution.phase is Phase.INTERRUPTED
 
     @property
     def is_closed(self) -> bool:
         """Whether no further call may start in it."""
-        return self.execution.closed.is_set() or self.execution.job.has_ended or self.is_unwinding
+        return self.execution.phase >= Phase.CLOSED or self.execution.job.has_ended or self.is_unwinding
 
     def pause(self, name: str, resumes_at: float) -> None:
         """Note a wait that found no message. The attempt will end with a postponement, but is not closed yet."""
@@ -186,6 +219,7 @@ class Routine:
             if execution.check is None:  # closing a check would hide a stuck branch as a pause
                 execution.closes_at = min(execution.closes_at, clock.monotonic() + execution.stall_seconds)
             execution.resumes_at = min(execution.resumes_at, resumes_at)
+        execution.advance(Phase.PAUSING)
         for routine in self.lineage():
             routine.waits.append(name)
 

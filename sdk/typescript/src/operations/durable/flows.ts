@@ -15,7 +15,7 @@ import { describe as describeCall, type Made } from './divergence.js';
 import { describe, type Description, listedErrors, rebuild, toJson } from './exceptions.js';
 import { nextTry } from './identity.js';
 import { Interrupted, Region, regions } from './regions.js';
-import { evidenceOf, type Execution, type NotedCall, Routine } from './routines.js';
+import { evidenceOf, type Execution, type NotedCall, Phase, Routine } from './routines.js';
 import { type CallMatch, HANDLER, type HistoryRecord } from './rules.js';
 import type { JobMessage } from './store.js';
 
@@ -36,13 +36,13 @@ export async function runHandler(execution: Execution, handler: () => Promise<un
   const region = new Region(job.signal, execution.closed.signal, settings.stallMs);
   const cancelWarning = warnIfHeldUp(execution);
   const [outcome] = await Promise.allSettled([regions.run(region, () => routine.run(handler))]);
-  const succeeded = outcome.status === 'fulfilled' && execution.interrupt === undefined && !region.wait;
+  const succeeded = outcome.status === 'fulfilled' && execution.phase === Phase.OPEN;
   // A failure takes precedence over a wait in another branch, or it would stay unreported until the wait ends.
   const hasFailed =
     outcome.status === 'rejected' &&
     !(region.isLeft || outcome.reason instanceof Interrupted || endsAttempt(outcome.reason));
   if (hasFailed) execution.forgetWaits();
-  execution.closed.abort();
+  execution.advance(Phase.CLOSED);
   await region.drain();
   cancelWarning();
   if (!job.signal.aborted) await store.flushed;
@@ -164,7 +164,7 @@ async function tryStep(routine: Routine, step: Step, start: HistoryRecord, tries
   const [inner, region] = [new Routine(execution, start.number, key), regions.getStore()!.child()];
   const fields = { kind: 'outcome', name: step.name, ends: start.number } as const;
   const [outcome] = await Promise.allSettled([regions.run(region, () => inner.run(() => step.run(key)))]);
-  if (region.isCut || execution.job.signal.aborted) throw routine.interrupt();
+  if (region.state !== 'running' || execution.job.signal.aborted) throw routine.interrupt();
   if (outcome.status === 'fulfilled') return routine.append(fields, resultBody(routine, step, outcome.value));
   const error: unknown = outcome.reason;
   if (endsAttempt(error)) throw routine.interrupt(error);

@@ -23,8 +23,8 @@ export class Interrupted extends Error {
 
 /** One call of the program's code: the handler, a step, or a function under a wrapper such as `slots`. */
 export class Region {
-  /** Whether a call in it was interrupted, so that its result may be incomplete. */
-  isCut = false;
+  /** It is cut short once a call in it is interrupted, and left once its caller no longer waits for it. */
+  state: 'running' | 'cut short' | 'left' = 'running';
   /** The name of the first wait in it, at any depth, that found no message. */
   wait: string | undefined;
   /** The unfinished steps, waits and model calls in it, at any depth. */
@@ -51,7 +51,7 @@ export class Region {
 
   /** Whether it or a region around it was left, which releases the slots and claims that its code relies on. */
   get isLeft(): boolean {
-    return this.left.aborted || (this.parent?.isLeft ?? false);
+    return this.state === 'left' || (this.parent?.isLeft ?? false);
   }
 
   child(): Region {
@@ -61,8 +61,10 @@ export class Region {
   /** Cuts this region and those around it. Returns the error to throw. */
   cut(wait?: string): Interrupted {
     this.wait ??= wait;
-    if (!this.isCut) void this.#untilIdle().then(() => this.#leave());
-    this.isCut = true;
+    if (this.state === 'running') {
+      this.state = 'cut short';
+      void this.#untilIdle().then(() => this.#leave());
+    }
     return this.parent?.cut(wait) ?? new Interrupted(!this.ended.aborted);
   }
 
@@ -77,6 +79,7 @@ export class Region {
   }
 
   #leave(): void {
+    this.state = 'left';
     this.#left.abort(new Interrupted(!this.ended.aborted));
   }
 

@@ -63,9 +63,19 @@ export function evidenceOf({ digests = {}, turn }: NotedCall): Body {
   return { parts: digests, follows: turn?.calls === 1 ? turn.number : undefined };
 }
 
+/** How far an attempt has come. It only moves forward. The Python SDK's design note says what each phase allows. */
+export const Phase = {
+  OPEN: 0,
+  PAUSING: 1, // a wait has found no message, and other branches continue
+  CLOSED: 2, // no further call may start
+  INTERRUPTED: 3, // the error that ends the attempt is known
+} as const;
+export type Phase = (typeof Phase)[keyof typeof Phase];
+
 /** What all routines of an attempt share. */
 export class Execution {
-  /** Aborts when no further call may start: after an interrupt, `stallMs` after a wait, or once the handler has ended. */
+  phase: Phase = Phase.OPEN;
+  /** Wakes the waiting calls when the phase reaches `CLOSED`, or the lease is lost. */
   readonly closed: LinkedController;
   /** The error that ends the attempt, even if the handler returns. */
   interrupt: unknown;
@@ -94,16 +104,22 @@ export class Execution {
     this.closed = new LinkedController([job.signal]);
   }
 
+  /** Moves to `phase`, unless the attempt is already past it. */
+  advance(phase: Phase): void {
+    if (phase > this.phase) this.phase = phase;
+    if (phase >= Phase.CLOSED) this.closed.abort();
+  }
+
   /** Lets no further call start. The first cause counts, except that an error or a shorter wait replaces a wait. */
   stop(cause: unknown): void {
     const [before, delayMs] = [this.interrupt, cause instanceof RetryLater ? cause.delayMs : -1];
     if (before === undefined || (before instanceof RetryLater && delayMs < before.delayMs)) this.interrupt = cause;
-    this.closed.abort();
+    this.advance(Phase.INTERRUPTED);
   }
 
   /** Whether an interrupt may be the cause of an error in the current region. */
   get isUnwinding(): boolean {
-    return this.interrupt !== undefined || regions.getStore()!.isLeft;
+    return this.phase === Phase.INTERRUPTED || regions.getStore()!.isLeft;
   }
 
   /**
@@ -122,11 +138,12 @@ export class Execution {
   /** Notes a wait that found no message. The attempt will end with a postponement, but is not closed yet. */
   pause(resumesAt: number): void {
     // Closing a check would hide a stuck branch as a pause.
-    if (this.#resumesAt === Infinity && !this.check) {
-      const cancel = detach(() => startTimer(this.settings.stallMs, () => this.closed.abort()));
+    if (this.phase === Phase.OPEN && !this.check) {
+      const cancel = detach(() => startTimer(this.settings.stallMs, () => this.advance(Phase.CLOSED)));
       onAbort(this.closed.signal, cancel);
     }
     this.#resumesAt = Math.min(this.#resumesAt, resumesAt);
+    this.advance(Phase.PAUSING);
   }
 
   /** Postpones the job until the earliest deadline, if a wait has found no message. */
@@ -143,7 +160,7 @@ export class Execution {
 
   /** Whether the attempt ends only because a wait has found no message. */
   get isPausing(): boolean {
-    if (this.interrupt !== undefined) return this.interrupt === this.#postponement;
+    if (this.phase === Phase.INTERRUPTED) return this.interrupt === this.#postponement;
     return this.#resumesAt < Infinity && !this.job.signal.aborted;
   }
 }
