@@ -39,7 +39,8 @@ def metered(scene, respond):
 
 @pytest.mark.parametrize("case", cases("first-run", "tools"), ids=lambda case: case["name"])
 def test_a_tool_that_is_no_step_is_reported_once(scene, warned, case):
-    calls = [{"id": name, "type": "function", "function": {"name": name, "arguments": "{}"}} for name in case["calls"]]
+    given = case.get("arguments", "{}")
+    calls = [{"id": name, "type": "function", "function": {"name": name, "arguments": given}} for name in case["calls"]]
     reply = {"role": "assistant", "tool_calls": calls}
     http = metered(scene, replying(reply))
     tools = [{"type": "function", "function": {"name": name}} for name in case.get("offered", case["calls"])]

@@ -17,8 +17,9 @@ TURNS_MAX = 64  # or output tools, whose results no request returns, would pile 
 
 # The handoffs and output tools of agent frameworks, which only steer the agent.
 _STEERING = re.compile(
-    r"transfer_(back_)?to_.*|handoff(_to_agent)?|exit_loop|final_(result.*|answer)|set_model_response|extract-\d+"
+    r"transfer_to_agent|handoff(_to_agent)?|exit_loop|final_(result.*|answer)|set_model_response|extract-\d+"
 )
+_HANDOFF = re.compile("transfer_(back_)?to_.*")
 
 _declared: set[str] = set()
 
@@ -27,6 +28,11 @@ def declare(*names: str) -> None:
     """Note the names of a step or a `once` function. Its tool is safe even if it was denied, and so never started."""
     if len(_declared) < NAMES_MAX:
         _declared.update(names)
+
+
+def _is_handoff(call: Mapping[str, Any]) -> bool:
+    """Return whether a tool call only names the next agent. With arguments, it might transfer money instead."""
+    return bool(_HANDOFF.fullmatch(call["name"])) and "".join(call["arguments"].split()) == "{}"
 
 
 class ToolWatch:
@@ -49,7 +55,8 @@ class ToolWatch:
         return self._work
 
     def note_response(self, mark: int, summary: Mapping[str, Any] | None) -> None:
-        called = (call["name"] for call in (summary or {}).get("calls", ()) if not call.get("hosted"))
+        calls = (summary or {}).get("calls", ())
+        called = (call["name"] for call in calls if not (call.get("hosted") or _is_handoff(call)))
         if suspects := sorted(set(filter(self._is_suspect, called))):
             self._turns.append((suspects, mark))
 

@@ -27,14 +27,20 @@ const replying =
 
 describe('the first run', { concurrency: true }, () => {
   step(() => {}, { name: 'declared_but_denied' });
-  for (const { name, calls, offered = calls, between = [], then = [], repeatable, reported } of cases(
-    'first-run',
-    'tools',
-  )) {
+  for (const {
+    name,
+    calls,
+    offered = calls,
+    between = [],
+    then = [],
+    repeatable,
+    reported,
+    arguments: given = '{}',
+  } of cases('first-run', 'tools')) {
     test(`reports ${reported.length} tools once, given ${name}`, async (s) => {
       const reply = {
         role: 'assistant',
-        tool_calls: calls.map((name) => ({ id: name, function: { name, arguments: '{}' } })),
+        tool_calls: calls.map((name) => ({ id: name, function: { name, arguments: given } })),
       };
       const [post, tools] = [
         metered(s, replying(reply)),

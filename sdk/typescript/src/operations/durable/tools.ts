@@ -11,7 +11,8 @@ const NAMES_MAX = 10_000; // a program may compute the names of its steps
 const TURNS_MAX = 64; // or output tools, whose results no request returns, would pile up
 /** The handoffs and output tools of agent frameworks, which only steer the agent. */
 const STEERING =
-  /^(transfer_(back_)?to_.*|handoff(_to_agent)?|exit_loop|final_(result.*|answer)|set_model_response|extract-\d+)$/;
+  /^(transfer_to_agent|handoff(_to_agent)?|exit_loop|final_(result.*|answer)|set_model_response|extract-\d+)$/;
+const HANDOFF = /^transfer_(back_)?to_/;
 
 const declared = new Set<string>();
 
@@ -23,6 +24,11 @@ export function declareTool(name: string): void {
 /** Returns the test for a name in which `*` matches any text. */
 export function toolPattern(name: string): RegExp {
   return new RegExp(`^${name.replace(/[^\w]/g, (mark) => (mark === '*' ? '.*' : `\\${mark}`))}$`);
+}
+
+/** Returns whether a tool call only names the next agent. With arguments, it might transfer money instead. */
+function isHandoff(call: StoredSummary['calls'][number]): boolean {
+  return HANDOFF.test(call.name) && call.arguments.replace(/\s/g, '') === '{}';
 }
 
 /** Follows the tool calls of one routine. */
@@ -47,7 +53,7 @@ export class ToolWatch {
   }
 
   noteResponse(mark: number, summary: StoredSummary | undefined): void {
-    const called = (summary?.calls ?? []).filter(({ hosted }) => !hosted).map(({ name }) => name);
+    const called = (summary?.calls ?? []).filter((call) => !(call.hosted || isHandoff(call))).map(({ name }) => name);
     const names = this.#suspects([...new Set(called)].sort());
     if (names.length > 0) this.#turns = [...this.#turns.slice(1 - TURNS_MAX), { names, mark }];
   }
