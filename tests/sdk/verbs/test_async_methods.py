@@ -203,6 +203,21 @@ def test_result_that_is_awaitable_and_iterable_keeps_both_uses(rs):
     assert (held(rs), money(rs)) == (0, ("4.00", "0.00"))
 
 
+def test_warning_of_a_wrongly_deferred_call_names_the_function(rs):
+    tools = {"search": lambda: asyncio.sleep(0), "may_refund": lambda: False}
+
+    @rs.slots("tools", max=1)
+    def dispatch(name):
+        return tools[name]()
+
+    async def main():
+        await dispatch("search")
+        with pytest.warns(RuntimeWarning, match=r"\.dispatch' was never awaited"):
+            dispatch("may_refund")
+
+    asyncio.run(main())
+
+
 def test_limit_does_not_predict_from_earlier_results(rs):
     @rs.limit("x")
     def ask(mode):
