@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import json
+import ast
 import math
 import sys
 from collections.abc import Iterable, Mapping
@@ -35,29 +35,45 @@ def describe(error: BaseException, secrets: Iterable[str] = ()) -> dict[str, Any
         "args": list(args) if all(map(_is_json, args)) else [text],
         "attributes": {name: value for name, value in vars(error).items() if _is_json(value)},
     }
+    # JSON has no tuples, so these are Python literals. An older worker ignores the field, and loses only them.
+    literals = {
+        name: repr(_redact_strings(value, secrets))
+        for name, value in {**vars(error), "args": list(args)}.items()
+        if not _is_json(value) and _is_json(value, sequences=(list, tuple))
+    }
     classes = [[kind.__module__, kind.__qualname__] for kind in type(error).__mro__]
-    return {"classes": classes, **json.loads(redact(json.dumps(data), secrets))}
+    return {"classes": classes, **_redact_strings(data, secrets), **({"literals": literals} if literals else {})}
+
+
+def _redact_strings(value: Any, secrets: Iterable[str]) -> Any:
+    """Return a copy without the secrets. Names and numbers stay, because the handler's code depends on them."""
+    if isinstance(value, dict):
+        return {name: _redact_strings(item, secrets) for name, item in value.items()}
+    if isinstance(value, (list, tuple)):
+        return type(value)(_redact_strings(item, secrets) for item in value)
+    return redact(value, secrets) if isinstance(value, str) else value
 
 
 def rebuild(description: Mapping[str, Any]) -> Exception:
     """Return an exception of the first of its classes that is imported, and that works without its constructor."""
-    args = description["args"]
+    literals = {name: ast.literal_eval(text) for name, text in description.get("literals", {}).items()}
+    args = literals.pop("args", description["args"])
     for module, name in description["classes"]:
         with suppress(Exception):
             kind: Any = reduce(lambda owner, part: vars(owner)[part], name.split("."), sys.modules[module])
             if issubclass(kind, Exception):
                 error: Exception = kind.__new__(kind, *args)
                 error.args = tuple(args)
-                vars(error).update(description["attributes"])
+                vars(error).update(description["attributes"], **literals)
                 str(error)
                 return error
         args = [description["text"]]  # a base class would not know how to word them
     return Exception(*args)
 
 
-def _is_json(value: Any, depth: int = 0) -> bool:
+def _is_json(value: Any, depth: int = 0, sequences: tuple[type, ...] = (list,)) -> bool:
     if type(value) is dict and depth < _DEPTH_MAX:
-        return all(type(name) is str and _is_json(item, depth + 1) for name, item in value.items())
-    if type(value) is list and depth < _DEPTH_MAX:
-        return all(_is_json(item, depth + 1) for item in value)
+        return all(type(name) is str and _is_json(item, depth + 1, sequences) for name, item in value.items())
+    if type(value) in sequences and depth < _DEPTH_MAX:
+        return all(_is_json(item, depth + 1, sequences) for item in value)
     return value is None or type(value) in (str, int, bool) or (type(value) is float and math.isfinite(value))

@@ -13,7 +13,9 @@ RETRIED_SECONDS_MAX = 120  # clients give up on a longer delay
 
 _FRAMING = ("connection", "content-encoding", "content-length", "keep-alive", "trailer", "transfer-encoding")
 _CREDENTIALS = ("set-cookie", "authorization", "proxy-authorization", "api-key", "x-api-key")
-_SECRET_NAME = re.compile("auth|(?<!idempotency-)key|token|secret|cookie", re.IGNORECASE)
+_SECRET_NAME = re.compile("auth|key|token|secret|cookie|service-account")
+# These words only contain one of those. Portkey's `config` is not among them, because it can hold the providers' keys.
+_HARMLESS_WORD = re.compile(r"\bportkey(?!-config)|keyword|idempotency-key|\bauthor\b")
 _SECRET = re.compile(r"[\w.~+/=-]{8,}", re.ASCII)  # these characters look the same in JSON and in a quoted header
 
 
@@ -21,7 +23,11 @@ def secrets_of(request: Any) -> frozenset[str]:
     """Return the secrets in a request's headers and query. HTTP libraries and gateways quote them in errors."""
     spelled = (pair.partition("=")[::2] for pair in request.url.query.decode("latin-1").split("&"))
     fields = [*request.headers.multi_items(), *request.url.params.multi_items(), *spelled]
-    return frozenset(word for name, value in fields if _SECRET_NAME.search(name) for word in _SECRET.findall(value))
+    return frozenset(word for name, value in fields if _is_secret(name) for word in _SECRET.findall(value))
+
+
+def _is_secret(name: str) -> bool:
+    return bool(_SECRET_NAME.search(_HARMLESS_WORD.sub("", name.lower())))
 
 
 def recorded_headers(headers: Mapping[str, str], secrets: Collection[str]) -> dict[str, str]:

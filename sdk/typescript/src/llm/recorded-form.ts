@@ -7,7 +7,9 @@ const RETRIED_SECONDS_MAX = 120; // a client may give up on a longer delay
 
 const FRAMING = ['connection', 'content-encoding', 'content-length', 'keep-alive', 'trailer', 'transfer-encoding'];
 const CREDENTIALS = ['set-cookie', 'authorization', 'proxy-authorization', 'api-key', 'x-api-key'];
-const SECRET_NAME = /auth|(?<!idempotency-)key|token|secret|cookie/i;
+const SECRET_NAME = /auth|key|token|secret|cookie|service-account/i;
+// These words only contain one of those. Portkey's `config` is not among them, because it can hold the providers' keys.
+const HARMLESS_WORD = /\bportkey(?!-config)|keyword|idempotency-key|\bauthor\b/gi;
 const SECRET = /[\w.~+/=-]{8,}/g; // these characters look the same in JSON and in a quoted header
 
 /**
@@ -23,7 +25,11 @@ export function secretsOf(url: string, headers: RequestInit['headers']): string[
     ...new URLSearchParams(query.replace(/[%+]/g, encodeURIComponent)), // as the URL spells them
     ['auth', /\/\/([^/?#]*)@/.exec(url)?.[1] ?? ''],
   ] as [string, unknown][];
-  return fields.flatMap(([name, value]) => (SECRET_NAME.test(name) && String(value).match(SECRET)) || []);
+  return fields.flatMap(([name, value]) => (isSecret(name) && String(value).match(SECRET)) || []);
+}
+
+function isSecret(name: unknown): boolean {
+  return SECRET_NAME.test(String(name).replace(HARMLESS_WORD, ''));
 }
 
 /** Returns the headers to record. The Python SDK can replay only ASCII. */

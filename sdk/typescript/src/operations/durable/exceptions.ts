@@ -60,7 +60,18 @@ function knownClasses(listed: readonly Class[]): [string, Class][] {
   ] as [string, Class][];
 }
 
-/** No text of the result has one of the `secrets`. */
+/** Removes the secrets from a JSON text. Names and numbers stay, because the handler's code depends on them. */
+function redactStrings(json: string, secrets: Iterable<string>): string {
+  const clean = (value: unknown): unknown => {
+    if (typeof value === 'string') return redact(value, secrets);
+    if (Array.isArray(value)) return value.map(clean);
+    if (value === null || typeof value !== 'object') return value;
+    return Object.fromEntries(Object.entries(value).map(([name, item]) => [name, clean(item)]));
+  };
+  return toJson(clean(parse(json)));
+}
+
+/** No string value of the result has one of the `secrets`. */
 export function describe(
   error: unknown,
   listed: readonly Class[] = [],
@@ -70,7 +81,7 @@ export function describe(
   const clean = (text: unknown): string => redact(String(text), secrets);
   if (!isError(error)) {
     const text = tryJson(() => error);
-    return text === undefined ? describe(new Error(describeError(error)), [], secrets) : clean(text);
+    return text === undefined ? describe(new Error(describeError(error)), [], secrets) : redactStrings(text, secrets);
   }
   const [known, classes] = [knownClasses(listed), [] as string[]];
   for (let each: unknown = error; each !== null; each = Object.getPrototypeOf(each)) {
@@ -83,7 +94,9 @@ export function describe(
     name: String(error.name),
     message: clean(error.message),
     stack: clean(error.stack).slice(0, STACK_CHARACTERS),
-    properties: Object.fromEntries(texts.flatMap(([name, text]) => (text === undefined ? [] : [[name, clean(text)]]))),
+    properties: Object.fromEntries(
+      texts.flatMap(([name, text]) => (text === undefined ? [] : [[name, redactStrings(text, secrets)]])),
+    ),
     ...(depth < DEPTH_MAX && error.cause !== undefined && { cause: inner(error.cause) }),
     ...(error instanceof AggregateError && { errors: depth < DEPTH_MAX ? error.errors.map(inner) : [] }),
   };
