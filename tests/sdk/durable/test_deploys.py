@@ -20,6 +20,8 @@ POSTPONED_SECONDS = 600
 @pytest.fixture(autouse=True)
 def _long_postponement(monkeypatch):
     monkeypatch.setattr(identity, "LATER_VERSION_SECONDS", POSTPONED_SECONDS)
+    monkeypatch.setattr(identity, "LATER_VERSION_SECONDS_MAX", POSTPONED_SECONDS)
+    monkeypatch.setattr(identity, "_next_delays", {})
 
 
 class Shop:
@@ -88,6 +90,12 @@ def test_a_job_that_fits_no_version_fails_under_its_own_and_a_retry_tries_them_a
     shop.deploy(runstate.job_version, version=2)
     finish(shop.client, job.retry())
     assert shop.effects == ["ask2 17", "pay 17"]
+
+
+def test_the_delay_of_a_later_version_doubles_and_is_the_longest_for_jobs_beyond_the_limit(monkeypatch):
+    monkeypatch.setattr(identity, "LATER_VERSION_SECONDS", 100)
+    monkeypatch.setattr(identity, "POSTPONED_JOBS_MAX", 2)
+    assert [identity.back_off(job) for job in "aaaabcb"] == [100, 200, 400, 600, 100, 600, 200]
 
 
 def test_a_worker_postpones_a_job_of_a_later_version_for_free(client, name, memory_server, caplog):

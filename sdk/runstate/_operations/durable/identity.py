@@ -14,8 +14,12 @@ from runstate._runtime.reporting import report, report_once
 from runstate._transport.encoding import quote_segment
 from runstate.errors import NotFoundError
 
-LATER_VERSION_SECONDS = 5.0  # for which a worker postpones a job that it cannot run
+LATER_VERSION_SECONDS = 5.0  # for which a worker first postpones a job that it cannot run
+LATER_VERSION_SECONDS_MAX = 300.0
+POSTPONED_JOBS_MAX = 10_000  # whose delays a process remembers
 CONSECUTIVE_TRIALS_MAX = 10  # each can take `replay_timeout`, and versions may be dates
+
+_next_delays: dict[str, float] = {}  # in seconds, by job
 
 
 async def open_history(execution: Execution) -> None:
@@ -29,9 +33,21 @@ async def open_history(execution: Execution) -> None:
             "version.",
             ("later version", job.delivery.queue_id),
         )
-        raise RetryLater(LATER_VERSION_SECONDS)
+        raise RetryLater(back_off(job.delivery.message["taskId"]))
     store.job_id = await find_job_id(job, store)
     await store.update_keep_ms()
+
+
+def back_off(task_id: str) -> float:
+    """Return the delay of a job of a later version, and double it for the next time.
+
+    A postponed job keeps its position, so at a constant delay a few of them could take every start of their queue.
+    """
+    if task_id not in _next_delays and len(_next_delays) >= POSTPONED_JOBS_MAX:
+        return LATER_VERSION_SECONDS_MAX
+    seconds = _next_delays.get(task_id, LATER_VERSION_SECONDS)
+    _next_delays[task_id] = min(2 * seconds, LATER_VERSION_SECONDS_MAX)
+    return seconds
 
 
 def choose_version(job: JobContext, store: Store, worker_version: int) -> int:

@@ -8,8 +8,12 @@ import type { Execution } from './routines.js';
 import type { Body } from './rules.js';
 import type { Store } from './store.js';
 
-const LATER_VERSION_SECONDS = 5; // for which a worker postpones a job that it cannot run
+const LATER_VERSION_SECONDS = 5; // for which a worker first postpones a job that it cannot run
+const LATER_VERSION_SECONDS_MAX = 300;
+const POSTPONED_JOBS_MAX = 10_000; // whose delays a process remembers
 const CONSECUTIVE_TRIALS_MAX = 10; // each can take `replayTimeout`, and versions may be dates
+
+const nextDelays = new Map<string, number>(); // in seconds, by job
 
 /** Reads the history, and sets the job's version and ID. Throws `RetryLater` for a job of a later version. */
 export async function openHistory(execution: Execution): Promise<void> {
@@ -22,10 +26,22 @@ export async function openHistory(execution: Execution): Promise<void> {
         `one has ${settings.version}. To undo a change for good, deploy the old behaviour as a new version.`,
       `later version ${job.delivery.mailboxId}`,
     );
-    throw new RetryLater(LATER_VERSION_SECONDS);
+    throw new RetryLater(backOff(job.taskId!));
   }
   job.jobId = store.jobId = await findJobId(job, store);
   await store.updateKeepMs();
+}
+
+/**
+ * Returns the delay of a job of a later version, and doubles it for the next time.
+ *
+ * A postponed job keeps its position, so at a constant delay a few of them could take every start of their queue.
+ */
+export function backOff(taskId: string, delays = nextDelays): number {
+  if (!delays.has(taskId) && delays.size >= POSTPONED_JOBS_MAX) return LATER_VERSION_SECONDS_MAX;
+  const seconds = delays.get(taskId) ?? LATER_VERSION_SECONDS;
+  delays.set(taskId, Math.min(2 * seconds, LATER_VERSION_SECONDS_MAX));
+  return seconds;
 }
 
 /** Sets the store's `version`, and returns the lowest that a worker needs. */
