@@ -5,9 +5,10 @@ import json
 import httpx2
 import pytest
 
-from runstate._operations.durable import store
+from runstate._operations.durable import exceptions, store
 from runstate._operations.durable.rules import History, Record, Replay
-from runstate.llm.adapters.recorded_form import replayed_headers
+from runstate._operations.durable.step_keys import step_key
+from runstate.llm.adapters.recorded_form import replayed_headers, secrets_of
 from runstate.llm.adapters.request_identity import identify
 from runstate.llm.adapters.thinking import without_stale_thinking
 from tests.sdk.support.fixtures import cases
@@ -101,3 +102,29 @@ def test_drop_block_is_added_only_where_it_applies(case):
 @pytest.mark.parametrize(("text", "body"), cases("durable", "bodies"))
 def test_reads_a_stored_body(text, body):
     assert store._decode(text) == body
+
+
+@each("keys")
+def test_key_of_a_started_step_never_changes(case):
+    assert step_key(case["history"], Record(case["number"], "step", 0, case["body"])) == case["key"]
+
+
+@each("formats")
+def test_format_in_which_a_history_began(case):
+    assert History(records_of(case)).first_format() == case["first"]
+
+
+@each("credentials")
+def test_only_a_credential_is_a_secret(case):
+    request = httpx2.Request("POST", "http://provider.test", headers={case["name"]: "order-2027-0017"})
+    assert bool(secrets_of(request)) == case["isSecret"]
+
+
+def test_an_error_keeps_its_tuples_names_and_numbers_but_no_secret():
+    error = KeyError(("order", 17))
+    error.notes = ({"role": "exit", "quoted": ["key 12345678", ()]},)
+    error.customer = {"customer": 12345678}
+    stored = json.dumps(exceptions.describe(error, ["12345678", "customer"]))
+    rebuilt = exceptions.rebuild(json.loads(stored))
+    assert rebuilt.args == (("order", 17),)
+    assert vars(rebuilt) == {"notes": ({"role": "exit", "quoted": ["key [redacted]", ()]},), "customer": error.customer}

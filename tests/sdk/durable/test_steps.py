@@ -160,13 +160,23 @@ def test_an_error_that_the_queue_lists_stays_final_without_its_class(client, nam
     assert (caught.value.attempts, scans) == (1, [1])
 
 
-def test_calls_with_the_same_number_share_a_key_only_if_they_are_the_same(client, name, monkeypatch):
+@pytest.mark.parametrize(
+    ("first_format", "keys"),
+    [
+        (2, ["restored/1-85692d4a", "restored/2-c570e8cd"]),
+        (3, ["823ae45a9827ff2881f043/1-85692d4a", "823ae45a9827ff2881f043/2-6838ada1"]),
+    ],
+)
+def test_calls_with_the_same_number_share_a_key_only_if_they_are_the_same(
+    client, name, monkeypatch, first_format, keys
+):
     """Jobs with one history ID stand for a job before and after a restore."""
     load = store.Store.load
 
     async def load_restored(self):
         await load(self)
         self.id = "restored"
+        self.first_format = first_format
 
     monkeypatch.setattr(store.Store, "load", load_restored)
     transfer = step(lambda: runstate.context().key, name="transfer")
@@ -174,7 +184,7 @@ def test_calls_with_the_same_number_share_a_key_only_if_they_are_the_same(client
     queue = client.queue(name, lambda order: pay(order["amount"]), durable=True)
     with serving(client):
         first, same, other = (queue({"amount": amount, "n": n}) for n, amount in enumerate([12, 12, 40]))
-    assert first == same == ["restored/1-85692d4a", "restored/2-c570e8cd"]
+    assert first == same == keys
     assert set(first).isdisjoint(other)
 
 

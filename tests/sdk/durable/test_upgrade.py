@@ -1,4 +1,4 @@
-"""Durable jobs pass between workers of SDK 0.2.0 and of this tree, as in a rolling upgrade or its rollback.
+"""Durable jobs pass between workers of a released SDK and of this tree, as in a rolling upgrade or its rollback.
 
 Old and new workers take turns, each on another day, and serve all jobs together. An order has four parts, with a wait
 after each but the last, and is named after the SDKs that its parts are offered to:
@@ -8,8 +8,8 @@ after each but the last, and is named after the SDKs that its parts are offered 
 3. Still in `pay`: a fallback.
 4. A step in `pay`.
 
-A new worker that runs the second part starts steps, which raises the history to format 2. In the first and third, it
-adds only model calls, waits and the note of the child's result.
+A history that a new worker begins has format 3, which old workers skip. One that 0.2.0 began also gets that format if a
+new worker runs the second part, which starts steps. One that 0.3.0 began keeps its format.
 """
 
 import json
@@ -31,7 +31,7 @@ from tests.typescript.peers import NODE_PROGRAMS, Peer
 
 pytestmark = pytest.mark.slow
 
-OLD_LEVEL = 4  # its baseline has the SDKs of 0.2.0
+LEVELS = {"0.2.0": 4, "0.3.0": 5}  # whose baselines have these SDKs
 ORDERS = {"-".join(sdks): sdks for sdks in product(("old", "new"), repeat=4)}
 EFFECTS = [
     *("triage by gpt-4o", "triage by gpt-4o-mini", "plan by gpt-4o-mini"),
@@ -41,24 +41,19 @@ EFFECTS = [
 ]
 
 
-def has_format_2(order, part):
-    """Return whether an order's history has format 2 when this part, counted from 0, is due."""
-    return part > 1 and ORDERS[order][1] == "new"
-
-
-def python_workers(_):
+def python_workers(_, level):
     """Return the command and the environment of each SDK's worker."""
     command = [sys.executable, str(ROOT / "tests/sdk/programs/upgrade_worker.py")]
-    trees = {"old": baseline_tree(OLD_LEVEL), "new": ROOT}
+    trees = {"old": baseline_tree(level), "new": ROOT}
     return {sdk: (command, {"PYTHONPATH": str(tree / "sdk")}) for sdk, tree in trees.items()}
 
 
-def node_workers(folder):
+def node_workers(folder, level):
     if problem := node_sdk.node_problem():
         pytest.skip(f"the TypeScript SDK is not tested: {problem}")
     node_sdk.ensure_built()
     # In a package, its own name refers to itself. So a copy of the program in the old package imports that.
-    old = shutil.copytree(baseline_tree(OLD_LEVEL) / "sdk/typescript", folder / "old")
+    old = shutil.copytree(baseline_tree(level) / "sdk/typescript", folder / "old")
     build_without_type_check(old)
     for name in ("upgrade-worker.js", "output.js"):
         shutil.copy(NODE_PROGRAMS / name, old)
@@ -87,7 +82,8 @@ class Upgrade:
         skipped: The state of an order after each old worker that should have skipped it.
     """
 
-    def __init__(self, server, workers, folder):
+    def __init__(self, server, workers, folder, release):
+        self.release = release
         self.jobs, self.first_ids, self.skipped = {}, {}, defaultdict(list)
         self._server, self._workers, self._folder = server, workers, folder
         client = server.client(run="upgrade")
@@ -95,7 +91,7 @@ class Upgrade:
         self._peers, self._parts, self._left = [], dict.fromkeys(ORDERS, 0), set()
 
     def play(self):
-        """The orders take six workers. The first two also serve the approvals."""
+        """The orders take eight workers. The first two also serve the approvals."""
         for name in ("first generation", "second generation"):
             self.jobs[name] = self._approvals.send(name)
             self.first_ids[name] = self.jobs[name].id
@@ -111,9 +107,14 @@ class Upgrade:
                 self._wait_for(self.first_ids)
                 self._approve(approver)
             self._wait_for(self.first_ids)
-        for sdk in ("old", "new") * 2:
+        for sdk in ("old", "new") * 3:
             with self._worker(sdk):
                 self._run_orders(sdk)
+
+    def needs_new_worker(self, order, part):
+        """Return whether an order's history has format 3 when this part, counted from 0, is due."""
+        raising_parts = 2 if self.release == "0.2.0" else 1
+        return "new" in ORDERS[order][: min(part, raising_parts)]
 
     def reported(self, kind, job):
         return [each["value"] for peer in self._peers for each in peer.reports(kind) if each["job"] == job]
@@ -127,7 +128,7 @@ class Upgrade:
     def _worker(self, sdk):
         (command, environ), day = self._workers[sdk], len(self._peers) + 1
         environ = tree_environ() | self._server.environ() | environ
-        environ |= {"RUNSTATE_RUN": "upgrade", "TODAY": f"2027-01-0{day}"}
+        environ |= {"RUNSTATE_RUN": "upgrade", "SDK": sdk, "TODAY": f"2027-01-0{day}"}
         with closing(Peer(sdk, command, self._folder / f"{day}-{sdk}.log", environ=environ)) as peer:
             self._peers.append(peer)
             yield
@@ -144,7 +145,7 @@ class Upgrade:
             self._wait_for(self._left)
             self._left = set()
         else:
-            self._left = {order for order in self._due(sdk) if has_format_2(order, self._parts[order])}
+            self._left = {order for order in self._due(sdk) if self.needs_new_worker(order, self._parts[order])}
             self._offer(self._left)
         while orders := self._due(sdk):
             self._offer(orders)
@@ -183,12 +184,17 @@ class Upgrade:
             eventually(is_at_rest, what=lambda n=name: f"{n} on {peer.log_tail()}")
 
 
+@pytest.fixture(scope="module", params=LEVELS)
+def release(request):
+    return request.param
+
+
 @pytest.fixture(scope="module", params=[python_workers, node_workers], ids=["python", "typescript"])
-def upgrade(request, tmp_path_factory):
+def upgrade(request, release, tmp_path_factory):
     folder = tmp_path_factory.mktemp("upgrade")
-    workers = request.param(folder)
+    workers = request.param(folder, LEVELS[release])
     with runstate.testing.server() as server:
-        played = Upgrade(server, workers, folder)
+        played = Upgrade(server, workers, folder, release)
         played.play()
         yield played
 
@@ -206,9 +212,14 @@ def test_step_keeps_its_key_whichever_worker_began_it(upgrade):
     assert len({seen[0] for seen in keys.values()}) == len(ORDERS)
 
 
-def test_old_worker_resumes_a_history_unless_a_new_one_has_started_a_step(upgrade):
+def test_key_has_at_most_39_characters_in_a_history_of_format_3(upgrade):
+    orders = [order for order in ORDERS if upgrade.needs_new_worker(order, 2)]
+    assert max(len(upgrade.reported("key", order)[0]) for order in orders) <= 39
+
+
+def test_old_worker_resumes_a_history_unless_it_has_format_3(upgrade):
     for order, sdks in ORDERS.items():
-        expected = ["new" if has_format_2(order, part) else sdk for part, sdk in enumerate(sdks)]
+        expected = ["new" if upgrade.needs_new_worker(order, part) else sdk for part, sdk in enumerate(sdks)]
         assert upgrade.reported("start", order) == expected, order
         assert upgrade.skipped[order] == ["waiting"] * (sdks.count("old") - expected.count("old")), order
 
@@ -216,6 +227,6 @@ def test_old_worker_resumes_a_history_unless_a_new_one_has_started_a_step(upgrad
 @pytest.mark.parametrize("name", ["first generation", "second generation"])
 def test_retried_job_keeps_the_id_that_it_saw_under_an_old_worker(upgrade, name):
     [emailed] = upgrade.reported("email", name)
-    assert (emailed == upgrade.first_ids[name]) == (name == "first generation")
+    assert (emailed == upgrade.first_ids[name]) == (name == "first generation" or upgrade.release != "0.2.0")
     assert upgrade.result(name) == ["lead", "director", emailed]
     assert upgrade.reported("start", name) == ["old", "new", "new", "new"]

@@ -1,4 +1,4 @@
-"""The worker of tests/sdk/durable/test_upgrade.py. SDK 0.2.0 runs it too. upgrade-worker.js is the TypeScript version.
+"""The worker of tests/sdk/durable/test_upgrade.py. Older SDKs run it too. upgrade-worker.js is the TypeScript version.
 
 It prints a JSON line for each start of a handler, each key that a step sees, and each effect or paid call.
 """
@@ -11,7 +11,7 @@ import httpx2
 
 import runstate
 
-SDK = "new" if hasattr(runstate, "job_version") else "old"
+SDK = os.environ["SDK"]
 TODAY = os.environ["TODAY"]
 
 

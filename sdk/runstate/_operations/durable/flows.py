@@ -22,6 +22,7 @@ from runstate._operations.durable.divergence import Made, describe
 from runstate._operations.durable.identity import next_try
 from runstate._operations.durable.routines import RUNNING, Execution, Phase, Routine, RoutineState
 from runstate._operations.durable.rules import HANDLER, Record
+from runstate._operations.durable.step_keys import key_fields, step_key
 from runstate._runtime.reporting import report, report_once
 from runstate.errors import DivergedError, NonRetryableError
 from runstate.keys import canonical_json, hash_args
@@ -171,11 +172,10 @@ async def _replay_or_run(call: DurableCall, step: Step) -> tuple[Record, Excepti
             await call.outlast(outcome.body["abandonedAfter"])
         return outcome, None
     if start is None:
-        # After a restore from a backup, another call can get this number, and must not get this idempotency key.
-        suffix = f"-{hash_args([call.routine.key, body['key']])[:8]}"
+        body |= key_fields(call.routine, body["key"])
         if call.store.keep_ms and (preview := _preview(step, call.execution.secrets)):
             body["arguments"] = preview
-        start = await call.append("step", {**body, "suffix": suffix}, name=step.name)
+        start = await call.append("step", body, name=step.name)
     return await call.start(_run(call, step, start))
 
 
@@ -188,7 +188,8 @@ def _preview(step: Step, secrets: frozenset[str]) -> str:
 
 
 async def _run(call: DurableCall, step: Step, start: Record) -> tuple[Record, Exception | None]:
-    execution, key = call.execution, f"{call.store.id}/{start.number}{start.body.get('suffix', '')}"
+    execution = call.execution
+    key = step_key(call.store.id, start)
     for tries in itertools.count(1):
         inner = DurableCall(Routine(execution, call.routine, start.number, key), blocking=call.blocking)
         try:

@@ -83,6 +83,11 @@ class History:
                 yield record.number
                 yield from self.open_steps(record.number)
 
+    def first_format(self) -> int | None:
+        """Return the format in which it began, or None if it has no call. Workers of format 1 recorded no `job`."""
+        first = next((each.body for each in self.records_in(HANDLER) if "key" in each.body), None)
+        return None if first is None else int(first.get("firstFormat", 2 if "job" in first else 1))
+
     def newest_call(self) -> Record | None:
         """Return the newest start or model call of any routine."""
         return self._newest_with("key")

@@ -30,8 +30,9 @@ from runstate.errors import InternalError, LeaseLostError, NonRetryableError, Ru
 from runstate.keys import NAME_CHARACTERS
 from runstate.signals import Flag
 
-FORMAT = 2  # the newest that this SDK reads
-FORMAT_2_FIELDS = frozenset({"suffix", "version"})  # a worker of format 1 would ignore these, and misread the job
+FORMAT = 3  # the newest that this SDK reads, in which each new history begins
+# A worker of an earlier format would ignore these fields, and misread the job.
+FORMATS_BY_FIELD = {"suffix": 2, "version": 2, "firstFormat": 3, "shortKey": 3}
 RECORDS_MAX = 10_000  # these five are the cluster's limits
 BYTES_MAX = 16 << 20
 PART_CHARACTERS = 60_000
@@ -71,6 +72,7 @@ class Store:
     Attributes:
         id: The history's ID, which retries of the job share.
         history: The records, including those that are still being written.
+        first_format: The format in which it began.
         imported: The numbers of the records that were appended before an import.
         children: The notes on other jobs, by their IDs.
         imported_children: Those from before an import, whose IDs may now belong to unrelated jobs.
@@ -86,6 +88,7 @@ class Store:
         self.lock = _native.Lock()
         self.id = ""
         self.history = History()
+        self.first_format = FORMAT
         self.imported: set[int] = set()
         self.children: dict[str, list[Record]] = {}
         self.imported_children: dict[str, list[Record]] = {}
@@ -127,6 +130,7 @@ class Store:
                 if "child" in body:
                     notes = self.imported_children if record.number in self.imported else self.children
                     notes.setdefault(body["child"], []).append(record)
+            self.first_format = self.history.first_format() or FORMAT
 
     async def poll(self, topics: Sequence[str]) -> tuple[float, float]:
         """Read new messages, unless a topic has one. Return the cluster's time and `clock.monotonic`, in seconds.
@@ -189,11 +193,13 @@ class Store:
     ) -> tuple[Record, Flag]:
         """Add a record, and return it with the flag of its write and its companion. Raises NonRetryableError."""
         if "key" in body:  # every call repeats these, or a discard could lose them
-            worker = None if self._worker_version == self.version else self._worker_version
-            body = {
-                **body,
-                **drop_none(job=self.job_id, version=self.version if self.version > 1 else None, worker=worker),
-            }
+            facts = drop_none(
+                job=self.job_id,
+                version=self.version if self.version > 1 else None,
+                worker=None if self._worker_version == self.version else self._worker_version,
+                firstFormat=self.first_format if self.first_format >= 3 else None,
+            )
+            body = {**body, **facts}
         text = _encode(body)
         parts = [text[at : at + PART_CHARACTERS] for at in range(0, len(text), PART_CHARACTERS)]
         self.require_room(len(parts), len(text))
@@ -202,8 +208,7 @@ class Store:
         rest = [{"number": head["number"] + at, "kind": "part", "body": part} for at, part in enumerate(parts) if at]
         self._last_record += len(parts)
         self.has_appended |= kind != "note"
-        if not FORMAT_2_FIELDS.isdisjoint(body):
-            self._format = 2
+        self._format = max([self._format, *(FORMATS_BY_FIELD.get(each, 1) for each in body)])
         self._count, self._bytes = self._count + len(parts), self._bytes + len(text)
         self.history.add(record := _record(head, body, len(rest)))
         return record, self._enqueue([_Write(head, companion=companion), *map(_Write, rest)])

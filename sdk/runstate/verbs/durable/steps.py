@@ -74,7 +74,7 @@ def step(
     those arguments and attributes that are JSON. The caller gets the restored form the first time too.
 
     A call that is interrupted runs again with the same `context().key`. Pass that to other systems as an idempotency
-    key.
+    key. It has at most 39 characters.
 
     Args:
         function: A synchronous or async function.

@@ -17,12 +17,13 @@ from runstate.errors import ConfigError
 from runstate.signals import Flag
 from runstate.units import Duration, check_count, parse_duration
 from runstate.verbs.declarations import check_attempts, lease_seconds, parse_ttl_ms
+from runstate.verbs.durable.executor import install_executor
 from runstate.verbs.queues.options import JobOptions
 from runstate.verbs.queues.queue import AsyncQueue, BlockingQueue, OpenQueue, Queue, Settings, with_handler
 from runstate.verbs.queues.redefinitions import ServedQueue
 from runstate.verbs.queues.replay_check import DeployCheck, ReplayReport
 from runstate.verbs.queues.retries import Backoff, ErrorTypes, RetryPolicy
-from runstate.verbs.queues.worker import enlarge_executor, serve
+from runstate.verbs.queues.worker import serve
 from runstate.verbs.requirements import JobRequirements, Resource
 from runstate.verbs.runs import Verbs
 
@@ -249,7 +250,7 @@ class QueueVerbs(Verbs):
         for queue in chosen:
             queue.run.current().raise_if_stopped()
         if own_loop:
-            enlarge_executor(chosen, concurrency)
+            install_executor(chosen, concurrency)
         with ExitStack() as stack:
             served = [stack.enter_context(ServedQueue(queue, follows=queues is None)) for queue in chosen]
             async with forward_event(signal, stop):
@@ -295,7 +296,7 @@ class QueueVerbs(Verbs):
         if not chosen:
             raise ConfigError("check_replay: no queue has durable=True; import the module that defines the handler")
         if own_loop:
-            enlarge_executor(chosen, concurrency)
+            install_executor(chosen, concurrency)
         return await DeployCheck(chosen, progress=progress).run(concurrency)
 
     async def _choose(self, verb: str, queues: Iterable[Queue[Any, Any]] | None) -> list[Queue[Any, Any]]:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from typing import Any
@@ -19,7 +18,7 @@ from runstate._runtime.reporting import report
 from runstate._session.session import Space
 from runstate.errors import RunstateError, StoppedError
 from runstate.signals import AnyOf, Flag, Signal
-from runstate.units import Duration, check_count
+from runstate.units import Duration
 from runstate.verbs.jobs import Address
 from runstate.verbs.queues.attempt import Attempt
 from runstate.verbs.queues.queue import Queue
@@ -27,24 +26,9 @@ from runstate.verbs.queues.redefinitions import ServedQueue
 from runstate.verbs.runs import USE, Run, Use, run_info
 
 WAIT_MS = 25_000  # duration of each long poll for a job
-THREADS_PER_DURABLE_JOB = 32  # the most that asyncio gives a whole loop
 
 # The runs of the jobs in progress, by space and ID. Jobs of one run share its signal and its polling.
 Entered = WeakValueDictionary[tuple[Space, str], Run]
-
-
-def enlarge_executor(queues: Sequence[Queue[Any, Any]], concurrency: int | None) -> None:
-    """Give the running loop enough threads for the synchronous tools of durable jobs. They start on demand.
-
-    A tool that waits keeps its thread while its siblings run. With asyncio's few threads, further tools would not get
-    to ask, and the replays of other jobs would stall until they count as diverged.
-    """
-    durable = [queue.settings for queue in queues if queue.settings.durable is not None]
-    if durable:
-        jobs = sum(
-            check_count(each.concurrency if concurrency is None else concurrency, "concurrency") for each in durable
-        )
-        running_loop().set_default_executor(ThreadPoolExecutor(THREADS_PER_DURABLE_JOB * jobs, "asyncio"))
 
 
 async def serve(

@@ -12,7 +12,7 @@ import type { StoredSummary } from '../operations/durable/content.js';
 import { describe, type Description, rebuild } from '../operations/durable/exceptions.js';
 import { endsAttempt } from '../operations/durable/flows.js';
 import { regions } from '../operations/durable/regions.js';
-import { evidenceOf, type NotedCall, outsideHistory, type Routine } from '../operations/durable/routines.js';
+import { type NotedCall, outsideHistory, type Routine } from '../operations/durable/routines.js';
 import { type Body, HANDLER, type RequestMatch } from '../operations/durable/rules.js';
 import { now } from '../runtime/clock.js';
 import { redact } from '../runtime/log.js';
@@ -171,9 +171,10 @@ export class RecordedCall implements Recorder {
   async #send(): Promise<Response> {
     const [{ execution }, request] = [this.#routine, this.#request];
     const controller = new LinkedController([execution.job.signal]);
-    // After a wait or an interrupt the call finishes, because the next attempt would pay for it again.
+    const region = regions.getStore()!;
+    // If an interrupt may have caused the abort, the call finishes, because the next attempt would pay for it again.
     const remove = onAbort(request.signal, (reason) => {
-      if (execution.interrupt === undefined && !execution.isPausing) controller.abort(reason);
+      if (!execution.isUnwinding(region)) controller.abort(reason);
     });
     const release = (): void => (remove(), controller.unlink());
     this.#beganAt = now();
@@ -260,13 +261,13 @@ export class RecordedCall implements Recorder {
   }
 
   async #record(known: Body, thrown?: { error: unknown }, failed = false): Promise<Body> {
-    const [routine, body] = [this.#routine, { ...this.#match.body, ...evidenceOf(this.#call), ...known }];
+    const [routine, body] = [this.#routine, { ...this.#match.body, parts: this.#call.digests, ...known }];
     if (thrown !== undefined) {
       const [{ error }, { signal }, { job }] = [thrown, this.#request, routine.execution];
       if (job.signal.aborted) throw routine.interrupt();
       if (endsAttempt(error) || error instanceof StoppedError || error instanceof LeaseLostError)
         throw routine.interrupt(error);
-      if (routine.execution.isUnwinding) throw routine.interrupt();
+      if (routine.execution.isUnwinding()) throw routine.interrupt();
       Object.assign(body, { error: describe(error, [], this.#request.secrets), aborted: signal?.aborted || undefined });
     }
     failed ||= thrown !== undefined;

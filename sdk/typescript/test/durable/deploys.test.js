@@ -2,7 +2,9 @@
 
 import assert from 'node:assert/strict';
 import { describe } from 'node:test';
+import { setTimeout as sleep } from 'node:timers/promises';
 import { jobVersion, Meter, receive, step } from 'runstate-cluster-sdk';
+import { forever } from '../queues/helpers.js';
 import { eventually } from '../support/server.js';
 import { test } from './scene.js';
 
@@ -114,7 +116,7 @@ describe('with versions', () => {
     deploy(scene, assert.fail, options);
     for (let round = 0; round < 2; round++) {
       await scene.pause();
-      await server.advance(5);
+      await server.advance(300);
       await eventually(async () => (await job.status()).state === 'waiting');
     }
     assert.equal(scene.warned(`job ${job.id} has run under version 2, so it waits for a worker`), 1);
@@ -145,7 +147,7 @@ describe('with versions', () => {
     await scene.pause();
     assert.equal(scene.warned(`job ${job.id} has run under version 2`), 1);
     deployVersion(2);
-    await scene.server.advance(5);
+    await scene.server.advance(300);
     assert.deepEqual([await scene.finish(), scene.effects], [true, ['notify']]);
   });
 
@@ -278,18 +280,30 @@ describe('a divergence names', () => {
     });
   }
 
-  test('a changed amount but not its values, without waiting for the timeout', async (scene) => {
+  test('a changed amount but not its values', async (scene) => {
     const asking = (totalDue) => () => scene.act('read').then(() => ask({ order: 'order-17', totalDue }));
-    const result = await diverge(scene, asking(40.25), asking(400.75), { version: 2 });
+    const result = await diverge(scene, asking(40.25), asking(400.75), { version: 2, ...QUICK });
     assert.match(
       result,
-      /step 'ask' \(record 3\) within 1 s, and the wait for 'ok' \(record 5\) comes after it\. .* in: totalDue\./,
+      /step 'ask' \(record 3\) within 0\.1 s, and the wait for 'ok' \(record 5\) comes after it\. .* in: totalDue\./,
     );
     assert.doesNotMatch(result + (await scene.bodies()), /40\.25|400\.75/);
   });
+});
 
-  test('a changed amount only after the timeout that the program has set', async (scene) => {
-    const result = await diverge(scene, ask.bind(null, 40), ask.bind(null, 400), { replayTimeout: 1.1 });
-    assert.match(result, /step 'ask' \(record 1\) within 1\.1 s/);
-  });
+test('a branch that is slower at the wake than in the first run is no divergence', async (scene) => {
+  const approve = async (team) => {
+    if (team === 'finance' && !scene.again) await forever();
+    if (team === 'legal' && scene.again) await sleep(1500);
+    await scene.act(team);
+    return team === 'legal' ? receive('ok') : true;
+  };
+  const result = await scene.restart(() => Promise.all(['legal', 'finance'].map(approve)), { approve: true });
+  assert.deepEqual(
+    [result, scene.effects],
+    [
+      [true, true],
+      ['legal', '|', 'finance'],
+    ],
+  );
 });

@@ -6,7 +6,7 @@ import { describe } from 'node:test';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { inspect } from 'node:util';
 import OpenAI from 'openai';
-import { context, Meter, receive, refusalOf, step } from 'runstate-cluster-sdk';
+import { context, Meter, receive, refusalOf, RetryLater, step } from 'runstate-cluster-sdk';
 import { Background } from '../../dist/runtime/background.js';
 import { holdTimers } from '../support/clocks.js';
 import { cases } from '../support/fixtures.js';
@@ -299,18 +299,24 @@ describe('a live call', () => {
     assert.equal(await scene.runTwice(program), true);
   });
 
-  test('ignores its signal after an interrupt', async (scene) => {
-    const controller = new AbortController();
-    const post = connect(scene, async ({ signal }) => {
-      await scene.interrupted.promise;
-      controller.abort();
-      signal.throwIfAborted();
-      return Response.json(REPLY);
+  for (const [what, pause, expected] of [
+    ['ignores its signal after an interrupt', () => Promise.reject(new RetryLater('1h')), 'model succeeded'],
+    ['obeys its signal beside a wait', () => receive('ok'), 'model failed'],
+  ]) {
+    test(what, async (scene) => {
+      const controller = new AbortController();
+      const post = connect(scene, async ({ signal }) => {
+        await scene.interrupted.promise;
+        controller.abort();
+        signal.throwIfAborted();
+        return Response.json(REPLY);
+      });
+      const ask = () => post(REQUEST, { signal: controller.signal }).catch(() => 'fallback');
+      await scene.start(() => Promise.all([ask(), scene.approval(step(pause, { name: 'pause' }))]));
+      await scene.pause();
+      assert.equal((await states(scene)).at(-1), expected);
     });
-    await scene.start(() => Promise.all([post(REQUEST, { signal: controller.signal }), scene.approval()]));
-    await scene.pause();
-    assert.deepEqual(await states(scene), ['wait started', 'model succeeded']);
-  });
+  }
 
   test('is aborted when its job is cancelled', async (scene) => {
     useTimings(FREQUENT_CHECKS);

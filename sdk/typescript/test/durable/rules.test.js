@@ -2,10 +2,13 @@
 
 import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
-import { replayedHeaders } from '../../dist/llm/recorded-form.js';
+import { replayedHeaders, secretsOf } from '../../dist/llm/recorded-form.js';
 import { identify } from '../../dist/llm/request-identity.js';
 import { withoutStaleThinking } from '../../dist/llm/thinking.js';
+import * as exceptions from '../../dist/operations/durable/exceptions.js';
+import { backOff } from '../../dist/operations/durable/identity.js';
 import { History, Replay } from '../../dist/operations/durable/rules.js';
+import { stepKey } from '../../dist/operations/durable/step-keys.js';
 import { decode } from '../../dist/operations/durable/store.js';
 import { cases } from '../support/fixtures.js';
 
@@ -103,4 +106,36 @@ it('drop_block is added only where it applies', () => {
 
 it('reads a stored body, unless its end is missing', () => {
   for (const [text, body] of cases('durable', 'bodies')) assert.deepEqual(decode(text) ?? null, body);
+});
+
+it('the key of a started step never changes', () => {
+  for (const each of cases('durable', 'keys')) assert.equal(stepKey(each.history, each), each.key);
+});
+
+it('a history knows the format in which it began', () => {
+  for (const { name, records, first } of cases('durable', 'formats')) {
+    assert.equal(load(records).history.firstFormat() ?? null, first, name);
+  }
+});
+
+it('only a credential is a secret', () => {
+  for (const { name, isSecret } of cases('durable', 'credentials')) {
+    assert.equal(secretsOf('http://provider.test', { [name]: 'order-2027-0017' }).length > 0, isSecret, name);
+  }
+});
+
+it('an error keeps its names and numbers, but no secret', () => {
+  const error = Object.assign(new Error(), { data: { customer: 12345678, id: 2n ** 63n, quoted: ['key 12345678'] } });
+  const { data } = exceptions.rebuild(exceptions.describe(error, [], ['12345678', 'customer']));
+  assert.deepEqual(data, { ...error.data, quoted: ['key [redacted]'] });
+});
+
+it('the delay of a later version doubles, and is the longest for jobs beyond the limit', () => {
+  const delays = new Map();
+  assert.deepEqual(
+    Array.from({ length: 8 }, () => backOff('first', delays)),
+    [5, 10, 20, 40, 80, 160, 300, 300],
+  );
+  const others = Array.from({ length: 10_000 }, (_, job) => backOff(`job ${job}`, delays));
+  assert.deepEqual([...others.slice(-2), delays.size], [5, 300, 10_000]);
 });

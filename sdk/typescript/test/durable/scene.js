@@ -60,8 +60,8 @@ class Scene {
   }
 
   /** Waits for a message, in a wrapper whose signal shows the interrupt while other work is still running. */
-  approval() {
-    const wait = () => (aborted(context().signal).then(this.interrupted.resolve), receive('ok'));
+  approval(pause = () => receive('ok')) {
+    const wait = () => (aborted(context().signal).then(this.interrupted.resolve), pause());
     return this.rs.slots('approvals', wait, { max: 1 })();
   }
 

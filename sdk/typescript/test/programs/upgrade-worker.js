@@ -1,4 +1,4 @@
-// The TypeScript version of tests/sdk/programs/upgrade_worker.py. SDK 0.2.0 runs it too.
+// The TypeScript version of tests/sdk/programs/upgrade_worker.py. Older SDKs run it too.
 
 import assert from 'node:assert/strict';
 import { randomUUID } from 'node:crypto';
@@ -6,7 +6,7 @@ import * as runstate from 'runstate-cluster-sdk';
 import { report } from './output.js';
 
 const { context, Meter, queue, receive, serve, step } = runstate;
-const SDK = 'jobVersion' in runstate ? 'new' : 'old';
+const { SDK } = process.env;
 
 /** Returns a value that no repetition would return. */
 function effect(job, name) {

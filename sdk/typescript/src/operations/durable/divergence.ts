@@ -38,7 +38,7 @@ export function describe(call: Made | HistoryRecord): string {
 }
 
 /** Returns whether a call may be a changed form of a recorded one. */
-export function resembles(call: Made, { kind, name }: HistoryRecord): boolean {
+function resembles(call: Made, { kind, name }: HistoryRecord): boolean {
   return call.kind === kind && (kind === 'model' || (kind === 'step' && call.name === name));
 }
 

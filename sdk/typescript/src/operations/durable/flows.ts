@@ -15,8 +15,9 @@ import { describe as describeCall, type Made } from './divergence.js';
 import { describe, type Description, listedErrors, rebuild, toJson } from './exceptions.js';
 import { nextTry } from './identity.js';
 import { Interrupted, Region, regions } from './regions.js';
-import { evidenceOf, type Execution, type NotedCall, Phase, Routine } from './routines.js';
+import { type Execution, type NotedCall, Phase, Routine } from './routines.js';
 import { type CallMatch, HANDLER, type HistoryRecord } from './rules.js';
+import { keyFields, stepKey } from './step-keys.js';
 import type { JobMessage } from './store.js';
 
 const ENDED = 'the attempt has ended, and the next one resumes from the history';
@@ -116,11 +117,9 @@ export async function runStep(routine: Routine, step: Step): Promise<unknown> {
   const made = { kind: 'step', name: step.name, parts: step.parts } as const;
   routine.tools.noteWork(step.name);
   const { number, failed, body } = await replayOr(routine, made, [step.identity], async ({ key, start }, call) => {
-    // After a restore from a backup, another call can get this number, and must not get this idempotency key.
-    const suffix = `-${hashArguments([routine.key, key]).slice(0, 8)}`;
     start ??= await routine.append(
       { kind: 'step', name: step.name },
-      { key, ...evidenceOf(call), suffix, arguments: preview(step, routine.execution) },
+      { key, parts: call.digests, ...keyFields(routine, key), arguments: preview(step, routine.execution) },
     );
     return tryStep(routine, step, start, 1);
   });
@@ -160,7 +159,7 @@ async function replayOr(
 
 async function tryStep(routine: Routine, step: Step, start: HistoryRecord, tries: number): Promise<HistoryRecord> {
   const { execution } = routine;
-  const key = `${execution.store.id}/${start.number}${start.body.suffix ?? ''}`;
+  const key = stepKey(execution.store.id, start);
   const [inner, region] = [new Routine(execution, start.number, key), regions.getStore()!.child()];
   const fields = { kind: 'outcome', name: step.name, ends: start.number } as const;
   const [outcome] = await Promise.allSettled([regions.run(region, () => inner.run(() => step.run(key)))]);
@@ -168,7 +167,7 @@ async function tryStep(routine: Routine, step: Step, start: HistoryRecord, tries
   if (outcome.status === 'fulfilled') return routine.append(fields, resultBody(routine, step, outcome.value));
   const error: unknown = outcome.reason;
   if (endsAttempt(error)) throw routine.interrupt(error);
-  if (execution.isUnwinding) throw routine.interrupt();
+  if (execution.isUnwinding()) throw routine.interrupt();
   if (execution.check) {
     const problem = `${describeCall(start)} throws before its last record: ${describeError(error)}`;
     throw routine.interrupt(new DivergedError(problem));
@@ -212,7 +211,7 @@ export async function runWait(routine: Routine, given: readonly string[], ms: nu
       const until = ms === Infinity ? null : now - CLOCK_ERROR_SECONDS + seconds;
       const shown = until === null ? undefined : new Date(1000 * until).toISOString();
       const fields = { kind: 'wait', name, until: shown, topics: several } as const;
-      start = await routine.append(fields, { key, ...evidenceOf(call), until });
+      start = await routine.append(fields, { key, parts: call.digests, until });
     } else {
       const until = (start.body.until as number | null) ?? Infinity;
       [seconds, sentBy] = [until - now, until + CLOCK_ERROR_SECONDS];

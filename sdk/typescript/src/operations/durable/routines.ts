@@ -9,13 +9,13 @@ import { detach } from '../../runtime/detached.js';
 import { LinkedController, onAbort, withController } from '../../runtime/signals.js';
 import { RetryLater } from '../consuming/delays.js';
 import type { JobContext } from '../job-context.js';
-import { describe, digest, explain, type Made, resembles, type Unmatched } from './divergence.js';
+import { describe, digest, explain, type Made, type Unmatched } from './divergence.js';
 import { type Interrupted, type Region, regions } from './regions.js';
 import { type Body, type HistoryRecord, isStart, Replay } from './rules.js';
 import type { Companion, Fields, Store } from './store.js';
 import { ToolWatch } from './tools.js';
 
-const EVIDENT_STALL_MS = 1000; // replaces `stallMs` if the awaited call has evidently changed
+const SIBLING_STALL_MS = 1000; // for which a wait lets the replay of another step stand still
 const POLL_MS = 10;
 
 export const routines = callStorage<Routine>();
@@ -32,8 +32,6 @@ export type CheckMode = 'history' | 'result';
 export interface ExecutionSettings {
   /** How long a replay may be stuck, and how long other branches may continue after a wait. */
   stallMs: number;
-  /** Whether a call that seems to replace the awaited one ends it sooner. False if the program has set a timeout. */
-  mayEndEarly: boolean;
   /** The version of the worker's code. */
   version: number;
   /** How long the content is kept after the job has succeeded. */
@@ -46,21 +44,9 @@ export interface ExecutionSettings {
   isListed?(error: unknown): boolean;
 }
 
-/** Begins when a routine starts or returns a record, whose number it has, and ends at the next `setImmediate`. */
-interface Turn {
-  number: number;
-  calls: number;
-}
-
 /** A call in a routine. Only one without a record has `digests`. */
 export interface NotedCall extends Made {
-  turn: Turn | undefined;
   digests?: Record<string, string>;
-}
-
-/** Returns the fields with which the record of a call, written now, can explain a divergence. */
-export function evidenceOf({ digests = {}, turn }: NotedCall): Body {
-  return { parts: digests, follows: turn?.calls === 1 ? turn.number : undefined };
 }
 
 /** How far an attempt has come. It only moves forward. The Python SDK's design note says what each phase allows. */
@@ -117,9 +103,9 @@ export class Execution {
     this.advance(Phase.INTERRUPTED);
   }
 
-  /** Whether an interrupt may be the cause of an error in the current region. */
-  get isUnwinding(): boolean {
-    return this.phase === Phase.INTERRUPTED || regions.getStore()!.isLeft;
+  /** Whether an interrupt may be the cause of an error in a region. */
+  isUnwinding(region = regions.getStore()!): boolean {
+    return this.phase === Phase.INTERRUPTED || region.isLeft;
   }
 
   /**
@@ -129,7 +115,7 @@ export class Execution {
    */
   async letReplaysFinish(): Promise<void> {
     const isReplaying = (step: number): boolean => !this.replays.has(step) || !!this.replays.get(step)!.awaited;
-    while (now() < this.progressAt + EVIDENT_STALL_MS && this.store.history.openSteps().some(isReplaying)) {
+    while (now() < this.progressAt + SIBLING_STALL_MS && this.store.history.openSteps().some(isReplaying)) {
       if (this.closed.signal.aborted) return;
       await sleep(POLL_MS);
     }
@@ -175,7 +161,6 @@ export class Routine {
   readonly #waiting = new Map<HistoryRecord | undefined, LinkedController>();
   /** Its calls that had no record although records were left. */
   readonly #unmatched: Unmatched[] = [];
-  #turn: Turn | undefined;
 
   /** @param key The idempotency key of a step. */
   constructor(
@@ -190,7 +175,6 @@ export class Routine {
 
   /** Runs the routine's own function in the current region. It returns only after all its records have been replayed. */
   async run<T>(fn: () => Promise<T>): Promise<T> {
-    this.#beginTurn(0);
     const [region, result] = [regions.getStore()!, routines.run(this, fn)];
     void Promise.resolve(result).then(
       () => this.#warnIfRaced(region),
@@ -211,17 +195,10 @@ export class Routine {
     );
   }
 
-  #beginTurn(number: number): void {
-    const turn = (this.#turn = { number, calls: 0 });
-    void setImmediate().then(() => this.#turn === turn && (this.#turn = undefined));
-  }
-
   /** Notes a call that is made now, and the record that it matches. */
   noteCall(made: Made, record: HistoryRecord | undefined): NotedCall {
-    const turn = this.#turn;
-    if (turn) turn.calls++;
-    if (record) return { ...made, turn };
-    const call = { ...made, turn, digests: digest(made) };
+    if (record) return made;
+    const call = { ...made, digests: digest(made) };
     if (this.replay.awaited) this.#unmatched.push(call);
     return call;
   }
@@ -236,7 +213,6 @@ export class Routine {
     await setImmediate(); // or this record could overtake the next call of the previous record's caller
     this.execution.progressAt = now();
     this.replay.noteReturned(record);
-    if (!isStart(record)) this.#beginTurn(record.number);
     const { awaited } = this.replay;
     this.#waiting.get(awaited)?.abort();
     this.#waiting.delete(awaited);
@@ -248,30 +224,16 @@ export class Routine {
     const [{ execution }, since] = [this, now()];
     while (!this.replay.isNext(record)) {
       if (execution.closed.signal.aborted) throw this.interrupt();
-      const isEvident = execution.settings.mayEndEarly && this.#replacesAwaited(call);
-      const stallMs = isEvident ? EVIDENT_STALL_MS : execution.settings.stallMs;
-      const ms = Math.max(since, execution.progressAt) + stallMs - now();
-      if (ms <= 0) throw this.interrupt(this.#endStuckReplay(call, stallMs));
+      const ms = Math.max(since, execution.progressAt) + execution.settings.stallMs - now();
+      if (ms <= 0) throw this.interrupt(this.#endStuckReplay(call));
       const turn = this.#waiting.get(record) ?? new LinkedController();
       this.#waiting.set(record, turn);
       await withController([turn.signal, execution.closed.signal], ({ signal }) => sleep(ms, signal).catch(() => {}));
     }
   }
 
-  /**
-   * Returns whether a new call has taken the place of the awaited one, which was the only call of the same turn.
-   *
-   * The turn alone is no proof, because one branch may be slower than the first time and another faster. So the two calls
-   * must be alike, and the job must have ended with a wait, which unlike a crash lets the running calls be recorded.
-   */
-  #replacesAwaited(call: NotedCall | undefined): boolean {
-    const awaited = this.replay.awaited!;
-    if (!call?.digests || !call.turn || call.turn.number !== awaited.body.follows) return false;
-    return resembles(call, awaited) && this.execution.store.history.newestCall()?.kind === 'wait';
-  }
-
-  #endStuckReplay(call: NotedCall | undefined, stallMs: number): Error {
-    const { store, job, check } = this.execution;
+  #endStuckReplay(call: NotedCall | undefined): Error {
+    const { store, job, check, settings } = this.execution;
     const tail = check === 'result' ? [] : this.replay.toDiscardIfStuck();
     const [awaited, then] = [this.replay.awaited!, this.replay.nextStart()];
     const cause = explain(awaited, this.#unmatched, call);
@@ -284,7 +246,7 @@ export class Routine {
       return new RetryLater(0);
     }
     const after = then ? `, and ${describe(then)} comes after it` : '';
-    const problem = `the handler did not repeat ${describe(awaited)} within ${stallMs / 1000} s${after}. ${cause}`;
+    const problem = `the handler did not repeat ${describe(awaited)} within ${settings.stallMs / 1000} s${after}. ${cause}`;
     if (check) return new DivergedError(problem);
     return new DivergedError(
       `${problem} If its code ` +
@@ -311,7 +273,7 @@ export class Routine {
     await this.#waitForTurn(undefined, call);
     if (check && !resumes) throw this.#stopChecking(call!);
     if (afterResponses) await Promise.allSettled(this.responses);
-    if (this.execution.job.delivery.lease.isLost || closed.signal.aborted || this.execution.isUnwinding) {
+    if (this.execution.job.delivery.lease.isLost || closed.signal.aborted || this.execution.isUnwinding()) {
       if (call && this.execution.isPausing) this.#warnLeftBehind(call);
       throw this.interrupt();
     }
@@ -347,13 +309,7 @@ export class Routine {
   /** Records something in the routine. */
   async append(fields: Fields, body: Body, companion?: Companion): Promise<HistoryRecord> {
     try {
-      const record = await this.execution.store.append(
-        { ...fields, parent: this.number || undefined },
-        body,
-        companion,
-      );
-      if (record.kind === 'model' || record.kind === 'outcome') this.#beginTurn(record.number);
-      return record;
+      return await this.execution.store.append({ ...fields, parent: this.number || undefined }, body, companion);
     } catch (error) {
       throw this.interrupt(error);
     }

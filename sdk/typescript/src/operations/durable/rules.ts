@@ -25,9 +25,9 @@ export interface Body {
   /** The version of the worker that made a call, if that is later. */
   worker?: number;
   /** The hashes of a call's parts. */
-  parts?: Record<string, string>;
-  /** The turn of which it was the only call. */
-  follows?: number | undefined;
+  parts?: Record<string, string> | undefined;
+  /** The format in which the history began, from format 3 on. */
+  firstFormat?: number;
   /** The end of a step's idempotency key. */
   suffix?: string;
   conversation?: string;
@@ -102,6 +102,12 @@ export class History {
     return this.recordsIn(routine)
       .filter(({ kind, number }) => kind === 'step' && !this.#outcomes.has(number) && this.recordsIn(number).length > 0)
       .flatMap(({ number }) => [number, ...this.openSteps(number)]);
+  }
+
+  /** Returns the format in which it began, if it has a call. Workers of format 1 recorded no `job`. */
+  firstFormat(): number | undefined {
+    const first = this.recordsIn(HANDLER).find(({ body }) => 'key' in body)?.body;
+    return first && (first.firstFormat ?? ('job' in first ? 2 : 1));
   }
 
   /** Returns the newest start or model call of any routine. */

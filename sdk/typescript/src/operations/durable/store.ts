@@ -19,9 +19,10 @@ import { failureText, printable, shorten } from './content.js';
 import { toJson } from './exceptions.js';
 import { type Body, History, type HistoryRecord, isStart } from './rules.js';
 
-/** The newest format that this SDK reads. */
-export const FORMAT = 2;
-const FORMAT_2_FIELDS = ['suffix', 'version']; // a worker of format 1 would ignore these, and misread the job
+/** The newest format that this SDK reads, in which each new history begins. */
+export const FORMAT = 3;
+/** A worker of an earlier format would ignore these fields, and misread the job. */
+const FORMATS_BY_FIELD: Record<string, number> = { suffix: 2, version: 2, firstFormat: 3, shortKey: 3 };
 // These six are the cluster's limits.
 const RECORDS_MAX = 10_000;
 const BYTES_MAX = 16 << 20;
@@ -75,6 +76,8 @@ export class Store {
   id = '';
   /** The records, including those that are still being written. */
   readonly history = new History();
+  /** The format in which it began. */
+  firstFormat = FORMAT;
   /** The numbers of the records that were appended before an import. */
   readonly imported = new Set<number>();
   /** The notes on other jobs, by their IDs. */
@@ -136,6 +139,7 @@ export class Store {
       if (body === undefined) this.#discard(parts.map((_, at) => row.number + at));
       else this.#add({ ...recordOf(row, body, parts.length - 1), generation: row.generation });
     }
+    this.firstFormat = this.history.firstFormat() ?? FORMAT;
   }
 
   #add(record: HistoryRecord): void {
@@ -205,6 +209,7 @@ export class Store {
     if ('key' in body) {
       const [{ version }, worker] = [this, this.#workerVersion];
       body = { ...body, job: this.jobId, ...(version > 1 && { version }), ...(worker > version && { worker }) };
+      if (this.firstFormat >= 3) body.firstFormat = this.firstFormat;
     }
     const [text, number] = [encode(body), this.#lastRecord + 1];
     const [first, ...rest] = text.match(new RegExp(`.{1,${PART_CHARACTERS}}`, 'g'))!;
@@ -215,7 +220,7 @@ export class Store {
     const record = recordOf(head, body, parts.length);
     this.#add(record);
     this.hasAppended ||= fields.kind !== 'note';
-    if (FORMAT_2_FIELDS.some((field) => field in body)) this.#format = 2;
+    this.#format = Math.max(this.#format, ...Object.keys(body).map((field) => FORMATS_BY_FIELD[field] ?? 1));
     this.#lastRecord += 1 + parts.length;
     this.#count += 1 + parts.length;
     this.#bytes += text.length;

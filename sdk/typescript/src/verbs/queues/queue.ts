@@ -299,7 +299,6 @@ function durableSettings(options: QueueOptions<never, never>): ExecutionSettings
   const keepMs = Math.ceil(delayMs(keepHistory ?? 0, 'keepHistory')) || undefined;
   return {
     stallMs,
-    mayEndEarly: replayTimeout === undefined,
     version,
     keepMs,
     repeatableTools: repeatableTools.map(toolPattern),

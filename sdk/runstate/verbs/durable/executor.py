@@ -1,0 +1,42 @@
+"""The default executor of an event loop that `serve` or `check_replay` has created for durable jobs."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextvars import copy_context
+from typing import Any, TypeVar
+
+from runstate._operations.durable.routines import ROUTINE
+from runstate._runtime.loop import running_loop
+from runstate.units import check_count
+from runstate.verbs.queues.queue import Queue
+
+T = TypeVar("T")
+
+THREADS_PER_DURABLE_JOB = 32  # the most that asyncio gives a whole loop
+
+
+class _ContextExecutor(ThreadPoolExecutor):
+    """Passes a durable job's context on to its threads, because some frameworks run tools with `run_in_executor`."""
+
+    def submit(self, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
+        routine = ROUTINE.get()
+        # An older history has no records of such calls, so its replay would diverge at them.
+        if routine is None or routine.execution.store.first_format < 3:
+            return super().submit(function, *args, **kwargs)
+        return super().submit(copy_context().run, lambda: function(*args, **kwargs))
+
+
+def install_executor(queues: Sequence[Queue[Any, Any]], concurrency: int | None) -> None:
+    """Give the running loop enough threads for the synchronous tools of durable jobs. They start on demand.
+
+    A tool that waits keeps its thread while its siblings run. With asyncio's few threads, further tools would not get
+    to ask, and the replays of other jobs would stall until they count as diverged.
+    """
+    durable = [queue.settings for queue in queues if queue.settings.durable is not None]
+    if durable:
+        jobs = sum(
+            check_count(each.concurrency if concurrency is None else concurrency, "concurrency") for each in durable
+        )
+        running_loop().set_default_executor(_ContextExecutor(THREADS_PER_DURABLE_JOB * jobs, "asyncio"))
