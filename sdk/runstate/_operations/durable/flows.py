@@ -15,11 +15,11 @@ from typing import Any, TypeVar
 
 from runstate._operations.consuming.delays import DELAY_SECONDS_MAX, RetryLater
 from runstate._operations.consuming.verdicts import classify, mark_final
-from runstate._operations.durable import exceptions
+from runstate._operations.durable import early_errors, exceptions
 from runstate._operations.durable.calls import DurableCall, Interrupted
 from runstate._operations.durable.content import shorten
 from runstate._operations.durable.divergence import Made, describe
-from runstate._operations.durable.identity import next_try
+from runstate._operations.durable.identity import next_try, report_try
 from runstate._operations.durable.routines import RUNNING, Execution, Phase, Routine, RoutineState
 from runstate._operations.durable.rules import HANDLER, Record
 from runstate._operations.durable.step_keys import key_fields, step_key
@@ -37,6 +37,10 @@ def ends_attempt(error: BaseException) -> bool:
     """Return whether an error is a wait or a refusal. Recording it would make every replay raise it again."""
     verdict = classify(error)
     return verdict.job in ("postpone", "return") or verdict.cause is not None
+
+
+def _is_final(execution: Execution, error: BaseException) -> bool:
+    return classify(error, non_retryable=execution.settings.non_retryable).job == "fail"
 
 
 # ---------------------------------------------------------------------- the handler
@@ -66,10 +70,17 @@ async def _conclude(call: DurableCall, work: Awaitable[T]) -> T:
         # A failure takes precedence over a wait in another branch, or it would stay unreported until the wait ends.
         is_left = call.routine.state is RoutineState.LEFT
         has_failed = isinstance(error, Exception) and not (is_left or ends_attempt(error))
+        if not has_failed:
+            early_errors.forget_restart(call.routine)
+        unread = early_errors.find_unread(call.routine) if has_failed and not _is_final(execution, error) else None
         execution.advance(Phase.CLOSED)
         await call.drain()
         if not has_failed:
             execution.stop_for_waits()
+        # The handler's error is not recorded, so it needs a restart only if another version may follow.
+        if unread is not None and execution.interrupt is None and next_try(execution) is not None:
+            with suppress(Interrupted):
+                await early_errors.restart_after(call, error, unread)
         if execution.interrupt is None:
             await _note_failure(call, error)
             raise
@@ -81,8 +92,8 @@ async def _conclude(call: DurableCall, work: Awaitable[T]) -> T:
             return value
         execution.stop_for_waits()
     assert execution.interrupt is not None
-    may_retry = isinstance(execution.interrupt, DivergedError) and execution.check != "result"
-    if may_retry and (note := next_try(execution)) is not None:
+    if isinstance(execution.interrupt, DivergedError) and (note := next_try(execution)) is not None:
+        report_try(execution, note)
         with suppress(Interrupted):
             await call.append("note", note)
             raise RetryLater(0)
@@ -91,15 +102,21 @@ async def _conclude(call: DurableCall, work: Awaitable[T]) -> T:
 
 async def _note_failure(call: DurableCall, error: BaseException) -> None:
     """Discard the tails. Warn if the attempt changed nothing, because the next one may then end the same way."""
-    delivery, store, is_failure = call.execution.job.delivery, call.store, not ends_attempt(error)
-    job_id, changed = delivery.message["taskId"], is_failure and await call.discard_tails()
-    if changed or store.has_appended or not any(each.kind == "step" for each in store.history.records_in(HANDLER)):
+    delivery = call.execution.job.delivery
+    job_id = delivery.message["taskId"]
+    is_failure = not ends_attempt(error)
+    changed = is_failure and await call.discard_tails()
+    records = call.store.history.records_in(HANDLER)
+    if changed or call.store.has_appended or not any(each.kind == "step" for each in records):
         return
-    if is_failure:
+    awaited = call.routine.replay.awaited
+    replayed = (each for each in records if awaited is None or each.number < awaited.number)
+    is_typo = type(error) is NameError
+    if is_failure and not is_typo and any(each.kind == "model" or each.failed for each in replayed):
         report(
             f"job {job_id} failed after it had only replayed its history. A response or an error that a step follows "
             f"is final. If one is the cause, find it with `runstate explain {job_id} --content`, and retry with "
-            "--from-step."
+            "--from-step. If the handler's code is the cause, fix it and retry without that option."
         )
     elif isinstance(error, RetryLater):
         report_once(
@@ -197,6 +214,7 @@ async def _run(call: DurableCall, step: Step, start: Record) -> tuple[Record, Ex
             break
         except BaseException as error:
             if inner.routine.state >= RoutineState.CUT_SHORT:
+                early_errors.forget_restart(inner.routine)
                 raise call.interrupt() from None
             if not isinstance(error, Exception):
                 raise
@@ -208,11 +226,7 @@ async def _run(call: DurableCall, step: Step, start: Record) -> tuple[Record, Ex
                 problem = f"{describe(start)} raises {type(error).__name__} before its last record: {error}"
                 raise call.interrupt(DivergedError(problem)) from None
             if (seconds := step.retry_delay(error, tries)) is None:
-                # Record whether it is final, because the rebuilt error may lack the class that `non_retryable` lists.
-                is_final = classify(error, non_retryable=execution.settings.non_retryable).job == "fail"
-                body = {"error": exceptions.describe(error, execution.secrets)}
-                level = logging.INFO if step.is_pause(error) else logging.WARNING
-                return await _end(call, start, {**body, "listed": True} if is_final else body, level), error
+                return await _fail(call, inner, step, start, error), error
         await inner.drain()
         await inner.discard_tails()
         await call.wait(execution.closed, seconds)
@@ -226,6 +240,19 @@ async def _run(call: DurableCall, step: Step, start: Record) -> tuple[Record, Ex
         unstorable.__cause__ = error
         raise call.interrupt(unstorable) from None
     return await _end(call, start, {"value": text}), None
+
+
+async def _fail(call: DurableCall, inner: DurableCall, step: Step, start: Record, error: Exception) -> Record:
+    """Record the error of a step's last try, unless the job restarts instead. `inner` has run its function."""
+    is_final = _is_final(call.execution, error)
+    if (unread := early_errors.find_unread(inner.routine)) is not None:
+        if not is_final:
+            await early_errors.restart_after(inner, error, unread)
+        early_errors.report_unread(call, start, unread)
+    body: dict[str, Any] = {"error": exceptions.describe(error, call.execution.secrets)}
+    if is_final:  # the rebuilt error may lack the class that `non_retryable` lists
+        body["listed"] = True
+    return await _end(call, start, body, logging.INFO if step.is_pause(error) else logging.WARNING)
 
 
 async def _end(call: DurableCall, start: Record, body: dict[str, Any], level: int = logging.WARNING) -> Record:

@@ -96,6 +96,8 @@ def next_try(execution: Execution) -> dict[str, Any] | None:
     versions, because a change may have been deployed before the version was raised. The whole history must still
     match. If none does, the job returns to its own version, so that its error describes the code that it began with.
     """
+    if execution.check == "result":
+        return None
     store, task_id, version = execution.store, execution.job.delivery.message["taskId"], execution.settings.version
     (own, _), newest = store.history.versions(task_id, version), store.history.newest_call()
     if newest is not None and newest.body.get("worker", 0) > version:
@@ -104,6 +106,12 @@ def next_try(execution: Execution) -> dict[str, Any] | None:
         return None
     if store.version < version and execution.has_read_version:
         later = store.version + 1 if store.version < own + CONSECUTIVE_TRIALS_MAX else version
-        report(f"job {task_id} has diverged under version {store.version}, and tries version {later}")
         return {"version": later, "triedBy": task_id}
     return None if store.version == own else {"version": own, "triedBy": task_id}
+
+
+def report_try(execution: Execution, note: Mapping[str, Any]) -> None:
+    """Warn if a note of `next_try` moves the job to a later version."""
+    version = execution.store.version
+    if note.get("version", 0) > version:
+        report(f"job {note['triedBy']} has diverged under version {version}, and tries version {note['version']}")

@@ -84,6 +84,7 @@ class Execution:
         stopping: Set when the worker shuts down.
         check: None, unless this is a replay check. Then it is what the handler must reach: the last record of its
             "history", or its "result".
+        backoff_seconds: The queue's delay after a failure of this attempt.
         phase: How far it has come.
         interrupt: The error that ends the attempt, even if the handler catches `Interrupted` and returns.
         closed: Wakes the waiting calls when the phase reaches `CLOSED`.
@@ -105,6 +106,7 @@ class Execution:
         settings: ExecutionSettings,
         stopping: Signal,
         check: CheckMode | None = None,
+        backoff_seconds: float = 0,
     ) -> None:
         self.job = job
         self.store = store
@@ -112,6 +114,7 @@ class Execution:
         self.stall_seconds = settings.stall_seconds
         self.stopping = stopping
         self.check = check
+        self.backoff_seconds = backoff_seconds
         self.phase = Phase.OPEN
         self.interrupt: BaseException | None = None
         self.closed = Flag()

@@ -69,6 +69,10 @@ class History:
     def records_in(self, routine: int) -> list[Record]:
         return list(self._routines.get(routine, {}).values())
 
+    def notes_in(self, routine: int, field: str) -> list[Record]:
+        """Return the notes of a routine that have a field."""
+        return [each for each in self.records_in(routine) if each.kind == "note" and field in each.body]
+
     def outcome_of(self, start: Record) -> Record | None:
         return self._outcomes.get(start.number)
 

@@ -77,6 +77,7 @@ class Store:
         children: The notes on other jobs, by their IDs.
         imported_children: Those from before an import, whose IDs may now belong to unrelated jobs.
         is_resumed: Whether an earlier attempt has left records.
+        last_loaded: The number of the last record of an earlier attempt, or 0.
         has_appended: Whether this attempt has added a record other than a note.
         version: The version under which the job runs.
         job_id: The ID that its handler sees.
@@ -93,6 +94,7 @@ class Store:
         self.children: dict[str, list[Record]] = {}
         self.imported_children: dict[str, list[Record]] = {}
         self.is_resumed = self.has_appended = False
+        self.last_loaded = 0
         self.version, self.job_id = 1, ""
         self.keep_ms = keep_ms
         self.dropped_writes, self._read_only = 0, read_only
@@ -112,6 +114,7 @@ class Store:
         pages, heads = await self._read(), list[tuple[Fields, list[str]]]()
         first = pages[0]
         self.id, self._last_record = first["historyId"], first["lastRecord"]
+        self.last_loaded = self._last_record
         self._count, self._bytes = first["recordCount"], first["bytes"]
         self.is_resumed, self._stored_keep_ms = self._count > 0, first.get("keepMs")
         for row in (row for page in pages for row in page["records"] if "body" in row):

@@ -12,6 +12,7 @@ from runstate._operations import call_tracking
 from runstate._operations.consuming.delays import parse_delay
 from runstate._operations.durable import tools
 from runstate._operations.durable.calls import DurableCall, run_blocking
+from runstate._operations.durable.early_errors import try_other_version
 from runstate._operations.durable.flows import Step, run_step, run_wait
 from runstate._operations.durable.routines import ROUTINE, Routine
 from runstate._runtime.threads import is_async
@@ -173,6 +174,8 @@ class _Steps:
         call = DurableCall(routine, blocking=self.blocking)
 
         async def interrupt() -> None:
+            if isinstance(error, ValidationError):  # the code of another version may have recorded the result
+                await try_other_version(call)
             raise call.interrupt(NonRetryableError(f"step {self._keys.name!r}: {error}"))
 
         await call.guard(interrupt())

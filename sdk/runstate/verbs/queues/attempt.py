@@ -46,7 +46,7 @@ from runstate.verbs.jobs import Address
 from runstate.verbs.queues.job_bills import open_bills
 from runstate.verbs.queues.queue import Queue
 from runstate.verbs.queues.replay_check import check_result
-from runstate.verbs.queues.retries import delay_fields
+from runstate.verbs.queues.retries import DEFAULT_BACKOFF, delay_fields
 from runstate.verbs.runs import Run
 
 logger = logging.getLogger("runstate")
@@ -98,7 +98,9 @@ class Attempt(CallHooks):
         self.tracker = call_tracking.CallTracker()
         self._durable: Execution | None = None
         if (durable := queue.settings.durable) is not None:
-            self._durable = Execution(job, Store(job, durable.version, durable.keep_ms), durable, stopping)
+            store = Store(job, durable.version, durable.keep_ms)
+            seconds = (self._policy.backoff or DEFAULT_BACKOFF).delay(task["attempt"])
+            self._durable = Execution(job, store, durable, stopping, backoff_seconds=seconds)
         self._checks_replay = check_replay and durable is not None
         # The consumer renews the lease. Only a history, budgets, a timer and a lost lease need the private loop.
         has_budget = task["reservations"] or queue.settings.requirements.budget is not None

@@ -12,8 +12,9 @@ import { RetryLater } from '../consuming/delays.js';
 import { classify } from '../consuming/verdicts.js';
 import { shorten } from './content.js';
 import { describe as describeCall, type Made } from './divergence.js';
+import { findUnread, forgetRestart, reportUnread, restartAfter } from './early-errors.js';
 import { describe, type Description, listedErrors, rebuild, toJson } from './exceptions.js';
-import { nextTry } from './identity.js';
+import { nextTry, reportTry } from './identity.js';
 import { Interrupted, Region, regions } from './regions.js';
 import { type Execution, type NotedCall, Phase, Routine } from './routines.js';
 import { type CallMatch, HANDLER, type HistoryRecord } from './rules.js';
@@ -30,6 +31,10 @@ export function endsAttempt(error: unknown): boolean {
   return job === 'postpone' || job === 'return' || cause !== undefined;
 }
 
+function isFinal({ settings }: Execution, error: unknown): boolean {
+  return classify(error, { listed: (each) => settings.isListed?.(each) ?? false }).job === 'fail';
+}
+
 /** Runs a handler from its first line. Returns its result, or throws what the attempt ends with. */
 export async function runHandler(execution: Execution, handler: () => Promise<unknown>): Promise<unknown> {
   const { job, store, settings } = execution;
@@ -43,6 +48,8 @@ export async function runHandler(execution: Execution, handler: () => Promise<un
     outcome.status === 'rejected' &&
     !(region.isLeft || outcome.reason instanceof Interrupted || endsAttempt(outcome.reason));
   if (hasFailed) execution.forgetWaits();
+  else if (region.wait) forgetRestart(routine);
+  const unread = hasFailed && findUnread(routine);
   execution.advance(Phase.CLOSED);
   await region.drain();
   cancelWarning();
@@ -50,8 +57,13 @@ export async function runHandler(execution: Execution, handler: () => Promise<un
   if (succeeded) return outcome.value;
   job.signal.throwIfAborted();
   if (!hasFailed) execution.stopForWaits();
+  // The handler's error is not recorded, so it needs a restart only if another version may follow.
+  if (unread && execution.interrupt === undefined && nextTry(execution) && !isFinal(execution, outcome.reason)) {
+    await regions.run(region, () => restartAfter(routine, outcome.reason, unread)).catch(() => {});
+  }
   if (execution.interrupt !== undefined) {
-    const note = execution.interrupt instanceof DivergedError && execution.check !== 'result' && nextTry(execution);
+    const note = execution.interrupt instanceof DivergedError && nextTry(execution);
+    if (note) reportTry(execution, note);
     const isNoted = note && (await store.append({ kind: 'note' }, note).catch(() => {}));
     job.abort(new LeaseLostError(ENDED), ['BY_WORKER', ENDED]);
     throw isNoted ? new RetryLater(0) : (execution.interrupt as Error);
@@ -65,12 +77,15 @@ export async function runHandler(execution: Execution, handler: () => Promise<un
 async function noteFailure(routine: Routine, error: unknown): Promise<void> {
   const [{ job, store }, isFailure] = [routine.execution, !endsAttempt(error)];
   const changed = isFailure && (await routine.discardTails());
-  if (changed || store.hasAppended || !store.history.recordsIn(HANDLER).some(({ kind }) => kind === 'step')) return;
-  if (isFailure) {
+  const records = store.history.recordsIn(HANDLER);
+  if (changed || store.hasAppended || !records.some(({ kind }) => kind === 'step')) return;
+  const replayed = records.filter(({ number }) => number < (routine.replay.awaited?.number ?? Infinity));
+  const isTypo = error instanceof ReferenceError;
+  if (isFailure && !isTypo && replayed.some(({ kind, failed }) => kind === 'model' || failed)) {
     job.space.session.warn(
       `job ${job.taskId} failed after it had only replayed its history. A response or an error that a step follows is ` +
         `final. If one is the cause, find it with \`runstate explain ${job.taskId} --content\`, and retry with ` +
-        '--from-step.',
+        "--from-step. If the handler's code is the cause, fix it and retry without that option.",
     );
   } else if (error instanceof RetryLater) {
     job.space.session.warnOnce(
@@ -163,6 +178,7 @@ async function tryStep(routine: Routine, step: Step, start: HistoryRecord, tries
   const [inner, region] = [new Routine(execution, start.number, key), regions.getStore()!.child()];
   const fields = { kind: 'outcome', name: step.name, ends: start.number } as const;
   const [outcome] = await Promise.allSettled([regions.run(region, () => inner.run(() => step.run(key)))]);
+  if (region.wait) forgetRestart(inner);
   if (region.state !== 'running' || execution.job.signal.aborted) throw routine.interrupt();
   if (outcome.status === 'fulfilled') return routine.append(fields, resultBody(routine, step, outcome.value));
   const error: unknown = outcome.reason;
@@ -175,8 +191,11 @@ async function tryStep(routine: Routine, step: Step, start: HistoryRecord, tries
   const ms = step.retryDelayMs?.(error, tries);
   if (ms === undefined) {
     // Record whether it is final, because the rebuilt error may lack the class that `nonRetryable` lists.
-    const isFinal = classify(error, { listed: (each) => execution.settings.isListed!(each) }).job === 'fail';
-    const body = { error: describe(error, step.errors, execution.secrets), listed: isFinal || undefined };
+    const listed = isFinal(execution, error);
+    const unread = findUnread(inner);
+    if (unread && !listed) await restartAfter(inner, error, unread);
+    if (unread) reportUnread(routine, start, unread);
+    const body = { error: describe(error, step.errors, execution.secrets), listed: listed || undefined };
     return routine.append({ ...fields, failed: true }, body);
   }
   await region.drain();

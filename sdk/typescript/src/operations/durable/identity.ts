@@ -84,15 +84,21 @@ async function traceBack(job: JobContext, store: Store, generation: number): Pro
  * versions, because a change may have been deployed before the version was raised. The whole history must still
  * match. If none does, the job returns to its own version, so that its error describes the code that it began with.
  */
-export function nextTry({ job, store, settings, hasReadVersion }: Execution): Body | undefined {
+export function nextTry({ job, store, settings, hasReadVersion, check }: Execution): Body | undefined {
+  if (check === 'result') return undefined;
   const [triedBy, { history, version }] = [job.taskId!, store];
   const [{ own }, worker] = [history.versions(triedBy, settings.version), history.newestCall()?.body.worker ?? 0];
   if (worker > settings.version) return { needsWorker: worker };
   if (store.hasAppended || (version === own && history.trial(triedBy))) return undefined;
   if (version < settings.version && hasReadVersion) {
     const next = version < own + CONSECUTIVE_TRIALS_MAX ? version + 1 : settings.version;
-    job.space.session.warn(`job ${triedBy} has diverged under version ${version}, and tries version ${next}`);
     return { version: next, triedBy };
   }
   return version === own ? undefined : { version: own, triedBy };
+}
+
+/** Warns if a note of `nextTry` moves the job to a later version. */
+export function reportTry({ job, store }: Execution, { version = 0 }: Body): void {
+  if (version <= store.version) return;
+  job.space.session.warn(`job ${job.taskId} has diverged under version ${store.version}, and tries version ${version}`);
 }

@@ -40,6 +40,8 @@ export interface ExecutionSettings {
   repeatableTools: readonly RegExp[];
   /** Returns whether the worker is shutting down. */
   isStopping?(): boolean;
+  /** Returns the queue's delay after a failure of this attempt. */
+  backoffMs?(): number;
   /** Returns whether the queue's `nonRetryable` matches an error. */
   isListed?(error: unknown): boolean;
 }

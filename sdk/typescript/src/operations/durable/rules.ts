@@ -88,6 +88,11 @@ export class History {
     return [...(this.#routines.get(routine) ?? [])];
   }
 
+  /** Returns the notes of a routine that have a field. */
+  notesIn(routine: number, field: string): HistoryRecord[] {
+    return this.recordsIn(routine).filter(({ kind, body }) => kind === 'note' && field in body);
+  }
+
   outcomeOf(start: HistoryRecord): HistoryRecord | undefined {
     return this.#outcomes.get(start.number);
   }

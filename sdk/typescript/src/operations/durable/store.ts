@@ -31,7 +31,7 @@ const PART_CHARACTERS = 60_000;
 const RECORDS_PER_REQUEST = 64;
 const DISCARDS_PER_REQUEST = 256;
 const CHARACTERS_PER_REQUEST = 4 * PART_CHARACTERS;
-const LOGGED_CHARACTERS = 500; // of an error
+export const LOGGED_CHARACTERS = 500; // of an error
 
 type Query = RequestParts<'GET /tasks/{taskId}/steps'>['query'];
 
@@ -86,6 +86,8 @@ export class Store {
   readonly importedChildren = new Map<string, HistoryRecord[]>();
   /** Whether an earlier attempt has left records. */
   isResumed = false;
+  /** The number of the last record of an earlier attempt, or 0. */
+  lastLoaded = 0;
   /** Whether this attempt has added a record other than a note. */
   hasAppended = false;
   /** The version under which the job runs. */
@@ -126,6 +128,7 @@ export class Store {
     const pages = await this.#read({});
     ({ historyId: this.id, lastRecord: this.#lastRecord, recordCount: this.#count, bytes: this.#bytes } = pages[0]!);
     [this.isResumed, this.#storedKeepMs] = [this.#count > 0, pages[0]!.keepMs];
+    this.lastLoaded = this.#lastRecord;
     const heads: { row: Wire<'StepView'>; parts: string[] }[] = [];
     for (const row of pages.flatMap(({ records }) => records).filter(({ body }) => body !== undefined)) {
       const last = heads.at(-1);

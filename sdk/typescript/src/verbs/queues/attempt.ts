@@ -75,8 +75,9 @@ export class Attempt {
   async #handle(isStopping: () => boolean, checkReplay: boolean): Promise<void> {
     const [{ handler, retries, durable: settings }, { message }, call] = [this.#queue, this.#received, this.#call];
     const isListed = (error: unknown): boolean => this.#isListed(error);
+    const backoffMs = (): number => retries.delayMs(message.attempt, false)!;
     const store = settings && new Store(this.#received, settings.version, settings.keepMs);
-    const durable = store && new Execution(this.#job, store, { ...settings, isStopping, isListed });
+    const durable = store && new Execution(this.#job, store, { ...settings, isStopping, isListed, backoffMs });
     const check = durable && checkReplay ? resultCheck(this.#queue, this.#received, this.#run) : undefined;
     const timeout = retries.timeoutMs === Infinity ? undefined : new LinkedController();
     let cancelTimer = (): void => {};

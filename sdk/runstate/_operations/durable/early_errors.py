@@ -1,0 +1,80 @@
+"""Handle an *early error*: one that a routine raises before it is back where an earlier attempt left it.
+
+The same code has passed that point before, so the cause is a short outage, a deploy or a deliberate check. If the error
+became a step's outcome at once, a framework could catch it, and the job would succeed with its approval unread.
+"""
+
+from __future__ import annotations
+
+from runstate._operations.consuming.delays import RetryLater
+from runstate._operations.consuming.deliveries import format_error
+from runstate._operations.durable import exceptions
+from runstate._operations.durable.calls import LOGGED_CHARACTERS, DurableCall
+from runstate._operations.durable.content import shorten
+from runstate._operations.durable.divergence import describe
+from runstate._operations.durable.identity import next_try, report_try
+from runstate._operations.durable.routines import Phase, Routine
+from runstate._operations.durable.rules import Record
+from runstate._runtime.reporting import report
+
+
+def find_unread(routine: Routine) -> Record | None:
+    """Return the first step or wait of an earlier attempt that a routine would leave behind if it failed now."""
+    store = routine.execution.store
+    with store.lock:
+        records = store.history.records_in(routine.number)
+        open_waits = (each for each in records if each.kind == "wait" and store.history.outcome_of(each) is None)
+        unread = routine.replay.next_start(0) or next(open_waits, None)
+    return unread if unread is not None and unread.number <= store.last_loaded else None
+
+
+async def restart_after(call: DurableCall, error: BaseException, unread: Record) -> None:
+    """Raise Interrupted to restart the job after an early error in the call's routine, unless nothing is left to try.
+
+    The job's own version gets a second try first. Otherwise a single failed connection could move the job to a later
+    version whose code also fits its history.
+    """
+    execution = call.execution
+    task_id = execution.job.delivery.message["taskId"]
+    with call.store.lock:
+        has_restarted = _restart_notes(call.routine) or call.store.history.trial(task_id)
+    if has_restarted:
+        await try_other_version(call)
+        return
+    text = shorten(exceptions.redact(format_error(error), execution.secrets), LOGGED_CHARACTERS)
+    report(f"job {task_id} restarts once, because its replay failed before {describe(unread)}: {text}")
+    await call.append("note", {"restarted": True})
+    raise call.interrupt(RetryLater(execution.backoff_seconds))
+
+
+async def try_other_version(call: DurableCall) -> None:
+    """Raise Interrupted to restart the job under another version, if one may fit its history."""
+    if call.execution.phase is Phase.INTERRUPTED:  # another branch may have begun a trial already
+        raise call.interrupt()
+    if (note := next_try(call.execution)) is not None:
+        interrupted = call.interrupt(RetryLater(0))  # first, because another branch's new call would end the trial
+        report_try(call.execution, note)
+        await call.append("note", note)
+        raise interrupted
+
+
+def report_unread(call: DurableCall, start: Record, unread: Record) -> None:
+    """Warn that an early error has become the outcome of a step."""
+    job_id = call.execution.job.delivery.message["taskId"]
+    report(
+        f"job {job_id}: {describe(start)} has failed before it came back to {describe(unread)}. It leaves its records "
+        f"from there on unread, and any answer that it waited for. `runstate explain {job_id}` shows what it had done. "
+        "If it fails there on purpose, move that check after its wait."
+    )
+
+
+def forget_restart(routine: Routine) -> None:
+    """Once a routine is back at a wait, allow it another restart, because a chat can meet many outages."""
+    store = routine.execution.store
+    with store.lock:
+        if routine.waits and routine.execution.check is None and routine.replay.awaited is None:
+            store.discard(_restart_notes(routine))
+
+
+def _restart_notes(routine: Routine) -> list[Record]:
+    return routine.execution.store.history.notes_in(routine.number, "restarted")
