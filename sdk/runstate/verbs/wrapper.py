@@ -11,6 +11,7 @@ from types import FrameType, FunctionType
 from typing import Any, TypeVar, cast
 
 from runstate._operations import call_tracking
+from runstate._operations.durable.routines import keeping_busy
 from runstate._runtime.checking import is_checking
 from runstate._runtime.loop import run_async, run_sync
 from runstate._runtime.sync_bridge import in_a_loop
@@ -28,6 +29,7 @@ from runstate.verbs.runs import USE, Run, Use
 
 F = TypeVar("F", bound=Callable[..., Any])
 
+_ENDING = "the last request of a decorated call"
 _COLLECT = "collect the items and return them, such as in a list"
 
 
@@ -99,7 +101,8 @@ class _Calls:
             return self.blocking(args, kwargs, in_loop, stack)
         finally:
             if stack.must_finish:
-                run_sync(stack.finish(), shield=True)
+                with keeping_busy(_ENDING):
+                    run_sync(stack.finish(), shield=True)
 
     async def call_async(self, args: Args, kwargs: Kwargs) -> Any:
         """Call an async function."""
@@ -111,7 +114,8 @@ class _Calls:
             return await self.waiting(args, kwargs, _invoke, awaited=True, stack=stack)
         finally:
             if stack.must_finish:
-                await run_async(stack.finish(), shield=True)
+                with keeping_busy(_ENDING):
+                    await run_async(stack.finish(), shield=True)
 
     def predicts_async(self, args: Args, kwargs: Kwargs, in_loop: bool) -> bool:
         """Return whether this wrapper would not block, although an outer one does. Only earlier results can differ."""

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from runstate._operations.durable import calls, check, routines, store
+from runstate._operations.durable import branches, calls, check, routines, store
 from runstate._runtime import clock
 from tests.sdk.durable.scene import ReplayClock, Scene
 from tests.sdk.verbs.conftest import client as client
@@ -21,7 +21,7 @@ def scene(client, name):
 def replay_clock(monkeypatch):
     """Replace the clock by which a worker finds that a replay is stuck, or that a branch is idle."""
     made = ReplayClock()
-    for module in (calls, check, routines, store):
+    for module in (branches, calls, check, routines, store):
         monkeypatch.setattr(module, "clock", SimpleNamespace(now=clock.now, monotonic=made.monotonic))
     stop = threading.Event()
     ticker = threading.Thread(target=made.tick, args=[stop])

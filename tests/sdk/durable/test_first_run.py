@@ -4,6 +4,7 @@ import asyncio
 import dataclasses
 import json
 import logging
+import os
 import threading
 from types import SimpleNamespace
 
@@ -199,19 +200,50 @@ def test_embeddings_are_recorded_only_outside_steps(scene, warned):
     assert (paid, warned()) == (["passage", "question"], [])
 
 
-@pytest.mark.parametrize("was_recorded", [True, False], ids=["as by 0.2.0", "today"])
-def test_embeddings_in_an_unfinished_step_are_replayed_or_else_reported(scene, warned, monkeypatch, was_recorded):
+@pytest.mark.parametrize(
+    ("target", "value", "calls"),
+    [
+        (None, None, 2),
+        ("runstate.llm.adapters.transports.is_step_embedding", lambda *_: False, 2),
+        ("runstate._operations.durable.embeddings.STEP_BYTES_MAX", 100, 3),
+        ("runstate._operations.durable.store.Store.is_half_full", True, 4),
+    ],
+    ids=["today", "as by 0.2.0", "beyond the limit", "half full"],
+)
+def test_embeddings_in_an_unfinished_step_are_replayed_or_else_reported(
+    scene, warned, monkeypatch, target, value, calls
+):
     embed = embedder(scene, paid := [])
 
     @step
     async def answer():
-        return [await embed("question"), await areceive("ok")]
+        vectors = [await embed("question"), await embed("question")]
+        await scene.ask("draft")
+        await areceive("ok")
+        return vectors
 
     scene.start(answer)
     with monkeypatch.context() as patch:
-        if was_recorded:
-            patch.setattr("runstate.llm.adapters.transports.is_left_out", lambda *_: False)
+        if target:
+            patch.setattr(target, value)
         scene.pause()
+    assert scene.client.check_replay().ok == (calls == 2)
     scene.job.send("ok", True)
-    assert scene.finish() == [[1 if was_recorded else 2], True]
-    assert ["pays again for embeddings" in text for text in warned()] == [True] * (len(paid) - 1)
+    assert scene.finish() == {2: [[1], [2]], 3: [[1], [3]], 4: [[3], [4]]}[calls]
+    assert len(paid) == calls
+    assert ["pays again for embeddings" in text for text in warned()] == [True] * (calls > 2)
+
+
+def test_a_finished_step_frees_the_room_of_its_embeddings(scene, monkeypatch):
+    monkeypatch.setattr("runstate._operations.durable.store.BYTES_MAX", 100_000)
+    http = metered(scene, lambda _: httpx2.Response(200, json={"data": os.urandom(15_000).hex()}))
+
+    @step
+    async def index(page):
+        await scene.act((await http.post("/embeddings", json={"model": "small", "input": "text"})).text[:30])
+        return page == 5 and await areceive("ok")
+
+    async def program():
+        return [await index(page) for page in range(6)][-1]
+
+    assert scene.restart(program, approve=True) is True

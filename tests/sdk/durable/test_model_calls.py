@@ -6,6 +6,7 @@ import os
 import threading
 import traceback
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import aclosing
 from decimal import Decimal
 
 import httpx2
@@ -421,3 +422,64 @@ def test_warns_of_a_call_in_a_thread_without_the_handlers_context(client, name, 
         with serving(client):
             assert ask(1) == REPLY
     assert f"a call of meter {name!r} is not recorded" in caplog.text
+
+
+def test_a_step_replays_its_embeddings(world):
+    world.connect(lambda _: httpx2.Response(200, json={"data": [world.sent], "usage": {"prompt_tokens": 1}}))
+
+    @step
+    async def search():
+        world.seen.append(await world.post(URL.replace("chat/completions", "embeddings"), {"input": "señor"}))
+        await runstate.areceive("ok", timeout=0)
+        if len(world.seen) == 1:
+            raise RetryLater(0)
+
+    world.run(search)
+    assert (world.sent, world.seen[0]) == (1, world.seen[1])
+
+
+@pytest.mark.parametrize("reads_to_end", [True, False])
+def test_calls_about_the_first_piece_of_a_stream_are_replayed(world, reads_to_end):
+    """One call is recorded before the stream, and a wait and another call after it."""
+    checked = threading.Event()
+    replies = iter([stream_of(EVENTS[0], checked, *EVENTS[1:])])
+    world.connect(lambda _: next(replies, httpx2.Response(200, json=REPLY)))
+
+    async def program():
+        async with aclosing(world.chunks(URL, STREAMED)) as chunks:
+            _, first = await anext(chunks)
+            await world.post()
+            checked.set()
+            await runstate.areceive("ok", timeout=0)
+            await world.post()
+            return reads_to_end and b"".join([first, *[chunk async for _, chunk in chunks]])
+
+    assert world.run_twice(program, attempts=1) == (reads_to_end and b"".join(EVENTS))
+    assert world.sent == 3
+
+
+def test_a_stream_that_lost_a_race_to_a_later_call_loses_it_again(client, name):
+    world = World(client, name, blocking=False)
+    answered = threading.Event()
+    replies = iter([stream_of(EVENTS[0], answered, *EVENTS[1:])])
+    world.connect(lambda _: next(replies, httpx2.Response(200, json=REPLY)))
+
+    async def program():
+        opened = asyncio.Event()
+        order = []
+
+        async def read():
+            async for _ in world.chunks(URL, STREAMED):
+                opened.set()
+            order.append("stream")
+
+        async def ask():
+            await opened.wait()
+            await world.post()
+            order.append("call")
+            answered.set()
+
+        await asyncio.gather(read(), ask())
+        return order
+
+    assert (world.run_twice(program), world.sent) == (["call", "stream"], 2)

@@ -5,12 +5,14 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
+from functools import partial
 
 import pytest
 
 import runstate
 from chaos.harness.waiting import HANG_SECONDS
 from runstate import ConfigError, RetryLater, areceive, areceive_any, step
+from runstate._operations.durable import branches
 from runstate._operations.durable.routines import ROUTINE
 from runstate.testing import server
 from tests.sdk.durable.scene import until
@@ -278,3 +280,87 @@ def test_the_time_of_other_branches_does_not_extend_a_wait(scene, replay_clock):
     scene.start(program)
     scene.pause()
     assert 3_240_000 < next(events).data["delayMs"] <= 3_300_000
+
+
+async def outlast_idle_time(handler):
+    await until(lambda: handler.waits)
+    await asyncio.sleep(5 * branches.IDLE_SECONDS)
+
+
+@pytest.mark.parametrize("form", ["async", "thread", "stacked", "returned awaitable"])
+def test_a_pause_lets_a_once_call_finish(scene, caplog, form):
+    async def program():
+        handler = ROUTINE.get()
+
+        async def look_up():
+            scene.effects.append("look up")
+            await outlast_idle_time(handler)
+
+        once = partial(scene.client.once, name="look_up")
+        calls = {
+            "async": once(look_up),
+            "thread": partial(asyncio.to_thread, once(lambda: asyncio.run(look_up()))),
+            "stacked": once(scene.client.slots(scene.name, look_up, max=1)),
+            "returned awaitable": once(lambda: asyncio.ensure_future(look_up())),
+        }
+
+        async def branch():
+            call = calls[form]()
+            await call
+            await scene.act("email")
+
+        await asyncio.gather(branch(), areceive("ok"))
+
+    scene.restart(program, approve=True)
+    assert (scene.effects, warned(caplog, "pauses")) == (["look up", "email", "|"], [])
+
+
+@pytest.mark.parametrize("form", ["take", "block", "decorator"])
+def test_a_pause_lets_a_wait_for_a_quota_finish(scene, memory_server, form):
+    quota = f"{scene.name}-emails"
+    limit = scene.client.limit(quota, max=1, per="5m", mode="sliding", timeout="1h")
+    limit(lambda: None)()
+
+    async def email():
+        if form == "take":
+            await scene.client.atake(quota, timeout="1h")
+        elif form == "block":
+            async with limit:
+                pass
+        await (limit(scene.act) if form == "decorator" else scene.act)("email")
+
+    async def refill():
+        await outlast_idle_time(ROUTINE.get())
+        await asyncio.to_thread(memory_server.advance, "6m")
+
+    scene.start(lambda: asyncio.gather(email(), refill(), areceive("ok")))
+    scene.pause()
+    assert scene.effects == ["email"]
+
+
+def test_a_once_call_that_outlasts_the_time_for_other_branches_warns(scene, caplog):
+    scene.start(
+        lambda: asyncio.gather(scene.client.once(scene.crash, name="report", key=lambda: "1")(), areceive("ok")),
+        **IMPATIENT,
+    )
+    scene.pause()
+    (warning,) = warned(caplog)
+    assert "pauses for a message before once 'report' has finished" in warning
+
+
+@pytest.mark.parametrize("wait", [areceive, partial(asyncio.to_thread, runstate.receive)], ids=["task", "thread"])
+def test_slow_turns_of_the_loop_do_not_make_a_branch_idle(scene, replay_clock, monkeypatch, wait):
+    monkeypatch.setattr(branches, "BLOCKED_LOOP_SECONDS", HANG_SECONDS)
+
+    async def branch():
+        handler = ROUTINE.get()
+        await step(until, key=lambda _: "paused")(lambda: handler.waits)
+        for _ in range(10):  # as nested tasks take, while another job blocks the loop at each turn
+            replay_clock.advance(1)
+            time.sleep(branches.IDLE_SECONDS / 2)
+            await asyncio.sleep(0)
+        await scene.act("email")
+
+    scene.start(lambda: asyncio.gather(branch(), wait("ok")))
+    scene.pause()
+    assert scene.effects == ["email"]

@@ -16,6 +16,7 @@ from typing import Any, NoReturn, TypeVar
 from runstate._operations.billing.charges import note_paused
 from runstate._operations.call_tracking import setting
 from runstate._operations.consuming.delays import DELAY_SECONDS_MAX, RetryLater
+from runstate._operations.durable.branches import IDLE_SECONDS, let_siblings_continue, warn_if_cut_off
 from runstate._operations.durable.content import failure_text, shorten
 from runstate._operations.durable.divergence import BLOCKED_LOOP, Made, Unmatched, describe, digest, explain
 from runstate._operations.durable.routines import ROUTINE, Phase, Routine, RoutineState, current_runner
@@ -31,7 +32,6 @@ T = TypeVar("T")
 
 TIMEOUT_MARGIN_SECONDS = 1.0  # by which a caller's timeout may fire later than it did the first time
 CERTAIN_STALL_SECONDS = 1.0  # replaces `stall_seconds` if the task or thread that made the awaited call is waiting
-IDLE_SECONDS = 0.1  # that a branch may take between two calls, while another waits for a message
 LOGGED_CHARACTERS = 500  # of an error
 
 logger = logging.getLogger("runstate")
@@ -378,42 +378,20 @@ class DurableCall:
         that it holds.
         """
         try:
-            return await self._as_busy(work)
+            with self.routine.busy_with():
+                return await work
         except asyncio.CancelledError:
             self.routine.runner = None
             raise
         except Interrupted:
             if not self.execution.job.has_ended:
                 note_paused()
-            await self._let_siblings_continue()
+            await let_siblings_continue(self.routine, self.wait, blocking=self.blocking)
             await self._wait_for(list(self.routine.running), self.execution.stall_seconds)
+            warn_if_cut_off(self.routine)
             self.routine.advance(RoutineState.LEFT)
             if (task := self.routine.task) is None:
                 raise
             if self.blocking or task is not asyncio.current_task():
                 call_in(task.get_loop(), task.cancel)  # a framework may run the call in a task that nobody awaits
         raise asyncio.CancelledError  # in a thread too, because frameworks log any other BaseException of a tool
-
-    async def _as_busy(self, work: Awaitable[T]) -> T:
-        self.routine.busy.add(self)
-        if not self._is_own:
-            self.routine.has_branches = True
-        try:
-            return await work
-        finally:
-            self.routine.active_at = clock.monotonic()
-            self.routine.busy.discard(self)
-
-    async def _let_siblings_continue(self) -> None:
-        """After a wait, let the routine's other branches make calls until they are idle or the time is up.
-
-        Otherwise a slow approval in one branch would hold up the work of all others until it arrives.
-        """
-        execution, routine = self.execution, self.routine
-        while routine.has_branches and not routine.is_closed:
-            if clock.monotonic() >= execution.closes_at or (self.blocking and in_a_loop()):
-                execution.advance(Phase.CLOSED)
-            elif routine.busy or routine.running or clock.monotonic() < routine.active_at + IDLE_SECONDS:
-                await self.wait(execution.closed, IDLE_SECONDS / 2)
-            else:
-                return

@@ -14,7 +14,7 @@ from typing import Any
 from runstate._operations.consuming.delays import RetryLater
 from runstate._operations.durable.divergence import describe
 from runstate._operations.durable.identity import choose_version, find_job_id
-from runstate._operations.durable.routines import CheckMode, Execution, ExecutionSettings
+from runstate._operations.durable.routines import ROUTINE, CheckMode, Execution, ExecutionSettings
 from runstate._operations.durable.rules import HANDLER, Record, Replay
 from runstate._operations.durable.store import Store
 from runstate._operations.job_context import JOB, JobContext, State
@@ -98,7 +98,9 @@ class Check:
 
     async def _replay(self, execution: Execution, handler: Callable[[Execution], Awaitable[Any]]) -> Finding | None:
         def refuse(action: str) -> Exception:
-            self._refused = self._refused or f"its handler {action} outside a step, which a check must not do."
+            routine = ROUTINE.get()
+            where = "outside a step" if routine is None or routine.number == HANDLER else "in an unfinished step"
+            self._refused = self._refused or f"its handler {action} {where}, which a check must not do."
             execution.stop(error := ConfigError(f"the replay check has ended, because {self._refused}"))
             return error
 

@@ -179,6 +179,7 @@ async def _replay(call: DurableCall, made: Made, *identity: str) -> tuple[dict[s
     await call.play(start, outcome)
     if outcome is None:
         await call.go_live(start, after_responses=True)
+        call.routine.embeddings.write()
     return body, start, outcome
 
 
@@ -239,7 +240,9 @@ async def _run(call: DurableCall, step: Step, start: Record) -> tuple[Record, Ex
         unstorable = NonRetryableError(f"step {step.name!r} has run, but its result cannot be recorded: {error}")
         unstorable.__cause__ = error
         raise call.interrupt(unstorable) from None
-    return await _end(call, start, {"value": text}), None
+    outcome = await _end(call, start, {"value": text})
+    inner.routine.embeddings.discard()
+    return outcome, None
 
 
 async def _fail(call: DurableCall, inner: DurableCall, step: Step, start: Record, error: Exception) -> Record:

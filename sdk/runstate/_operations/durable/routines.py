@@ -6,7 +6,7 @@ import asyncio
 import math
 import threading
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass
 from enum import IntEnum, auto
@@ -15,6 +15,7 @@ from typing import Any, Literal
 from runstate._operations.call_tracking import call_variable, setting
 from runstate._operations.consuming.delays import DELAY_SECONDS_MAX, RetryLater
 from runstate._operations.durable.divergence import Unmatched
+from runstate._operations.durable.embeddings import Embeddings
 from runstate._operations.durable.rules import Record, Replay
 from runstate._operations.durable.store import Store
 from runstate._operations.durable.tools import ToolWatch
@@ -31,6 +32,12 @@ RUNNING: set[Execution] = set()  # the attempts of this process
 def outside_history(wanted: bool = True) -> AbstractContextManager[None]:
     """Return a block whose calls are not recorded."""
     return setting(ROUTINE, None) if wanted and ROUTINE.get() is not None else nullcontext()
+
+
+def keeping_busy(name: str) -> AbstractContextManager[None]:
+    """Return a block for an unrecorded call of the SDK, which a pause lets finish. Without a name, it does nothing."""
+    routine = ROUTINE.get()
+    return routine.busy_with(name) if name and routine is not None else nullcontext()
 
 
 def current_runner() -> object:
@@ -161,9 +168,11 @@ class Routine:
         runner: That task or its thread. None after a cancelled call, whose missing record would look like a divergence.
         unmatched: Its calls that had no record although records were left.
         tools: Follows the tool calls of its responses.
+        embeddings: Those that it has requested, if it is a step.
+        model_calls: The number of its own model calls so far.
         state: How far an interrupt has come in it.
         waits: The names of the waits in it, at any depth, that found no message.
-        busy: Its own calls that have neither ended nor been interrupted.
+        busy: Its own calls that have neither ended nor been interrupted. Those without a record have their names.
         active_at: When one of them last did either.
         has_branches: Whether a task or thread other than its runner has made a call in it.
         running: The unfinished steps and model calls in it at any depth, by the flag of their end, with their tasks.
@@ -182,10 +191,12 @@ class Routine:
         self.runner: object = None
         self.unmatched: list[Unmatched] = []
         self.tools = ToolWatch(execution.settings.repeatable_tools)
+        self.embeddings = Embeddings(execution.store, number)
+        self.model_calls = 0
         self.state = RoutineState.RUNNING
         self.has_branches = False
         self.waits: list[str] = []
-        self.busy: set[object] = set()
+        self.busy: dict[object, str] = {}
         self.active_at = 0.0
         self.running: dict[Flag, asyncio.Task[Any] | None] = {}
         self.responses: set[Flag] = set()
@@ -225,6 +236,19 @@ class Routine:
         execution.advance(Phase.PAUSING)
         for routine in self.lineage():
             routine.waits.append(name)
+
+    @contextmanager
+    def busy_with(self, name: str = "") -> Iterator[None]:
+        """Count the caller's branch as busy during a call."""
+        call = object()
+        self.busy[call] = name
+        if current_runner() is not self.runner:
+            self.has_branches = True
+        try:
+            yield
+        finally:
+            self.active_at = clock.monotonic()
+            del self.busy[call]
 
     def note_work(self, name: str) -> None:
         """Note the call of a step or a `once` function, which may be a tool."""

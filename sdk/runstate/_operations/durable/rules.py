@@ -31,6 +31,7 @@ class Record:
         ends: For an outcome, the number of its start.
         receives: For the outcome of a wait, the number of its message, or 0.
         parts: The number of further records that its body takes in the cluster.
+        size: The bytes of its body there.
         generation: The generation of the job that appended it, if it was read from the cluster.
     """
 
@@ -43,6 +44,7 @@ class Record:
     ends: int = 0
     receives: int = 0
     parts: int = 0
+    size: int = 0
     generation: int = 0
 
 
@@ -184,6 +186,7 @@ class Replay:
         self._occurrences: Counter[str] = Counter()
         self._first_requests: dict[str, str] = {}  # by conversation
         self._guessed: set[str] = set()
+        self.being_read: set[Record] = set()  # streams that were returned early, and whose end no caller awaits yet
 
     def _count(self, identity: str) -> str:
         self._occurrences[identity] += 1
@@ -245,6 +248,8 @@ class Replay:
 
     def note_returned(self, record: Record) -> None:
         self._due.pop(record.number, None)
+        while (stream := self.awaited) is not None and stream in self.being_read:  # its reader may await a later record
+            del self._due[stream.number]
 
     def to_discard_if_stuck(self) -> list[Record]:
         """Return the tail from the awaited record on, or nothing if a start depends on it and the job has diverged."""

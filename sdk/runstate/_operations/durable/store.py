@@ -129,7 +129,7 @@ class Store:
                 if (body := _decode("".join(parts))) is None:  # its worker died between two parts
                     self._discard(range(row["number"], row["number"] + len(parts)))
                     continue
-                self.history.add(record := _record(row, body, len(parts) - 1))
+                self.history.add(record := _record(row, body, parts))
                 if "child" in body:
                     notes = self.imported_children if record.number in self.imported else self.children
                     notes.setdefault(body["child"], []).append(record)
@@ -213,12 +213,13 @@ class Store:
         self.has_appended |= kind != "note"
         self._format = max([self._format, *(FORMATS_BY_FIELD.get(each, 1) for each in body)])
         self._count, self._bytes = self._count + len(parts), self._bytes + len(text)
-        self.history.add(record := _record(head, body, len(rest)))
+        self.history.add(record := _record(head, body, parts))
         return record, self._enqueue([_Write(head, companion=companion), *map(_Write, rest)])
 
     def discard(self, records: Sequence[Record]) -> Flag:
         """Remove records, and return the flag of the write."""
         self.history.discard(records)
+        self._bytes -= sum(each.size for each in records)
         return self._discard([each.number + part for each in records for part in range(each.parts + 1)])
 
     def _discard(self, numbers: Sequence[int]) -> Flag:
@@ -310,9 +311,10 @@ class Store:
             raise
 
 
-def _record(row: Fields, body: Fields, parts: int) -> Record:
+def _record(row: Fields, body: Fields, parts: Sequence[str]) -> Record:
     optional = {name: row[name] for name in ("name", "failed", "ends", "receives", "generation") if name in row}
-    return Record(row["number"], row["kind"], row.get("parent", 0), body, parts=parts, **optional)
+    size = sum(map(len, parts))
+    return Record(row["number"], row["kind"], row.get("parent", 0), body, parts=len(parts) - 1, size=size, **optional)
 
 
 def _encode(body: Fields) -> str:

@@ -2,6 +2,9 @@
 
 Requests are stored only as hashes. A response is recorded before its caller sees its end. A stream is therefore read
 to its end in the background, even if its caller has closed it.
+
+A caller may pass the first pieces of a stream to another model, whose reply is then recorded before the stream. So the
+stream's record says how much of it could be `readEarly`, and a replay returns that part without waiting for its turn.
 """
 
 from __future__ import annotations
@@ -9,8 +12,9 @@ from __future__ import annotations
 import asyncio
 import queue
 import threading
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import Callable
 from contextvars import copy_context
+from functools import partial
 from typing import Any
 
 from runstate._operations.durable import exceptions
@@ -18,12 +22,13 @@ from runstate._operations.durable.calls import DurableCall, run_blocking
 from runstate._operations.durable.divergence import Made
 from runstate._operations.durable.flows import ends_attempt
 from runstate._operations.durable.routines import Routine, outside_history
-from runstate._operations.durable.rules import HANDLER, Record
+from runstate._operations.durable.rules import Record
 from runstate._runtime import clock
 from runstate._runtime.reporting import report, report_once
 from runstate.errors import LeaseLostError, StoppedError
-from runstate.llm.adapters.bodies import derive, with_body
+from runstate.llm.adapters.bodies import with_body
 from runstate.llm.adapters.exchanges import Exchange
+from runstate.llm.adapters.queued_bodies import Item, Items, queued_body
 from runstate.llm.adapters.recorded_form import recorded_headers, replayed_headers, secrets_of
 from runstate.llm.adapters.request_identity import Identity
 from runstate.llm.adapters.thinking import without_stale_thinking
@@ -34,24 +39,6 @@ from runstate.llm.refusals import before_sending, was_not_sent
 
 Prepare = Callable[[Any, Json], Exchange]  # takes a request and its parsed body
 Send = Callable[[Exchange], Any]  # sends it through the meter
-Item = bytes | BaseException | None  # a chunk, or the end of a stream
-
-
-def is_left_out(routine: Routine, identity: Identity) -> bool:
-    """Return whether a call is for embeddings in a step, which would fill the history. SDK 0.2.0 recorded those."""
-    if routine.number == HANDLER or not identity.api.endswith("embeddings"):
-        return False
-    with routine.execution.store.lock:
-        if routine.replay.has_request(identity.request):
-            return False
-        is_repeated = routine.replay.awaited is not None
-    if is_repeated:
-        report_once(
-            f"job {routine.execution.job.delivery.message['taskId']} pays again for embeddings, because they are not "
-            "recorded inside a step, and that step is unfinished. Give them a step of their own.",
-            ("repeated embeddings", routine.execution.job.delivery.queue_id),
-        )
-    return True
 
 
 class RecordedCall:
@@ -78,16 +65,19 @@ class RecordedCall:
         self._content = bytearray()
         self._summary = Summary(identity.api)
         self._passed = 0
+        self._calls_at_open = 0  # the routine's model calls when its stream was returned
         tools = identity.conversation.tools
         self._secrets = secrets_of(request)
         with self._call.store.lock:
+            routine.model_calls += 1
             routine.execution.secrets |= self._secrets
             self._match = routine.replay.match_request(identity.request, identity.conversations, tools)
             unrecorded = list(routine.tools.unrecorded(identity.returns))
             self._mark = routine.tools.note_request(tools)
         for names in unrecorded:
             _warn_of_tools(routine, names)
-        self._fields = self._call.note_match(Made("model", self._model, identity.parts, tools), self._match.record)
+        self._made = Made("model", self._model, identity.parts, tools)
+        self._fields = self._call.note_match(self._made, self._match.record)
 
     async def run(self, send: Send) -> Any:
         """Return the recorded response, or else send the request."""
@@ -99,12 +89,25 @@ class RecordedCall:
         if match.record is None:
             await call.go_live()
             return await call.start(self._send(send), cancellable=True)
-        await call.play(match.record)
+        with call.store.lock:
+            is_early = "readEarly" in match.record.body and not call.routine.replay.is_next(match.record)
+            if is_early:
+                call.routine.replay.being_read.add(match.record)
+        if not is_early:
+            await call.play(match.record)
         if match.record.failed:
             self._note_failed()
         else:
             self._note_response(match.record.body)
-        return self._replayed(match.record)
+        return self._replayed(match.record, is_early=is_early)
+
+    async def _play_end(self, record: Record) -> None:
+        """Wait for the turn of a stream that was returned early. Its reader may be another task than its caller."""
+        call = DurableCall(self._call.routine, blocking=self._call.blocking)
+        call.note_match(self._made, record)
+        with call.store.lock:
+            call.routine.replay.being_read.discard(record)
+        await call.play(record)
 
     def _note_response(self, body: Json) -> None:
         with self._call.store.lock:
@@ -114,16 +117,20 @@ class RecordedCall:
         with self._call.store.lock:
             self._call.routine.replay.note_failed(self._match)
 
-    def _replayed(self, record: Record) -> Any:
+    def _replayed(self, record: Record, *, is_early: bool) -> Any:
         error = exceptions.rebuild(record.body["error"]) if "error" in record.body else None
         if error is not None and "status" not in record.body:
             if was_not_sent(error):
                 with before_sending():
                     raise error
             raise error
-        items = [record.body["content"].encode("latin-1"), error]
+        content = record.body["content"].encode("latin-1")
+        items = [content, error]
+        if is_early:
+            size = record.body["readEarly"]
+            items = [content[:size], partial(self._play_end, record), content[size:], error]
         headers = replayed_headers(record.body["status"], record.body["headers"])
-        return self._http.Response(record.body["status"], headers=headers, stream=self._stream(_Items(items)))
+        return self._http.Response(record.body["status"], headers=headers, stream=self._stream(Items(items)))
 
     # ------------------------------------------------------------------ a live call
 
@@ -144,7 +151,7 @@ class RecordedCall:
                 raise
         else:
             await self._record(response, failed=not response.is_success)
-            return with_body(self._http, self._request, response, self._stream(_Items([bytes(self._content), None])))
+            return with_body(self._http, self._request, response, self._stream(Items([bytes(self._content), None])))
         raise redacted  # outside the `except` block, so that no traceback shows the original
 
     async def _respond(self, send: Send) -> Any:
@@ -178,6 +185,7 @@ class RecordedCall:
     def _read_ahead(self, response: Any, reader: BodyReader) -> Any:
         """Return the body of a stream, which a thread or a task reads and records."""
         routine = self._call.routine
+        self._calls_at_open = routine.model_calls
         if not self._call.blocking:
             ahead: asyncio.Queue[Item] = asyncio.Queue()
             task = asyncio.ensure_future(self._read_stream(response, reader, ahead.put_nowait))
@@ -202,6 +210,8 @@ class RecordedCall:
                 await self._read(response, reader, put)
             except Exception as error:
                 end = error
+            if self._call.routine.model_calls > self._calls_at_open:
+                self._fields["readEarly"] = self._passed
             end = await self._record(response, end, failed=reader.failed or not reader.finished) or end
             put(bytes(self._content[self._passed :]))
         except BaseException as error:
@@ -267,9 +277,7 @@ class RecordedCall:
         return replacement
 
     def _stream(self, items: Any) -> Any:
-        if self._call.blocking:
-            return derive(_SyncStream, self._http.SyncByteStream)(self._call, items)
-        return derive(_AsyncStream, self._http.AsyncByteStream)(self._call, items)
+        return queued_body(self._http, self._call, items)
 
 
 def _warn_of_tools(routine: Routine, names: list[str]) -> None:
@@ -281,35 +289,3 @@ def _warn_of_tools(routine: Routine, names: list[str]) -> None:
         "and its result cannot change, list it in the queue's repeatable_tools= instead.",
         ("tools", delivery.queue_id, *names),
     )
-
-
-class _Items:
-    """A queue that is already complete."""
-
-    def __init__(self, items: list[Any]) -> None:
-        self.get = iter(items).__next__
-
-
-class _Stream:
-    """A body that comes from a queue."""
-
-    def __init__(self, call: DurableCall, items: Any) -> None:
-        self._call, self._items = call, items
-
-    async def _next(self) -> bytes | None:
-        item: Item = await self._items.get() if isinstance(self._items, asyncio.Queue) else self._items.get()
-        if isinstance(item, BaseException):
-            raise item
-        return item
-
-
-class _SyncStream(_Stream):
-    def __iter__(self) -> Iterator[bytes]:
-        while (chunk := run_blocking(self._call.guard(self._next()))) is not None:
-            yield chunk
-
-
-class _AsyncStream(_Stream):
-    async def __aiter__(self) -> AsyncIterator[bytes]:
-        while (chunk := await self._call.guard(self._next())) is not None:
-            yield chunk

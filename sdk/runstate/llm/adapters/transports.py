@@ -14,9 +14,10 @@ from runstate._operations.durable.routines import ROUTINE
 from runstate.llm import requests
 from runstate.llm.adapters.background import retrieval_of
 from runstate.llm.adapters.bodies import AsyncBody, SyncBody, derive, with_body
+from runstate.llm.adapters.embeddings import EmbeddingCall, is_step_embedding
 from runstate.llm.adapters.exchanges import Exchange
 from runstate.llm.adapters.metering import Metering
-from runstate.llm.adapters.replay import RecordedCall, is_left_out
+from runstate.llm.adapters.replay import RecordedCall
 from runstate.llm.adapters.request_identity import identify
 from runstate.llm.formats.fields import object_at, parse
 from runstate.llm.readers import reader_for
@@ -35,16 +36,16 @@ class _Transport:
         self._metering = metering
         self._inner = inner
 
-    def _recorded(self, request: Any, *, blocking: bool) -> RecordedCall | None:
+    def _recorded(self, request: Any, *, blocking: bool) -> RecordedCall | EmbeddingCall | None:
         """Return the call that a durable job records, for a request whose body has been read."""
         stray_threads.warn_if_unrecorded(f"a call of {self._metering.account.label}")
         if (routine := ROUTINE.get()) is None or (api := requests.api_of(request.url.path, request.content)) is None:
             return None
         body = object_at(parse(request.content))
         identity = identify(api, request.url.path, body)
-        if is_left_out(routine, identity):
-            return None
         prepare = partial(Exchange, self._http, self._metering, api)
+        if is_step_embedding(routine, identity):
+            return EmbeddingCall(routine, self._http, identity, partial(prepare, request, body), blocking=blocking)
         return RecordedCall(routine, self._http, identity, request, body, prepare, blocking=blocking)
 
     def _note_unrecorded(self, request: Any) -> None:

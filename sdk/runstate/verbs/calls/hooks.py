@@ -15,7 +15,7 @@ from typing import Any
 
 from runstate._operations import call_tracking, deadlocks
 from runstate._operations.billing.charges import Bill, reporting_to
-from runstate._operations.durable.routines import outside_history
+from runstate._operations.durable.routines import keeping_busy, outside_history
 from runstate._operations.endings import Ending
 from runstate._operations.job_context import JOB
 from runstate._operations.lease_guard import LeaseGuard
@@ -57,6 +57,8 @@ class CallHooks:
         begun: Whether `tracker` is set and the work of `begin` is done, so that the call skips it.
         has_ending: False if `end`, `fail` and `abandon` do nothing, so that they may be skipped.
         serves_others: Whether other callers get the result, so that the work is no part of a durable job's history.
+        busy_call: The name of the call, if a durable job's pause lets all of it finish.
+        busy_begin: The same for `begin` alone. A pool has none, because the paused branch may hold its slots.
         span_name: As for `use_context`.
     """
 
@@ -68,6 +70,8 @@ class CallHooks:
     begun = False
     has_ending = True
     serves_others = False
+    busy_call = ""
+    busy_begin = ""
     span_name: str | None = ""
 
     async def begin(self) -> StoredResult | None:
@@ -186,10 +190,10 @@ async def call_with_hooks_async(
     run: Run, hooks: CallHooks, call: Callable[[], Awaitable[Any]], scheduler: Scheduler = ALONE
 ) -> Any:
     """Run the hooks around an async call. The call is cancelled if it loses its lease."""
-    with run.monitor():
+    with run.monitor(), keeping_busy(hooks.busy_call):
         if not hooks.begun:
             hooks.tracker = call_tracking.CallTracker()
-            with call_tracking.PREPARING:
+            with call_tracking.PREPARING, keeping_busy(hooks.busy_begin):
                 stored = await run_async(scheduler.begin(hooks), _undelivered(hooks, scheduler))
             if stored is not None:
                 return await hooks.arestore_result(stored.value)
@@ -209,7 +213,8 @@ async def block_with_hooks_async(run: Run, hooks: CallHooks) -> AsyncIterator[Ru
     """Run the hooks around an `async with` block. Their `begin` must not return a stored result."""
     hooks.tracker = call_tracking.block_tracker()
     with run.monitor():
-        await run_async(hooks.begin(), _undelivered(hooks, ALONE))
+        with keeping_busy(hooks.busy_begin):
+            await run_async(hooks.begin(), _undelivered(hooks, ALONE))
         async with _guard_async(hooks, ALONE):
             with _block_body(hooks):
                 yield hooks.context
@@ -264,10 +269,10 @@ def loss_error(hooks: CallHooks) -> RunstateError:
 
 def call_with_hooks(run: Run, hooks: CallHooks, call: Callable[[], Any], scheduler: Scheduler = ALONE) -> Any:
     """Run the hooks around a synchronous call in this thread."""
-    with run.monitor():
+    with run.monitor(), keeping_busy(hooks.busy_call):
         if not hooks.begun:
             hooks.tracker = call_tracking.CallTracker()
-            with call_tracking.PREPARING:
+            with call_tracking.PREPARING, keeping_busy(hooks.busy_begin):
                 stored = run_sync(scheduler.begin(hooks), _undelivered(hooks, scheduler))
             if stored is not None:
                 return hooks.restore_result(stored.value)
@@ -287,7 +292,8 @@ def block_with_hooks(run: Run, hooks: CallHooks) -> Iterator[RunContext]:
     """Blocking version of `block_with_hooks_async`."""
     hooks.tracker = call_tracking.block_tracker()
     with run.monitor():
-        run_sync(hooks.begin(), _undelivered(hooks, ALONE))
+        with keeping_busy(hooks.busy_begin):
+            run_sync(hooks.begin(), _undelivered(hooks, ALONE))
         with _guard(hooks, ALONE), _block_body(hooks):
             yield hooks.context
         _finish(hooks, hooks.end(None), ALONE)

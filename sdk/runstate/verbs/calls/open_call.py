@@ -11,6 +11,7 @@ from typing import Any, TypeVar
 
 from runstate import _native
 from runstate._operations import call_tracking, deadlocks
+from runstate._operations.durable.routines import keeping_busy
 from runstate._operations.job_context import JOB
 from runstate._operations.lease_guard import LeaseGuard
 from runstate._runtime.loop import private_loop, run_async, run_sync, spawn_threadsafe
@@ -70,7 +71,12 @@ class OpenCall:
             return
         # Until the user's function has started, an operation runs an inner verb that begins lazily.
         tracking = call_tracking.calling(None) if self.hooks.tracker.started else nullcontext()
-        with call_tracking.resuming(self._variables), tracking, deadlocks.holding(self.hooks.lease):
+        with (
+            keeping_busy(self.hooks.busy_call),
+            call_tracking.resuming(self._variables),
+            tracking,
+            deadlocks.holding(self.hooks.lease),
+        ):
             yield
 
     def perform(self, action: Callable[..., T], *args: Any) -> T:
@@ -118,7 +124,8 @@ class OpenCall:
             raise
         if not self._claim():
             return value
-        await run_async(self._finish(self.hooks.end(value)), shield=True)
+        with keeping_busy(self.hooks.busy_call):
+            await run_async(self._finish(self.hooks.end(value)), shield=True)
         return await self.hooks.arestore_result(value)
 
     def fail(self, error: BaseException) -> None:

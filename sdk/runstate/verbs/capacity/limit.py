@@ -13,6 +13,7 @@ from runstate._operations.billing.charges import Bill, UnitsBill
 from runstate._operations.billing.holds import hold_stage, record_hold
 from runstate._operations.call_tracking import CallTracker
 from runstate._operations.capacity.quotas import HeldUnits, estimate_requirements, hold_units, wait_and_take
+from runstate._operations.durable.routines import keeping_busy
 from runstate._operations.lookup import OMITTED, Key, ResourceRef, parse_key
 from runstate._runtime.checking import is_checking
 from runstate._runtime.loop import run_async, run_sync
@@ -108,6 +109,7 @@ class Limit(BlockVerb[LimitContext]):
         self._units = PerCall(1 if units is None else units, "units", check_count if cost is None else UnitsBill.parse)
         self._key = PerCall(key, "key", parse_key)
         self.name = check_name(name, "limit")
+        self.wait_name = f"the wait for limit {self.name!r}"
         self.declaration = Declaration("allowances", self.name, settings)
         self._cost = cost if callable(cost) else None
         self._hooks = _TakeHooks if cost is None else _HoldHooks
@@ -167,6 +169,7 @@ class _TakeHooks(StackableHooks):
         self._units = units
         self._key = key
         self._block = block
+        self.busy_begin = limit.wait_name
 
     async def begin(self) -> None:
         outer = self.context = await self._run.context()
@@ -289,7 +292,7 @@ class LimitVerbs(Verbs):
         """
         count, text = check_count(1 if units is None else units, "units"), parse_key(key)
         limit = Limit(self._run, name, {}, timeout=timeout)
-        with (run := self._run.current()).monitor():
+        with (run := self._run.current()).monitor(), keeping_busy(limit.wait_name):
             run_sync(limit.take(run, count, text))
 
     async def atake(
@@ -298,5 +301,5 @@ class LimitVerbs(Verbs):
         """Async version of `take`."""
         count, text = check_count(1 if units is None else units, "units"), parse_key(key)
         limit = Limit(self._run, name, {}, timeout=timeout)
-        with (run := self._run.current()).monitor():
+        with (run := self._run.current()).monitor(), keeping_busy(limit.wait_name):
             await run_async(limit.take(run, count, text))

@@ -169,6 +169,7 @@ class _OnceHooks(StackableHooks):
         self._run = run
         self._settings = settings
         self._key = key
+        self.busy_call = f"once {settings.name!r}"
         self._unstorable = False
         self._data: Any = None  # this call's result as JSON; restoring it gives the value that other callers get
         self._ran = False

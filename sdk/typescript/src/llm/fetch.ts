@@ -10,6 +10,7 @@ import { describeError } from '../runtime/log.js';
 import type { Accountant } from './accounting.js';
 import { remember, retrievalOf } from './background.js';
 import { observeBody, withBody } from './bodies.js';
+import { embedInStep, isStepEmbedding } from './embeddings.js';
 import type { TokenEstimate } from './estimates.js';
 import { at, isSet, type Json, objectAt, parse } from './formats/fields.js';
 import { exhaustedSeconds, rateLimited } from './formats/rate-limits.js';
@@ -18,7 +19,7 @@ import { remedyFor } from './guesses.js';
 import { readerFor } from './readers.js';
 import { secretsOf } from './recorded-form.js';
 import { refuse, unsent, wasNotSent } from './refusals.js';
-import { isLeftOut, type ModelRequest, RecordedCall, type Recorder } from './replay.js';
+import { type ModelRequest, RecordedCall, type Recorder } from './replay.js';
 import { identify } from './request-identity.js';
 import { apiOf, effectOf, isSigned, lacksStreamUsage, measure, paidEndpoint, withStreamUsage } from './requests.js';
 import type { Ticket } from './ticket.js';
@@ -143,10 +144,11 @@ class Exchange {
     const api = apiOf(this.#path, content);
     const body = (this.#body = objectAt(parse(content)));
     const identity = api !== undefined && isSet(body) ? identify(api, this.#path, body) : undefined;
-    if (api === undefined || identity === undefined || isLeftOut(routine, api, identity)) {
+    if (api === undefined || identity === undefined) {
       noteUnrecorded(this.accountant, 'POST', this.#path);
       return this.run();
     }
+    if (isStepEmbedding(routine, api, identity)) return embedInStep(routine, identity, secrets, () => this.run());
     const send: ModelRequest['send'] = (signal, recorder, changes) => {
       [this.#signal, this.#recorder, this.init] = [signal, recorder, { ...this.init, ...changes, signal }];
       if (changes) [this.#headers, this.#content, this.#body] = [changes.headers, changes.body, undefined];

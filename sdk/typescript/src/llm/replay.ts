@@ -3,6 +3,9 @@
  *
  * Requests are stored only as hashes. A response is recorded before its caller sees its end. A stream is therefore read
  * to its end, unless its request is aborted.
+ *
+ * A caller may pass the first pieces of a stream to another model, whose reply is then recorded before the stream. So the
+ * stream's record says how much of it could be `readEarly`, and a replay returns that part without waiting for its turn.
  */
 
 import { refusalOf } from '../codes.js';
@@ -13,7 +16,7 @@ import { describe, type Description, rebuild } from '../operations/durable/excep
 import { endsAttempt } from '../operations/durable/flows.js';
 import { regions } from '../operations/durable/regions.js';
 import { type NotedCall, outsideHistory, type Routine } from '../operations/durable/routines.js';
-import { type Body, HANDLER, type RequestMatch } from '../operations/durable/rules.js';
+import { type Body, type RequestMatch } from '../operations/durable/rules.js';
 import { now } from '../runtime/clock.js';
 import { redact } from '../runtime/log.js';
 import { LinkedController, onAbort } from '../runtime/signals.js';
@@ -51,19 +54,6 @@ export interface ModelRequest {
   send(signal: AbortSignal, recorder: Recorder, changes?: Changes): Promise<Response>;
 }
 
-/** Returns whether a call is for embeddings in a step, which would fill the history. SDK 0.2.0 recorded those. */
-export function isLeftOut({ number, replay, execution: { job } }: Routine, api: Api, { request }: Identity): boolean {
-  if (number === HANDLER || !api.endsWith('embeddings') || replay.wouldMatch(request)) return false;
-  if (replay.awaited) {
-    job.space.session.warnOnce(
-      `job ${job.taskId} pays again for embeddings, because they are not recorded inside a step, and that step is ` +
-        'unfinished. Give them a step of their own.',
-      `repeated embeddings ${job.delivery.mailboxId}`,
-    );
-  }
-  return true;
-}
-
 function warnOfTools({ execution: { job } }: Routine, names: readonly string[]): void {
   const listed = names.map((name) => `'${name}'`).join(', ');
   const which = names.length === 1 ? `tool ${listed}` : `at least one of the tools ${listed}`;
@@ -73,6 +63,20 @@ function warnOfTools({ execution: { job } }: Routine, names: readonly string[]):
       "list it in the queue's repeatableTools instead.",
     `tools ${job.delivery.mailboxId} ${listed}`,
   );
+}
+
+/** Returns a body whose first `size` bytes come at once, and the rest after `turn`. After an interrupt, it never ends. */
+function inTwoParts(content: Buffer, size: number, turn: Promise<void>): ReadableStream<Uint8Array> {
+  return new ReadableStream({
+    start(controller) {
+      controller.enqueue(content.subarray(0, size));
+      const end = (): void => {
+        controller.enqueue(content.subarray(size));
+        controller.close();
+      };
+      turn.then(end).catch(() => {}); // `end` throws if the caller has closed the body
+    },
+  });
 }
 
 /** One model call of a durable job. */
@@ -97,6 +101,7 @@ export class RecordedCall implements Recorder {
     this.#summary = new Summary(request.api);
     const { request: hash, conversations, tools, parts } = identity;
     routine.tools.unrecorded(identity.returns).forEach((names) => warnOfTools(routine, names));
+    routine.modelCalls++;
     this.#mark = routine.tools.noteRequest(tools);
     this.#match = routine.replay.matchRequest(hash, conversations, tools);
     this.#call = routine.noteCall({ kind: 'model', name: textAt(body, 'model'), parts, tools }, this.#match.record);
@@ -115,7 +120,9 @@ export class RecordedCall implements Recorder {
     if (note) await routine.append({ kind: 'note' }, note);
     if (restart) throw routine.interrupt(new RetryLater(0));
     if (record === undefined) return routine.live(() => this.#send(), this.#call);
-    await routine.play(record, this.#call);
+    const isEarly = 'readEarly' in record.body && !routine.replay.isNext(record);
+    const turn = routine.play(record, this.#call);
+    if (!isEarly) await turn;
     this.#noteEnd(record.body, record.failed);
     const { body } = record;
     if (body.status === undefined) return this.#withoutResponse(body);
@@ -125,7 +132,8 @@ export class RecordedCall implements Recorder {
       routine.replay.isRepeated(record),
     );
     const content = Buffer.from(body.content as string, 'latin1');
-    const stream = body.error === undefined ? content : this.#stream(new Response(content).body!, () => body);
+    const source = isEarly ? inTwoParts(content, body.readEarly as number, turn) : content;
+    const stream = body.error === undefined ? source : this.#stream(new Response(source).body!, () => body);
     const head = { status: body.status, statusText: body.statusText as string, headers };
     const response = new Response(content.length > 0 || body.error ? stream : null, head);
     return Object.defineProperty(response, 'url', { value: this.#request.url.href }); // not recorded: it may have a key
@@ -221,6 +229,7 @@ export class RecordedCall implements Recorder {
   /** Passes a stream on up to the event that finishes the reply, and the rest once it is recorded. */
   #readAhead(response: Response, reader: Reader, release: () => void): Response {
     let [passed, recorded] = [0, {} as Body];
+    const callsAtOpen = this.#routine.modelCalls;
     const read = async (ahead: ReadableStreamDefaultController<Uint8Array>): Promise<void> => {
       let thrown: { error: unknown } | undefined;
       try {
@@ -232,7 +241,9 @@ export class RecordedCall implements Recorder {
         thrown = { error };
       }
       release();
-      recorded = await this.#record(this.#bodyOf(response), thrown, reader.failed || !reader.finished);
+      const body = this.#bodyOf(response);
+      if (this.#routine.modelCalls > callsAtOpen) body.readEarly = Buffer.concat(this.#chunks.slice(0, passed)).length;
+      recorded = await this.#record(body, thrown, reader.failed || !reader.finished);
       this.#chunks.slice(passed).forEach((chunk) => ahead.enqueue(chunk));
       ahead.close();
     };

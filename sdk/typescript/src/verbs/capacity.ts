@@ -9,6 +9,7 @@ import type { Hold } from '../operations/billing/holds.js';
 import type { AnyFunction } from '../operations/call-tracking.js';
 import { poolSlots } from '../operations/capacity/pools.js';
 import { waitAndTake } from '../operations/capacity/quotas.js';
+import { keepingBusy } from '../operations/durable/routines.js';
 import type { Ending } from '../operations/endings.js';
 import { checkKey, type Keyed, keyOption, type LimitKey, requireKeys, withKey } from '../operations/limit-keys.js';
 import type { SettingsOf } from '../operations/lookup.js';
@@ -120,7 +121,9 @@ export async function take(run: Run, name: string, options: TakeOptions): Promis
   const { units = 1, timeout, signal } = checkOptions(options, ['units', 'key', 'timeout', 'signal'], 'take');
   const key = keyOption(options);
   const request = { units: checkCount(units, 'units'), key, timeoutMs: timeoutMs(timeout, TIMEOUT_MS), signal };
-  if (!isChecking()) await run.monitor(() => takeUnits(run, checkName(name, 'take'), {}, request));
+  if (isChecking()) return;
+  const taking = run.monitor(() => takeUnits(run, checkName(name, 'take'), {}, request));
+  await keepingBusy(`the wait for limit '${name}'`, taking);
 }
 
 export function limit(
@@ -146,6 +149,7 @@ export function limit(
   return wrap(home, fn, {
     signal: options.signal,
     constant: isConstant(options),
+    busyBegin: `the wait for limit '${name}'`,
     prepare(run, call, receiver, args) {
       const [units, key] = [unitsOf(receiver, args), keyOf(receiver, args)];
       const bill = (space: Space, hold: Hold): CallHooks => {

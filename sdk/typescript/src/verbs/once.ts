@@ -114,6 +114,7 @@ export function once(home: Run, fn: AnyFunction, options: OnceOptions<never, nev
     signal: options.signal,
     adapt,
     decidesOutcome: true,
+    busyCall: `once '${name}'`,
     prepare(run, call, receiver, args) {
       const id = identify(receiver, args);
       routines.getStore()?.tools.noteWork(name);

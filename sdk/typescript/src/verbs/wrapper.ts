@@ -9,7 +9,7 @@ import { type Bill, reportingTo } from '../operations/billing/charges.js';
 import { type AnyFunction, CallTracker, registerWrapper } from '../operations/call-tracking.js';
 import { holding } from '../operations/deadlocks/waits.js';
 import { interruptible, regions } from '../operations/durable/regions.js';
-import { outsideHistory } from '../operations/durable/routines.js';
+import { keepingBusy, outsideHistory } from '../operations/durable/routines.js';
 import { ALONE } from '../operations/endings.js';
 import { currentJob } from '../operations/job-context.js';
 import { isChecking } from '../runtime/checking.js';
@@ -82,7 +82,7 @@ export function wrap(home: Run, fn: AnyFunction, verb: Verb): AnyFunction {
   const found = stackable.get(fn);
   const inner = found?.layer.home === home ? found : undefined;
   const layer = new Layer(home, verb, inner?.layer);
-  const entry: Entry = async (call, receiver, given, outer) => {
+  const enter: Entry = async (call, receiver, given, outer) => {
     const run = currentRun(home);
     const args = verb.adapt?.(given) ?? given;
     for (const signal of [verb.signal, splitSignal(args).signal]) {
@@ -96,7 +96,8 @@ export function wrap(home: Run, fn: AnyFunction, verb: Verb): AnyFunction {
     if (isChecking() && !verb.decidesOutcome) return call.invoke(fn, receiver, args);
     const plan = verb.prepare(run, call, receiver, args);
     const stack = isChecking() ? undefined : (outer ?? (inner && new Stack(run, call)));
-    const begin: Begin = stack ? (signal) => stack.begin(layer, plan, signal) : plan.begin;
+    const begin: Begin = (signal) =>
+      keepingBusy(verb.busyBegin, stack ? stack.begin(layer, plan, signal) : plan.begin(signal));
     const work = (): Promise<unknown> => inner?.entry(call, receiver, args, stack) ?? call.invoke(fn, receiver, args);
     try {
       return await runCall(run, call, begin, verb.decidesOutcome ? () => outsideHistory(work) : work);
@@ -104,6 +105,7 @@ export function wrap(home: Run, fn: AnyFunction, verb: Verb): AnyFunction {
       if (stack !== outer) await stack?.finished();
     }
   };
+  const entry: Entry = (...given) => keepingBusy(verb.busyCall, enter(...given));
   function wrapper(this: unknown, ...args: unknown[]): Promise<unknown> {
     return interruptible(() => entry(new CallTracker(), this, args));
   }

@@ -191,10 +191,11 @@ describe('the first run', { concurrency: true }, () => {
 });
 
 describe('embeddings', () => {
-  function embedder(scene) {
+  function embedder(scene, bytes = 0) {
     const post = metered(scene, ({ input }) => ({
       data: [{ embedding: [scene.effects.push(input)] }],
       usage: { prompt_tokens: 1 },
+      padding: 'x'.repeat(bytes),
     }));
     return async (input) => (await post('/embeddings', { model: 'small', input })).data[0].embedding;
   }
@@ -214,8 +215,28 @@ describe('embeddings', () => {
     assert.deepEqual([s.effects, s.server.warnings], [['passage', 'question', '|'], []]);
   });
 
-  test('are reported if an unfinished step pays for them again', async (s) => {
+  test('are replayed in an unfinished step, and discarded after it', async (s) => {
     const embed = embedder(s);
+    const answer = async () => [
+      await embed('question'),
+      await embed('question'),
+      await s.ask('draft'),
+      await receive('ok'),
+    ];
+    await s.start(async () => [...(await step(answer, { name: 'answer' })()), await receive('ok')]);
+    const notes = [];
+    for (let wait = 0; wait < 2; wait++) {
+      await s.pause();
+      assert.ok((await s.rs.checkReplay({ progress: false })).ok);
+      const { records } = await s.server.http('GET', `/tasks/${s.job.id}/steps?bodies=true`);
+      notes.push(records.filter(({ kind, body }) => kind === 'note' && body).length);
+      await s.job.send('ok', true);
+    }
+    assert.deepEqual([await s.finish(), notes, s.server.warnings], [[[1], [2], 'draft-1', true, true], [1, 0], []]);
+  });
+
+  test('are reported if an unfinished step pays again for those beyond its limit', async (s) => {
+    const embed = embedder(s, 2 << 20);
     await s.restart(
       step(async () => [await embed('question'), await receive('ok')], { name: 'answer' }),
       { approve: true },

@@ -357,3 +357,30 @@ describe('a live call', () => {
     });
   }
 });
+
+for (const readsToEnd of [true, false]) {
+  test(`a call about the first piece of a stream is replayed, if that is then ${readsToEnd ? 'read' : 'closed'}`, async (scene) => {
+    const checked = deferred();
+    const replies = [streamOf(EVENTS[0], checked.promise, ...EVENTS.slice(1))];
+    const post = connect(scene, () => replies.pop() ?? Response.json(REPLY));
+    const program = async () => {
+      const { body } = await post(STREAMED);
+      const reader = body.getReader();
+      const pieces = [(await reader.read()).value];
+      reader.releaseLock();
+      const order = [];
+      const read = async () => {
+        for await (const piece of body) pieces.push(piece);
+        order.push(Buffer.concat(pieces).toString());
+      };
+      const reading = readsToEnd ? read() : body.cancel();
+      await (await post(REQUEST)).text();
+      order.push('checked');
+      checked.resolve();
+      await Promise.all([reading, scene.act('publish')]);
+      return order;
+    };
+    assert.deepEqual(await scene.runTwice(program), readsToEnd ? ['checked', EVENTS.join('')] : ['checked']);
+    assert.equal(scene.paid[0], 2);
+  });
+}

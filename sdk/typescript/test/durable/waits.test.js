@@ -2,6 +2,7 @@
 
 import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
+import { setTimeout as sleep } from 'node:timers/promises';
 import { context, receive, receiveAny, step } from 'runstate-cluster-sdk';
 import { start } from '../queues/helpers.js';
 import { aborted, range } from '../support/server.js';
@@ -144,4 +145,36 @@ describe('a branch beside a wait', () => {
       assert.deepEqual(scene.effects, isCaught ? ['look up', '|'] : ['look up']);
     });
   }
+});
+
+describe('a pause', () => {
+  const outlastIdleTime = (scene) => scene.interrupted.promise.then(() => sleep(200));
+
+  test('lets a once call finish', async (scene) => {
+    const lookUp = scene.rs.once(() => outlastIdleTime(scene).then(() => scene.effects.push('look up')), {
+      name: 'lookUp',
+    });
+    await scene.restart(() => Promise.all([lookUp().then(() => scene.act('email')), scene.approval()]), {
+      approve: true,
+    });
+    assert.deepEqual([scene.effects, scene.server.warnings], [['look up', 'email', '|'], []]);
+  });
+
+  for (const verb of ['limit', 'take']) {
+    test(`lets the wait of ${verb} finish`, async (scene) => {
+      const limit = scene.rs.limit('emails', () => {}, { max: 1, per: '5m', mode: 'SLIDING', timeout: '1h' });
+      await limit();
+      const wait = verb === 'limit' ? limit : () => scene.rs.take('emails', { timeout: '1h' });
+      await scene.start(() => Promise.all([wait().then(() => scene.act('email')), scene.approval()]), { lease: '10m' });
+      await Promise.all([scene.pause(), outlastIdleTime(scene).then(() => scene.server.advance(360))]);
+      assert.deepEqual(scene.effects, ['email']);
+    });
+  }
+
+  test('warns of a once call that outlasts the time for other branches', async (scene) => {
+    const report = scene.rs.once(() => aborted(context().signal), { name: 'report' });
+    await scene.start(() => Promise.all([report(), receive('ok')]), IMPATIENT);
+    await scene.pause();
+    assert.equal(scene.warned("pauses for a message before once 'report' has finished"), 1);
+  });
 });

@@ -16,7 +16,7 @@ import type { LeasedMessage } from '../consuming/deliveries.js';
 import { JobContext } from '../job-context.js';
 import { describe } from './divergence.js';
 import { chooseVersion, findJobId } from './identity.js';
-import { type CheckMode, Execution, type ExecutionSettings } from './routines.js';
+import { type CheckMode, Execution, type ExecutionSettings, routines } from './routines.js';
 import { HANDLER, Replay } from './rules.js';
 import { Store } from './store.js';
 
@@ -74,7 +74,8 @@ export class Check {
 
   async #replay(execution: Execution, handler: Handler): Promise<Finding | undefined> {
     const refuse = (action: string): Error => {
-      this.#refused ??= `its handler ${action} outside a step, which a check must not do.`;
+      const where = (routines.getStore()?.number ?? HANDLER) === HANDLER ? 'outside a step' : 'in an unfinished step';
+      this.#refused ??= `its handler ${action} ${where}, which a check must not do.`;
       const error = new ConfigError(`the replay check has ended, because ${this.#refused}`);
       execution.stop(error);
       return error;

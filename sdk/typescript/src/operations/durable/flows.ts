@@ -169,7 +169,11 @@ async function replayOr(
   if (match.outcome) await routine.play(match.outcome, call);
   if (match.outcome) return match.outcome;
   const resumes = match.start !== undefined && routine.execution.store.history.hasCalls(match.start.number);
-  return routine.live(() => finish(match, call), call, { afterResponses: true, resumes });
+  const work = (): Promise<HistoryRecord> => {
+    routine.embeddings.write();
+    return finish(match, call);
+  };
+  return routine.live(work, call, { afterResponses: true, resumes });
 }
 
 async function tryStep(routine: Routine, step: Step, start: HistoryRecord, tries: number): Promise<HistoryRecord> {
@@ -180,7 +184,11 @@ async function tryStep(routine: Routine, step: Step, start: HistoryRecord, tries
   const [outcome] = await Promise.allSettled([regions.run(region, () => inner.run(() => step.run(key)))]);
   if (region.wait) forgetRestart(inner);
   if (region.state !== 'running' || execution.job.signal.aborted) throw routine.interrupt();
-  if (outcome.status === 'fulfilled') return routine.append(fields, resultBody(routine, step, outcome.value));
+  if (outcome.status === 'fulfilled') {
+    const record = await routine.append(fields, resultBody(routine, step, outcome.value));
+    inner.embeddings.discard();
+    return record;
+  }
   const error: unknown = outcome.reason;
   if (endsAttempt(error)) throw routine.interrupt(error);
   if (execution.isUnwinding()) throw routine.interrupt();

@@ -54,6 +54,11 @@ export class Region {
     return this.state === 'left' || (this.parent?.isLeft ?? false);
   }
 
+  /** Calls `callback` when the handler's region is left. Returns a function that cancels this. */
+  whenHandlerLeft(callback: () => void): () => void {
+    return this.parent?.whenHandlerLeft(callback) ?? onAbort(this.left, callback);
+  }
+
   child(): Region {
     return new Region(this.ended, this.closed, this.graceMs, this);
   }

@@ -6,10 +6,11 @@ import { DivergedError } from '../../errors.js';
 import { callStorage } from '../../runtime/call-state.js';
 import { clamp, now, sleep, startTimer } from '../../runtime/clock.js';
 import { detach } from '../../runtime/detached.js';
-import { LinkedController, onAbort, withController } from '../../runtime/signals.js';
+import { abortable, LinkedController, onAbort, withController } from '../../runtime/signals.js';
 import { RetryLater } from '../consuming/delays.js';
 import type { JobContext } from '../job-context.js';
 import { describe, digest, explain, type Made, type Unmatched } from './divergence.js';
+import { Embeddings } from './embeddings.js';
 import { type Interrupted, type Region, regions } from './regions.js';
 import { type Body, type HistoryRecord, isStart, Replay } from './rules.js';
 import type { Companion, Fields, Store } from './store.js';
@@ -23,6 +24,24 @@ export const routines = callStorage<Routine>();
 /** Runs `task` so that its calls are not recorded. */
 export function outsideHistory<T>(task: () => T): T {
   return routines.getStore() === undefined ? task() : routines.run(undefined!, () => regions.run(undefined!, task));
+}
+
+/** Passes on an unrecorded call of the SDK. If it has a name, a pause lets it finish, until the attempt is closed. */
+export function keepingBusy<T>(name: string | undefined, call: Promise<T>): Promise<T> {
+  const execution = routines.getStore()?.execution;
+  if (name === undefined || execution === undefined) return call;
+  const { job, closed, settings } = execution;
+  const region = regions.getStore()!;
+  void region.track(abortable(call, closed.signal));
+  const cancelWarning = region.whenHandlerLeft(() => {
+    if (!execution.isPausing) return;
+    job.space.session.warn(
+      `job ${job.taskId} pauses for a message before ${name} has finished, so that may start again at its next wake. ` +
+        `After a wait, other branches continue for ${settings.stallMs / 1000} s. Make the call inside a step, or set a ` +
+        'longer replayTimeout.',
+    );
+  });
+  return call.finally(cancelWarning);
 }
 
 /** What the handler must reach in a replay check: the last record of its history, or its result. */
@@ -157,6 +176,9 @@ export class Execution {
 export class Routine {
   readonly replay: Replay;
   readonly tools: ToolWatch;
+  readonly embeddings: Embeddings;
+  /** The number of its own model calls so far. */
+  modelCalls = 0;
   /** Its own responses that are still being read. */
   readonly responses = new Set<Promise<unknown>>();
   /** Wakes its calls: by the record that each waits to return, or `undefined` for live ones. */
@@ -172,6 +194,7 @@ export class Routine {
   ) {
     this.replay = new Replay(execution.store.history, number);
     this.tools = new ToolWatch(execution.settings.repeatableTools);
+    this.embeddings = new Embeddings(execution.store, number);
     execution.replays.set(number, this.replay);
   }
 

@@ -58,6 +58,8 @@ export interface HistoryRecord {
   receives?: number;
   /** The number of further records that its body takes in the cluster. */
   parts: number;
+  /** The bytes of its body there. */
+  size: number;
   /** The generation of the job that appended it, if it was read from the cluster. */
   generation?: number;
 }

@@ -140,7 +140,7 @@ export class Store {
       const body = decode(parts.join(''));
       // Without a body, its worker died between two parts.
       if (body === undefined) this.#discard(parts.map((_, at) => row.number + at));
-      else this.#add({ ...recordOf(row, body, parts.length - 1), generation: row.generation });
+      else this.#add({ ...recordOf(row, body, parts), generation: row.generation });
     }
     this.firstFormat = this.history.firstFormat() ?? FORMAT;
   }
@@ -220,7 +220,7 @@ export class Store {
     const name = wellFormed([...(fields.name ?? '')].slice(0, NAME_CHARACTERS).join('')) || undefined;
     const head = { ...fields, name, number, body: first };
     const parts = rest.map((body, at) => ({ number: number + 1 + at, kind: 'part' as const, body }));
-    const record = recordOf(head, body, parts.length);
+    const record = recordOf(head, body, [first, ...rest]);
     this.#add(record);
     this.hasAppended ||= fields.kind !== 'note';
     this.#format = Math.max(this.#format, ...Object.keys(body).map((field) => FORMATS_BY_FIELD[field] ?? 1));
@@ -247,6 +247,7 @@ export class Store {
   /** Removes records. `flushed` includes the write. */
   discard(records: readonly HistoryRecord[]): void {
     this.history.discard(records);
+    this.#bytes -= records.reduce((sum, { size }) => sum + size, 0);
     this.#discard(records.flatMap(({ number, parts }) => Array.from({ length: parts + 1 }, (_, at) => number + at)));
   }
 
@@ -328,9 +329,11 @@ export class Store {
   }
 }
 
-function recordOf(row: Omit<Wire<'NewRecord'>, 'body'>, body: Body, parts: number): HistoryRecord {
+function recordOf(row: Omit<Wire<'NewRecord'>, 'body'>, body: Body, texts: readonly string[]): HistoryRecord {
   const { number, kind, parent, name, failed, ends, receives } = row;
-  return { number, kind, parent: parent ?? 0, body, name, failed, ends, receives, parts } as HistoryRecord;
+  const parts = texts.length - 1;
+  const size = texts.reduce((sum, text) => sum + text.length, 0);
+  return { number, kind, parent: parent ?? 0, body, name, failed, ends, receives, parts, size } as HistoryRecord;
 }
 
 /** Only the ending of a child can have a `bigint`. Other bodies hold the program's data as text. */

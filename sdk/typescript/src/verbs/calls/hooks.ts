@@ -68,6 +68,10 @@ export interface Verb {
   constant?: boolean;
   /** Whether `end` and `fail` can change the outcome. Outer wrappers must wait for them, so a new stack starts here. */
   decidesOutcome?: boolean;
+  /** The name of a call, if a durable job's pause lets all of it finish. */
+  busyCall?: string;
+  /** The same for `begin` alone. A pool has none, because the paused branch may hold its slots. */
+  busyBegin?: string;
   /** Validates the arguments of a call in `run`, synchronously. */
   prepare(run: Run, call: CallTracker, receiver: unknown, args: unknown[]): Plan;
 }

@@ -1,0 +1,42 @@
+/** Sends or replays a request for embeddings inside a step of a durable job. */
+
+import { keepingBusy, outsideHistory, type Routine } from '../operations/durable/routines.js';
+import { HANDLER } from '../operations/durable/rules.js';
+import { refuseInCheck } from '../runtime/checking.js';
+import { withBody } from './bodies.js';
+import { recordedHeaders } from './recorded-form.js';
+import type { Identity } from './request-identity.js';
+import type { Api } from './usage.js';
+
+/** Returns whether a call is for embeddings in a step, unless SDK 0.2.0 has recorded it as a model call. */
+export function isStepEmbedding({ number, replay }: Routine, api: Api, { request }: Identity): boolean {
+  return number !== HANDLER && api.endsWith('embeddings') && !replay.wouldMatch(request);
+}
+
+/** Returns the recorded response, or else sends the request. */
+export async function embedInStep(
+  { embeddings, replay, execution: { job } }: Routine,
+  { request }: Identity,
+  secrets: readonly string[],
+  send: () => Promise<Response>,
+): Promise<Response> {
+  const kept = embeddings.take(request);
+  if (kept) return new Response(Buffer.from(kept.content, 'latin1'), kept);
+  refuseInCheck('requests embeddings that have no record');
+  if (replay.awaited) {
+    job.space.session.warnOnce(
+      `job ${job.taskId} pays again for embeddings, because their step is unfinished and the history does not have ` +
+        'them. Give them a step of their own.',
+      `repeated embeddings ${job.delivery.mailboxId}`,
+    );
+  }
+  const sendAndKeep = async (): Promise<Response> => {
+    const response = await outsideHistory(send); // it may lead to another meter
+    if (!response.ok || response.body === null) return response;
+    const content = Buffer.from(await response.arrayBuffer());
+    const headers = recordedHeaders(response.headers, secrets);
+    embeddings.keep({ request, status: response.status, headers, content: content.toString('latin1') });
+    return withBody(response, content);
+  };
+  return keepingBusy('a request for embeddings', sendAndKeep());
+}
