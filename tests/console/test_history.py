@@ -314,3 +314,9 @@ def test_a_meters_cooldown_quota_is_listed_only_during_a_pause(console, job, vie
     expect(console.main).not_to_contain_text("llm:cooldown")
     job.do("POST", f"/allowances/{quota['id']}/cooldown", {"seconds": 600})
     expect(console.main.locator(".mini, .cap").filter(has_text="llm:cooldown")).to_have_count(1)
+
+
+def test_an_agent_cannot_reverse_the_direction_of_text(console, job):
+    job.append("step", name="refund \u202e004$")
+    console.open("tasks", job.id)
+    expect(rows(console)).to_contain_text([r"refund \u202e004$"])

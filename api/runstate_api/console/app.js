@@ -4,7 +4,7 @@
 import { find, session, signIn, signOut, storedKey } from './lib/api.js';
 import { now, tick } from './lib/clock.js';
 import { resetStream, subscribe, unsubscribe } from './lib/event_stream.js';
-import { set } from './lib/html.js';
+import { set, undirected } from './lib/html.js';
 import { cacheCreated } from './lib/names.js';
 import { expireScans } from './lib/scan.js';
 import { countFinished, resetThroughput } from './lib/throughput.js';
@@ -289,7 +289,7 @@ document.addEventListener('click', async ({ target }) => {
 for (const type of ['pointerover', 'focusin']) {
   document.addEventListener(type, ({ target }) => {
     const source = target.closest?.('[data-tip]');
-    if (source) document.querySelector('#tip').textContent = source.dataset.tip;
+    if (source) document.querySelector('#tip').textContent = undirected(source.dataset.tip);
   });
 }
 document.addEventListener('input', ({ target }) => {

@@ -16,6 +16,10 @@ const put = (value) => {
 /** Template tag that escapes its values, except nested `h` results. null and false render as nothing. */
 export const h = (parts, ...values) => new Safe(parts.reduce((all, part, i) => all + put(values[i - 1]) + part));
 
+/** Spell out the characters that set the direction of text, with which an agent could make "004$" read as "$400". */
+export const undirected = (text) =>
+  text.replace(/[\u202a-\u202e\u2066-\u2069]/g, (c) => `\\u${c.charCodeAt().toString(16)}`);
+
 const policy = globalThis.trustedTypes?.createPolicy('console', { createHTML: (html) => html });
 
 /** Patch an element's children to match a template. Only differences are applied, which preserves the focus, open
@@ -23,6 +27,9 @@ const policy = globalThis.trustedTypes?.createPolicy('console', { createHTML: (h
 export function set(element, template) {
   const fresh = document.createElement('template');
   fresh.innerHTML = policy ? policy.createHTML(put(template)) : put(template);
+  // Attributes keep their exact values, because actions send them to the cluster.
+  const texts = document.createTreeWalker(fresh.content, NodeFilter.SHOW_TEXT);
+  while (texts.nextNode()) texts.currentNode.data = undirected(texts.currentNode.data);
   children(element, fresh.content);
   for (const [name, size] of SIZES) {
     for (const sized of element.querySelectorAll(`[data-${name}]`)) size(sized.style, sized.dataset[name]);

@@ -1,6 +1,6 @@
 // The page's modal dialog, the confirmation form, and toast notifications.
 import { newIdempotencyKey, session } from '../../lib/api.js';
-import { h, set } from '../../lib/html.js';
+import { h, set, undirected } from '../../lib/html.js';
 
 const dialog = document.querySelector('#dlg');
 let from = null; // the element that regains the focus when the dialog closes
@@ -23,7 +23,7 @@ export const dialogOpen = () => dialog.open;
 let clearing = 0;
 export function toast(text) {
   const line = document.querySelector('#toast');
-  line.textContent = text;
+  line.textContent = undirected(text);
   clearTimeout(clearing);
   clearing = setTimeout(() => (line.textContent = ''), 8000);
 }
@@ -65,7 +65,7 @@ export function confirmAction({ title, what, type, fields = [], verb, keep, safe
       dialog.close('done');
     } catch (failure) {
       error.textContent = failure.code
-        ? `${failure.code}: ${failure.message}`
+        ? undirected(`${failure.code}: ${failure.message}`)
         : 'The node did not respond. The change may have been applied; it is safe to retry.';
       if (failure.status < 500) idempotencyKey = newIdempotencyKey(); // rejected, so the next request is a new one
       button.disabled = false;
