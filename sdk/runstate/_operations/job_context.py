@@ -11,6 +11,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from enum import Enum, IntEnum, auto
 from typing import Any, Protocol
+from weakref import WeakSet
 
 from runstate._operations.lease_guard import LeaseGuard
 from runstate._runtime import frame_leases
@@ -74,6 +75,14 @@ class BlockingCall(Protocol):
     def time_out(self, error: RunstateError) -> None: ...
 
 
+class OnceKey(Protocol):
+    """A `HeldKey`."""
+
+    lease: Lease
+
+    async def release(self, reason: str) -> None: ...
+
+
 class JobContext:
     """One attempt at a job or message. While its handler runs, only these methods advance the delivery.
 
@@ -81,6 +90,7 @@ class JobContext:
         delivery: The delivery.
         unpaid: The unpaid bills of all handlers of its consumer. Changed on the private loop only.
         signal: Set when the attempt is cancelled, timed out or replaced. Its reason says which.
+        once_keys: The keys that its calls have acquired, and may still hold.
         blocking_calls: The handler's blocking calls and streams. A thread cannot be cancelled, so a timeout ends them.
         own_runs: The runs that the handler can finish only together with its attempt.
         finished_runs: Those that it has finished.
@@ -90,6 +100,7 @@ class JobContext:
         self.delivery = delivery
         self.unpaid = unpaid
         self.signal = _EndSignal(delivery.lease)
+        self.once_keys: WeakSet[OnceKey] = WeakSet()
         self.blocking_calls: set[BlockingCall] = set()
         self.own_runs: frozenset[str] = frozenset()
         self.finished_runs: list[str] = []

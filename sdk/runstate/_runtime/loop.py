@@ -9,7 +9,7 @@ cleanup request to `PrivateLoop.spawn`. A call that must complete regardless, su
 outlives its caller, and the process waits for it at exit.
 
 The thread starts on first use, and a forked process starts its own. At exit, background tasks get `EXIT_SECONDS` to
-finish.
+finish. All calls are then cancelled, and the `last_requests` are sent.
 """
 
 from __future__ import annotations
@@ -38,6 +38,7 @@ Call = Coroutine[Any, Any, T]
 logger = logging.getLogger("runstate")
 
 EXIT_SECONDS = 3.0  # time for background requests to finish at process exit
+LAST_REQUESTS_SECONDS = 2.0
 CUT_OFF_SECONDS = 5.0  # for which the exit hides that from a daemon thread
 CANCEL_SECONDS = 1.0  # how long Ctrl-C waits for a cancelled call to end
 
@@ -84,6 +85,7 @@ class PrivateLoop:
     cancelled_at: float | None = None  # when the exit of the process cancelled its calls
 
     def __init__(self) -> None:
+        self.last_requests: set[Callable[[], Call[None]]] = set()  # a forked child has none of them
         self._background: set[asyncio.Task[Any]] = set()
         self._daemons: set[asyncio.Task[Any]] = set()
         self._pauses: set[asyncio.Future[None]] = set()
@@ -162,20 +164,29 @@ class PrivateLoop:
     def close(self) -> None:
         """Drain the background tasks, cancel all other tasks and stop the thread."""
         call_in(self.loop, self.loop.create_task, self._shut_down())
-        self._stopped.wait(EXIT_SECONDS + 1.0)
+        self._stopped.wait(EXIT_SECONDS + 1.0 + LAST_REQUESTS_SECONDS)
 
     async def _shut_down(self) -> None:
         await self.drain(EXIT_SECONDS)
         self.cancelled_at = clock.monotonic()
         reporting.note_exit()
-        others = asyncio.all_tasks() - {asyncio.current_task()}
-        for task in others:
-            task.cancel()
-        if others:
-            await asyncio.wait(others, timeout=1.0)
+        await _cancel_others()
+        if self.last_requests:
+            for send in list(self.last_requests):
+                self.spawn(send())
+            await self.drain(LAST_REQUESTS_SECONDS)
+            await _cancel_others()
         for close in _closers:
             await close()
         self.loop.stop()
+
+
+async def _cancel_others() -> None:
+    others = asyncio.all_tasks() - {asyncio.current_task()}
+    for task in others:
+        task.cancel()
+    if others:
+        await asyncio.wait(others, timeout=1.0)
 
 
 def _log_failure(task: asyncio.Task[Any]) -> None:

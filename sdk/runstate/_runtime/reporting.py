@@ -17,11 +17,33 @@ from types import TracebackType
 from runstate._runtime.checking import is_checking
 
 _CALLERS = ("runstate", "asyncio", "concurrent", "contextlib")  # packages whose frames lead to a handler
+_LAYOUT = "\n\t"  # of a traceback
 
 logger = logging.getLogger("runstate")
 
 _reported: set[Hashable] = set()
 _is_exiting = False
+
+
+def printable(text: str, keep: str = "") -> str:
+    """Escape the characters that could control a terminal or forge a line, except for those in `keep`."""
+    return "".join(each if each.isprintable() or each in keep else repr(each)[1:-1] for each in text)
+
+
+def escape_record(record: logging.LogRecord) -> bool:
+    """Filter a logger of the SDK, whose messages and tracebacks can quote a model or a user."""
+    with suppress(Exception):  # from a faulty `__str__`, which the log's handler reports
+        if not (message := record.getMessage()).isprintable():
+            record.msg = printable(message)
+            record.args = ()
+    if record.exc_info:
+        text = logging.Formatter().formatException(record.exc_info)
+        if (escaped := printable(text, _LAYOUT)) != text:  # otherwise the program's formatter chooses the form
+            record.exc_text = escaped
+    return True
+
+
+logger.addFilter(escape_record)
 
 
 def note_exit() -> None:
@@ -49,7 +71,7 @@ def report(
     if logger.isEnabledFor(level) and not _has_handler() and sys.stderr is not None:
         details = [] if raised is None or raised[2] is None or brief else traceback.format_exception(*raised)
         with suppress(OSError, ValueError):  # stderr is closed
-            sys.stderr.write("".join([f"runstate: {message}\n", *details]))
+            sys.stderr.write(f"runstate: {printable(message)}\n{printable(''.join(details), _LAYOUT)}")
             sys.stderr.flush()
 
 

@@ -2,7 +2,7 @@
 
 When asked to stop, a consumer takes no new deliveries and waits for running handlers. Deliveries that outlast the
 shutdown timeout go back to the queue without using an attempt. So do all deliveries of a consumer that is cancelled,
-and those that wait for a task which only this worker might start.
+those that wait for a task which only this worker might start, and those of a daemon thread when its process exits.
 """
 
 from __future__ import annotations
@@ -84,6 +84,8 @@ class Consumer:
         loop, self._stop_event, why = running_loop(), stop_event, "the worker was interrupted"
         taking = loop.create_task(self._take())
         self._stop.add_callback(lambda: call_in(loop, taking.cancel))
+        last_requests = private_loop().last_requests
+        last_requests.add(self._return_at_exit)
         try:
             async with forward_event(stop_event, self._stop):
                 await asyncio.wait([taking])
@@ -94,7 +96,10 @@ class Consumer:
             taking.cancel()
             if self._threads is not None:
                 self._threads.close()
-            await self._return_unfinished(taking, why)
+            try:
+                await self._return_unfinished(taking, why)
+            finally:
+                last_requests.discard(self._return_at_exit)
         if self._fatal is not None:
             raise self._fatal
 
@@ -196,3 +201,13 @@ class Consumer:
             await asyncio.wait([taking, *left], timeout=CANCEL_GRACE_SECONDS)
         for received, _ in left.values():  # includes handlers that never started or that ignore cancellation
             await run_async(received.give_up(asyncio.CancelledError()), shield=True)
+
+    async def _return_at_exit(self) -> None:
+        """Return the deliveries of a daemon thread. Runs on the private loop, once no handler can reach the cluster."""
+        await charges.pay_unfinished(self._unpaid)
+        returns = []
+        for received, job in list(self._working.values()):
+            job.preempt()
+            returns += [key.release("its process has exited") for key in list(job.once_keys) if not key.lease.ended]
+            returns.append(received.give_up(asyncio.CancelledError()))
+        await asyncio.gather(*returns)

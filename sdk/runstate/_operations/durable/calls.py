@@ -19,6 +19,7 @@ from runstate._operations.consuming.delays import DELAY_SECONDS_MAX, RetryLater
 from runstate._operations.durable.branches import IDLE_SECONDS, let_siblings_continue, warn_if_cut_off
 from runstate._operations.durable.content import failure_text, shorten
 from runstate._operations.durable.divergence import BLOCKED_LOOP, Made, Unmatched, describe, digest, explain
+from runstate._operations.durable.exceptions import REDACTED
 from runstate._operations.durable.routines import ROUTINE, Phase, Routine, RoutineState, current_runner
 from runstate._operations.durable.rules import STARTS, Kind, Match, Record
 from runstate._runtime import clock, worker_loop
@@ -275,10 +276,12 @@ class DurableCall:
         return record
 
     def _report_failure(self, record: Record, level: int) -> None:
-        """Log an error, which a framework may show only to the model. It is escaped, because it can quote a user."""
+        """Log an error, which a framework may show only to the model."""
         job_id, number = self.execution.job.delivery.message["taskId"], record.ends or record.number
         what = "the call of model" if record.kind == "model" else "step"
-        error = repr(shorten(failure_text(record.body), LOGGED_CHARACTERS))[1:-1]
+        error = shorten(failure_text(record.body), LOGGED_CHARACTERS)
+        if record.ends and REDACTED in str(record.body):  # a header's name cannot prove that its value is no data
+            error += f" (the handler gets {REDACTED} in place of a credential from a model request's headers or URL)"
         report(f"job {job_id}: {what} {record.name!r} (record {number}) failed: {error}", level=level)
 
     async def _wait_in_order(self, written: Flag) -> None:

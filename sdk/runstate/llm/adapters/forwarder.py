@@ -18,6 +18,7 @@ from urllib.parse import unquote
 from aiohttp import web
 
 from runstate import errors
+from runstate._runtime.reporting import escape_record
 from runstate.llm import requests
 from runstate.llm.accounting import Account
 
@@ -35,6 +36,7 @@ _OWN_VERSION = re.compile(r"((up|down)load/)?v1beta/")  # LiteLLM adds Gemini's 
 _SILENT = logging.Logger(__name__, logging.CRITICAL)  # aiohttp quotes a malformed request, which may contain a key
 
 logger = logging.getLogger("runstate.endpoint")  # `runstate meter` prints its records
+logger.addFilter(escape_record)
 
 
 class Forwarder:

@@ -220,7 +220,7 @@ class _OnceHooks(StackableHooks):
                 if response["state"] == "DONE":
                     return StoredResult(response["result"])
             response = await retry_transient(self._acquire)
-        self._held, self.lease = response, response.lease
+        self._hold(response)
         self._set_context()
         return None
 
@@ -232,9 +232,14 @@ class _OnceHooks(StackableHooks):
         return {"once": drop_none(key=key.text, leaseSeconds=seconds, fingerprint=key.fingerprint, ttlMs=ttl_ms)}
 
     def adopt(self, space: Space, granted: Mapping[str, Any], sent_at: float) -> Lease:
-        self._held = HeldKey(space, self._target, self._label, self._settings.lease_seconds, granted["once"], sent_at)
-        self.lease = self._held.lease
+        self._hold(HeldKey(space, self._target, self._label, self._settings.lease_seconds, granted["once"], sent_at))
         return self.lease
+
+    def _hold(self, key: HeldKey) -> None:
+        self._held = key
+        self.lease = key.lease
+        if self._job is not None:
+            self._job.once_keys.add(key)
 
     async def start(self, outer: RunContext) -> None:
         await self._held.read_last_error()

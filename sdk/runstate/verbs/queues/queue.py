@@ -147,15 +147,17 @@ class Queue(Generic[I, R]):
         """
         order, task = _parse_order(priority, delay), self.task(input)
         with (run := self._sender()).monitor():
-            job_id, queue_id = self._sending(run, task, order).send()
-        return Job(run.space, job_id, queue_id, self.codecs)
+            failed = set[str]()
+            job_id, queue_id = self._sending(run, task, order, failed).send()
+        return Job(run.space, job_id, queue_id, self.codecs, had_failed=job_id in failed)
 
     async def asend(self, input: I, *, priority: int = 0, delay: Duration | None = None) -> Job[R]:
         """Async version of `send`."""
         order, task = _parse_order(priority, delay), await self._atask(input)
         with (run := self._sender()).monitor():
-            job_id, queue_id = await self._sending(run, task, order).asend()
-        return Job(run.space, job_id, queue_id, self.codecs)
+            failed = set[str]()
+            job_id, queue_id = await self._sending(run, task, order, failed).asend()
+        return Job(run.space, job_id, queue_id, self.codecs, had_failed=job_id in failed)
 
     def job(self, id: str) -> Job[R]:
         """Return a handle for the job with this ID, without sending a request. The job can be in any run.
@@ -437,8 +439,11 @@ class Queue(Generic[I, R]):
         await self.settings.options.require_level(run.space, self.name)
         return await self.address(run, may_have_ended=may_have_ended)
 
-    def _sending(self, run: Run, task: dict[str, Any], order: tuple[int, float]) -> Sending[list[str]]:
-        key, submit = task["taskKey"], functools.partial(self._submit, run, task, *order)
+    def _sending(
+        self, run: Run, task: dict[str, Any], order: tuple[int, float], failed: set[str]
+    ) -> Sending[list[str]]:
+        key = task["taskKey"]
+        submit = functools.partial(self._submit, run, task, *order, failed)
         return Sending(f"send:{self.name}", key, submit, functools.partial(self._find, run, key))
 
     async def _find(self, run: Run, key: str, routine: Routine, recorded: list[str]) -> list[str]:
@@ -451,9 +456,9 @@ class Queue(Generic[I, R]):
         return [job_id, address.mailbox_id]
 
     async def _submit(
-        self, run: Run, task: dict[str, Any], priority: int, delay_seconds: float, submission_id: str
+        self, run: Run, task: dict[str, Any], priority: int, delay_seconds: float, failed: set[str], submission_id: str
     ) -> list[str]:
-        """Send a job, and return its ID and the queue's."""
+        """Send a job, and return its ID and the queue's. If it has already failed, also add its ID to `failed`."""
         space, address = run.space, await self._destination(run, may_have_ended=True)
         body = {"scopeId": address.run.id, "mailboxId": address.mailbox_id, **await address.fields_of(space, task)}
         if priority:
@@ -471,6 +476,8 @@ class Queue(Generic[I, R]):
             if address.run.key is not None:
                 run.raise_if_stopped()
             raise
+        if submitted["state"] == "FAILED" and not submitted["created"]:
+            failed.add(submitted["taskId"])
         return [submitted["taskId"], address.mailbox_id]
 
     async def _schedule(self, run: Run, fields: dict[str, Any], task: dict[str, Any] | None) -> None:

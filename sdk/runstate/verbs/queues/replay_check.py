@@ -20,7 +20,7 @@ from runstate._operations.durable.flows import run_handler
 from runstate._operations.durable.routines import CheckMode, Execution
 from runstate._runtime import clock
 from runstate._runtime.loop import run_async
-from runstate._runtime.reporting import report_once
+from runstate._runtime.reporting import printable, report_once
 from runstate._runtime.threads import is_async, start_in_thread
 from runstate._session.session import Space
 from runstate._values import payloads
@@ -215,8 +215,7 @@ class DeployCheck:
 
     def _show(self, text: str) -> None:
         if self._progress:  # a cause can quote a model or a user
-            printable = "".join(each if each.isprintable() else repr(each)[1:-1] for each in text)
-            sys.stderr.write(f"check_replay: {printable}\n")
+            sys.stderr.write(f"check_replay: {printable(text)}\n")
 
 
 async def _get(space: Space, path: str, **query: Any) -> Fields:

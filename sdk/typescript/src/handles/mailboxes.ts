@@ -232,7 +232,7 @@ export class MailboxRef {
         try {
           if (!(error instanceof RetryLater)) await onError?.(error, delivery);
         } catch (failure) {
-          this.#space.session.warn(`the onError callback threw ${errorReport(failure)}`);
+          this.#space.session.warn(`the onError callback threw `, errorReport(failure));
         }
         throw error;
       }

@@ -6,7 +6,7 @@ import { wellFormed } from '../json.js';
 const ERROR_CHARACTERS = 2000;
 const TRACE_BYTES = 8000; // of a longer trace, the cluster would keep the end
 const TRACE_CAUSES = 4;
-const REDACTED = '[redacted]';
+export const REDACTED = '[redacted]';
 const INVALID_HEADER = /(Headers\.\w+: \\*")[^]*?(\\*" is an invalid header value)/g; // also inside a JSON string
 
 /** Logs to stderr if `NODE_DEBUG=runstate` is set. */
@@ -36,6 +36,12 @@ export function redact(text: string, secrets: Iterable<string> = []): string {
     .reduce((rest, secret) => rest.replaceAll(secret, REDACTED), text.replace(INVALID_HEADER, `$1${REDACTED}$2`));
 }
 
+/** Escapes the control characters of a text that can quote a model or a user. */
+export function printable(text: string): string {
+  const escape = (mark: string): string => (mark === '\n' ? '\\n' : `\\u{${mark.codePointAt(0)!.toString(16)}}`);
+  return text.replace(/[\p{C}\p{Zl}\p{Zp}]/gu, escape);
+}
+
 /** Formats anything that was thrown as `Name: message`, fit for storing in the cluster. */
 export function describeError(error: unknown): string {
   const text =
@@ -47,7 +53,8 @@ export function describeError(error: unknown): string {
 
 /** Formats anything that was thrown for a log, with its stack and cause. */
 export function errorReport(error: unknown): string {
-  return tryReading(() => (isError(error) ? inspect(error) : undefined)) ?? describeError(error);
+  const report = tryReading(() => (isError(error) ? inspect(error) : undefined));
+  return report?.split('\n').map(printable).join('\n') ?? printable(describeError(error));
 }
 
 /** Returns an error for a logger, with the stack of its cause. Some loggers see only enumerable properties. */

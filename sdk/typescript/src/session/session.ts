@@ -7,7 +7,7 @@ import { Leases } from '../leases/leases.js';
 import { Background } from '../runtime/background.js';
 import { isChecking } from '../runtime/checking.js';
 import { attach } from '../runtime/detached.js';
-import { debug, describeError, errorRecord, errorReport } from '../runtime/log.js';
+import { debug, describeError, errorRecord, errorReport, printable } from '../runtime/log.js';
 import { SingleFlightCache } from '../runtime/single-flight.js';
 import { Transport } from '../transport/transport.js';
 
@@ -57,26 +57,28 @@ export class Session {
     this.#current = undefined;
   }
 
-  warn(message: string): void {
+  /** Logs a line, which is escaped because it can quote a model or a user. An `errorReport` can follow it. */
+  warn(message: string, report = ''): void {
     if (isChecking()) return; // what a replay check sees does not happen
-    this.#log(() => (this.#options.logger ?? console).warn(`runstate: ${message}`));
+    this.#log(() => (this.#options.logger ?? console).warn(`runstate: ${printable(message)}${report}`));
   }
 
   /** Logs a job's final failure. A `brief` one has no stack. */
   error(summary: string, cause: unknown, fields: Omit<JobFailure, keyof Error>, brief: boolean): void {
     const { logger } = this.#options;
-    const text = (): string => `${summary}: ${(brief ? describeError : errorReport)(cause)}`;
-    if (logger === undefined) return void this.#log(() => console.error(`runstate: ${text()}`));
-    const message = `runstate: ${summary}: ${describeError(cause)}`;
+    const report = (): string => (brief ? printable(describeError(cause)) : errorReport(cause));
+    if (logger === undefined)
+      return void this.#log(() => console.error(`runstate: ${printable(summary)}: ${report()}`));
+    const message = printable(`runstate: ${summary}: ${describeError(cause)}`);
     const failure = Object.assign(errorRecord('JobFailure', message, brief ? undefined : cause), fields);
     // An `error` method that takes only strings may throw.
-    if (!('error' in logger && this.#log(() => logger.error(failure)))) this.warn(text());
+    if (!('error' in logger && this.#log(() => logger.error(failure)))) this.warn(`${summary}: `, report());
   }
 
   /** Logs a routine event. Without a logger, it goes to stderr unless the program `requested` the event itself. */
   info(message: string, requested: boolean): void {
     const { logger } = this.#options;
-    if (logger !== undefined) this.#log(() => logger.info?.(`runstate: ${message}`));
+    if (logger !== undefined) this.#log(() => logger.info?.(`runstate: ${printable(message)}`));
     else if (!requested) this.warn(message);
   }
 

@@ -85,9 +85,12 @@ export class Job<R = unknown> {
   readonly #space: Space;
   /** A name, until the job is known to be in that queue. */
   #queue: ResourceRef;
+  /** The generation that `send` found failed, so that its error is from an earlier run. */
+  readonly #failedId: string | undefined;
 
   /** @internal */
-  constructor(space: Space, id: string, queue: ResourceRef) {
+  constructor(space: Space, id: string, queue: ResourceRef, hadFailed = false) {
+    this.#failedId = hadFailed ? id : undefined;
     this.#space = space;
     this.id = id;
     this.#queue = queue;
@@ -135,8 +138,15 @@ export class Job<R = unknown> {
       duringAttempt(signal, (signal) => (routine ? endingOf(routine, this.id, () => follow(signal)) : follow(signal))),
     );
     if (routine) this.id = task.id;
-    if (task.state !== 'SUCCEEDED') throw jobError(space, task);
-    return jobResult(task) as R;
+    if (task.state === 'SUCCEEDED') return jobResult(task) as R;
+    const error = jobError(space, task);
+    if (task.id === this.#failedId) {
+      error.cause = new Error(
+        'This failure is from an earlier run of the job. Sending the same input has not run it again, even if its code ' +
+          `has changed. To do so, call \`error.job.retry()\` or run \`runstate retry ${task.id}\`.`,
+      );
+    }
+    throw error;
   }
 
   /**

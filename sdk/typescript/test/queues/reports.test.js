@@ -157,3 +157,23 @@ describe('a gather in a handler that starts again', { concurrency: true }, () =>
     });
   }
 });
+
+it('the log escapes the control characters of an error', async (t) => {
+  const { rs, serve, server } = await start(t);
+  const queue = rs.queue('orders', () => Promise.reject(new Error('señor\x1b[2J\u202e')), { attempts: 2, backoff: 0 });
+  serve();
+  await assert.rejects(queue(1), { name: 'TaskFailedError' });
+  await eventually(() => server.warnings.length === 2);
+  for (const line of server.warnings) assert.ok(line.includes('señor\\u{1b}[2J\\u{202e}'), line);
+});
+
+it('a failure from before the send says that it is old', async (t) => {
+  const { rs, serve } = await start(t);
+  const queue = rs.queue('orders', () => Promise.reject(new Error('typo')), { attempts: 1 });
+  const causeOf = (job) => job.result().then(assert.fail, ({ cause }) => cause?.message);
+  serve();
+  assert.equal(await causeOf(await queue.send(1)), undefined);
+  const again = await queue.send(1);
+  assert.match(await causeOf(again), new RegExp(`from an earlier run.*runstate retry ${again.id}`));
+  assert.equal(await causeOf(await again.retry()), undefined);
+});

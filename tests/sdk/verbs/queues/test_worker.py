@@ -261,3 +261,61 @@ def test_worker_in_a_daemon_thread_ends_quietly():
     with runstate.testing.server():
         done = subprocess.run([sys.executable, "-c", DAEMON_WORKER], capture_output=True)
     assert (done.returncode, done.stdout, done.stderr) == (0, b"4 True\n", b"")
+
+
+INTERRUPTED_WORKER = f"""
+import asyncio, os, sys, threading
+import runstate as rs
+from runstate._runtime import loop
+loop.LAST_REQUESTS_SECONDS = {HANG_SECONDS}
+loop.CUT_OFF_SECONDS = {HANG_SECONDS}
+rs.configure(run="exit")
+busy = threading.Barrier(3)
+@rs.once(name="blocks", lease="10m")
+def block(_):
+    busy.wait()
+    threading.Event().wait()
+@rs.once(name="sleeps", lease="10m")
+async def sleep(_):
+    await asyncio.to_thread(busy.wait)
+    await asyncio.sleep(600)
+rs.setup(budgets=dict(llm=dict(limit=5)))
+options = dict(lease="10m", concurrency=2, budget=dict(name="llm", reserve=1))
+jobs = [rs.queue("blocks", block, **options).send(1), rs.queue("sleeps", sleep, **options).send(1)]
+threading.Thread(target=rs.serve, daemon=True).start()
+busy.wait()
+if not os.fork():
+    jobs[0].status()
+    sys.exit()
+os.wait()
+print(*(job.status().state for job in jobs))
+raise KeyboardInterrupt
+"""
+
+
+@pytest.mark.slow
+def test_exit_returns_the_jobs_and_once_keys_of_a_daemon_thread_but_a_forked_child_does_not():
+    with runstate.testing.server() as server:
+        done = subprocess.run([sys.executable, "-c", INTERRUPTED_WORKER], capture_output=True, text=True)
+        assert done.stdout == "running running\n", done.stderr
+        assert done.stderr.endswith("KeyboardInterrupt\n")
+        client = server.client(run="exit")
+        for name in ("blocks", "sleeps"):
+            status = client.queue(name).send(1).status()
+            assert (status.state, status.attempt) == ("waiting", 0)
+            assert client.once(lambda _: "free", name=name)(1) == "free"
+        assert float(client.scopes.create().budget("llm").status()["spent"]) == 2
+
+
+def test_a_failure_from_before_the_send_says_that_it_is_old(client, name):
+    def cause_of(job):
+        with pytest.raises(TaskFailedError, match=r"^ZeroDivisionError") as caught:
+            job.result(HANG_SECONDS)
+        return str(caught.value.__cause__)
+
+    queue = client.queue(name, lambda count: 1 / count, attempts=1)
+    with serving(client):
+        assert "earlier run" not in cause_of(queue.send(0))
+        again = queue.send(0)
+        assert f"runstate retry {again.id}" in cause_of(again).partition("from an earlier run")[2]
+        assert "earlier run" not in cause_of(again.retry())

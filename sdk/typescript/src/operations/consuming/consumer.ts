@@ -146,7 +146,7 @@ export class Consumer {
       if (verdict.job === 'return') return this.#refuse(job, error, verdict.refusal?.details.spaceFull === true);
       if (!lease.isLost && verdict.job !== 'postpone') {
         const what = `${lease.label} of ${this.#settings.label}`;
-        this.#space.session.warn(`${what} failed in attempt ${message.attempt}: ${errorReport(error)}`);
+        this.#space.session.warn(`${what} failed in attempt ${message.attempt}: `, errorReport(error));
       }
       await job.fail(error);
     }

@@ -64,12 +64,6 @@ export function shorten(text: string, limit: number): string {
   return kept === text ? text : `${kept}…`;
 }
 
-/** Escapes the control characters of a text that can quote a model or a user. */
-export function printable(text: string): string {
-  const escape = (mark: string): string => (mark === '\n' ? '\\n' : `\\u{${mark.codePointAt(0)!.toString(16)}}`);
-  return text.replace(/[\p{C}\p{Zl}\p{Zp}]/gu, escape);
-}
-
 /**
  * Returns the content of each model call, step and wait that still has any, given the rows of a history with its bodies.
  *

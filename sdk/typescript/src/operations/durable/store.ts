@@ -10,12 +10,13 @@ import { isTransient } from '../../codes.js';
 import { InternalError, isRunstateError, LeaseLostError, NonRetryableError } from '../../errors.js';
 import { parse, wellFormed } from '../../json.js';
 import { now } from '../../runtime/clock.js';
+import { REDACTED } from '../../runtime/log.js';
 import { backoff, retry } from '../../runtime/retry.js';
 import { drained } from '../../runtime/turns.js';
 import type { Space } from '../../session/space.js';
 import type { RequestParts, Wire } from '../../transport/routes.js';
 import type { LeasedMessage } from '../consuming/deliveries.js';
-import { failureText, printable, shorten } from './content.js';
+import { failureText, shorten } from './content.js';
 import { toJson } from './exceptions.js';
 import { type Body, History, type HistoryRecord, isStart } from './rules.js';
 
@@ -241,7 +242,10 @@ export class Store {
     const { space, message } = this.#delivery;
     const what = `${kind === 'model' ? 'the call of model' : 'step'} '${name}' (record ${ends})`;
     const text = `job ${message.taskId}: ${what} failed: ${shorten(failureText(body), LOGGED_CHARACTERS)}`;
-    space.session.warn(printable(text));
+    // A header's name cannot prove that its value is no data.
+    const isRedacted = kind === 'outcome' && JSON.stringify(body).includes(REDACTED);
+    const remark = ` (the handler gets ${REDACTED} in place of a credential from a model request's headers or URL)`;
+    space.session.warn(isRedacted ? text + remark : text);
   }
 
   /** Removes records. `flushed` includes the write. */

@@ -179,9 +179,8 @@ export class Attempt {
     const summary = `${description} of queue '${queue}' failed in attempt ${attempt}${OUTCOMES[state] ?? ''}`;
     // An outcome that could not be reported may be final.
     if (state !== 'FAILED' && state !== '') {
-      return space.session.warn(
-        `${summary}: ${(isRoutine || state === 'PENDING' ? describeError : errorReport)(error)}`,
-      );
+      if (isRoutine || state === 'PENDING') return space.session.warn(`${summary}: ${describeError(error)}`);
+      return space.session.warn(`${summary}: `, errorReport(error));
     }
     const { id: runId, tags } = await this.#run.info();
     space.session.error(summary, error, { jobId, queue, runId, tags, attempt }, isRoutine);
@@ -199,7 +198,7 @@ export class Attempt {
     try {
       return listedErrors.has(error as object) || retries.lists(error);
     } catch (failure) {
-      this.#job.space.session.warn(`the nonRetryable function of queue '${name}' threw ${errorReport(failure)}`);
+      this.#job.space.session.warn(`the nonRetryable function of queue '${name}' threw `, errorReport(failure));
       return false;
     }
   }

@@ -227,6 +227,7 @@ export class QueueDefinition {
     const [request, space] = [this.jobs.request(input), this.run.space.pin()];
     if (priority !== undefined) checkCount(priority, 'priority', -PRIORITY_MAX, PRIORITY_MAX);
     const ms = delay === undefined ? 0 : delayMs(delay, 'delay');
+    let hadFailed = false;
     const submit = (address: Address, submissionId: string): Promise<[string, string]> =>
       traceSend(this.name, async (trace, span) => {
         const [{ scopeId, mailboxId }, { ttlMs }] = [address, this.jobs];
@@ -246,11 +247,12 @@ export class QueueDefinition {
           priority,
           ...(ms > 0 && (await delayField(space, ms))),
         };
-        const { taskId } = await retryWhileBusy(
+        const { taskId, state, created } = await retryWhileBusy(
           space,
           (options) => space.call('POST /tasks', { body, ...options }),
           signal,
         );
+        hadFailed = state === 'FAILED' && !created;
         span.set({ 'messaging.message.id': taskId });
         return [taskId, mailboxId];
       });
@@ -270,7 +272,7 @@ export class QueueDefinition {
       (key = randomUUID()) => this.submitting(signal, (address) => submit(address, key)),
       ([oldId]) => this.submitting(signal, (address) => find(address, oldId)),
     );
-    return new Job(space, taskId, { id: mailboxId });
+    return new Job(space, taskId, { id: mailboxId }, hadFailed);
   }
 }
 
