@@ -240,7 +240,7 @@ def _plain_wrapper(calls: _Calls) -> Callable[..., Any]:
         use = USE.get()
         if kind is Returns.ASYNC_OBJECT:
             return Deferred(lambda: calls.deferred(use, args, kwargs, _invoke_for_async_object, awaited=False))
-        coroutine = calls.deferred(use, args, kwargs, _invoke_for_coroutine, awaited=True)
+        coroutine: Any = calls.deferred(use, args, kwargs, _invoke_for_coroutine, awaited=True)
         # If the prediction is wrong, the caller may never await it, and Python's warning must name the user's function.
         coroutine.__qualname__ = getattr(calls.function, "__qualname__", None) or repr(calls.function)
         return asyncio.ensure_future(coroutine) if kind is Returns.FUTURE else coroutine

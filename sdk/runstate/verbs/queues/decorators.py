@@ -17,7 +17,7 @@ from runstate.errors import ConfigError
 from runstate.signals import Flag
 from runstate.units import Duration, check_count, parse_duration
 from runstate.verbs.declarations import check_attempts, lease_seconds, parse_ttl_ms
-from runstate.verbs.durable.executor import install_executor
+from runstate.verbs.queues.executor import install_executor
 from runstate.verbs.queues.options import JobOptions
 from runstate.verbs.queues.queue import AsyncQueue, BlockingQueue, OpenQueue, Queue, Settings, with_handler
 from runstate.verbs.queues.redefinitions import ServedQueue
