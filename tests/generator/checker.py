@@ -16,6 +16,7 @@ class Trace:
         calls: The runs of its effects, in the order in which they began.
         answered: The tags of the questions that have been answered.
         lost_by: The workers that could not record its work in progress, because of a kill or a cancellation.
+        stopped_by: The workers that were shut down.
     """
 
     name: str
@@ -24,6 +25,7 @@ class Trace:
     calls: list = field(default_factory=list)
     answered: set[str] = field(default_factory=set)
     lost_by: set[int] = field(default_factory=set)
+    stopped_by: set[int] = field(default_factory=set)
 
     @property
     def version(self):
@@ -34,6 +36,16 @@ class Trace:
 
     def is_first_run(self, call):
         return call is next(each for each in self.calls if each.tag == call.tag)
+
+    def may_have_lost(self, worker, kind):
+        """Return whether a worker could not keep an effect. A shutdown waits only for steps and recorded calls."""
+        is_unrecorded = kind == "embedding" or (kind == "once" and self.style.bare_leaves is not None)
+        return worker in self.lost_by or (is_unrecorded and worker in self.stopped_by)
+
+    def is_checking_stream(self):
+        """Return whether a call about a stream may be recorded, although the stream is not."""
+        checked = {call.tag for call in self.calls if call.tag.endswith(".check") and call.released.done()}
+        return bool(checked - {call.tag.replace(".end", ".check") for call in self.calls if call.kind == "effect"})
 
     def open_questions(self):
         return sorted({call.tag for call in self.calls if call.kind in ("ask", "ask-any")} - self.answered)
@@ -67,7 +79,7 @@ def _check_repeats(trace, oracle):
     for call in trace.calls:
         worker = last_worker.get(call.tag)
         if worker is not None and call.kind not in REPEATABLE:
-            if worker == call.worker or worker not in trace.lost_by:
+            if worker == call.worker or not trace.may_have_lost(worker, call.kind):
                 yield f"{call.tag} ran again, although worker {worker} could record it"
             elif call.tag in used:
                 yield f"{call.tag} ran again after its result was used"

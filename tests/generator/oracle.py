@@ -41,6 +41,10 @@ class Oracle:
             case "failing-effect" | "failing-model":
                 self._expect([tag], finished)
                 value = mix(tag, "error")
+            case "checked-stream" | "closed-stream" | "embedding":
+                self._expect([tag] if node["kind"] == "embedding" else [tag, f"{tag}.check"], finished)
+                self._expect([f"{tag}.end"], finished)
+                value = mix(mix(tag) if node["kind"] == "checked-stream" else "", mix(f"{tag}.end"))
             case "gather":
                 self._expect([f"{tag}.a", f"{tag}.b"], finished)
                 value = mix(mix(f"{tag}.a"), mix(f"{tag}.b"))

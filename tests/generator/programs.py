@@ -14,6 +14,8 @@ RECORDED = {
     "model": 2,
     "failing-model": 1,  # a model call that the provider rejects
     "stream": 2,  # a model call whose stream is read to its end
+    "checked-stream": 1,  # a stream, a model call after its first piece, and a step after its end
+    "closed-stream": 1,  # the same, but its caller closes the stream after that model call
     "ask": 3,  # a step that asks a question, and then `receive`
     "ask-any": 2,  # the same with `receive_any`
     "timer": 1,  # a wait that times out
@@ -23,6 +25,7 @@ UNRECORDED = {
     "plain": 2,  # a slow read, which each replay repeats
     "child": 1,  # a call of a queue, whose wait for the result has no record
     "once": 1,
+    "embedding": 1,  # followed by a step, so that the history keeps it
     "emit": 1,
 }
 COMPOUND = {
@@ -51,7 +54,7 @@ class Style:
 STYLES = {
     "step-branches": Style(RECORDED | UNRECORDED),
     # Beside a wait, a slow worker leaves a bare branch until the next wake.
-    "bare-branches": Style(RECORDED | UNRECORDED, bare_leaves=RECORDED, finishes_branches=False),
+    "bare-branches": Style(RECORDED | UNRECORDED, bare_leaves=RECORDED | {"once": 3}, finishes_branches=False),
 }
 
 

@@ -38,7 +38,8 @@ class GatedProvider(Provider):
         self._on_call(call)
         self.calls.append(call)
         status = 400 if call.kind == "failing-model" else None
-        return replace(behavior, text=mix(call.tag), status=status, payers=[number])
+        delay = 0.1 if call.kind.endswith("-stream") else 0  # so that its check often overtakes it
+        return replace(behavior, text=mix(call.tag), status=status, chunk_delay_seconds=delay, payers=[number])
 
     async def generate(self, body, behavior):
         await asyncio.shield(asyncio.wrap_future(self.calls[int(behavior.payers[0])].released))

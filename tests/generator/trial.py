@@ -99,6 +99,9 @@ class Trial(ExitStack):
         effects = sum(len(Oracle(trace.program, trace.name, self._version).effects) for trace in batch)
 
         def is_due():
+            runnable = (trace for trace in self._traces.values() if (trace.version or 1) <= self._version)
+            if any(trace.is_checking_stream() for trace in runnable):
+                return False  # after a kill, the replay would wait out `replay_timeout` before it streams again
             if not any(trace.name in self._jobs for trace in batch):
                 return True  # a rollback may hold up all other jobs
             calls = sum(call.worker == len(self._workers) for call in self._provider.calls)
@@ -165,7 +168,7 @@ class Trial(ExitStack):
             "run": "generated",
             "worker": number,
             "version": version,
-            "provider": f"{self._provider.url}/v1/chat/completions",
+            "provider": f"{self._provider.url}/v1",
             "queueOptions": QUEUE_OPTIONS,
             "timerSeconds": TIMER_SECONDS,
             "hangSeconds": HANG_SECONDS,
@@ -191,6 +194,8 @@ class Trial(ExitStack):
     def _stop(self):
         self._events.append("Stopped the worker.")
         worker = self._workers[-1]
+        for trace in self._traces.values():
+            trace.stopped_by.add(len(self._workers))
         worker.send(signal.SIGTERM)
 
         def has_exited():

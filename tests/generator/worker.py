@@ -36,6 +36,12 @@ class Tasks:
     async def verb(self, owner, name, *args, **options):
         return await getattr(owner, f"a{name}")(*args, **options)
 
+    async def next(self, chunks):
+        return await anext(chunks, None)
+
+    def chunks(self, response):
+        return response.aiter_text()
+
     async def parallel(self, branches):
         return await asyncio.gather(*branches)
 
@@ -57,10 +63,20 @@ class Threads:
         function = owner if name == "call" else getattr(owner, name)
         return function(*args, **options)
 
+    async def next(self, chunks):
+        return next(chunks, None)
+
+    def chunks(self, response):
+        return response.iter_text()
+
     async def parallel(self, branches):
         with ThreadPoolExecutor(len(branches)) as pool:
             futures = [pool.submit(copy_context().run, run_blocking, branch) for branch in branches]
             return [future.result() for future in futures]
+
+
+def text_of(content):
+    return "".join(re.findall(r'"content": ?"(\w+)"', content))
 
 
 class EffectError(Exception):
@@ -119,6 +135,9 @@ class Interpreter:
                     return mix(str(error), "error")
             case "model" | "failing-model" | "stream":
                 return await self.post(mode.metered, call)
+            case "checked-stream" | "closed-stream" | "embedding":
+                text = await (self.post(mode.metered, call) if node["kind"] == "embedding" else self.check_stream(call))
+                return mix(text, await self.step(node, self.act, call | {"kind": "effect", "tag": f"{tag}.end"}))
             case "ask":
                 await self.step(node, self.act, call)
                 return await mode.verb(runstate, "receive", node["id"])
@@ -160,15 +179,38 @@ class Interpreter:
             raise EffectError(call["tag"])
         return reply
 
+    async def check_stream(self, call):
+        mode = self.mode
+        response = await self.send(mode.metered, call, stream=True)
+        try:
+            chunks = mode.chunks(response)
+            content = await mode.next(chunks)
+            await self.post(mode.metered, call | {"kind": "model", "tag": f"{call['tag']}.check"})
+            if call["kind"] == "closed-stream":
+                return ""
+            while (chunk := await mode.next(chunks)) is not None:
+                content += chunk
+            return text_of(content)
+        finally:
+            await mode.verb(response, "close")
+
     async def post(self, client, call, key=None):
-        messages = [{"role": "user", "content": call["tag"].partition(".")[0]}]
-        body = {"model": "gpt-4o", "messages": messages, "max_tokens": 50, "stream": call["kind"] == "stream"}
+        response = await self.send(client, call, key)
+        return mix(call["tag"], "error") if response.status_code == 400 else text_of(response.text)
+
+    async def send(self, client, call, key=None, *, stream=False):
+        node_id = call["tag"].partition(".")[0]
+        if call["kind"] == "embedding":
+            path = "/embeddings"
+            body = {"model": "gpt-4o", "input": node_id}
+        else:
+            path = "/chat/completions"
+            messages = [{"role": "user", "content": node_id}]
+            body = {"model": "gpt-4o", "messages": messages, "max_tokens": 50, "stream": "stream" in call["kind"]}
         # Without `close`, a slow worker could reuse a connection just as it expires.
         headers = {"x-call": json.dumps(call | {"key": key, "worker": self.settings["worker"]}), "connection": "close"}
-        response = await self.mode.call(client.post, self.settings["provider"], json=body, headers=headers)
-        if response.status_code == 400:
-            return mix(call["tag"], "error")
-        return "".join(re.findall(r'"content": ?"(\w+)"', response.text))
+        request = client.build_request("POST", self.settings["provider"] + path, json=body, headers=headers)
+        return await self.mode.call(client.send, request, stream=stream)
 
 
 if __name__ == "__main__":

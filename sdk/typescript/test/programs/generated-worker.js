@@ -52,6 +52,12 @@ async function run(job, node, value) {
     case 'failing-model':
     case 'stream':
       return post(meter.fetch, call);
+    case 'checked-stream':
+    case 'closed-stream':
+    case 'embedding': {
+      const text = await (kind === 'embedding' ? post(meter.fetch, call) : checkStream(call));
+      return mix(text, await step(node, () => act({ job, kind: 'effect', tag: `${tag}.end` })));
+    }
     case 'ask':
       await step(node, () => act(call));
       return runstate.receive(id);
@@ -93,18 +99,37 @@ async function act(call) {
   return reply;
 }
 
-async function post(send, call, key = null) {
-  const messages = [{ role: 'user', content: call.tag.split('.')[0] }];
-  const body = JSON.stringify({ model: 'gpt-4o', messages, max_tokens: 50, stream: call.kind === 'stream' });
+function textOf(content) {
+  return Array.from(content.matchAll(/"content": ?"(\w+)"/g), (match) => match[1]).join('');
+}
+
+async function checkStream(call) {
+  let content = '';
+  for await (const chunk of (await request(meter.fetch, call)).body) {
+    if (content === '') await post(meter.fetch, { ...call, kind: 'model', tag: `${call.tag}.check` });
+    if (call.kind === 'closed-stream') return '';
+    content += Buffer.from(chunk).toString();
+  }
+  return textOf(content);
+}
+
+async function post(send, call, key) {
+  const response = await request(send, call, key);
+  const content = await response.text();
+  return response.status === 400 ? mix(call.tag, 'error') : textOf(content);
+}
+
+function request(send, call, key = null) {
+  const [id] = call.tag.split('.');
+  const embeds = call.kind === 'embedding';
+  const chat = { messages: [{ role: 'user', content: id }], max_tokens: 50, stream: call.kind.includes('stream') };
+  const body = JSON.stringify({ model: 'gpt-4o', ...(embeds ? { input: id } : chat) });
   const headers = {
     'content-type': 'application/json',
     'x-call': JSON.stringify({ ...call, key, worker: settings.worker }),
     connection: 'close', // or a slow worker could reuse a connection just as it expires
   };
-  const response = await send(settings.provider, { method: 'POST', body, headers });
-  const text = await response.text();
-  if (response.status === 400) return mix(call.tag, 'error');
-  return Array.from(text.matchAll(/"content": ?"(\w+)"/g), (match) => match[1]).join('');
+  return send(`${settings.provider}/${embeds ? 'embeddings' : 'chat/completions'}`, { method: 'POST', body, headers });
 }
 
 // The children's queue stops last, or a parent would wait for another worker.
