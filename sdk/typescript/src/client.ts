@@ -198,6 +198,7 @@ export class Runstate implements AsyncDisposable {
    * time too.
    *
    * A call that is interrupted runs again with the same `context().key`. Pass that to other systems as an idempotency key.
+   * It has at most 39 characters.
    *
    * @example
    * const refund = runstate.step((order: string) => payments.refund(order, context()?.key), { name: 'refund' });

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from runstate import NonRetryableError, areceive, job_version, step
+from runstate import NonRetryableError, RetryLater, areceive, job_version, step
 from tests.sdk.durable.test_waits import warned
 
 pytestmark = pytest.mark.usefixtures("replay_clock")
@@ -60,6 +60,21 @@ def test_a_repeated_or_final_error_reaches_the_handler_with_a_warning(scene, cap
     scene.job.send("ok", True)
     assert (scene.finish(), errors) == ("Sorry: the offer has expired", [])
     assert warned(caplog, "step 'refund' (record 1) has failed before it came back to step 'act' (record 2)")
+
+
+def test_a_step_that_polls_gets_a_restart_at_each_poll(scene):
+    @step
+    async def poll():
+        scene.effects.append("connect")
+        runs = scene.effects.count("connect")
+        if runs % 2 == 0:
+            raise ConnectionError
+        await scene.act("submit")
+        if runs < 5:
+            raise RetryLater(0)
+        return runs
+
+    assert scene.run(poll, attempts=1) == 5
 
 
 def test_an_error_that_cancels_the_replay_of_a_wait_restarts_the_job(scene):

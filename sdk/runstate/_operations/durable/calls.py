@@ -254,8 +254,8 @@ class DurableCall:
             report(
                 f"job {execution.job.delivery.message['taskId']} pauses for a message, so its parallel call of "
                 f"{made.name!r} starts only at its next wake. After a wait, other branches continue only while they "
-                f"run steps or model calls, and for {execution.stall_seconds:g} s. Make each tool a step, give each a "
-                "thread or make it async, or raise replay_timeout=."
+                f"run steps, model calls or `once`, and for {execution.stall_seconds:g} s. Make each tool a step, "
+                "give each a thread or make it async, or raise replay_timeout=."
             )
 
     async def append(self, kind: Kind, body: Mapping[str, Any], level: int = logging.WARNING, **fields: Any) -> Record:

@@ -69,10 +69,10 @@ def report_unread(call: DurableCall, start: Record, unread: Record) -> None:
 
 
 def forget_restart(routine: Routine) -> None:
-    """Once a routine is back at a wait, allow it another restart, because a chat can meet many outages."""
+    """Allow another restart to a routine that pauses after its replay, because a chat can meet many outages."""
     store = routine.execution.store
     with store.lock:
-        if routine.waits and routine.execution.check is None and routine.replay.awaited is None:
+        if routine.execution.check is None and routine.replay.awaited is None:
             store.discard(_restart_notes(routine))
 
 

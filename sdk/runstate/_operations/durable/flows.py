@@ -70,7 +70,7 @@ async def _conclude(call: DurableCall, work: Awaitable[T]) -> T:
         # A failure takes precedence over a wait in another branch, or it would stay unreported until the wait ends.
         is_left = call.routine.state is RoutineState.LEFT
         has_failed = isinstance(error, Exception) and not (is_left or ends_attempt(error))
-        if not has_failed:
+        if call.routine.waits and not has_failed:
             early_errors.forget_restart(call.routine)
         unread = early_errors.find_unread(call.routine) if has_failed and not _is_final(execution, error) else None
         execution.advance(Phase.CLOSED)
@@ -214,8 +214,9 @@ async def _run(call: DurableCall, step: Step, start: Record) -> tuple[Record, Ex
             value = await inner.run_routine(lambda: step.function(key))
             break
         except BaseException as error:
-            if inner.routine.state >= RoutineState.CUT_SHORT:
+            if inner.routine.waits or isinstance(error, RetryLater):
                 early_errors.forget_restart(inner.routine)
+            if inner.routine.state >= RoutineState.CUT_SHORT:
                 raise call.interrupt() from None
             if not isinstance(error, Exception):
                 raise

@@ -2,7 +2,7 @@
 
 import assert from 'node:assert/strict';
 import { describe } from 'node:test';
-import { jobVersion, NonRetryableError, receive, step } from 'runstate-cluster-sdk';
+import { jobVersion, NonRetryableError, receive, RetryLater, step } from 'runstate-cluster-sdk';
 import { test } from './scene.js';
 
 /** Returns a handler that catches its tool's error, as frameworks do. Each run of the tool takes one of `errors`. */
@@ -62,6 +62,17 @@ describe('an early error', () => {
       assert.deepEqual(scene.effects, tried);
     });
   }
+
+  test('of a step that polls gets a restart at each poll', async (scene) => {
+    let runs = 0;
+    const poll = async () => {
+      if (++runs % 2 === 0) throw new Error('no connection');
+      await scene.act('submit');
+      if (runs < 5) throw new RetryLater(0);
+      return runs;
+    };
+    assert.equal(await scene.run(step(poll, { name: 'poll' }), { attempts: 1 }), 5);
+  });
 
   for (const place of ['handler', 'step']) {
     test(`in a ${place} leads to the version that can read a changed result`, async (scene) => {

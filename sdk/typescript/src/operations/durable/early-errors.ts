@@ -56,7 +56,7 @@ export function reportUnread({ execution: { job } }: Routine, start: HistoryReco
   );
 }
 
-/** Allows another restart to a routine that is back at a wait, because a chat can meet many outages. */
+/** Allows another restart to a routine that pauses after its replay, because a chat can meet many outages. */
 export function forgetRestart(routine: Routine): void {
   const { store, check } = routine.execution;
   if (!check && !routine.replay.awaited) store.discard(restartNotes(routine));

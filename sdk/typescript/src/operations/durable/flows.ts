@@ -190,6 +190,7 @@ async function tryStep(routine: Routine, step: Step, start: HistoryRecord, tries
     return record;
   }
   const error: unknown = outcome.reason;
+  if (error instanceof RetryLater) forgetRestart(inner);
   if (endsAttempt(error)) throw routine.interrupt(error);
   if (execution.isUnwinding()) throw routine.interrupt();
   if (execution.check) {

@@ -326,7 +326,7 @@ export class Routine {
     const { job, settings } = this.execution;
     job.space.session.warn(
       `job ${job.taskId} pauses for a message, so its parallel call of '${name}' starts only at its next wake. After ` +
-        `a wait, other branches continue only while they run steps or model calls, and for ${settings.stallMs / 1000} s. ` +
+        `a wait, other branches continue only while they run steps, model calls or \`once\`, and for ${settings.stallMs / 1000} s. ` +
         'Make each tool a step, or set a longer replayTimeout.',
     );
   }

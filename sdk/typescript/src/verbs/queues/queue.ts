@@ -47,8 +47,8 @@ export interface QueueOptions<I = unknown, R = unknown> extends RequirementOptio
    */
   durable?: boolean | undefined;
   /**
-   * How long a durable job's replay may make no progress before its attempt ends. Defaults to 30 seconds, or to 1 second
-   * if a call has evidently changed. It is also how long other branches may continue after a wait.
+   * How long a durable job's replay may make no progress before its attempt ends. Defaults to 30 seconds. It is also
+   * how long other branches may continue after a wait.
    */
   replayTimeout?: Duration | undefined;
   /**
