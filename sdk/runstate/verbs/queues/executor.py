@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextvars import copy_context
+from functools import partial
 from typing import Any, TypeVar
 
 from runstate._operations.durable.routines import ROUTINE
@@ -15,6 +17,7 @@ from runstate.verbs.queues.queue import Queue
 T = TypeVar("T")
 
 THREADS_PER_DURABLE_JOB = 32  # the most that asyncio gives a whole loop
+EXIT_SECONDS = 60.0  # after which another thread is taken to keep the process alive
 
 
 class _ContextExecutor(ThreadPoolExecutor):
@@ -22,10 +25,27 @@ class _ContextExecutor(ThreadPoolExecutor):
 
     def submit(self, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
         routine = ROUTINE.get()
+        call: Callable[[], T] = partial(function, *args, **kwargs)
         # An older history has no records of such calls, so its replay would diverge at them.
-        if routine is None or routine.execution.store.first_format < 3:
-            return super().submit(function, *args, **kwargs)
-        return super().submit(copy_context().run, lambda: function(*args, **kwargs))
+        if routine is not None and routine.execution.store.first_format >= 3:
+            call = partial(copy_context().run, call)
+        try:
+            return super().submit(call)
+        except RuntimeError as error:
+            if "shutdown" not in str(error) or not threading.current_thread().daemon:
+                raise
+            return _fail_unless_exited(error)
+
+
+def _fail_unless_exited(error: RuntimeError) -> Future[Any]:
+    """Hold back the error of a pool that Python has closed at exit, until the SDK has returned the job.
+
+    Python first waits for the pool's running threads. Meanwhile the error would use an attempt, or fail a step.
+    """
+    future = Future[Any]()
+    timer = running_loop().call_later(EXIT_SECONDS, future.set_exception, error)
+    future.add_done_callback(lambda _: timer.cancel())
+    return future
 
 
 def install_executor(queues: Sequence[Queue[Any, Any]], concurrency: int | None) -> None:

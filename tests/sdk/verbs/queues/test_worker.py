@@ -307,6 +307,33 @@ def test_exit_returns_the_jobs_and_once_keys_of_a_daemon_thread_but_a_forked_chi
         assert float(client.scopes.create().budget("llm").status()["spent"]) == 2
 
 
+EXIT_DURING_A_TOOL = f"""
+import asyncio, atexit, threading, time
+import runstate as rs
+from runstate._runtime import loop
+loop.LAST_REQUESTS_SECONDS = {HANG_SECONDS}
+loop.CUT_OFF_SECONDS = {HANG_SECONDS}
+atexit.register(time.sleep, 0.5)  # between the end of Python's thread pools and that of the SDK
+rs.configure(run="exit")
+busy = threading.Event()
+@rs.queue("tools", durable=True, attempts=1, lease="10m")
+async def agent(_):
+    while True:
+        await asyncio.to_thread(busy.set)
+agent.send(1)
+threading.Thread(target=rs.serve, daemon=True).start()
+busy.wait()
+"""
+
+
+@pytest.mark.slow
+def test_thread_pool_that_the_exit_has_closed_does_not_fail_a_durable_job():
+    with runstate.testing.server() as server:
+        done = subprocess.run([sys.executable, "-c", EXIT_DURING_A_TOOL], capture_output=True)
+        status = server.client(run="exit").queue("tools").send(1).status()
+    assert (status.state, status.attempt, done.stderr) == ("waiting", 0, b"")
+
+
 def test_a_failure_from_before_the_send_says_that_it_is_old(client, name):
     def cause_of(job):
         with pytest.raises(TaskFailedError, match=r"^ZeroDivisionError") as caught:
