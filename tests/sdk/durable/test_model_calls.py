@@ -461,7 +461,7 @@ def test_calls_about_the_first_piece_of_a_stream_are_replayed(world, reads_to_en
 def test_a_stream_that_lost_a_race_to_a_later_call_loses_it_again(client, name):
     world = World(client, name, blocking=False)
     answered = threading.Event()
-    replies = iter([stream_of(EVENTS[0], answered, *EVENTS[1:])])
+    replies = iter([stream_of(EVENTS[0], answered, *EVENTS)])
     world.connect(lambda _: next(replies, httpx2.Response(200, json=REPLY)))
 
     async def program():
@@ -469,8 +469,11 @@ def test_a_stream_that_lost_a_race_to_a_later_call_loses_it_again(client, name):
         order = []
 
         async def read():
-            async for _ in world.chunks(URL, STREAMED):
-                opened.set()
+            content = b""
+            async with aclosing(world.chunks(URL, STREAMED)) as chunks:
+                while content.count(b"Hi") < 2:  # the text is complete before the stream ends
+                    content += (await anext(chunks))[1]
+                    opened.set()
             order.append("stream")
 
         async def ask():

@@ -65,7 +65,7 @@ class RecordedCall:
         self._content = bytearray()
         self._summary = Summary(identity.api)
         self._passed = 0
-        self._calls_at_open = 0  # the routine's model calls when its stream was returned
+        self._calls_seen = 0  # the routine's model calls when its stream last passed something on
         tools = identity.conversation.tools
         self._secrets = secrets_of(request)
         with self._call.store.lock:
@@ -185,7 +185,7 @@ class RecordedCall:
     def _read_ahead(self, response: Any, reader: BodyReader) -> Any:
         """Return the body of a stream, which a thread or a task reads and records."""
         routine = self._call.routine
-        self._calls_at_open = routine.model_calls
+        self._calls_seen = routine.model_calls
         if not self._call.blocking:
             ahead: asyncio.Queue[Item] = asyncio.Queue()
             task = asyncio.ensure_future(self._read_stream(response, reader, ahead.put_nowait))
@@ -210,13 +210,18 @@ class RecordedCall:
                 await self._read(response, reader, put)
             except Exception as error:
                 end = error
-            if self._call.routine.model_calls > self._calls_at_open:
-                self._fields["readEarly"] = self._passed
+            self._note_other_calls()
             end = await self._record(response, end, failed=reader.failed or not reader.finished) or end
             put(bytes(self._content[self._passed :]))
         except BaseException as error:
             end = error
         put(end)
+
+    def _note_other_calls(self) -> None:
+        """If a model call has begun since the last piece was passed on, note that it may depend on those so far."""
+        if (count := self._call.routine.model_calls) > self._calls_seen:
+            self._calls_seen = count
+            self._fields["readEarly"] = self._passed
 
     async def _read(self, response: Any, reader: BodyReader | None, put: Callable[[Item], None]) -> None:
         """Read a body to its end. With the meter's `reader`, pass it on until that has seen the reply's last event."""
@@ -227,6 +232,7 @@ class RecordedCall:
                 if self._call.execution.job.has_ended:  # any other body is complete, and has the call's exact cost
                     raise self._call.interrupt()
                 if not (reader.finished or reader.failed):
+                    self._note_other_calls()
                     self._passed = len(self._content)
                     put(chunk)
 

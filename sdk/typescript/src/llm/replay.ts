@@ -229,11 +229,18 @@ export class RecordedCall implements Recorder {
   /** Passes a stream on up to the event that finishes the reply, and the rest once it is recorded. */
   #readAhead(response: Response, reader: Reader, release: () => void): Response {
     let [passed, recorded] = [0, {} as Body];
-    const callsAtOpen = this.#routine.modelCalls;
+    let callsSeen = this.#routine.modelCalls;
+    let earlyChunks: number | undefined;
+    // A model call that has begun since the last chunk was passed on may depend on those so far.
+    const noteOtherCalls = (): void => {
+      if (this.#routine.modelCalls > callsSeen) earlyChunks = passed;
+      callsSeen = this.#routine.modelCalls;
+    };
     const read = async (ahead: ReadableStreamDefaultController<Uint8Array>): Promise<void> => {
       let thrown: { error: unknown } | undefined;
       try {
         for await (const chunk of response.body as AsyncIterable<Uint8Array>) {
+          noteOtherCalls();
           this.#chunks.push(chunk);
           if (!(reader.finished || reader.failed)) ahead.enqueue(this.#chunks[passed++]!);
         }
@@ -242,7 +249,8 @@ export class RecordedCall implements Recorder {
       }
       release();
       const body = this.#bodyOf(response);
-      if (this.#routine.modelCalls > callsAtOpen) body.readEarly = Buffer.concat(this.#chunks.slice(0, passed)).length;
+      noteOtherCalls();
+      if (earlyChunks !== undefined) body.readEarly = Buffer.concat(this.#chunks.slice(0, earlyChunks)).length;
       recorded = await this.#record(body, thrown, reader.failed || !reader.finished);
       this.#chunks.slice(passed).forEach((chunk) => ahead.enqueue(chunk));
       ahead.close();

@@ -140,7 +140,8 @@ export class Job<R = unknown> {
     if (routine) this.id = task.id;
     if (task.state === 'SUCCEEDED') return jobResult(task) as R;
     const error = jobError(space, task);
-    if (task.id === this.#failedId) {
+    // A durable job's replay does not send again, and must get the same error.
+    if (task.id === this.#failedId && !routine) {
       error.cause = new Error(
         'This failure is from an earlier run of the job. Sending the same input has not run it again, even if its code ' +
           `has changed. To do so, call \`error.job.retry()\` or run \`runstate retry ${task.id}\`.`,

@@ -361,14 +361,14 @@ describe('a live call', () => {
 for (const readsToEnd of [true, false]) {
   test(`a call about the first piece of a stream is replayed, if that is then ${readsToEnd ? 'read' : 'closed'}`, async (scene) => {
     const checked = deferred();
-    const replies = [streamOf(EVENTS[0], checked.promise, ...EVENTS.slice(1))];
+    const replies = [streamOf(EVENTS[0], checked.promise, ...EVENTS)];
     const post = connect(scene, () => replies.pop() ?? Response.json(REPLY));
     const program = async () => {
       const { body } = await post(STREAMED);
       const reader = body.getReader();
       const pieces = [(await reader.read()).value];
       reader.releaseLock();
-      const order = [];
+      const order = [pieces[0].length];
       const read = async () => {
         for await (const piece of body) pieces.push(piece);
         order.push(Buffer.concat(pieces).toString());
@@ -380,7 +380,11 @@ for (const readsToEnd of [true, false]) {
       await Promise.all([reading, scene.act('publish')]);
       return order;
     };
-    assert.deepEqual(await scene.runTwice(program), readsToEnd ? ['checked', EVENTS.join('')] : ['checked']);
+    assert.deepEqual(await scene.runTwice(program), [
+      EVENTS[0].length,
+      'checked',
+      ...(readsToEnd ? [EVENTS[0] + EVENTS.join('')] : []),
+    ]);
     assert.equal(scene.paid[0], 2);
   });
 }
