@@ -88,6 +88,7 @@ class PrivateLoop:
         self.last_requests: set[Callable[[], Call[None]]] = set()  # a forked child has none of them
         self._background: set[asyncio.Task[Any]] = set()
         self._daemons: set[asyncio.Task[Any]] = set()
+        self._cancelled: set[asyncio.Task[Any]] = set()
         self._pauses: set[asyncio.Future[None]] = set()
         self._failure: Exception | None = None
         self._stopped = _native.Latch()
@@ -170,23 +171,23 @@ class PrivateLoop:
         await self.drain(EXIT_SECONDS)
         self.cancelled_at = clock.monotonic()
         reporting.note_exit()
-        await _cancel_others()
+        await self._cancel_others()
         if self.last_requests:
             for send in list(self.last_requests):
                 self.spawn(send())
             await self.drain(LAST_REQUESTS_SECONDS)
-            await _cancel_others()
+            await self._cancel_others()
         for close in _closers:
             await close()
         self.loop.stop()
 
-
-async def _cancel_others() -> None:
-    others = asyncio.all_tasks() - {asyncio.current_task()}
-    for task in others:
-        task.cancel()
-    if others:
-        await asyncio.wait(others, timeout=1.0)
+    async def _cancel_others(self) -> None:
+        others = asyncio.all_tasks() - {asyncio.current_task()}
+        self._cancelled |= others  # a task may have the last reference to a client, which must live until it is closed
+        for task in others:
+            task.cancel()
+        if others:
+            await asyncio.wait(others, timeout=1.0)
 
 
 def _log_failure(task: asyncio.Task[Any]) -> None:
