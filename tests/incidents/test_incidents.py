@@ -210,14 +210,14 @@ def rollback(scene):
     before = scene.journal(), len(scene.provider.calls), charges(scene)
     scene.approve("acme")
     first = scene.park("acme")
-    scene.advance(5)
+    scene.job("acme").wake()  # its delay doubles at each delivery
     second = scene.park("acme")
     assert second.delayed_until > first.delayed_until, "the job was not offered again"
     assert (second.attempt, second.error) == (0, None)
     assert (scene.journal(), len(scene.provider.calls), charges(scene)) == before
     scene.park("globex")
     scene.deploy(version=scene.row.remedy)
-    scene.advance(5)
+    scene.job("acme").wake()
 
 
 def purge(scene):

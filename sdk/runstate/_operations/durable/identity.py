@@ -19,7 +19,7 @@ LATER_VERSION_SECONDS_MAX = 300.0
 POSTPONED_JOBS_MAX = 10_000  # whose delays a process remembers
 CONSECUTIVE_TRIALS_MAX = 10  # each can take `replay_timeout`, and versions may be dates
 
-_next_delays: dict[str, float] = {}  # in seconds, by job
+_next_delays: dict[str, float] = {}  # in seconds, by client and job, because IDs repeat across clusters
 
 
 async def open_history(execution: Execution) -> None:
@@ -33,20 +33,20 @@ async def open_history(execution: Execution) -> None:
             "version.",
             ("later version", job.delivery.queue_id),
         )
-        raise RetryLater(back_off(job.delivery.message["taskId"]))
+        raise RetryLater(back_off(f"{job.delivery.space.session.id} {job.delivery.message['taskId']}"))
     store.job_id = await find_job_id(job, store)
     await store.update_keep_ms()
 
 
-def back_off(task_id: str) -> float:
+def back_off(job: str) -> float:
     """Return the delay of a job of a later version, and double it for the next time.
 
     A postponed job keeps its position, so at a constant delay a few of them could take every start of their queue.
     """
-    if task_id not in _next_delays and len(_next_delays) >= POSTPONED_JOBS_MAX:
+    if job not in _next_delays and len(_next_delays) >= POSTPONED_JOBS_MAX:
         return LATER_VERSION_SECONDS_MAX
-    seconds = _next_delays.get(task_id, LATER_VERSION_SECONDS)
-    _next_delays[task_id] = min(2 * seconds, LATER_VERSION_SECONDS_MAX)
+    seconds = _next_delays.get(job, LATER_VERSION_SECONDS)
+    _next_delays[job] = min(2 * seconds, LATER_VERSION_SECONDS_MAX)
     return seconds
 
 

@@ -13,7 +13,7 @@ const LATER_VERSION_SECONDS_MAX = 300;
 const POSTPONED_JOBS_MAX = 10_000; // whose delays a process remembers
 const CONSECUTIVE_TRIALS_MAX = 10; // each can take `replayTimeout`, and versions may be dates
 
-const nextDelays = new Map<string, number>(); // in seconds, by job
+const nextDelays = new Map<string, number>(); // in seconds, by client and job, because IDs repeat across clusters
 
 /** Reads the history, and sets the job's version and ID. Throws `RetryLater` for a job of a later version. */
 export async function openHistory(execution: Execution): Promise<void> {
@@ -26,7 +26,7 @@ export async function openHistory(execution: Execution): Promise<void> {
         `one has ${settings.version}. To undo a change for good, deploy the old behaviour as a new version.`,
       `later version ${job.delivery.mailboxId}`,
     );
-    throw new RetryLater(backOff(job.taskId!));
+    throw new RetryLater(backOff(`${job.space.session.id} ${job.taskId}`));
   }
   job.jobId = store.jobId = await findJobId(job, store);
   await store.updateKeepMs();
@@ -37,10 +37,10 @@ export async function openHistory(execution: Execution): Promise<void> {
  *
  * A postponed job keeps its position, so at a constant delay a few of them could take every start of their queue.
  */
-export function backOff(taskId: string, delays = nextDelays): number {
-  if (!delays.has(taskId) && delays.size >= POSTPONED_JOBS_MAX) return LATER_VERSION_SECONDS_MAX;
-  const seconds = delays.get(taskId) ?? LATER_VERSION_SECONDS;
-  delays.set(taskId, Math.min(2 * seconds, LATER_VERSION_SECONDS_MAX));
+export function backOff(job: string, delays = nextDelays): number {
+  if (!delays.has(job) && delays.size >= POSTPONED_JOBS_MAX) return LATER_VERSION_SECONDS_MAX;
+  const seconds = delays.get(job) ?? LATER_VERSION_SECONDS;
+  delays.set(job, Math.min(2 * seconds, LATER_VERSION_SECONDS_MAX));
   return seconds;
 }
 
