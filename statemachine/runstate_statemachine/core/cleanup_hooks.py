@@ -48,6 +48,7 @@ RUN_HOOKS: dict[str, RunHooks] = {}
 SPACE_HOOKS: dict[str, Step] = {}
 RESULT_HOOKS: dict[str, tuple[Table[Any], Ordered[Any], Callable[[Context, Any, int], None]]] = {}
 LEVEL_HOOKS: dict[tuple[int, str], Callable[[Context], None]] = {}
+AWAITED_CHECKS: list[Check] = []
 
 
 def register_run(name: str, *, remove: Step, end: Step | None = None, in_use: Check | None = None) -> None:
@@ -115,6 +116,11 @@ def has_any(table: Table[R], index: Ordered[R]) -> Check:
 def run_in_use(view: View, scope_id: str) -> bool:
     """Return whether a client holds a lease or reservation in the run itself."""
     return any(one.in_use is not None and one.in_use(view, scope_id) for one in RUN_HOOKS.values())
+
+
+def run_is_awaited(view: View, scope_id: str) -> bool:
+    """Return whether a task outside the run's subtree still needs results from it, so that it must not be purged."""
+    return any(check(view, scope_id) for check in AWAITED_CHECKS)
 
 
 def end_run(context: Context, scope_id: str, budget: int) -> int:

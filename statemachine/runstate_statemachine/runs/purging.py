@@ -5,6 +5,7 @@ A `Purge` is a job that takes ended runs oldest first, in bounded steps. For eac
 1. It waits for the teardown, so that every waiter has been told that the run has ended.
 2. It walks the subtree, and skips the run if a client still holds a lease or reservation there. Deleting those would
    hand out a slot or money that is in use. An ended run grants nothing new, so the result of the walk stays valid.
+   It also skips a run that has results for which a task outside it waits.
 3. It marks the run as purged. From that entry on the subtree is not found, so no reader sees a part of it.
 4. It deletes the records, with the hooks that the end of the retention period uses.
 
@@ -201,6 +202,8 @@ def _walk(context: Context, purge: Purge, grace_ms: int, budget: int) -> tuple[P
         return replace(purge, current=None, path=()), 1
     if any(run.id in teardowns for run in runs.lineage(context, top)):
         return purge, budget
+    if cleanup_hooks.run_is_awaited(context, top.id):
+        return replace(purge, current=None, path=(), skipped=purge.skipped + 1), 1
     for spent in range(1, budget + 1):
         run = rows.get(path[-1])
         if run is not None and run.id in teardowns:

@@ -167,6 +167,7 @@ def _variants(service, made, key):
         "groups.join": [{"group_id": made["group"]["groupId"]}],
         "timers.create timers.declare schedules.declare": [{"every_seconds": 60}],
         "schedules.cancel": [run | queue["full"] | {"name": key}],
+        "messages.postpone": [{}, {"waits": [{"groupId": service.group}]}],
         "waits.report": [
             {"waits": [{"id": "1", "groupId": service.group, "minEnded": len(service.made["member"]) - 1}]},
             {"waits": [{"id": "1", "groupId": made["group"]["groupId"]}, {"id": "2", "permitId": service.wide_pool}]},

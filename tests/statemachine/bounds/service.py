@@ -50,6 +50,7 @@ class Service(Driver):
             self._add_jobs(run, n)
             self._add_leases(run, str(n))
             self._add_waits(run, str(n))
+        self._add_family(others)
         self._add_histories(min(others, histories.PENDING_MAX))
 
     def append(self, data):
@@ -117,6 +118,19 @@ class Service(Driver):
     def _gather(self, kind, run, condition, **options):
         where = {"mailbox_id": self.queues["steps"], "parent_scope_id": run}
         return self.make(kind, "groups.create", condition=condition, **where, **options)["groupId"]
+
+    def _add_family(self, size):
+        """Give the shared task many parents, and a group that is cancelled with it."""
+        owner = {"name": "owned", "owner_key": "shared", "owner_id": self.shared_task, "cancel_with_owner": True}
+        group = self._gather("", self.root, "ALL_TERMINAL", **owner)
+        for n in range(size):
+            self.make("", "groups.submit", group_id=group, task_key=str(n), input=1)
+            self.make(
+                "", "tasks.submit", scope_id=self.root, mailbox_id=self.queues["approvals"], task_key=f"parent {n}"
+            )
+            self.make(
+                "", "messages.postpone", delay_ms=DAY_MS, waits=[{"taskId": self.shared_task}], **self.take("approvals")
+            )
 
     def _add_customer(self, key):
         facts = {"key": key, "tags": {"customer": key}, "deadline": _after(3 * DAY_MS)}

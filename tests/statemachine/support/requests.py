@@ -373,6 +373,9 @@ class Asking:
             return random.choice(known[-4:])
         if name in ("tasks", "messages") and random.randrange(10):
             return [self._item(type_info_of(field.type).item_type.cls) for _ in range(random.randint(1, 4))]
+        if name == "waits" and not field.required and random.randrange(10):  # those of a postponement
+            targets = [{kind: id_} for kind in ("taskId", "groupId") for id_ in self._known(kind)[-3:]]
+            return random.sample(targets, min(len(targets), 2))
         if name in SMALL and random.randrange(20):
             return random.choice(SMALL[name])
         return self._of_type(type_info_of(field.type))

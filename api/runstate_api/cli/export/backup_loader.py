@@ -22,6 +22,7 @@ from runstate_statemachine.primitives.groups.members import MEMBERS
 from runstate_statemachine.primitives.groups.state import GROUPS
 from runstate_statemachine.primitives.histories import state as histories
 from runstate_statemachine.primitives.histories.records import RECORDS, SENT
+from runstate_statemachine.primitives.job_waits.state import JOB_WAITS
 from runstate_statemachine.primitives.once.state import ONCE
 from runstate_statemachine.primitives.pools.state import POOLS
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
@@ -40,6 +41,7 @@ ON_DISK: tuple[Table[Any], ...] = (MESSAGES, ONCE, histories.HISTORIES, RECORDS,
 IN_MEMORY: tuple[Table[Any], ...] = (
     *(CLUSTER, SPACES, RUNS, LIMITS, TIMERS, FIRINGS, GROUPS, MEMBERS),
     *(QUEUES, QUOTAS, POOLS, BUDGETS, KEYS, BY_MODEL, BY_TAG, UPGRADES, SETTINGS_HISTORIES),
+    JOB_WAITS,
 )
 BATCH_RECORDS = 8  # batches load faster, but a record can have over 100 KB
 SIZE_BITS = 32  # a locator is a record's offset in the file, followed by its size

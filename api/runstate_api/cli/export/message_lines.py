@@ -10,6 +10,7 @@ from msgspec import Raw
 from runstate_api.cli.export.export_file import Line
 from runstate_api.cli.export.line_fields import expiry, option_fields, optional_time, plain, space_records, without_none
 from runstate_statemachine.core.context import View
+from runstate_statemachine.primitives.job_waits import state as job_waits
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
 from runstate_statemachine.primitives.queues.records import (
     BY_KEY,
@@ -120,7 +121,9 @@ def message_line(view: View, message: Message) -> Line:
     )
     if state in UNSETTLED or state == DEAD:
         line["payload"] = Raw(message.payload)
-    if state in UNSETTLED and message.due_ms > view.lease_now_ms:
+    # An export has no waits for jobs, so their parent must replay in order to name them again.
+    awaits_jobs = job_waits.can_wake(view, message.id, message.last_lease_generation)
+    if state in UNSETTLED and message.due_ms > view.lease_now_ms and not awaits_jobs:
         line["delayedUntil"] = view.lease_text(message.due_ms)
         if message.partition and message.due_ms > message.ready_ms:
             line["keepPosition"] = True

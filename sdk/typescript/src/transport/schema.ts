@@ -113,6 +113,13 @@ export interface components {
             };
             partial: boolean;
         };
+        AwaitedTarget: {
+            taskId?: string | null;
+            groupId?: string | null;
+            minEnded?: number | null;
+            suspected?: boolean;
+            keepOnly?: boolean;
+        };
         BarrierView: {
             id: string;
             scopeId: string;
@@ -702,6 +709,7 @@ export interface components {
             fingerprint?: string | null;
             ownerKey?: string | null;
             ownerId?: string | null;
+            cancelWithOwner?: boolean;
         };
         GroupsJoinRequest: {
             taskId: string;
@@ -1022,6 +1030,7 @@ export interface components {
         MessagesPostponeRequest: {
             token: string;
             delayMs: number;
+            waits?: components["schemas"]["AwaitedTarget"][] | null;
         };
         MessagesReceiveRequest: {
             scopeId: string;

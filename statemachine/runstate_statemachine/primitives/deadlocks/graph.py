@@ -6,7 +6,7 @@ ended or changed hands no longer leads to its old holder. Whatever is unknown, o
     lease -> all of its waits -> target
     claim, `once` key, running task -> its lease
     pool -> enough of its grants -> their leases
-    pending task -> all of the pools that it requires, and its partition
+    pending task -> all of the pools that it requires, its partition, and the targets for which it has paused
     partition -> enough of its running tasks -> their leases
     group -> enough of its unfinished tasks
 """
@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable
-from itertools import islice
+from itertools import chain, islice
 from typing import TypeAlias
 
 from runstate_statemachine.core.context import View
@@ -26,6 +26,7 @@ from runstate_statemachine.primitives.deadlocks import state as reports
 from runstate_statemachine.primitives.deadlocks.state import CLAIM, GROUP, ONCE, POOL, TASK, Target
 from runstate_statemachine.primitives.groups import members
 from runstate_statemachine.primitives.groups import state as groups
+from runstate_statemachine.primitives.job_waits.state import CERTAIN, ENDED, JOB_WAITS, OF_PAUSE, JobWait
 from runstate_statemachine.primitives.once import state as once
 from runstate_statemachine.primitives.pools import state as pools
 from runstate_statemachine.primitives.queues import partitions, records
@@ -63,7 +64,9 @@ def expand(view: View, node: Node, *, suspected: bool) -> Needs:
     if node.kind == ONCE:
         key = view.rows(once.ONCE).get((node.id, node.key))
         return _all_of([_holder(view, key.lease)]) if key and key.state == once.HELD else _NOTHING
-    expanders = {POOL: _expand_pool, TASK: _expand_task, GROUP: _expand_group, PARTITION: _expand_partition}
+    if node.kind == TASK:
+        return _expand_task(view, node, suspected=suspected)
+    expanders = {POOL: _expand_pool, GROUP: _expand_group, PARTITION: _expand_partition}
     return expanders[node.kind](view, node) if node.kind in expanders else _NOTHING
 
 
@@ -91,7 +94,7 @@ def _expand_pool(view: View, node: Node) -> Needs:
     return needed, ((_holder(view, grant.lease), grant.units) for grant in grants.ordered(pools.BY_DEADLINE, pool.id))
 
 
-def _expand_task(view: View, node: Node) -> Needs:
+def _expand_task(view: View, node: Node, *, suspected: bool) -> Needs:
     task = _unfinished_task(view, node)
     if task is None or task.deadline_ms is not None:  # the deadline ends the wait, and a program may rely on that
         return _NOTHING
@@ -99,7 +102,19 @@ def _expand_task(view: View, node: Node) -> Needs:
         return _all_of([_holder(view, task.lease)])
     requirements = view.rows(QUEUES)[task.mailbox_id].needs if task.needs is None else task.needs
     needed = [Target(POOL, pool_id, count=units) for pool_id, units in requirements.pools]
-    return _all_of([*needed, Target(PARTITION, task.id)] if task.per_partition else needed)
+    count, edges = _all_of([*needed, Target(PARTITION, task.id)] if task.per_partition else needed)
+    if task.state != records.DELAYED:
+        return count, edges
+    waits = view.rows(JOB_WAITS)
+    index = OF_PAUSE if suspected else CERTAIN
+    pause = (task.id, task.last_lease_generation)
+    awaited = ((_target_of(wait), 1) for wait in waits.ordered(index, pause))
+    return count + waits.count(index, pause), chain(edges, awaited)
+
+
+def _target_of(wait: JobWait) -> Node:
+    min_ended = 0 if wait.wakes_at is None or wait.wakes_at == ENDED else wait.wakes_at
+    return Target(GROUP if wait.is_group else TASK, wait.target_id, count=min_ended)
 
 
 def _expand_partition(view: View, node: Node) -> Needs:

@@ -193,6 +193,8 @@ def _check(view: View, report: Report) -> int | UnsetType:
     remedy = "Take resources in the same order everywhere, or release them before the wait."
     if any(node.kind == graph.PARTITION for node in knot):
         remedy = "Use another queue for the inner jobs, or send them without waiting for them."
+    elif any(node.kind == reports.TASK and each.kind == reports.POOL for node in knot for each in stuck[node]):
+        remedy = "Take the slot inside the handler instead of requiring it for the job, and release it before the wait."
     elif waits[victim].deadline_ms is None and waits[victim].target.kind not in (reports.POOL, reports.CLAIM):
         remedy = "Skip the inputs that were already visited, or send the jobs without waiting for them."
     raise ApiError(DEADLOCK, f"deadlock: {_describe(labels)}. {remedy}", waitId=waits[victim].id, cycle=labels)

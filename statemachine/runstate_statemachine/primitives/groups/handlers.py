@@ -136,6 +136,7 @@ class CreateGroup(Request, frozen=True):
     fingerprint: Name | None = None
     owner_key: Key | None = None
     owner_id: Id | None = None
+    cancel_with_owner: bool = False
 
 
 class SubmitToGroup(NewTask, frozen=True, kw_only=True):
@@ -199,7 +200,15 @@ class GroupSubmittedMany(Response, frozen=True):
     statuses=(200, 201),
     errors=(NOT_FOUND, CONFLICT, SCOPE_CANCELLED, DEADLINE_EXCEEDED),
     events=("scope.created", "group.created"),
-    later_fields={"caller_task_id": 2, "ttl_ms": 3, "name": 3, "fingerprint": 3, "owner_key": 4, "owner_id": 4},
+    later_fields={
+        "caller_task_id": 2,
+        "ttl_ms": 3,
+        "name": 3,
+        "fingerprint": 3,
+        "owner_key": 4,
+        "owner_id": 4,
+        "cancel_with_owner": 6,
+    },
 )
 def create(context: Context, request: CreateGroup) -> GroupCreated:
     """Create a task group, with its own run for its tasks.
@@ -216,7 +225,8 @@ def create(context: Context, request: CreateGroup) -> GroupCreated:
     its queue, condition, threshold, expected members or `fingerprint` differ.
 
     With a `name`, a handler passes its task's `taskKey` and `originId` as `ownerKey` and `ownerId`. If the group of
-    that name has the same `ownerKey` but another `ownerId`, the handler gets a group of its own.
+    that name has the same `ownerKey` but another `ownerId`, the handler gets a group of its own. With
+    `cancelWithOwner`, the members are cancelled as with `byGroup` when that task is cancelled or expires.
     """
     _validate_threshold(request)
     owner = _owner(request)
@@ -226,6 +236,8 @@ def create(context: Context, request: CreateGroup) -> GroupCreated:
             raise ApiError(VALIDATION_FAILED, "name: requires parentScopeId")
         if (existing := groups.find_by_name(context, parent.id, request.name, owner)) is not None:
             _require_same(existing, request)
+            if request.cancel_with_owner:  # it may have been imported, or created below feature level 6
+                groups.cancel_with(context, existing, owner)
             return _created(context, existing, False)
     elif request.fingerprint is not None:
         raise ApiError(VALIDATION_FAILED, "fingerprint: requires name")
@@ -245,6 +257,8 @@ def create(context: Context, request: CreateGroup) -> GroupCreated:
         fingerprint=request.fingerprint,
         owner=owner,
     )
+    if request.cancel_with_owner:
+        groups.cancel_with(context, group, owner)
     context.mark_created()
     return _created(context, group, request.name is not None or UNSET)
 
@@ -255,6 +269,8 @@ def _created(view: View, group: Group, created: bool | UnsetType) -> GroupCreate
 
 def _owner(request: CreateGroup) -> groups.Owner | None:
     if request.owner_key is None and request.owner_id is None:
+        if request.cancel_with_owner:
+            raise ApiError(VALIDATION_FAILED, "cancelWithOwner: requires ownerKey and ownerId")
         return None
     if request.owner_key is None or request.owner_id is None or request.name is None:
         raise ApiError(VALIDATION_FAILED, "ownerKey and ownerId: each requires the other, and name")
@@ -314,7 +330,7 @@ def submit(context: Context, request: SubmitToGroup) -> GroupSubmitted:
     If the group's run already has a task with this `taskKey`, that task is used. `requirements` default to those of the
     queue. `workLimit` names a work limit of the group's run or an ancestor. Fails with CONFLICT if the group is closed,
     finalized or full, or if the key belongs to a task in another queue. Fails with DEADLOCK if the group's caller, or a
-    caller of that one's group, is a running task with the same key.
+    caller of that one's group, is a running or paused task with the same key.
     """
     submitted = _submit(request.group_id, context, request)
     if submitted.created:

@@ -10,20 +10,21 @@ from msgspec import UNSET
 
 from runstate_statemachine.core.context import View
 from runstate_statemachine.primitives.groups.state import BY_GATE, FINALIZED, GROUPS, Group
+from runstate_statemachine.primitives.job_waits import state as job_waits
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
-from runstate_statemachine.primitives.queues.records import LEASED, message_id_of
+from runstate_statemachine.primitives.queues.records import LEASED, UNSETTLED, Message, message_id_of
 from runstate_statemachine.schema.errors import DEADLOCK, ApiError
 
 CALLERS_MAX = 64  # examined per submission
 
 
 def require_no_cycle(view: View, group: Group, key: str) -> None:
-    """Raise DEADLOCK if a running task that waits for the group has this key in the group's queue."""
+    """Raise DEADLOCK if a task that waits for the group has this key in the group's queue."""
     labels: list[str] = []
     waited_for: Group | None = group
     while waited_for and waited_for.caller_id is not UNSET and waited_for.state != FINALIZED:
         caller = view.rows(MESSAGES).get(message_id_of(waited_for.caller_id))
-        if caller is None or caller.space != view.space or caller.state != LEASED or len(labels) == CALLERS_MAX:
+        if caller is None or caller.space != view.space or not _is_waiting(view, caller) or len(labels) == CALLERS_MAX:
             return
         labels.insert(0, f"job '{caller.display_name}'")
         if (caller.key, caller.mailbox_id) == (key, group.mailbox_id):
@@ -34,3 +35,7 @@ def require_no_cycle(view: View, group: Group, key: str) -> None:
                 cycle=labels,
             )
         waited_for = view.rows(GROUPS).find(BY_GATE, caller.scope_id)
+
+
+def _is_waiting(view: View, caller: Message) -> bool:
+    return caller.state == LEASED or (caller.state in UNSETTLED and job_waits.count(view, caller.id) > 0)

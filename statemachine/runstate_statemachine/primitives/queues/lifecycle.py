@@ -11,7 +11,7 @@ the sweep updates the records in bounded steps. A worker can still complete a me
 delivery ends in any other way, the message is cancelled.
 
 An ended message is deleted after its retention period, unless it is an earlier generation of a durable job that can
-still run (`_continued_by`).
+still run (`_continued_by`), or a postponed task needs its result (`_is_awaited`).
 
 `deliveries` starts and ends deliveries, and `dispatch` selects the next message.
 """
@@ -29,6 +29,7 @@ from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.core.declarations import event_types
 from runstate_statemachine.primitives.budgets import reservations
 from runstate_statemachine.primitives.histories import state as histories
+from runstate_statemachine.primitives.job_waits import state as job_waits
 from runstate_statemachine.primitives.queues import activity as queue_activity
 from runstate_statemachine.primitives.queues import partitions, suspects
 from runstate_statemachine.primitives.queues import resources as queue_resources
@@ -100,7 +101,7 @@ TASK_END_GROUP_EVENTS = (
 
 TaskEndedHook = Callable[[Context, Message], None]
 # Replicas must agree on this order: the group hook branches on how many records the entry has changed so far.
-TASK_ENDED_ORDER = ("subscriptions", "groups", "schedules")
+TASK_ENDED_ORDER = ("subscriptions", "groups", "schedules", "job_waits", "owned_groups")
 _TASK_ENDED_HOOKS: dict[str, TaskEndedHook] = {}
 
 
@@ -352,7 +353,7 @@ def _on_wall_deadline(context: Context, message: Message) -> None:
     """Expire an unsettled message at its deadline, or purge an ended one after its retention period."""
     if message.state in UNSETTLED:
         catch_up(context, message)
-    elif _continued_by(context, message) is not None:
+    elif _continued_by(context, message) is not None or _is_awaited(context, message):
         _keep(context, message)
     else:
         _delete(context, message)
@@ -367,6 +368,16 @@ def _continued_by(view: View, task: Message) -> Message | None:
         return None
     newest = view.rows(MESSAGES).first(RESUMABLE, job_key(task))
     return newest if newest and runs.effective(view, view.rows(RUNS)[newest.scope_id]) == ACTIVE else None
+
+
+def _is_awaited(view: View, task: Message) -> bool:
+    """Return whether a parent needs any generation of a job, or the group in which that job began."""
+    if not task.task:
+        return False
+    origin = view.rows(MESSAGES).get(message_id_of(task.origin_id)) if task.origin_id else None
+    run_ids = (task.scope_id, (origin or task).scope_id)
+    in_group = any(job_waits.is_kept(view, id_) and view.rows(RUNS)[id_].belongs_to_group for id_ in run_ids)
+    return in_group or job_waits.is_kept(view, task.origin_id or task.task_id)
 
 
 def _keep(context: Context, task: Message, **changes: Any) -> None:
@@ -474,8 +485,8 @@ def _remove(context: Context, scope_id: str, budget: int) -> int:
 
 
 def _purge_if_older(context: Context, message: Message, ended_by_ms: int) -> None:
-    """Delete an old result, unless it leads to a durable job that stays."""
-    if _is_old_result(message, ended_by_ms):
+    """Delete an old result, unless a task waits for it, or it leads to a durable job that stays."""
+    if _is_old_result(message, ended_by_ms) and not _is_awaited(context, message):
         newest = _continued_by(context, message)
         if newest is None or _is_old_result(newest, ended_by_ms):
             _delete(context, message)

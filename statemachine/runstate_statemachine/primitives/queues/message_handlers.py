@@ -1,4 +1,4 @@
-"""API operations that send and read messages, and that complete (ack), nack, postpone or renew a delivery.
+"""API operations that send and read messages, and that complete (ack), nack or renew a delivery.
 
 An ack or nack is idempotent: a retry with the same token and content gets the same response until the message is
 redelivered. Any other request with an outdated token fails with STALE_CLAIM, as does any request after the message was
@@ -190,12 +190,6 @@ class NackMessage(Request, frozen=True):
     cause: FailureCause | None = None
 
 
-class PostponeMessage(Request, frozen=True):
-    message_id: Id
-    token: Token
-    delay_ms: Annotated[int, Meta(ge=0, le=31_536_000_000)]
-
-
 class ListCancellations(Request, frozen=True):
     message_ids: Annotated[list[Id], Meta(min_length=1, max_length=1_000)]
 
@@ -320,9 +314,9 @@ def complete(context: Context, request: CompleteMessage) -> MessageSettled:
 
 def _complete(context: Context, request: CompleteMessage) -> MessageSettled:
     outcome = None if request.result is None else bytes(request.result.payload)
-    digest = _digest("complete", outcome)
-    message = _find_by_token(context, request.message_id, request.token)
-    if not _is_retry(context, message, digest):
+    digest = request_digest("complete", outcome)
+    message = find_by_token(context, request.message_id, request.token)
+    if not is_retry(context, message, digest):
         message = deliveries.complete(
             context, _require_leased(context, message), outcome if message.task else None, digest
         )
@@ -330,7 +324,7 @@ def _complete(context: Context, request: CompleteMessage) -> MessageSettled:
             run = runs.find(context, request.finish_scope_id)
             if runs.effective(context, run) == runs.ACTIVE:
                 runs.end(context, run, runs.COMPLETED)
-    return _settled_response(message)
+    return settled_response(message)
 
 
 @operation(
@@ -394,11 +388,11 @@ def nack(context: Context, request: NackMessage) -> MessageSettled:
     if later == ("", None, False):
         later = ()  # the digests of feature level 1 must not change
     cause = UNSET if request.cause is None else request.cause.stored()
-    digest = _digest("nack", request.retry, error, request.delay_seconds, *later, *(cause or ()))
+    digest = request_digest("nack", request.retry, error, request.delay_seconds, *later, *(cause or ()))
     if delay_ms is None and request.delay_seconds is not None:
         delay_ms = request.delay_seconds * 1000
-    message = _find_by_token(context, request.message_id, request.token)
-    if not _is_retry(context, message, digest):
+    message = find_by_token(context, request.message_id, request.token)
+    if not is_retry(context, message, digest):
         message = deliveries.fail(
             context,
             _require_leased(context, message),
@@ -410,37 +404,7 @@ def nack(context: Context, request: NackMessage) -> MessageSettled:
             discard_input=request.discard_input,
             returned=digest,
         )
-    return _settled_response(message)
-
-
-@operation(
-    "messages.postpone",
-    "POST /messages/{messageId}/postpone",
-    idempotent=True,
-    urgent=True,
-    audit=Audit.NONE,
-    errors=(STALE_CLAIM,),
-    events=(
-        "message.postponed",
-        "message.cancelled",
-        "task.postponed",
-        "task.cancelled",
-        *RELEASE_EVENTS,
-        *TASK_END_GROUP_EVENTS,
-    ),
-    since=3,
-)
-def postpone(context: Context, request: PostponeMessage) -> MessageSettled:
-    """Return a message or task to its queue for `delayMs`, without using an attempt.
-
-    Its resources are released as by a nack. A task is ready at once if it was woken during this delivery, or was sent
-    a message that is still pending and that an open wait of its history can receive.
-    """
-    digest = _digest("postpone", request.delay_ms)
-    message = _find_by_token(context, request.message_id, request.token)
-    if not _is_retry(context, message, digest):
-        message = deliveries.postpone(context, _require_leased(context, message), request.delay_ms, digest)
-    return _settled_response(message)
+    return settled_response(message)
 
 
 @operation(
@@ -448,7 +412,7 @@ def postpone(context: Context, request: PostponeMessage) -> MessageSettled:
     "POST /messages/{messageId}/renew",
     idempotent=True,
     urgent=True,
-    renews=lambda view, request: _find_by_token(view, request.message_id, request.token).lease,
+    renews=lambda view, request: find_by_token(view, request.message_id, request.token).lease,
     audit=Audit.NONE,
     errors=(STALE_CLAIM, SCOPE_CANCELLED, DEADLINE_EXCEEDED, LEASE_RENEWALS_EXHAUSTED),
 )
@@ -502,10 +466,10 @@ def _not_needed(message: Message, reason: str) -> str:
 
 def find_leased(view: View, message_id: str, token: str) -> Message:
     """Return the message if the token is that of its current delivery. Raises STALE_CLAIM."""
-    return _require_leased(view, _find_by_token(view, message_id, token))
+    return _require_leased(view, find_by_token(view, message_id, token))
 
 
-def _find_by_token(view: View, message_id: str, token: str) -> Message:
+def find_by_token(view: View, message_id: str, token: str) -> Message:
     """Return the message if the token is that of its last delivery, which may have ended. Raises STALE_CLAIM."""
     message = view.rows(MESSAGES).get(message_id)
     if message is None or message.lease is None or message.lease.token != token:
@@ -545,7 +509,7 @@ def _noun(message: Message) -> str:
     return "task" if message.task else "message"
 
 
-def _is_retry(view: View, message: Message, digest: bytes) -> bool:
+def is_retry(view: View, message: Message, digest: bytes) -> bool:
     """Return whether the request repeats the last ack or nack, with no cancellation or expiry since then."""
     if message.returned != digest:
         return False
@@ -555,11 +519,11 @@ def _is_retry(view: View, message: Message, digest: bytes) -> bool:
     )
 
 
-def _digest(*digest: object) -> bytes:
+def request_digest(*digest: object) -> bytes:
     return blake2b(msgspec.msgpack.encode(digest), digest_size=16).digest()
 
 
-def _settled_response(message: Message) -> MessageSettled:
+def settled_response(message: Message) -> MessageSettled:
     if not message.task:
         return MessageSettled(message.id)
     return MessageSettled(message.id, message.task_id, public_state(message, MessageStatus(message.state)))

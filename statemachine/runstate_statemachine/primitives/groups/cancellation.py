@@ -1,0 +1,109 @@
+"""Cancel the members of the groups that only one task needs, after that task was cancelled or has expired.
+
+The task may be paused, or its worker may be dead, so no handler can be relied on to do this. A cancelled member can
+own such groups too, so the cancellation reaches any depth.
+"""
+
+from __future__ import annotations
+
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from runstate_statemachine.core import cleanup_hooks
+from runstate_statemachine.core.context import Context
+from runstate_statemachine.primitives.groups.members import IN_GROUP, MEMBERS
+from runstate_statemachine.primitives.groups.state import CANCELLED_WITH, GROUPS
+from runstate_statemachine.primitives.queues import lifecycle
+from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
+from runstate_statemachine.primitives.queues.records import (
+    CANCELLED,
+    EXPIRED,
+    UNSETTLED,
+    Message,
+    job_key,
+    message_id_of,
+)
+from runstate_statemachine.primitives.tasks import retries
+from runstate_statemachine.schema.types import Record
+from runstate_statemachine.store.tables import Due, Ordered, Table
+
+STEP_MOVES = 128  # each visits one task, or moves on to the next member or group
+
+
+class Cancellation(Record, frozen=True):
+    """The position of the walk over an owner's groups, their members, and the generations of each member.
+
+    Attributes:
+        message_id: The owner's generation that has ended.
+        owner: Its `job_key`.
+        at_ms: The lease time of the next step.
+        member_id: The task ID of the current member of `group_id`, or "" before the first.
+        next_id: The message ID of that member's next generation to visit, or "".
+    """
+
+    message_id: str
+    space: str
+    owner: tuple[str, str, str]
+    at_ms: int
+    group_id: str = ""
+    member_id: str = ""
+    next_id: str = ""
+
+
+def _task_ended(context: Context, task: Message) -> None:
+    if task.state not in (CANCELLED, EXPIRED) or not context.rows(GROUPS).count(CANCELLED_WITH, job_key(task)):
+        return
+    at_ms = context.lease_now_ms
+    if task.lease is not None and not (task.postponed or task.returned):
+        at_ms = max(at_ms, task.lease.deadline_ms)  # a handler that still runs would reopen the members
+    context.rows(CANCELLATIONS).put(Cancellation(task.id, task.space, job_key(task), at_ms))
+
+
+def _step(context: Context, walk: Cancellation) -> None:
+    owner = context.rows(MESSAGES).get(walk.message_id)
+    is_needed_again = owner is not None and owner.retried_as is not UNSET
+    for _ in range(STEP_MOVES):
+        context.examine()
+        moved = None if is_needed_again else _move(context, walk)
+        if moved is None:
+            context.rows(CANCELLATIONS).delete(walk.message_id)
+            return
+        walk = moved
+    context.rows(CANCELLATIONS).put(replace(walk, at_ms=context.lease_now_ms + 1))
+
+
+def _move(context: Context, walk: Cancellation) -> Cancellation | None:
+    """Return the next position, or None after the last."""
+    if walk.next_id:
+        return replace(walk, next_id=_cancel(context, walk.next_id))
+    member = next(context.rows(MEMBERS).ordered(IN_GROUP, walk.group_id, walk.member_id), None)
+    if member is not None:
+        return replace(walk, member_id=member.task_id, next_id=message_id_of(member.task_id))
+    group = next(context.rows(GROUPS).ordered(CANCELLED_WITH, walk.owner, walk.group_id), None)
+    return None if group is None else replace(walk, group_id=group.id, member_id="")
+
+
+def _cancel(context: Context, message_id: str) -> str:
+    """Cancel a task unless other callers may share it. Return the message ID of its successor, or ""."""
+    task = context.rows(MESSAGES).get(message_id)
+    if task is None:
+        return ""
+    task = lifecycle.catch_up(context, task)
+    if task.state in UNSETTLED and retries.serves_group(context, task):
+        lifecycle.cancel_for_group(context, task)
+    return task.retried_as or ""
+
+
+IN_SPACE: Ordered[Cancellation] = Ordered(group=lambda c: c.space, order=lambda c: c.message_id, fixed=True)
+
+CANCELLATIONS = Table(
+    "group_cancellations",
+    Cancellation,
+    key=lambda c: c.message_id,
+    space=lambda c: c.space,
+    indexes=(IN_SPACE,),
+    due=(Due("groups.cancel-members", "lease", at=lambda c: c.at_ms, run=_step),),
+)
+
+lifecycle.on_task_ended("owned_groups", _task_ended)
+cleanup_hooks.register_space("group_cancellations", cleanup_hooks.delete_step(CANCELLATIONS, IN_SPACE))

@@ -1,0 +1,1 @@
+"""The tasks and groups for which a postponed task waits."""
