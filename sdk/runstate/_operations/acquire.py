@@ -20,7 +20,7 @@ from typing import Any, TypeVar
 from runstate._operations import deadlocks
 from runstate._operations.background_retry import send_with_retries
 from runstate._operations.endings import send_end
-from runstate._operations.job_context import until_attempt_ends
+from runstate._operations.job_context import JOB, until_attempt_ends
 from runstate._operations.lease_guard import LeaseGuard
 from runstate._runtime import clock
 from runstate._runtime.loop import private_loop, run_async, run_sync
@@ -281,6 +281,8 @@ def record_grant(
     token, expires_at = {"token": response["token"]}, response["leaseExpiresAt"]
     lease = Lease(label, space.id, f"{path}/renew", token, seconds, sent_at, expires_at, identity)
     lease.grant_ids = [grant["grantId"] for grant in response.get("grants", ())]
+    if (job := JOB.get()) is not None:
+        job.resources.add(lease)
     return Acquisition(space, lease, path, response)
 
 

@@ -23,6 +23,7 @@ from runstate.errors import LeaseLostError, RunstateError, StoppedError
 from runstate.signals import Callback, Removal, Signal
 
 JOB: ContextVar[JobContext | None] = ContextVar("runstate_job", default=None)
+_IN_JOB_WAIT = ContextVar("runstate_in_job_wait", default=False)
 
 
 class State(IntEnum):
@@ -83,6 +84,13 @@ class OnceKey(Protocol):
     async def release(self, reason: str) -> None: ...
 
 
+class Resource(Protocol):
+    """A `Lease` or a `Bill`."""
+
+    @property
+    def ended(self) -> bool: ...
+
+
 class JobContext:
     """One attempt at a job or message. While its handler runs, only these methods advance the delivery.
 
@@ -94,6 +102,8 @@ class JobContext:
         blocking_calls: The handler's blocking calls and streams. A thread cannot be cancelled, so a timeout ends them.
         own_runs: The runs that the handler can finish only together with its attempt.
         finished_runs: Those that it has finished.
+        resources: The claims, slots and reservations that its calls have acquired, and may still hold.
+        other_waits: The number of its calls that wait for something other than jobs, such as a timer.
     """
 
     def __init__(self, delivery: Delivery, slots: Slots, unpaid: set[Any]) -> None:
@@ -104,6 +114,8 @@ class JobContext:
         self.blocking_calls: set[BlockingCall] = set()
         self.own_runs: frozenset[str] = frozenset()
         self.finished_runs: list[str] = []
+        self.resources: WeakSet[Resource] = WeakSet()
+        self.other_waits = 0
         self._slots = slots
         self._refused: set[Lease] = set()
         self._reopened: set[tuple[str, str]] = set()
@@ -132,6 +144,10 @@ class JobContext:
         """Add or remove a reason for which another delivery may use the slot."""
         self._slots.vacate(self.delivery, reason, vacated)
 
+    @property
+    def holds_resources(self) -> bool:
+        return not all(each.ended for each in list(self.resources))
+
     def release_slot(self) -> None:
         self._slots.release(self.delivery)
 
@@ -145,6 +161,12 @@ class JobContext:
     @property
     def was_replaced(self) -> bool:
         return (end := self.signal.end()) is not None and end[0] is EndReason.REPLACED
+
+    @property
+    def was_cancelled(self) -> bool:
+        """Whether the job itself has ended, and not only this attempt or a run."""
+        reasons = (EndReason.CANCELLED, EndReason.NOT_NEEDED, EndReason.DEADLINE_PASSED)
+        return (end := self.signal.end()) is not None and end[0] in reasons
 
     def refusal(self) -> RunstateError:
         """Return the error for a call of an attempt that has ended, and note the leases under which it was made."""
@@ -214,6 +236,10 @@ def until_attempt_ends(queue_id: str = "") -> Iterator[None]:
     guard, vacates = LeaseGuard(job.delivery.lease), job.delivery.queue_id == queue_id
     if vacates:
         job.vacate_slot(guard, True)
+    was_in_job_wait = _IN_JOB_WAIT.get()
+    is_other = not (queue_id or was_in_job_wait)
+    _IN_JOB_WAIT.set(not is_other)
+    job.other_waits += is_other
     try:
         yield
     except BaseException as error:
@@ -224,6 +250,8 @@ def until_attempt_ends(queue_id: str = "") -> Iterator[None]:
     else:
         guard.leave(None)
     finally:
+        job.other_waits -= is_other
+        _IN_JOB_WAIT.set(was_in_job_wait)
         if vacates:
             job.vacate_slot(guard, False)
 

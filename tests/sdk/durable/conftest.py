@@ -5,9 +5,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from runstate._operations.durable import branches, calls, check, routines, store
+from runstate._operations.durable import branches, calls, check, children, held_up, job_waits, pauses, routines, store
 from runstate._runtime import clock
-from tests.sdk.durable.scene import ReplayClock, Scene
+from tests.sdk.durable.scene import Agents, ReplayClock, Scene
 from tests.sdk.verbs.conftest import client as client
 from tests.sdk.verbs.conftest import name as name
 
@@ -18,10 +18,15 @@ def scene(client, name):
 
 
 @pytest.fixture
+def agents(client, name):
+    return Agents(client, name)
+
+
+@pytest.fixture
 def replay_clock(monkeypatch):
     """Replace the clock by which a worker finds that a replay is stuck, or that a branch is idle."""
     made = ReplayClock()
-    for module in (branches, calls, check, routines, store):
+    for module in (branches, calls, check, children, held_up, job_waits, pauses, routines, store):
         monkeypatch.setattr(module, "clock", SimpleNamespace(now=clock.now, monotonic=made.monotonic))
     stop = threading.Event()
     ticker = threading.Thread(target=made.tick, args=[stop])

@@ -59,6 +59,29 @@ class ReplayClock:
             self.monotonic()
 
 
+class Agents:
+    """Sub-agents that return their names. One whose name begins with "slow" first waits until it is released."""
+
+    def __init__(self, client, name):
+        self.started = []
+        self.ids = {}
+        self.released = set()
+        self.failing = set()
+        self.queue = client.queue(f"{name} agents", self._handle, concurrency=8, lease="10m")
+
+    async def _handle(self, name):
+        self.started.append(name)
+        self.ids[name] = runstate.context().job_id
+        if name in self.failing:
+            raise runstate.NonRetryableError("a bug")
+        await until(lambda: not name.startswith("slow") or name in self.released)
+        return name
+
+    def finish(self, name):
+        self.released.add(name)
+        self.queue.send(name).result(HANG_SECONDS)
+
+
 class Scene:
     """The world of one program.
 
@@ -152,7 +175,9 @@ class Scene:
             return await program()
 
         options = {"durable": True, "attempts": 4, "backoff": 0, **PATIENT, **options}
-        self.job = self.client.queue(self.name, handle, **options).send("ticket")
+        queue = self.client.queue(self.name, handle, **options)
+        self.job = queue.send("ticket")
+        return queue
 
     def pause(self):
         """Run the job until it waits."""

@@ -57,6 +57,8 @@ class Bill:
         self._unpaid = job.unpaid if self.can_pay_more and (job := JOB.get()) is not None else None
         if self._unpaid is not None:
             self._unpaid.add(self)
+        if (job := JOB.get()) is not None:
+            job.resources.add(self)
 
     @staticmethod
     def parse(amount: Any, what: str) -> int:

@@ -10,7 +10,7 @@ import asyncio
 import logging
 import math
 import traceback
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -100,11 +100,11 @@ class LeasedMessage:
         """Report success, retrying through an outage for as long as the lease is valid."""
         await self.finish("complete", is_result=True, result=result, **fields)
 
-    async def give_up(self, error: BaseException, **retry: Any) -> None:
+    async def give_up(self, error: BaseException, *, waits: Sequence[Fields] | None = None, **retry: Any) -> None:
         """Return the message after its work ended with `error`. Failures are retried in the background or logged.
 
-        `retry` holds further fields of the nack, such as its delay. RetryLater postpones the message instead. Only the
-        first call has an effect.
+        `retry` holds further fields of the nack, such as its delay. RetryLater postpones the message instead, until
+        one of `waits` ends at the latest. Only the first call has an effect.
         """
         state = self.advance(State.ENDED)
         if state is State.RECEIVED:
@@ -122,7 +122,7 @@ class LeasedMessage:
                 report(f"failed to postpone {self.lease.label}, so it uses an attempt: {unsupported}")
                 error = unsupported.with_traceback(error.__traceback__)
         if isinstance(error, RetryLater):
-            returning = self._return("postpone", delayMs=math.ceil(error.seconds * 1000))
+            returning = self._return("postpone", delayMs=math.ceil(error.seconds * 1000), waits=waits)
         elif state is State.PREEMPTED:
             returning = self._return("take-back")
         else:

@@ -79,6 +79,11 @@ def reporter_for(lease: Lease, space: Space) -> Reporter | None:
     return _reporters[lease]
 
 
+def is_cleared(lease: Lease, wait: Wait) -> bool:
+    """Return whether the cluster knows of a wait that blocks a lease, and suspects no deadlock."""
+    return lease in _reporters and _reporters[lease].is_cleared(wait)
+
+
 def _same_cluster(lease: Lease, space: Space) -> bool:
     """Return whether a client with the same endpoints holds the lease. Its token must go to no other cluster."""
     if lease in _reporters and _reporters[lease].space.leases is space.leases:
@@ -103,6 +108,10 @@ class Reporter:
         self._changed = asyncio.Event()
         self._checkpoint: str | None = None
         self._warned = False
+        self._is_answered = False  # the last report got a response that suspects no deadlock
+
+    def is_cleared(self, wait: Wait) -> bool:
+        return wait in self._keys and self._is_answered and not self._changed.is_set()
 
     def add(self, wait: Wait, *, certain: bool) -> None:
         """Include a wait in the reports, unless it already is."""
@@ -159,6 +168,7 @@ class Reporter:
         """Send one report and act on the response. Returns the delay that the cluster asks for, if any."""
         # The checkpoint proves to the cluster that `waits` was observed after its previous response.
         checkpoint, self._checkpoint = self._checkpoint, None
+        self._is_answered = False
         try:
             if await self.space.feature_level() < 2:
                 await self._check_locally([wait for wait, certain in waits if certain])
@@ -175,6 +185,7 @@ class Reporter:
             logger.debug("failed to report the waits that block %s: %s", self._lease.label, error)
             return None
         self._checkpoint = response["checkpoint"]
+        self._is_answered = "againMs" not in response and "suspected" not in response
         self._notify(response["pendingIn"])
         if "suspected" in response and not self._warned:
             self._warned = True

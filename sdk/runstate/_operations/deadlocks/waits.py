@@ -26,7 +26,7 @@ class DeadlockTimeoutError(DeadlockError, TimeoutError):
 
 
 @contextmanager
-def waiting(space: Space, target: Mapping[str, Any], seconds: float = math.inf) -> Iterator[None]:
+def waiting(space: Space, target: Mapping[str, Any], seconds: float = math.inf) -> Iterator[Wait | None]:
     """Mark a block as a wait. In a deadlock, the block is cancelled and raises DeadlockError.
 
     Args:
@@ -37,11 +37,11 @@ def waiting(space: Space, target: Mapping[str, Any], seconds: float = math.inf) 
     """
     caller = frame_leases.CALLER.get()
     if caller is None:
-        yield
+        yield None
         return
     wait = Wait(space, target, seconds, caller)
     try:
-        yield
+        yield wait
     except asyncio.CancelledError:
         if wait.error is None:
             raise
@@ -75,10 +75,18 @@ class Wait:
         self.deadline = self._started + seconds
         self.error: DeadlockError | None = None
 
+    @property
+    def age_seconds(self) -> float:
+        return self._loop.time() - self._started
+
+    def is_cleared(self, lease: Lease) -> bool:
+        """Return whether the cluster has found no cycle through a lease since this wait began to block it."""
+        return lease not in self.blocked_leases() or reports.is_cleared(lease, self)
+
     def blocked_leases(self) -> dict[Lease, bool]:
         """Return the leases to report now, each with whether its holder certainly waits for this wait."""
         found = awaiters.blocked_leases(self._caller)
-        if self._loop.time() - self._started >= SUSPECT_SECONDS:
+        if self.age_seconds >= SUSPECT_SECONDS:
             found = {lease: False for lease in self._inherited if frame_leases.is_held(lease)} | found
         else:
             found = {lease: True for lease, certain in found.items() if certain}
@@ -86,7 +94,7 @@ class Wait:
 
     def _check(self) -> None:
         shortest, longest = CHECK_SECONDS
-        self._timer = self._loop.call_later(min(max(self._loop.time() - self._started, shortest), longest), self._check)
+        self._timer = self._loop.call_later(min(max(self.age_seconds, shortest), longest), self._check)
         for lease, certain in self.blocked_leases().items():
             if (reporter := reports.reporter_for(lease, self.space)) is not None:
                 self._reporters.add(reporter)

@@ -11,16 +11,16 @@ import logging
 import math
 import sys
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from contextlib import nullcontext
 from typing import Any, NoReturn, TypeVar
 
 from runstate._operations.billing.charges import note_paused
-from runstate._operations.call_tracking import setting
 from runstate._operations.consuming.delays import DELAY_SECONDS_MAX, RetryLater
 from runstate._operations.durable.branches import IDLE_SECONDS, let_siblings_continue, warn_if_cut_off
 from runstate._operations.durable.content import failure_text, shorten
 from runstate._operations.durable.divergence import BLOCKED_LOOP, Made, Unmatched, describe, digest, explain
 from runstate._operations.durable.exceptions import REDACTED
-from runstate._operations.durable.routines import ROUTINE, Phase, Routine, RoutineState, current_runner
+from runstate._operations.durable.routines import OTHER_JOBS, Phase, Routine, RoutineState, current_runner
 from runstate._operations.durable.rules import STARTS, Kind, Match, Record
 from runstate._runtime import clock, worker_loop
 from runstate._runtime.loop import run_async, run_sync
@@ -33,6 +33,7 @@ T = TypeVar("T")
 
 TIMEOUT_MARGIN_SECONDS = 1.0  # by which a caller's timeout may fire later than it did the first time
 CERTAIN_STALL_SECONDS = 1.0  # replaces `stall_seconds` if the task or thread that made the awaited call is waiting
+NOTE_STALL_SHARE = 0.5  # of `stall_seconds`, so that a note gives way before any other call finds the replay stuck
 LOGGED_CHARACTERS = 500  # of an error
 
 logger = logging.getLogger("runstate")
@@ -79,10 +80,14 @@ class DurableCall:
         else:
             await wait_async(either, seconds)
 
+    async def run(self, work: Coroutine[Any, Any, T]) -> T:
+        """Run a coroutine on the private loop."""
+        return run_sync(work) if self.blocking else await run_async(work)
+
     async def request(self, send: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine of the store on the private loop."""
         try:
-            return run_sync(send) if self.blocking else await run_async(send)
+            return await self.run(send)
         except RunstateError as error:
             raise self.interrupt(error) from None
 
@@ -124,12 +129,11 @@ class DurableCall:
                 await self._wait_for_turn(left[0])
                 if not self.blocking:
                     await asyncio.sleep(0)  # as a live call does, or parallel tasks would run in another order
-                self._note_returned(left.pop(0))
+                self.routine.note_returned(left.pop(0))
         finally:
-            for record in left:
-                self._note_returned(record)
+            self.routine.note_returned(*left)
         if self.execution.check == "history" and has_result and self.routine.replay.awaited is None:
-            await self._stop_checking()
+            await self.stop_checking()
 
     async def outlast(self, seconds: float) -> None:
         """Withhold an outcome whose caller timed out after `seconds`, or the replay would take another branch."""
@@ -150,14 +154,6 @@ class DurableCall:
             if self.routine.is_closed:
                 return
 
-    def _note_returned(self, record: Record) -> None:
-        routine = self.routine
-        with self.store.lock:
-            self.execution.progress_at = max(self.execution.progress_at, clock.monotonic())
-            routine.replay.note_returned(record)
-            if (turn := routine.waiting.pop(routine.replay.awaited, None)) is not None:
-                turn.set()
-
     async def _wait_for_turn(self, record: Record | None) -> None:
         """Wait until the earlier records of the routine have been returned. For None, that is all of them."""
         execution, since = self.execution, clock.monotonic()
@@ -171,7 +167,12 @@ class DurableCall:
                 assert awaited is not None
                 is_certain = self._is_own and bool(awaited.body.get("own"))
                 stall = min(execution.stall_seconds, CERTAIN_STALL_SECONDS if is_certain else math.inf)
+                if awaited.kind == "note":
+                    stall *= NOTE_STALL_SHARE
                 seconds = max(since, execution.progress_at) + stall - clock.monotonic()
+                if seconds <= 0 and awaited.kind == "note":
+                    self.routine.skip_notes(is_stalled=True)
+                    continue
                 if seconds <= 0:
                     raise self.interrupt(self._end_stuck_replay(awaited, is_certain=is_certain))
                 turn = self.routine.waiting.setdefault(record, Flag())
@@ -213,7 +214,7 @@ class DurableCall:
         """
         await self._wait_for_turn(None)
         if self.execution.check is not None and not (start and self.store.history.has_calls(start.number)):
-            await self._stop_checking()
+            await self.stop_checking()
         if after_responses:
             await self._wait_for(list(self.routine.responses))
         if self.routine.is_closed:
@@ -226,7 +227,7 @@ class DurableCall:
         except RunstateError as error:
             raise self.interrupt(error) from None
 
-    async def _stop_checking(self) -> NoReturn:
+    async def stop_checking(self) -> NoReturn:
         """End a branch of a check that has nothing left to replay. Like a wait, it lets the others continue."""
         execution = self.execution
         if execution.check == "history":
@@ -250,7 +251,9 @@ class DurableCall:
             is_late = made.kind != "model" and sys.exc_info()[1] is None
         else:
             is_late = self.routine.is_unwinding or clock.monotonic() >= execution.closes_at
-        if is_late:
+        if is_late and execution.restarts_for_late_calls:
+            execution.resumes_at = clock.monotonic()
+        elif is_late:
             report(
                 f"job {execution.job.delivery.message['taskId']} pauses for a message, so its parallel call of "
                 f"{made.name!r} starts only at its next wake. After a wait, other branches continue only while they "
@@ -265,12 +268,15 @@ class DurableCall:
         """
         try:
             with self.store.lock:
+                self.routine.write_child_notes()
+                if kind in (*STARTS, "outcome") and not fields.get("failed"):
+                    self.routine.children.has_withheld = False
                 record, written = self.store.append(kind, self.routine.number, body, **fields)
         except RunstateError as error:
             raise self.interrupt(error) from None
         if record.failed:  # before the write ends, or a crash could leave a record that no log has
             self._report_failure(record, level)
-        await (self.wait(written) if self.blocking or kind in STARTS else self._wait_in_order(written))
+        await (self.wait(written) if self.blocking or kind in STARTS else self.wait_in_order(written))
         if written.reason is not None or not written.is_set():
             raise self.interrupt(written.reason)
         return record
@@ -284,7 +290,7 @@ class DurableCall:
             error += f" (the handler gets {REDACTED} in place of a credential from a model request's headers or URL)"
         report(f"job {job_id}: {what} {record.name!r} (record {number}) failed: {error}", level=level)
 
-    async def _wait_in_order(self, written: Flag) -> None:
+    async def wait_in_order(self, written: Flag) -> None:
         """Return records one at a time, as `play` does. Callers that resumed together could overtake each other."""
         loop, returned = asyncio.get_running_loop(), Flag()
         previous, self.routine.returning[loop] = self.routine.returning.get(loop), returned
@@ -330,14 +336,18 @@ class DurableCall:
         """Run the routine's own function. It returns only after all its records have been replayed."""
         self.routine.task = None if self.blocking else asyncio.current_task()
         self.routine.runner, self._is_own = current_runner(), True
-        with setting(ROUTINE, self.routine):
+        with self.routine.entered():
             value = await function()
         if self.routine.waits and self.routine.state is not RoutineState.LEFT:
+            remedy = "Use `runstate.receive_any(topics, timeout=...)` for the first of several messages."
+            if self.routine.waits[0] == OTHER_JOBS:
+                remedy = "With pause_after=, put long work beside a wait for a job into a step."
             report(
                 f"job {self.execution.job.delivery.message['taskId']} sleeps until its wait for "
                 f"{self.routine.waits[0]!r} ends, although the code around that wait has returned. Nothing wins a race "
-                "against a wait. Use `runstate.receive_any(topics, timeout=...)` for the first of several messages."
+                f"against a wait. {remedy}"
             )
+        self.routine.skip_notes(is_stalled=False)
         await self._wait_for_turn(None)
         return value
 
@@ -347,6 +357,10 @@ class DurableCall:
         """Wait for the work that the routine has started, and for its records."""
         while await self._wait_for(list(self.routine.running)):
             pass
+        await self.flush()
+
+    async def flush(self) -> None:
+        """Wait until the records so far are written."""
         with self.store.lock:
             written = self.store.flush()
         if not written.is_set():
@@ -374,14 +388,14 @@ class DurableCall:
             routine.advance(RoutineState.CUT_SHORT)
         return Interrupted("this attempt of the durable job has ended; let this exception pass")
 
-    async def guard(self, work: Awaitable[T]) -> T:
+    async def guard(self, work: Awaitable[T], *, busy: bool = True) -> T:
         """Surround a whole call. An interrupt reaches the user's code only after the call's siblings have finished.
 
         Otherwise that code would close their clients and event loops. The wait is bounded, because they may need a lock
         that it holds.
         """
         try:
-            with self.routine.busy_with():
+            with self.routine.busy_with() if busy else nullcontext():
                 return await work
         except asyncio.CancelledError:
             self.routine.runner = None

@@ -1,19 +1,29 @@
-"""Keep how the jobs that a handler waits for have ended, because the cluster may delete them first.
+"""Record how the jobs that a handler waits for have ended and in which order, and replay that.
 
-Each ending is a note. No replay waits for a note, so a history resumes whether or not its worker kept them.
+Each ending is a note. A replay can do without any note, so a history resumes whether or not its worker kept them.
 """
 
 from __future__ import annotations
 
+import asyncio
 import math
-from collections.abc import Mapping
+from collections.abc import Callable, Coroutine, Mapping
 from copy import deepcopy
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Any
 
-from runstate._operations.durable.routines import Phase, Routine
+from runstate._operations.durable import job_waits
+from runstate._operations.durable.calls import NOTE_STALL_SHARE, TIMEOUT_MARGIN_SECONDS, DurableCall
+from runstate._operations.durable.routines import JobWait, Phase, Routine
+from runstate._operations.durable.rules import Record
+from runstate._runtime import clock
+from runstate._session.session import Space
+from runstate.errors import NotFoundError
+from runstate.signals import AnyOf, Flag
 
 Task = Mapping[str, Any]  # as the HTTP API returns it
+
+POLL_SECONDS = 0.1  # between the checks of whether an ending must still be withheld
 
 _OF_SUCCESS = ("id", "state", "outcome")
 _OF_FAILURE = (
@@ -30,39 +40,194 @@ _OF_FAILURE = (
 )
 
 
-def recall(routine: Routine, job_id: str) -> tuple[Task | None, bool]:
-    """Return the recorded ending of a job, and whether it is final. Otherwise it applies only if the job is gone.
+@dataclass(frozen=True)
+class Child:
+    """A job that a routine waits for. Both functions take a timeout, and return the job's latest generation.
 
-    A failure is final once a step has followed it, or a replay that saw a later success would skip that step. It is not
-    final for a retry of the caller, or after the replay has passed those steps, one of which may have retried the job.
+    Attributes:
+        read: Returns at once.
+        poll: Returns when the job has ended, or at the timeout.
     """
-    store, task_id = routine.execution.store, routine.execution.job.delivery.message["taskId"]
-    with store.lock:
-        if not (notes := store.children.get(job_id)):
-            return None, False
-        position = math.inf if (start := routine.replay.next_start(0)) is None else start.number
-        own = (each for each in reversed(notes) if each.body.get("seenBy") == task_id and each.number < position)
-        note = next(own, notes[-1])
-        is_followed = note.body.get("seenBy") == task_id and routine.replay.next_start(note.number) is not None
-    return deepcopy(note.body["task"]), is_followed or note.body["task"]["state"] == "SUCCEEDED"
+
+    space: Space
+    id: str
+    read: Callable[[float], Coroutine[Any, Any, Task]]
+    poll: Callable[[float, JobWait], Coroutine[Any, Any, Task]]
 
 
-def keep(routine: Routine, job_id: str, task: Task) -> None:
-    """Record the ending of a job. The next record is written after it, so the caller need not wait."""
-    execution, store = routine.execution, routine.execution.store
-    names = _OF_SUCCESS if task["state"] == "SUCCEEDED" else _OF_FAILURE
-    kept = deepcopy({name: task[name] for name in names if name in task})  # the handler may change its result
-    body = {"child": job_id, "task": kept, "seenBy": execution.job.delivery.message["taskId"]}
-    with store.lock:
-        notes = store.children.setdefault(job_id, [])
-        if not (store.is_half_full or execution.phase >= Phase.CLOSED or (notes and notes[-1].body == body)):
-            notes.append(store.append("note", routine.number, body)[0])
+async def ending_of(routine: Routine, child: Child, seconds: float, *, blocking: bool) -> Task | None:
+    """Return how a job has ended, or None if it has not within `seconds`."""
+    call = DurableCall(routine, blocking=blocking)
+    return await call.guard(_ResultCall(call, child, seconds).run(), busy=False)
+
+
+class _ResultCall:
+    """One call of `Job.result`. It counts as busy except in its long poll, which would hold up a `receive`."""
+
+    def __init__(self, call: DurableCall, child: Child, seconds: float) -> None:
+        self._call = call
+        self._child = child
+        self._seconds = seconds
+        self._routine = call.routine
+        self._store = call.store
+        self._notes = call.routine.children
+        self._task_id = call.execution.job.delivery.message["taskId"]
+        self._began_at = clock.monotonic()
+
+    async def run(self) -> Task | None:
+        with self._store.lock:
+            number = self._notes.count(self._child.id)
+            timeout = self._notes.find_timeout(self._child.id, number) if self._seconds < math.inf else None
+        if timeout is not None:
+            self._notes.has_withheld = True
+            await self._play(timeout)
+            return None
+        note, is_final = self._recall()
+        try:
+            if note is None or not is_final:
+                task = await self._wait(number, note)
+                if task is None or note is None or self._body(task) != _without_order(note):
+                    return await self._keep(task, number, note)
+        except NotFoundError:
+            if note is None:
+                raise
+        except asyncio.CancelledError:
+            if not self._routine.is_unwinding:
+                with self._store.lock:
+                    self._notes.note_open(self._child.id, clock.monotonic() - self._began_at)
+            raise
+        await self._play(note)
+        return dict(deepcopy(note.body["task"]))
+
+    # ------------------------------------------------------------------ replaying
+
+    def _recall(self) -> tuple[Record | None, bool]:
+        """Return the note of the job's ending, and whether it is final. Otherwise the job may have been retried.
+
+        A failure is final once a step has followed it, or a replay that saw a later success would skip that step. It is
+        not final for a retry of the caller, or after the replay has passed those steps, which may have retried the job.
+        """
+        replay = self._routine.replay
+        with self._store.lock:
+            if not (notes := self._store.children.get(self._child.id)):
+                return None, False
+            notes = [each for each in notes if each.parent == self._routine.number] or notes
+            position = math.inf if (start := replay.next_start(0)) is None else start.number
+            own = [each for each in notes if each.body.get("seenBy") == self._task_id and each.number < position]
+            note = (own or notes)[-1]
+            self._routine.note_returned(*[each for each in notes if each.number < note.number])
+            is_followed = note.body.get("seenBy") == self._task_id and replay.next_start(note.number) is not None
+        return note, is_followed or note.body["task"]["state"] == "SUCCEEDED"
+
+    async def _play(self, note: Record) -> None:
+        with self._routine.busy_with():
+            if (due := self._routine.replay.find_due(note.number)) is None:
+                await self._call.run(asyncio.sleep(0))  # as slow as in earlier releases, whose jobs may rely on that
+                return
+            try:
+                await self._wait_for_turn(due)
+                if not self._call.blocking:
+                    await asyncio.sleep(0)
+            finally:
+                self._routine.note_returned(due)
+        if self._call.execution.check == "history" and self._routine.replay.awaited is None:
+            await self._call.stop_checking()
+
+    async def _wait_for_turn(self, note: Record | None) -> None:
+        """Withhold an ending until the earlier records have been returned. For a new ending, that is all of them."""
+        execution = self._call.execution
+        replay = self._routine.replay
+        since = clock.monotonic()
+        while not self._routine.is_closed:
+            with self._store.lock:
+                abandoned_after = self._notes.find_open(self._child.id)
+                # Unless the routine has gone on beside this wait before, its next call may need the ending.
+                if replay.is_next(note) or (abandoned_after is None and _is_call(replay.awaited)):
+                    return
+                self._notes.has_withheld |= _is_call(replay.awaited)
+                turn = self._routine.waiting.setdefault(note, Flag())
+            if abandoned_after and clock.monotonic() < self._began_at + abandoned_after + TIMEOUT_MARGIN_SECONDS:
+                execution.progress_at = max(execution.progress_at, clock.monotonic())  # its timeout will fire again
+            stalls_at = max(since, execution.progress_at) + NOTE_STALL_SHARE * execution.stall_seconds
+            if clock.monotonic() >= stalls_at:
+                execution.progress_at = clock.monotonic()
+                self._routine.skip_notes(is_stalled=True)
+                return
+            await self._call.wait(AnyOf([turn, execution.closed]), min(stalls_at - clock.monotonic(), POLL_SECONDS))
+
+    # ------------------------------------------------------------------ live work
+
+    async def _wait(self, number: int, outdated: Record | None) -> Task | None:
+        child = self._child
+        if outdated is None:
+            with self._store.lock:
+                self._notes.note_open(child.id)
+        async with job_waits.open_wait(self._call, child.space, f"{child.id}#{number}", self._seconds) as wait:
+            with self._routine.busy_with():
+                task = await self._call.run(child.read(self._seconds))
+                if _is_unfinished(task):
+                    wait.targets = [{"taskId": task["id"]}]
+            if _is_unfinished(task):
+                if outdated is not None:
+                    self._routine.note_returned(outdated)
+                task = await self._call.run(child.poll(job_waits.seconds_left(wait), wait))
+        return None if _is_unfinished(task) or job_waits.is_late(wait, task) else task
+
+    async def _keep(self, task: Task | None, number: int, outdated: Record | None) -> Task | None:
+        """Record an ending or a timeout, and return it in its turn."""
+        job_id = self._child.id
+        routine = self._routine
+        if outdated is not None:
+            routine.note_returned(outdated)
+        with routine.busy_with():
+            was_open = self._notes.find_open(job_id) is not None
+            if was_open and outdated is None and not self._store.is_half_full:
+                await self._wait_for_turn(None)
+            if task is None:
+                with self._store.lock:
+                    self._notes.note_timeout(job_id, number)
+            else:
+                await self._append(task, ordered=routine.replay.awaited is None if was_open else routine.has_branches)
+        return task
+
+    async def _append(self, task: Task, *, ordered: bool) -> None:
+        routine = self._routine
+        body = self._body(task)
+        with self._store.lock:
+            self._notes.note_ended(self._child.id)
+            notes = self._store.children.setdefault(self._child.id, [])
+            is_known = any(each.parent == routine.number and _without_order(each) == body for each in notes)
+            if is_known or self._store.is_half_full or routine.execution.phase >= Phase.CLOSED:
+                return
+            routine.write_child_notes()
+            note, written = self._store.append("note", routine.number, body | {"ordered": True} if ordered else body)
+            notes.append(note)
+        if ordered:  # otherwise the caller need not wait, because the next record is written after this one
+            await (self._call.wait(written) if self._call.blocking else self._call.wait_in_order(written))
+
+    def _body(self, task: Task) -> dict[str, Any]:
+        names = _OF_SUCCESS if task["state"] == "SUCCEEDED" else _OF_FAILURE
+        kept = deepcopy({name: task[name] for name in names if name in task})  # the handler may change its result
+        return {"child": self._child.id, "task": kept, "seenBy": self._task_id}
+
+
+def _without_order(note: Record) -> dict[str, Any]:
+    return {name: value for name, value in note.body.items() if name != "ordered"}
+
+
+def _is_call(record: Record | None) -> bool:
+    return record is not None and "key" in record.body
+
+
+def _is_unfinished(task: Task) -> bool:
+    return task["state"] in ("PENDING", "RUNNING")
 
 
 def rename(routine: Routine, old_id: str, new_id: str, queue_id: str) -> None:
     """Let an ending from before an import answer for the ID that its job has now."""
     store = routine.execution.store
     with store.lock:
+        store.former_ids[new_id] = old_id
         if notes := store.imported_children.get(old_id):
             task = {**notes[-1].body["task"], "id": new_id, "mailboxId": queue_id}
-            store.children.setdefault(new_id, [replace(notes[-1], body={"task": task})])
+            store.children.setdefault(new_id, [replace(note, body={"task": task}) for note in notes])

@@ -15,7 +15,7 @@ from typing import Any, TypeVar
 
 from runstate._operations.consuming.delays import DELAY_SECONDS_MAX, RetryLater
 from runstate._operations.consuming.verdicts import classify, mark_final
-from runstate._operations.durable import early_errors, exceptions
+from runstate._operations.durable import early_errors, exceptions, job_waits
 from runstate._operations.durable.calls import DurableCall, Interrupted
 from runstate._operations.durable.content import shorten
 from runstate._operations.durable.divergence import Made, describe
@@ -51,6 +51,7 @@ async def run_handler(execution: Execution, handler: Callable[[], Awaitable[T]],
     call = DurableCall(Routine(execution, None, HANDLER), blocking=blocking)
     work = call.run_routine(handler)
     RUNNING.add(execution)
+    execution.job.resources.clear()  # a pause releases those of the queue
     try:
         # In a task of its own, which an interrupt can cancel.
         return await _conclude(call, work if blocking else asyncio.ensure_future(work))
@@ -76,28 +77,59 @@ async def _conclude(call: DurableCall, work: Awaitable[T]) -> T:
         execution.advance(Phase.CLOSED)
         await call.drain()
         if not has_failed:
-            execution.stop_for_waits()
+            job_waits.prepare_postponement(execution)
         # The handler's error is not recorded, so it needs a restart only if another version may follow.
         if unread is not None and execution.interrupt is None and next_try(execution) is not None:
             with suppress(Interrupted):
                 await early_errors.restart_after(call, error, unread)
+        if execution.interrupt is None and _forget_timeouts(call.routine, error):
+            execution.stop(RetryLater(0))
         if execution.interrupt is None:
             await _note_failure(call, error)
+            await call.flush()
             raise
     else:
         interrupted = execution.phase is not Phase.OPEN
+        with call.store.lock:
+            if not (interrupted or execution.check):
+                call.routine.write_child_notes()  # its result depends on them
         execution.advance(Phase.CLOSED)
         await call.drain()
         if not interrupted:
             return value
-        execution.stop_for_waits()
+        job_waits.prepare_postponement(execution)
+    raise await _final_interrupt(call)
+
+
+async def end_without(handler: Routine) -> BaseException:
+    """Return what an interrupted attempt ends with, although its code is still running."""
+    job_waits.prepare_postponement(handler.execution)
+    return await _final_interrupt(DurableCall(handler, blocking=False))
+
+
+async def _final_interrupt(call: DurableCall) -> BaseException:
+    execution = call.execution
+    await call.flush()
     assert execution.interrupt is not None
     if isinstance(execution.interrupt, DivergedError) and (note := next_try(execution)) is not None:
         report_try(execution, note)
         with suppress(Interrupted):
             await call.append("note", note)
-            raise RetryLater(0)
-    raise execution.interrupt
+            return RetryLater(0)
+    return execution.interrupt
+
+
+def _forget_timeouts(routine: Routine, error: BaseException) -> bool:
+    """Let a routine that has raised wait for its jobs again. Return whether it must restart for that.
+
+    It must if it has only replayed a timeout, or a routine that polls a job would never see it end.
+    """
+    if routine.execution.check is not None or (ends_attempt(error) and not isinstance(error, RetryLater)):
+        return False
+    is_polling = routine.children.has_withheld and early_errors.find_unread(routine) is None
+    with routine.execution.store.lock:
+        routine.children.discard(even_if_followed=is_polling)
+    return is_polling
 
 
 async def _note_failure(call: DurableCall, error: BaseException) -> None:
@@ -143,6 +175,7 @@ class Step:
         arguments: Those that identify it, by name.
         key: What identifies it in their place.
         is_pause: Returns whether an error only asks a framework to pause or to hand over.
+        refer: Returns the JSON data to record in place of a result that does not fit in the history.
     """
 
     name: str
@@ -154,6 +187,7 @@ class Step:
     arguments: Mapping[str, object] = field(default_factory=dict)
     key: str | None = None
     is_pause: Callable[[Exception], bool] = lambda error: False
+    refer: Callable[[Any], Any] | None = None
 
 
 async def run_step(routine: Routine, step: Step, *, blocking: bool) -> Any:
@@ -220,6 +254,8 @@ async def _run(call: DurableCall, step: Step, start: Record) -> tuple[Record, Ex
                 raise call.interrupt() from None
             if not isinstance(error, Exception):
                 raise
+            if not call.routine.is_unwinding and _forget_timeouts(inner.routine, error):
+                raise call.interrupt(RetryLater(0)) from None
             if ends_attempt(error):
                 raise call.interrupt(error) from None
             if call.routine.is_unwinding:
@@ -241,7 +277,10 @@ async def _run(call: DurableCall, step: Step, start: Record) -> tuple[Record, Ex
         unstorable = NonRetryableError(f"step {step.name!r} has run, but its result cannot be recorded: {error}")
         unstorable.__cause__ = error
         raise call.interrupt(unstorable) from None
-    outcome = await _end(call, start, {"value": text})
+    body: dict[str, Any] = {"value": text}
+    if step.refer is not None and not call.store.has_room_for(body):
+        body = {"value": json.dumps(step.refer(value)), "isReference": True}
+    outcome = await _end(call, start, body)
     inner.routine.embeddings.discard()
     return outcome, None
 
@@ -297,6 +336,6 @@ async def _replay_or_wait(call: DurableCall, topics: Sequence[str], seconds: flo
     with call.store.lock:
         message = call.store.take_message(topics, sent_by)
     if message is None and (seconds is None or seconds > 0):
-        call.routine.pause(name, polled_at + (seconds or DELAY_SECONDS_MAX))
+        call.routine.pause(name, polled_at + (seconds or DELAY_SECONDS_MAX), topics)
         raise call.interrupt()
     return await call.append("outcome", {}, name=name, ends=start.number, receives=message)

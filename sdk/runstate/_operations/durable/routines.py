@@ -5,15 +5,17 @@ from __future__ import annotations
 import asyncio
 import math
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import IntEnum, auto
 from typing import Any, Literal
 
 from runstate._operations.call_tracking import call_variable, setting
 from runstate._operations.consuming.delays import DELAY_SECONDS_MAX, RetryLater
+from runstate._operations.deadlocks.waits import Wait
+from runstate._operations.durable.child_notes import ChildNotes
 from runstate._operations.durable.divergence import Unmatched
 from runstate._operations.durable.embeddings import Embeddings
 from runstate._operations.durable.rules import Record, Replay
@@ -21,11 +23,13 @@ from runstate._operations.durable.store import Store
 from runstate._operations.durable.tools import ToolWatch
 from runstate._operations.job_context import JobContext
 from runstate._runtime import clock
+from runstate._runtime.reporting import report
 from runstate.signals import Flag, Signal, call_in
 
 CheckMode = Literal["history", "result"]
 
 ROUTINE: ContextVar[Routine | None] = call_variable("runstate_routine", None)
+OTHER_JOBS = "other jobs"  # the name of a wait for jobs in `Routine.waits`
 RUNNING: set[Execution] = set()  # the attempts of this process
 
 
@@ -75,6 +79,7 @@ class ExecutionSettings:
         keep_ms: How long the content is kept after a job has succeeded, or None.
         non_retryable: The queue's further final errors.
         repeatable_tools: The patterns of the tools that need not be steps.
+        pause_seconds: After how long a job that only waits for other jobs pauses, or None.
     """
 
     stall_seconds: float
@@ -82,6 +87,35 @@ class ExecutionSettings:
     keep_ms: int | None
     non_retryable: tuple[type[Exception], ...]
     repeatable_tools: tuple[str, ...]
+    pause_seconds: float | None = None
+
+
+@dataclass(eq=False)
+class JobWait:
+    """One call of `result` or `gather`. `job_waits` has its life cycle.
+
+    Attributes:
+        name: Identifies the note of its deadline.
+        is_local: Whether its jobs are in the space of the waiting job. Otherwise they cannot wake that.
+        can_yield: Whether it is a step that runs none of the program's code, so that starting it again costs nothing.
+        expires_at: Its deadline by `clock.monotonic`.
+        until: The same in the cluster's time, in seconds.
+        is_resumed: Whether an earlier delivery has noted that deadline.
+        targets: What it last saw unfinished, as the `waits` of a postponement.
+        blocked: While it is in a long poll, the wait that deadlock detection watches.
+        released: Ends its long poll with an interrupt.
+    """
+
+    routine: Routine
+    name: str
+    is_local: bool
+    can_yield: bool
+    expires_at: float
+    until: float = math.inf
+    is_resumed: bool = False
+    targets: Sequence[Mapping[str, Any]] = ()
+    blocked: Wait | None = None
+    released: Flag = field(default_factory=Flag)
 
 
 class Execution:
@@ -104,6 +138,10 @@ class Execution:
         secrets: The credentials of its model requests. A client may quote them in an error that a step records.
         replays: The passes through the routines that have begun, by their numbers.
         progress_at: When a record was last returned, or will be, by `clock.monotonic`.
+        routines: Those whose functions are running.
+        job_waits: The waits for other jobs that are open or were cut off, as an ordered set.
+        kept_groups: The IDs of the groups from which a replay must read results.
+        targets: The `waits` of the postponement that ends the attempt, or None.
     """
 
     def __init__(
@@ -130,6 +168,10 @@ class Execution:
         self.secrets = frozenset[str]()
         self.replays: dict[int, Replay] = {}
         self.progress_at = clock.monotonic()
+        self.routines: set[Routine] = set()
+        self.job_waits: dict[JobWait, None] = {}
+        self.kept_groups: list[str] = []
+        self.targets: list[Mapping[str, Any]] | None = None
 
     def advance(self, phase: Phase) -> None:
         """Move to `phase`, unless the attempt is already past it."""
@@ -153,9 +195,19 @@ class Execution:
             replays = map(self.replays.get, self.store.history.open_steps())
             return any(replay is None or replay.awaited is not None for replay in replays)
 
+    @property
+    def restarts_for_late_calls(self) -> bool:
+        """Whether the job starts again at once if a pause may have left a branch behind.
+
+        Otherwise a lead that listens for questions while it plans would sleep before it has sent its sub-agents.
+        """
+        return self.settings.pause_seconds is not None and self.store.has_appended and self.interrupt is None
+
     def stop_for_waits(self) -> None:
         """Postpone the job until the earliest deadline, if a wait has found no message."""
-        if self.resumes_at < math.inf:
+        if self.restarts_for_late_calls and clock.monotonic() >= self.closes_at:
+            self.stop(RetryLater(0))
+        elif self.resumes_at < math.inf:
             self.stop(RetryLater(min(max(self.resumes_at - clock.monotonic(), 0), DELAY_SECONDS_MAX)))
 
 
@@ -172,6 +224,8 @@ class Routine:
         model_calls: The number of its own model calls so far.
         state: How far an interrupt has come in it.
         waits: The names of the waits in it, at any depth, that found no message.
+        topics: Their topics.
+        children: The notes on its waits for other jobs.
         busy: Its own calls that have neither ended nor been interrupted. Those without a record have their names.
         active_at: When one of them last did either.
         has_branches: Whether a task or thread other than its runner has made a call in it.
@@ -187,6 +241,7 @@ class Routine:
         self.key = key
         with execution.store.lock:
             self.replay = execution.replays[number] = Replay(execution.store.history, number)
+            self.children = ChildNotes(execution.store, number)
         self.task: asyncio.Task[Any] | None = None
         self.runner: object = None
         self.unmatched: list[Unmatched] = []
@@ -196,6 +251,7 @@ class Routine:
         self.state = RoutineState.RUNNING
         self.has_branches = False
         self.waits: list[str] = []
+        self.topics: list[str] = []
         self.busy: dict[object, str] = {}
         self.active_at = 0.0
         self.running: dict[Flag, asyncio.Task[Any] | None] = {}
@@ -226,7 +282,7 @@ class Routine:
         """Whether no further call may start in it."""
         return self.execution.phase >= Phase.CLOSED or self.execution.job.has_ended or self.is_unwinding
 
-    def pause(self, name: str, resumes_at: float) -> None:
+    def pause(self, name: str, resumes_at: float, topics: Sequence[str] = ()) -> None:
         """Note a wait that found no message. The attempt will end with a postponement, but is not closed yet."""
         execution = self.execution
         with execution.store.lock:
@@ -236,6 +292,47 @@ class Routine:
         execution.advance(Phase.PAUSING)
         for routine in self.lineage():
             routine.waits.append(name)
+            routine.topics.extend(topics)
+
+    def note_returned(self, *records: Record) -> None:
+        """Pass the turn in the replay to the next record."""
+        with self.execution.store.lock:
+            for record in records:
+                self.execution.progress_at = max(self.execution.progress_at, clock.monotonic())
+                self.replay.note_returned(record)
+                if (turn := self.waiting.pop(self.replay.awaited, None)) is not None:
+                    turn.set()
+
+    def skip_notes(self, *, is_stalled: bool) -> None:
+        """Stop returning the results of other jobs in order, so that a note never makes a replay diverge."""
+        with self.execution.store.lock:
+            notes = self.replay.due_notes()
+        self.note_returned(*notes)
+        if is_stalled:
+            report(
+                f"job {self.execution.job.delivery.message['taskId']} has not repeated its waits for other jobs in "
+                "their recorded order, so a race between them may end differently. Make the same calls at every "
+                "replay, and limit a wait with its own timeout=. If the handler is only slow, raise replay_timeout=."
+            )
+
+    def write_child_notes(self) -> None:
+        """Call this before each record of the routine, with the store's lock."""
+        if self.replay.awaited is None:  # until then, a recorded call may still need the jobs that are open
+            self.children.write(ordered=self.has_branches)
+
+    @contextmanager
+    def entered(self) -> Iterator[None]:
+        """Surround its function. If that ends by itself, nobody awaits the waits for jobs that it leaves open."""
+        execution = self.execution
+        execution.routines.add(self)
+        try:
+            with setting(ROUTINE, self):
+                yield
+        finally:
+            execution.routines.discard(self)
+            if self.state is RoutineState.RUNNING and not self.is_closed:
+                for wait in [each for each in list(execution.job_waits) if each.routine is self]:
+                    execution.job_waits.pop(wait, None)
 
     @contextmanager
     def busy_with(self, name: str = "") -> Iterator[None]:

@@ -47,6 +47,11 @@ class Record:
     size: int = 0
     generation: int = 0
 
+    @property
+    def takes_turn(self) -> bool:
+        """Whether a replay returns it in the order of the history."""
+        return self.kind != "note" or bool(self.body.get("ordered"))
+
 
 class History:
     """The records of a job that have not been discarded."""
@@ -80,7 +85,7 @@ class History:
 
     def has_calls(self, routine: int) -> bool:
         """Return whether a routine has anything to replay."""
-        return any(each.kind != "note" for each in self._routines.get(routine, {}).values())
+        return any(each.takes_turn for each in self._routines.get(routine, {}).values())
 
     def open_steps(self, routine: int = HANDLER) -> Iterator[int]:
         """Yield the numbers of the steps, at any depth, that will run again and have records to replay."""
@@ -176,7 +181,7 @@ class Replay:
     def __init__(self, history: History, routine: int) -> None:
         self._history, self._routine = history, routine
         records = history.records_in(routine)
-        self._due = OrderedDict((each.number, each) for each in records if each.kind != "note")
+        self._due = OrderedDict((each.number, each) for each in records if each.takes_turn)
         self._by_key = {each.body["key"]: each for each in records if "key" in each.body}
         self._by_conversation = {
             each.body[field]: each for each in records for field in CONVERSATIONS if field in each.body
@@ -245,6 +250,13 @@ class Replay:
         """Return whether a record may be returned now or, for None, whether a live call may start."""
         awaited = self.awaited
         return awaited is None or (record is not None and record.number <= awaited.number)
+
+    def find_due(self, number: int) -> Record | None:
+        """Return the record with a number, if it takes a turn and has yet to be returned."""
+        return self._due.get(number)
+
+    def due_notes(self) -> list[Record]:
+        return [each for each in self._due.values() if each.kind == "note"]
 
     def note_returned(self, record: Record) -> None:
         self._due.pop(record.number, None)

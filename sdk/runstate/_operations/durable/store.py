@@ -32,7 +32,15 @@ from runstate.signals import Flag
 
 FORMAT = 3  # the newest that this SDK reads, in which each new history begins
 # A worker of an earlier format would ignore these fields, and misread the job.
-FORMATS_BY_FIELD = {"suffix": 2, "version": 2, "firstFormat": 3, "shortKey": 3}
+FORMATS_BY_FIELD = {
+    "suffix": 2,
+    "version": 2,
+    "firstFormat": 3,
+    "shortKey": 3,
+    "ordered": 3,
+    "deadline": 3,
+    "isReference": 3,
+}
 RECORDS_MAX = 10_000  # these five are the cluster's limits
 BYTES_MAX = 16 << 20
 PART_CHARACTERS = 60_000
@@ -76,6 +84,7 @@ class Store:
         imported: The numbers of the records that were appended before an import.
         children: The notes on other jobs, by their IDs.
         imported_children: Those from before an import, whose IDs may now belong to unrelated jobs.
+        former_ids: The IDs that other jobs had before an import, by their current ones.
         is_resumed: Whether an earlier attempt has left records.
         last_loaded: The number of the last record of an earlier attempt, or 0.
         has_appended: Whether this attempt has added a record other than a note.
@@ -93,6 +102,7 @@ class Store:
         self.imported: set[int] = set()
         self.children: dict[str, list[Record]] = {}
         self.imported_children: dict[str, list[Record]] = {}
+        self.former_ids: dict[str, str] = {}
         self.is_resumed = self.has_appended = False
         self.last_loaded = 0
         self.version, self.job_id = 1, ""
@@ -141,7 +151,7 @@ class Store:
         Both are from before the read. Otherwise a slow read could time out a wait whose message came in time.
         """
         times = from_rfc3339(await self._job.delivery.space.timestamp_after(0)).timestamp(), clock.monotonic()
-        if not any(map(self._pending.get, topics)):
+        if not self.has_message(topics):
             await self._read(afterRecord=self._last_record, afterMessage=self._last_message)
         return times
 
@@ -161,6 +171,10 @@ class Store:
                     if message["state"] == "pending":
                         self._pending.setdefault(message["topic"], deque()).append(message["number"])
         return pages
+
+    def has_message(self, topics: Sequence[str]) -> bool:
+        """Return whether the last read has found a pending message on one of the topics."""
+        return any(map(self._pending.get, topics))
 
     def take_message(self, topics: Sequence[str], sent_by: float) -> int | None:
         """Return the number of the topics' earliest message, if it was sent in time. The caller appends its receipt."""
@@ -185,6 +199,11 @@ class Store:
         """Raise NonRetryableError unless the history can take more. The defaults are what any call needs."""
         if self._count + records > RECORDS_MAX or self._bytes + characters > BYTES_MAX:
             raise _full_error(f"it has {self._count} records of {self._bytes} bytes, and needs {characters} more")
+
+    def has_room_for(self, body: Fields) -> bool:
+        characters = len(_encode(body))
+        parts = -(-characters // PART_CHARACTERS)
+        return self._count + parts <= RECORDS_MAX and self._bytes + characters <= BYTES_MAX
 
     @property
     def is_half_full(self) -> bool:

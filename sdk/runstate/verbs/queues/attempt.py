@@ -20,13 +20,16 @@ from typing import Any
 from runstate._operations import call_tracking
 from runstate._operations.background_retry import send_with_retries
 from runstate._operations.billing.charges import Bill
+from runstate._operations.consuming.delays import RetryLater
 from runstate._operations.consuming.deliveries import LeasedMessage, format_error
 from runstate._operations.consuming.django import call_and_close
 from runstate._operations.consuming.handlers import await_handler, call_handler
 from runstate._operations.consuming.verdicts import Verdict, classify
 from runstate._operations.durable.calls import run_blocking
-from runstate._operations.durable.flows import run_handler
+from runstate._operations.durable.flows import end_without, run_handler
+from runstate._operations.durable.held_up import HoldUpWatch
 from runstate._operations.durable.identity import open_history
+from runstate._operations.durable.pauses import Pauser
 from runstate._operations.durable.routines import Execution
 from runstate._operations.durable.store import Store
 from runstate._operations.job_context import JobContext
@@ -48,6 +51,8 @@ from runstate.verbs.queues.queue import Queue
 from runstate.verbs.queues.replay_check import check_result
 from runstate.verbs.queues.retries import DEFAULT_BACKOFF, delay_fields
 from runstate.verbs.runs import Run
+
+WATCH_SECONDS = 0.5  # between the checks of a durable attempt
 
 logger = logging.getLogger("runstate")
 
@@ -172,6 +177,7 @@ class Attempt(CallHooks):
                     await bill.pay(0)
                 raise
             self.context = replace(self.context, job_id=self._durable.store.job_id)
+            private_loop().spawn_daemon(self._watch(self._durable))
         if self._policy.timeout_seconds is not None:
             self._start_timer(self._policy.timeout_seconds, clock.monotonic())
 
@@ -273,15 +279,23 @@ class Attempt(CallHooks):
         fields: dict[str, Any] = {}
         if isinstance(error, Exception) and not self._job.was_replaced:  # otherwise the next attempt finishes them
             await self._finish_runs()
+        if self._durable is not None and self._durable.job_waits and self._has_reached_max_hold():
+            error = RetryLater(0)  # its jobs may wait for a person, which is no fault of this attempt
         verdict = self._classify(error)
         if verdict.job == "return":
             self._job.preempt()
+        elif verdict.job == "postpone":
+            if self._durable is not None and await self._received.space.feature_level() >= 6:
+                fields = {"waits": self._durable.targets}
         elif verdict.job == "fail":
             fields = {"retry": False}
         elif isinstance(error, Exception):
             seconds = self._policy.delay_seconds(self.context.attempt, queue_has_delay=self._address.has_retry_delay)
             fields = {} if seconds is None else await delay_fields(self._received.space, seconds)
         await self._received.give_up(error, **fields)
+
+    def _has_reached_max_hold(self) -> bool:
+        return getattr(self.lease.signal.reason, "code", None) == "LEASE_RENEWALS_EXHAUSTED"
 
     def _report(self, error: BaseException) -> None:
         """Report the failure of this attempt. Only the last is an error, and prints its traceback to stderr."""
@@ -306,6 +320,20 @@ class Attempt(CallHooks):
             },
         )
 
+    async def _watch(self, execution: Execution) -> None:
+        """Pause a durable attempt that only waits for other jobs, and end one whose code holds up an interrupt."""
+        pauser = Pauser(execution, self._queue.name)
+        hold_up = HoldUpWatch(execution)
+        await asyncio.sleep(WATCH_SECONDS)
+        while not (self.lease.ended or self.lease.is_lost):
+            if (handler := hold_up.check()) is not None:
+                error = await end_without(handler)
+                if handler in execution.routines or handler.running:
+                    self._abandon(error, TimeoutError("the handler did not end after an interrupt"))
+                return
+            await pauser.check()
+            await asyncio.sleep(WATCH_SECONDS)
+
     def _start_timer(self, limit_seconds: float, since: float) -> None:
         remaining = since + limit_seconds - clock.monotonic()
         self._timer = asyncio.get_running_loop().call_later(remaining, self._on_timeout, limit_seconds, since)
@@ -324,16 +352,22 @@ class Attempt(CallHooks):
             self._start_timer(limit_seconds, started_at)
             return
         error = TimeoutError(f"the attempt exceeded timeout={limit_seconds:g} s")
+        self._abandon(error, error)
+
+    def _abandon(self, error: BaseException, loss: TimeoutError) -> None:
+        """End the attempt with `error`. The handler, which is still running, loses its lease with `loss`."""
         self._timing_out = asyncio.ensure_future(self._time_out(error))
         private_loop().track(self._timing_out)
-        self._job.time_out(error)
+        self._job.time_out(loss)
 
-    async def _time_out(self, error: TimeoutError) -> None:
+    async def _time_out(self, error: BaseException) -> None:
+        is_failure = self._classify(error).is_failure
         for bill in self.bills:
-            await bill.pay(bill.price_unknown())
+            await bill.pay(bill.price_unknown() if isinstance(error, TimeoutError) else bill.price_error(error))
         await self._give_up(error)
         self._job.release_slot()
-        self._report(error)
+        if is_failure:
+            self._report(error)
 
 
 def _drop_tracebacks(error: BaseException | None) -> None:

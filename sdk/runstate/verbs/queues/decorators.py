@@ -52,6 +52,7 @@ if TYPE_CHECKING:
         per_partition: int | None
         durable: bool
         replay_timeout: Duration | None
+        pause_after: Duration | None
         version: int
         keep_history: Duration | None
         repeatable_tools: Collection[str]
@@ -92,6 +93,7 @@ class QueueVerbs(Verbs):
         per_partition: int | None = None,
         durable: bool = False,
         replay_timeout: Duration | None = None,
+        pause_after: Duration | None = None,
         version: int = 1,
         keep_history: Duration | None = None,
         repeatable_tools: Collection[str] = (),
@@ -134,6 +136,9 @@ class QueueVerbs(Verbs):
                 feature level 4.
             replay_timeout: How long a durable job may wait for its handler to repeat the next call of its history,
                 and how long its other branches may continue after a wait. Defaults to 30 seconds.
+            pause_after: How long a durable job may only wait for other jobs, such as `"10s"`, before it frees its
+                worker. When they end, its handler and its unfinished steps start again. By default, it keeps its
+                worker. Requires feature level 6.
             version: The version of a durable queue's code. Raise it with a change that the jobs in progress cannot
                 replay, and branch on `job_version()`. A worker leaves the jobs of later versions to others.
             keep_history: How long a durable job keeps its history's content after it has succeeded, such as `"7d"`, but
@@ -159,7 +164,7 @@ class QueueVerbs(Verbs):
             check_count(1 if concurrency is None else concurrency, "concurrency"),
             retries,
             JobOptions(key, label, parse_ttl_ms(ttl), partition, per_partition),
-            _durable_settings(durable, replay_timeout, version, keep_history, repeatable_tools, retries),
+            _durable_settings(durable, replay_timeout, pause_after, version, keep_history, repeatable_tools, retries),
         )
         queue = OpenQueue(self._run, name, settings)
         return queue if handler is None else with_handler(queue, handler)
@@ -317,6 +322,7 @@ class QueueVerbs(Verbs):
 def _durable_settings(
     durable: bool,
     timeout: Duration | None,
+    pause_after: Duration | None,
     version: int,
     keep: Duration | None,
     tools: Collection[str],
@@ -328,6 +334,7 @@ def _durable_settings(
         raise ConfigError(f'repeatable_tools: must be a list of names, such as ["search"], not {tools!r:.80}')
     given = {
         "replay_timeout": timeout is not None,
+        "pause_after": pause_after is not None,
         "version": check_count(version, "version") != 1,
         "keep_history": keep is not None,
         "repeatable_tools": bool(tools),
@@ -339,4 +346,5 @@ def _durable_settings(
     if (seconds := parse_duration(REPLAY_SECONDS if timeout is None else timeout, "replay_timeout")) == 0:
         raise ConfigError("replay_timeout: must be more than 0")
     keep_ms = None if keep is None else math.ceil(1000 * parse_delay(keep, "keep_history"))
-    return ExecutionSettings(seconds, version, keep_ms or None, retries.non_retryable, tuple(tools))
+    pause_seconds = None if pause_after is None else parse_duration(pause_after, "pause_after")
+    return ExecutionSettings(seconds, version, keep_ms or None, retries.non_retryable, tuple(tools), pause_seconds)

@@ -9,18 +9,19 @@ from __future__ import annotations
 import asyncio
 import inspect
 import math
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Mapping, Sequence
-from contextlib import aclosing
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from itertools import accumulate
 from typing import Any
 
+from runstate._operations.durable import job_waits
+from runstate._operations.job_context import job_in
 from runstate._runtime.loop import run_async, running_loop
 from runstate._values import payloads
 from runstate.errors import TaskFailedError, TimeoutError
 from runstate.signals import Signal
-from runstate.units import Duration
-from runstate.verbs.jobs import Job, JobCodecs, Task, ajob_error, job_result, parse_timeout
-from runstate.verbs.queues.gather_group import Group
+from runstate.verbs.jobs import Job, JobCodecs, Task, ajob_error, job_result
+from runstate.verbs.queues.gather_group import DeadlinePassedError, Group
 from runstate.verbs.queues.tally import Tally
 
 
@@ -36,8 +37,8 @@ class GatherCall:
         accept: Callable[[Any, Any], object] | None,
         run_ended: Signal,
     ) -> None:
-        self._group = group
-        self._tally = tally
+        self.group = group
+        self.tally = tally
         self._codecs = codecs
         self._inputs = inputs
         self._accept = accept
@@ -46,53 +47,67 @@ class GatherCall:
         self._in_order = group.name is not None and tally.need is not None
         self._input_indexes: dict[str, list[int]] = {}  # by task key, which a retry keeps
         self._verdicts: dict[str, bool] = {}
+        self._failed: dict[str, str] = {}  # the task keys of the jobs that ended without a result, by ID
         self._min_ended = 0  # the fewest jobs that must end before the call can return
 
-    async def results_within(self, tasks: Sequence[Mapping[str, Any]], timeout: Duration | None) -> list[Any]:
+    async def results_within(self, tasks: Sequence[Mapping[str, Any]], seconds: float) -> list[Any]:
         """Return the value of `Queue.gather`. `tasks` holds the request fields of each input."""
-        seconds = parse_timeout(timeout)
-        until = running_loop().time() + seconds
+        wait = self.group.wait
+        is_resumed = wait is not None and wait.is_resumed
+        until = running_loop().time() + (seconds if wait is None else job_waits.seconds_left(wait))
+        # After a pause, only the long polls have a deadline, because the jobs may have ended in time.
+        limit = None if math.isinf(seconds) or is_resumed else seconds
         try:
-            await asyncio.wait_for(self._collect(tasks, until), None if math.isinf(seconds) else seconds)
+            await asyncio.wait_for(self._collect(tasks, until), limit)
         except asyncio.TimeoutError as error:
-            if asyncio.get_running_loop().time() < until:
+            if asyncio.get_running_loop().time() < until and not isinstance(error, DeadlinePassedError):
                 raise  # raised by user code or a request, not by this timeout
             outcome = "so the remaining jobs were cancelled"
-            if self._group.name is not None:
-                outcome = f"but its jobs continue, and a call with name={self._group.name!r} rejoins them"
+            if self.group.is_private:
+                outcome = "but its jobs continue, and the next attempt of this job rejoins them"
+            elif self.group.name is not None:
+                outcome = f"but its jobs continue, and a call with name={self.group.name!r} rejoins them"
             raise TimeoutError(
                 f"gather: not enough results within {seconds:g} s, {outcome}. "
                 "Check that a worker serves the queue, or raise timeout=."
             ) from error
-        return self._tally.outcome()
+        return self.tally.outcome()
 
     async def _collect(self, tasks: Sequence[Mapping[str, Any]], until: float) -> None:
         """Send the jobs, and evaluate them until the call is decided. Then close the group."""
-        tally = self._tally
+        tally = self.tally
         try:
-            await self._send(tasks)
-            async with aclosing(self._ended_jobs(until)) as ended:
-                await self._evaluate_all(ended)
+            with self._busy():
+                await run_async(self.group.submit(*self._plan(tasks)))
+            while not tally.is_decided:
+                await self._evaluate_all(until)
+                if tally.need is None and self._failed:
+                    for job_id in await run_async(self.group.follow_retried(list(self._failed))):
+                        tally.reopen(self._input_indexes[self._failed.pop(job_id)])
         finally:
-            if self._group.name is None or (tally.is_decided and tally.need is not None):
-                await run_async(self._group.close(self._verdicts, missed=tally.is_missed), shield=True)
+            if self.group.name is None or (tally.is_decided and tally.need is not None):
+                await run_async(self.group.close(self._verdicts, missed=tally.is_missed), shield=True)
+            elif self.group.is_private and (caller := job_in(self.group.space)) and caller.was_cancelled:
+                await run_async(self.group.cancel_pending(), shield=True)
 
-    async def _send(self, tasks: Sequence[Mapping[str, Any]]) -> None:
-        """Tasks with the same key become one job."""
-        by_key, need = self._input_indexes, self._tally.need
+    async def rejoin(self, tasks: Sequence[Mapping[str, Any]]) -> str:
+        """Return the ID of the named group, without sending a job."""
+        await run_async(self.group.join(*self._plan(tasks)))
+        return self.group.id
+
+    def _plan(self, tasks: Sequence[Mapping[str, Any]]) -> tuple[list[Mapping[str, Any]], int | None]:
+        """Return the group's jobs and its threshold. Tasks with the same key become one job."""
+        by_key, need = self._input_indexes, self.tally.need
         for index, task in enumerate(tasks):
             by_key.setdefault(task["taskKey"], []).append(index)
         threshold = None if need is None else _fewest_jobs(by_key.values(), need)
         self._min_ended = threshold or len(by_key)
-        await run_async(self._group.submit([tasks[indexes[0]] for indexes in by_key.values()], threshold))
+        return [tasks[indexes[0]] for indexes in by_key.values()], threshold
 
-    async def _ended_jobs(self, until: float) -> AsyncGenerator[list[Task], None]:
-        """Yield the jobs as they end, those of one response together."""
-        time = asyncio.get_running_loop().time
-        while self._group.pending:
-            yield await run_async(self._group.next_ended(self._min_ended, until - time()))
+    async def _next_ended(self, until: float) -> list[Task]:
+        return await run_async(self.group.next_ended(self._min_ended, until - asyncio.get_running_loop().time()))
 
-    async def _evaluate_all(self, ended: AsyncIterator[list[Task]]) -> None:
+    async def _evaluate_all(self, until: float) -> None:
         reading: set[asyncio.Future[list[Task]]] = set()
         evaluating: set[asyncio.Task[None]] = set()
         evaluated: list[asyncio.Task[None]] = []
@@ -105,15 +120,17 @@ class GatherCall:
                 any_evaluated.set_result(None)
 
         try:
-            while not self._tally.is_decided:
-                if not reading and self._group.pending:
-                    reading = {asyncio.ensure_future(anext(ended))}
+            while not self.tally.is_decided:
+                if not reading and self.group.pending:
+                    reading = {asyncio.ensure_future(self._next_ended(until))}
                 # Waiting for every evaluation would take quadratic time. A lone one is visible to deadlock detection.
                 waits: list[asyncio.Future[Any]] = [*reading, *([any_evaluated] if len(evaluating) > 1 else evaluating)]
                 await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
                 for job in reading.pop().result() if reading and waits[0].done() else ():
-                    if self._in_order and self._tally.is_decided:
+                    if self._in_order and self.tally.is_decided:
                         break
+                    if job_waits.is_late(self.group.wait, job):
+                        raise DeadlinePassedError
                     if self._in_order or self._evaluates_at_once(job):
                         await self._evaluate(job)
                     else:
@@ -123,7 +140,8 @@ class GatherCall:
                 while evaluated:
                     evaluating.discard(evaluated[-1])
                     evaluated.pop().result()
-                await self._tally.report_progress()
+                with self._busy():
+                    await self.tally.report_progress()
         finally:
             unfinished: list[asyncio.Future[Any]] = [*reading, *evaluating]
             for task in unfinished:
@@ -134,29 +152,38 @@ class GatherCall:
         """Return whether `_evaluate` will not wait, so that it needs no task."""
         return self._accept is None and job["state"] == "SUCCEEDED" and not payloads.is_reference(job["outcome"])
 
+    def _busy(self) -> AbstractContextManager[None]:
+        """Return a block during which a durable caller does not pause."""
+        return nullcontext() if self.group.wait is None else self.group.wait.routine.busy_with()
+
     async def _evaluate(self, job: Task) -> None:
+        with self._busy():
+            await self._count(job)
+
+    async def _count(self, job: Task) -> None:
         """Add the result or failure of a job that has ended to the tally."""
-        space, indexes = self._group.space, self._input_indexes[job["taskKey"]]
+        space, indexes = self.group.space, self._input_indexes[job["taskKey"]]
         input, good = self._inputs[indexes[0]], False
         if job["state"] == "SUCCEEDED":
             result = await job_result(space, self._codecs, job, self._run_ended)
             verdict = True if self._accept is None else self._accept(result, input)
             if good := bool(await verdict if inspect.isawaitable(verdict) else verdict):
-                self._tally.accept(indexes, result)
+                self.tally.accept(indexes, result)
             else:
                 rejected = TaskFailedError("accept= rejected the result", job_id=job["id"], reason="not_accepted")
                 rejected.job, rejected.input = Job(space, job["id"], job["mailboxId"], self._codecs), input
-                self._tally.reject(indexes, rejected)
-            if self._tally.need is not None:  # otherwise the group is finalized without verdicts
+                self.tally.reject(indexes, rejected)
+            if self.tally.need is not None:  # otherwise the group is finalized without verdicts
                 self._verdicts[job["id"]] = good
         else:
-            if self._tally.aligned:
-                job = await run_async(self._group.with_details(job))
+            if self.tally.aligned:
+                job = await run_async(self.group.with_details(job))
             error = await ajob_error(space, self._codecs, job)
             if not isinstance(error, TaskFailedError):
                 raise error  # the run has ended
             error.input = input
-            self._tally.fail(indexes, error)
+            self.tally.fail(indexes, error)
+            self._failed[job["id"]] = job["taskKey"]
         if not good:
             self._min_ended = min(self._min_ended + 1, len(self._input_indexes))
 

@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, overload
 
 from runstate._operations.consuming.delays import parse_delay
 from runstate._operations.durable import children
-from runstate._operations.durable.routines import ROUTINE, ExecutionSettings, Routine
+from runstate._operations.durable.routines import ROUTINE, ExecutionSettings, JobWait, Routine
 from runstate._operations.job_context import job_in, raise_if_attempt_ended
 from runstate._operations.lookup import OMITTED, Omitted
 from runstate._runtime import tracing, worker_loop
@@ -41,11 +41,11 @@ from runstate.keys import check_name
 from runstate.units import Duration, check_count
 from runstate.verbs.declarations import declare
 from runstate.verbs.implicit_steps import Sending
-from runstate.verbs.jobs import Address, Job, JobCodecs, Locate, ajob_error, trace_fields
+from runstate.verbs.jobs import Address, Job, JobCodecs, Locate, ajob_error, parse_timeout, trace_fields
 from runstate.verbs.queues import failed_jobs, schedules
 from runstate.verbs.queues.gather import GatherCall
 from runstate.verbs.queues.gather_group import Group
-from runstate.verbs.queues.gather_step import gather_as_step
+from runstate.verbs.queues.gather_step import GatherStep
 from runstate.verbs.queues.options import JobOptions
 from runstate.verbs.queues.retries import RetryPolicy, delay_fields
 from runstate.verbs.queues.tally import Need, Progress, Tally
@@ -69,6 +69,7 @@ if TYPE_CHECKING:
         timeout: Duration | None
         progress: Progress
         name: str | None
+        priority: int
 
 
 @dataclass(frozen=True)
@@ -278,6 +279,7 @@ class Queue(Generic[I, R]):
         progress: Progress = None,
         return_exceptions: bool = False,
         name: str | None = None,
+        priority: int = 0,
     ) -> list[Any]:
         """Send one job for each input, wait for enough results, and cancel the remaining jobs.
 
@@ -299,6 +301,7 @@ class Queue(Generic[I, R]):
                 job. The jobs then outlast a timeout or a cancelled caller, and only a numeric `need` cancels the rest.
                 With such a `need`, `accept` sees one result at a time. In a job that was retried, the call also reopens
                 the jobs that had failed or that it had cancelled. Requires feature level 3.
+            priority: The priority of the jobs, as for `send`.
 
         Returns:
             The accepted results in input order. Without `return_exceptions`, failed jobs and rejected results are
@@ -320,6 +323,7 @@ class Queue(Generic[I, R]):
             progress=bind_to_caller(progress),
             return_exceptions=return_exceptions,
             name=name,
+            priority=priority,
         )
         return run_coroutine(call)
 
@@ -343,22 +347,33 @@ class Queue(Generic[I, R]):
         progress: Progress = None,
         return_exceptions: bool = False,
         name: str | None = None,
+        priority: int = 0,
     ) -> list[Any]:
         """Async version of `gather`."""
         given = self._listed(inputs)
         if not given:
             return []
-        tasks = [await self._atask(input) for input in given]
+        order = drop_none(priority=_parse_order(priority, None)[0] or None)
+        seconds = parse_timeout(timeout)
+        tasks = [await self._atask(input) | order for input in given]
+        has_callbacks = accept is not None or bool(progress)
         tally, run = Tally(len(given), need, progress, aligned=return_exceptions), self._sender()
         name = None if name is None else check_name(name, "name")
 
-        async def collect(default_name: str | None = None) -> list[Any]:
+        def prepare(default_name: str | None, wait: JobWait | None) -> GatherCall:
             locate = functools.partial(self._destination, run)
-            incremental = need != "all" or accept is not None or bool(progress)
+            incremental = need != "all" or has_callbacks
             group = Group(
-                run.space, locate, self.name, name or default_name, self.settings.options.ttl, incremental=incremental
+                run.space,
+                locate,
+                self.name,
+                name or default_name,
+                self.settings.options.ttl,
+                incremental=incremental,
+                wait=wait,
+                is_private=name is None and default_name is not None,
             )
-            return await GatherCall(group, tally, self.codecs, given, accept, run.signal).results_within(tasks, timeout)
+            return GatherCall(group, tally, self.codecs, given, accept, run.signal)
 
         with run.monitor():
             if (routine := ROUTINE.get()) is None:
@@ -369,9 +384,12 @@ class Queue(Generic[I, R]):
                         "jobs. Pass name=, or make the handler's queue durable.",
                         ("unnamed gather", job.delivery.queue_id, self.name),
                     )
-                return await collect()
+                return await prepare(None, None).results_within(tasks, seconds)
             identity = [[task["taskKey"] for task in tasks], need, return_exceptions, name]
-            return await gather_as_step(routine, self.name, identity, collect, given, self.codecs, self.job)
+            step = GatherStep(
+                run.space, self.name, given, tasks, self.codecs, seconds, has_callbacks, prepare, self.job
+            )
+            return await step.run(routine, identity)
 
     # ------------------------------------------------------------------ internal to the SDK
 

@@ -37,6 +37,7 @@ class Tally:
         self._total = total
         self._progress = _draw_progress_bar if progress is True else progress or None
         self._unreported: deque[int] = deque()  # the values of `done` that `progress` has yet to get
+        self._ended: set[int] = set()  # also those that were retried afterwards
         self._results: dict[int, Any] = {}  # in order of acceptance
         self._errors: dict[int, TaskFailedError] = {}  # in order of arrival
         self._rejections: dict[int, TaskFailedError] = {}
@@ -52,7 +53,14 @@ class Tally:
 
     def _add(self, outcomes: dict[int, Any], indexes: Sequence[int], outcome: Any) -> None:
         outcomes.update(dict.fromkeys(indexes, outcome))
-        self._unreported.append(self._total - self._open)
+        if not self._ended.issuperset(indexes):
+            self._ended.update(indexes)
+            self._unreported.append(len(self._ended))
+
+    def reopen(self, indexes: Sequence[int]) -> None:
+        """Forget the failure of a job that has been retried."""
+        for index in indexes:
+            del self._errors[index]
 
     async def report_progress(self) -> None:
         """Call `progress` for each job that has ended, one call at a time."""
@@ -90,7 +98,12 @@ class Tally:
                 f"gather: {len(errors)} of {self._total} inputs failed and have no item in the result. "
                 f"Pass return_exceptions=True to get one item for each input. The first error: {errors[0]}"
             )
-        return [result for _, result in sorted(list(self._results.items())[: self.need])]
+        return [self._results[index] for index in self.positions]
+
+    @property
+    def positions(self) -> list[int]:
+        """The index of the input of each item of the outcome."""
+        return list(range(self._total)) if self.aligned else sorted(list(self._results)[: self.need])
 
 
 def _draw_progress_bar(done: int, total: int) -> None:

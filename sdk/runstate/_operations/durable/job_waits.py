@@ -1,0 +1,132 @@
+"""The life cycle of a wait for other jobs: its deadline, its long polls, and what it leaves for a postponement."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import AsyncIterator, Coroutine, Mapping, Sequence
+from contextlib import asynccontextmanager
+from typing import Any, TypeVar
+
+from runstate._operations.deadlocks.waits import Wait
+from runstate._operations.durable.calls import DurableCall
+from runstate._operations.durable.routines import Execution, JobWait
+from runstate._operations.job_context import job_in
+from runstate._runtime import clock
+from runstate._runtime.reporting import report_once
+from runstate._runtime.timestamps import from_rfc3339
+from runstate._session.session import Space
+from runstate.signals import call_in
+
+T = TypeVar("T")
+
+TARGETS_MAX = 256  # the cluster's limit for one postponement
+
+
+class _ReleasedError(Exception):
+    """Carries the release of a wait from the private loop to its caller, where it becomes an interrupt."""
+
+
+@asynccontextmanager
+async def open_wait(
+    call: DurableCall, space: Space, name: str, seconds: float, *, can_yield: bool = False
+) -> AsyncIterator[JobWait]:
+    """Surround the live part of a call. `name` is unique in its routine, and `seconds` is its timeout."""
+    routine = call.routine
+    message = call.execution.job.delivery.message
+    name = f"{message['taskId']} {message.get('attempt')} {name}"  # a failed attempt gets a new timeout
+    wait = JobWait(routine, name, job_in(space) is not None, can_yield, clock.monotonic() + seconds)
+    if seconds < math.inf:
+        with routine.busy_with():
+            now = from_rfc3339(await call.run(space.timestamp_after(0))).timestamp()
+        with call.store.lock:
+            notes = call.store.history.notes_in(routine.number, "deadline")
+        noted = [note.body["until"] for note in notes if note.body["deadline"] == name]
+        wait.is_resumed = bool(noted)
+        wait.until = min(noted, default=now + seconds)
+        wait.expires_at = clock.monotonic() + wait.until - now
+    call.execution.job_waits[wait] = None
+    try:
+        yield wait
+    except _ReleasedError:
+        raise call.interrupt() from None
+    finally:
+        routine.active_at = clock.monotonic()
+        # Even a wait that has ended must wake the job if its caller can no longer act on that.
+        if not (routine.is_closed or wait.released.is_set()):
+            call.execution.job_waits.pop(wait, None)
+
+
+def seconds_left(wait: JobWait) -> float:
+    return max(wait.expires_at - clock.monotonic(), 0)
+
+
+def is_late(wait: JobWait | None, task: Mapping[str, Any]) -> bool:
+    """Return whether a job has ended only after a deadline that passed during a pause."""
+    if wait is None or not wait.is_resumed or "endedAt" not in task:
+        return False
+    return from_rfc3339(task["endedAt"]).timestamp() > wait.until
+
+
+async def block(
+    wait: JobWait | None, watched: Wait | None, targets: Sequence[Mapping[str, Any]], poll: Coroutine[Any, Any, T]
+) -> T:
+    """Run a long poll on the private loop. Only meanwhile can the job pause for the wait."""
+    if wait is None:
+        return await poll
+    polling = asyncio.ensure_future(poll)
+    remove = wait.released.add_callback(lambda: call_in(polling.get_loop(), polling.cancel))
+    wait.targets = targets
+    wait.blocked = watched
+    try:
+        return await polling
+    except asyncio.CancelledError:
+        if wait.released.is_set():
+            raise _ReleasedError from None
+        raise
+    finally:
+        wait.blocked = None
+        remove()
+
+
+def prepare_postponement(execution: Execution) -> None:
+    """Note what the open waits need in order to resume, and choose the delay and the targets of the postponement."""
+    is_pausing = execution.resumes_at < math.inf and execution.interrupt is None
+    targets: list[Mapping[str, Any]] = []
+    for wait in list(execution.job_waits):
+        if is_pausing:
+            _note_deadline(wait)
+            wait.released.set()
+        if wait.is_local:  # the end of a job must not shorten a RetryLater
+            targets += [
+                {"suspected": True, **each, **({} if is_pausing else {"keepOnly": True})} for each in wait.targets
+            ]
+    targets += [{"groupId": group_id, "keepOnly": True} for group_id in execution.kept_groups]
+    if is_pausing and len(targets) > TARGETS_MAX:
+        report_once(
+            f"job {execution.job.delivery.message['taskId']} pauses while it waits for {len(targets)} jobs, of which "
+            f"only the first {TARGETS_MAX} can wake it. Use `gather` for so many.",
+            ("too many targets", execution.job.delivery.queue_id),
+        )
+    if is_pausing or targets:
+        execution.targets = targets[:TARGETS_MAX]
+    execution.stop_for_waits()
+
+
+def can_note_deadline(wait: JobWait) -> bool:
+    """Return whether the wait's timeout, if it has one, would survive a pause."""
+    return wait.until == math.inf or wait.is_resumed or not wait.routine.execution.store.is_half_full
+
+
+def _note_deadline(wait: JobWait) -> None:
+    routine = wait.routine
+    execution = routine.execution
+    if execution.check is not None or (execution.settings.pause_seconds is None and not wait.released.is_set()):
+        return
+    with execution.store.lock:
+        if routine.children.has_unwritten_timeouts:  # or the replay would wait for those jobs again
+            routine.write_child_notes()
+        if wait.until < math.inf and can_note_deadline(wait):
+            execution.resumes_at = min(execution.resumes_at, wait.expires_at)
+            if not wait.is_resumed:
+                execution.store.append("note", routine.number, {"deadline": wait.name, "until": wait.until})

@@ -1,0 +1,156 @@
+"""A replay learns the same about a job's children as the first run did: their order, timeouts and gathered results."""
+
+import asyncio
+import secrets
+
+import pytest
+
+import runstate
+from chaos.harness.waiting import HANG_SECONDS
+from runstate import NonRetryableError, RetryLater, TaskFailedError, step
+from runstate._operations.durable import store
+from runstate._runtime.loop import run_sync
+from tests.sdk.durable.scene import STUCK, wait_for
+from tests.sdk.support.workers import serving
+
+
+async def race(agents):
+    jobs = [await agents.queue.asend(name) for name in ("slow", "fast")]
+    done, _ = await asyncio.wait([asyncio.create_task(job.aresult()) for job in jobs], return_when="FIRST_COMPLETED")
+    return ", ".join(task.result() for task in done)
+
+
+async def race_to_the_end(agents):
+    drafts = []
+    for each in asyncio.as_completed([asyncio.create_task(agents.queue(name)) for name in ("slow", "fast")]):
+        drafts.append(await each)
+        agents.released.add("slow")
+    return drafts[0]
+
+
+async def own_timeout(agents):
+    try:
+        return await (await agents.queue.asend("slow")).aresult(timeout=0.05)
+    except runstate.TimeoutError:
+        return "fast"
+
+
+async def cancelled_caller(agents):
+    try:
+        return await asyncio.wait_for((await agents.queue.asend("slow")).aresult(), 0.2)
+    except TimeoutError:
+        return "fast"
+
+
+@pytest.mark.parametrize("choose", [race, race_to_the_end, own_timeout, cancelled_caller])
+def test_a_lead_publishes_the_draft_that_was_approved(scene, agents, choose, caplog):
+    async def lead():
+        draft = await choose(agents)
+        scene.effects.append(draft)
+        await runstate.areceive("ok")
+        await agents.queue("slow")
+        await runstate.areceive("again")
+        return draft
+
+    scene.start(lead)
+    with serving(scene.client, check_replay=True):
+        wait_for(lambda: scene.job.status().state == "delayed")
+        agents.finish("slow")
+        scene.job.send("ok", True)
+        wait_for(lambda: scene.job.steps()[-1].name == "again" and scene.job.status().state == "delayed")
+        assert scene.client.check_replay(progress=False).ok
+        scene.job.send("again", True)
+        assert scene.job.result(HANG_SECONDS) == "fast"
+    assert set(scene.effects) == {"fast"}
+    assert not caplog.messages
+
+
+def test_a_replay_that_omits_a_result_warns_and_continues(scene, agents, caplog):
+    async def lead():
+        jobs = [await agents.queue.asend(name) for name in "ab"]
+        await asyncio.gather(*[job.aresult() for job in jobs if not scene.again])
+        return await runstate.areceive("ok")
+
+    assert scene.restart(lead, approve=True, **STUCK) is True
+    assert "has not repeated its waits for other jobs" in caplog.text
+
+
+def test_a_polling_loop_fills_no_history(scene, agents):
+    async def lead():
+        job = await agents.queue.asend("slow")
+        for _ in range(20):
+            with pytest.raises(runstate.TimeoutError):
+                await job.aresult(timeout=0)
+        agents.released.add("slow")
+        await scene.act(await job.aresult())
+
+    scene.run(lead)
+    assert [each.number for each in scene.job.steps()] == [1, 4]
+
+
+@pytest.mark.parametrize("in_step", [False, True])
+@pytest.mark.parametrize("look", [own_timeout, cancelled_caller])
+def test_a_routine_that_raises_after_a_replayed_timeout_waits_again(scene, agents, look, in_step):
+    async def poll():
+        draft = await look(agents)
+        await scene.act("acknowledge")
+        agents.released.add("slow")
+        if draft != "slow":
+            raise RetryLater(0)
+        return draft
+
+    assert scene.run(step(poll) if in_step else poll, attempts=1) == "slow"
+    assert scene.effects == ["acknowledge"]
+
+
+# ---------------------------------------------------------------------- gather
+
+
+def test_a_gather_has_the_result_of_a_job_that_was_retried_after_it_saw_the_failure(scene, agents):
+    agents.failing.add("buggy")
+    scene.start(lambda: agents.queue.agather(["buggy", "slow"], progress=lambda done, _: scene.effects.append(done)))
+    with serving(scene.client):
+        wait_for(lambda: scene.effects)
+        agents.failing.clear()
+        assert agents.queue.retry_failed() == 1
+        agents.released.add("slow")
+        assert scene.job.result(HANG_SECONDS) == ["buggy", "slow"]
+    assert scene.effects == [1, 2]
+
+
+def test_the_jobs_of_a_gather_have_its_priority(scene, agents):
+    scene.run(lambda: agents.queue.agather(["urgent"], priority=5))
+    task = run_sync(agents.queue.run.space.request("GET", f"/tasks/{agents.ids['urgent']}")).body
+    assert task["priority"] == 5
+
+
+@pytest.mark.parametrize("is_purged", [False, True])
+def test_a_gather_that_does_not_fit_in_the_history_is_read_from_its_group(scene, memory_server, monkeypatch, is_purged):
+    def write(number: int) -> str:
+        scene.effects.append(number)
+        if number == 1:
+            raise NonRetryableError("no answer")
+        return secrets.token_urlsafe(37_500)
+
+    async def lead():
+        items = await samples.agather([0, 1, 2, 0], return_exceptions=True)
+        seen.append([each.input if isinstance(each, TaskFailedError) else each for each in items])
+        return await runstate.areceive("ok")
+
+    seen = []
+    monkeypatch.setattr(store, "BYTES_MAX", 60_000)
+    samples = scene.client.queue(f"{scene.name} samples", write)
+    scene.start(lead)
+    scene.pause()
+    if is_purged:
+        memory_server.advance("20d")
+        scene.job.cancel()
+        memory_server.advance("20d")
+        scene.job.retry()
+        assert "have been purged since" in scene.finish()
+    else:
+        memory_server.advance("40d")
+        scene.job.send("ok", True)
+        assert scene.finish() is True
+        assert seen[0] == seen[1] == [seen[0][0], 1, seen[0][2], seen[0][0]]
+    assert scene.effects == [0, 1, 2]

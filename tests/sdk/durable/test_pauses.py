@@ -1,0 +1,275 @@
+"""A lead that waits for other jobs pauses, answers their questions, and stops them when it is cancelled."""
+
+import asyncio
+import threading
+from contextlib import suppress
+
+import pytest
+
+import runstate
+from chaos.harness.waiting import HANG_SECONDS
+from runstate import step
+from runstate._operations.deadlocks import reports, waits
+from runstate._operations.durable import pauses
+from runstate._operations.job_context import JOB
+from runstate.testing import server
+from runstate.verbs.queues import attempt
+from tests.sdk.durable.scene import Agents, Scene, until, wait_for
+from tests.sdk.support.workers import serving
+
+
+@pytest.fixture(autouse=True)
+def short_timers(monkeypatch):
+    monkeypatch.setattr(attempt, "WATCH_SECONDS", 0.02)
+    monkeypatch.setattr(pauses, "SETTLE_SECONDS", 0.02)
+    monkeypatch.setattr(pauses, "MESSAGE_POLL_SECONDS", 0.05)
+    monkeypatch.setattr(waits, "CHECK_SECONDS", (0.02, 5.0))
+    monkeypatch.setattr(reports, "SPACING_SECONDS", 0.02)
+
+
+def wait_until_paused(job):
+    wait_for(lambda: job.status().state == "delayed")
+
+
+WAITS = {
+    "result": lambda queue: queue.send("slow").result(),
+    "step": lambda queue: step(lambda: queue.send("slow").result(), name="tool")(),
+    "gather": lambda queue: queue.gather(["fast", "slow"])[1],
+    "need": lambda queue: queue.gather(["slow", "slower", "fast"], need=1, accept=lambda draft, _: draft != "fast")[0],
+}
+
+
+@pytest.mark.parametrize("how", WAITS)
+def test_a_paused_lead_frees_its_worker_and_replays_once(client, name, agents, how, caplog):
+    starts = []
+
+    def lead(task):
+        starts.append(task)
+        return WAITS[how](agents.queue) if task == "large" else task
+
+    leads = client.queue(name, lead, durable=True, pause_after=0.2, attempts=1)
+    job = leads.send("large")
+    with serving(client):
+        assert leads.send("small").result(HANG_SECONDS) == "small"
+        wait_until_paused(job)
+        starts.clear()
+        agents.released.add("slow")
+        assert job.result(HANG_SECONDS) == "slow"
+        agents.released.add("slower")
+    assert starts == ["large"]
+    assert len(agents.started) == len(set(agents.started))
+    assert not caplog.messages
+
+
+def test_a_paused_gather_wakes_for_a_retried_member(scene, agents):
+    agents.failing.add("slow bug")
+    scene.start(lambda: scene.effects.append("start") or agents.queue.agather(["slow bug", "slow"]), pause_after=0)
+    with serving(scene.client):
+        wait_until_paused(scene.job)
+        [failure] = wait_for(agents.queue.failed)
+        agents.failing.clear()
+        failure.job.retry()
+        agents.released.add("slow")
+        wait_for(lambda: len(scene.effects) == 2)
+        wait_until_paused(scene.job)
+        agents.released.add("slow bug")
+        assert scene.job.result(HANG_SECONDS) == ["slow bug", "slow"]
+    assert len(scene.effects) == 3
+
+
+@pytest.mark.parametrize("end", ["in time", "late", "never"])
+@pytest.mark.parametrize("how", ["result", "gather"])
+def test_a_timeout_counts_through_a_pause_however_late_the_lead_resumes(scene, memory_server, how, end):
+    async def lead():
+        with suppress(runstate.TimeoutError):
+            if how == "gather":
+                return (await children.agather(["draft"], timeout="1h"))[0]
+            return await (await children.asend("draft")).aresult(timeout="1h")
+
+    children = scene.client.queue(f"{scene.name} children", lambda text: scene.effects.append(text) or text)
+    leads = scene.start(lead, pause_after=0)
+    with serving(scene.client, queues=[leads]):
+        wait_until_paused(scene.job)
+    memory_server.advance("50m" if end == "in time" else "70m")
+    if end != "never":
+        with serving(scene.client, queues=[children]):
+            wait_for(lambda: scene.effects)
+    memory_server.advance("1h")
+    with serving(scene.client, queues=[leads]):
+        assert scene.job.result(HANG_SECONDS) == ("draft" if end == "in time" else None)
+
+
+@pytest.mark.parametrize("work", ["step", "sleep", "slots", "budget"])
+def test_other_work_and_held_resources_put_off_the_pause(scene, agents, memory_server, work, caplog):
+    async def other():
+        if work == "step":
+            await scene.work("search", 0.5)
+        elif work == "sleep":
+            await scene.client.asleep("nap", 1)
+        else:
+            options = {"max": 1} if work == "slots" else {"limit": "1", "reserve": "0.0004"}
+            async with getattr(scene.client, work)(scene.name, **options):
+                await until(lambda: "cannot pause, because its code holds" in caplog.text)
+        await scene.act("done")
+
+    scene.start(lambda: asyncio.gather(agents.queue("slow"), other()), pause_after=0.2)
+    with serving(scene.client):
+        wait_until_paused(scene.job)
+        assert scene.effects == ["done"]
+        scene.job.cancel()
+        agents.released.add("slow")
+
+
+def test_the_last_job_to_join_a_cycle_gets_a_deadlock_error(scene):
+    async def ask_lead(_):
+        await until(lambda: scene.again)
+        return await scene.job.aresult()
+
+    child = scene.client.queue(f"{scene.name} child", ask_lead, durable=True, pause_after=0)
+    scene.start(lambda: child("tides"), pause_after=0, attempts=1)
+    with serving(scene.client):
+        wait_until_paused(scene.job)
+        scene.again = True
+        with pytest.raises(runstate.TaskFailedError, match="DeadlockError"):
+            scene.job.result(HANG_SECONDS)
+
+
+@pytest.mark.parametrize(
+    ("level", "pause_after", "text"),
+    [(5, 0, "needs feature level 6"), (6, None, "set pause_after=")],
+    ids=["level", "hint"],
+)
+def test_a_lead_that_keeps_its_worker_says_why_once(name, monkeypatch, caplog, level, pause_after, text):
+    monkeypatch.setattr(pauses, "HINT_SECONDS", 0)
+    with server(feature_level=level) as started:
+        scene = Scene(started.client(run=name), name)
+        agents = Agents(scene.client, name)
+        scene.start(lambda: agents.queue.agather(["slow"]), pause_after=pause_after)
+        with serving(scene.client):
+            wait_for(lambda: text in caplog.text)
+            agents.released.add("slow")
+            assert scene.job.result(HANG_SECONDS) == ["slow"]
+    assert len(caplog.messages) == 1
+
+
+def test_a_lead_without_the_option_keeps_its_attempt_when_its_lease_cannot_be_renewed(scene, agents):
+    async def lead():
+        scene.effects.append(JOB.get().delivery.lease)
+        return await agents.queue.agather(["slow"])
+
+    scene.start(lead, attempts=1)
+    with serving(scene.client):
+        wait_for(lambda: agents.started)
+        scene.effects[0].lose(runstate.LeaseLostError("held for a day", code="LEASE_RENEWALS_EXHAUSTED"))
+        wait_for(lambda: len(scene.effects) == 2)
+        agents.released.add("slow")
+        assert scene.job.result(HANG_SECONDS) == ["slow"]
+
+
+# ---------------------------------------------------------------------- messages
+
+
+def test_a_result_that_a_receive_cuts_off_wakes_the_job(scene, agents):
+    async def approve(order):
+        await scene.act(await agents.queue(order))
+        await runstate.areceive(order)
+
+    scene.start(lambda: asyncio.gather(approve("fast"), approve("slow")))
+    with serving(scene.client):
+        wait_until_paused(scene.job)
+        agents.released.add("slow")
+        wait_for(lambda: scene.effects == ["fast", "slow"])
+
+
+@pytest.mark.parametrize(("in_step", "pause_after"), [(False, None), (True, 0), (True, None)])
+def test_a_lead_answers_a_question_during_a_gather_or_names_the_option(scene, agents, caplog, in_step, pause_after):
+    async def delegate():
+        return await agents.queue.agather(["slow"])
+
+    async def answer():
+        agents.released.add(await runstate.areceive("question"))
+
+    scene.start(lambda: asyncio.gather((step(delegate) if in_step else delegate)(), answer()), pause_after=pause_after)
+    with serving(scene.client):
+        wait_for(lambda: agents.started and any(each.kind == "wait" for each in scene.job.steps()))
+        scene.job.send("question", "slow")
+        if in_step and pause_after is None:
+            wait_for(lambda: "has a message that it cannot receive" in caplog.text)
+            agents.released.add("slow")
+        assert scene.job.result(HANG_SECONDS) == [["slow"], None]
+    assert agents.started == ["slow"]
+
+
+def test_a_lead_that_plans_for_long_beside_a_receive_restarts_at_once(scene):
+    async def plan():
+        await scene.work("plan", 1)
+        await scene.job.asend("done", True)
+
+    assert scene.run(lambda: asyncio.gather(plan(), runstate.areceive("done")), pause_after=0, replay_timeout=0.5) == [
+        None,
+        True,
+    ]
+
+
+# ---------------------------------------------------------------------- cancellation
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("pause_after", [None, 0], ids=["running", "paused"])
+def test_cancelling_a_lead_stops_its_gather_and_a_retry_reopens_it(scene, agents, pause_after):
+    scene.start(
+        lambda: agents.queue.agather(["fast", "slow"], progress=lambda *_: scene.effects.append(1)),
+        pause_after=pause_after,
+    )
+    with serving(scene.client):
+        wait_for(
+            lambda: (
+                scene.effects
+                and "slow" in agents.ids
+                and (pause_after is None or scene.job.status().state == "delayed")
+            )
+        )
+        scene.job.cancel()
+        wait_for(lambda: agents.queue.job(agents.ids["slow"]).status().state == "cancelled")
+        agents.released.add("slow")
+        assert scene.job.retry().result(HANG_SECONDS) == ["fast", "slow"]
+    assert sorted(agents.started) == ["fast", "slow", "slow"]
+
+
+# ---------------------------------------------------------------------- interrupts that are held up
+
+
+@pytest.mark.parametrize("in_step", [False, True])
+@pytest.mark.parametrize("pause_after", [None, 0])
+def test_a_clean_up_that_hangs_is_reported_and_ended_with_the_option(scene, caplog, pause_after, in_step):
+    async def team():
+        try:
+            return await runstate.areceive("ok")
+        finally:
+            await until(lambda: scene.again)
+
+    scene.start(step(team) if in_step else team, pause_after=pause_after, replay_timeout=0.2, attempts=1)
+    with serving(scene.client):
+        wait_for(lambda: "but its code has not ended" in caplog.text)
+        if pause_after is None:
+            assert scene.job.status().state == "running"
+        else:
+            wait_until_paused(scene.job)
+        scene.again = True
+        scene.job.send("ok", True)
+        assert scene.job.result(HANG_SECONDS) is True
+
+
+def test_a_retry_loop_that_catches_the_interrupt_cannot_delay_a_failure(client, name):
+    may_retry = threading.Event()
+
+    def solve(_):
+        with suppress(BaseException):
+            step(object, name="unstorable")()
+        may_retry.wait(HANG_SECONDS)
+
+    job = client.queue(name, solve, durable=True, replay_timeout=0.2).send("task")
+    with serving(client):
+        wait_for(lambda: job.status().state == "failed")
+        may_retry.set()
+    assert "cannot be recorded" in job.status().error
