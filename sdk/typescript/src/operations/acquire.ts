@@ -19,7 +19,7 @@ import type { Reply, SendOptions } from '../transport/transport.js';
 import { ignoreLoss, sendWithRetries } from './background-retry.js';
 import type { WaitTarget } from './deadlocks/reports.js';
 import { waiting } from './deadlocks/waits.js';
-import { duringAttempt } from './job-context.js';
+import { currentJob, duringAttempt } from './job-context.js';
 import { HOLD_MS_MAX, pauseIfEarly } from './long-poll.js';
 
 export const LEASE_SECONDS = 30;
@@ -238,6 +238,7 @@ export async function adopt<G extends Granted>(
       },
       signal,
     );
+    currentJob()?.noteAcquired(lease);
     return new Acquisition(space, resource, granted, lease);
   } catch (error) {
     const expired = error instanceof LeaseLostError && !signal?.aborted;

@@ -49,6 +49,10 @@ export class JobContext {
   pendingIn: readonly string[] = [];
   /** The IDs of the runs whose `finish` waits for the end of the attempt, because their end would cancel the job. */
   ownRuns: readonly (string | undefined)[] = [];
+  /** The claims, slots and reservations that its calls have acquired, and may still hold. */
+  resources: { ended: boolean }[] = [];
+  /** The number of its calls that wait for something other than jobs, such as a timer. */
+  otherWaits = 0;
   readonly #finishedRuns = new Set<string>();
   readonly #slotVacatedFor = new Set<unknown>();
   readonly #onSlotChange: () => void;
@@ -80,6 +84,19 @@ export class JobContext {
   /** Whether the attempt was aborted because its lease expired, as opposed to being cancelled or returned. */
   get wasReplaced(): boolean {
     return !this.#takenBack && this.#endReason === 'REPLACED';
+  }
+
+  /** Whether the job itself has ended, and not only this attempt or a run. */
+  get wasCancelled(): boolean {
+    return ['CANCELLED', 'NOT_NEEDED', 'DEADLINE_PASSED'].includes(this.#endReason ?? '');
+  }
+
+  noteAcquired(resource: { ended: boolean }): void {
+    this.resources = [...this.resources.filter(({ ended }) => !ended), resource];
+  }
+
+  get holdsResources(): boolean {
+    return this.resources.some(({ ended }) => !ended);
   }
 
   /** Throws the reason of `signal`. Unlike that, it also works in code that blocks. */
@@ -187,12 +204,18 @@ export function parseEnd(loss: RunstateError): [EndReason, string] {
 export async function duringAttempt<T>(
   signal: AbortSignal | undefined,
   wait: (signal: AbortSignal | undefined) => Promise<T>,
+  isForJob = false,
 ): Promise<T> {
   const job = currentJob();
   if (job === undefined) return wait(signal);
   signal?.throwIfAborted();
   job.throwIfEnded();
-  return withController([signal, job.signal], (both) => wait(both.signal));
+  if (!isForJob) job.otherWaits++;
+  try {
+    return await withController([signal, job.signal], (both) => wait(both.signal));
+  } finally {
+    if (!isForJob) job.otherWaits--;
+  }
 }
 
 /**

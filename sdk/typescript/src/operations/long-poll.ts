@@ -18,6 +18,8 @@ export interface Wait {
   /** Replaces the time at which a poll that is shed gives up. */
   busyUntil?: number;
   signal?: AbortSignal | undefined;
+  /** Whether a durable job can pause for it. */
+  isForJob?: boolean;
 }
 
 /** Sends one long poll, with these options. */
@@ -56,5 +58,5 @@ export function pollWhile<T>(space: Space, poll: Poll<T>, waits: (found: T) => b
       await pauseIfEarly(heldUntil, signal);
     }
   };
-  return until > now() ? duringAttempt(wait.signal, repeat) : repeat(wait.signal);
+  return until > now() ? duringAttempt(wait.signal, repeat, wait.isForJob) : repeat(wait.signal);
 }

@@ -18,6 +18,12 @@ export const timings = {
   runPollMs: 5000,
   /** The interval between checks whether running jobs were cancelled. */
   cancellationPollMs: 1500,
+  /** The interval between checks whether a durable job can pause. */
+  pauseCheckMs: 500,
+  /** The interval between reads of a durable job's messages while it waits for other jobs. */
+  messagePollMs: 5000,
+  /** How long a durable job waits for other jobs before its worker suggests `pauseAfter`. */
+  pauseHintMs: 60_000,
   /** The longest interval between renewals of a lease, however long it is. */
   renewalMs: Infinity,
 };

@@ -9,9 +9,9 @@ import { type Duration, timeoutMs } from '../durations.js';
 import { ConfigError, type ErrorFields, NotFoundError, RunstateError, StoppedError, TimeoutError } from '../errors.js';
 import type { TraceFields } from '../operations/consuming/tracing.js';
 import { waiting } from '../operations/deadlocks/waits.js';
-import { endingOf } from '../operations/durable/children.js';
+import { type Child, endingOf } from '../operations/durable/children.js';
 import { interruptible } from '../operations/durable/regions.js';
-import { routines } from '../operations/durable/routines.js';
+import { type JobWait, routines } from '../operations/durable/routines.js';
 import { callingJob, duringAttempt, waitingForQueue } from '../operations/job-context.js';
 import { retryTransient, type Wait } from '../operations/long-poll.js';
 import type { ResourceRef } from '../operations/lookup.js';
@@ -100,8 +100,8 @@ export class Job<R = unknown> {
    * Waits for the job to end, and returns its handler's result. After a retry, it waits for the new generation.
    *
    * A timeout or an abort does not cancel the job. In a handler, the wait ends with the attempt. If the handler's own job
-   * was retried, a failed job from before that retry runs again. A durable job records how the job ended, so a replay
-   * works after it was deleted.
+   * was retried, a failed job from before that retry runs again. A durable job records how the job ended or that the
+   * wait timed out, so a replay sees the same.
    *
    * @throws TaskFailedError The job failed, expired or was cancelled.
    * @throws StoppedError The run ended before the job did.
@@ -113,31 +113,50 @@ export class Job<R = unknown> {
     const ms = timeoutMs(timeout);
     const until = now() + ms;
     const [space, abortable, retriedAt] = [this.#space, isOwnSignal(signal), callingJob(this.#space)?.retriedAt];
-    const untilEnded = async (signal: AbortSignal | undefined): Promise<Task> => {
-      const task = await this.#latest({ until, signal });
-      if (isOldFailure(task, retriedAt)) {
-        const successorId = await reopen(space, task.id, { retriedAt }, { until, signal });
-        if (successorId === undefined) return task;
-        this.id = successorId;
-        return untilEnded(signal);
-      }
-      if (!isUnfinished(task)) return task;
-      throw new TimeoutError(
+    const timedOut = (): TimeoutError =>
+      new TimeoutError(
         `job ${this.id} has not ended within ${ms / 1000} s and was not cancelled. ` +
           `Check that a worker serves its queue in its run or an ancestor; \`runstate explain ${this.id}\` shows ` +
           'what else it waits for. Then wait again or raise timeout.',
       );
+    const latest = async (wait: Wait): Promise<Task> => {
+      const task = await this.#latest(wait);
+      const successorId = isOldFailure(task, retriedAt) && (await reopen(space, task.id, { retriedAt }, wait));
+      if (!successorId) return task;
+      this.id = successorId;
+      return latest(wait);
     };
-    const follow = async (signal: AbortSignal | undefined): Promise<Task> => {
-      const wait = { target: () => ({ taskId: this.id }), until, signal, abortable };
+    const follow = async (signal: AbortSignal | undefined, observer?: JobWait): Promise<Task> => {
+      const wait = {
+        target: () => ({ taskId: this.id }),
+        until: observer?.expiresAt ?? until,
+        signal,
+        abortable,
+        observer,
+      };
+      const untilEnded = async (signal: AbortSignal | undefined): Promise<Task> => {
+        const task = await latest({ until: wait.until, signal, isForJob: true });
+        if (isUnfinished(task) && !observer) throw timedOut(); // here, so that it names a suspected deadlock
+        return task;
+      };
       const mailboxId = await retryTransient(space, () => this.#mailboxId(signal), wait);
       return waitingForQueue(mailboxId, () => waiting(space, wait, untilEnded));
     };
     const routine = routines.getStore();
-    const task = await interruptible(() =>
-      duringAttempt(signal, (signal) => (routine ? endingOf(routine, this.id, () => follow(signal)) : follow(signal))),
-    );
-    if (routine) this.id = task.id;
+    const followDurably = async (signal: AbortSignal | undefined): Promise<Task> => {
+      const read = (): Promise<Task> => this.#mailboxId(signal).then(() => latest({ until: now(), signal }));
+      const child: Child = {
+        space,
+        id: this.id,
+        read: () => retryTransient(space, read, { until, signal }),
+        poll: (wait, signal) => follow(signal, wait),
+      };
+      const task = await endingOf(routine!, child, ms, signal);
+      this.id = task?.id ?? child.id; // as in a replay
+      if (task === undefined) throw timedOut();
+      return task;
+    };
+    const task = await interruptible(() => duringAttempt(signal, routine ? followDurably : follow, true));
     if (task.state === 'SUCCEEDED') return jobResult(task) as R;
     const error = jobError(space, task);
     // A durable job's replay does not send again, and must get the same error.

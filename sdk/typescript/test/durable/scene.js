@@ -121,9 +121,9 @@ class Scene {
   }
 
   async start(program, options) {
-    this.job = await this.rs
-      .queue('tickets', program, { durable: true, attempts: 4, backoff: 0, ...options })
-      .send('x');
+    const queue = this.rs.queue('tickets', program, { durable: true, attempts: 4, backoff: 0, ...options });
+    this.job = await queue.send('x');
+    return queue;
   }
 
   /** Returns the text of each record's body. */

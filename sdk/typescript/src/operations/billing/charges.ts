@@ -69,6 +69,7 @@ export class Bill {
     // Units are settled only once, so a call that outlives its worker keeps its hold, which expires with the estimate.
     this.#unpaid = charge.kind === 'budget' ? currentJob()?.unpaid : undefined;
     this.#unpaid?.add(this);
+    currentJob()?.noteAcquired(this);
   }
 
   report(amount: bigint): void {

@@ -43,6 +43,8 @@ export class LeasedMessage {
   state: string | undefined;
   /** What `description` calls the job. Without it, the key does. */
   label: string | undefined;
+  /** The jobs and groups whose end also ends a postponement. */
+  awaited: Wire<'AwaitedTarget'>[] | undefined;
   readonly #params: { messageId: string };
   readonly #token: string;
   readonly #slice: TimeSlice;
@@ -145,8 +147,9 @@ export class LeasedMessage {
     return send();
   }
 
-  #postpone(delayMs: number): Promise<void> {
-    const request = { params: this.#params, body: { token: this.#token, delayMs } };
+  async #postpone(delayMs: number): Promise<void> {
+    const waits = this.awaited && (await this.space.featureLevel()) >= 6 ? this.awaited : undefined;
+    const request = { params: this.#params, body: { token: this.#token, delayMs, waits } };
     return this.#finish(() => this.space.call('POST /messages/{messageId}/postpone', request));
   }
 

@@ -30,6 +30,8 @@ export interface LongWait {
   /** The frames that await it. Empty until it is stuck, and if it has its own way to end. */
   awaiters: ReadonlyMap<string, Awaiting>;
   fail(error: DeadlockError): void;
+  /** Learns after each report whether the cluster suspects no deadlock. */
+  observer: { isCleared: boolean } | undefined;
 }
 
 let lastNumber = 0;
@@ -86,13 +88,15 @@ export class Holder {
   async #report(space: Space, checkpoint: string | undefined): Promise<Wire<'WaitsReported'> | undefined> {
     try {
       if ((await space.featureLevel()) < 2) return undefined;
-      const waits = [...this.#waits]
+      const reported = [...this.#waits];
+      const waits = reported
         .map((wait) => ({ id: wait.id, ...wait.target(), suspected: !this.#dependsOn(wait) }))
         .sort((a, b) => Number(a.suspected) - Number(b.suspected))
         .slice(0, WAITS_MAX);
       const body = { ...this.lease.proof, checkpoint, waits };
       const response = await space.call('POST /waits/report', { body, withinMs: INTERVAL_MS.max });
       this.#apply(space, response);
+      for (const { observer } of reported) if (observer) observer.isCleared = !(response.againMs ?? response.suspected);
       return response;
     } catch (error) {
       if (error instanceof DeadlockError) [...this.#waits].find(({ id }) => id === error.details.waitId)?.fail(error);

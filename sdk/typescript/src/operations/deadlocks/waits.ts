@@ -20,6 +20,7 @@ export interface TrackedWait extends Wait {
   target: () => WaitTarget;
   /** Whether the caller can end the wait with a signal of its own. By default, any `signal` counts. */
   abortable?: boolean;
+  observer?: LongWait['observer'];
 }
 
 function activeHolders(): Holder[] {
@@ -44,7 +45,7 @@ export async function holding<T>(lease: Lease, work: () => T): Promise<Awaited<T
  */
 export async function waiting<T>(
   space: Space,
-  { target, until = Infinity, signal, abortable = signal !== undefined }: TrackedWait,
+  { target, until = Infinity, signal, abortable = signal !== undefined, observer }: TrackedWait,
   wait: (signal: AbortSignal | undefined) => Promise<T>,
 ): Promise<T> {
   const blocked = activeHolders().filter(({ lease }) => lease.spaceId === space.id);
@@ -52,7 +53,7 @@ export async function waiting<T>(
 
   const controller = new LinkedController([signal]);
   const fail = (error: DeadlockError): void => controller.abort(withNesting(error, blocked));
-  const record: LongWait = { id: `wait-${++lastId}`, since: now(), target, awaiters: new Map(), fail };
+  const record: LongWait = { id: `wait-${++lastId}`, since: now(), target, awaiters: new Map(), fail, observer };
   const running = wait(controller.signal);
   let [ended, wake] = [false, (): void => {}];
   const end = (): void => {

@@ -1,59 +1,193 @@
 /**
- * Keeps how the jobs that a handler waits for have ended, because the cluster may delete them first.
+ * Records how the jobs that a handler waits for have ended and in which order, and replays that.
  *
- * Each ending is a note. No replay waits for a note, so a history resumes whether or not its worker kept them.
+ * Each ending is a note. A replay can do without any note, so a history resumes whether or not its worker kept them.
  */
 
 import { setImmediate } from 'node:timers/promises';
 import { isDeepStrictEqual } from 'node:util';
 import { NotFoundError } from '../../errors.js';
-import type { Task } from '../tasks.js';
-import type { Routine } from './routines.js';
+import { now } from '../../runtime/clock.js';
+import { abortable, withController } from '../../runtime/signals.js';
+import type { Space } from '../../session/space.js';
+import { isUnfinished, type Task } from '../tasks.js';
+import { block, isLate, withJobWait } from './job-waits.js';
+import { regions } from './regions.js';
+import { type JobWait, NOTE_STALL_SHARE, OTHER_JOBS, type Routine } from './routines.js';
+import type { Body, HistoryRecord } from './rules.js';
 
+const POLL_MS = 100; // between the checks of whether an ending must still be withheld
+const TIMEOUT_MARGIN_MS = 1000; // by which a caller's timeout may fire later than it did the first time
 const OF_SUCCESS = ['id', 'state', 'outcome'];
 const OF_FAILURE = 'id state mailboxId outcomeReason lastError cause label attempt traceback input'.split(' ');
 
-/** Returns the ending of a job: the recorded one if that is final or the job is gone, and otherwise that of `wait`. */
-export async function endingOf(routine: Routine, jobId: string, wait: () => Promise<Task>): Promise<Task> {
-  const { task, isFinal } = recall(routine, jobId);
-  if (task && isFinal) return setImmediate(task); // as the live wait did, or parallel calls would run in another order
-  try {
-    const ended = await wait();
-    keep(routine, jobId, ended);
-    return ended;
-  } catch (error) {
-    if (task && error instanceof NotFoundError) return task;
-    throw error;
+/** A job that a routine waits for. Both functions return its latest generation. */
+export interface Child {
+  space: Space;
+  id: string;
+  /** Returns at once. */
+  read(): Promise<Task>;
+  /** Returns when the job has ended, or at the deadline of the wait. */
+  poll(wait: JobWait, signal: AbortSignal): Promise<Task>;
+}
+
+/** Returns how a job has ended, or `undefined` if it has not within `ms`. */
+export function endingOf(routine: Routine, child: Child, ms: number, signal?: AbortSignal): Promise<Task | undefined> {
+  return routine.during(new ResultCall(routine, child, ms, signal).run());
+}
+
+/** One call of `Job.result`. It counts as running except in its long poll, which would hold up a `receive`. */
+class ResultCall {
+  readonly #beganAt = now();
+  readonly #region = regions.getStore()!;
+
+  constructor(
+    private readonly routine: Routine,
+    private readonly child: Child,
+    private readonly ms: number,
+    private readonly signal: AbortSignal | undefined,
+  ) {}
+
+  async run(): Promise<Task | undefined> {
+    const { children } = this.routine;
+    const number = children.count(this.child.id);
+    const timeout = this.ms < Infinity && children.findTimeout(this.child.id, number);
+    if (timeout) {
+      children.hasWithheld = true;
+      await this.#region.track(this.#play(timeout));
+      return undefined;
+    }
+    const { note, isFinal } = this.#recall();
+    try {
+      if (!note || !isFinal) {
+        const task = await this.#wait(number, note);
+        if (!task || !note || !this.#describes(note, task))
+          return await this.#region.track(this.#keep(task, number, note));
+      }
+    } catch (error) {
+      if (this.signal?.aborted) children.noteOpen(this.child.id, (now() - this.#beganAt) / 1000);
+      if (!(note && error instanceof NotFoundError)) throw error;
+    }
+    await this.#region.track(this.#play(note));
+    return structuredClone(note.body.task as Task);
   }
-}
 
-/**
- * A failure is final once a step has followed it, or a replay that saw a later success would skip that step.
- *
- * It is not final for a retry of the caller, or after the replay has passed those steps, which may have retried the job.
- */
-function recall({ execution: { store, job }, replay }: Routine, jobId: string): { task?: Task; isFinal?: boolean } {
-  const [notes, next] = [store.children.get(jobId) ?? [], replay.nextStart(0)?.number ?? Infinity];
-  const note = notes.findLast(({ number, body }) => number < next && body.seenBy === job.taskId) ?? notes.at(-1);
-  if (note === undefined) return {};
-  const task = structuredClone(note.body.task as Task);
-  const isFollowed = note.body.seenBy === job.taskId && replay.nextStart(note.number) !== undefined;
-  return { task, isFinal: task.state === 'SUCCEEDED' || isFollowed };
-}
+  /**
+   * A failure is final once a step has followed it, or a replay that saw a later success would skip that step.
+   *
+   * It is not final for a retry of the caller, or after the replay has passed those steps, which may have retried the job.
+   */
+  #recall(): { note?: HistoryRecord; isFinal?: boolean } {
+    const { routine } = this;
+    const { store, job } = routine.execution;
+    const all = store.children.get(this.child.id) ?? [];
+    const own = all.filter(({ parent }) => parent === routine.number);
+    const notes = own.length > 0 ? own : all;
+    const next = routine.replay.nextStart(0)?.number ?? Infinity;
+    const note = notes.findLast(({ number, body }) => number < next && body.seenBy === job.taskId) ?? notes.at(-1);
+    if (note === undefined) return {};
+    for (const earlier of notes) if (earlier.number < note.number) routine.noteReturned(earlier);
+    const isFollowed = note.body.seenBy === job.taskId && routine.replay.nextStart(note.number) !== undefined;
+    return { note, isFinal: (note.body.task as Task).state === 'SUCCEEDED' || isFollowed };
+  }
 
-/** The next record is written after this one and fails with it, so the caller need not wait. */
-function keep(routine: Routine, jobId: string, ended: Task): void {
-  const [{ store, job, closed }, names] = [routine.execution, ended.state === 'SUCCEEDED' ? OF_SUCCESS : OF_FAILURE];
-  const task = structuredClone(Object.fromEntries(Object.entries(ended).filter(([name]) => names.includes(name))));
-  const body = { child: jobId, task, seenBy: job.taskId };
-  if (store.isHalfFull || closed.signal.aborted || isDeepStrictEqual(store.children.get(jobId)?.at(-1)?.body, body))
-    return;
-  store.append({ kind: 'note', parent: routine.number || undefined }, body).catch(() => {});
+  async #play(note: HistoryRecord): Promise<void> {
+    const { routine } = this;
+    const due = routine.replay.findDue(note.number);
+    try {
+      if (due) await this.#waitForTurn(due);
+      await setImmediate(); // as the live wait did, or parallel calls would run in another order
+    } finally {
+      if (due) routine.noteReturned(due);
+    }
+    if (due && routine.execution.check === 'history' && !routine.replay.awaited) {
+      throw routine.stopChecking({ kind: 'wait', name: OTHER_JOBS });
+    }
+  }
+
+  /** Withholds an ending until the earlier records have been returned. For a new ending, that is all of them. */
+  async #waitForTurn(note: HistoryRecord | undefined): Promise<void> {
+    const { routine } = this;
+    const { execution, replay, children } = routine;
+    const since = now();
+    const abandonedAfter = children.findOpen(this.child.id);
+    while (!routine.isClosed && !replay.isNext(note)) {
+      const awaitsCall = 'key' in replay.awaited!.body;
+      // Unless the routine has gone on beside this wait before, its next call may need the ending.
+      if (awaitsCall && abandonedAfter === undefined) return;
+      children.hasWithheld ||= awaitsCall;
+      const firesAgain = abandonedAfter && now() < this.#beganAt + 1000 * abandonedAfter + TIMEOUT_MARGIN_MS;
+      if (firesAgain) execution.progressAt = now();
+      const ms = Math.max(since, execution.progressAt) + NOTE_STALL_SHARE * execution.settings.stallMs - now();
+      if (ms <= 0) {
+        execution.progressAt = now();
+        return routine.skipNotes(true);
+      }
+      await abortable(routine.sleepUntilTurn(note, Math.min(ms, POLL_MS)), this.signal);
+    }
+  }
+
+  #wait(number: number, outdated: HistoryRecord | undefined): Promise<Task | undefined> {
+    const { routine, child } = this;
+    if (!outdated) routine.children.noteOpen(child.id);
+    return withJobWait(
+      routine,
+      { space: child.space, name: `${child.id}#${number}`, timeoutMs: this.ms },
+      async (wait) => {
+        let task = await this.#region.track(child.read());
+        if (isUnfinished(task)) {
+          if (outdated) routine.noteReturned(outdated);
+          const polling = withController([this.signal, wait.released.signal], ({ signal }) => child.poll(wait, signal));
+          task = await block(wait, [{ taskId: task.id }], polling);
+        }
+        return isUnfinished(task) || isLate(wait, task) ? undefined : task;
+      },
+    );
+  }
+
+  /** Records an ending or a timeout, and returns it in its turn. */
+  async #keep(task: Task | undefined, number: number, outdated: HistoryRecord | undefined): Promise<Task | undefined> {
+    const { routine, child } = this;
+    const wasOpen = routine.children.findOpen(child.id) !== undefined;
+    if (outdated) routine.noteReturned(outdated);
+    else if (wasOpen && !routine.execution.store.isHalfFull) await this.#waitForTurn(undefined);
+    if (task) await this.#append(task, wasOpen ? !routine.replay.awaited : routine.hasBranches);
+    else routine.children.noteTimeout(child.id, number);
+    return task;
+  }
+
+  async #append(task: Task, ordered: boolean): Promise<void> {
+    const { routine, child } = this;
+    const { store, closed } = routine.execution;
+    routine.children.noteEnded(child.id);
+    const isKnown = store.children
+      .get(child.id)
+      ?.some((note) => note.parent === routine.number && this.#describes(note, task));
+    if (isKnown || store.isHalfFull || closed.signal.aborted) return;
+    routine.writeChildNotes();
+    if (ordered) await routine.append({ kind: 'note' }, { ...this.#body(task), ordered });
+    else store.appendNote(routine.number, this.#body(task));
+  }
+
+  #body(ended: Task): Body {
+    const names = ended.state === 'SUCCEEDED' ? OF_SUCCESS : OF_FAILURE;
+    const task = structuredClone(Object.fromEntries(Object.entries(ended).filter(([name]) => names.includes(name))));
+    return { child: this.child.id, task, seenBy: this.routine.execution.job.taskId };
+  }
+
+  #describes({ body }: HistoryRecord, task: Task): boolean {
+    return isDeepStrictEqual({ child: body.child, task: body.task, seenBy: body.seenBy }, this.#body(task));
+  }
 }
 
 /** Lets an ending from before an import answer for the ID that its job has now. */
 export function rename({ execution: { store } }: Routine, oldId: string, id: string, mailboxId: string): void {
-  const note = store.importedChildren.get(oldId)?.at(-1);
-  if (note === undefined || store.children.has(id)) return;
-  store.children.set(id, [{ ...note, body: { task: { ...(note.body.task as Task), id, mailboxId } } }]);
+  const notes = store.importedChildren.get(oldId);
+  store.formerIds.set(id, oldId);
+  if (notes === undefined || store.children.has(id)) return;
+  const task = { ...(notes.at(-1)!.body.task as Task), id, mailboxId };
+  store.children.set(
+    id,
+    notes.map((note) => ({ ...note, body: { task } })),
+  );
 }

@@ -15,6 +15,8 @@ import { describe as describeCall, type Made } from './divergence.js';
 import { findUnread, forgetRestart, reportUnread, restartAfter } from './early-errors.js';
 import { describe, type Description, listedErrors, rebuild, toJson } from './exceptions.js';
 import { nextTry, reportTry } from './identity.js';
+import { preparePostponement } from './job-waits.js';
+import { Pauser } from './pauses.js';
 import { Interrupted, Region, regions } from './regions.js';
 import { type Execution, type NotedCall, Phase, Routine } from './routines.js';
 import { type CallMatch, HANDLER, type HistoryRecord } from './rules.js';
@@ -41,6 +43,8 @@ export async function runHandler(execution: Execution, handler: () => Promise<un
   const routine = new Routine(execution, HANDLER);
   const region = new Region(job.signal, execution.closed.signal, settings.stallMs);
   const cancelWarning = warnIfHeldUp(execution);
+  const pauser = new Pauser(routine, region);
+  job.resources = []; // a pause releases those of the queue
   const [outcome] = await Promise.allSettled([regions.run(region, () => routine.run(handler))]);
   const succeeded = outcome.status === 'fulfilled' && execution.phase === Phase.OPEN;
   // A failure takes precedence over a wait in another branch, or it would stay unreported until the wait ends.
@@ -50,16 +54,22 @@ export async function runHandler(execution: Execution, handler: () => Promise<un
   if (hasFailed) execution.forgetWaits();
   else if (region.wait) forgetRestart(routine);
   const unread = hasFailed && findUnread(routine);
+  if (succeeded && !execution.check) routine.writeChildNotes(); // its result depends on them
   execution.advance(Phase.CLOSED);
   await region.drain();
   cancelWarning();
+  pauser.stop();
+  if (!succeeded && !hasFailed) preparePostponement(execution);
   if (!job.signal.aborted) await store.flushed;
   if (succeeded) return outcome.value;
   job.signal.throwIfAborted();
-  if (!hasFailed) execution.stopForWaits();
   // The handler's error is not recorded, so it needs a restart only if another version may follow.
   if (unread && execution.interrupt === undefined && nextTry(execution) && !isFinal(execution, outcome.reason)) {
     await regions.run(region, () => restartAfter(routine, outcome.reason, unread)).catch(() => {});
+  }
+  if (execution.interrupt === undefined && outcome.status === 'rejected') {
+    if (forgetTimeouts(routine, outcome.reason)) execution.stop(new RetryLater(0));
+    await store.flushed;
   }
   if (execution.interrupt !== undefined) {
     const note = execution.interrupt instanceof DivergedError && nextTry(execution);
@@ -71,6 +81,18 @@ export async function runHandler(execution: Execution, handler: () => Promise<un
   const error: unknown = (outcome as PromiseRejectedResult).reason;
   await noteFailure(routine, error);
   throw error;
+}
+
+/**
+ * Lets a routine that has thrown wait for its jobs again. Returns whether it must restart for that.
+ *
+ * It must if it has only replayed a timeout, or a routine that polls a job would never see it end.
+ */
+function forgetTimeouts(routine: Routine, error: unknown): boolean {
+  if (routine.execution.check || (endsAttempt(error) && !(error instanceof RetryLater))) return false;
+  const isPolling = routine.children.hasWithheld && !findUnread(routine);
+  routine.children.discard(isPolling);
+  return isPolling;
 }
 
 /** Discards the tails. Warns if the attempt changed nothing, because the next one may then end the same way. */
@@ -98,11 +120,14 @@ async function noteFailure(routine: Routine, error: unknown): Promise<void> {
 }
 
 /** Warns of a step that may await an interrupted call forever. Ending it could repeat a step that is only slow. */
-function warnIfHeldUp({ job, closed, settings: { stallMs } }: Execution): () => void {
+function warnIfHeldUp({ job, closed, jobWaits, settings: { stallMs } }: Execution): () => void {
   const warning =
     `job ${job.taskId} has waited ${stallMs / 1000} s for its running steps and model calls, to end its attempt. A ` +
     'step never finishes if it needs a lock or a promise of code that has paused, such as a caller of receive().';
-  const warn = (): unknown => job.signal.aborted || job.space.session.warn(warning);
+  const warn = (): unknown =>
+    job.signal.aborted ||
+    [...jobWaits].some(({ isBlocked, routine }) => isBlocked && routine.parent) ||
+    job.space.session.warn(warning);
   let cancel = (): void => {};
   onAbort(closed.signal, () => (cancel = detach(() => startTimer(stallMs, warn))));
   return () => cancel();
@@ -125,6 +150,8 @@ export interface Step {
   retryDelayMs?(error: unknown, tries: number): number | undefined;
   /** Corrects a result that has IDs, if an import has changed those. */
   afterImport?: ((result: unknown) => unknown) | undefined;
+  /** Returns what to record in place of a result that does not fit in the history. */
+  refer?(): unknown;
 }
 
 /** Returns a step's result, or throws its error: the recorded one, or else after running it. */
@@ -179,18 +206,21 @@ async function replayOr(
 async function tryStep(routine: Routine, step: Step, start: HistoryRecord, tries: number): Promise<HistoryRecord> {
   const { execution } = routine;
   const key = stepKey(execution.store.id, start);
-  const [inner, region] = [new Routine(execution, start.number, key), regions.getStore()!.child()];
+  const [inner, region] = [new Routine(execution, start.number, key, routine), regions.getStore()!.child()];
   const fields = { kind: 'outcome', name: step.name, ends: start.number } as const;
   const [outcome] = await Promise.allSettled([regions.run(region, () => inner.run(() => step.run(key)))]);
   if (region.wait) forgetRestart(inner);
   if (region.state !== 'running' || execution.job.signal.aborted) throw routine.interrupt();
   if (outcome.status === 'fulfilled') {
-    const record = await routine.append(fields, resultBody(routine, step, outcome.value));
+    let body = resultBody(routine, step, outcome.value);
+    if (step.refer && !execution.store.hasRoomFor(body)) body = { value: toJson(step.refer()), isReference: true };
+    const record = await routine.append(fields, body);
     inner.embeddings.discard();
     return record;
   }
   const error: unknown = outcome.reason;
   if (error instanceof RetryLater) forgetRestart(inner);
+  if (!execution.isUnwinding() && forgetTimeouts(inner, error)) throw routine.interrupt(new RetryLater(0));
   if (endsAttempt(error)) throw routine.interrupt(error);
   if (execution.isUnwinding()) throw routine.interrupt();
   if (execution.check) {
@@ -210,7 +240,7 @@ async function tryStep(routine: Routine, step: Step, start: HistoryRecord, tries
   await region.drain();
   await inner.discardTails();
   await sleep(ms, execution.closed.signal).catch(() => {});
-  return routine.live(() => tryStep(routine, step, start, tries + 1));
+  return routine.live(() => tryStep(routine, step, start, tries + 1), undefined, { isRetry: true });
 }
 
 function resultBody(routine: Routine, { name }: Step, value: unknown): HistoryRecord['body'] {
@@ -247,6 +277,7 @@ export async function runWait(routine: Routine, given: readonly string[], ms: nu
     const receives = store.takeMessage(topics, sentBy);
     if (receives === undefined && seconds > 0) {
       routine.execution.pause(polledAt + Math.min(1000 * seconds, DELAY_MS_MAX));
+      for (const each of routine.lineage) each.topics.push(...topics);
       throw regions.getStore()!.cut(name);
     }
     return routine.append({ kind: 'outcome', name, ends: start.number, receives }, {});

@@ -6,7 +6,7 @@
  */
 
 import { callStorage } from '../../runtime/call-state.js';
-import { sleep, startTimer } from '../../runtime/clock.js';
+import { now, sleep, startTimer } from '../../runtime/clock.js';
 import { detach } from '../../runtime/detached.js';
 import { abortable, LinkedController, onAbort } from '../../runtime/signals.js';
 
@@ -27,6 +27,8 @@ export class Region {
   state: 'running' | 'cut short' | 'left' = 'running';
   /** The name of the first wait in it, at any depth, that found no message. */
   wait: string | undefined;
+  /** When work in it last ended. */
+  activeAt = 0;
   /** The unfinished steps, waits and model calls in it, at any depth. */
   readonly #running = new Set<Promise<unknown>>();
   readonly #left = new LinkedController();
@@ -88,9 +90,18 @@ export class Region {
     this.#left.abort(new Interrupted(!this.ended.aborted));
   }
 
+  get runningCount(): number {
+    return this.#running.size;
+  }
+
   /** Counts work as running, here and in the regions around. */
   track<T>(work: Promise<T>): Promise<T> {
-    const ending: Promise<unknown> = work.catch(() => {}).then(() => this.#running.delete(ending));
+    const ending: Promise<unknown> = work
+      .catch(() => {})
+      .then(() => {
+        this.#running.delete(ending);
+        this.activeAt = now();
+      });
     this.#running.add(ending);
     this.#started++;
     return this.parent?.track(work) ?? work;

@@ -7,8 +7,10 @@ import { callStorage } from '../../runtime/call-state.js';
 import { clamp, now, sleep, startTimer } from '../../runtime/clock.js';
 import { detach } from '../../runtime/detached.js';
 import { abortable, LinkedController, onAbort, withController } from '../../runtime/signals.js';
+import type { Wire } from '../../transport/routes.js';
 import { RetryLater } from '../consuming/delays.js';
 import type { JobContext } from '../job-context.js';
+import { ChildNotes } from './child-notes.js';
 import { describe, digest, explain, type Made, type Unmatched } from './divergence.js';
 import { Embeddings } from './embeddings.js';
 import { type Interrupted, type Region, regions } from './regions.js';
@@ -18,6 +20,10 @@ import { ToolWatch } from './tools.js';
 
 const SIBLING_STALL_MS = 1000; // for which a wait lets the replay of another step stand still
 const POLL_MS = 10;
+/** Of `stallMs`, so that a note gives way before any other call finds the replay stuck. */
+export const NOTE_STALL_SHARE = 0.5;
+/** The name of a wait for jobs in `Region.wait`. */
+export const OTHER_JOBS = 'other jobs';
 
 export const routines = callStorage<Routine>();
 
@@ -57,12 +63,42 @@ export interface ExecutionSettings {
   keepMs: number | undefined;
   /** The tools that need not be steps. */
   repeatableTools: readonly RegExp[];
+  /** After how long a job that only waits for other jobs pauses. */
+  pauseMs: number | undefined;
   /** Returns whether the worker is shutting down. */
   isStopping?(): boolean;
   /** Returns the queue's delay after a failure of this attempt. */
   backoffMs?(): number;
   /** Returns whether the queue's `nonRetryable` matches an error. */
   isListed?(error: unknown): boolean;
+}
+
+export type Target = Wire<'AwaitedTarget'>;
+
+/** One call of `result` or `gather`. job-waits.ts has its life cycle. */
+export interface JobWait {
+  routine: Routine;
+  /** Identifies the note of its deadline. */
+  name: string;
+  /** Whether its jobs are in the space of the waiting job. Otherwise they cannot wake that. */
+  isLocal: boolean;
+  /** Whether it is a step that runs none of the program's code, so that starting it again costs nothing. */
+  canYield: boolean;
+  since: number;
+  /** Its deadline by `now()`. */
+  expiresAt: number;
+  /** The same in the cluster's time, in seconds. */
+  until: number;
+  /** Whether an earlier delivery has noted that deadline. */
+  isResumed: boolean;
+  /** What it last saw unfinished. */
+  targets: readonly Target[];
+  /** Whether it is in a long poll. */
+  isBlocked: boolean;
+  /** Whether the cluster knows of it, and suspects no deadlock. */
+  isCleared: boolean;
+  /** Ends it with an interrupt. */
+  released: LinkedController;
 }
 
 /** A call in a routine. Only one without a record has `digests`. */
@@ -98,6 +134,10 @@ export class Execution {
   readonly replays = new Map<number, Replay>();
   /** When a record was last returned. */
   progressAt = now();
+  /** The waits for other jobs that are open or were cut off. */
+  readonly jobWaits = new Set<JobWait>();
+  /** The IDs of the groups from which a replay must read results. */
+  readonly keptGroups: string[] = [];
   /** The earliest deadline of the waits that found no message. */
   #resumesAt = Infinity;
   #postponement: RetryLater | undefined;
@@ -146,11 +186,24 @@ export class Execution {
   pause(resumesAt: number): void {
     // Closing a check would hide a stuck branch as a pause.
     if (this.phase === Phase.OPEN && !this.check) {
-      const cancel = detach(() => startTimer(this.settings.stallMs, () => this.advance(Phase.CLOSED)));
+      const close = (): void => {
+        if (this.restartsForLateCalls) this.#resumesAt = now();
+        this.advance(Phase.CLOSED);
+      };
+      const cancel = detach(() => startTimer(this.settings.stallMs, close));
       onAbort(this.closed.signal, cancel);
     }
     this.#resumesAt = Math.min(this.#resumesAt, resumesAt);
     this.advance(Phase.PAUSING);
+  }
+
+  /**
+   * Whether the job starts again at once if a pause has left a branch behind.
+   *
+   * Otherwise a lead that listens for questions while it plans would sleep before it has sent its sub-agents.
+   */
+  get restartsForLateCalls(): boolean {
+    return this.settings.pauseMs !== undefined && this.store.hasAppended;
   }
 
   /** Postpones the job until the earliest deadline, if a wait has found no message. */
@@ -177,6 +230,12 @@ export class Routine {
   readonly replay: Replay;
   readonly tools: ToolWatch;
   readonly embeddings: Embeddings;
+  readonly children: ChildNotes;
+  /** The topics of the waits in it, at any depth, that found no message. */
+  readonly topics: string[] = [];
+  /** Whether two of its calls have overlapped. */
+  hasBranches = false;
+  #openCalls = 0;
   /** The number of its own model calls so far. */
   modelCalls = 0;
   /** Its own responses that are still being read. */
@@ -191,11 +250,31 @@ export class Routine {
     readonly execution: Execution,
     readonly number: number,
     readonly key = '',
+    readonly parent?: Routine,
   ) {
     this.replay = new Replay(execution.store.history, number);
     this.tools = new ToolWatch(execution.settings.repeatableTools);
     this.embeddings = new Embeddings(execution.store, number);
+    this.children = new ChildNotes(execution.store, number);
     execution.replays.set(number, this.replay);
+  }
+
+  /** This routine and those that enclose it. */
+  get lineage(): Routine[] {
+    return [this, ...(this.parent?.lineage ?? [])];
+  }
+
+  /** Whether no further call may start in the current region. */
+  get isClosed(): boolean {
+    const { job, closed } = this.execution;
+    return job.delivery.lease.isLost || closed.signal.aborted || this.execution.isUnwinding();
+  }
+
+  /** Passes on one of its calls, and notes whether that overlaps another. */
+  during<T>(call: Promise<T>): Promise<T> {
+    this.hasBranches ||= this.#openCalls > 0;
+    this.#openCalls++;
+    return call.finally(() => this.#openCalls--);
   }
 
   /** Runs the routine's own function in the current region. It returns only after all its records have been replayed. */
@@ -205,18 +284,30 @@ export class Routine {
       () => this.#warnIfRaced(region),
       () => {},
     );
-    const value = await region.waitFor(result);
+    const value = await region.waitFor(result).finally(() => this.#forgetJobWaits(region));
+    this.skipNotes(false);
     await this.#waitForTurn(undefined);
     return value;
+  }
+
+  /** If its function has ended by itself, nobody awaits the waits for jobs that it leaves open. */
+  #forgetJobWaits({ state }: Region): void {
+    const { jobWaits } = this.execution;
+    if (state !== 'running' || this.isClosed) return;
+    for (const wait of jobWaits) if (wait.routine === this) jobWaits.delete(wait);
   }
 
   /** A wait that found no message never settles, so code that returns has not awaited it. */
   #warnIfRaced({ wait }: Region): void {
     const { job } = this.execution;
     if (wait === undefined) return;
+    const remedy =
+      wait === OTHER_JOBS
+        ? 'With pauseAfter, put long work beside a wait for a job into a step.'
+        : 'Use `receiveAny(topics, { timeout })` for the first of several messages.';
     job.space.session.warn(
       `job ${job.taskId} sleeps until its wait for '${wait}' ends, although the code around that wait has returned. ` +
-        'Nothing wins a race against a wait. Use `receiveAny(topics, { timeout })` for the first of several messages.',
+        `Nothing wins a race against a wait. ${remedy}`,
     );
   }
 
@@ -235,13 +326,30 @@ export class Routine {
    */
   async play(record: HistoryRecord, call: NotedCall): Promise<void> {
     await this.#waitForTurn(record, call);
-    await setImmediate(); // or this record could overtake the next call of the previous record's caller
+    await this.during(setImmediate()); // or this record could overtake the next call of the previous record's caller
+    this.noteReturned(record);
+    if (this.execution.check === 'history' && !this.replay.awaited && !isStart(record)) throw this.stopChecking(call);
+  }
+
+  /** Passes the turn in the replay to the next record. */
+  noteReturned(record: HistoryRecord): void {
     this.execution.progressAt = now();
     this.replay.noteReturned(record);
     const { awaited } = this.replay;
     this.#waiting.get(awaited)?.abort();
     this.#waiting.delete(awaited);
-    if (this.execution.check === 'history' && !awaited && !isStart(record)) throw this.#stopChecking(call);
+  }
+
+  /** Stops returning the results of other jobs in order, so that a note never makes a replay diverge. */
+  skipNotes(isStalled: boolean): void {
+    const { job } = this.execution;
+    this.replay.dueNotes().forEach((note) => this.noteReturned(note));
+    if (!isStalled) return;
+    job.space.session.warn(
+      `job ${job.taskId} has not repeated its waits for other jobs in their recorded order, so a race between them may ` +
+        'end differently. Make the same calls at every replay, and limit a wait with its own timeout. If the handler ' +
+        'is only slow, set a longer replayTimeout.',
+    );
   }
 
   /** Waits until the earlier records of the routine have been returned. Without a record, that is all of them. */
@@ -249,12 +357,22 @@ export class Routine {
     const [{ execution }, since] = [this, now()];
     while (!this.replay.isNext(record)) {
       if (execution.closed.signal.aborted) throw this.interrupt();
-      const ms = Math.max(since, execution.progressAt) + execution.settings.stallMs - now();
-      if (ms <= 0) throw this.interrupt(this.#endStuckReplay(call));
-      const turn = this.#waiting.get(record) ?? new LinkedController();
-      this.#waiting.set(record, turn);
-      await withController([turn.signal, execution.closed.signal], ({ signal }) => sleep(ms, signal).catch(() => {}));
+      const isNote = this.replay.awaited!.kind === 'note';
+      const stallMs = execution.settings.stallMs * (isNote ? NOTE_STALL_SHARE : 1);
+      const ms = Math.max(since, execution.progressAt) + stallMs - now();
+      if (ms > 0) await this.sleepUntilTurn(record, ms);
+      else if (isNote) this.skipNotes(true);
+      else throw this.interrupt(this.#endStuckReplay(call));
     }
+  }
+
+  /** Sleeps until a record is next or the attempt is closed, but no longer than `ms`. */
+  sleepUntilTurn(record: HistoryRecord | undefined, ms: number): Promise<void> {
+    const turn = this.#waiting.get(record) ?? new LinkedController();
+    this.#waiting.set(record, turn);
+    return withController([turn.signal, this.execution.closed.signal], ({ signal }) =>
+      sleep(ms, signal).catch(() => {}),
+    );
   }
 
   #endStuckReplay(call: NotedCall | undefined): Error {
@@ -292,13 +410,13 @@ export class Routine {
   async live<T>(
     work: () => Promise<T>,
     call?: NotedCall,
-    { afterResponses = false, resumes = false } = {},
+    { afterResponses = false, resumes = false, isRetry = false } = {},
   ): Promise<T> {
-    const { closed, settings, store, check } = this.execution;
+    const { settings, store, check } = this.execution;
     await this.#waitForTurn(undefined, call);
-    if (check && !resumes) throw this.#stopChecking(call!);
+    if (check && !resumes) throw this.stopChecking(call!);
     if (afterResponses) await Promise.allSettled(this.responses);
-    if (this.execution.job.delivery.lease.isLost || closed.signal.aborted || this.execution.isUnwinding()) {
+    if (this.isClosed) {
       if (call && this.execution.isPausing) this.#warnLeftBehind(call);
       throw this.interrupt();
     }
@@ -308,11 +426,11 @@ export class Routine {
     } catch (error) {
       throw this.interrupt(error);
     }
-    return regions.getStore()!.track(work());
+    return isRetry ? work() : this.during(regions.getStore()!.track(work())); // its first try still counts as running
   }
 
   /** Ends a branch of a check that has nothing left to replay. Like a wait, it lets the others continue. */
-  #stopChecking(call: NotedCall): Interrupted {
+  stopChecking(call: NotedCall): Interrupted {
     const { execution } = this;
     if (execution.closed.signal.aborted) return this.interrupt();
     if (execution.check === 'result') {
@@ -324,6 +442,7 @@ export class Routine {
 
   #warnLeftBehind({ name }: NotedCall): void {
     const { job, settings } = this.execution;
+    if (this.execution.restartsForLateCalls) return this.execution.pause(now());
     job.space.session.warn(
       `job ${job.taskId} pauses for a message, so its parallel call of '${name}' starts only at its next wake. After ` +
         `a wait, other branches continue only while they run steps, model calls or \`once\`, and for ${settings.stallMs / 1000} s. ` +
@@ -331,9 +450,16 @@ export class Routine {
     );
   }
 
+  /** Call this before each record of the routine. During its replay, a recorded call may still need the open jobs. */
+  writeChildNotes(): void {
+    if (!this.replay.awaited) this.children.write(this.hasBranches);
+  }
+
   /** Records something in the routine. */
   async append(fields: Fields, body: Body, companion?: Companion): Promise<HistoryRecord> {
     try {
+      this.writeChildNotes();
+      if (isStart(fields) || (fields.kind === 'outcome' && !fields.failed)) this.children.hasWithheld = false;
       return await this.execution.store.append({ ...fields, parent: this.number || undefined }, body, companion);
     } catch (error) {
       throw this.interrupt(error);

@@ -68,6 +68,11 @@ export function isStart({ kind }: { kind: string }): boolean {
   return kind === 'step' || kind === 'wait';
 }
 
+/** Returns whether a replay returns a record in the order of the history. */
+function takesTurn({ kind, body }: HistoryRecord): boolean {
+  return kind !== 'note' || body.ordered === true;
+}
+
 /** The records of a job that have not been discarded. */
 export class History {
   readonly #routines = new Map<number, Set<HistoryRecord>>();
@@ -101,7 +106,7 @@ export class History {
 
   /** Returns whether a routine has anything to replay. */
   hasCalls(routine: number): boolean {
-    return this.recordsIn(routine).some(({ kind }) => kind !== 'note');
+    return this.recordsIn(routine).some(takesTurn);
   }
 
   /** Returns the numbers of the steps, at any depth, that will run again and have records to replay. */
@@ -200,7 +205,7 @@ export class Replay {
   readonly #history: History;
   readonly #routine: number;
   readonly #tail: Set<HistoryRecord>;
-  readonly #due = new Set<HistoryRecord>();
+  readonly #due = new Map<number, HistoryRecord>();
   readonly #byKey = new Map<string, HistoryRecord>();
   readonly #byConversation = new Map<string, HistoryRecord>();
   readonly #ambiguous = new Set<string>();
@@ -214,8 +219,8 @@ export class Replay {
     this.#routine = routine;
     this.#tail = new Set(history.tail(routine));
     for (const record of history.recordsIn(routine)) {
-      const { kind, body } = record;
-      if (kind !== 'note') this.#due.add(record);
+      const { number, body } = record;
+      if (takesTurn(record)) this.#due.set(number, record);
       if (body.key !== undefined) this.#byKey.set(body.key, record);
       for (const [field, noteField] of CONVERSATIONS) {
         if (body[field] !== undefined) this.#byConversation.set(body[field], record);
@@ -314,8 +319,17 @@ export class Replay {
     return awaited === undefined || (record !== undefined && record.number <= awaited.number);
   }
 
+  /** Returns the record with a number, if it takes a turn and has yet to be returned. */
+  findDue(number: number): HistoryRecord | undefined {
+    return this.#due.get(number);
+  }
+
+  dueNotes(): HistoryRecord[] {
+    return [...this.#due.values()].filter(({ kind }) => kind === 'note');
+  }
+
   noteReturned(record: HistoryRecord): void {
-    this.#due.delete(record);
+    this.#due.delete(record.number);
   }
 
   /** Returns the tail from the awaited record on, or nothing if a start depends on it and the job has diverged. */
@@ -327,7 +341,7 @@ export class Replay {
 
   /** Returns the first start that has yet to be returned after a number, by default that of the awaited record. */
   nextStart(after = this.awaited?.number ?? 0): HistoryRecord | undefined {
-    for (const record of this.#due) if (record.number > after && isStart(record)) return record;
+    for (const record of this.#due.values()) if (record.number > after && isStart(record)) return record;
     return undefined;
   }
 }

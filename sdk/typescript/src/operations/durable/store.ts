@@ -23,7 +23,15 @@ import { type Body, History, type HistoryRecord, isStart } from './rules.js';
 /** The newest format that this SDK reads, in which each new history begins. */
 export const FORMAT = 3;
 /** A worker of an earlier format would ignore these fields, and misread the job. */
-const FORMATS_BY_FIELD: Record<string, number> = { suffix: 2, version: 2, firstFormat: 3, shortKey: 3 };
+const FORMATS_BY_FIELD: Record<string, number> = {
+  suffix: 2,
+  version: 2,
+  firstFormat: 3,
+  shortKey: 3,
+  ordered: 3,
+  deadline: 3,
+  isReference: 3,
+};
 // These six are the cluster's limits.
 const RECORDS_MAX = 10_000;
 const BYTES_MAX = 16 << 20;
@@ -85,6 +93,8 @@ export class Store {
   readonly children = new Map<string, HistoryRecord[]>();
   /** Those from before an import, whose IDs may now belong to unrelated jobs. */
   readonly importedChildren = new Map<string, HistoryRecord[]>();
+  /** The IDs that other jobs had before an import, by their current ones. */
+  readonly formerIds = new Map<string, string>();
   /** Whether an earlier attempt has left records. */
   isResumed = false;
   /** The number of the last record of an earlier attempt, or 0. */
@@ -159,7 +169,7 @@ export class Store {
    */
   async poll(topics: readonly string[]): Promise<[number, number]> {
     const times: [number, number] = [(await this.#delivery.space.connection.transport.clusterTime()) / 1000, now()];
-    if (!topics.some((topic) => this.#pending.get(topic)?.length)) {
+    if (!this.hasMessage(topics)) {
       await this.#read({ afterRecord: this.#lastRecord, afterMessage: this.#lastMessage });
     }
     return times;
@@ -176,6 +186,11 @@ export class Store {
       if (state === 'pending') this.#pending.set(topic, [...(this.#pending.get(topic) ?? []), number]);
     }
     return pages;
+  }
+
+  /** Returns whether the last read has found a pending message on one of the topics. */
+  hasMessage(topics: readonly string[]): boolean {
+    return topics.some((topic) => this.#pending.get(topic)?.length);
   }
 
   /** Returns the number of the topics' earliest message, if it was sent in time. The caller appends its receipt. */
@@ -202,6 +217,13 @@ export class Store {
     throw fullError(`it has ${this.#count} records of ${this.#bytes} bytes, and needs ${characters} more`);
   }
 
+  hasRoomFor(body: Body): boolean {
+    const characters = encode(body).length;
+    return (
+      this.#count + Math.ceil(characters / PART_CHARACTERS) <= RECORDS_MAX && this.#bytes + characters <= BYTES_MAX
+    );
+  }
+
   /** Whether the rest of the history is reserved for the records that a job cannot do without. */
   get isHalfFull(): boolean {
     return 2 * this.#count > RECORDS_MAX || 2 * this.#bytes > BYTES_MAX;
@@ -209,6 +231,18 @@ export class Store {
 
   /** Adds a record now, logs it if it is a failure, and resolves with it once it and its companion are written. */
   async append(fields: Fields, body: Body, companion?: Companion): Promise<HistoryRecord> {
+    const { record, written } = this.#append(fields, body, companion);
+    const error = await written;
+    if (error !== undefined) throw error as Error;
+    return record;
+  }
+
+  /** Adds a note to a routine. The next record is written after it and fails with it, so the caller need not wait. */
+  appendNote(routine: number, body: Body): HistoryRecord {
+    return this.#append({ kind: 'note', parent: routine || undefined }, body).record;
+  }
+
+  #append(fields: Fields, body: Body, companion?: Companion): { record: HistoryRecord; written: Promise<unknown> } {
     // Every call repeats these, or a discard could lose them.
     if ('key' in body) {
       const [{ version }, worker] = [this, this.#workerVersion];
@@ -232,9 +266,7 @@ export class Store {
       this.#enqueue(each),
     );
     if (record.failed) this.#reportFailure(record); // before the write ends, or a crash could leave it in no log
-    const error = await errors.at(-1);
-    if (error !== undefined) throw error as Error;
-    return record;
+    return { record, written: errors.at(-1)! };
   }
 
   /** Logs an error, which a framework may show only to the model. */

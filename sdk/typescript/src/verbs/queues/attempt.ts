@@ -5,12 +5,13 @@
  * error is final or the result cannot be stored. The budget is charged whether or not the result is recorded.
  */
 
+import { hasCode } from '../../codes.js';
 import { ConfigError, TimeoutError, ValidationError } from '../../errors.js';
 import { minorUnit, parseAmount } from '../../money.js';
 import { type Budget, Charge, isSplit, reserveForCall, withExact } from '../../operations/billing/budgets.js';
 import { Bill } from '../../operations/billing/charges.js';
 import { type CallTracker, abortsWork } from '../../operations/call-tracking.js';
-import { handlerError } from '../../operations/consuming/delays.js';
+import { handlerError, RetryLater } from '../../operations/consuming/delays.js';
 import type { LeasedMessage } from '../../operations/consuming/deliveries.js';
 import { type JobSpan, traceAttempt } from '../../operations/consuming/tracing.js';
 import { classify } from '../../operations/consuming/verdicts.js';
@@ -104,7 +105,9 @@ export class Attempt {
         timeout?.signal,
       );
     } catch (thrown) {
-      const error = await handlerError(this.#received.space, thrown);
+      // Its jobs may wait for a person, which is no fault of this attempt.
+      const outlasts = durable?.jobWaits.size && hasCode(this.#job.signal.reason, 'LEASE_RENEWALS_EXHAUSTED');
+      const error = outlasts ? new RetryLater(0) : await handlerError(this.#received.space, thrown);
       await this.#fail(error, timeout?.signal.aborted === true);
     } finally {
       cancelTimer();

@@ -7,18 +7,28 @@
  * A named call also replaces the members that can be reopened, but only if the other results do not decide its `need`.
  */
 
-import { AuthError, ConflictError, CursorExpiredError, StoppedError } from '../../errors.js';
+import { AuthError, ConflictError, CursorExpiredError, NotFoundError, StoppedError } from '../../errors.js';
 import { createOrUndo, sendWithRetries } from '../../operations/background-retry.js';
 import type { TraceFields } from '../../operations/consuming/tracing.js';
 import type { WaitTarget } from '../../operations/deadlocks/reports.js';
-import { callingJob, currentJob } from '../../operations/job-context.js';
+import { block } from '../../operations/durable/job-waits.js';
+import type { JobWait, Target } from '../../operations/durable/routines.js';
+import { callingJob, currentJob, type JobContext } from '../../operations/job-context.js';
 import { HOLD_MS, retryTransient } from '../../operations/long-poll.js';
 import { isOldFailure, reopen } from '../../operations/reopening.js';
 import { isUnfinished, type Task } from '../../operations/tasks.js';
+import { now, startTimer } from '../../runtime/clock.js';
 import { debug } from '../../runtime/log.js';
 import { retryWhileBusy, sendBatch, sendInBulk } from '../../session/batch.js';
 import type { Space } from '../../session/space.js';
-import { operation, type RequestParts, type ResponseOf, type Route, type Wire } from '../../transport/routes.js';
+import {
+  type Operation,
+  operation,
+  type RequestParts,
+  type ResponseOf,
+  type Route,
+  type Wire,
+} from '../../transport/routes.js';
 import type { Reply, SendOptions } from '../../transport/transport.js';
 import { type Address, jobFields } from '../jobs.js';
 import { byEnd, joinNamedGroup } from './named-group.js';
@@ -26,7 +36,7 @@ import type { JobRequest } from './options.js';
 
 const POLL_INTERVAL_MS = 1000; // between reads of all jobs, if the API key cannot read events
 const MAX_SINGLE_READS = 10; // more members than this, or all of them, are read by listing the group's tasks
-const PAGE_SIZE = 100; // small, because results may be large
+export const PAGE_SIZE = 100; // small, because results may be large
 const MAX_REOPENS = 32; // concurrent ones, which the transport combines into one batch
 const RUN_ENDED = 'scope_cancelled';
 const UNNEEDED = 'group_finalized';
@@ -51,19 +61,33 @@ export interface GroupPlan {
   ttlMs: number | undefined;
   /** Whether each job is reported as it ends, instead of all when the group is finalized. */
   incremental: boolean;
+  priority: number | undefined;
+  /** Whether the SDK chose the name, so that only the calling job needs the group. */
+  isPrivate: boolean;
+  /** The wait of a durable caller. */
+  wait: JobWait | undefined;
+  /** Aborts the call with its timeout. */
+  timeOut: () => void;
+}
+
+function cancelByGroup(taskId: string): Operation {
+  return operation('POST /tasks/{taskId}/cancel', { params: { taskId }, body: { byGroup: true } });
 }
 
 export class GatherGroup {
+  id = '';
+  /** The number of jobs that failed or were rejected. */
+  unusableJobs = 0;
   readonly #space: Space;
   readonly #plan: GroupPlan;
   readonly #signal: AbortSignal;
+  readonly #caller: JobContext | undefined;
   readonly #retriedAt: string | undefined;
   /** The members that have not been seen to end, by the ID of their latest generation. */
   readonly #pending = new Map<string, Member>();
   /** The pending jobs whose end the next wait could miss. */
   readonly #unread = new Set<string>();
   readonly #successors = new Set<string>();
-  #id = '';
   #scopeId = '';
   #parentId = '';
   /** The run of the successors, if there are any. It includes the group's run. */
@@ -77,12 +101,13 @@ export class GatherGroup {
     this.#space = space;
     this.#plan = plan;
     this.#signal = signal;
-    this.#retriedAt = callingJob(space)?.retriedAt;
+    this.#caller = callingJob(space);
+    this.#retriedAt = this.#caller?.retriedAt;
   }
 
-  /** Creates or rejoins the group, and submits all jobs, because an earlier caller may have died halfway. */
-  async submit(address: Address, trace: TraceFields): Promise<void> {
-    const [space, signal, { members, name, threshold, ttlMs, incremental }] = [this.#space, this.#signal, this.#plan];
+  /** Creates or rejoins the group. */
+  async join(address: Address): Promise<void> {
+    const [space, signal, { members, name, threshold, ttlMs, isPrivate }] = [this.#space, this.#signal, this.#plan];
     if (name !== undefined) await space.requireLevel(3, 'gather with name', signal);
     [this.#level, this.#parentId] = [await space.featureLevel(signal), address.scopeId];
     const requests = members.map(({ request }) => request);
@@ -93,6 +118,7 @@ export class GatherGroup {
       condition: threshold === undefined ? 'ALL_TERMINAL' : 'N_ACCEPTED',
       threshold,
       callerTaskId: threshold === undefined && this.#level >= 2 ? currentJob()?.taskId : undefined,
+      cancelWithOwner: (isPrivate && this.#level >= 6 && this.#caller !== undefined) || undefined,
     } as const;
     const undo = ({ scopeId }: Wire<'GroupCreated'>): Promise<unknown> =>
       space.call('POST /scopes/{scopeId}/cancel', { params: { scopeId } });
@@ -100,10 +126,16 @@ export class GatherGroup {
       name === undefined
         ? (await createOrUndo(space, 'POST /task-groups', { body: { ...body, ttlMs } }, undo, signal)).body
         : await joinNamedGroup(space, { ...body, name }, requests, signal);
-    [this.#id, this.#scopeId, this.#finalized] = [created.groupId, created.scopeId, created.state === 'FINALIZED'];
+    [this.id, this.#scopeId, this.#finalized] = [created.groupId, created.scopeId, created.state === 'FINALIZED'];
+  }
+
+  /** Joins the group and submits all jobs, because an earlier caller may have died halfway. */
+  async submit(address: Address, trace: TraceFields): Promise<void> {
+    const { members, incremental, priority } = this.#plan;
+    await this.join(address);
     if (incremental && !this.#finalized) await this.#watch(); // get a cursor before any job can end
     const submitted = await this.#submitTasks(
-      requests.map((job) => jobFields(job, address, this.#level, this.#retriedAt, trace)),
+      members.map(({ request }) => ({ ...jobFields(request, address, this.#level, this.#retriedAt, trace), priority })),
     );
     submitted.forEach(({ taskId, created }, index) => {
       this.#pending.set(taskId, members[index]!);
@@ -135,11 +167,35 @@ export class GatherGroup {
   }
 
   /** Returns what the call is blocked on. The group omits successors, so one that must end stands in for it. */
-  waitTarget(unusableJobs: number): WaitTarget {
+  waitTarget(): WaitTarget {
     const { members, threshold = Infinity } = this.#plan;
-    const minEnded = Math.min(threshold + unusableJobs, members.length);
+    const minEnded = Math.min(threshold + this.unusableJobs, members.length);
     const taskId = minEnded === members.length && [...this.#successors].find((id) => this.#pending.has(id));
-    return taskId ? { taskId } : { groupId: this.#id, minEnded };
+    return taskId ? { taskId } : { groupId: this.id, minEnded };
+  }
+
+  /** Returns the `waits` of a pause. None of them has been seen to be over, or the job would restart forever. */
+  #wakeTargets(): Target[] {
+    const { members, threshold } = this.#plan;
+    const outside = this.#finalized
+      ? [...this.#pending.keys()]
+      : [...this.#successors].filter((id) => this.#pending.has(id));
+    const others = outside.map((taskId) => ({ taskId }));
+    const unfinished = this.#pending.size - others.length;
+    const group = { groupId: this.id, keepOnly: unfinished === 0 };
+    if (threshold === undefined) return unfinished > 0 ? [group] : [group, others[0]!]; // all must end anyway
+    const nextEnd = members.length - unfinished + 1;
+    const minEnded = this.#successors.size > 0 ? nextEnd : Math.max(nextEnd, threshold + this.unusableJobs);
+    return [{ ...group, minEnded: Math.min(minEnded, members.length) }, ...others];
+  }
+
+  /** Makes the successors of failed jobs pending, and returns the IDs of the jobs that have one. */
+  async followRetried(failed: ReadonlyMap<string, Member>): Promise<string[]> {
+    if (!this.#plan.incremental && this.#successors.size === 0 && !this.#retriedAt) return []; // all have just been read
+    for (const id of failed.keys()) this.#unread.add(id);
+    const retried = (await this.#readUnread(true)).filter(({ retriedAs }) => retriedAs !== undefined);
+    for (const { id, retriedAs } of retried) this.#replace(failed.get(id)!, retriedAs!);
+    return retried.map(({ id }) => id);
   }
 
   /** Returns a job with its stack trace, which events and lists omit. */
@@ -147,13 +203,15 @@ export class GatherGroup {
     return job.state !== 'FAILED' || 'input' in job ? job : this.#readTask(job.id);
   }
 
-  /** Sends the verdicts and cancels the remaining jobs, unless a named call has no outcome. Never throws. */
+  /** Sends the verdicts and cancels the remaining jobs, unless another call may rejoin them. Never throws. */
   async close(verdicts: ReadonlyMap<string, boolean>, outcome: Outcome | undefined): Promise<void> {
-    if (this.#id === '' || (this.#plan.name !== undefined && outcome === undefined)) return;
+    if (this.#plan.isPrivate && outcome === undefined && this.#caller?.wasCancelled)
+      return this.#write([...this.#pending.keys()].map(cancelByGroup));
+    if (this.id === '' || (this.#plan.name !== undefined && outcome === undefined)) return;
     const ofMembers = this.#finalized ? [] : [...verdicts].filter(([taskId]) => !this.#successors.has(taskId));
     const writes = ofMembers.map(([taskId, accepted]) =>
       operation(`POST /task-groups/{groupId}/tasks/{taskId}/${accepted ? 'accept' : 'reject'}`, {
-        params: { groupId: this.#id, taskId },
+        params: { groupId: this.id, taskId },
       }),
     );
     // The jobs of a cancelled run cannot be reopened, so a missed `need` leaves it to the verdicts to end the group.
@@ -162,11 +220,15 @@ export class GatherGroup {
     const cancelsMembers = keepsRun && this.#plan.members.some(({ indexes }) => indexes.length > 1);
     for (const taskId of this.#reopens ? this.#pending.keys() : []) {
       if (!cancelsMembers && !this.#successors.has(taskId)) continue;
-      writes.push(operation('POST /tasks/{taskId}/cancel', { params: { taskId }, body: { byGroup: true } }));
+      writes.push(cancelByGroup(taskId));
     }
     if (!keepsRun && !this.#finalized) {
       writes.push(operation('POST /scopes/{scopeId}/cancel', { params: { scopeId: this.#scopeId } }));
     }
+    await this.#write(writes);
+  }
+
+  async #write(writes: Operation[]): Promise<void> {
     await sendWithRetries(this.#space, 'failed to cancel the remaining jobs of a gather', () =>
       sendBatch(this.#space, writes).catch((error: unknown) => {
         if (!(error instanceof ConflictError && 'verdict' in error.details)) throw error; // else another caller's stands
@@ -175,7 +237,7 @@ export class GatherGroup {
   }
 
   #submitTasks(jobs: ReturnType<typeof jobFields>[]): Promise<Wire<'GroupSubmitted'>[]> {
-    const [space, params, signal] = [this.#space, { groupId: this.#id }, this.#signal];
+    const [space, params, signal] = [this.#space, { groupId: this.id }, this.#signal];
     if (this.#level < 2) {
       const writes = jobs.map((body) => operation('POST /task-groups/{groupId}/tasks', { params, body }));
       return sendBatch(space, writes, signal);
@@ -248,7 +310,7 @@ export class GatherGroup {
       this.#cursor = nextCursor;
       if (cursor === undefined) this.#markAllUnread();
       for (const { aggregate, payload, task } of events) {
-        if (aggregate.id === this.#id && (payload as { reason?: string }).reason === RUN_ENDED)
+        if (aggregate.id === this.id && (payload as { reason?: string }).reason === RUN_ENDED)
           await this.#throwIfRunEnded();
         if (task !== undefined) included.push(task);
         else if (this.#pending.has(aggregate.id)) this.#unread.add(aggregate.id);
@@ -271,7 +333,7 @@ export class GatherGroup {
       const task = await this.#read('GET /tasks/{taskId}', { params: { taskId }, query }, query.waitMs);
       if (!incremental) return [task];
     } else {
-      const params = { groupId: this.#id };
+      const params = { groupId: this.id };
       const group = await this.#read('GET /task-groups/{groupId}', { params, query }, query.waitMs);
       this.#finalized = group.state === 'FINALIZED';
       if (group.outcomeReason === RUN_ENDED) await this.#throwIfRunEnded();
@@ -284,7 +346,11 @@ export class GatherGroup {
     for (const id of this.#pending.keys()) this.#unread.add(id);
   }
 
-  async #readUnread(): Promise<Task[]> {
+  async #readUnread(mayBeGone = false): Promise<Task[]> {
+    const read = (id: string): Promise<Task | []> =>
+      this.#readTask(id).catch((error: Error) =>
+        mayBeGone && error instanceof NotFoundError ? [] : Promise.reject(error),
+      );
     const [unread, tasks] = [this.#unread, [] as Task[]];
     const members = [...unread].filter((id) => !this.#successors.has(id));
     const wantsAll = members.length > 1 && members.length === this.#plan.members.length;
@@ -297,7 +363,7 @@ export class GatherGroup {
       } while (cursor !== undefined);
     }
     for (const ids = [...unread]; ids.length > 0;) {
-      tasks.push(...(await Promise.all(ids.splice(0, MAX_SINGLE_READS).map((id) => this.#readTask(id)))));
+      tasks.push(...(await Promise.all(ids.splice(0, MAX_SINGLE_READS).map(read))).flat());
     }
     unread.clear();
     return tasks;
@@ -311,6 +377,11 @@ export class GatherGroup {
   async #read<R extends Route>(route: R, parts: RequestParts<R>, holdMs = 0): Promise<ResponseOf<R>> {
     const signal = this.#signal;
     const send = (): Promise<Reply<ResponseOf<R>>> => this.#space.send(operation(route, parts), { holdMs, signal });
-    return (await retryTransient(this.#space, send, { signal })).body;
+    const reading = retryTransient(this.#space, send, { signal });
+    const { wait, timeOut } = this.#plan;
+    if (wait === undefined || holdMs === 0) return (await reading).body;
+    // After a pause, only the long polls have a deadline, because the jobs may have ended in time.
+    const cancelTimer = wait.isResumed ? startTimer(wait.expiresAt - now(), timeOut) : undefined;
+    return (await block(wait, this.#wakeTargets(), reading).finally(cancelTimer)).body;
   }
 }

@@ -1,26 +1,59 @@
-/** In a durable job, `gather` is a step, so a replay sends no job again. */
+/**
+ * In a durable job, `gather` is a step, so a replay sends no job again.
+ *
+ * Its outcome has the results. If they do not fit in the history, it has a reference to their group instead.
+ */
 
+import { NonRetryableError, NotFoundError } from '../../errors.js';
 import { hashArguments } from '../../keys.js';
 import { describe, type Description, rebuild } from '../../operations/durable/exceptions.js';
-import { runStep } from '../../operations/durable/flows.js';
-import { interruptible } from '../../operations/durable/regions.js';
-import { routines } from '../../operations/durable/routines.js';
+import { runStep, type Step } from '../../operations/durable/flows.js';
+import { withJobWait } from '../../operations/durable/job-waits.js';
+import { interruptible, regions } from '../../operations/durable/regions.js';
+import { type JobWait, type Routine, routines } from '../../operations/durable/routines.js';
+import { retryTransient } from '../../operations/long-poll.js';
+import type { Task } from '../../operations/tasks.js';
 import type { Space } from '../../session/space.js';
-import { Job, TaskFailedError } from '../jobs.js';
+import { Job, jobResult, TaskFailedError } from '../jobs.js';
+import { PAGE_SIZE } from './gather-group.js';
 
 type Item = { result: unknown } | { error: Description };
 
-/** Returns the result of `collect`. In a step, that gets the default name of its group. */
-export async function gatherAsStep(
-  space: Space,
-  queue: string,
-  identity: unknown[],
-  collect: (name?: string) => Promise<unknown[]>,
-): Promise<unknown[]> {
-  const [routine, errors] = [routines.getStore(), [TaskFailedError]];
-  if (routine === undefined) return collect();
+interface Reference {
+  name: string;
+  groupId: string;
+  items: ({ input: number } | { error: Description })[];
+}
+
+/** The value of a call, with the index of the input of each item. */
+export interface Collected {
+  results: unknown[];
+  positions: number[];
+  groupId: string;
+}
+
+export interface GatherCall {
+  space: Space;
+  queue: string;
+  /** The task key of each input. */
+  keys: readonly string[];
+  identity: unknown[];
+  timeoutMs: number;
+  /** Whether it runs `accept` or `progress`. */
+  hasCallbacks: boolean;
+  /** In a step, this gets the default name of the group. */
+  collect(name?: string, wait?: JobWait): Promise<Collected>;
+  /** Returns the ID of the named group, without sending a job. */
+  rejoin(name: string): Promise<string>;
+}
+
+export async function gatherAsStep(call: GatherCall): Promise<unknown[]> {
+  const { space, queue, timeoutMs } = call;
+  const routine = routines.getStore();
+  if (routine === undefined) return (await call.collect()).results;
+  const errors = [TaskFailedError];
   let isImported = false;
-  const afterImport = (items: unknown): unknown => ((isImported = true), items);
+  let reference: Reference | undefined;
   const encode = (item: unknown): Item =>
     item instanceof TaskFailedError ? { error: describe(item, errors) } : { result: item };
   const decode = (item: Item): unknown => {
@@ -29,7 +62,76 @@ export async function gatherAsStep(
     const jobId = isImported ? undefined : error.jobId;
     return Object.assign(error, { jobId, job: jobId && new Job(space, jobId, { name: queue }) });
   };
-  const run = async (key: string): Promise<Item[]> => (await collect(key)).map(encode);
-  const step = { name: `gather:${queue}`, identity: hashArguments(['gather', identity]), run, errors, afterImport };
-  return ((await interruptible(() => runStep(routine, step))) as Item[]).map(decode);
+  const step: Step = {
+    name: `gather:${queue}`,
+    identity: hashArguments(['gather', call.identity]),
+    errors,
+    async run(name) {
+      const options = { space, name: 'gather', timeoutMs, canYield: !call.hasCallbacks };
+      const { results, positions, groupId } = await withJobWait(routines.getStore()!, options, (wait) =>
+        call.collect(name, wait),
+      );
+      const items = results.map(encode);
+      reference = {
+        name,
+        groupId,
+        items: items.map((item, at) => ('error' in item ? item : { input: positions[at]! })),
+      };
+      return items;
+    },
+    refer: () => reference,
+    afterImport(recorded) {
+      isImported = true;
+      return recorded;
+    },
+  };
+  return interruptible(async () => {
+    const recorded = (await runStep(routine, step)) as Item[] | Reference;
+    if (Array.isArray(recorded)) return recorded.map(decode);
+    return (await regions.getStore()!.track(resolve(routine, call, recorded, isImported))).map(decode);
+  });
+}
+
+async function resolve(routine: Routine, call: GatherCall, reference: Reference, isImported: boolean): Promise<Item[]> {
+  const { job, keptGroups } = routine.execution;
+  const groupId = isImported ? await call.rejoin(reference.name) : reference.groupId;
+  keptGroups.push(groupId);
+  const keys = new Set(reference.items.flatMap((item) => ('input' in item ? [call.keys[item.input]!] : [])));
+  const jobs = await readResults(call.space, groupId, keys, job.signal).catch((error: unknown) => {
+    if (!(error instanceof NotFoundError)) throw routine.interrupt(error);
+  });
+  if (!jobs || jobs.size < keys.size) {
+    const message =
+      `failed to replay the gather of queue '${call.queue}': its results were too large for the job's history, and ` +
+      'have been purged since. To run its jobs again, retry this job with --from-step.';
+    throw routine.interrupt(new NonRetryableError(message));
+  }
+  return reference.items.map((item) =>
+    'input' in item ? { result: jobResult(jobs.get(call.keys[item.input]!)!) } : item,
+  );
+}
+
+/** Returns the generation that has succeeded of each member with one of the keys. */
+async function readResults(
+  space: Space,
+  groupId: string,
+  keys: Set<string>,
+  signal: AbortSignal,
+): Promise<Map<string, Task>> {
+  const read = <T>(send: () => Promise<T>): Promise<T> => retryTransient(space, send, { signal });
+  const { scopeId } = await read(() => space.call('GET /task-groups/{groupId}', { params: { groupId }, signal }));
+  const jobs = new Map<string, Task>();
+  let cursor: string | undefined;
+  do {
+    const page = await read(() => space.call('GET /tasks', { query: { scopeId, limit: PAGE_SIZE, cursor }, signal }));
+    for (let task of page.tasks.filter(({ taskKey }) => keys.has(taskKey))) {
+      while (task.retriedAs !== undefined) {
+        const params = { taskId: task.retriedAs };
+        task = await read(() => space.call('GET /tasks/{taskId}', { params, signal }));
+      }
+      if (task.state === 'SUCCEEDED') jobs.set(task.taskKey, task);
+    }
+    cursor = page.nextCursor ?? undefined;
+  } while (cursor !== undefined);
+  return jobs;
 }

@@ -6,7 +6,9 @@ import { ConfigError, TimeoutError } from '../../errors.js';
 import { traceSend } from '../../operations/consuming/tracing.js';
 import type { WaitTarget } from '../../operations/deadlocks/reports.js';
 import { waiting } from '../../operations/deadlocks/waits.js';
+import { isLate } from '../../operations/durable/job-waits.js';
 import { regions } from '../../operations/durable/regions.js';
+import type { JobWait } from '../../operations/durable/routines.js';
 import { currentJob, type JobContext, waitingForQueue } from '../../operations/job-context.js';
 import type { Task } from '../../operations/tasks.js';
 import { now, startTimer } from '../../runtime/clock.js';
@@ -15,9 +17,9 @@ import type { Space } from '../../session/space.js';
 import { isOwnSignal } from '../context.js';
 import { type Address, jobResult, taskFailed, TaskFailedError } from '../jobs.js';
 import type { Run } from '../runs.js';
-import { GatherGroup, type Member, type Outcome } from './gather-group.js';
-import { gatherAsStep } from './gather-step.js';
-import type { JobSettings } from './options.js';
+import { GatherGroup, type GroupPlan, type Member, type Outcome } from './gather-group.js';
+import { type Collected, gatherAsStep } from './gather-step.js';
+import { checkPriority, type JobSettings } from './options.js';
 
 export interface GatherOptions<I = unknown, R = unknown> extends Abortable {
   /**
@@ -36,6 +38,8 @@ export interface GatherOptions<I = unknown, R = unknown> extends Abortable {
   progress?: ((done: number, total: number) => unknown) | undefined;
   /** Returns one item for each input, with a `TaskFailedError` for a failed or rejected job. Needs `need: 'all'`. */
   returnExceptions?: boolean | undefined;
+  /** The priority of the jobs, as for `send`. */
+  priority?: number | undefined;
 }
 
 /** What `gather` needs from a queue. */
@@ -47,12 +51,17 @@ interface Source {
 }
 
 export async function gather(queue: Source, given: Iterable<unknown>, options: GatherOptions): Promise<unknown[]> {
-  checkOptions(options, ['name', 'need', 'accept', 'timeout', 'progress', 'returnExceptions', 'signal'], 'gather');
-  const { name, accept, progress, need: wanted = 'all' } = options;
+  checkOptions(
+    options,
+    ['name', 'need', 'accept', 'timeout', 'progress', 'returnExceptions', 'priority', 'signal'],
+    'gather',
+  );
+  const { name, accept, progress, priority, need: wanted = 'all' } = options;
   if (!isList(given)) throw new ConfigError(`gather: expected an array of inputs, not ${show(given)}`);
   if (name !== undefined) checkName(name, 'name');
   checkCallback(accept, 'accept');
   checkCallback(progress, 'progress');
+  checkPriority(priority);
   if (options.returnExceptions && wanted !== 'all') {
     throw new ConfigError('gather: returnExceptions waits for every job, so omit need');
   }
@@ -71,25 +80,32 @@ export async function gather(queue: Source, given: Iterable<unknown>, options: G
   const [threshold, incremental] = [need && fewestJobs(members, need), (need ?? accept ?? progress) !== undefined];
 
   const caller = currentJob();
-  const collect = async (controller: LinkedController, name: string | undefined): Promise<unknown[]> => {
+  const planFor = (controller: LinkedController, defaultName?: string, wait?: JobWait): GroupPlan => {
+    const isPrivate = name === undefined && defaultName !== undefined;
+    const timeOut = (): void => controller.abort(timeoutError(ms, name ?? defaultName, isPrivate));
+    const { ttlMs } = queue.jobs;
+    return { members, name: name ?? defaultName, threshold, ttlMs, incremental, priority, isPrivate, wait, timeOut };
+  };
+  const collect = async (controller: LinkedController, plan: GroupPlan): Promise<Collected> => {
     if (!options.signal?.aborted) caller?.throwIfEnded();
     const [{ signal }, until] = [controller, now() + ms];
-    const cancelTimer = startTimer(ms, () => controller.abort(timeoutError(ms, name)));
-    const group = new GatherGroup(space, { members, name, threshold, ttlMs: queue.jobs.ttlMs, incremental }, signal);
-    const tally = new Tally(space, group, inputs, need, options, signal);
-    const target = (): WaitTarget => group.waitTarget(tally.unusableJobs);
-    const wait = { target, until, signal, abortable: isOwnSignal(options.signal) };
+    const cancelTimer = startTimer(plan.wait?.isResumed ? Infinity : ms, plan.timeOut);
+    const group = new GatherGroup(space, plan, signal);
+    const tally = new Tally(space, group, plan, inputs, need, options, signal);
+    const target = (): WaitTarget => group.waitTarget();
+    const wait = { target, until, signal, abortable: isOwnSignal(options.signal), observer: plan.wait };
     try {
-      return await queue.submitting(signal, (address) =>
+      const results = await queue.submitting(signal, (address) =>
         waitingForQueue(address.mailboxId, async () => {
-          if (name === undefined && caller) warnIfRepeated(queue.name, caller);
+          if (plan.name === undefined && caller) warnIfRepeated(queue.name, caller);
           await traceSend(queue.name, (trace, span) => {
             span.set({ 'messaging.batch.message_count': members.length });
-            return group.submit(address, trace);
+            return busy(group.submit(address, trace));
           });
           return waiting(space, wait, (ending) => abortable(tally.collect(), ending));
         }),
       );
+      return { results, positions: tally.positions, groupId: group.id };
     } finally {
       cancelTimer();
       controller.abort();
@@ -98,10 +114,29 @@ export async function gather(queue: Source, given: Iterable<unknown>, options: G
       else await close();
     }
   };
-  const identity = [keys, wanted, options.returnExceptions ?? false, name ?? null];
-  return gatherAsStep(space, queue.name, identity, (defaultName) =>
-    withController([options.signal, caller?.signal], (controller) => collect(controller, name ?? defaultName)),
-  );
+  return gatherAsStep({
+    space,
+    queue: queue.name,
+    keys,
+    identity: [keys, wanted, options.returnExceptions ?? false, name ?? null],
+    timeoutMs: ms,
+    hasCallbacks: (accept ?? progress) !== undefined,
+    collect: (defaultName, wait) =>
+      withController([options.signal, caller?.signal, wait?.released.signal], (controller) =>
+        collect(controller, planFor(controller, defaultName, wait)),
+      ),
+    rejoin: (defaultName) =>
+      withController([options.signal, caller?.signal], async (controller) => {
+        const group = new GatherGroup(space, planFor(controller, defaultName), controller.signal);
+        await queue.submitting(controller.signal, (address) => group.join(address));
+        return group.id;
+      }),
+  });
+}
+
+/** Passes on work during which a durable caller does not pause. */
+function busy<T>(work: Promise<T>): Promise<T> {
+  return regions.getStore()?.track(work) ?? work;
 }
 
 /** Warns about an unnamed call in a handler that may have made it before, and that has no history to resume from. */
@@ -123,10 +158,9 @@ function fewestJobs(members: readonly Member[], need: number): number {
   return sizes.findIndex((size) => (results += size) >= need) + 1;
 }
 
-function timeoutError(ms: number, name: string | undefined): TimeoutError {
-  const rest = name
-    ? `. Its jobs continue, and the name '${name}' rejoins them`
-    : ', so the remaining jobs were cancelled';
+function timeoutError(ms: number, name: string | undefined, isPrivate: boolean): TimeoutError {
+  const rejoins = isPrivate ? 'the next attempt of this job' : `the name '${name}'`;
+  const rest = name ? `. Its jobs continue, and ${rejoins} rejoins them` : ', so the remaining jobs were cancelled';
   return new TimeoutError(
     `gather: not enough results within ${ms / 1000} s${rest}. Check that a worker serves the queue, or raise timeout.`,
   );
@@ -135,19 +169,22 @@ function timeoutError(ms: number, name: string | undefined): TimeoutError {
 /** Evaluates and counts the jobs of one call as they end. */
 class Tally {
   readonly verdicts = new Map<string, boolean>();
-  /** The number of jobs that failed or were rejected. */
-  unusableJobs = 0;
   /** Set when `need` is decided, unless a callback has thrown. */
   outcome: Outcome | undefined;
   // These are by input index, in order of arrival.
   readonly #accepted = new Map<number, unknown>();
   readonly #unusable = new Map<number, Task>();
+  /** The jobs that ended without a result, by ID. */
+  readonly #failed = new Map<string, Member>();
+  /** The inputs that `progress` has counted, also those that were retried afterwards. */
+  readonly #ended = new Set<number>();
   #reported: Promise<unknown> = Promise.resolve();
   #counting = true;
 
   constructor(
     private readonly space: Space,
     private readonly group: GatherGroup,
+    private readonly plan: GroupPlan,
     private readonly inputs: readonly unknown[],
     private readonly need: number | undefined,
     private readonly options: GatherOptions,
@@ -159,11 +196,33 @@ class Tally {
    * a numeric `need`: that evaluates one job at a time, so that a later call chooses the same results.
    */
   async collect(): Promise<unknown[]> {
-    const inOrder = this.options.name !== undefined && this.need !== undefined;
+    while (this.#counting) {
+      await this.#countUntilDecided();
+      for (const id of this.need === undefined ? await this.group.followRetried(this.#failed) : []) {
+        this.#failed.get(id)!.indexes.forEach((index) => this.#unusable.delete(index));
+        this.#failed.delete(id);
+        this.#counting = true;
+      }
+    }
+    this.outcome = this.#accepted.size < (this.need ?? 0) ? 'missed' : 'reached';
+    return this.#value();
+  }
+
+  /** The index of the input of each item of the value. */
+  get positions(): number[] {
+    if (this.options.returnExceptions) return [...this.inputs.keys()];
+    return [...this.#accepted.keys()].slice(0, this.need).sort((a, b) => a - b);
+  }
+
+  async #countUntilDecided(): Promise<void> {
+    const { wait, timeOut } = this.plan;
+    const inOrder = (this.options.name !== undefined || wait?.isResumed) && this.need !== undefined;
     await new Promise<void>((resolve, reject) => {
       const follow = async (): Promise<void> => {
-        for await (const [job, { indexes }] of this.group.ended()) {
-          const counted = this.#count(job, indexes).then(() => this.#counting || resolve());
+        for await (const [job, member] of this.group.ended()) {
+          if (isLate(wait, job)) return timeOut();
+          if (job.state !== 'SUCCEEDED') this.#failed.set(job.id, member);
+          const counted = busy(this.#count(job, member.indexes)).then(() => this.#counting || resolve());
           if (inOrder) await counted;
           else counted.catch(reject);
           if (!this.#counting || this.signal.aborted) return;
@@ -174,8 +233,6 @@ class Tally {
       this.#counting = false;
       return this.#reported;
     });
-    this.outcome = this.#accepted.size < (this.need ?? 0) ? 'missed' : 'reached';
-    return this.#value();
   }
 
   async #count(job: Task, indexes: readonly number[]): Promise<void> {
@@ -184,11 +241,13 @@ class Tally {
     const good = succeeded && (accept === undefined || Boolean(await accept(result, this.inputs[indexes[0]!])));
     if (!this.#counting || this.signal.aborted) return;
     if (succeeded && (accept ?? this.need) !== undefined) this.verdicts.set(job.id, good);
-    if (!good) this.unusableJobs++;
+    if (!good) this.group.unusableJobs++;
     indexes.forEach((index) => (good ? this.#accepted.set(index, result) : this.#unusable.set(index, job)));
     const [accepted, unusable] = [this.#accepted.size, this.#unusable.size];
     const { need } = this;
     this.#counting = need === undefined ? accepted + unusable < total : accepted < need && total - unusable >= need;
+    if (this.#ended.has(indexes[0]!)) return;
+    indexes.forEach((index) => this.#ended.add(index));
     await (this.#reported = this.#reported.then(() => this.signal.aborted || progress?.(accepted + unusable, total)));
   }
 
@@ -215,7 +274,6 @@ class Tally {
           `Pass returnExceptions: true to get one item for each input. The first error: ${taskFailed(space, first[1]).message}`,
       );
     }
-    const chosen = [...this.#accepted].slice(0, need);
-    return chosen.sort(([a], [b]) => a - b).map(([, result]) => result);
+    return this.positions.map((index) => this.#accepted.get(index));
   }
 }

@@ -16,6 +16,7 @@ import { ttlMs } from '../declarations.js';
 
 const LABEL_CHARACTERS = 120;
 const PARTITION_CHARACTERS = 256;
+const PRIORITY_MAX = 1_000_000;
 const PER_PARTITION_MAX = 1_000_000;
 
 /** Declare these in each producer's definition of the queue. A worker that has one warns about jobs sent without it. */
@@ -156,6 +157,10 @@ function mayPreviewInput({ originId, omitted = [], payload }: Message): boolean 
 function hasDefaultKey({ taskKey = '', payload }: Message, queue: string): boolean {
   if (!/:[0-9a-f]{32}$/.test(taskKey) || isReference(payload)) return false;
   return taskKey === `${queue}:${hashArguments([unpack(payload, 'the input')])}`;
+}
+
+export function checkPriority(priority: number | undefined): void {
+  if (priority !== undefined) checkCount(priority, 'priority', -PRIORITY_MAX, PRIORITY_MAX);
 }
 
 function checkLabel(label: unknown): string {

@@ -27,11 +27,10 @@ import type { Run } from '../runs.js';
 import { checkFunction } from '../wrapper.js';
 import { type FailedOptions, listFailed, retryFailed } from './failed-jobs.js';
 import { gather, type GatherOptions } from './gather.js';
-import { JOB_OPTIONS, type JobOptions, JobSettings } from './options.js';
+import { checkPriority, JOB_OPTIONS, type JobOptions, JobSettings } from './options.js';
 import { delayField, type RetryOptions, RetryPolicy } from './retries.js';
 import { schedule, type ScheduleOptions, unschedule } from './schedules.js';
 
-const PRIORITY_MAX = 1_000_000;
 const REPLAY_SECONDS = 30;
 
 export interface QueueOptions<I = unknown, R = unknown> extends RequirementOptions<R>, RetryOptions, JobOptions<I> {
@@ -51,6 +50,11 @@ export interface QueueOptions<I = unknown, R = unknown> extends RequirementOptio
    * how long other branches may continue after a wait.
    */
   replayTimeout?: Duration | undefined;
+  /**
+   * How long a durable job may only wait for other jobs, such as `'10s'`, before it frees its worker. When they end, its
+   * handler and its unfinished steps start again. By default, it keeps its worker. Needs feature level 6.
+   */
+  pauseAfter?: Duration | undefined;
   /**
    * The version of a durable queue's code. Raise it with a change that the jobs in progress cannot replay, and branch on
    * `jobVersion()`. A worker leaves the jobs of later versions to others. Defaults to 1.
@@ -162,6 +166,7 @@ export class QueueDefinition {
         'budget',
         'durable',
         'replayTimeout',
+        'pauseAfter',
         'version',
         'keepHistory',
         'repeatableTools',
@@ -225,7 +230,7 @@ export class QueueDefinition {
 
   async send(input: unknown, { priority, delay, signal }: SendOptions): Promise<Job> {
     const [request, space] = [this.jobs.request(input), this.run.space.pin()];
-    if (priority !== undefined) checkCount(priority, 'priority', -PRIORITY_MAX, PRIORITY_MAX);
+    checkPriority(priority);
     const ms = delay === undefined ? 0 : delayMs(delay, 'delay');
     let hadFailed = false;
     const submit = (address: Address, submissionId: string): Promise<[string, string]> =>
@@ -277,7 +282,7 @@ export class QueueDefinition {
 }
 
 function durableSettings(options: QueueOptions<never, never>): ExecutionSettings | undefined {
-  const { durable = false, replayTimeout, keepHistory, repeatableTools = [] } = options;
+  const { durable = false, replayTimeout, pauseAfter, keepHistory, repeatableTools = [] } = options;
   if (typeof durable !== 'boolean') throw new ConfigError(`durable: must be true or false, not ${show(durable)}`);
   if (!Array.isArray(repeatableTools) || repeatableTools.some((name) => typeof name !== 'string')) {
     throw new ConfigError(
@@ -288,6 +293,7 @@ function durableSettings(options: QueueOptions<never, never>): ExecutionSettings
   if (!durable) {
     const given = {
       replayTimeout,
+      pauseAfter,
       keepHistory,
       version: version === 1 ? undefined : version,
       repeatableTools: options.repeatableTools?.[0],
@@ -303,6 +309,7 @@ function durableSettings(options: QueueOptions<never, never>): ExecutionSettings
     stallMs,
     version,
     keepMs,
+    pauseMs: pauseAfter === undefined ? undefined : durationMs(pauseAfter, 'pauseAfter'),
     repeatableTools: repeatableTools.map(toolPattern),
   };
 }

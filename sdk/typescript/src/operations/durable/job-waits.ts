@@ -1,0 +1,104 @@
+/** The life cycle of a wait for other jobs: its deadline, its long polls, and what it leaves for a postponement. */
+
+import { now } from '../../runtime/clock.js';
+import { LinkedController } from '../../runtime/signals.js';
+import type { Space } from '../../session/space.js';
+import { callingJob } from '../job-context.js';
+import type { Task } from '../tasks.js';
+import { regions } from './regions.js';
+import { type Execution, type JobWait, OTHER_JOBS, type Routine, type Target } from './routines.js';
+
+/** The cluster's limit for one postponement. */
+export const TARGETS_MAX = 256;
+
+/** Runs the live part of a call, which must abort with `released`. `name` is unique in its routine. */
+export async function withJobWait<T>(
+  routine: Routine,
+  { space, name, timeoutMs, canYield = false }: { space: Space; name: string; timeoutMs: number; canYield?: boolean },
+  work: (wait: JobWait) => Promise<T>,
+): Promise<T> {
+  const { job, store, jobWaits } = routine.execution;
+  const wait: JobWait = {
+    routine,
+    name: `${job.taskId} ${job.delivery.message.attempt} ${name}`, // a failed attempt gets a new timeout
+    isLocal: callingJob(space) !== undefined,
+    canYield,
+    since: now(),
+    expiresAt: Infinity,
+    until: Infinity,
+    isResumed: false,
+    targets: [],
+    isBlocked: false,
+    isCleared: false,
+    released: new LinkedController(),
+  };
+  if (timeoutMs < Infinity) {
+    const clusterMs = await regions.getStore()!.track(space.connection.transport.clusterTime());
+    const note = store.history.notesIn(routine.number, 'deadline').find(({ body }) => body.deadline === wait.name);
+    wait.isResumed = note !== undefined;
+    wait.until = note ? (note.body.until as number) : (clusterMs + timeoutMs) / 1000;
+    wait.expiresAt = now() + 1000 * wait.until - clusterMs;
+  }
+  jobWaits.add(wait);
+  try {
+    return await work(wait);
+  } catch (error) {
+    throw wait.released.signal.aborted ? regions.getStore()!.cut(OTHER_JOBS) : error;
+  } finally {
+    // Even a wait that has ended must wake the job if its caller can no longer act on that.
+    if (!(routine.isClosed || wait.released.signal.aborted)) jobWaits.delete(wait);
+  }
+}
+
+/** Returns whether a job has ended only after a deadline that passed during a pause. */
+export function isLate(wait: JobWait | undefined, { endedAt }: Task): boolean {
+  return wait?.isResumed === true && endedAt !== undefined && Date.parse(endedAt) / 1000 > wait.until;
+}
+
+/** Passes on a long poll. Only meanwhile can the job pause for the wait. */
+export async function block<T>(wait: JobWait, targets: readonly Target[], poll: Promise<T>): Promise<T> {
+  wait.targets = targets;
+  wait.isBlocked = true;
+  try {
+    return await poll;
+  } finally {
+    wait.isBlocked = false;
+  }
+}
+
+/** Notes what the open waits need in order to resume, and chooses the delay and the targets of the postponement. */
+export function preparePostponement(execution: Execution): void {
+  const { job, jobWaits, keptGroups, isPausing } = execution;
+  if (isPausing) jobWaits.forEach(noteDeadline);
+  // No trace leads from a wait to a durable handler, so each is suspected. The end of a job must not shorten a RetryLater.
+  const flags = { suspected: true, ...(!isPausing && { keepOnly: true }) };
+  const awaited = [...jobWaits].flatMap(({ isLocal, targets }) => (isLocal ? targets : []));
+  const targets = [
+    ...awaited.map((target) => ({ ...target, ...flags })),
+    ...keptGroups.map((groupId) => ({ groupId, keepOnly: true })),
+  ];
+  if (isPausing && targets.length > TARGETS_MAX) {
+    job.space.session.warnOnce(
+      `job ${job.taskId} pauses while it waits for ${targets.length} jobs, of which only the first ${TARGETS_MAX} can ` +
+        'wake it. Use `gather` for so many.',
+      `too many targets ${job.delivery.mailboxId}`,
+    );
+  }
+  if (isPausing || targets.length > 0) job.delivery.awaited = targets.slice(0, TARGETS_MAX);
+  execution.stopForWaits();
+}
+
+/** Returns whether the wait's timeout, if it has one, would survive a pause. */
+export function canNoteDeadline({ until, isResumed, routine }: JobWait): boolean {
+  return until === Infinity || isResumed || !routine.execution.store.isHalfFull;
+}
+
+function noteDeadline(wait: JobWait): void {
+  const { routine, name, until } = wait;
+  const { execution } = routine;
+  if (execution.check || (execution.settings.pauseMs === undefined && !wait.released.signal.aborted)) return;
+  if (routine.children.hasUnwrittenTimeouts) routine.writeChildNotes(); // or the replay would wait for those jobs again
+  if (until === Infinity || !canNoteDeadline(wait)) return;
+  execution.pause(wait.expiresAt);
+  if (!wait.isResumed) execution.store.appendNote(routine.number, { deadline: name, until });
+}

@@ -1,0 +1,129 @@
+/**
+ * Decides when an attempt stops waiting for other jobs under its lease.
+ *
+ * One object decides for the whole attempt, or the loser of a race could interrupt the steps of the winner.
+ */
+
+import { now, sleep, startTimer } from '../../runtime/clock.js';
+import { detach } from '../../runtime/detached.js';
+import { debug } from '../../runtime/log.js';
+import { timings } from '../../runtime/timings.js';
+import { canNoteDeadline, TARGETS_MAX } from './job-waits.js';
+import type { Region } from './regions.js';
+import { type JobWait, Phase, type Routine } from './routines.js';
+
+const SETTLE_MS = 200;
+const PAUSE_MS_MAX = 86_400_000; // the job then reports its waits again, in case it has paused in a cycle
+
+/** Watches the waits of one attempt, from its creation until `stop`. */
+export class Pauser {
+  #polledAt = now();
+  #cancelTimer: (() => void) | undefined;
+
+  constructor(
+    private readonly handler: Routine,
+    private readonly region: Region,
+  ) {
+    if (!handler.execution.check) detach(() => this.#schedule());
+  }
+
+  stop(): void {
+    this.#cancelTimer?.();
+    this.#cancelTimer = undefined;
+  }
+
+  #schedule(): void {
+    this.#cancelTimer = startTimer(timings.pauseCheckMs, () => {
+      void this.#check()
+        .catch((error: unknown) => debug('failed to check whether a job can pause: %s', error))
+        .then(() => this.#cancelTimer && this.#schedule());
+    });
+  }
+
+  get #blocked(): JobWait[] {
+    return [...this.handler.execution.jobWaits].filter(
+      ({ isBlocked, released }) => isBlocked && !released.signal.aborted,
+    );
+  }
+
+  async #check(): Promise<void> {
+    const { job, settings } = this.handler.execution;
+    if (this.#blocked.length === 0) return;
+    if (settings.pauseMs === undefined) {
+      if (this.#blocked.some(({ since }) => now() >= since + timings.pauseHintMs)) {
+        this.#warn('keeps its worker while it waits for other jobs. To free it, set pauseAfter.');
+      }
+    } else if ((await job.space.featureLevel()) < 6) {
+      this.#warn("cannot pause, because pauseAfter needs feature level 6. Raise the cluster's level.");
+    } else if (this.#onlyWaits(settings.pauseMs)) {
+      await sleep(SETTLE_MS); // a branch that is between two calls also looks idle if the event loop was blocked
+      if (!this.#onlyWaits(settings.pauseMs + SETTLE_MS)) return;
+      const obstacle = this.#findObstacle();
+      if (obstacle !== undefined) this.#warn(`cannot pause, because ${obstacle}.`);
+      else if (this.#blocked.every(({ isCleared }) => isCleared)) return this.#pause();
+    }
+    if (now() < this.#polledAt + timings.messagePollMs) return;
+    this.#polledAt = now();
+    await this.#yieldToMessages();
+  }
+
+  /** Returns whether every call in progress has waited for so long. */
+  #onlyWaits(ms: number): boolean {
+    const { job, phase, isPausing, progressAt } = this.handler.execution;
+    const steps = new Set(this.#blocked.flatMap(({ routine }) => routine.lineage)).size - 1; // each counts as running
+    const hasEnded = phase === Phase.CLOSED && !isPausing; // so the job may not need its steps
+    return (
+      !hasEnded &&
+      this.region.runningCount === steps &&
+      job.otherWaits === 0 &&
+      now() >= Math.max(this.region.activeAt, progressAt) + ms
+    );
+  }
+
+  #findObstacle(): string | undefined {
+    const { job, keptGroups } = this.handler.execution;
+    const waits = this.#blocked;
+    if (job.holdsResources)
+      return "its code holds a claim, a slot or a budget's reservation. Release that before the wait";
+    if (waits.flatMap(({ targets }) => targets).length + keptGroups.length > TARGETS_MAX) {
+      return `it waits for more than ${TARGETS_MAX} separate jobs. Use \`gather\` for so many`;
+    }
+    if (!waits.every(({ isLocal }) => isLocal)) {
+      return 'it waits for a job of another space. Let that job send it a message instead';
+    }
+    if (waits.every(canNoteDeadline)) return undefined;
+    return 'its history is half full, so the deadline of its wait cannot be recorded. Omit timeout';
+  }
+
+  #pause(): void {
+    const { execution } = this.handler;
+    if (execution.interrupt === undefined) execution.pause(now() + PAUSE_MS_MAX);
+    execution.advance(Phase.CLOSED);
+    this.#blocked.forEach(({ released }) => released.abort());
+  }
+
+  /** Interrupts the gathers that hold up an answered `receive`. Their jobs may be waiting for its reply. */
+  async #yieldToMessages(): Promise<void> {
+    const { execution, topics } = this.handler;
+    const { job, store, settings } = execution;
+    if (topics.length > 0) await store.poll(topics);
+    for (const wait of store.hasMessage(topics) ? this.#blocked : []) {
+      const caller = wait.routine.parent;
+      if (caller === undefined) continue; // a `receive` cuts it off anyway
+      if (wait.canYield && canNoteDeadline(wait) && !job.holdsResources && store.hasMessage(caller.topics)) {
+        execution.pause(now());
+        wait.released.abort();
+      } else if (settings.pauseMs === undefined) {
+        this.#warn(
+          'has a message that it cannot receive while one of its steps waits for other jobs. If those wait for its ' +
+            'reply, set pauseAfter, which lets that step start again.',
+        );
+      }
+    }
+  }
+
+  #warn(text: string): void {
+    const { space, delivery } = this.handler.execution.job;
+    space.session.warnOnce(`${delivery.description} ${text}`, `${text} ${delivery.mailboxId}`);
+  }
+}

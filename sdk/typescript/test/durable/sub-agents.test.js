@@ -1,0 +1,274 @@
+// A lead learns the same about its children at each replay, pauses for them, answers them and cancels them.
+
+import assert from 'node:assert/strict';
+import { randomBytes } from 'node:crypto';
+import { describe } from 'node:test';
+import { setTimeout as sleep } from 'node:timers/promises';
+import {
+  context,
+  LeaseLostError,
+  NonRetryableError,
+  receive,
+  RetryLater,
+  step,
+  TimeoutError,
+} from 'runstate-cluster-sdk';
+import { routines } from '../../dist/operations/durable/routines.js';
+import { eventually, HANG_SECONDS } from '../support/server.js';
+import { useTimings } from '../support/timings.js';
+import { STUCK, test } from './scene.js';
+
+/** Defines sub-agents that return their names. One whose name begins with `slow` first waits until it is released. */
+function subAgents({ rs }, timings) {
+  useTimings({ pauseCheckMs: 20, messagePollMs: 50, cancellationPollMs: 200, ...timings });
+  const agents = { started: [], ids: {}, released: new Set(), failing: new Set() };
+  const handle = async (name) => {
+    const { jobId, signal } = context();
+    agents.started.push(name);
+    agents.ids[name] = jobId;
+    if (agents.failing.has(name)) throw new NonRetryableError('a bug');
+    while (name.startsWith('slow') && !agents.released.has(name)) await sleep(10, undefined, { signal });
+    return name;
+  };
+  return Object.assign(agents, { queue: rs.queue('agents', handle, { concurrency: 8 }) });
+}
+
+async function serve(scene, lead, options, serving = {}) {
+  await scene.start(lead, options);
+  return scene.serve(serving, scene.rs);
+}
+
+const reaches = (job, state) => eventually(async () => (await job.status()).state === state);
+const paused = ({ job }) => reaches(job, 'delayed');
+const result = ({ job }) => job.result({ timeout: HANG_SECONDS });
+const warned = ({ server }, text) => eventually(() => server.warnings.some((each) => each.includes(text)));
+
+const LIMITS = {
+  'a timeout': async ({ queue }) => (await queue.send('slow')).result({ timeout: 0.05 }).catch(() => 'fast'),
+  'a signal': async ({ queue }) =>
+    (await queue.send('slow')).result({ signal: AbortSignal.timeout(200) }).catch(() => 'fast'),
+  'a race with a timer': async ({ queue }) => Promise.race([(await queue.send('slow')).result(), sleep(200, 'fast')]),
+};
+
+describe('a replay', { concurrency: true }, () => {
+  const race = ({ queue }) => Promise.race([queue('slow'), queue('fast')]);
+
+  for (const [how, choose] of Object.entries({ 'a race': race, ...LIMITS })) {
+    test(`has the draft that was chosen by ${how}`, async (scene) => {
+      const agents = subAgents(scene);
+      const lead = async () => {
+        scene.effects.push(await choose(agents));
+        await receive('ok');
+        await agents.queue('slow');
+        await receive('again');
+      };
+      await serve(scene, lead, {}, { checkReplay: true });
+      await paused(scene);
+      agents.released.add('slow');
+      await agents.queue('slow');
+      await scene.job.send('ok', true);
+      await eventually(async () => (await scene.job.steps()).at(-1).name === 'again');
+      await paused(scene);
+      await scene.job.send('again', true);
+      await result(scene);
+      assert.deepEqual([new Set(scene.effects), scene.server.warnings], [new Set(['fast']), []]);
+    });
+  }
+
+  for (const [how, look] of Object.entries(LIMITS)) {
+    test(`waits again if it throws after ${how}`, async (scene) => {
+      const agents = subAgents(scene);
+      const poll = async () => {
+        const draft = await look(agents);
+        await scene.act('acknowledge');
+        agents.released.add('slow');
+        if (draft !== 'slow') throw new RetryLater(0);
+        return draft;
+      };
+      assert.equal(await scene.run(poll, { attempts: 1 }), 'slow');
+    });
+  }
+
+  test('warns and continues if it omits a result', async (scene) => {
+    const { queue } = subAgents(scene);
+    const lead = async () => {
+      const jobs = [await queue.send('a'), await queue.send('b')];
+      if (!scene.again) await Promise.all(jobs.map((job) => job.result()));
+      return receive('ok');
+    };
+    assert.equal(await scene.restart(lead, { approve: true, ...STUCK }), true);
+    await warned(scene, 'has not repeated its waits for other jobs');
+  });
+});
+
+describe('a gather', { concurrency: true }, () => {
+  test('has the result of a job that was retried after it saw the failure', async (scene) => {
+    const { queue, failing, released } = subAgents(scene);
+    failing.add('buggy');
+    await serve(scene, () => queue.gather(['buggy', 'slow'], { progress: (done) => scene.effects.push(done) }));
+    await eventually(() => scene.effects.length);
+    failing.clear();
+    await queue.retryFailed();
+    released.add('slow');
+    assert.deepEqual(await result(scene), ['buggy', 'slow']);
+    assert.deepEqual(scene.effects, [1, 2]);
+  });
+
+  test('gives its priority to its jobs', async (scene) => {
+    const { queue, ids } = subAgents(scene);
+    await scene.run(() => queue.gather(['urgent'], { priority: 5 }));
+    assert.equal((await scene.server.http('GET', `/tasks/${ids.urgent}`)).priority, 5);
+  });
+
+  for (const isPurged of [false, true]) {
+    test(`that does not fit in the history ${isPurged ? 'fails without' : 'is read from'} its group`, async (scene) => {
+      const samples = scene.rs.queue('samples', (n) => scene.effects.push(n) && randomBytes(9).toString('hex'));
+      const seen = [];
+      await scene.start(async () => {
+        routines.getStore().execution.store.hasRoomFor = () => false;
+        seen.push(await samples.gather([0, 1, 2], { accept: (_, n) => n !== 1 }));
+        return receive('ok');
+      });
+      await scene.pause();
+      await scene.server.advance(20 * 86_400);
+      if (isPurged) await scene.job.cancel();
+      await scene.server.advance(20 * 86_400);
+      await (await scene.job.retry()).send('ok', true);
+      assert.match(String(await scene.finish()), isPurged ? /have been purged since/ : /^true$/);
+      assert.deepEqual([seen.at(-1), seen[0].length, scene.effects], [seen[0], 2, [0, 1, 2]]);
+    });
+  }
+
+  for (const pauseAfter of [undefined, 0]) {
+    test(`is cancelled and reopened with a lead whose pauseAfter is ${pauseAfter}`, async (scene) => {
+      const { queue, ids, released, started } = subAgents(scene);
+      await serve(scene, () => queue.gather(['fast', 'slow'], { progress: () => scene.effects.push(1) }), {
+        pauseAfter,
+      });
+      await eventually(() => scene.effects.length && ids.slow);
+      if (pauseAfter === 0) await paused(scene);
+      await scene.job.cancel();
+      await reaches(queue.job(ids.slow), 'cancelled');
+      released.add('slow');
+      await scene.job.retry();
+      assert.deepEqual(await result(scene), ['fast', 'slow']);
+      assert.deepEqual(started.sort(), ['fast', 'slow', 'slow']);
+    });
+  }
+});
+
+describe('a lead', { concurrency: true }, () => {
+  const WAITS = {
+    'a result': (queue) => queue('slow'),
+    'a step': (queue) => step(() => queue('slow'), { name: 'tool' })(),
+    'a gather': async (queue) => (await queue.gather(['fast', 'slow']))[1],
+    'a gather with need': async (queue) =>
+      (await queue.gather(['slow', 'slower', 'fast'], { need: 1, accept: (draft) => draft !== 'fast' }))[0],
+  };
+  for (const [what, wait] of Object.entries(WAITS)) {
+    test(`pauses for ${what}, and replays once`, async (scene) => {
+      const { queue, released } = subAgents(scene);
+      await serve(scene, () => scene.effects.push('start') && wait(queue), { pauseAfter: 0, attempts: 1 });
+      await paused(scene);
+      released.add('slow');
+      assert.deepEqual([await result(scene), scene.effects.length, scene.server.warnings], ['slow', 2, []]);
+    });
+  }
+
+  for (const how of ['result', 'gather']) {
+    for (const end of ['in time', 'late', 'never']) {
+      test(`keeps the timeout of a ${how} through a pause, for a child that ends ${end}`, async (scene) => {
+        const { queue, ids } = subAgents(scene);
+        const wait = () =>
+          how === 'result' ? queue('draft', { timeout: '1h' }) : queue.gather(['draft'], { timeout: '1h' });
+        const leads = await scene.start(() => wait().then(String, (error) => error instanceof TimeoutError), {
+          pauseAfter: 0,
+        });
+        const serveUntil = (only, done) => {
+          const worker = scene.serve({ queues: [only], shutdownTimeout: HANG_SECONDS }, scene.rs);
+          return done.finally(() => worker.stop());
+        };
+        await serveUntil(leads, paused(scene));
+        await scene.server.advance(end === 'in time' ? 3000 : 4200);
+        if (end !== 'never')
+          await serveUntil(
+            queue,
+            eventually(() => ids.draft),
+          );
+        await scene.server.advance(3600);
+        assert.equal(await serveUntil(leads, result(scene)), end === 'in time' ? 'draft' : true);
+      });
+    }
+  }
+
+  const holds = (scene) => () => warned(scene, 'cannot pause, because its code holds');
+  const OTHER_WORK = {
+    step: (scene) => scene.work('search', 2000),
+    sleep: ({ rs }) => rs.sleep('nap', 2),
+    slot: (scene) => scene.rs.slots('gpu', holds(scene), { max: 1 })(),
+    budget: (scene) => scene.rs.budget('tools', holds(scene), { limit: '1', reserve: '0.0004' })(),
+  };
+  for (const [what, work] of Object.entries(OTHER_WORK)) {
+    test(`pauses only after a parallel ${what}`, async (scene) => {
+      const { queue } = subAgents(scene);
+      await serve(scene, () => Promise.all([queue('slow'), work(scene).then(() => scene.act('done'))]), {
+        pauseAfter: 0.5,
+      });
+      await paused(scene);
+      assert.deepEqual(scene.effects, ['done']);
+    });
+  }
+
+  test('keeps its attempt when its lease cannot be renewed', async (scene) => {
+    const { queue, ids, released } = subAgents(scene);
+    const lead = () => scene.effects.push(routines.getStore().execution.job.delivery.lease) && queue.gather(['slow']);
+    await serve(scene, lead, { attempts: 1 });
+    await eventually(() => ids.slow);
+    scene.effects[0].lose(new LeaseLostError('held for a day', { code: 'LEASE_RENEWALS_EXHAUSTED' }));
+    await eventually(() => scene.effects.length === 2);
+    released.add('slow');
+    assert.deepEqual(await result(scene), ['slow']);
+  });
+
+  test('is woken by a result that a receive has cut off', async (scene) => {
+    const { queue, released } = subAgents(scene);
+    const approve = async (order) => (await scene.act(await queue(order))) && receive(order);
+    await serve(scene, () => Promise.all([approve('fast'), approve('slow')]));
+    await paused(scene);
+    released.add('slow');
+    await eventually(() => scene.effects.includes('slow'));
+  });
+
+  for (const [outcome, inStep, pauseAfter] of [
+    ['answers a question during a gather', false, undefined],
+    ['answers a question during a step, with pauseAfter', true, 0],
+    ['names the option if a step holds up a question', true, undefined],
+  ]) {
+    test(outcome, async (scene) => {
+      const { queue, ids, released, started } = subAgents(scene);
+      const gather = () => queue.gather(['slow']);
+      const delegate = inStep ? step(gather, { name: 'tool' }) : gather;
+      const answer = async () => void released.add(await receive('question'));
+      await serve(scene, async () => (await Promise.all([delegate(), answer()]))[0], { pauseAfter });
+      await eventually(async () => ids.slow && (await scene.job.steps()).some(({ kind }) => kind === 'wait'));
+      await scene.job.send('question', 'slow');
+      if (inStep && pauseAfter === undefined) {
+        await warned(scene, 'has a message that it cannot receive');
+        released.add('slow');
+      }
+      assert.deepEqual([await result(scene), started], [['slow'], ['slow']]);
+    });
+  }
+
+  test('restarts at once if it plans for long beside a receive', async (scene) => {
+    const plan = () => scene.work('plan', 1000).then(() => scene.job.send('done', true));
+    const lead = async () => (await Promise.all([plan(), receive('done')]))[1];
+    assert.equal(await scene.run(lead, { pauseAfter: 0, ...STUCK }), true);
+  });
+});
+
+test('a worker suggests pauseAfter to a lead that has waited for long', async (scene) => {
+  const { queue } = subAgents(scene, { pauseHintMs: 0 });
+  await serve(scene, () => queue('slow'));
+  await warned(scene, 'To free it, set pauseAfter');
+});
