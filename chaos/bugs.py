@@ -30,6 +30,7 @@ from runstate_statemachine.machine import Outcome
 from runstate_statemachine.primitives.budgets import reservations
 from runstate_statemachine.primitives.budgets.reservation_handlers import Settle
 from runstate_statemachine.primitives.calls import end_handlers
+from runstate_statemachine.primitives.groups import postponement
 from runstate_statemachine.primitives.groups import state as groups
 from runstate_statemachine.primitives.histories import waits
 from runstate_statemachine.primitives.once import state as once
@@ -441,6 +442,20 @@ def append_without_fencing() -> None:
         return found
 
     replace(history_handlers, "find_leased", make)
+
+
+@bug
+def ignore_an_ended_child() -> None:
+    """A postponement overlooks the awaited jobs that ended during the delivery."""
+
+    def make(store_waits: Callable[..., bool]) -> Callable[..., bool]:
+        def overlook(*given: Any) -> bool:
+            store_waits(*given)
+            return False
+
+        return overlook
+
+    replace(postponement, "_store_waits", make)
 
 
 @bug

@@ -18,6 +18,7 @@ from chaos.workloads import (
     groups,
     holds,
     late_messages,
+    parents,
     partitions,
     pool,
     quota,
@@ -31,7 +32,7 @@ from chaos.workloads.worker import EXPECTED_ERRORS, RUN, Worker
 
 # Concurrent loops per worker. The default is 2.
 LANES = dict.fromkeys(("forget", "once-ttl", "task-ttl", "children", "gather", "groups", "timers"), 1)
-LANES |= dict.fromkeys(("ledgers", "tenants", "schedules", "wakes", "durable", "late-messages"), 1)
+LANES |= dict.fromkeys(("ledgers", "tenants", "schedules", "wakes", "durable", "late-messages", "parents"), 1)
 PAUSE_SECONDS = 0.15
 
 
@@ -58,6 +59,8 @@ async def main(name: str, folder: str, resource_address: str, seed: str, feature
     if int(feature_level) >= 4:
         for workload in (durable, late_messages):
             workload.declare_queues(worker)
+    if int(feature_level) >= 5:
+        parents.declare_queues(worker)
     await prepare(worker)
     always = [asyncio.create_task(worker.verbs.aserve()), asyncio.create_task(watch.watch(worker))]
     rounds = [

@@ -20,6 +20,7 @@ from chaos.workloads import (
     limit_keys,
     node_worker,
     once,
+    parents,
     partitions,
     pool,
     queue,
@@ -62,12 +63,14 @@ ROUNDS: dict[str, Callable[[Worker], Awaitable[None]]] = {
     "wakes": wakes.work,
     "durable": durable.work,
     "late-messages": late_messages.work,
+    "parents": parents.work,
 }
 # The feature level of the rounds and workloads that need more than level 2.
 LEVELS = dict.fromkeys(("once-ttl", "task-ttl", "expiry", "children", "caps"), 3)
 LEVELS |= dict.fromkeys(("ledgers", "tenants", "partitions", "schedules", "wakes"), 3)
 LEVELS |= dict.fromkeys(("durable", "durable-messages", "durable-steps", "late-messages"), 4)
 LEVELS |= dict.fromkeys(("durable in Node", "late-messages in Node"), 4)
+LEVELS["parents"] = 5  # a run that starts there is raised to level 6
 RECOVERY_SECONDS = 15.0  # how long the clients continue after the last fault
 ROUND_SECONDS = 10.0  # the maximum duration of a round during recovery, on an idle machine
 
@@ -98,6 +101,7 @@ INVARIANTS: dict[str, tuple[str, Callable[[Evidence], Iterator[str]]]] = {
     "durable-messages": ("a durable job receives each message once, in its topic's order", durable.check_messages),
     "durable-steps": ("a step never runs again after its outcome is recorded", durable.check_steps),
     "late-messages": ("a message between a poll and the postponement wakes a durable job", late_messages.check),
+    "parents": ("the end of its children wakes a paused job", parents.check),
 }
 # What a workload must have exercised. Otherwise its checker would pass without evidence.
 COVERAGE: dict[str, tuple[str, Callable[[Evidence], Iterator[str]]]] = {
@@ -105,6 +109,7 @@ COVERAGE: dict[str, tuple[str, Callable[[Evidence], Iterator[str]]]] = {
     "partitions": ("jobs wait for their partitions in every way", partitions.check_coverage),
     "schedules": ("schedules skip times, are updated and outlive the faults", schedules.check_coverage),
     "wakes": ("workers wake both delayed and running jobs", wakes.check_coverage),
+    "parents": ("children end during and just before a pause", parents.check_coverage),
     "durable": (
         "durable jobs are replaced and replayed, and try stale tokens",
         partial(node_worker.check_each_sdk, durable.check_coverage),

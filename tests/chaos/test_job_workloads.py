@@ -3,7 +3,7 @@
 import pytest
 
 from chaos.checks.verdicts import check_workers
-from chaos.workloads import partitions, schedules, timers, wakes
+from chaos.workloads import parents, partitions, schedules, timers, wakes
 from chaos.workloads.registry import COVERAGE
 from tests.chaos.test_generations import event, expect
 from tests.chaos.test_workloads import evidence, fact
@@ -88,6 +88,12 @@ def test_a_scheduled_job_receives_its_time(seconds, violation):
 def test_a_job_continues_when_it_is_woken(steps, delay_ms, violation):
     events = [event(f"task.{step}", "a", delayMs=delay_ms) for step in steps.split()]
     expect(wakes.check(evidence(fact(1, "wakes.woke", task="a"), events=events)), violation)
+
+
+@pytest.mark.parametrize(("steps", "violation"), [("postponed woken succeeded", None), ("postponed", "did not wake")])
+def test_a_parent_continues_when_its_child_ends(steps, violation):
+    events = [event(f"task.{step}", "a", delayMs=86_400_000) for step in steps.split()]
+    expect(parents.check(evidence(fact(1, "parents.sent", task="a"), events=events)), violation)
 
 
 def test_a_run_must_exercise_the_workloads_of_its_feature_level():

@@ -47,6 +47,9 @@ class Trace:
         checked = {call.tag for call in self.calls if call.tag.endswith(".check") and call.released.done()}
         return bool(checked - {call.tag.replace(".end", ".check") for call in self.calls if call.kind == "effect"})
 
+    def asker_of(self, tag):
+        return next(call.owner for call in self.calls if call.tag == tag)
+
     def open_questions(self):
         return sorted({call.tag for call in self.calls if call.kind in ("ask", "ask-any")} - self.answered)
 

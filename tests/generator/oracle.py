@@ -25,17 +25,17 @@ class Oracle:
         tag = f"{node['id']}.{value}"
         children = node["children"]
         match node["kind"]:
-            case "sequence" | "step" | "loop":
+            case "sequence" | "step" | "loop" | "sub-agent":
                 for child in children * (2 if node["kind"] == "loop" else 1):
                     value = self._run(child, value, finished)
             case "version":
                 value = self._run(children[self._version - 1], value, finished)
-            case "parallel":
+            case "parallel" | "sub-agents":
                 branches = [set(finished) for _ in children]
                 results = [self._run(child, value, own) for child, own in zip(children, branches, strict=True)]
                 finished.update(*branches)
                 value = None if None in results else mix(*results)
-            case "effect" | "model" | "stream" | "plain" | "child" | "once":
+            case "effect" | "model" | "stream" | "plain" | "child" | "once" | "race" | "question":
                 self._expect([tag], finished)
                 value = mix(tag)
             case "failing-effect" | "failing-model":
@@ -53,6 +53,8 @@ class Oracle:
                 value = mix(tag, "answer") if self._answered is None or tag in self._answered else None
             case "timer":
                 value = mix(tag) if self._answered is None else None
+            case "timeout":
+                value = mix(tag, "timeout")
             case "emit":
                 pass
             case unknown:

@@ -2,7 +2,7 @@
 
 import hashlib
 import random
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import count
 
 DEPTH = 2
@@ -34,6 +34,18 @@ COMPOUND = {
     "loop": 2,  # runs its children twice, so that only their order tells equal calls apart
     "version": 1,  # runs its first child in a job of version 1, and otherwise its second
 }
+TREE_LEAVES = {
+    "race": 4,  # two sub-agents, of which the first can end only after its lead has seen the second win
+    "timeout": 3,  # a sub-agent that can end only after its lead's wait has timed out
+    "question": 3,  # a gathered sub-agent asks its lead, which answers in a parallel branch
+}
+TREE_COMPOUND = {
+    "sub-agent": 3,  # runs its child as a job of the same queue
+    "sub-agents": 3,  # gathers its children as such jobs
+    "parallel": 2,
+    "step": 1,
+    "loop": 1,
+}
 
 
 @dataclass(frozen=True)
@@ -44,17 +56,25 @@ class Style:
         leaves: The weights of the nodes without children.
         bare_leaves: The same in a parallel branch that is not a step. Without them, every branch is a step.
         finishes_branches: Whether a job must do all the work that it can before it sleeps.
+        compounds: The weights of the nodes with children.
+        queue: The queue of its jobs. That of "leads" has `pause_after`.
     """
 
     leaves: dict[str, int]
     bare_leaves: dict[str, int] | None = None
     finishes_branches: bool = True
+    compounds: dict[str, int] = field(default_factory=COMPOUND.copy)
+    queue: str = "programs"
 
 
 STYLES = {
     "step-branches": Style(RECORDED | UNRECORDED),
     # Beside a wait, a slow worker leaves a bare branch until the next wake.
     "bare-branches": Style(RECORDED | UNRECORDED, bare_leaves=RECORDED | {"once": 3}, finishes_branches=False),
+    # A lead sleeps while its sub-agents work.
+    "trees": Style(
+        RECORDED | TREE_LEAVES | {"child": 2}, finishes_branches=False, compounds=TREE_COMPOUND, queue="leads"
+    ),
 }
 
 
@@ -80,12 +100,14 @@ def generate(style, seed):
         return block("step", depth, style.leaves)
 
     def draw(depth, leaves):
-        weights = COMPOUND if rng.random() < 0.3 * depth else leaves
+        weights = style.compounds if rng.random() < 0.3 * depth else leaves
         [kind] = rng.choices(list(weights), list(weights.values()))
         match kind:
             case "parallel":
                 return node(kind, [branch(depth - 1) for _ in range(rng.randint(2, 3))])
-            case "version":
+            case "sub-agent":
+                return node(kind, [block("sequence", depth - 1, leaves)])
+            case "version" | "sub-agents":
                 return node(kind, [block("sequence", depth - 1, leaves) for _ in range(2)])
             case "step":
                 return block(kind, depth - 1, style.leaves)

@@ -18,6 +18,7 @@ class Call:
     tag: str
     key: str | None  # the idempotency key of a step, a child job or a `once` call
     worker: int  # the workers of a trial are numbered from 1
+    owner: str | None = None  # the ID of the job that waits for the answer to a question
     released: Future = field(default_factory=Future, repr=False)
 
 

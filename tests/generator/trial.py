@@ -11,7 +11,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 import runstate.testing
-from chaos.harness import node_sdk
+from chaos.harness import http, node_sdk
 from chaos.harness.builds import ROOT, tree_environ
 from chaos.harness.processes import Program
 from chaos.harness.waiting import HANG_SECONDS, eventually
@@ -66,13 +66,14 @@ class Trial(ExitStack):
         self._folder = Path(self.enter_context(TemporaryDirectory()))
         self._server = self.enter_context(runstate.testing.server())
         self.enter_context(self._provider)
-        queue = self._server.client(run="generated", timeout=HANG_SECONDS).queue("programs")
+        self._client = self._server.client(run="generated", timeout=HANG_SECONDS)
         interruptions = self._rng.sample([self._kill, self._stop, self._cancel], 3)
         versions = self._rng.choice([(1, 1, 2), (1, 2, 1), (1, 2, 2)])
         shares = [self._rng.uniform(0.3, 0.9) for _ in interruptions]
         for number, interrupt in enumerate(interruptions):
             batch = list(self._traces.values())[number :: len(interruptions)]
             for trace in batch:
+                queue = self._client.queue(trace.style.queue)
                 self._jobs[trace.name] = queue.send({"name": trace.name, "program": trace.program})
             self._start_worker(versions[number])
             self._drive_into_step(batch, shares[number])
@@ -125,7 +126,8 @@ class Trial(ExitStack):
             if not needs_clock:
                 break
         else:
-            self._server.advance(TIMER_SECONDS)
+            if not self._has_running_jobs():  # or the leases of sub-agents would expire
+                self._server.advance(TIMER_SECONDS)
         # A job that replays forever repeats calls, and must not pass for progress.
         return any(self._traces[call.job].is_first_run(call) for call in held)
 
@@ -147,7 +149,8 @@ class Trial(ExitStack):
         questions = trace.open_questions()
         if questions and (is_asleep or self._rng.random() < 0.2):
             tag = self._rng.choice(questions)
-            job.send(tag.partition(".")[0], mix(tag, "answer"))
+            asker = self._client.queue(trace.style.queue).job(trace.asker_of(tag))
+            asker.send(tag.partition(".")[0], mix(tag, "answer"))
             trace.answered.add(tag)
         return is_asleep and not questions
 
@@ -155,6 +158,12 @@ class Trial(ExitStack):
         if text := "; ".join(problems):
             self._culprit = trace.name
             raise AssertionError(f"{trace.name}: {text}")
+
+    def _has_running_jobs(self):
+        path = f"/v1/spaces/{self._server.space_id}/tasks?state=RUNNING&limit=1"
+        return http.call(self._server.url, "GET", path, key=self._server.api_key, within_seconds=HANG_SECONDS).body[
+            "tasks"
+        ]
 
     def _states(self):
         return {name: job.status().state for name, job in self._jobs.items()}
@@ -223,7 +232,7 @@ class Trial(ExitStack):
         """Free what the last worker held. The server may grant it more until it has noticed the closed connections."""
 
         def is_free():
-            was_free = "running" not in self._states().values()
+            was_free = not self._has_running_jobs()
             self._server.advance(2 * LEASE_SECONDS)
             return was_free
 

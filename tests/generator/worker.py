@@ -99,23 +99,26 @@ class Interpreter:
         self.children = runstate.queue("children", self.mode.adapt(self.act), **options)
         durable = {"durable": True, "version": settings["version"], "replay_timeout": hang_seconds}
         self.programs = runstate.queue("programs", self.mode.adapt(self.handle), **durable, **options)
+        self.leads = runstate.queue("leads", self.mode.adapt(self.handle), pause_after=0.5, **durable, **options)
 
     async def serve(self):
         """Serve until SIGTERM. The children's queue stops last, or a parent would wait for another worker."""
         stop = asyncio.Event()
         async with asyncio.TaskGroup() as group:
             group.create_task(runstate.aserve(queues=[self.children], signal=stop, handle_signals=False))
-            await runstate.aserve(queues=[self.programs])
+            await runstate.aserve(queues=[self.programs, self.leads])
             stop.set()
 
     async def handle(self, job):
-        return await self.run(job["name"], job["program"], mix(job["name"], str(runstate.job_version())))
+        return await self.run(
+            job["name"], job["program"], job.get("value") or mix(job["name"], str(runstate.job_version()))
+        )
 
     async def run(self, job, node, value):
         mode = self.mode
         children = node["children"]
         tag = f"{node['id']}.{value}"
-        call = {"job": job, "kind": node["kind"], "tag": tag}
+        call = {"job": job, "kind": node["kind"], "tag": tag, "owner": runstate.context().job_id}
         match node["kind"]:
             case "sequence":
                 return await self.run_each(job, children, value)
@@ -160,6 +163,56 @@ class Interpreter:
             case "emit":
                 await mode.verb(runstate, "emit", "progress")
                 return value
+        return await self.run_tree(job, node, value)
+
+    async def run_tree(self, job, node, value):
+        """Run a node that involves sub-agents. Only those have the kinds `gate` and `asker`."""
+        mode = self.mode
+        tag = f"{node['id']}.{value}"
+
+        def task(program):
+            return {"name": job, "program": program, "value": value}
+
+        async def start(kind):
+            return await mode.verb(self.leads, "send", task(node | {"kind": kind}))
+
+        async def answer():
+            asker = await mode.verb(runstate, "receive", tag)
+            await mode.verb(self.leads.job(asker), "send", "answer", value)
+
+        match node["kind"]:
+            case "sub-agent":
+                return await mode.verb(self.leads, "call", task(node["children"][0]))
+            case "sub-agents":
+                return mix(*await mode.verb(self.leads, "gather", map(task, node["children"])))
+            case "race":
+                gate = await start("gate")
+                fast = await start("effect")
+                results = []
+
+                async def finish(sub_agent):
+                    results.append(await mode.verb(sub_agent, "result"))
+                    if sub_agent is fast:
+                        await mode.verb(gate, "send", "open", "late")
+
+                await mode.parallel([finish(gate), finish(fast)])
+                return results[0]
+            case "timeout":
+                gate = await start("gate")
+                try:
+                    return await mode.verb(gate, "result", timeout=0.2)
+                except runstate.TimeoutError:
+                    await mode.verb(gate, "send", "open", "timeout")
+                    return mix(tag, await mode.verb(gate, "result"))
+            case "gate":
+                return await mode.verb(runstate, "receive", "open")
+            case "question":
+                asker = task(node | {"kind": "asker", "lead": runstate.context().job_id})
+                [result], _ = await mode.parallel([mode.verb(self.leads, "gather", [asker]), answer()])
+                return result
+            case "asker":
+                await mode.verb(self.leads.job(node["lead"]), "send", tag, runstate.context().job_id)
+                return await self.run(job, node | {"kind": "effect"}, await mode.verb(runstate, "receive", "answer"))
         raise ValueError(f"the worker has no case for {node['kind']!r}")
 
     async def run_each(self, job, nodes, value):

@@ -1,7 +1,7 @@
 // A worker that interprets generated programs. It is the TypeScript version of tests/generator/worker.py.
 
 import { createHash } from 'node:crypto';
-import runstate, { Meter } from 'runstate-cluster-sdk';
+import runstate, { Meter, TimeoutError } from 'runstate-cluster-sdk';
 
 const settings = JSON.parse(process.argv[2]);
 const { queueOptions, version } = settings;
@@ -13,6 +13,7 @@ const once = runstate.once(act, { name: 'once', lease: queueOptions.lease });
 const childQueue = runstate.queue('children', (call) => act(call), queueOptions);
 const durable = { durable: true, version, replayTimeout: hangTimeout };
 const programs = runstate.queue('programs', handle, { ...durable, ...queueOptions });
+const leads = runstate.queue('leads', handle, { ...durable, ...queueOptions, pauseAfter: 0.5 });
 
 /** The error of a `failing-effect` node. */
 class EffectError extends Error {}
@@ -21,14 +22,14 @@ function mix(...parts) {
   return createHash('sha256').update(parts.join('|')).digest('hex').slice(0, 8);
 }
 
-function handle({ name, program }) {
-  return run(name, program, mix(name, runstate.jobVersion()));
+function handle({ name, program, value }) {
+  return run(name, program, value ?? mix(name, runstate.jobVersion()));
 }
 
 async function run(job, node, value) {
   const { kind, id, children } = node;
   const tag = `${id}.${value}`;
-  const call = { job, kind, tag };
+  const call = { job, kind, tag, owner: runstate.context().jobId };
   switch (kind) {
     case 'sequence':
       return runEach(job, children, value);
@@ -79,6 +80,49 @@ async function run(job, node, value) {
     case 'emit':
       await runstate.emit('progress');
       return value;
+    default:
+      return runTree(job, node, value);
+  }
+}
+
+async function runTree(job, node, value) {
+  const { kind, id, children } = node;
+  const tag = `${id}.${value}`;
+  const task = (program) => ({ name: job, program, value });
+  const start = (kind) => leads.send(task({ ...node, kind }));
+  switch (kind) {
+    case 'sub-agent':
+      return leads(task(children[0]));
+    case 'sub-agents':
+      return mix(...(await leads.gather(children.map(task))));
+    case 'race': {
+      const gate = await start('gate');
+      const fast = await start('effect');
+      const results = [gate.result(), fast.result()];
+      const first = await Promise.race(results);
+      await gate.send('open', 'late');
+      await Promise.all(results);
+      return first;
+    }
+    case 'timeout': {
+      const gate = await start('gate');
+      return gate.result({ timeout: 0.2 }).catch(async (error) => {
+        if (!(error instanceof TimeoutError)) throw error;
+        await gate.send('open', 'timeout');
+        return mix(tag, await gate.result());
+      });
+    }
+    case 'gate':
+      return runstate.receive('open');
+    case 'question': {
+      const asker = task({ ...node, kind: 'asker', lead: runstate.context().jobId });
+      const answer = async () => leads.job(await runstate.receive(tag)).send('answer', value);
+      const [[result]] = await Promise.all([leads.gather([asker]), answer()]);
+      return result;
+    }
+    case 'asker':
+      await leads.job(node.lead).send(tag, runstate.context().jobId);
+      return run(job, { ...node, kind: 'effect' }, await runstate.receive('answer'));
     default:
       throw new Error(`the worker has no case for '${kind}'`);
   }
@@ -135,7 +179,7 @@ function request(send, call, key = null) {
 // The children's queue stops last, or a parent would wait for another worker.
 const stop = new AbortController();
 await Promise.all([
-  runstate.serve({ queues: [programs] }).then(() => stop.abort()),
+  runstate.serve({ queues: [programs, leads] }).then(() => stop.abort()),
   runstate.serve({ queues: [childQueue], signal: stop.signal, handleSignals: false }),
 ]);
 process.exit(0);

@@ -64,15 +64,71 @@ while (['waiting', 'running'].includes((await job.status()).state)) await sleep(
 stop.abort();
 await worker;
 """
+# The lead times out, gathers more than its history holds, and pauses for a job that is approved after the import.
+PYTHON_LEAD = """
+import contextlib, json, sys, threading, time
+import runstate
+from runstate._operations.durable.store import Store
+
+Store.has_room_for = lambda store, body: False
+child = runstate.queue("child", lambda n: print("child", n) or n)
+clerk = runstate.queue("clerk", lambda _: runstate.receive("ok"), durable=True)
+
+@runstate.queue("lead", durable=True, pause_after=0)
+def lead(_):
+    early = None
+    with contextlib.suppress(runstate.TimeoutError):
+        early = clerk.send("a").result(timeout=0)
+    return [early, *child.gather([1, 2]), clerk("a")]
+
+job = lead.send("a")
+if sys.argv[-1] == "approve":
+    clerk.send("a").send("ok", "yes")
+threading.Thread(target=runstate.serve, kwargs={"signal": (stop := threading.Event())}, daemon=True).start()
+if sys.argv[-1] == "approve":
+    print(json.dumps(job.result(int(sys.argv[-2]))))
+while job.status().state in ("waiting", "running"):
+    time.sleep(0.02)
+stop.set()
+"""
+TYPESCRIPT_LEAD = """
+import { setTimeout as sleep } from 'node:timers/promises';
+import runstate from 'runstate-cluster-sdk';
+import { Store } from './dist/operations/durable/store.js';
+
+Store.prototype.hasRoomFor = () => false;
+const child = runstate.queue('child', (n) => (console.log(`child ${n}`), n));
+const clerk = runstate.queue('clerk', () => runstate.receive('ok'), { durable: true });
+async function handle() {
+  return [await clerk('a', { timeout: 0 }).catch(() => null), ...(await child.gather([1, 2])), await clerk('a')];
+}
+const job = await runstate.queue('lead', handle, { durable: true, pauseAfter: 0 }).send('a');
+const approves = process.argv.at(-1) === 'approve';
+if (approves) await (await clerk.send('a')).send('ok', 'yes');
+const stop = new AbortController();
+const worker = runstate.serve({ signal: stop.signal });
+if (approves) console.log(JSON.stringify(await job.result({ timeout: Number(process.argv.at(-2)) })));
+while (['waiting', 'running'].includes((await job.status()).state)) await sleep(20);
+stop.abort();
+await worker;
+"""
 
 
+@pytest.mark.parametrize(
+    ("python", "typescript", "children", "result"),
+    [
+        (PYTHON, TYPESCRIPT, [1, 0, -1, 2], [1, "yes", False, -1, 0]),
+        (PYTHON_LEAD, TYPESCRIPT_LEAD, [1, 2], [None, 1, 2, "yes"]),
+    ],
+    ids=["waits for a message", "waits for a job"],
+)
 @pytest.mark.parametrize("language", ["python", "typescript"])
 @served
-async def test_a_replay_has_the_results_of_its_child_jobs(api, move, language):
+async def test_a_replay_has_the_results_of_its_child_jobs(api, move, language, python, typescript, children, result):
     if language == "typescript" and (problem := node_sdk.node_problem()):
         pytest.skip(problem)
     command = (
-        [sys.executable, "-c", PYTHON] if language == "python" else ["node", "--input-type=module", "-e", TYPESCRIPT]
+        [sys.executable, "-c", python] if language == "python" else ["node", "--input-type=module", "-e", typescript]
     )
 
     async def run(action):
@@ -81,6 +137,6 @@ async def test_a_replay_has_the_results_of_its_child_jobs(api, move, language):
         line = [*command, str(BEFORE_EXPIRY_SECONDS), action]
         return (await asyncio.to_thread(subprocess.check_output, line, **options)).splitlines()
 
-    assert await run("wait") == ["child 1", "child 0", "child -1", "child 2"]
+    assert await run("wait") == [f"child {n}" for n in children]
     await move(api, format_=4)
-    assert list(map(json.loads, await run("approve"))) == [[1, "yes", False, -1, 0]]
+    assert list(map(json.loads, await run("approve"))) == [result]
