@@ -75,6 +75,16 @@ def test_a_replay_that_omits_a_result_warns_and_continues(scene, agents, caplog)
     assert "has not repeated its waits for other jobs" in caplog.text
 
 
+def test_the_note_on_an_open_wait_gives_way_in_a_full_history(scene, agents, monkeypatch):
+    async def lead():
+        await cancelled_caller(agents)
+        agents.released.add("slow")
+        return [await scene.act(number) for number in range(4)][-1]
+
+    monkeypatch.setattr(store, "RECORDS_MAX", 10)
+    assert scene.run(lead) == "did 3"
+
+
 def test_a_polling_loop_fills_no_history(scene, agents):
     async def lead():
         job = await agents.queue.asend("slow")

@@ -223,7 +223,8 @@ class DurableCall:
         if self.execution.stopping.is_set():
             raise self.interrupt(RetryLater(0))
         try:
-            self.store.require_room()
+            with self.store.lock:
+                self.store.require_room()
         except RunstateError as error:
             raise self.interrupt(error) from None
 
@@ -253,7 +254,7 @@ class DurableCall:
             is_late = self.routine.is_unwinding or clock.monotonic() >= execution.closes_at
         if is_late and execution.restarts_for_late_calls:
             execution.resumes_at = clock.monotonic()
-        elif is_late:
+        elif is_late and any(each.topics for each in self.routine.lineage()):  # else it has only got a thread now
             report(
                 f"job {execution.job.delivery.message['taskId']} pauses for a message, so its parallel call of "
                 f"{made.name!r} starts only at its next wake. After a wait, other branches continue only while they "

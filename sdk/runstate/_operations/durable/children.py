@@ -144,7 +144,7 @@ class _ResultCall:
                 # Unless the routine has gone on beside this wait before, its next call may need the ending.
                 if replay.is_next(note) or (abandoned_after is None and _is_call(replay.awaited)):
                     return
-                self._notes.has_withheld |= _is_call(replay.awaited)
+                self._notes.has_withheld |= replay.next_start(0) is not None
                 turn = self._routine.waiting.setdefault(note, Flag())
             if abandoned_after and clock.monotonic() < self._began_at + abandoned_after + TIMEOUT_MARGIN_SECONDS:
                 execution.progress_at = max(execution.progress_at, clock.monotonic())  # its timeout will fire again
@@ -153,7 +153,8 @@ class _ResultCall:
                 execution.progress_at = clock.monotonic()
                 self._routine.skip_notes(is_stalled=True)
                 return
-            await self._call.wait(AnyOf([turn, execution.closed]), min(stalls_at - clock.monotonic(), POLL_SECONDS))
+            longest = math.inf if abandoned_after == 0 else POLL_SECONDS  # thousands can be open at once
+            await self._call.wait(AnyOf([turn, execution.closed]), min(stalls_at - clock.monotonic(), longest))
 
     # ------------------------------------------------------------------ live work
 

@@ -31,7 +31,8 @@ class HoldUpWatch:
             return None
         self._due_at = math.inf
         # Ending it cuts off a slow clean-up, and leaves a thread running beside the replay.
-        must_end = execution.settings.pause_seconds is not None or self._fails_anyway()
+        has_cause = execution.interrupt is not None or execution.resumes_at < math.inf
+        must_end = (has_cause and execution.settings.pause_seconds is not None) or self._fails_anyway()
         remedy = "The job keeps its worker until it does. To end such attempts, set the queue's pause_after=."
         report(
             f"job {execution.job.delivery.message['taskId']} was interrupted {execution.stall_seconds:g} s ago, but "

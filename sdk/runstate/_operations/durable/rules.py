@@ -103,9 +103,12 @@ class History:
         """Return the newest start or model call of any routine."""
         return self._newest_with("key")
 
+    def records_with(self, field: str) -> list[Record]:
+        """Return the records of all routines that have a field."""
+        return [each for routine in self._routines.values() for each in routine.values() if field in each.body]
+
     def _newest_with(self, field: str) -> Record | None:
-        records = (each for routine in self._routines.values() for each in routine.values() if field in each.body)
-        return max(records, key=lambda record: record.number, default=None)
+        return max(self.records_with(field), key=lambda record: record.number, default=None)
 
     def trial(self, task_id: str) -> Record | None:
         """Return the note of the version that this generation tries, unless a newer call has recorded a version."""

@@ -197,13 +197,17 @@ class Store:
 
     def require_room(self, records: int = 2, characters: int = 1_000) -> None:
         """Raise NonRetryableError unless the history can take more. The defaults are what any call needs."""
-        if self._count + records > RECORDS_MAX or self._bytes + characters > BYTES_MAX:
+        if not self._fits(records, characters):  # a job must not fail because of the notes on its open waits
+            self.discard([note for note in self.history.records_with("timeouts") if not note.body["timeouts"]])
+        if not self._fits(records, characters):
             raise _full_error(f"it has {self._count} records of {self._bytes} bytes, and needs {characters} more")
 
     def has_room_for(self, body: Fields) -> bool:
         characters = len(_encode(body))
-        parts = -(-characters // PART_CHARACTERS)
-        return self._count + parts <= RECORDS_MAX and self._bytes + characters <= BYTES_MAX
+        return self._fits(-(-characters // PART_CHARACTERS), characters)
+
+    def _fits(self, records: int, characters: int) -> bool:
+        return self._count + records <= RECORDS_MAX and self._bytes + characters <= BYTES_MAX
 
     @property
     def is_half_full(self) -> bool:

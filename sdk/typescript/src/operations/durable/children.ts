@@ -115,7 +115,7 @@ class ResultCall {
       const awaitsCall = 'key' in replay.awaited!.body;
       // Unless the routine has gone on beside this wait before, its next call may need the ending.
       if (awaitsCall && abandonedAfter === undefined) return;
-      children.hasWithheld ||= awaitsCall;
+      children.hasWithheld ||= replay.nextStart(0) !== undefined;
       const firesAgain = abandonedAfter && now() < this.#beganAt + 1000 * abandonedAfter + TIMEOUT_MARGIN_MS;
       if (firesAgain) execution.progressAt = now();
       const ms = Math.max(since, execution.progressAt) + NOTE_STALL_SHARE * execution.settings.stallMs - now();
@@ -123,7 +123,8 @@ class ResultCall {
         execution.progressAt = now();
         return routine.skipNotes(true);
       }
-      await abortable(routine.sleepUntilTurn(note, Math.min(ms, POLL_MS)), this.signal);
+      const longestMs = abandonedAfter === 0 ? Infinity : POLL_MS; // thousands can be open at once
+      await abortable(routine.sleepUntilTurn(note, Math.min(ms, longestMs)), this.signal);
     }
   }
 

@@ -127,8 +127,13 @@ export class History {
     return this.#newestWith('key');
   }
 
+  /** Returns the records of all routines that have a field. */
+  recordsWith(field: string): HistoryRecord[] {
+    return [...this.#routines.values()].flatMap((routine) => [...routine].filter(({ body }) => field in body));
+  }
+
   #newestWith(field: string): HistoryRecord | undefined {
-    const records = [...this.#routines.values()].flatMap((routine) => [...routine].filter(({ body }) => field in body));
+    const records = this.recordsWith(field);
     return records.sort((a, b) => a.number - b.number).at(-1);
   }
 

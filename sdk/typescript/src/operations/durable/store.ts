@@ -213,15 +213,20 @@ export class Store {
 
   /** Throws `NonRetryableError` unless the history can take more. The defaults are what any call needs. */
   requireRoom(records = 2, characters = 1000): void {
-    if (this.#count + records <= RECORDS_MAX && this.#bytes + characters <= BYTES_MAX) return;
+    if (this.#fits(records, characters)) return;
+    // A job must not fail because of the notes on its open waits.
+    this.discard(this.history.recordsWith('timeouts').filter(({ body }) => Object.keys(body.timeouts!).length === 0));
+    if (this.#fits(records, characters)) return;
     throw fullError(`it has ${this.#count} records of ${this.#bytes} bytes, and needs ${characters} more`);
   }
 
   hasRoomFor(body: Body): boolean {
     const characters = encode(body).length;
-    return (
-      this.#count + Math.ceil(characters / PART_CHARACTERS) <= RECORDS_MAX && this.#bytes + characters <= BYTES_MAX
-    );
+    return this.#fits(Math.ceil(characters / PART_CHARACTERS), characters);
+  }
+
+  #fits(records: number, characters: number): boolean {
+    return this.#count + records <= RECORDS_MAX && this.#bytes + characters <= BYTES_MAX;
   }
 
   /** Whether the rest of the history is reserved for the records that a job cannot do without. */
