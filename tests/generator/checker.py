@@ -40,6 +40,8 @@ class Trace:
     def may_have_lost(self, worker, kind):
         """Return whether a worker could not keep an effect. A shutdown waits only for steps and recorded calls."""
         is_unrecorded = kind == "embedding" or (kind == "once" and self.style.bare_leaves is not None)
+        # A step's error is dropped if the shutdown has already interrupted a parallel branch.
+        is_unrecorded |= kind == "failing-effect"
         return worker in self.lost_by or (is_unrecorded and worker in self.stopped_by)
 
     def is_checking_stream(self):
