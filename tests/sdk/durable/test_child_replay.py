@@ -113,7 +113,34 @@ def test_a_routine_that_raises_after_a_replayed_timeout_waits_again(scene, agent
     assert scene.effects == ["acknowledge"]
 
 
+@pytest.mark.parametrize(("in_step", "result"), [(True, "fast"), (False, "slow")])
+def test_failures_after_an_approval_keep_the_timeout_or_warn(scene, agents, caplog, in_step, result):
+    async def publish():
+        if runstate.context().attempt < 3:
+            raise OSError("no connection")
+
+    async def lead():
+        draft = await own_timeout(agents)
+        await runstate.areceive("ok")
+        await (step(publish) if in_step else publish)()
+        return draft
+
+    scene.start(lead)
+    with serving(scene.client):
+        wait_for(lambda: scene.job.status().state == "delayed")
+        agents.finish("slow")
+        scene.job.send("ok", True)
+        assert scene.job.result(HANG_SECONDS) == result
+    assert ("may not cover their results" in caplog.text) != in_step
+
+
 # ---------------------------------------------------------------------- gather
+
+
+def test_accept_can_wait_for_a_person(scene, agents):
+    assert scene.restart(
+        lambda: agents.queue.agather(["a"], accept=lambda *_: runstate.areceive("ok")), approve=True
+    ) == ["a"]
 
 
 def test_a_gather_has_the_result_of_a_job_that_was_retried_after_it_saw_the_failure(scene, agents):

@@ -120,6 +120,22 @@ def test_other_work_and_held_resources_put_off_the_pause(scene, agents, memory_s
         agents.released.add("slow")
 
 
+def test_a_running_accept_puts_off_the_pause(scene, agents):
+    async def accept(draft, _):
+        await asyncio.sleep(0.7)
+        scene.effects.append(draft)
+
+    scene.start(lambda: agents.queue.agather(["fast", "slow"], accept=accept), pause_after=0.2)
+    with serving(scene.client):
+        wait_for(lambda: "fast" in agents.ids)
+        agents.queue.job(agents.ids["fast"]).result(HANG_SECONDS)
+        scene.job.wake()  # in case a slow start has let it pause before that result
+        wait_until_paused(scene.job)
+        assert "fast" in scene.effects
+        scene.job.cancel()
+        agents.released.add("slow")
+
+
 def test_the_last_job_to_join_a_cycle_gets_a_deadlock_error(scene):
     async def ask_lead(_):
         await until(lambda: scene.again)

@@ -254,7 +254,7 @@ class DurableCall:
             is_late = self.routine.is_unwinding or clock.monotonic() >= execution.closes_at
         if is_late and execution.restarts_for_late_calls:
             execution.resumes_at = clock.monotonic()
-        elif is_late and any(each.topics for each in self.routine.lineage()):  # else it has only got a thread now
+        elif is_late and any(each.topics for each in self.routine.lineage()):  # a pause for jobs wakes by itself
             report(
                 f"job {execution.job.delivery.message['taskId']} pauses for a message, so its parallel call of "
                 f"{made.name!r} starts only at its next wake. After a wait, other branches continue only while they "
@@ -270,7 +270,7 @@ class DurableCall:
         try:
             with self.store.lock:
                 self.routine.write_child_notes()
-                if kind in (*STARTS, "outcome") and not fields.get("failed"):
+                if kind != "note":
                     self.routine.children.has_withheld = False
                 record, written = self.store.append(kind, self.routine.number, body, **fields)
         except RunstateError as error:

@@ -129,6 +129,13 @@ def _forget_timeouts(routine: Routine, error: BaseException) -> bool:
     is_polling = routine.children.has_withheld and early_errors.find_unread(routine) is None
     with routine.execution.store.lock:
         routine.children.discard(even_if_followed=is_polling)
+        has_received = any(each.receives for each in routine.execution.store.history.records_in(routine.number))
+    if is_polling and has_received:
+        report(
+            f"job {routine.execution.job.delivery.message['taskId']} raised after it had only replayed its history, so "
+            "it waits again for the jobs that it had gone on without. A message that it has received, such as an "
+            "approval, may not cover their results. To keep the first outcome, put that wait into a step."
+        )
     return is_polling
 
 

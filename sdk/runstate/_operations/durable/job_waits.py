@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import AsyncIterator, Coroutine, Mapping, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Coroutine, Iterator, Mapping, Sequence
+from contextlib import asynccontextmanager, contextmanager
 from typing import Any, TypeVar
 
 from runstate._operations.deadlocks.waits import Wait
@@ -55,6 +55,20 @@ async def open_wait(
         # Even a wait that has ended must wake the job if its caller can no longer act on that.
         if not (routine.is_closed or wait.released.is_set()):
             call.execution.job_waits.pop(wait, None)
+
+
+@contextmanager
+def evaluating(wait: JobWait | None) -> Iterator[None]:
+    """Keep the job from pausing for a gather. Its routine is not busy, or a `receive` in `accept` would be held up."""
+    if wait is None:
+        yield
+        return
+    wait.evaluations += 1
+    try:
+        yield
+    finally:
+        wait.routine.active_at = clock.monotonic()
+        wait.evaluations -= 1
 
 
 def seconds_left(wait: JobWait) -> float:

@@ -65,7 +65,7 @@ class Pauser:
         *_, handler = waits[0].routine.lineage()
         steps = len(routines) - 1  # each of which counts as running, and as a busy call while it has a caller
         calls = sum(len(routine.busy) for routine in routines)
-        if len(handler.running) != steps or calls > steps:
+        if len(handler.running) != steps or calls > steps or any(wait.evaluations for wait in waits):
             return False
         is_ending = execution.resumes_at < math.inf or execution.interrupt is not None
         if not is_ending and (calls < steps or execution.phase is not Phase.OPEN):

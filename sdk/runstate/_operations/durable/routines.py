@@ -103,6 +103,7 @@ class JobWait:
         is_resumed: Whether an earlier delivery has noted that deadline.
         targets: What it last saw unfinished, as the `waits` of a postponement.
         blocked: While it is in a long poll, the wait that deadlock detection watches.
+        evaluations: The number of its results that the program's code is evaluating.
         released: Ends its long poll with an interrupt.
     """
 
@@ -115,6 +116,7 @@ class JobWait:
     is_resumed: bool = False
     targets: Sequence[Mapping[str, Any]] = ()
     blocked: Wait | None = None
+    evaluations: int = 0
     released: Flag = field(default_factory=Flag)
 
 

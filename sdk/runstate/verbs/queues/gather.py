@@ -10,7 +10,6 @@ import asyncio
 import inspect
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
 from itertools import accumulate
 from typing import Any
 
@@ -77,7 +76,7 @@ class GatherCall:
         """Send the jobs, and evaluate them until the call is decided. Then close the group."""
         tally = self.tally
         try:
-            with self._busy():
+            with job_waits.evaluating(self.group.wait):
                 await run_async(self.group.submit(*self._plan(tasks)))
             while not tally.is_decided:
                 await self._evaluate_all(until)
@@ -140,7 +139,7 @@ class GatherCall:
                 while evaluated:
                     evaluating.discard(evaluated[-1])
                     evaluated.pop().result()
-                with self._busy():
+                with job_waits.evaluating(self.group.wait):
                     await self.tally.report_progress()
         finally:
             unfinished: list[asyncio.Future[Any]] = [*reading, *evaluating]
@@ -152,12 +151,8 @@ class GatherCall:
         """Return whether `_evaluate` will not wait, so that it needs no task."""
         return self._accept is None and job["state"] == "SUCCEEDED" and not payloads.is_reference(job["outcome"])
 
-    def _busy(self) -> AbstractContextManager[None]:
-        """Return a block during which a durable caller does not pause."""
-        return nullcontext() if self.group.wait is None else self.group.wait.routine.busy_with()
-
     async def _evaluate(self, job: Task) -> None:
-        with self._busy():
+        with job_waits.evaluating(self.group.wait):
             await self._count(job)
 
     async def _count(self, job: Task) -> None:

@@ -89,6 +89,25 @@ describe('a replay', { concurrency: true }, () => {
     });
   }
 
+  for (const inStep of [true, false]) {
+    test(`${inStep ? 'keeps' : 'warns if it forgets'} a timeout after an approval and two failures`, async (scene) => {
+      const agents = subAgents(scene);
+      const publish = () => assert.equal(context().attempt, 3);
+      await serve(scene, async () => {
+        const draft = await LIMITS['a timeout'](agents);
+        await receive('ok');
+        await (inStep ? step(publish, { name: 'publish' }) : publish)();
+        return draft;
+      });
+      await paused(scene);
+      agents.released.add('slow');
+      await agents.queue('slow');
+      await scene.job.send('ok', true);
+      assert.equal(await result(scene), inStep ? 'fast' : 'slow');
+      assert.equal(scene.server.warnings.join().includes('may not cover their results'), !inStep);
+    });
+  }
+
   test('warns and continues if it omits a result', async (scene) => {
     const { queue } = subAgents(scene);
     const lead = async () => {
@@ -112,6 +131,13 @@ describe('a gather', { concurrency: true }, () => {
     released.add('slow');
     assert.deepEqual(await result(scene), ['buggy', 'slow']);
     assert.deepEqual(scene.effects, [1, 2]);
+  });
+
+  test('lets accept wait for a person, or never return', async (scene) => {
+    const { queue } = subAgents(scene);
+    const accept = (draft) => (draft === 'a' ? new Promise(() => {}) : receive('ok'));
+    const lead = () => queue.gather(['a', 'b'], { need: 1, accept });
+    assert.deepEqual(await scene.restart(lead, { approve: true, replayTimeout: '10m' }), ['b']);
   });
 
   test('gives its priority to its jobs', async (scene) => {

@@ -92,6 +92,14 @@ function forgetTimeouts(routine: Routine, error: unknown): boolean {
   if (routine.execution.check || (endsAttempt(error) && !(error instanceof RetryLater))) return false;
   const isPolling = routine.children.hasWithheld && !findUnread(routine);
   routine.children.discard(isPolling);
+  const { job, store } = routine.execution;
+  if (isPolling && store.history.recordsIn(routine.number).some(({ receives }) => receives)) {
+    job.space.session.warn(
+      `job ${job.taskId} threw after it had only replayed its history, so it waits again for the jobs that it had gone ` +
+        'on without. A message that it has received, such as an approval, may not cover their results. To keep the ' +
+        'first outcome, put that wait into a step.',
+    );
+  }
   return isPolling;
 }
 

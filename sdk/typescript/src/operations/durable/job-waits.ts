@@ -29,6 +29,7 @@ export async function withJobWait<T>(
     isResumed: false,
     targets: [],
     isBlocked: false,
+    evaluations: 0,
     isCleared: false,
     released: new LinkedController(),
   };
@@ -48,6 +49,16 @@ export async function withJobWait<T>(
     // Even a wait that has ended must wake the job if its caller can no longer act on that.
     if (!(routine.isClosed || wait.released.signal.aborted)) jobWaits.delete(wait);
   }
+}
+
+/** Keeps the job from pausing for a gather. The work does not count as running, because `accept` may never return. */
+export function evaluating<T>(wait: JobWait | undefined, work: Promise<T>): Promise<T> {
+  if (wait === undefined) return work;
+  wait.evaluations++;
+  return work.finally(() => {
+    wait.routine.execution.progressAt = now();
+    wait.evaluations--;
+  });
 }
 
 /** Returns whether a job has ended only after a deadline that passed during a pause. */

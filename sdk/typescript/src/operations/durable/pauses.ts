@@ -76,6 +76,7 @@ export class Pauser {
       !hasEnded &&
       this.region.runningCount === steps &&
       job.otherWaits === 0 &&
+      this.#blocked.every(({ evaluations }) => evaluations === 0) &&
       now() >= Math.max(this.region.activeAt, progressAt) + ms
     );
   }

@@ -95,6 +95,8 @@ export interface JobWait {
   targets: readonly Target[];
   /** Whether it is in a long poll. */
   isBlocked: boolean;
+  /** The number of its results that the program's code is evaluating. */
+  evaluations: number;
   /** Whether the cluster knows of it, and suspects no deadlock. */
   isCleared: boolean;
   /** Ends it with an interrupt. */
@@ -459,7 +461,7 @@ export class Routine {
   async append(fields: Fields, body: Body, companion?: Companion): Promise<HistoryRecord> {
     try {
       this.writeChildNotes();
-      if (isStart(fields) || (fields.kind === 'outcome' && !fields.failed)) this.children.hasWithheld = false;
+      if (fields.kind !== 'note') this.children.hasWithheld = false;
       return await this.execution.store.append({ ...fields, parent: this.number || undefined }, body, companion);
     } catch (error) {
       throw this.interrupt(error);

@@ -6,7 +6,7 @@ import { ConfigError, TimeoutError } from '../../errors.js';
 import { traceSend } from '../../operations/consuming/tracing.js';
 import type { WaitTarget } from '../../operations/deadlocks/reports.js';
 import { waiting } from '../../operations/deadlocks/waits.js';
-import { isLate } from '../../operations/durable/job-waits.js';
+import { evaluating, isLate } from '../../operations/durable/job-waits.js';
 import { regions } from '../../operations/durable/regions.js';
 import type { JobWait } from '../../operations/durable/routines.js';
 import { currentJob, type JobContext, waitingForQueue } from '../../operations/job-context.js';
@@ -100,7 +100,7 @@ export async function gather(queue: Source, given: Iterable<unknown>, options: G
           if (plan.name === undefined && caller) warnIfRepeated(queue.name, caller);
           await traceSend(queue.name, (trace, span) => {
             span.set({ 'messaging.batch.message_count': members.length });
-            return busy(group.submit(address, trace));
+            return evaluating(plan.wait, group.submit(address, trace));
           });
           return waiting(space, wait, (ending) => abortable(tally.collect(), ending));
         }),
@@ -132,11 +132,6 @@ export async function gather(queue: Source, given: Iterable<unknown>, options: G
         return group.id;
       }),
   });
-}
-
-/** Passes on work during which a durable caller does not pause. */
-function busy<T>(work: Promise<T>): Promise<T> {
-  return regions.getStore()?.track(work) ?? work;
 }
 
 /** Warns about an unnamed call in a handler that may have made it before, and that has no history to resume from. */
@@ -222,7 +217,7 @@ class Tally {
         for await (const [job, member] of this.group.ended()) {
           if (isLate(wait, job)) return timeOut();
           if (job.state !== 'SUCCEEDED') this.#failed.set(job.id, member);
-          const counted = busy(this.#count(job, member.indexes)).then(() => this.#counting || resolve());
+          const counted = evaluating(wait, this.#count(job, member.indexes)).then(() => this.#counting || resolve());
           if (inOrder) await counted;
           else counted.catch(reject);
           if (!this.#counting || this.signal.aborted) return;
