@@ -24,6 +24,7 @@ from runstate_statemachine.core.context import View
 from runstate_statemachine.core.declarations import READ, query
 from runstate_statemachine.diagnostics.holders import hold_name
 from runstate_statemachine.diagnostics.queue_stats import NO_WORKER_MS, last_served_ms, ready_since_ms
+from runstate_statemachine.diagnostics.tasks.awaited import WaitReader
 from runstate_statemachine.diagnostics.waiters import WaiterFilter, blocked_at, needed_money, summarize_resource
 from runstate_statemachine.leasing import wait_queue
 from runstate_statemachine.leasing.leases import Lease
@@ -138,8 +139,8 @@ def message_reasons(view: View, message: Message) -> tuple[int, list[Reason]]:
         reason = Reason("DELAYED", f"it is delayed and becomes ready at {until}", until)
         if message.postponed and message.task:
             text = f"its handler postponed it; it becomes ready at {until}, or earlier with `runstate wake`"
-            if message.history_format:
-                text = f"its handler waits for a message or has postponed it, until {until} at the latest"
+            if (waits := WaitReader(view).waits_for(message)) is not UNSET:
+                text = f"its handler waits for {'a message' if waits.messages else 'other jobs'}"
             reason = Reason("POSTPONED", text, until)
         return 0, [reason, *_pause_reasons(queue)]
     if status.state == LEASED:

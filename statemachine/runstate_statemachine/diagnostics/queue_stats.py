@@ -18,6 +18,7 @@ from runstate_statemachine.core.context import View
 from runstate_statemachine.core.declarations import READ, query
 from runstate_statemachine.diagnostics import partition_stats
 from runstate_statemachine.diagnostics.partition_stats import PartitionView
+from runstate_statemachine.diagnostics.tasks.awaited import WaitingCount, WaitReader
 from runstate_statemachine.primitives.histories.records import FORMAT_MAX
 from runstate_statemachine.primitives.queues import activity as queue_activity
 from runstate_statemachine.primitives.queues import dispatch, partitions, requirements
@@ -28,6 +29,7 @@ from runstate_statemachine.primitives.queues.dispatch import BucketKey
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
 from runstate_statemachine.primitives.queues.records import (
     DISPATCH,
+    DURABLE_IN_QUEUE,
     FORMAT_COUNTS,
     LEASED,
     LEASED_IN_QUEUE,
@@ -255,6 +257,7 @@ class QueueView(Response, frozen=True, kw_only=True):
     """Statistics of a queue.
 
     `failed` counts the failed tasks that have not been retried, and `dead` the dead letters.
+    `waiting` counts the tasks that wait for a message. It is absent if there are certainly none.
     `paused` is true while the queue delivers nothing.
     `oldestReadyAt` is when the oldest ready message became ready, without those that a partition holds back.
     `longestSince` is when the longest running attempt started.
@@ -286,6 +289,7 @@ class QueueView(Response, frozen=True, kw_only=True):
     missing_format: int | UnsetType = UNSET
     needs: list[Wanted]
     durable: int | UnsetType = UNSET
+    waiting: WaitingCount | UnsetType = UNSET
     partition_count: int
     partial: bool | UnsetType = UNSET
 
@@ -318,7 +322,7 @@ def get(view: View, request: GetQueueStats) -> QueueNow:
 def list_all(view: View, request: ListQueueStats) -> QueueList:
     """List the statistics of all queues, oldest queue first.
 
-    A page has fewer than `limit` queues if they span many runs or distinct requirements.
+    A page has fewer than `limit` queues if they span many runs, distinct requirements or durable tasks.
     """
     found: list[QueueView] = []
     known: ShortageCache = {}
@@ -341,6 +345,9 @@ def _queue_view(view: View, stats: QueueStats) -> QueueView:
     since_ms = None if oldest is None or oldest.lease is None else oldest.lease.since_ms
     usual_ms = queue_activity.median_duration_ms(view, queue.id)
     waiting = unserved(view, stats)
+    reader = WaitReader(view)
+    for_messages = reader.count_waiting(view.rows(MESSAGES).ordered(DURABLE_IN_QUEUE, queue.id))
+    stats.scanned += max(reader.reads, reader.examined)
     is_overdue = waiting is not None and view.read_now_ms - waiting.since_ms >= NO_WORKER_MS
     return QueueView(
         mailbox_id=queue.id,
@@ -361,6 +368,7 @@ def _queue_view(view: View, stats: QueueStats) -> QueueView:
         missing_format=(waiting.history_format or UNSET) if waiting and is_overdue else UNSET,
         needs=[_ready_group_view(view, queue, group) for group in stats.ready[:READY_GROUPS_MAX]],
         durable=sum(lane.size for group in stats.ready for lane in group.durable) or UNSET,
+        waiting=for_messages if for_messages.count or for_messages.partial else UNSET,
         partition_count=partition_stats.count(view, queue.id),
         partial=stats.partial or len(stats.ready) > READY_GROUPS_MAX or UNSET,
     )

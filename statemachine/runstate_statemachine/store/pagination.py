@@ -38,6 +38,7 @@ def page(
     stop: Callable[[R], bool] = lambda _: False,
     more_groups: Sequence[Hashable] = (),
     on_row: Callable[[], None] = lambda: None,
+    is_full: Callable[[], bool] = lambda: False,
 ) -> tuple[list[R], str | None]:
     """Return up to `limit` rows of a group and the cursor of the next page, which is None at the end.
 
@@ -50,6 +51,7 @@ def page(
         stop: Ends the list before the first row for which it returns True.
         more_groups: Groups to merge into the list. The index must declare `key`.
         on_row: Called for each row that is examined. An operation passes `Context.search`.
+        is_full: Ends the page early, for a `matches` that reads other records. It must be False at first.
     """
     found: list[R] = []
     groups = (group, *more_groups)
@@ -62,7 +64,7 @@ def page(
     last_key, size = None, 0
     keys_of = rows.backwards_keys if reverse else rows.ordered_keys
     for examined, key in enumerate(merge(*[keys_of(index, one, after) for one in groups], reverse=reverse)):
-        if len(found) == limit or examined == EXAMINED_MAX or (by_size and size >= PAGE_BYTES_MAX):
+        if len(found) == limit or examined == EXAMINED_MAX or (by_size and size >= PAGE_BYTES_MAX) or is_full():
             return found, encode_cursor(index.order(rows[last_key]))
         on_row()
         last_key = key

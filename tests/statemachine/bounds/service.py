@@ -26,7 +26,7 @@ class Service(Driver):
 
     Args:
         size: The number of customers at their cap. Each has a run, a budget key, a partition with a waiting job, a
-            postponed job, and a job in a full queue.
+            job that awaits a message, and a job in a full queue.
         others: The number of requests that also use every other primitive.
 
     Attributes:
@@ -138,8 +138,11 @@ class Service(Driver):
         self.make("", "budgets.charge", budget_id=self.budget, scope_id=run, holder="ann", amount="10", work_key=key)
         self.send("jobs", run, partition=key)
         assert self.do("tasks.admit", **self.poll("jobs")).status == 204
-        self.send("approvals", run)
-        self.make("", "messages.postpone", delay_ms=HOUR_MS, **self.take("approvals"))
+        self.send("approvals", run, parent_id=self.shared_task)
+        delivery = self.take("approvals")
+        wait = {"number": 1, "kind": "wait", "name": "approval", "body": ""}
+        self.make("", "messages.append-steps", format=1, records=[wait], **delivery)
+        self.make("", "messages.postpone", delay_ms=HOUR_MS, **delivery)
         self.send("full", run)
 
     def _add_jobs(self, run, n):

@@ -113,6 +113,18 @@ export interface components {
             };
             partial: boolean;
         };
+        AwaitedGroup: {
+            id: string;
+            scopeId: string;
+            members: number;
+            pending: number;
+        };
+        AwaitedMessage: {
+            step: number;
+            topics: string[];
+            since: string;
+            until: string | null;
+        };
         AwaitedTarget: {
             taskId?: string | null;
             groupId?: string | null;
@@ -384,6 +396,10 @@ export interface components {
             causes: components["schemas"]["Cause"][];
             partial: boolean;
         };
+        Child: {
+            task: components["schemas"]["TaskView"];
+            children: number;
+        };
         ClaimGranted: {
             claimId: string;
             key: string;
@@ -627,6 +643,16 @@ export interface components {
             budget?: string;
             key?: string;
         };
+        Family: {
+            ancestors: components["schemas"]["TaskLink"][];
+            moreAncestors: boolean;
+            counts: {
+                [key: string]: number;
+            };
+            waiting: components["schemas"]["WaitingCount"];
+            children: components["schemas"]["Child"][];
+            nextCursor: string | null;
+        };
         FiredTimer: {
             id: string;
             token: string;
@@ -730,6 +756,7 @@ export interface components {
             originId?: string | null;
             traceparent?: string | null;
             tracestate?: string | null;
+            parentId?: string | null;
             input?: unknown;
             label?: string | null;
             useRun?: boolean;
@@ -1118,6 +1145,7 @@ export interface components {
             originId?: string | null;
             traceparent?: string | null;
             tracestate?: string | null;
+            parentId?: string | null;
             label?: string | null;
             useRun?: boolean;
             partition?: string | null;
@@ -1140,6 +1168,7 @@ export interface components {
             originId?: string | null;
             traceparent?: string | null;
             tracestate?: string | null;
+            parentId?: string | null;
             label?: string | null;
             useRun?: boolean;
             partition?: string | null;
@@ -1372,6 +1401,7 @@ export interface components {
             missingFormat?: number;
             needs: components["schemas"]["Wanted"][];
             durable?: number;
+            waiting?: components["schemas"]["WaitingCount"];
             partitionCount: number;
             partial?: boolean;
             now: string;
@@ -1396,6 +1426,7 @@ export interface components {
             missingFormat?: number;
             needs: components["schemas"]["Wanted"][];
             durable?: number;
+            waiting?: components["schemas"]["WaitingCount"];
             partitionCount: number;
             partial?: boolean;
         };
@@ -1835,6 +1866,11 @@ export interface components {
             createdAt: string;
             data: unknown;
         };
+        TaskLink: {
+            id: string;
+            taskKey: string;
+            label: string;
+        };
         TaskRetried: {
             taskId: string;
             state: "CANCELLED" | "EXPIRED" | "FAILED" | "PENDING" | "RUNNING" | "SUCCEEDED";
@@ -1886,6 +1922,8 @@ export interface components {
             resent?: boolean;
             cause?: components["schemas"]["FailureCauseView"];
             steps?: number;
+            parentId?: string;
+            waitsFor?: components["schemas"]["WaitsFor"];
         };
         Tasks: {
             tasks: components["schemas"]["TaskView"][];
@@ -1974,6 +2012,7 @@ export interface components {
             originId?: string | null;
             traceparent?: string | null;
             tracestate?: string | null;
+            parentId?: string | null;
             label?: string | null;
             useRun?: boolean;
             partition?: string | null;
@@ -2104,6 +2143,10 @@ export interface components {
             releasedMinor: string;
             released?: string;
         };
+        WaitingCount: {
+            count: number;
+            partial: boolean;
+        };
         Waits: {
             now: string;
             waiting: components["schemas"]["PoolPlace"][];
@@ -2113,6 +2156,11 @@ export interface components {
             runningOnce: components["schemas"]["OnceRun"][];
             nextCursor: string | null;
             waitingBudgets?: components["schemas"]["BudgetPlace"][];
+        };
+        WaitsFor: {
+            messages: components["schemas"]["AwaitedMessage"][];
+            tasks: components["schemas"]["TaskLink"][];
+            groups: components["schemas"]["AwaitedGroup"][];
         };
         WaitsReportRequest: {
             token: string;
@@ -2750,6 +2798,9 @@ export interface components {
                     order?: "newest" | "oldest";
                     includeDescendants?: boolean;
                     taskKey?: string;
+                    parentId?: string;
+                    waitsFor?: "message";
+                    search?: string;
                 };
                 response: components["schemas"]["Tasks"];
             };
@@ -2783,6 +2834,13 @@ export interface components {
             "POST /tasks/{taskId}/detach": {
                 body: components["schemas"]["TasksDetachRequest"];
                 response: components["schemas"]["TaskView"];
+            };
+            "GET /tasks/{taskId}/family": {
+                query: {
+                    limit?: number;
+                    cursor?: string;
+                };
+                response: components["schemas"]["Family"];
             };
             "POST /tasks/{taskId}/join": {
                 body: components["schemas"]["TasksJoinRequest"];

@@ -15,6 +15,7 @@ from functools import partial
 from typing import Annotated, Any, Literal, TypeAlias
 
 from msgspec import UNSET, Meta, UnsetType
+from msgspec.structs import replace
 
 from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.core.declarations import Audit, operation, query
@@ -372,6 +373,9 @@ def _submit(group_id: str, context: Context, new: NewTask) -> GroupSubmitted:
     _require_open(context, group)
     assert gate is not None, group
     recursion.require_no_cycle(context, group, new.task_key)
+    lacks_parent = new.parent_id is None and context.feature_level >= 6  # SDKs up to 0.3.0 name none
+    if lacks_parent and (creator := groups.find_creator(context, group)) is not None:
+        new = replace(new, parent_id=creator.task_id)
     task = task_submission.submit(context, gate, queue, new)  # the group stays open, because its gate stays active
     groups.add(context, group, task if task.deadline_ms is None else lifecycle.catch_up(context, task))
     return GroupSubmitted(task.task_id, created=True)

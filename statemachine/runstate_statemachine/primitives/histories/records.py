@@ -13,7 +13,7 @@ from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
 from runstate_statemachine.schema.types import Record
-from runstate_statemachine.store.tables import Breakdown, Ordered, Table, Unique, group_and_order
+from runstate_statemachine.store.tables import Breakdown, Ordered, Sum, Table, Unique, group_and_order
 
 Kind: TypeAlias = Literal["model", "step", "wait", "outcome", "part", "note"]
 Ending: TypeAlias = Literal["succeeded", "failed", "timed_out"]
@@ -186,6 +186,7 @@ MESSAGE_USAGE: Breakdown[HistoryMessage] = Breakdown(
     group=lambda m: m.space, part=lambda m: (m.root_id, m.mailbox_id), weight=_message_weight
 )
 BY_KEY: Unique[HistoryMessage] = Unique(by=lambda m: (m.history_id, m.topic, m.key) if m.key else None, fixed=True)
+PENDING_ON_TOPIC: Sum[HistoryMessage] = Sum(group=lambda m: (m.history_id, m.topic) if m.state == "pending" else None)
 OPEN_WAITS: Ordered[HistoryRecord] = Ordered(
     group=lambda r: r.history_id if r.kind == "wait" and r.ending is UNSET and not r.discarded else None,
     order=lambda r: r.number,
@@ -213,7 +214,7 @@ SENT = Table(
     weight=_message_weight,
     size=lambda m: len(m.data),
     watchable=False,
-    indexes=(BY_KEY, MESSAGE_USAGE),
+    indexes=(BY_KEY, PENDING_ON_TOPIC, MESSAGE_USAGE),
     settled=lambda _: True,
     segments_since=4,
 )

@@ -46,6 +46,7 @@ MESSAGE_FINAL_STATES = frozenset({COMPLETED, DISCARDED, CANCELLED, EXPIRED})
 PENDING = "PENDING"
 RUNNING = "RUNNING"
 TASK_STATE_NAMES = {READY: PENDING, DELAYED: PENDING, LEASED: RUNNING}  # other states keep their names
+POSTPONED_CHILD = "POSTPONED"  # replaces DELAYED in the index of children, if the worker asked for the delay
 
 RESULT_BYTES = 4_096  # extra storage charged to each unsettled task, for its future result
 
@@ -131,6 +132,8 @@ class Message(Record, frozen=True):
         worker_format: From feature level 5, the `historyFormat` of the last delivery's worker. A retry inherits it, so
             it marks a job as durable before its first record.
         first_arrival: From feature level 5, the number of the first message that was sent during the last delivery.
+        first_id: From feature level 6, the `family_id` of the task that this one retries.
+        parent_id: From feature level 6, the `family_id` of the task whose handler sent this one. It is only shown.
     """
 
     id: str
@@ -196,6 +199,8 @@ class Message(Record, frozen=True):
     tracestate: str | UnsetType = UNSET
     worker_format: int | UnsetType = UNSET
     first_arrival: int | UnsetType = UNSET
+    first_id: str | UnsetType = UNSET
+    parent_id: str | UnsetType = UNSET
 
     @property
     def scope_id(self) -> str:
@@ -206,6 +211,11 @@ class Message(Record, frozen=True):
         """The `tsk_…` form of the ID. Only valid for a task."""
         assert self.task, self
         return "tsk" + self.id[3:]  # hot path: saves the call to `task_id_of`
+
+    @property
+    def family_id(self) -> str:
+        """The message ID by which children name all generations. An imported `origin_id` can be another job's."""
+        return self.first_id or self.id
 
     @property
     def display_name(self) -> str:
@@ -378,6 +388,12 @@ def job_key(task: Message) -> tuple[str, str, str]:
     return task.space, task.origin_id or task.task_id, task.key
 
 
+def _parent_and_state(task: Message) -> tuple[str, str] | None:
+    if task.parent_id is UNSET or task.retried_as is not UNSET:
+        return None
+    return task.parent_id, POSTPONED_CHILD if task.state == DELAYED and task.postponed else task.state
+
+
 def _resumable_job(task: Message) -> tuple[str, str, str] | None:
     if task.origin_id is UNSET or task.retried_as is not UNSET or not (task.history_id or task.worker_format):
         return None
@@ -470,6 +486,18 @@ TASKS_IN_QUEUE: Ordered[Message] = Ordered(
 TASKS_IN_SPACE: Ordered[Message] = Ordered(
     group=lambda m: m.space if m.task else None, order=lambda m: m.number, fixed=True, key=_key
 )
+UNSETTLED_TASKS: Ordered[Message] = Ordered(
+    group=TASKS_IN_SPACE.group, order=lambda m: m.number, states=UNSETTLED, fixed=True, key=_key
+)
+# Unsettled tasks with recorded steps. Only these can wait for a message.
+DURABLE_IN_QUEUE: Ordered[Message] = Ordered(
+    group=lambda m: m.mailbox_id if m.history_format else None, order=lambda m: m.number, states=UNSETTLED, key=_key
+)
+DURABLE_IN_SPACE: Ordered[Message] = Ordered(
+    group=lambda m: m.space if m.history_format else None, order=lambda m: m.number, states=UNSETTLED, key=_key
+)
+# The newest generation of each child, by its parent and its state.
+CHILDREN: Ordered[Message] = Ordered(group=_parent_and_state, order=lambda m: m.number, key=_key)
 # Tasks that ended without success, by space and state. A filter by state therefore need not read an ended task.
 UNSUCCESSFUL: Ordered[Message] = Ordered(
     group=lambda m: (m.space, m.state) if m.task else None,
@@ -548,6 +576,10 @@ INDEXES = (
     TASKS_IN_RUN,
     TASKS_IN_QUEUE,
     TASKS_IN_SPACE,
+    UNSETTLED_TASKS,
+    DURABLE_IN_QUEUE,
+    DURABLE_IN_SPACE,
+    CHILDREN,
     UNSUCCESSFUL,
     HELD_IN_RUN,
     LEASED_IN_QUEUE,

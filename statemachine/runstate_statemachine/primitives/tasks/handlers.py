@@ -1,4 +1,4 @@
-"""API operations that submit, read, cancel, wake and subscribe to tasks.
+"""API operations that submit, cancel, wake and subscribe to tasks.
 
 Workers get tasks through `admission`. A running task is a delivered message, so they renew, complete and nack it
 through `queues.message_handlers`.
@@ -6,38 +6,26 @@ through `queues.message_handlers`.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from functools import partial
-from typing import Annotated, Literal
+from typing import Annotated
 
 from msgspec import UNSET, Meta
 
 from runstate_statemachine.core.context import Context, View
-from runstate_statemachine.core.declarations import Audit, operation, query
+from runstate_statemachine.core.declarations import Audit, operation
 from runstate_statemachine.core.steps import ITEMS_MAX
 from runstate_statemachine.primitives.queues import backlog, lifecycle
 from runstate_statemachine.primitives.queues import state as queues
-from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
 from runstate_statemachine.primitives.queues.records import (
-    BY_KEY,
     CANCELLED_BY_CALLER,
     GROUP_FINALIZED,
-    RUNNING,
-    SUCCEEDED,
-    TASK_FINAL_STATES,
-    TASKS_IN_QUEUE,
-    TASKS_IN_RUN,
-    TASKS_IN_SPACE,
     UNSETTLED,
-    UNSUCCESSFUL,
-    Message,
-    message_id_of,
 )
 from runstate_statemachine.primitives.queues.state import Queue
 from runstate_statemachine.primitives.tasks import bulk, retries, subscriptions
 from runstate_statemachine.primitives.tasks import submission as task_submission
 from runstate_statemachine.primitives.tasks.submission import NewRunTask
-from runstate_statemachine.primitives.tasks.views import State, TaskAwaited, TaskView, state_of, task_view
+from runstate_statemachine.primitives.tasks.views import State, TaskView, state_of, task_view
 from runstate_statemachine.runs import state as runs
 from runstate_statemachine.runs.state import Run
 from runstate_statemachine.schema.errors import (
@@ -51,20 +39,13 @@ from runstate_statemachine.schema.errors import (
     ApiError,
 )
 from runstate_statemachine.schema.types import (
-    LIST_LIMIT_DEFAULT,
-    Cursor,
     Id,
     Key,
-    Limit,
     Request,
     Response,
     Text,
-    WaitMs,
 )
-from runstate_statemachine.store.pagination import page
-from runstate_statemachine.store.tables import Topic
 
-MERGED_RUNS_MAX = 1_000
 RESERVED_REASONS = (runs.ENDED_REASON, GROUP_FINALIZED)  # set only by the cluster; clients act on them
 
 
@@ -77,23 +58,6 @@ class SubmitTasks(Request, frozen=True):
     scope_id: Id
     mailbox_id: Id
     tasks: Annotated[list[NewRunTask], Meta(min_length=1, max_length=ITEMS_MAX)]
-
-
-class GetTask(Request, frozen=True):
-    task_id: Id
-    wait_ms: WaitMs = 0
-    started: bool = False
-
-
-class ListTasks(Request, frozen=True):
-    scope_id: Id | None = None
-    mailbox_id: Id | None = None
-    state: State | None = None
-    limit: Limit = LIST_LIMIT_DEFAULT
-    cursor: Cursor | None = None
-    order: Literal["oldest", "newest"] = "oldest"
-    include_descendants: bool = False
-    task_key: Key | None = None
 
 
 class CancelTask(Request, frozen=True):
@@ -130,11 +94,6 @@ class TasksSubmitted(Response, frozen=True):
     """The tasks that were submitted: a prefix of the request's, in the same order."""
 
     tasks: list[TaskSubmitted]
-
-
-class Tasks(Response, frozen=True):
-    tasks: list[TaskView]
-    next_cursor: str | None
 
 
 # ---------------------------------------------------------------------- submitting
@@ -318,94 +277,3 @@ def detach(context: Context, request: DetachTask) -> TaskView:
     task = lifecycle.find_task(context, request.task_id)
     subscriptions.unsubscribe(context, task, request.subscriber_id)
     return task_view(context, task)
-
-
-# ---------------------------------------------------------------------- queries
-
-
-def _topics(view: View, request: GetTask) -> Sequence[Topic]:
-    task = view.rows(MESSAGES).get(message_id_of(request.task_id))
-    lineage = [] if task is None else runs.lineage_topics(view, task.scope_id)
-    return [lifecycle.topic(message_id_of(request.task_id)), *lineage]
-
-
-@query(
-    "tasks.get",
-    "GET /tasks/{taskId}",
-    errors=(NOT_FOUND,),
-    topics=_topics,
-    settled=lambda response: not isinstance(response, TaskAwaited),
-)
-def get(view: View, request: GetTask) -> TaskView:
-    """Get a task, optionally waiting for it to end.
-
-    Waits up to `waitMs`. With `started`, the wait also ends when the task is running.
-    """
-    task = lifecycle.find_task(view, request.task_id)
-    state = state_of(view, task)
-    over = state in TASK_FINAL_STATES or (request.started and state == RUNNING)
-    return task_view(view, task, TaskView if over else TaskAwaited, detailed=True)
-
-
-@query("tasks.list", "GET /tasks", errors=(NOT_FOUND,))
-def list_tasks(view: View, request: ListTasks) -> Tasks:
-    """List tasks, oldest first unless `order` is `newest`.
-
-    Filter by run (`scopeId`, and its descendants with `includeDescendants`), by queue (`mailboxId`) and by `state`. A
-    page has fewer than `limit` tasks if their inputs or results are large, or if few tasks match.
-
-    `taskKey` selects the task that has this key in the run `scopeId` itself.
-    """
-    mailbox_id = request.mailbox_id
-    if request.task_key is not None and request.scope_id is None:
-        raise ApiError(VALIDATION_FAILED, "taskKey: a key is unique only in its run; pass scopeId too")
-    if mailbox_id is not None:
-        queues.find(view, mailbox_id)
-    index, group = TASKS_IN_SPACE, view.space
-    root = None if request.scope_id is None else runs.find(view, request.scope_id).id
-    below = _descendants(view, root) if root is not None and request.include_descendants else []
-    if root is not None and below is not None:
-        index, group = TASKS_IN_RUN, root
-    elif mailbox_id is not None:
-        index, group = TASKS_IN_QUEUE, mailbox_id
-    rows, state = view.rows(MESSAGES), request.state
-
-    def may_match(key: str) -> bool:
-        if mailbox_id is not None and not rows.is_in_group(TASKS_IN_QUEUE, mailbox_id, key):
-            return False
-        if state is None:
-            return True
-        return _final_state(view, key) == state if rows.is_settled(key) else state != SUCCEEDED
-
-    def matches(task: Message) -> bool:
-        in_run = root is None or root in task.path
-        return in_run and runs.is_visible(view, task) and (state is None or state_of(view, task) == state)
-
-    if request.task_key is not None:
-        holder = rows.find(BY_KEY, (root, request.task_key))
-        return Tasks([task_view(view, holder)] if holder and may_match(holder.id) and matches(holder) else [], None)
-    limit, after, newest = request.limit, request.cursor, request.order == "newest"
-    found, cursor = page(
-        rows, index, group, limit, after, matches, may_match=may_match, reverse=newest, more_groups=below or ()
-    )
-    return Tasks([task_view(view, task) for task in found], cursor)
-
-
-def _descendants(view: View, scope_id: str) -> list[str] | None:
-    """Return the IDs of a run's descendants, or None if there are so many that a scan of all tasks is cheaper."""
-    found, path = list[str](), [scope_id]
-    while len(found) <= MERGED_RUNS_MAX:
-        runs.walk_on(view, path, descend=True)
-        if not path:
-            return found
-        found.append(path[-1])
-    return None
-
-
-def _final_state(view: View, message_id: str) -> str:
-    """Return the state of an ended task without reading it."""
-    rows = view.rows(MESSAGES)
-    for state in UNSUCCESSFUL.states:
-        if rows.is_in_group(UNSUCCESSFUL, (view.space, state), message_id):
-            return state
-    return SUCCEEDED

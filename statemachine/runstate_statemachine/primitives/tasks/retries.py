@@ -196,6 +196,8 @@ def _create(
             limit_id=work_limit_in(context, task, run),
             label_derived=task.label_derived,
             worker_format=task.worker_format,
+            first_id=task.family_id if context.feature_level >= 6 else UNSET,
+            parent_id=task.parent_id,
             **options.given(task),
         ),
         generation=generation,
@@ -225,6 +227,8 @@ def _hand_over(context: Context, run: Run, task: Message, holder: Message, retri
         generation=generation,
         retry_of=task.id,
         lease_floor=max(holder.last_lease_generation, task.last_lease_generation),
+        first_id=task.family_id if context.feature_level >= 6 else UNSET,
+        parent_id=holder.parent_id or task.parent_id,
         origin_id=task.origin_id or task.task_id,
         retried_at_ms=context.wall_now_ms if retried_at_ms is None else retried_at_ms,
     )

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.primitives.queues import backlog, dispatch, lifecycle, requirements
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES, TASK_END_GROUP_EVENTS
-from runstate_statemachine.primitives.queues.records import BY_KEY, BY_SUBMISSION, FAILED, Message
+from runstate_statemachine.primitives.queues.records import BY_KEY, BY_SUBMISSION, FAILED, Message, message_id_of
 from runstate_statemachine.primitives.queues.requirements import LATER_FIELDS, Requirements
 from runstate_statemachine.primitives.queues.state import INBOX, Queue
 from runstate_statemachine.primitives.tasks import labels, options
@@ -42,6 +42,7 @@ _FIELD_LEVELS = {
     "submission_id": 3,
     "retried_at": 4,
     "origin_id": 4,
+    "parent_id": 6,
 }
 
 ENDED_EVENTS = (  # events that a request can emit when it ends a task
@@ -60,8 +61,8 @@ class NewTask(TaskOptions, frozen=True):
     """A task to submit. `input` defaults to null, and `requirements` to those of the queue.
 
     With `useRun`, the task's admission names its run for the handler to work in, and its resources count for that run.
-    A handler passes the `retriedAt` of its own task on. An import passes `originId`. `POST /tasks` describes the other
-    fields.
+    A handler passes the `retriedAt` of its own task on. It passes that task's ID as `parentId`, which is only shown,
+    and is ignored if no such task exists. An import passes `originId`. `POST /tasks` describes the other fields.
     """
 
     task_key: Key
@@ -77,6 +78,7 @@ class NewTask(TaskOptions, frozen=True):
     origin_id: Id | None = None
     traceparent: Traceparent | None = None
     tracestate: Tracestate | None = None
+    parent_id: Id | None = None
 
 
 class NewRunTask(NewTask, frozen=True, kw_only=True):
@@ -198,8 +200,15 @@ def submit(context: Context, run: Run, queue: Queue, new: NewTask, submission_id
         submission_id=submission_id or UNSET,
         retried_at_ms=UNSET if new.retried_at is None else time_ms(new.retried_at),
         origin_id=new.origin_id or UNSET,
+        parent_id=UNSET if new.parent_id is None else _family_id(context, new.parent_id),
         **options.given(new) | {"label": label},
     )
     task = lifecycle.add(context, replace(task, ready_ms=context.lease_now_ms) if new.keep_position else task)
     dispatch.check_bucket_limit(context, queue, task.path[0])
     return task
+
+
+def _family_id(view: View, task_id: str) -> str | UnsetType:
+    view.examine()
+    task = view.rows(MESSAGES).get(message_id_of(task_id))
+    return task.family_id if task is not None and task.task and task.space == view.space else UNSET

@@ -42,6 +42,40 @@ class TaskEvent(Response, frozen=True):
     data: Raw
 
 
+class AwaitedMessage(Response, frozen=True):
+    """An open wait of a history. `step` is its record, and `until` its deadline. Without `topics`, it takes any."""
+
+    step: int
+    topics: tuple[str, ...]
+    since: str
+    until: str | None
+
+
+class TaskLink(Response, frozen=True):
+    """The names of another task."""
+
+    id: str
+    task_key: str
+    label: str
+
+
+class AwaitedGroup(Response, frozen=True):
+    """A group for which a task waits. `pending` counts the members that have not ended."""
+
+    id: str
+    scope_id: str
+    members: int
+    pending: int
+
+
+class WaitsFor(Response, frozen=True):
+    """What an unfinished task waits for. `messages` covers its first 256 open waits."""
+
+    messages: list[AwaitedMessage]
+    tasks: list[TaskLink]
+    groups: list[AwaitedGroup]
+
+
 class TaskView(Response, frozen=True):
     """A task.
 
@@ -72,6 +106,11 @@ class TaskView(Response, frozen=True):
     `originId` is the first generation, if that is another task. `retriedAt` is the time of the retry for which the task
     works. `resent` is true for a successor that does not have the key. `cause` is the refusal that failed the last
     attempt. `steps` is present if the task has a history, and is the number of records that were appended to it.
+
+    From feature level 6:
+    `parentId` is the first generation of the task whose handler sent this one.
+
+    `waitsFor` is present while the task waits for a message or for other tasks. Only reads of `/tasks` return it.
     """
 
     id: str
@@ -113,6 +152,8 @@ class TaskView(Response, frozen=True):
     resent: bool | UnsetType = UNSET
     cause: FailureCauseView | UnsetType = UNSET
     steps: int | UnsetType = UNSET
+    parent_id: str | UnsetType = UNSET
+    waits_for: WaitsFor | UnsetType = UNSET
 
 
 class TaskAwaited(TaskView, frozen=True):
@@ -188,7 +229,12 @@ def task_view(view: View, task: Message, into: type[TaskView] = TaskView, *, det
         resent=task.resent,
         cause=cause_view(task.cause),
         steps=UNSET if history is None else history.last_record,
+        parent_id=UNSET if task.parent_id is UNSET else task_id_of(task.parent_id),
     )
+
+
+def task_link(task: Message) -> TaskLink:
+    return TaskLink(task.task_id, task.key, task.display_name)
 
 
 def _event_view(event: LastEvent) -> TaskEvent:

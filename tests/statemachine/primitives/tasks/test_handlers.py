@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from runstate_statemachine.core.declarations import OPERATIONS, QUERIES
+from runstate_statemachine.diagnostics.tasks.queries import GetTask
 from runstate_statemachine.primitives.tasks.admission import AdmitTask
-from runstate_statemachine.primitives.tasks.handlers import GetTask
 from tests.statemachine.support.driver import Driver
 
 LEASE = {"holder": "ann", "holder_session": "s1"}

@@ -1,0 +1,1 @@
+"""Read tasks, with what they wait for and their families."""

@@ -1,0 +1,109 @@
+"""Derive what a task waits for: messages from its history, and other tasks from its pause or its lease's report."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from itertools import islice
+
+from msgspec import UNSET, UnsetType
+
+from runstate_statemachine.core.cleanup_hooks import BYTES_PER_RECORD
+from runstate_statemachine.core.context import View
+from runstate_statemachine.primitives.deadlocks import state as reports
+from runstate_statemachine.primitives.groups import members
+from runstate_statemachine.primitives.groups.state import GROUPS
+from runstate_statemachine.primitives.histories import state as histories
+from runstate_statemachine.primitives.histories.records import OPEN_WAITS, PENDING_ON_TOPIC, RECORDS, SENT, History
+from runstate_statemachine.primitives.job_waits.state import JOB_WAITS, OF_PAUSE
+from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
+from runstate_statemachine.primitives.queues.records import DELAYED, LEASED, UNSETTLED, Message, effective_status
+from runstate_statemachine.primitives.tasks.views import AwaitedGroup, AwaitedMessage, WaitsFor, task_link
+from runstate_statemachine.runs import state as runs
+from runstate_statemachine.schema.types import Response, time_text
+
+WAITS_MAX = 256  # open waits that are read of one history
+READS_MAX = 1_000  # records after which a query takes no further task; a large record counts as several
+EXAMINED_MAX = 5_000  # tasks that a count examines
+
+
+class WaitingCount(Response, frozen=True):
+    """The number of tasks that wait for a message. `partial` is true if the count stopped early, by 1,000."""
+
+    count: int
+    partial: bool
+
+
+class WaitReader:
+    """Reads the waits of tasks for one query, and counts the records that this takes."""
+
+    def __init__(self, view: View) -> None:
+        self._view = view
+        self.reads = 0
+        self.examined = 0
+
+    def is_full(self) -> bool:
+        return self.reads >= READS_MAX or self.examined >= EXAMINED_MAX
+
+    def waits_for(self, task: Message) -> WaitsFor | UnsetType:
+        """Return what a task waits for, or UNSET if that is neither a message nor another task."""
+        if task.state not in UNSETTLED:
+            return UNSET
+        found = WaitsFor(list(self._messages(task)), [], [])
+        for target_id in dict.fromkeys(self._target_ids(task)):
+            self._add_target(found, target_id)
+        return found if found.messages or found.tasks or found.groups else UNSET
+
+    def count_waiting(self, tasks: Iterable[Message]) -> WaitingCount:
+        """Count the tasks that wait for a message."""
+        count = 0
+        for task in tasks:
+            if self.is_full():
+                return WaitingCount(count, partial=True)
+            count += any(self._messages(task))
+        return WaitingCount(count, partial=False)
+
+    def _messages(self, task: Message) -> Iterator[AwaitedMessage]:
+        """Yield the open waits that have neither a pending message nor a deadline in the past."""
+        view = self._view
+        self.examined += 1
+        if not view.rows(RECORDS).count(OPEN_WAITS, task.history_id):
+            return
+        history = histories.find(view, task.history_id)
+        if history is None or effective_status(view, task).state not in UNSETTLED:
+            return
+        for _, number in islice(view.rows(RECORDS).ordered_keys(OPEN_WAITS, history.id), WAITS_MAX):
+            wait = histories.find_record(view, history, number)
+            assert wait is not None, (history, number)
+            topics = wait.topics or (() if wait.name is UNSET else (wait.name,))
+            self.reads += max(len(topics), 1) + wait.size // BYTES_PER_RECORD
+            is_overdue = wait.until_ms is not UNSET and wait.until_ms <= view.read_now_ms
+            if not (wait.discarded or is_overdue or self._is_answered(history, topics)):
+                until = None if wait.until_ms is UNSET else time_text(wait.until_ms)
+                yield AwaitedMessage(number, topics, time_text(wait.at_ms), until)
+
+    def _is_answered(self, history: History, topics: tuple[str, ...]) -> bool:
+        if not history.pending:
+            return False
+        return not topics or any(self._view.rows(SENT).total(PENDING_ON_TOPIC, (history.id, one)) for one in topics)
+
+    def _target_ids(self, task: Message) -> list[str]:
+        view = self._view
+        ids = []
+        if task.state == DELAYED:
+            pause = (task.id, task.last_lease_generation)
+            ids = [wait.target_id for wait in view.rows(JOB_WAITS).ordered(OF_PAUSE, pause)]
+        elif task.state == LEASED and task.lease is not None and (report := reports.find(view, task.lease.token)):
+            ids = [wait.target.id for wait in report.waits]
+        self.reads += len(ids)
+        return ids if ids and effective_status(view, task).state == task.state else []
+
+    def _add_target(self, found: WaitsFor, target_id: str) -> None:
+        """Add an unfinished task or group. A worker can report any ID, even one of another space."""
+        view = self._view
+        if view.rows(MESSAGES).is_settled(target_id) or view.rows(GROUPS).is_settled(target_id):
+            return
+        if (task := view.rows(MESSAGES).get(target_id)) is not None and task.task and runs.is_visible(view, task):
+            found.tasks.append(task_link(task))
+        elif (group := view.rows(GROUPS).get(target_id)) is not None and runs.is_visible(view, group):
+            counts = members.counts(view, group.id)
+            found.groups.append(AwaitedGroup(group.id, group.scope_id, counts.members, counts.members - counts.ended))

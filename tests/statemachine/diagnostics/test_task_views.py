@@ -1,0 +1,211 @@
+"""Reads of a task's family and of what it waits for."""
+
+import pytest
+
+from runstate_statemachine.diagnostics.tasks import awaited
+from runstate_statemachine.diagnostics.tasks.family import ANCESTORS_MAX
+from runstate_statemachine.schema.types import time_text
+from runstate_statemachine.store.pagination import encode_cursor
+from tests.statemachine.support.driver import Driver
+from tests.statemachine.support.family import DAY_MS, Family
+
+
+@pytest.fixture
+def family():
+    return Family(Driver(reload_every=5))
+
+
+@pytest.fixture
+def lead(family):
+    return family.start("lead")
+
+
+def relatives(family, task, **fields):
+    return family.driver.ask("tasks.family", task_id=task, **fields)
+
+
+def ancestors(family, task):
+    return [ancestor["id"] for ancestor in relatives(family, task)["ancestors"]]
+
+
+def pages(family, name, **fields):
+    found = [family.driver.ask(name, **fields)]
+    while cursor := found[-1]["nextCursor"]:
+        found.append(family.driver.ask(name, cursor=cursor, **fields))
+    return found
+
+
+def listed(family, **fields):
+    return [task["id"] for page in pages(family, "tasks.list", **fields) for task in page["tasks"]]
+
+
+def waiting_count(family):
+    return family.driver.ask("ops.queue", mailbox_id=family.queue).body.get("waiting")
+
+
+def park(family, key, **fields):
+    task = family.start(key, input=1, **fields)
+    family.ask_for(task, "sign-off")
+    family.do("messages.postpone", delay_ms=365 * DAY_MS, **family.deliveries[task])
+    return task
+
+
+# ---------------------------------------------------------------------- families
+
+
+def test_children_are_counted_and_paged_with_failed_and_waiting_ones_first(family, lead):
+    _, (done, running, failed) = family.gather(lead, "abc")
+    waiting = park(family, "d", parent_id=lead)
+    grandchild = family.start("e", parent_id=running)
+    family.complete(done)
+    family.fail(failed)
+    found = pages(family, "tasks.family", task_id=lead, limit=1)
+    children = [child for page in found for child in page["children"]]
+    assert [(child["task"]["id"], child["children"]) for child in children] == [
+        (failed, 0),
+        (waiting, 0),
+        (running, 1),
+        (done, 0),
+    ]
+    assert "outcome" not in children[-1]["task"]
+    assert found[0]["counts"] == {"FAILED": 1, "POSTPONED": 1, "RUNNING": 1, "SUCCEEDED": 1}
+    assert found[0]["waiting"] == {"count": 1, "partial": False}
+    assert ancestors(family, grandchild) == [lead, running]
+    assert listed(family, parent_id=lead, limit=3) == [done, running, failed, waiting]
+    assert listed(family, parent_id=lead, state="FAILED") == [failed]
+    assert listed(family, parent_id=lead, waits_for="message") == [waiting]
+
+
+def test_retries_of_a_parent_and_of_a_child_stay_in_the_family(family):
+    first = family.start("lead", input=1)
+    _, (member,) = family.gather(first, "a")
+    family.fail(member)
+    family.fail(first)
+    second = family.retry(first)
+    children = [family.retry(member), family.start("b", parent_id=second)]
+    assert listed(family, parent_id=first) == listed(family, parent_id=second) == children
+    assert [family.read(child)["parentId"] for child in children] == [first, first]
+    assert [ancestors(family, child) for child in children] == [[second], [second]]
+
+
+def test_a_shared_child_keeps_its_first_parent(family, lead):
+    child = family.start("child", parent_id=lead)
+    family.do(
+        "tasks.submit", scope_id=family.run, mailbox_id=family.queue, task_key="child", parent_id=family.start("b")
+    )
+    assert ancestors(family, child) == [lead]
+
+
+def test_an_imported_job_does_not_share_the_family_of_the_job_with_its_old_id(family, lead):
+    imported = family.start("imported", origin_id=lead, input=1)
+    where = {"parent_scope_id": family.run, "mailbox_id": family.queue, "condition": "ALL_TERMINAL"}
+    group = family.do("groups.create", name="parts", owner_key="imported", owner_id=lead, **where)["groupId"]
+    sent = family.start("sent", parent_id=imported)
+    member = family.do("groups.submit", group_id=group, task_key="member", input=1)["taskId"]
+    assert listed(family, parent_id=imported) == [sent, member]
+    assert listed(family, parent_id=lead) == []
+
+
+def test_jobs_of_another_space_are_never_shown(family, lead):
+    group, _ = family.gather(lead, "a")
+    park(family, "private")
+    family.driver.space = family.driver.new_space("other")
+    family.driver.actor = family.driver.key("other", "read", "work", "resource_config")
+    other = Family(family.driver)
+    task = other.start("task", parent_id=lead)
+    waits = [{"id": "1", "taskId": lead}, {"id": "2", "groupId": group}]
+    other.do("waits.report", token=other.deliveries[task]["token"], waits=waits)
+    own = other.do("groups.create", mailbox_id=other.queue, condition="ALL_TERMINAL", caller_task_id=lead)["groupId"]
+    member = other.do("groups.submit", group_id=own, task_key="member", input=1)["taskId"]
+    assert not {"parentId", "waitsFor"} & {*other.read(task).body, *other.read(member).body}
+    assert ancestors(other, member) == listed(other, waits_for="message") == listed(other, search="private") == []
+    assert relatives(other, lead).code == other.driver.ask("tasks.list", parent_id=lead).code == "NOT_FOUND"
+
+
+def test_a_long_chain_of_ancestors_is_cut_at_the_top():
+    family = Family(Driver())
+    chain = [family.start("first")]
+    for n in range(ANCESTORS_MAX + 1):
+        chain.append(family.start(str(n), parent_id=chain[-1]))
+    assert ancestors(family, chain[-1]) == chain[1:-1]
+    assert [relatives(family, task)["moreAncestors"] for task in chain[-2:]] == [False, True]
+
+
+@pytest.mark.parametrize("position", [7, (-1, 0), ("a", 1), (1, 2, 3)])
+def test_a_cursor_of_another_list_is_rejected(family, lead, position):
+    assert relatives(family, lead, cursor=encode_cursor(position)).code == "VALIDATION_FAILED"
+
+
+def test_level_5_shows_waits_and_links_a_gather_both_ways():
+    family = Family(Driver(feature_level=5))
+    lead = family.start("lead")
+    group, (member,) = family.gather(lead, "a")
+    family.do("waits.report", token=family.deliveries[lead]["token"], waits=[{"id": "1", "groupId": group}])
+    parked = park(family, "parked")
+    assert "parentId" not in family.read(member).body
+    assert ancestors(family, member) == [lead]
+    assert family.read(lead)["waitsFor"]["groups"][0]["scopeId"] == family.read(member)["scopeId"]
+    assert listed(family, waits_for="message") == [parked]
+
+
+# ---------------------------------------------------------------------- waits
+
+
+def test_a_paused_job_names_its_messages_and_jobs_until_it_is_woken(family, lead):
+    group, (done, _) = family.gather(lead, "ab")
+    child = family.start("child", label="Acme")
+    until = time_text(family.driver.wall_ms + DAY_MS)
+    family.ask_for(lead, "yes, no", topics=["yes", "no"], until=until)
+    message = {"step": 1, "topics": ["yes", "no"], "since": time_text(family.driver.wall_ms), "until": until}
+    family.complete(done)
+    family.pause(lead, {"groupId": group}, {"taskId": child})
+    assert family.read(lead)["waitsFor"] == {
+        "messages": [message],
+        "tasks": [{"id": child, "taskKey": "child", "label": "Acme"}],
+        "groups": [{"id": group, "scopeId": family.read(done)["scopeId"], "members": 2, "pending": 1}],
+    }
+    family.do("tasks.wake", task_id=lead)
+    assert family.read(lead)["waitsFor"] == {"messages": [message], "tasks": [], "groups": []}
+
+
+@pytest.mark.parametrize("end", ["answer", "deadline", "cancel", "stop"])
+def test_a_job_is_listed_only_while_its_wait_needs_a_message(family, lead, end):
+    family.ask_for(lead, "sign-off", until=time_text(family.driver.wall_ms + DAY_MS))
+    assert listed(family, waits_for="message") == [lead], "another branch can keep it running"
+    family.pause(lead)
+    family.do("tasks.send", task_id=lead, topic="chat", data=1)
+    assert listed(family, waits_for="message", mailbox_id=family.queue) == [lead]
+    assert waiting_count(family) == {"count": 1, "partial": False}
+    if end == "answer":
+        family.do("tasks.send", task_id=lead, topic="sign-off", data=1)
+    elif end == "deadline":
+        family.settle(DAY_MS)
+    elif end == "cancel":
+        family.cancel(lead)
+    else:
+        family.do("scopes.cancel", scope_id=family.run)
+    assert listed(family, waits_for="message") == []
+    assert waiting_count(family) is None
+
+
+def test_the_list_of_one_run_has_no_job_of_another(family):
+    acme, globex = (family.do("scopes.create", parent_id=family.run)["id"] for _ in range(2))
+    jobs = [park(family, "refund", scope_id=run) for run in (acme, globex)]
+    assert listed(family, waits_for="message", scope_id=acme, include_descendants=True) == jobs[:1]
+    assert listed(family, waits_for="message", scope_id=family.run, include_descendants=True) == jobs
+    assert listed(family, waits_for="message", scope_id=family.run) == []
+
+
+def test_a_count_stops_at_its_bound_and_a_list_continues(family, monkeypatch):
+    monkeypatch.setattr(awaited, "READS_MAX", 2)
+    jobs = [park(family, key) for key in "abc"]
+    assert waiting_count(family) == {"count": 2, "partial": True}
+    assert len(pages(family, "tasks.list", waits_for="message")) == 2
+    assert listed(family, waits_for="message") == jobs
+
+
+def test_search_finds_unfinished_jobs_by_a_part_of_their_label_or_key(family):
+    family.complete(family.start("done", label="Müller AG"))
+    found = [park(family, "a", label="Review of MÜLLER"), family.start("müller-7", label="Invoice")]
+    family.start("other")
+    assert listed(family, search="Müller") == found
