@@ -21,7 +21,8 @@ SECTIONS = {
     "Context, jobs and status": (
         "context use RunInfo RunContext BudgetContext LimitContext Signal OnceFunction Queue Backoff RetryLater "
         "step receive areceive receive_any areceive_any job_version ReplayReport ReplayProblem "
-        "Job JobStatus JobStep StepContent ToolCall RunEvent RunState WorkerStatus Waiting RunStatus"
+        "Job JobStatus WaitsFor WaitingJob "
+        "JobStep StepContent ToolCall RunEvent RunState WorkerStatus Waiting RunStatus"
     ),
     "LLM metering": "Meter MeteredCall",
     "Clients": "AsyncRunstate resolve_config Options Config",

@@ -85,12 +85,14 @@ from runstate.verbs.capacity.limit import LimitContext
 from runstate.verbs.context import RunContext, RunInfo, context
 from runstate.verbs.durable.steps import areceive, areceive_any, job_version, receive, receive_any, step
 from runstate.verbs.events import RunEvent
+from runstate.verbs.job_status import JobStatus, WaitsFor
 from runstate.verbs.job_steps import JobStep, StepContent, ToolCall
-from runstate.verbs.jobs import Job, JobStatus
+from runstate.verbs.jobs import Job
 from runstate.verbs.once import OnceFunction
 from runstate.verbs.queues.queue import Queue
 from runstate.verbs.queues.replay_check import ReplayProblem, ReplayReport
 from runstate.verbs.queues.retries import Backoff
+from runstate.verbs.queues.waiting_jobs import WaitingJob
 from runstate.verbs.watching import RunState, RunStatus, Waiting, WorkerStatus
 from runstate.version import __version__
 
@@ -242,6 +244,8 @@ __all__ = [
     "ValidationError",
     "WaitTimeoutError",
     "Waiting",
+    "WaitingJob",
+    "WaitsFor",
     "WorkerStatus",
     "__version__",
     "acheck_replay",

@@ -70,6 +70,8 @@ class TaskStatus(_TaskFields, total=False):
         partition, perPartition: The task's partition, and how many tasks of it may run at once.
         postponed: Present while the delay comes from `RetryLater`.
         lastEvent: The latest event that its handler has emitted, with `eventId`, `type`, `createdAt` and `data`.
+        parentId: The first generation of the task whose handler sent this one.
+        waitsFor: The `messages`, `tasks` and `groups` that it waits for.
     """
 
     holder: str
@@ -83,6 +85,8 @@ class TaskStatus(_TaskFields, total=False):
     endedAt: str
     label: str
     generation: int
+    parentId: str
+    waitsFor: dict[str, Any]
     retriedAs: str
     retryOf: str
     input: Any

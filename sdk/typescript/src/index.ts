@@ -68,7 +68,8 @@ export {
   TaskFailedError,
   type TaskFailedFields,
 } from './verbs/jobs.js';
-export type { JobStatus } from './verbs/job-status.js';
+export type { JobStatus, WaitsFor } from './verbs/job-status.js';
+export type { WaitingJob, WaitingOptions } from './verbs/queues/waiting-jobs.js';
 export type { OnceFunction, OnceOptions } from './verbs/once.js';
 export type { Queue, QueueOptions, SendOptions } from './verbs/queues/queue.js';
 export type { UnitsOption } from './verbs/requirements.js';

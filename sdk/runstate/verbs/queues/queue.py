@@ -41,7 +41,7 @@ from runstate.keys import check_name
 from runstate.units import Duration, check_count
 from runstate.verbs.declarations import declare
 from runstate.verbs.implicit_steps import Sending
-from runstate.verbs.jobs import Address, Job, JobCodecs, Locate, ajob_error, parse_timeout, trace_fields
+from runstate.verbs.jobs import Address, Job, JobCodecs, Locate, ajob_error, parse_timeout, sender_fields
 from runstate.verbs.queues import failed_jobs, schedules
 from runstate.verbs.queues.gather import GatherCall
 from runstate.verbs.queues.gather_group import Group
@@ -49,6 +49,7 @@ from runstate.verbs.queues.gather_step import GatherStep
 from runstate.verbs.queues.options import JobOptions
 from runstate.verbs.queues.retries import RetryPolicy, delay_fields
 from runstate.verbs.queues.tally import Need, Progress, Tally
+from runstate.verbs.queues.waiting_jobs import WaitingJob, list_waiting
 from runstate.verbs.requirements import JobRequirements
 from runstate.verbs.runs import Run
 from runstate.verbs.wrapper import check_function
@@ -224,6 +225,18 @@ class Queue(Generic[I, R]):
     async def aunschedule(self, name: str) -> bool:
         """Async version of `unschedule`."""
         return await run_async(schedules.cancel(self.run.space, self._locator(), name))
+
+    def waiting(self, *, limit: int | None = None) -> list[WaitingJob[R]]:
+        """Return this queue's jobs in the run and its child runs that wait for a message, oldest job first.
+
+        Args:
+            limit: The maximum number of jobs. By default, all are returned.
+        """
+        return run_sync(list_waiting(self.run.space, self._locator(), self.codecs, limit))
+
+    async def awaiting(self, *, limit: int | None = None) -> list[WaitingJob[R]]:
+        """Async version of `waiting`."""
+        return await run_async(list_waiting(self.run.space, self._locator(), self.codecs, limit))
 
     def failed(self, *, tag: str | None = None) -> list[TaskFailedError]:
         """Return an error for each failed job of this queue in the run and its child runs, unless it was retried.
@@ -487,7 +500,7 @@ class Queue(Generic[I, R]):
             body |= {"ttlMs": ttl_ms, "submissionId": submission_id or secrets.token_hex(16)}
         try:
             with tracing.send_span(self.name) as span:
-                submitted = (await space.request_with_backoff("POST", "/tasks", body | await trace_fields(space))).body
+                submitted = (await space.request_with_backoff("POST", "/tasks", body | await sender_fields(space))).body
                 if span is not None:
                     span.set_attribute(tracing.JOB_ID, submitted["taskId"])
         except StoppedError:

@@ -12,6 +12,16 @@ const STATES = {
   EXPIRED: 'expired',
 } as const;
 
+/** The messages and other jobs that a job waits for. */
+export interface WaitsFor {
+  /** The topics on which it waits for a message. */
+  topics: string[];
+  /** The earliest deadline of those waits. */
+  until: Date | null;
+  /** The number of unfinished jobs that it waits for, including those of its gathers. */
+  jobs: number;
+}
+
 /** The state of a job's latest generation. */
 export interface JobStatus {
   id: string;
@@ -25,6 +35,10 @@ export interface JobStatus {
   error: string | null;
   /** The latest event that its handler passed to `emit`. */
   event: RunEvent | null;
+  /** The first ID of the job whose handler sent it. Needs feature level 6. */
+  parentId?: string;
+  /** Present while it waits for a message or for other jobs. Only `status` reports it. */
+  waitsFor?: WaitsFor;
 }
 
 /** Returns why a failed job has failed. */
@@ -45,5 +59,16 @@ export function jobStatus(task: Task): JobStatus {
     event: lastEvent
       ? runEvent({ ...lastEvent, aggregate: { type: 'task', id }, payload: { data: lastEvent.data } })
       : null,
+    ...(task.parentId !== undefined && { parentId: task.parentId }),
+    ...(task.waitsFor && { waitsFor: parseWaits(task.waitsFor) }),
+  };
+}
+
+function parseWaits({ messages, tasks, groups }: NonNullable<Task['waitsFor']>): WaitsFor {
+  const deadlines = messages.flatMap(({ until }) => (until === null ? [] : [Date.parse(until)]));
+  return {
+    topics: [...new Set(messages.flatMap(({ topics }) => topics))],
+    until: deadlines.length === 0 ? null : new Date(Math.min(...deadlines)),
+    jobs: groups.reduce((sum, { pending }) => sum + pending, tasks.length),
   };
 }

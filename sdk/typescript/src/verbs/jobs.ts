@@ -12,7 +12,7 @@ import { waiting } from '../operations/deadlocks/waits.js';
 import { type Child, endingOf } from '../operations/durable/children.js';
 import { interruptible } from '../operations/durable/regions.js';
 import { type JobWait, routines } from '../operations/durable/routines.js';
-import { callingJob, duringAttempt, waitingForQueue } from '../operations/job-context.js';
+import { callingJob, duringAttempt, type JobContext, waitingForQueue } from '../operations/job-context.js';
 import { retryTransient, type Wait } from '../operations/long-poll.js';
 import type { ResourceRef } from '../operations/lookup.js';
 import { copyPayload, isReference, unpack } from '../operations/payloads.js';
@@ -43,16 +43,25 @@ export interface Address {
   useRun: true | undefined;
 }
 
-/** Returns the request fields of a job, without the label or trace context if the cluster cannot store it. */
+/** Returns the request fields of a job, without those that the cluster cannot store. */
 export function jobFields(
   job: JobRequest,
   { requirements, useRun }: Address,
   featureLevel: number,
-  retriedAt: string | undefined,
+  sender: JobContext | undefined,
   trace: TraceFields,
 ): BodyOf<'POST /task-groups/{groupId}/tasks'> {
   const label = featureLevel >= 2 ? job.label : undefined;
-  return { ...job, label, requirements, useRun, retriedAt, ...(featureLevel >= 4 && trace) };
+  const parentId = featureLevel >= 6 ? sender?.taskId : undefined;
+  return {
+    ...job,
+    label,
+    requirements,
+    useRun,
+    parentId,
+    retriedAt: sender?.retriedAt,
+    ...(featureLevel >= 4 && trace),
+  };
 }
 
 export interface StepsOptions extends Abortable {

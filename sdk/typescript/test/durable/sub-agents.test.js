@@ -298,3 +298,27 @@ test('a worker suggests pauseAfter to a lead that has waited for long', async (s
   await serve(scene, () => queue('slow'));
   await warned(scene, 'To free it, set pauseAfter');
 });
+
+describe('an application', () => {
+  test('lists and answers the sub-agents that wait for a message', async (scene) => {
+    const analyse = async (company) => {
+      await scene.rs.emit('question', { publish: company });
+      return receive('sign-off', { timeout: '3d' });
+    };
+    const analysts = scene.rs.queue('analysts', analyse, { durable: true });
+    await serve(scene, () => analysts.send('acme').then(() => analysts.gather(['globex', 'initech'])));
+    await eventually(async () => (await analysts.waiting()).length === 3);
+    const [{ job, label, topics, since, until, event }, ...others] = await analysts.waiting({ limit: 1 });
+    assert.deepEqual([label, topics, event.data, others], ['acme', ['sign-off'], { publish: 'acme' }, []]);
+    assert.equal(Math.round((until - since) / 3_600_000), 72);
+    assert.deepEqual((await job.status()).waitsFor, { topics, until, jobs: 0 });
+    await eventually(async () => (await scene.job.status()).waitsFor?.jobs === 2);
+    assert.deepEqual(await scene.rs.use(scene.rs.child('customer', { key: 'other' }), () => analysts.waiting()), []);
+    for (const waiting of await analysts.waiting()) {
+      assert.equal((await waiting.job.status()).parentId, scene.job.id);
+      await waiting.job.send('sign-off', waiting.label);
+    }
+    assert.deepEqual(await analysts.waiting(), []);
+    assert.deepEqual(await result(scene), ['globex', 'initech']);
+  });
+});

@@ -15,7 +15,7 @@ export interface FailedOptions extends Abortable {
 }
 
 /** What these functions need from a queue. */
-interface Source {
+export interface Source {
   run: Run;
   address(run: Run, signal: AbortSignal | undefined): Promise<Address>;
 }

@@ -135,7 +135,7 @@ export class GatherGroup {
     await this.join(address);
     if (incremental && !this.#finalized) await this.#watch(); // get a cursor before any job can end
     const submitted = await this.#submitTasks(
-      members.map(({ request }) => ({ ...jobFields(request, address, this.#level, this.#retriedAt, trace), priority })),
+      members.map(({ request }) => ({ ...jobFields(request, address, this.#level, this.#caller, trace), priority })),
     );
     submitted.forEach(({ taskId, created }, index) => {
       this.#pending.set(taskId, members[index]!);

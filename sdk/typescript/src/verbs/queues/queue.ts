@@ -30,6 +30,7 @@ import { gather, type GatherOptions } from './gather.js';
 import { checkPriority, JOB_OPTIONS, type JobOptions, JobSettings } from './options.js';
 import { delayField, type RetryOptions, RetryPolicy } from './retries.js';
 import { schedule, type ScheduleOptions, unschedule } from './schedules.js';
+import { listWaiting, type WaitingJob, type WaitingOptions } from './waiting-jobs.js';
 
 const REPLAY_SECONDS = 30;
 
@@ -124,6 +125,9 @@ export interface Queue<I = unknown, R = unknown> {
 
   /** Ends a schedule, and returns whether it existed. The jobs that it has sent are unaffected. */
   unschedule(name: string, options?: Abortable): Promise<boolean>;
+
+  /** Returns this queue's jobs in the current run and its child runs that wait for a message, oldest job first. */
+  waiting(options?: WaitingOptions): Promise<WaitingJob<R>[]>;
 
   /** Returns an error for each failed job of this queue in the current run and its child runs, unless it was retried. */
   failed(options?: FailedOptions): Promise<TaskFailedError<I, R>[]>;
@@ -236,13 +240,7 @@ export class QueueDefinition {
     const submit = (address: Address, submissionId: string): Promise<[string, string]> =>
       traceSend(this.name, async (trace, span) => {
         const [{ scopeId, mailboxId }, { ttlMs }] = [address, this.jobs];
-        const fields = jobFields(
-          request,
-          address,
-          await space.featureLevel(signal),
-          callingJob(space)?.retriedAt,
-          trace,
-        );
+        const fields = jobFields(request, address, await space.featureLevel(signal), callingJob(space), trace);
         const expiry = ttlMs !== undefined && { ttlMs, submissionId };
         const body = {
           ...fields,
@@ -349,6 +347,7 @@ export function queue(
     },
     schedule: (scheduleName: string, given: ScheduleOptions) => schedule(definition, scheduleName, given),
     unschedule: (scheduleName: string, given: Abortable = {}) => unschedule(definition, scheduleName, given),
+    waiting: (given: WaitingOptions = {}) => listWaiting(definition, given),
     failed: (given: FailedOptions = {}) => listFailed(definition, given),
     retryFailed: (given: FailedOptions = {}) => retryFailed(definition, given),
   });

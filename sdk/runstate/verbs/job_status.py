@@ -1,0 +1,90 @@
+"""The status of a job, which `Job.status`, `Job.wake` and `Job.cancel` return."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from datetime import datetime
+from typing import Any, Literal
+
+from runstate._runtime.timestamps import from_rfc3339
+from runstate.verbs.events import RunEvent, last_event
+
+HANDLER_ERROR_PREFIX = "handler_error: "  # the cluster prepends this to a handler's error in a failure reason
+
+
+@dataclass(frozen=True)
+class WaitsFor:
+    """The messages and other jobs that a job waits for.
+
+    Attributes:
+        topics: The topics on which it waits for a message.
+        until: The earliest deadline of those waits, or `None`.
+        jobs: The number of unfinished jobs that it waits for, including those of its gathers.
+    """
+
+    topics: tuple[str, ...]
+    until: datetime | None
+    jobs: int
+
+
+@dataclass(frozen=True)
+class JobStatus:
+    """The state of a job's latest generation.
+
+    Attributes:
+        id: The job's ID.
+        state: `"delayed"` covers `send(delay=)`, backoff and `RetryLater`. The last four states are final.
+        attempt: The number of attempts that the job has used, including a running one.
+        partition: The job's partition, or `None`.
+        delayed_until: When the delay ends, or `None` in other states.
+        error: Why the job ended without a result. Otherwise the error of its last failed attempt, or `None`.
+        event: The latest event that its handler has emitted, or `None`.
+        parent_id: The first ID of the job whose handler sent it, or `None`. Requires feature level 6.
+        waits_for: The messages and other jobs that it waits for, or `None`. Only `status` reports them.
+    """
+
+    id: str
+    state: Literal["waiting", "delayed", "running", "succeeded", "failed", "cancelled", "expired"]
+    attempt: int
+    partition: str | None
+    delayed_until: datetime | None
+    error: str | None
+    event: RunEvent | None
+    # A program of an earlier release may compare a status with one that it has built without these.
+    parent_id: str | None = field(default=None, compare=False)
+    waits_for: WaitsFor | None = field(default=None, compare=False)
+
+
+def job_status(task: Mapping[str, Any]) -> JobStatus:
+    until = from_rfc3339(task["delayedUntil"]) if "delayedUntil" in task else None
+    state = task["state"].lower()
+    if state == "pending":
+        state = "waiting" if until is None else "delayed"
+    error = failure_text(task) if state == "failed" else task.get("outcomeReason") or task.get("lastError")
+    return JobStatus(
+        task["id"],
+        state,
+        task["attempt"],
+        task.get("partition"),
+        until,
+        error,
+        last_event(task),
+        task.get("parentId"),
+        parse_waits(task["waitsFor"]) if "waitsFor" in task else None,
+    )
+
+
+def failure_text(task: Mapping[str, Any]) -> str:
+    reason: str = task.get("outcomeReason") or "failed"
+    if reason == "attempts_exhausted" and task.get("lastError"):
+        return f"no attempts are left; last error: {task['lastError']}"
+    return reason.removeprefix(HANDLER_ERROR_PREFIX).removeprefix("budget_refused: ")
+
+
+def parse_waits(waits: Mapping[str, Any]) -> WaitsFor:
+    return WaitsFor(
+        topics=tuple(dict.fromkeys(topic for wait in waits["messages"] for topic in wait["topics"])),
+        until=min((from_rfc3339(wait["until"]) for wait in waits["messages"] if wait["until"]), default=None),
+        jobs=len(waits["tasks"]) + sum(group["pending"] for group in waits["groups"]),
+    )
