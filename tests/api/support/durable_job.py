@@ -15,12 +15,14 @@ def encode_body(body):
 class DurableJob:
     """A task in its own queue. `do(method, path, body)` makes an API call that must succeed."""
 
-    def __init__(self, do, label="ticket-17"):
+    def __init__(self, do, label="ticket-17", **fields):
         self.do = do
         self.last = 0
         run, queue = do("PUT", "/runs/support", {}), do("PUT", f"/mailboxes/by-name/{label}", {})
         self._where = {"scopeId": run["id"], "mailboxId": queue["id"]}
-        self.id = do("POST", "/tasks", self._where | {"taskKey": label, "label": label, "input": "Refund?"})["taskId"]
+        self.id = do("POST", "/tasks", self._where | fields | {"taskKey": label, "label": label, "input": "Refund?"})[
+            "taskId"
+        ]
 
     def start(self, holder="worker-1"):
         who = {"holder": holder, "holderSession": holder, "leaseSeconds": 3600, "historyFormat": 1}

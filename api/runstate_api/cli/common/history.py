@@ -1,5 +1,6 @@
 """The model calls, steps, waits and messages of a durable job, for `runstate explain`."""
 
+import math
 import shlex
 from collections import Counter
 from collections.abc import Iterator
@@ -12,8 +13,8 @@ from runstate_api.cli.client.space_reader import SpaceReader
 from runstate_api.cli.common.history_content import add_contents, content_lines, requiring_permission
 from runstate_api.cli.common.listing import SHOWN_NAMES_MAX, Row
 from runstate_api.cli.common.spending_report import add
-from runstate_api.cli.common.task_details import NO_DEADLINE
 from runstate_api.cli.common.task_lookup import UNFINISHED
+from runstate_api.cli.common.task_status import topics_text
 from runstate_api.cli.core.durations import format_duration, relative
 from runstate_api.cli.core.table import sanitize, table, terminal_width
 from runstate_statemachine.schema.plurals import pluralize
@@ -21,7 +22,6 @@ from runstate_statemachine.schema.plurals import pluralize
 HEADINGS = ("STEP", "KIND", "NAME", "STATE", "TOOK", "TOKENS IN", "OUT", "USD")
 STEPS_SHOWN = 50
 DEPTH_MAX = 8  # deeper calls are not indented further
-PAUSING = timedelta(minutes=1)  # more than the time by which a wait's delay can precede its deadline
 
 
 def fetch_history(space: SpaceReader, task: Row, *, content: bool = False) -> Row | None:
@@ -173,39 +173,24 @@ def _count_by_topic(history: Row, state: str) -> str:
 def _advice(history: Row, task: Row, now: datetime) -> Iterator[str]:
     live = [record for record in history["records"] if not record.get("discarded")]
     if task["state"] in UNFINISHED:
-        for wait in _open_waits(history)[:SHOWN_NAMES_MAX]:
-            named = " or ".join(map(repr, _topics(wait)))
-            deadline = f"its deadline is {relative(wait['until'], now)}" if "until" in wait else "it has no deadline"
-            yield f"Step {wait['number']} waits for a message on {named}; {deadline}. To send one:"
-            for topic in _topics(wait)[:SHOWN_NAMES_MAX]:
+        for wait in task.get("waitsFor", {}).get("messages", [])[:SHOWN_NAMES_MAX]:
+            deadline = f"its deadline is {relative(wait['until'], now)}" if wait["until"] else "it has no deadline"
+            yield f"Step {wait['step']} waits for a message on {topics_text(wait)}; {deadline}. To send one:"
+            for topic in wait["topics"][:SHOWN_NAMES_MAX]:
                 yield f"  runstate send {task['id']} {shlex.quote(topic)} JSON"
     elif live and _can_retry(task):
         yield "A plain retry replays the recorded steps. To run a step and all later ones again:"
         yield f"  runstate retry {task['id']} --from-step STEP"
 
 
-def _open_waits(history: Row) -> list[Row]:
-    """Return the waits that have neither ended nor a pending message."""
-    pending = {message["topic"] for message in history["messages"] if message["state"] == "pending"}
-    started = (one for one in history["records"] if one["state"] == "started" and not one.get("discarded"))
-    return [one for one in started if one["kind"] == "wait" and "name" in one and pending.isdisjoint(_topics(one))]
-
-
-def is_only_waiting(history: Row, task: Row) -> bool:
-    """Return whether a task's delay only stands for its open waits. Otherwise its handler asked for a shorter one."""
-
-    def end_of(wait: Row) -> datetime:
-        if "until" in wait:
-            return datetime.fromisoformat(wait["until"]) - PAUSING
-        return datetime.fromisoformat(wait["at"]) + NO_DEADLINE
-
-    ends = map(end_of, _open_waits(history))
-    return bool(task.get("postponed")) and any(datetime.fromisoformat(task["delayedUntil"]) >= end for end in ends)
-
-
-def _topics(wait: Row) -> list[str]:
-    """Return a wait's topics. If it has several, its name is only a label."""
-    return list(wait.get("topics") or [wait["name"]])
+def was_waiting(history: Row, at: str) -> bool:
+    """Return whether a wait for a message was open at a time."""
+    for record in history["records"]:
+        if record["kind"] == "wait" and not record.get("discarded"):
+            elapsed = datetime.fromisoformat(at) - datetime.fromisoformat(record["at"])
+            if 0 <= elapsed / timedelta(milliseconds=1) < record.get("durationMs", math.inf):
+                return True
+    return False
 
 
 def _can_retry(task: Row) -> bool:

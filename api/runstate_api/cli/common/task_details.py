@@ -5,10 +5,11 @@ A job stores only its last error. Earlier attempts are rebuilt from its events, 
 
 import json
 from collections.abc import Iterator
-from datetime import datetime, timedelta
+from datetime import datetime
 from operator import itemgetter
 
 from runstate_api.cli.client.space_reader import PAGE_ROWS, SpaceReader
+from runstate_api.cli.common.history import was_waiting
 from runstate_api.cli.common.listing import Row, first_line
 from runstate_api.cli.core.durations import age, format_duration, relative
 from runstate_api.cli.core.table import table, terminal_width
@@ -18,8 +19,6 @@ GATHER_ENDED = "group_finalized"
 INPUT_CHARACTERS_MAX = 2_000
 INLINE_CHARACTERS_MAX = 100
 EVENT_PAGES_MAX = 100  # each page examines a bounded number of the space's events
-# A worker stores a wait without a deadline as the longest delay, 365 days, less the time that it took to pause.
-NO_DEADLINE = timedelta(days=364)
 
 # Maps the events that end a delivery to its outcome.
 OUTCOMES = {
@@ -76,7 +75,9 @@ def _events(space: SpaceReader, task: Row) -> Iterator[Row]:
         cursor = page["nextCursor"]
 
 
-def detail_lines(task: Row, attempts: list[Row], now: datetime, feature_level: int) -> Iterator[str]:
+def detail_lines(
+    task: Row, attempts: list[Row], history: Row | None, now: datetime, feature_level: int
+) -> Iterator[str]:
     """Yield the lines that describe a task from `GET /tasks/{id}`. The caller sanitizes them."""
     if "partition" in task:
         limit = f", which runs at most {task['perPartition']} at a time" if "perPartition" in task else ""
@@ -101,7 +102,7 @@ def detail_lines(task: Row, attempts: list[Row], now: datetime, feature_level: i
     if task.get("traceback"):
         yield from _block("Traceback", task["traceback"])
     if attempts:
-        rows = [_attempt_cells(attempt, now, is_durable="steps" in task) for attempt in attempts]
+        rows = [_attempt_cells(attempt, history, now) for attempt in attempts]
         headings = ("ATTEMPT", "WORKER", "STARTED", "TOOK", "OUTCOME")
         yield from ("", *table(headings, rows, width=terminal_width(), cut=("WORKER", "OUTCOME")).split("\n"))
     missing = task["attempt"] - sum("postponements" not in attempt for attempt in attempts)
@@ -109,7 +110,7 @@ def detail_lines(task: Row, attempts: list[Row], now: datetime, feature_level: i
         yield f"Attempts: {task['attempt']}; the events of {missing} were not found"
 
 
-def _attempt_cells(attempt: Row, now: datetime, *, is_durable: bool) -> tuple[object, ...]:
+def _attempt_cells(attempt: Row, history: Row | None, now: datetime) -> tuple[object, ...]:
     took = None
     if "endedAt" in attempt:
         elapsed = datetime.fromisoformat(attempt["endedAt"]) - datetime.fromisoformat(attempt["startedAt"])
@@ -119,9 +120,9 @@ def _attempt_cells(attempt: Row, now: datetime, *, is_durable: bool) -> tuple[ob
     number = attempt["attempt"]
     if count := attempt.get("postponements"):
         times = f" {count} times, last" if count > 1 else ""
-        delay = timedelta(milliseconds=attempt["delayMs"])
-        is_wait = is_durable and delay >= NO_DEADLINE
-        length = "until a message" if is_wait else f"for {format_duration(delay.total_seconds())}"
+        length = f"for {'' if history is None else 'up to '}{format_duration(attempt['delayMs'] / 1000)}"
+        if history is not None and attempt["delayMs"] and was_waiting(history, attempt["endedAt"]):
+            length = "until a message"
         number, outcome = None, f"postponed{times} {length}; no attempt used"
     return number, attempt["holder"], f"{age(attempt['startedAt'], now)} ago", took, outcome
 

@@ -9,6 +9,7 @@ from runstate_api.cli.common.run_lookup import find_run
 from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
 
 UNFINISHED = ("RUNNING", "PENDING")
+SEARCH_LENGTH_MAX = 100
 TASK_HELP = "ID, label or key of a job, from `runstate jobs`; a retried job stands for its latest generation"
 
 
@@ -27,10 +28,11 @@ def find_task(space: SpaceReader, text: str) -> Row:
         while "retriedAs" in task:
             task = space.get(f"/tasks/{task['retriedAs']}")
         return task
+    search = text[:SEARCH_LENGTH_MAX] if text and space.feature_level >= 6 else None  # older nodes lack this filter
     found = {
         task["id"]: task
         for state in ("PENDING", "RUNNING")  # in this order, so that a task that starts meanwhile is found
-        for task in space.rows("/tasks", "tasks", state=state)
+        for task in space.rows("/tasks", "tasks", state=state, search=search)
         if text in (task["taskKey"], task["label"])
     }
     if not found:

@@ -14,12 +14,14 @@ from typing import TYPE_CHECKING
 from runstate_api.cli.client.http import ApiResponseError
 from runstate_api.cli.client.settings import add_connection_options
 from runstate_api.cli.client.space_reader import SpaceReader, segment
-from runstate_api.cli.common.history import STEPS_SHOWN, fetch_history, history_lines, is_only_waiting
+from runstate_api.cli.common.family import family_lines, fetch_family
+from runstate_api.cli.common.history import STEPS_SHOWN, fetch_history, history_lines
 from runstate_api.cli.common.listing import Row, first_line, kind_name, notify, positive_integer
 from runstate_api.cli.common.queue_details import fetch_queue, notify_omitted, queue_tables
 from runstate_api.cli.common.run_lookup import NoSuchRunError, find_run
 from runstate_api.cli.common.task_details import detail_lines, fetch_attempts, reported_error
 from runstate_api.cli.common.task_lookup import NoSuchFailureError, NoSuchTaskError, find_failed_task, find_task
+from runstate_api.cli.common.task_status import count_text, is_paused
 from runstate_api.cli.core.durations import age, relative, with_relative_times
 from runstate_api.cli.core.errors import CommandError
 from runstate_api.cli.core.table import sanitize, table, terminal_width
@@ -45,7 +47,8 @@ def explain_one(
     """Explain a task, message or waiter.
 
     Return the `/ops/explain` response, and the lines to print. For a task, the response also has `task`, `attempts`,
-    `latestRetry` if it was retried, and `history` if it has one. The lines show the history's last `limit` records.
+    `family`, `latestRetry` if it was retried, and `history` if it has one. The lines show the history's last `limit`
+    records.
     """
     response = space.get(f"/ops/explain/{segment(id_)}")
     now, reasons = space.now, response["reasons"]
@@ -57,18 +60,25 @@ def explain_one(
         if task["state"] == "FAILED" and reported_error(task.get("outcomeReason", "")):  # it has its own section
             count = pluralize(task["attempt"], "attempt")
             lines = [f"{_subject(response)} failed {age(task['endedAt'], now)} ago, after {count}"]
-        lines += detail_lines(task, response["attempts"], now, space.feature_level)
+        latest = _latest_retry(space, task)
+        current = latest or task
+        history = fetch_history(space, current, content=content)
+        lines += detail_lines(task, response["attempts"], history, now, space.feature_level)
         if is_incomplete(space, f"task:{task['id']}"):
             lines.append("Its older events are no longer retained")
-        if (latest := _latest_retry(space, task)) is not None:
+        if latest is not None:
             response["latestRetry"] = latest
             summary = _summary(space.get(f"/ops/explain/{latest['id']}"), now)
             lines += ["", f"Its latest retry, {latest['id']} (generation {latest['generation']}):", summary]
-        if (history := fetch_history(space, latest or task, content=content)) is not None:
+        if is_paused(current):  # later lines name its waits
+            awaited = "a message" if current["waitsFor"]["messages"] else "other jobs"
+            lines[0 if latest is None else -1] = f"{_subject(response)} is waiting for {awaited}"
+        if (family := fetch_family(space, current)) is not None:
+            response["family"] = family
+            lines += family_lines(family, current, now)
+        if history is not None:
             response["history"] = history
-            if is_only_waiting(history, latest or task):  # the lines of its waits give their deadlines
-                lines[0 if latest is None else -1] = f"{_subject(response)} is waiting for a message"
-            lines += history_lines(history, latest or task, now, limit)
+            lines += history_lines(history, current, now, limit)
     lacking = [reason["name"] for reason in reasons if reason["code"] == "UNITS" and "name" in reason]
     if response["kind"] == "permit" and response["position"]:
         lacking.append(response["name"])
@@ -195,6 +205,8 @@ def explain_queue(space: SpaceReader, queue_id: str) -> tuple[Row, list[str]]:
         lines.append(f"The oldest message has been ready for {age(queue['oldestReadyAt'], now)}")
     if queue["delayed"]:
         lines.append(f"Delayed messages: {queue['delayed']}")
+    if "waiting" in queue:
+        lines.append(f"Jobs that await a message: {count_text(queue['waiting'])}; see `runstate jobs --waiting`")
     if queue.get("failed"):
         lines.append(f"Failed jobs: {queue['failed']}; list them with `runstate failed`")
     if queue["dead"]:
@@ -223,7 +235,8 @@ def register(commands: "Commands") -> None:
         "explain",
         help="explain why work is waiting, or why a job failed",
         description="For a job, message or waiter, show what blocks it, its queue position and the holders of what "
-        "it needs. For a job, also show its partition, attempts, last error and latest application event, and if it "
+        "it needs. For a job, also show its ancestors, its children and what it waits for, "
+        "its partition, attempts, last error and latest application event, and if it "
         "failed, its input, traceback and latest retry. For a durable job, list its model calls, steps and waits "
         "with their costs, and its pending messages. For a run or queue, show its status and what blocks its next "
         "job. For a run, also show the errors of its first failed jobs.",

@@ -6,17 +6,19 @@ from datetime import datetime
 from itertools import islice
 from typing import TYPE_CHECKING
 
+from runstate_api.cli.client.http import ApiResponseError
 from runstate_api.cli.client.space_reader import SpaceReader
-from runstate_api.cli.common.listing import Row, add_list_options, add_run_option, find_queue, first_line, show
+from runstate_api.cli.common.listing import Row, add_list_options, add_run_option, find_queue, show
 from runstate_api.cli.common.run_lookup import find_run
-from runstate_api.cli.common.task_details import NO_DEADLINE
-from runstate_api.cli.common.task_lookup import UNFINISHED
+from runstate_api.cli.common.task_lookup import UNFINISHED, find_task
+from runstate_api.cli.common.task_status import status_details, topics_text
 from runstate_api.cli.core.durations import age, relative
 
 if TYPE_CHECKING:
     from runstate_api.cli.core.types import Commands
 
 STATES = ("UNFINISHED", *UNFINISHED, "SUCCEEDED", "FAILED", "CANCELLED", "EXPIRED", "ALL")
+WAITING_HEADINGS = ("ID", "QUEUE", "LABEL", "TOPIC", "WAITED", "DEADLINE")
 
 
 def register(commands: "Commands") -> None:
@@ -42,6 +44,12 @@ def register(commands: "Commands") -> None:
         action="store_true",
         help="with --run, include the jobs of its child runs and groups (requires feature level 3)",
     )
+    jobs.add_argument(
+        "--waiting", action="store_true", help="show only jobs that wait for a message; implies --descendants"
+    )
+    jobs.add_argument(
+        "--parent", metavar="JOB", help="show only jobs that this job has sent (ID or label; requires feature level 6)"
+    )
     add_list_options(jobs, _run, "jobs")
 
 
@@ -53,6 +61,11 @@ def _run(arguments: argparse.Namespace) -> int:
     queue_id = None if arguments.queue is None else find_queue(queues, arguments.queue)
     rows = list(islice(_rows(space, arguments, find_run(space, arguments.of_run), queue_id), arguments.limit + 1))
     names = {queue["id"]: queue["name"] for queue in queues}
+    if arguments.waiting:
+        waits = (_waiting_cells(task, names.get(task["mailboxId"]), space.now) for task in rows)
+        return show(
+            arguments, rows, WAITING_HEADINGS, waits, cut=("QUEUE", "LABEL", "TOPIC"), empty="no waiting jobs found"
+        )
     cells = (
         (
             task["id"],
@@ -62,7 +75,7 @@ def _run(arguments: argparse.Namespace) -> int:
             age(task["createdAt"], space.now),
             task["attempt"],
             task.get("holder"),
-            _details(task, space),
+            status_details(task, space.now),
         )
         for task in rows
     )
@@ -74,32 +87,26 @@ def _run(arguments: argparse.Namespace) -> int:
 
 def _rows(space: SpaceReader, arguments: argparse.Namespace, run_id: str | None, queue_id: str | None) -> Iterator[Row]:
     states = {"UNFINISHED": UNFINISHED, "ALL": (None,)}.get(arguments.state, (arguments.state,))
-    below = "true" if arguments.descendants else None
+    below = "true" if arguments.descendants or arguments.waiting else None
     filters = {"scopeId": run_id, "mailboxId": queue_id, "includeDescendants": below}
-    for state in states:
-        yield from space.rows("/tasks", "tasks", arguments.limit + 1, state=state, **filters)
+    if arguments.waiting:
+        filters["waitsFor"] = "message"
+        if states == UNFINISHED:  # the filter implies that, and one pass lists the jobs by age
+            states = (None,)
+    if arguments.parent is not None:
+        space.require_feature_level(6, "`runstate jobs --parent`")
+        filters["parentId"] = find_task(space, arguments.parent)["id"]
+    try:
+        for state in states:
+            yield from space.rows("/tasks", "tasks", arguments.limit + 1, state=state, **filters)
+    except ApiResponseError as error:
+        if arguments.waiting and error.code == "VALIDATION_FAILED":  # a node of an earlier release lacks the filter
+            space.require_feature_level(6, "`runstate jobs --waiting`")
+        raise
 
 
-def _details(task: Row, space: SpaceReader) -> str:
-    """Return a short detail about the task's current state."""
-    if "retriedAs" in task:
-        return f"retried as {task['retriedAs']}"
-    if "endedAt" in task:
-        reason = first_line(task.get("outcomeReason") or "")
-        if reason == "attempts_exhausted" and task.get("lastError"):
-            reason += f"; last error: {first_line(task['lastError'])}"
-        return f"ended {age(task['endedAt'], space.now)} ago" + (f": {reason}" if reason else "")
-    details = [f"partition {task['partition']!r}"] if "partition" in task else []
-    if "leaseExpiresAt" in task:
-        details.append(f"lease expires {relative(task['leaseExpiresAt'], space.now)}")
-    elif task.get("postponed"):
-        wakes = task["delayedUntil"]
-        delay = datetime.fromisoformat(wakes) - datetime.fromisoformat(task.get("startedAt") or wakes)
-        is_wait = "steps" in task and delay >= NO_DEADLINE
-        details.append("waiting for a message" if is_wait else f"postponed, wakes {relative(wakes, space.now)}")
-    else:
-        if "delayedUntil" in task:
-            details.append(f"ready {relative(task['delayedUntil'], space.now)}")
-        if "lastError" in task:
-            details.append(f"retrying after error: {first_line(task['lastError'])}")
-    return "; ".join(details)
+def _waiting_cells(task: Row, queue: str | None, now: datetime) -> tuple[object, ...]:
+    waits = task["waitsFor"]["messages"]
+    topics = ", ".join(map(topics_text, waits))
+    until = min((wait["until"] for wait in waits if wait["until"]), default=None)
+    return task["id"], queue, task["label"], topics, age(waits[0]["since"], now), until and relative(until, now)

@@ -94,11 +94,32 @@ def test_a_wait_on_several_topics_names_them_all_until_one_has_a_message(space, 
     assert steps(space, job)[-1].startswith("Pending messages")
 
 
-@pytest.mark.parametrize(("days", "expected"), [(365, "waiting for a message"), (3, "postponed, wakes in")])
-def test_the_list_of_tasks_has_no_date_for_a_wait_without_a_deadline(space, job, days, expected):
-    job.append("wait", name="approval")
-    job.settle("postpone", delayMs=days * 86_400_000 - 40)
-    assert expected in space.run("tasks").out
+@pytest.mark.parametrize("has_wait", [True, False])
+def test_a_delay_of_a_year_is_a_wait_only_if_one_is_open(space, job, has_wait):
+    job.append("wait" if has_wait else "step", name="approval")
+    job.settle("postpone", delayMs=365 * 86_400_000 - 40)
+    out = space.run("tasks").out + space.run("explain", job.id).out
+    for text in ("waiting for a message on 'approval'", "is waiting for a message", "postponed until a message"):
+        assert (text in out) == has_wait
+    assert (re.search(r" 36\dd", out) is None) == has_wait
+    assert ("'approval'" in space.run("jobs", "--waiting").out) == has_wait
+
+
+def test_explain_leads_from_a_parent_to_its_children_and_back(space, job):
+    waiting = DurableJob(job.do, "acme", parentId=job.id).start()
+    waiting.append("wait", name="sign-off\x1b[2J")
+    waiting.settle("postpone", delayMs=86_400_000)
+    failed = DurableJob(job.do, "globex", parentId=job.id).start()
+    failed.fail()
+    job.settle("postpone", delayMs=86_400_000, waits=[{"taskId": waiting.id}])
+    out = space.run("explain", job.id).out
+    assert out.startswith("The job 'ticket-17' is waiting for other jobs")
+    assert f"It waits for the job 'acme' ({waiting.id})" in out
+    assert re.search(rf"2 jobs: 1 failed, 1 postponed\n.*\n{failed.id}.*\n{waiting.id}.*'sign-off", out)
+    assert "\x1b" not in out
+    assert f"Sent by: 'ticket-17' ({job.id})" in space.run("explain", waiting.id).out
+    command = re.search("`runstate (jobs --parent .*)`", out)[1]
+    assert re.findall(r"tsk_\w+", space.run(*command.split()).out) == [waiting.id]
 
 
 def receive_one_of_two(job):
@@ -202,12 +223,3 @@ def test_a_task_that_has_succeeded_says_what_becomes_of_its_content(space, job):
         "Total: 1 step",
         "Its content has been deleted. To keep that of later jobs, set or raise their queue's keep_history",
     ]
-
-
-@pytest.mark.parametrize(("delay_days", "summary"), [(365, "is waiting for a message"), (2, "at the latest")])
-def test_a_wait_without_a_deadline_shows_only_a_delay_that_its_handler_asked_for(space, job, delay_days, summary):
-    job.append("wait", name="approval")
-    job.settle("postpone", delayMs=delay_days * 86_400_000 - 40)
-    out = space.run("explain", job.id).out
-    assert out.splitlines()[0].endswith(summary)
-    assert ("postponed until a message" in out, re.search(r"36\dd", out)) == (delay_days == 365, None)

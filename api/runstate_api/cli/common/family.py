@@ -1,0 +1,68 @@
+"""A job's ancestors, its children and the jobs that it waits for, for `runstate explain`."""
+
+from collections.abc import Iterator
+from datetime import datetime
+
+from runstate_api.cli.client.http import ApiResponseError
+from runstate_api.cli.client.space_reader import SpaceReader
+from runstate_api.cli.common.listing import SHOWN_NAMES_MAX, Row
+from runstate_api.cli.common.task_status import count_text, status_details
+from runstate_api.cli.core.table import table, terminal_width
+from runstate_statemachine.schema.plurals import pluralize
+
+CHILDREN_SHOWN = 30
+
+
+def fetch_family(space: SpaceReader, task: Row) -> Row | None:
+    """Return a task's family with the first page of its children, or None if the node is of an earlier release."""
+    try:
+        return space.get(f"/tasks/{task['id']}/family", limit=CHILDREN_SHOWN)
+    except ApiResponseError as error:
+        if error.code != "NOT_FOUND":
+            raise
+        return None
+
+
+def family_lines(family: Row, task: Row, now: datetime) -> Iterator[str]:
+    """Yield the lines about other jobs. The caller sanitizes them."""
+    path = [_name(ancestor) for ancestor in family["ancestors"]]
+    if family["moreAncestors"]:
+        path.insert(0, "…" if path else "a job that has been purged")
+    if path:
+        yield from ("", f"Sent by: {' > '.join(path)}")
+    if awaited := list(_awaited_lines(task.get("waitsFor", {}))):
+        yield from ("", *awaited[:SHOWN_NAMES_MAX])
+        if len(awaited) > SHOWN_NAMES_MAX:
+            yield f"… and {len(awaited) - SHOWN_NAMES_MAX} more; --json prints them all"
+    if family["counts"]:
+        yield from ("", *_children_lines(family, task, now))
+
+
+def _name(task: Row) -> str:
+    return f"{task['label']!r} ({task['id']})"
+
+
+def _awaited_lines(waits: Row) -> Iterator[str]:
+    for group in waits.get("groups", ()):
+        unfinished = f"{group['pending']} of {pluralize(group['members'], 'job')} unfinished"
+        yield f"It waits for a gather with {unfinished}, in run {group['scopeId']}"
+    for task in waits.get("tasks", ()):
+        yield f"It waits for the job {_name(task)}"
+
+
+def _children_lines(family: Row, task: Row, now: datetime) -> Iterator[str]:
+    total = sum(family["counts"].values())
+    counts = ", ".join(f"{count} {state.lower()}" for state, count in family["counts"].items())
+    yield f"It has sent {pluralize(total, 'job')}: {counts}"
+    rows = [_cells(child["task"], child["children"], now) for child in family["children"]]
+    yield table(("ID", "STATE", "LABEL", "CHILDREN", "DETAILS"), rows, width=terminal_width(), cut=("LABEL", "DETAILS"))
+    command = f"runstate jobs --parent {task['id']}"
+    if total > len(rows):
+        yield f"… and {total - len(rows)} more; `{command} --state all` lists them"
+    if family["waiting"]["count"]:
+        yield f"Children that await a message: {count_text(family['waiting'])}; `{command} --waiting` lists them"
+
+
+def _cells(task: Row, children: int, now: datetime) -> tuple[object, ...]:
+    state = "POSTPONED" if task.get("postponed") else task["state"]
+    return task["id"], state, task["label"], children or None, status_details(task, now)
