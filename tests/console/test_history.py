@@ -260,16 +260,16 @@ def test_content_needs_its_permission_or_admin(browser, server, job):
             console.page.locator("[data-act=signOut]").first.click()
 
 
-@pytest.mark.parametrize("delay_days", [365, 2])
-def test_a_wait_without_a_deadline_shows_only_a_delay_that_its_handler_asked_for(console, job, delay_days):
-    job.append("wait", name="approval")
-    job.settle("postpone", delayMs=delay_days * 86_400_000 - 40)
+@pytest.mark.parametrize("has_wait", [True, False])
+def test_a_delay_of_a_year_is_a_wait_only_if_one_is_open(console, job, has_wait):
+    job.append("wait" if has_wait else "step", name="approval")
+    job.settle("postpone", delayMs=365 * 86_400_000 - 40)
     console.open("tasks", job.id)
-    expect(console.main.locator(".banner").last).to_contain_text("without a deadline")
+    expect(console.main.locator(".banner").last).to_contain_text("without a deadline" if has_wait else "postponed it")
     found = re.findall("postponed it until|Wakes|Postponed for|until a message", console.main.inner_text())
-    assert found == (["until a message"] if delay_days == 365 else ["postponed it until", "Postponed for", "Wakes"])
+    assert found == (["until a message"] if has_wait else ["postponed it until", "Postponed for", "Wakes"])
     console.open("queues", job.do("GET", f"/tasks/{job.id}")["mailboxId"])
-    expect(console.main).to_contain_text(re.compile("until a message" if delay_days == 365 else r"until \d+/\d+"))
+    expect(console.main).to_contain_text(re.compile("a message on approval" if has_wait else r"until \d+/\d+"))
 
 
 def test_a_date_in_another_year_has_its_year(console):

@@ -8,11 +8,19 @@ import { to } from './components/common/widgets.js';
 
 const SHOWN = 9;
 const RECENT_RUNS = 200; // found by a part of their name or key; older runs only by all of it
+const JOBS_READ = 200; // more than are shown, so that "ticket 1" is not lost among the labels that contain it
 const TYPING_MS = 250;
 
 const runTarget = (run) => [to('runs', run.id), nameAndKey(run) || run.id, `${run.effective.toLowerCase()} run`];
 const newestRuns = (filter, wanted, stopped) =>
   scan('scopes', 'scopes', { ...filter, order: 'newest', excludeGroups: true }, wanted, { stopped });
+
+/** The oldest unfinished jobs whose label or key contains a text, shortest name first. An older node finds none. */
+async function unfinishedJobs(search, stopped) {
+  const found = await scan('tasks', 'tasks', { search }, JOBS_READ, { requests: Infinity, stopped }).catch(() => null);
+  const targets = (found?.rows ?? []).map((task) => [to('tasks', task.id), taskName(task), 'job']);
+  return targets.sort(([, a], [, b]) => a.length - b.length);
+}
 
 /** The active top-level runs, queues, held tasks and claims, and recent runs, as [link, name, kind]. */
 async function recordTargets() {
@@ -35,13 +43,14 @@ async function recordTargets() {
 export async function goTo(views) {
   const pages = [...views, ['spending', 'Spending'], ['storage', 'Storage']];
   let targets = pages.map(([path, title]) => [to(path), title, 'page']);
-  let exact = { text: '', targets: [] }; // the last search on the node
+  let exact = { text: '', targets: [], jobs: [] }; // the last search on the node
   const matches = (text) => {
     const id = /^(scp|tsk|msg|mbx)_/.exec(text)?.[1];
+    const named = [...targets.filter(([, name]) => contains(name, text)), ...(exact.text === text ? exact.jobs : [])];
     return [
       ...(id ? [[to({ scp: 'runs', tsk: 'tasks', msg: 'messages', mbx: 'queues' }[id], text), text, 'ID']] : []),
       ...(exact.text === text ? exact.targets : []),
-      ...targets.filter(([, name]) => contains(name, text)),
+      ...named.sort(([, a], [, b]) => (b === text) - (a === text)),
     ];
   };
   const list = (typed) => {
@@ -60,15 +69,18 @@ export async function goTo(views) {
         data-pal autofocus><ul>${list('')}</ul><button class="btn quiet" data-act="signOut">Sign out</button></div>`,
   );
   const [input, ul] = [document.querySelector('[data-pal]'), document.querySelector('.pal ul')];
-  /** Find the newest run with this key, or else with this name, unless the user has typed on. */
+  /** Find unfinished jobs, and the newest run with this key or else this name, unless the user has typed on. */
   async function search(text) {
     const stopped = () => !text || !input.checkVisibility() || input.value.trim() !== text;
+    if (stopped()) return;
+    const jobs = unfinishedJobs(text, stopped);
     let runs = [];
     for (const filter of [{ key: text }, { name: text }]) {
       if (!runs.length && !stopped()) runs = (await newestRuns(filter, 1, stopped).catch(() => null))?.rows ?? [];
     }
+    const found = { text, targets: runs.map(runTarget), jobs: await jobs };
     if (stopped()) return;
-    exact = { text, targets: runs.map(runTarget) };
+    exact = found;
     set(ul, list(input.value));
   }
   input.addEventListener('input', () => {

@@ -42,23 +42,9 @@ export async function loadHistory(task) {
 
 export const messagesIn = ({ messages }, state) => messages.filter((message) => message.state === state);
 
-/** A wait's topics. If it has several, its name is only a label. */
-export const topicsOf = ({ topics, name }) => topics ?? [name];
-
-/** The waits that have neither ended nor a pending message. */
-export function openWaits(history) {
-  const pending = new Set(messagesIn(history, 'pending').map((message) => message.topic));
-  return history.records
-    .filter(({ kind, state, discarded }) => kind === 'wait' && state === 'started' && !discarded)
-    .filter((wait) => !topicsOf(wait).some((topic) => pending.has(topic)));
-}
-
-// A worker stores a wait without a deadline as the longest delay, 365 days, less the time that it took to pause.
-export const NO_DEADLINE_MS = 364 * 86_400_000;
-const PAUSING_MS = 60_000;
-
-/** Whether a task's delay only stands for its open waits. Otherwise its handler has asked for a shorter one. */
-export function isOnlyWaiting(history, task) {
-  const endOf = (wait) => (wait.until ? Date.parse(wait.until) - PAUSING_MS : Date.parse(wait.at) + NO_DEADLINE_MS);
-  return Boolean(task.postponed) && openWaits(history).some((wait) => Date.parse(task.delayedUntil) >= endOf(wait));
-}
+/** Whether a wait for a message was open at a time. */
+export const wasWaiting = ({ records }, when) =>
+  records.some(({ kind, discarded, at, durationMs = Infinity }) => {
+    const elapsedMs = Date.parse(when) - Date.parse(at);
+    return kind === 'wait' && !discarded && elapsedMs >= 0 && elapsedMs < durationMs;
+  });

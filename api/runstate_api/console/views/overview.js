@@ -1,4 +1,4 @@
-// Overview page: alerts, failed jobs, active runs, notable events and capacity.
+// Overview page: alerts, failed and waiting jobs, active runs, notable events and capacity.
 // An empty space shows the getting-started page.
 import { at, find, get } from '../lib/api.js';
 import { ago, left, now } from '../lib/clock.js';
@@ -10,6 +10,8 @@ import { alertRow, countAlerts, fetchAlerts } from '../components/common/alerts.
 import { withLargestKeys } from '../components/limits/budget_keys.js';
 import { eventRow } from '../components/common/event_row.js';
 import { failedJobs, loadFailures } from '../components/jobs/failed_jobs.js';
+import { loadWaiting, waitingJobs } from '../components/jobs/waiting_jobs.js';
+import { waitingCount } from '../components/jobs/waits.js';
 import { gaugeSummary } from '../components/limits/gauges.js';
 import { onboardingPage } from '../components/common/onboarding.js';
 import { bar, emptyState, head, link, mut, section, spark, state, table, to } from '../components/common/widgets.js';
@@ -20,11 +22,12 @@ const MINUTES_DRAWN = 5; // minimum number of points for the throughput chart
 async function load(_, query) {
   const [
     alertReport, { roots, partial }, history, holders, rate, { permits }, { allowances }, budgets, first, failures,
+    waiting,
   ] = await Promise.all([
     fetchAlerts(), activeRoots(), find('ops/history', { limit: 8 }), find('ops/holders', { limit: 10000 }),
     finishedByMinute(),
     get('permits'), get('allowances'), loadBudgets().then(withLargestKeys), get('events', { limit: 1 }),
-    loadFailures({}, query),
+    loadFailures({}, query), loadWaiting({}, query),
   ]);
   const [shown] = await Promise.all([
     Promise.all(roots.slice(0, RUNS_SHOWN).map((run) => find(at`ops/runs/${run.id}`))),
@@ -32,7 +35,9 @@ async function load(_, query) {
   ]);
   const empty = !first.events.length && !roots.length;
   const runs = shown.filter(Boolean);
-  return { alertReport, roots, partial, history, holders, rate, permits, allowances, budgets, runs, empty, failures };
+  return {
+    alertReport, roots, partial, history, holders, rate, permits, allowances, budgets, runs, empty, failures, waiting,
+  };
 }
 
 /** A table row with a run's progress and worker count. */
@@ -59,12 +64,14 @@ function runRow({ run, workers, tasks, onceKeys }) {
 }
 const RUN_COLUMNS = ['Run', 'State', 'Progress', '#Jobs', '#Workers', '#Started', '#Deadline'];
 
-function sentence({ roots, partial, holders, rate }) {
+function sentence({ roots, partial, holders, rate, waiting }) {
   const workers = holders?.holders ?? [];
   const late = workers.filter((worker) => worker.holds.some(isLate)).length;
   const parts = [`${partial ? 'At least ' : ''}${pluralize(roots.length, 'active top-level run')}.`];
   if (workers.length)
     parts.push(`${pluralize(workers.length, 'active worker')}${late ? `, ${late} with a lease about to expire` : ''}.`);
+  if (waiting.count)
+    parts.push(`${waitingCount(waiting)} ${waiting.count > 1 ? 'jobs wait' : 'job waits'} for a message.`);
   if (rate.length) parts.push(`${pluralize(rate.at(-1)[1], 'job')} completed in the last full minute.`);
   return parts.join(' ');
 }
@@ -84,6 +91,7 @@ function show(data) {
 ${alerts.length > 0 && h`<ol class="rows" aria-label="Alerts, most severe first">${alerts.map(alertRow)}</ol>`}
 ${alertReport?.partial && emptyState('This space is too large to check in full, so some alerts may be missing.')}
 ${failedJobs(data.failures)}
+${waitingJobs(data.waiting)}
 <div class="split"><div>${section(
     'Active runs',
     runs.length

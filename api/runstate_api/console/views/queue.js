@@ -6,6 +6,7 @@ import { joinNames, num, pluralize } from '../lib/format.js';
 import { h } from '../lib/html.js';
 import { loadRuns, queueName, runName, taskName } from '../lib/names.js';
 import { failedJobs, loadFailures } from '../components/jobs/failed_jobs.js';
+import { loadWaiting, waitingJobs } from '../components/jobs/waiting_jobs.js';
 import { loadSchedules, scheduleList } from '../components/jobs/schedules.js';
 import { loadTasks, taskList } from '../components/jobs/task_list.js';
 import {
@@ -18,11 +19,12 @@ const MESSAGES_SHOWN = 20;
 const PARTITION_COLUMNS = ['~Partition', '~Run', '#Waiting', '#Running', '#Limit'];
 
 async function load([mailboxId], query) {
-  const [queue, mailbox, causes, failures, tasks, schedules] = await Promise.all([
+  const [queue, mailbox, causes, failures, waiting, tasks, schedules] = await Promise.all([
     find(at`ops/queues/${mailboxId}`),
     get(at`mailboxes/${mailboxId}`),
     find(at`mailboxes/${mailboxId}/dead/causes`),
     loadFailures({ mailboxId }, query),
+    loadWaiting({ mailboxId }, query),
     loadTasks({ mailboxId }, query),
     loadSchedules(mailboxId, query),
   ]);
@@ -37,6 +39,7 @@ async function load([mailboxId], query) {
     causes: shown.map((cause, i) => ({ ...cause, messages: dead[i].messages })),
     all: causes,
     failures,
+    waiting,
     tasks,
     schedules,
   };
@@ -84,7 +87,7 @@ function partitionList({ partitions, partitionCount }) {
   return section('Partitions', table(PARTITION_COLUMNS, rows, 'partitions'), mut(shown));
 }
 
-function show({ queue, causes, all, failures, tasks, schedules }, _, query) {
+function show({ queue, causes, all, failures, waiting, tasks, schedules }, _, query) {
   const order =
     queue.mode === 'INBOX' ? 'Strict FIFO' : queue.partitionCount ? 'Partitions take turns' : 'Oldest first';
   const why = blockedReason(queue);
@@ -104,6 +107,7 @@ ${head(h`${queue.name} ${queue.paused && state('PAUSED')}`, sub, pauseButton(que
 ${queue.paused && banner(h`<b>Paused:</b> the queue accepts jobs, but delivers none until it is resumed.`)}
 ${why && banner(h`<b>Delivery stalled:</b> ${why}.`)}
 ${failedJobs(failures)}
+${waitingJobs(waiting)}
 <div class="split"><div>${scheduleList(schedules, query)}${partitionList(queue)}${section(
     'Dead letters',
     causes.length

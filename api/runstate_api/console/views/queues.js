@@ -6,6 +6,7 @@ import { num, pluralize } from '../lib/format.js';
 import { h } from '../lib/html.js';
 import { loadQueues } from '../lib/names.js';
 import { button, emptyState, head, link, mut, spark, state, table, to } from '../components/common/widgets.js';
+import { waitingCount } from '../components/jobs/waits.js';
 
 const UNTAKEN_MS = 30000; // exceeds the longest long poll, so no worker is polling
 
@@ -51,6 +52,7 @@ const row = (queue) => {
       spark(depthHistory(queue.mailboxId), 'Ready'),
       num(queue.ready),
       num(queue.leased),
+      queue.waiting ? h`<b>${waitingCount(queue.waiting)}</b>` : 0,
       ago(queue.oldestReadyAt),
       failures(queue.failed),
       failures(queue.dead),
@@ -63,8 +65,13 @@ const row = (queue) => {
 function show({ queues }) {
   const sum = (name) => queues.reduce((total, queue) => total + (queue[name] ?? 0), 0);
   const oldest = queues.map((queue) => queue.oldestReadyAt).filter(Boolean).sort()[0];
+  const waiting = {
+    count: queues.reduce((total, queue) => total + (queue.waiting?.count ?? 0), 0),
+    partial: queues.some((queue) => queue.waiting?.partial),
+  };
   const sub = h`${num(sum('ready'))} ready, ${num(sum('leased'))} in flight, ${pluralize(sum('dead'), 'dead letter')}.${
     sum('failed') > 0 && ` ${pluralize(sum('failed'), 'failed job')}.`}${
+    waiting.count > 0 && ` ${waitingCount(waiting)} waiting for a message.`}${
     sum('paused') > 0 && ` ${pluralize(sum('paused'), 'paused queue')}.`}${
     oldest && h` Oldest ready message: ${ago(oldest)}.`}`;
   const severity = (queue) => (queue.paused || blockedReason(queue) ? 2 : 0) + (queue.dead || queue.failed ? 1 : 0);
@@ -77,6 +84,7 @@ function show({ queues }) {
     'Depth (live)',
     '#Ready',
     '#In flight',
+    '#Waiting',
     '#Oldest',
     '#Failed',
     '#Dead letters',

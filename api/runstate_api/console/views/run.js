@@ -9,6 +9,7 @@ import { scan } from '../lib/scan.js';
 import { alertTitle, fetchAlerts } from '../components/common/alerts.js';
 import { loadRunKeys, runKeys } from '../components/limits/budget_keys.js';
 import { failedJobs, loadFailures } from '../components/jobs/failed_jobs.js';
+import { loadWaiting, waitingJobs } from '../components/jobs/waiting_jobs.js';
 import { describeHold } from '../components/runs/lease_history.js';
 import { tree, treeOf } from '../components/runs/run_tree.js';
 import { loadSpending, runSpending, runTotals } from '../components/limits/spending.js';
@@ -54,13 +55,14 @@ async function within(runId, things) {
 async function load([runId], query) {
   const lineage = await lineageOf(runId);
   const [scope, owner] = [lineage.at(-1), countedIn(lineage)];
-  const [view, barriers, alerts, activity, family, failures, spending] = await Promise.all([
+  const [view, barriers, alerts, activity, family, failures, waiting, spending] = await Promise.all([
     get(at`ops/runs/${runId}`),
     find('ops/waits', { limit: 1000 }).then((waits) => within(runId, waits?.waitingBarriers ?? [])),
     fetchAlerts().then((report) => within(runId, report?.attention ?? [])),
     loadTimeline(scope),
     treeOf(lineage),
     loadFailures({ scopeId: runId }, query),
+    loadWaiting({ scopeId: runId }, query),
     owner === scope ? loadSpending({ scopeId: runId, period: 'all' }) : null,
   ]);
   view.waitingBarriers = barriers;
@@ -73,7 +75,9 @@ async function load([runId], query) {
     view.tasks.PENDING && firstPending(runId),
     loadRunKeys(scope, [...(spending?.models.keys() ?? [])]),
   ]);
-  return { scope, owner, view, alerts, activity, family, failures, spending, tab, tasks, meeting, first, keys };
+  return {
+    scope, owner, view, alerts, activity, family, failures, waiting, spending, tab, tasks, meeting, first, keys,
+  };
 }
 
 /** The oldest pending task and what blocks it. This usually explains why a run has not finished. */
@@ -166,6 +170,7 @@ ${(scope.key || scope.tags) && h`<p class="labels">${scope.key && h`${mut('Key')
 ${runKeys(data.keys)}
 ${!over && statusBanner(data)}
 ${failedJobs(failures)}
+${waitingJobs(data.waiting)}
 <div class="split tree"><section class="side"><h2>Run tree</h2>${tree(family, scope.id)}</section>
 <div>${section('Timeline', timeline(activity, scope, view.workers, stuck), mut('by worker'))}
 <div class="tabs" role="tablist" aria-label="Run details">${tabNames().map((key) => [key, ...TABS[key]]).map(

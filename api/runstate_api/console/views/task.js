@@ -2,15 +2,17 @@
 import { at, exactNumbers, find, get, hasLevel4, hasPermission } from '../lib/api.js';
 import { ago, left, ms, span, time } from '../lib/clock.js';
 import { amountOf, capitalize, pluralize } from '../lib/format.js';
-import { isOnlyWaiting, loadHistory, NO_DEADLINE_MS } from '../lib/history.js';
+import { loadHistory, wasWaiting } from '../lib/history.js';
 import { h } from '../lib/html.js';
 import { ancestors, kindName, loadQueues, loadRuns, queueName, runName, taskName } from '../lib/names.js';
 import { eventLog } from '../lib/scan.js';
 import { fetchAlerts } from '../components/common/alerts.js';
 import { applicationType } from '../components/common/event_row.js';
-import { historySection, waitBanners } from '../components/jobs/history.js';
+import { ancestorPath, childrenSection, loadFamily } from '../components/jobs/family.js';
+import { historySection } from '../components/jobs/history.js';
 import { loadOpenRows } from '../components/jobs/step_content.js';
 import { taskButtons } from '../components/jobs/task_actions.js';
+import { isPaused, waitBanners } from '../components/jobs/waits.js';
 import {
   banner, button, crumbs, detailList, emptyState, head, historyList, icon, id, link, mut, section, state, to,
 } from '../components/common/widgets.js';
@@ -22,7 +24,7 @@ const load =
   (kind) =>
   async ([workId], query) => {
     const work = await get(kind === 'task' ? at`tasks/${workId}` : at`messages/${workId}`, {}, exactNumbers);
-    const [why, past, message, needed, queue, budgets, successor, history] = await Promise.all([
+    const [why, past, message, needed, queue, budgets, successor, history, family] = await Promise.all([
       find(at`ops/explain/${workId}`),
       eventLog({ aggregate: `${kind}:${workId}`, scopeId: work.scopeId, types: `${kind}.*` }, EVENTS_MAX),
       kind === 'task' ? find(at`messages/${work.messageId}`, {}, exactNumbers) : work,
@@ -31,6 +33,7 @@ const load =
       work.requirements?.budgets?.length ? get('budgets') : { budgets: [] },
       work.retriedAs && find(at`tasks/${work.retriedAs}`),
       loadHistory(work),
+      kind === 'task' && loadFamily(workId, query),
       loadQueues(),
       loadRuns([work.scopeId]),
     ]);
@@ -48,6 +51,7 @@ const load =
       budgets: budgets.budgets,
       successor,
       history,
+      family,
       contents: history && (await loadOpenRows(history, work, query)),
     };
   };
@@ -72,16 +76,17 @@ const ENDS = {
 
 /** End the last delivery as postponed. It gives up its number, and replaces a postponement that directly precedes it,
  *  so that a job that polls does not fill the page. */
-function postpone(found, to, delayMs, work) {
+function postpone(found, to, delayMs, history) {
   const { number, who, from } = found.pop();
   const count = found.at(-1)?.state === 'POSTPONED' ? found.pop().count + 1 : 1;
-  const length = 'steps' in work && delayMs >= NO_DEADLINE_MS ? 'until a message' : `for ${span(delayMs)}`;
+  const isWait = history && delayMs > 0 && wasWaiting(history, to);
+  const length = isWait ? 'until a message' : `for ${history ? 'up to ' : ''}${span(delayMs)}`;
   const why = `Postponed ${count > 1 ? `${count} times, last ` : ''}${length}. This used no attempt.`;
   found.push({ key: `before-${number}`, who, from, to, state: 'POSTPONED', why, count });
 }
 
 /** Reconstruct the deliveries from their start and end events, newest first. */
-function attempts(events, work, alert) {
+function attempts(events, work, alert, history) {
   const found = [];
   for (const { type, payload, createdAt } of events) {
     const verb = type.split('.')[1];
@@ -94,7 +99,7 @@ function attempts(events, work, alert) {
         word: 'running',
       });
     } else if (verb === 'postponed' && found.length) {
-      postpone(found, createdAt, payload.delayMs, work);
+      postpone(found, createdAt, payload.delayMs, history);
     } else if (payload.undelivered) {
       found.pop(); // the worker never got it, so it used no attempt
     } else if (verb === 'woken' && found.at(-1)?.state === 'POSTPONED') {
@@ -139,7 +144,7 @@ function statusBanner({ work, why, alert, queue }, onlyWaits) {
       ` An attempt in this queue typically takes ${queue.usualMs < 1000 ? 'less than a second' : span(queue.usualMs)}.`;
     return banner(h`<b>Running:</b> ${work.holder} holds the lease.${usual}`, 'run');
   }
-  const shown = why?.reasons.filter(({ code }) => !(onlyWaits && code === 'POSTPONED'));
+  const shown = why?.reasons.filter(({ code }) => !(onlyWaits && ['POSTPONED', 'DELAYED'].includes(code)));
   const reasons = shown?.map(({ code, message, until }) =>
     code === 'POSTPONED'
       ? h`Its handler postponed it until ${time(until)}, or until it is woken. `
@@ -183,24 +188,26 @@ const latestEvent = ({ type, data, createdAt }) =>
   json('Latest event', data, mut(h`${applicationType(type)}, ${ago(createdAt)} ago`));
 
 function show(data, _, query) {
-  const { kind, work, events, message, alert, queue, history, contents } = data;
-  const onlyWaits = history && isOnlyWaiting(history, work);
+  const { kind, work, events, message, alert, queue, history, contents, family } = data;
+  const onlyWaits = isPaused(work);
   const open = OPEN.includes(work.state);
   const key = work.taskKey ?? work.workKey;
   const sub = work.holder
     ? h`Attempt ${work.attempt} on <b class="id">${work.holder}</b>, in queue ${inQueue(work)}.`
     : h`In queue ${inQueue(work)}${work.attempt > 0 && `, after ${pluralize(work.attempt, 'attempt')}`}.`;
-  const entries = attempts(events, work, alert);
+  const entries = attempts(events, work, alert, history);
   const order = events.length === EVENTS_MAX ? `from its newest ${EVENTS_MAX} events` : entries[1] && 'newest first';
   const input = 'input' in work ? work.input : message?.payload;
   return h`${crumbs(...[...ancestors(work.scopeId), { id: work.scopeId }].map((run) => link(to('runs', run.id),
     runName(run.id))))}
 ${head(h`<span class="kind">${kind === 'task' ? 'Job' : 'Message'}</span> ${taskName(work)} ${
-  state(alert ? 'STUCK' : work.postponed ? 'POSTPONED' : work.state)}`, sub, actions(data))}
+  state(alert ? 'STUCK' : work.postponed ? 'POSTPONED' : work.state)}`,
+  h`${sub}${family && ancestorPath(family)}`, actions(data))}
 ${open && statusBanner(data, onlyWaits)}
-${history && waitBanners(history, work)}
+${waitBanners(work)}
 ${outcomeBanner(work)}
 ${generations(data)}
+${family && childrenSection(family, query)}
 ${history && historySection(history, contents, work, query)}
 <div class="split"><div>${work.lastEvent && latestEvent(work.lastEvent)}
 ${json('Input', input)}${json('Result', work.outcome)}

@@ -43,14 +43,16 @@ export function scanned({ rows, cursor, at, rejected }, query, render, none) {
     at && h`<span class="mut">As of ${clock(at)}.</span>${button('retry', 'Search again', 'quiet')}`}</p>`;
 }
 
-/** Cut one page out of a list that is loaded in full. name: the query parameter with the page's number. */
-export function pageOf(all, size, query, name) {
+/** Cut one page out of a list that is loaded. name: the query parameter with the page's number.
+ *  partial: whether the list continues beyond `all`. */
+export function pageOf(all, size, query, name, partial = false) {
   const last = Math.max(1, Math.ceil(all.length / size));
   const page = Math.min(last, Math.max(1, parseInt(query[name]) || 1));
   const rows = all.slice((page - 1) * size, page * size);
   const pager = last > 1 && h`<p class="pager" data-key="pager">${
     page > 1 && button('query', 'Previous', '', [name, page - 1])}${
     page < last && button('query', 'Next', '', [name, page + 1])}<span class="mut">${
-    num((page - 1) * size + 1)} to ${num((page - 1) * size + rows.length)} of ${num(all.length)}</span></p>`;
+    num((page - 1) * size + 1)} to ${num((page - 1) * size + rows.length)} of ${num(all.length)}${
+    partial && '+'}</span></p>`;
   return { rows, pager };
 }

@@ -2,16 +2,16 @@
 import { hasPermission } from '../../lib/api.js';
 import { span, time } from '../../lib/clock.js';
 import { amountOf, joinNames, num, pluralize } from '../../lib/format.js';
-import { messagesIn, openWaits, topicsOf } from '../../lib/history.js';
+import { messagesIn } from '../../lib/history.js';
 import { h } from '../../lib/html.js';
 import { pageOf } from '../common/lists.js';
 import { add } from '../limits/spending.js';
 import { contentPanel, rowToggle } from './step_content.js';
 import { canRetry, isUnfinished } from './task_actions.js';
-import { banner, button, id, mut, section, state, table } from '../common/widgets.js';
+import { button, id, mut, section, state, table } from '../common/widgets.js';
 
 const PAGE = 100;
-const NAMED_MAX = 5; // waits and topics
+const NAMED_MAX = 5; // topics
 const DEPTH_MAX = 8; // deeper calls are not indented further
 const COLUMNS = ['#Step', '~Name', 'State', '#Took', '#Tokens in', '#Tokens out', '#USD'];
 const KINDS = { model: 'model call', step: 'step', wait: 'wait' };
@@ -110,13 +110,6 @@ function discardedNote(history, task) {
     ? messageNote('Unread', messages, ' The job succeeded without receiving them.')
     : messageNote('Discarded', messages, ' They were never read, or read only by steps that were discarded.');
 }
-
-export const topicList = (wait) => topicsOf(wait).map((topic, i) => h`${i > 0 && ' or '}${id(topic)}`);
-
-export const waitBanners = (history, task) =>
-  isUnfinished(task) && openWaits(history).slice(0, NAMED_MAX).map((wait) =>
-    banner(h`<b>Step ${wait.number} waits for a message</b> on ${topicList(wait)}${
-      wait.until ? h` until ${time(wait.until)}` : ', without a deadline'}.`, 'pause'));
 
 export function historySection(history, contents, task, query) {
   const placed = place(history.records);

@@ -2,16 +2,16 @@
 import { at, change, exactNumbers, get } from '../../lib/api.js';
 import { canReadContent, loadContent } from '../../lib/content.js';
 import { pluralize } from '../../lib/format.js';
-import { loadHistory, messagesIn, openWaits, topicsOf } from '../../lib/history.js';
+import { loadHistory, messagesIn } from '../../lib/history.js';
 import { h } from '../../lib/html.js';
 import { taskName } from '../../lib/names.js';
 import { confirmAction } from '../common/dialog.js';
-import { topicList } from './history.js';
 import { gist, NEEDS_PERMISSION } from './step_content.js';
 import { isUnfinished } from './task_actions.js';
+import { messageWaits, topicList } from './waits.js';
 import { id, mut } from '../common/widgets.js';
 
-const LISTED_MAX = 5; // of the steps that a retry discards
+const LISTED_MAX = 5; // open waits, or steps that a retry discards
 
 function checkJson(text) {
   try {
@@ -24,12 +24,12 @@ function checkJson(text) {
 
 async function sendMessage(taskId) {
   const task = await get(at`tasks/${taskId}`);
-  const [wait] = openWaits(await loadHistory(task));
-  const [suggested] = wait ? topicsOf(wait) : [];
+  const waits = messageWaits(task).slice(0, LISTED_MAX);
+  const [suggested, ...others] = waits.flatMap((wait) => wait.topics);
   confirmAction({
     title: `Send a message to ${taskName(task)}?`,
     what: [
-      wait?.topics && h`Step ${wait.number} takes a message on ${topicList(wait)}.`,
+      ...waits.map((wait) => others.length > 0 && h`Step ${wait.step} takes a message on ${topicList(wait)}.`),
       isUnfinished(task)
         ? 'If the job waits on this topic, it resumes.'
         : 'The job has ended, and keeps the message for its retry.',

@@ -1,12 +1,12 @@
 // The tasks of a run or queue, newest first, with paging and a filter by state.
-import { ago, ms, span, time } from '../../lib/clock.js';
+import { ago, ms, span } from '../../lib/clock.js';
 import { capitalize, num, shorten } from '../../lib/format.js';
-import { NO_DEADLINE_MS } from '../../lib/history.js';
 import { h } from '../../lib/html.js';
 import { loadQueues, loadRuns, nearestRunName, queueName, taskName } from '../../lib/names.js';
 import { scan } from '../../lib/scan.js';
 import { choiceFilter, filters, orRejected, scanned } from '../common/lists.js';
 import { id, link, state, table, to } from '../common/widgets.js';
+import { waitSummary } from './waits.js';
 
 const PAGE = 25;
 const PARTITION_LENGTH = 60; // characters; the task page shows the whole name
@@ -21,13 +21,10 @@ export async function loadTasks(filter, { state, cursor }) {
   return { ...found, filter };
 }
 
-function endOfDelay({ postponed, steps, startedAt, delayedUntil }) {
-  return postponed && steps && ms(delayedUntil) - ms(startedAt) >= NO_DEADLINE_MS ? 'a message' : time(delayedUntil);
-}
-
 function row(task, { scopeId }) {
   const [run, worker] = [nearestRunName(task.scopeId), task.holder ?? task.lastHolder];
   const elsewhere = !scopeId || run !== nearestRunName(scopeId);
+  const waits = waitSummary(task);
   return [
     task.id,
     [
@@ -35,7 +32,7 @@ function row(task, { scopeId }) {
         elsewhere && h`<small>in ${link(to('runs', task.scopeId), run)}</small>`}${
         task.partition && h`<small>partition ${shorten(task.partition, PARTITION_LENGTH)}</small>`}`,
       h`${state(task.postponed ? 'POSTPONED' : task.state)}${task.retriedAs && h`<small>retried</small>`}${
-        task.delayedUntil && h`<small>until ${endOfDelay(task)}</small>`}`,
+        waits && h`<small class="waits">${waits}</small>`}`,
       task.attempt || '–',
       worker ? id(worker) : '–',
       link(to('queues', task.mailboxId), queueName(task.mailboxId)),

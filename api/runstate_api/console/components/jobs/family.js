@@ -1,0 +1,67 @@
+// A task's ancestors, and the tree of its children. The query parameter `opened` lists the children that are open.
+import { at, find } from '../../lib/api.js';
+import { num, pluralize, shorten } from '../../lib/format.js';
+import { h } from '../../lib/html.js';
+import { taskName } from '../../lib/names.js';
+import { button, link, mut, section, state, to } from '../common/widgets.js';
+import { canRetry } from './task_actions.js';
+import { retryButton } from './failed_jobs.js';
+import { answerButton, messageWaits, waitingCount, waitSummary } from './waits.js';
+
+const PAGE = 30;
+const NESTED_PAGE = 10; // the child's own page has the others
+const OPEN_MAX = 10; // each takes a request at every refresh
+const ERROR_LENGTH = 200;
+
+const openIds = (query) => (query.opened ?? '').split(',').filter(Boolean).slice(-OPEN_MAX);
+
+/** Return a task's family, in which each open child has its own `family`, or null if the node lacks the endpoint. */
+export async function loadFamily(taskId, query, page = { limit: PAGE, cursor: query.children }) {
+  const family = await find(at`tasks/${taskId}/family`, page);
+  const open = (family?.children ?? []).filter(({ task }) => openIds(query).includes(task.id));
+  await Promise.all(open.map(async (child) => {
+    child.family = await loadFamily(child.task.id, query, { limit: NESTED_PAGE });
+  }));
+  return family;
+}
+
+/** The path from the first ancestor down to the parent. */
+export function ancestorPath({ ancestors, moreAncestors }) {
+  const path = ancestors.map((task) => link(to('tasks', task.id), taskName(task)));
+  if (moreAncestors) path.unshift(path.length ? '…' : 'a job that has been purged');
+  return path.length > 0 &&
+    h` <span class="ancestors">Sent by ${path.map((one, i) => h`${i > 0 && ' › '}${one}`)}.</span>`;
+}
+
+function toggle({ task, children, family }, query) {
+  const others = openIds(query).filter((id) => id !== task.id);
+  const next = family ? others : [...others, task.id];
+  return h`<button class="opens" aria-expanded="${String(Boolean(family))}" data-act="query"
+    data-args="${JSON.stringify(['opened', next.join()])}">${pluralize(children, 'child', 'children')}</button>`;
+}
+
+function item(child, query) {
+  const { task, children, family } = child;
+  const error = task.state === 'FAILED' && (task.lastError || task.outcomeReason);
+  const detail = error ? shorten(error, ERROR_LENGTH) : waitSummary(task);
+  const action = messageWaits(task).length ? answerButton(task) : canRetry(task) && retryButton(task.id);
+  const rest = family?.nextCursor && h`<p class="note">${link(to('tasks', task.id), `Show all ${num(children)}`)}</p>`;
+  return h`<li data-key="${task.id}"><div class="child"><div>${link(to('tasks', task.id), taskName(task), 'key')} ${
+    children > 0 && toggle(child, query)}</div>${state(task.postponed ? 'POSTPONED' : task.state)}${mut(detail)}${
+    action}</div>${family && h`<div class="nested">${tree(family, query)}${rest}</div>`}</li>`;
+}
+
+function tree({ counts, waiting, children }, query) {
+  const states = Object.entries(counts).map(([name, count]) => `${num(count)} ${name.toLowerCase()}`);
+  return h`<p class="counts">${states.join(', ')}.${
+    waiting.count > 0 && ` ${waitingCount(waiting)} waiting for a message.`}</p><ul>${
+    children.map((child) => item(child, query))}</ul>`;
+}
+
+/** The section is omitted if the task has no children. */
+export function childrenSection(family, query) {
+  const total = Object.values(family.counts).reduce((sum, count) => sum + count, 0);
+  const pager = h`<p class="pager">${query.children && button('query', 'First', '', ['children', ''])}${
+    family.nextCursor && button('query', 'Next', '', ['children', family.nextCursor])}</p>`;
+  return total > 0 && section('Children', h`${tree(family, query)}${pager}`, mut(num(total)), 'family');
+}
