@@ -83,7 +83,7 @@ from runstate.units import to_minor as decimal_to_minor
 from runstate.verbs.budget import BudgetContext
 from runstate.verbs.capacity.limit import LimitContext
 from runstate.verbs.context import RunContext, RunInfo, context
-from runstate.verbs.durable.steps import areceive, areceive_any, job_version, receive, receive_any, step
+from runstate.verbs.durable.steps import areceive, areceive_any, job_started_at, job_version, receive, receive_any, step
 from runstate.verbs.events import RunEvent
 from runstate.verbs.job_status import JobStatus, WaitsFor
 from runstate.verbs.job_steps import JobStep, StepContent, ToolCall
@@ -273,6 +273,7 @@ __all__ = [
     "events",
     "finish",
     "is_runstate_error",
+    "job_started_at",
     "job_version",
     "limit",
     "map_error",

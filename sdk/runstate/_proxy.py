@@ -84,12 +84,18 @@ def _is_host(text: str) -> bool:
     return True
 
 
-def _from_environment(endpoint: str) -> Proxy | None:
+def is_exempt(endpoint: str, no_proxy: str) -> bool:
+    """Return whether a value of NO_PROXY lists the server of a URL."""
     url = urlsplit(endpoint)
-    host, port = (url.hostname or "").rstrip("."), url.port or (443 if url.scheme == "https" else 80)
-    if any(_exempts(entry, host, port) for entry in _variable("no_proxy")[1].lower().replace(",", " ").split()):
+    host = (url.hostname or "").rstrip(".")
+    port = url.port or (443 if url.scheme == "https" else 80)
+    return any(_exempts(entry, host, port) for entry in no_proxy.lower().replace(",", " ").split())
+
+
+def _from_environment(endpoint: str) -> Proxy | None:
+    if is_exempt(endpoint, _variable("no_proxy")[1]):
         return None
-    for name, value in (_variable(f"{url.scheme}_proxy"), _variable("all_proxy")):
+    for name, value in (_variable(f"{urlsplit(endpoint).scheme}_proxy"), _variable("all_proxy")):
         if value:
             return _parse(value if "://" in value else f"http://{value}", name)
     return None

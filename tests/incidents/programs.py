@@ -31,6 +31,11 @@ def prompt(app, question):
     return f"{question} briefly" if app.version >= 2 and runstate.job_version() == 2 else question
 
 
+def started_at():
+    """As a step's argument, it makes the job diverge if an incident changes it."""
+    return runstate.job_started_at().isoformat()
+
+
 class Sync:
     @staticmethod
     def steps(app):
@@ -106,7 +111,7 @@ class Sync:
     @staticmethod
     def waiting(app):
         @runstate.step
-        def consult(approver):
+        def consult(approver, since):
             time.sleep(APPROVERS[approver])
             app.step(f"email-{approver}", app.email)(approver)
             runstate.receive(approver)
@@ -116,7 +121,9 @@ class Sync:
         def request(question):
             facts = look_up(app.ask("draft", prompt(app, question)))
             with ThreadPoolExecutor() as threads:
-                answers = [threads.submit(copy_context().run, consult, approver) for approver in APPROVERS]
+                answers = [
+                    threads.submit(copy_context().run, consult, approver, started_at()) for approver in APPROVERS
+                ]
             for answer in answers:
                 answer.result()
             return app.step("publish")(facts)
@@ -222,7 +229,7 @@ class Async:
             app.email(approver)
 
         @runstate.step
-        async def consult(approver):
+        async def consult(approver, since):
             await asyncio.sleep(APPROVERS[approver])
             await app.step(f"email-{approver}", email)(approver)
             await runstate.areceive(approver)
@@ -231,7 +238,7 @@ class Async:
 
         async def request(question):
             facts = await look_up.acall(await app.ask("draft", prompt(app, question)))
-            await asyncio.gather(*map(consult, APPROVERS))
+            await asyncio.gather(*(consult(approver, started_at()) for approver in APPROVERS))
             return await app.step("publish")(facts)
 
         return request

@@ -15,6 +15,7 @@ from typing import Any
 CONTEXT_FIELDS = ("traceparent", "tracestate")
 TRACESTATE_CHARACTERS = 512  # the cluster's limit
 JOB_ID = "messaging.message.id"
+REPLAYED = "runstate.replayed"
 
 Span = AbstractContextManager[Any]  # yields the span, or None
 
@@ -79,6 +80,17 @@ def record_failure(span: Any, error: Exception) -> None:
         with suppress(Exception):  # from a faulty `__str__`
             span.record_exception(error)
             span.set_status(failed, f"{type(error).__name__}: {error}")
+
+
+def note_model_call(*, is_replayed: bool) -> None:
+    """Mark the program's current span if a durable job replays its call. A paid call in that span reverses the mark."""
+    if (trace := _active()) is None:
+        return
+    span = trace.get_current_span()
+    attributes = getattr(span, "attributes", None) or {}
+    is_own = "runstate.attempt" in attributes
+    if not is_own and (is_replayed or REPLAYED in attributes):
+        span.set_attribute(REPLAYED, is_replayed)
 
 
 def _active() -> Any:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import os
 from collections import defaultdict
 from collections.abc import Callable, Hashable
@@ -11,8 +12,8 @@ from dataclasses import dataclass, field
 
 from runstate import _native
 from runstate._operations.billing.holds import Hold, acquire_hold
+from runstate._operations.billing.refusals import note_refusal
 from runstate._operations.durable.routines import ROUTINE
-from runstate._operations.durable.rules import HANDLER
 from runstate._operations.job_context import raise_if_attempt_ended
 from runstate._operations.lookup import Resource, forget, put_by_name
 from runstate._runtime import clock, money
@@ -57,15 +58,18 @@ class Account:
             self.warned.add(key)
             report(f"{self.label}: {message}")
 
-    def warn_if_unrecorded(self, what: str) -> None:
-        """Warn if the handler of a durable job makes calls outside a step that its history cannot record.
+    def warn_if_unrecorded(self, what: str, alternative: str = "") -> None:
+        """Warn if a durable job makes a call that its history cannot record, unless a step's result covers it.
 
-        Raises ConfigError in a replay check.
+        `alternative` says how to record it. Raises ConfigError in a replay check.
         """
         refuse_in_check(f"uses {what}")
-        if (routine := ROUTINE.get()) is not None and routine.number == HANDLER:
-            message = f"a durable job does not record {what}, so each restart repeats it; move it into a @runstate.step"
-            self.warn_once(("unrecorded", what), message)
+        if (routine := ROUTINE.get()) is not None:
+            message = (
+                f"a durable job does not record {what}, so each restart repeats it; move it into a @runstate.step that "
+                f"has no further step or wait after it{alternative and ', or '}{alternative}"
+            )
+            routine.warn_if_replayed(what, functools.partial(self.warn_once, ("unrecorded", what), message))
 
 
 class Ticket:
@@ -229,7 +233,9 @@ class Ticket:
                 # Refused calls teach nothing, so one long output could otherwise lock every key out for good.
                 # Only this second request counts as the key's refusal.
                 if "key" not in error.details or not tentative:
-                    raise self._with_remedy(error) from None
+                    refusal = self._with_remedy(error)
+                    note_refusal(refusal, is_cap=True)
+                    raise refusal from None
                 first = self._price(Estimator(), strict=self.account.strict)
                 self._reserve, tentative = min(self._reserve, first, key=lambda priced: priced.amount), False
             except (NotFoundError, ValidationError):  # a resource may have been deleted, or its limit lowered

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from contextlib import ExitStack
+
 from runstate._runtime import money
 from runstate.errors import ConfigError
 from runstate.llm.accounting import Ticket
+from runstate.llm.nesting import sending_for
 from runstate.llm.refusals import before_sending, was_not_sent
 from runstate.llm.usage import NOT_SENT, REJECTED, UNKNOWN, Outcome, Usage
 from runstate.units import Amount, Duration, check_count, parse_duration
@@ -21,6 +24,7 @@ class MeteredCall:
     def __init__(self, ticket: Ticket) -> None:
         self._ticket = ticket
         self._entered = self._open = False
+        self._sending = ExitStack()
 
     def report_usage(
         self,
@@ -77,6 +81,7 @@ class MeteredCall:
 
     def _close(self, error: BaseException | None) -> None:
         self._open = False
+        self._sending.close()
         if error is not None and was_not_sent(error) and self._ticket.outcome is UNKNOWN:
             self._ticket.outcome = NOT_SENT
 
@@ -85,6 +90,7 @@ class MeteredCall:
         with before_sending():
             self._ticket.acquire()
         self._open = True
+        self._sending.enter_context(sending_for(self._ticket.account))
         return self
 
     def __exit__(self, _: object, error: BaseException | None, __: object) -> None:
@@ -96,6 +102,7 @@ class MeteredCall:
         with before_sending():
             await self._ticket.aacquire()
         self._open = True
+        self._sending.enter_context(sending_for(self._ticket.account))
         return self
 
     async def __aexit__(self, _: object, error: BaseException | None, __: object) -> None:

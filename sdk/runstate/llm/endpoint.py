@@ -7,7 +7,6 @@ from collections.abc import Mapping
 from concurrent.futures import Future
 from contextvars import copy_context
 from typing import Any, Generic, TypeVar, cast
-from urllib.parse import urlsplit
 
 from runstate._native import start_thread
 from runstate._operations.durable.routines import outside_history
@@ -15,6 +14,7 @@ from runstate._runtime.threads import wait_until_done
 from runstate.errors import ConfigError
 from runstate.llm.adapters.clients import library_of, make_transport
 from runstate.llm.adapters.metering import Metering
+from runstate.llm.servers import check_url
 from runstate.signals import Flag, call_in
 
 T = TypeVar("T")
@@ -31,10 +31,10 @@ class Endpoint(Generic[T]):
 
         self._providers: str | dict[str, str]
         if isinstance(providers, Mapping) and providers:
-            self._providers = {name: _check_url(url, f"endpoint: {name}") for name, url in providers.items()}
+            self._providers = {name: check_url(url, f"endpoint: {name}") for name, url in providers.items()}
             urls = set(self._providers.values())
         else:
-            self._providers = _check_url(providers, "endpoint")
+            self._providers = check_url(providers, "endpoint")
             urls = {self._providers}
         self._metering, self._transport = metering, transport
         self._http = library_of(transport, sync=False)
@@ -43,6 +43,11 @@ class Endpoint(Generic[T]):
         self._closing = Flag()
         self._listening: Future[dict[str, str]] = Future()
         self._closed: Future[None] = Future()
+
+    @property
+    def calls(self) -> int:
+        """The number of model calls that it has received."""
+        return self._forwarder.calls
 
     def __enter__(self) -> T:
         self._start()
@@ -75,7 +80,9 @@ class Endpoint(Generic[T]):
     def _start(self) -> None:
         if self._entered:
             raise ConfigError("endpoint: its result covers one block; call meter.endpoint(...) again for each block")
-        self._metering.account.warn_if_unrecorded("meter.endpoint")
+        self._metering.account.warn_if_unrecorded(
+            "meter.endpoint", "call meter.instrument() for an agent in this process"
+        )
         with outside_history():
             self._entered, context = True, copy_context()  # with the current run and job, for every request
         start_thread(lambda: context.run(self._run), "runstate-endpoint")
@@ -89,7 +96,7 @@ class Endpoint(Generic[T]):
         self._closed.result()
         if self._forwarder.refusal is not None and (error is None or isinstance(error, Exception)):
             raise self._forwarder.refusal
-        if error is None and not self._forwarder.calls:
+        if error is None and not self.calls:
             self._metering.account.warn_once(
                 "bypassed",
                 "no LLM call came through the endpoint. If the agent made any, it bypassed the meter, and was neither "
@@ -111,17 +118,3 @@ class Endpoint(Generic[T]):
         async with transport, self._forwarder.serving(self._http, transport) as local:
             self._listening.set_result(local)
             await closing.wait()
-
-
-def _check_url(url: object, what: str) -> str:
-    """Return a provider's base URL without its trailing slash. The error omits the URL, which may contain a key."""
-    try:
-        parts = urlsplit(url if isinstance(url, str) else "")
-        valid = parts.scheme in ("http", "https") and parts.hostname and parts.port != 0
-    except ValueError:
-        valid = False
-    if not valid or "@" in parts.netloc or any(each in "?#" or each.isspace() for each in str(url)):
-        raise ConfigError(
-            f"{what}: must be a provider's base URL without credentials or a query, such as 'https://api.openai.com/v1'"
-        )
-    return str(url).rstrip("/")

@@ -12,6 +12,7 @@ from runstate.keys import check_name
 from runstate.llm.accounting import Account, Ticket
 from runstate.llm.adapters import boto
 from runstate.llm.adapters.clients import make_client, make_transport
+from runstate.llm.adapters.instrument import hand_out, instrument, uninstrument
 from runstate.llm.adapters.metering import Metering
 from runstate.llm.bypass import BypassCheck
 from runstate.llm.calls import MeteredCall
@@ -134,6 +135,31 @@ class Meter:
         )
         self._metering = Metering(self._account, estimate, stream_usage, unmetered == "error")
 
+    def instrument(self, *urls: str) -> None:
+        """Meter all calls of this process to some providers through httpx2 or httpx, and record those of durable jobs.
+
+        This includes the clients that a framework builds, and those that exist already. It never changes where a
+        request goes. A call through a metered client, an endpoint or a `call` block is left to that meter.
+
+        It cannot see aiohttp, requests, urllib, boto3, gRPC, WebSockets or other processes.
+
+        Args:
+            *urls: The base URLs of the providers. By default, it covers the known public providers, and the URLs in
+                variables such as OPENAI_BASE_URL. It then warns of a model call to any other server.
+
+        Raises:
+            ConfigError: A URL is invalid, another meter instruments one of the servers, or the installed version of
+                httpx2 or httpx cannot be intercepted.
+
+        Example:
+            runstate.llm.Meter("openai", rpm=500, budget="50").instrument()
+        """
+        instrument(self._metering, urls)
+
+    def uninstrument(self) -> None:
+        """Undo every `instrument` of the meters with this name in this process, as at the end of a test."""
+        uninstrument(self._metering)
+
     def client(self, **options: Any) -> Any:
         """Return a metered `httpx2.Client`, for the `http_client` argument of `OpenAI` or `Anthropic`.
 
@@ -155,11 +181,11 @@ class Meter:
         Args:
             transport: The httpx2 or httpx transport that sends the requests. By default, that of `client`.
         """
-        return make_transport(self._metering, transport, sync=True)
+        return hand_out(make_transport(self._metering, transport, sync=True))
 
     def async_transport(self, transport: Any = None) -> Any:
         """Async version of `transport`."""
-        return make_transport(self._metering, transport, sync=False)
+        return hand_out(make_transport(self._metering, transport, sync=False))
 
     @overload
     def endpoint(self, provider_url: str, *, transport: Any = None) -> Endpoint[str]: ...
@@ -190,15 +216,23 @@ class Meter:
         """
         return Endpoint(self._metering, provider_url, transport)
 
-    def attach(self, client: T) -> T:
+    def attach(self, client: T, *, record: bool = False) -> T:
         """Meter a boto3 client of Bedrock, and return it.
 
         This covers `converse` and `converse_stream`, and for Claude also `invoke_model` and its stream.
 
+        Args:
+            client: The client.
+            record: Whether durable jobs record its responses, so that they can resume. This needs httpx2 or httpx. A
+                call is then signed first, and so waits at most four minutes for capacity.
+
         Raises:
-            ConfigError: `client` is not a `boto3.client("bedrock-runtime")`.
+            ConfigError: `client` is not a `boto3.client("bedrock-runtime")`, or it would have `record=True` and a
+                second meter.
         """
-        boto.attach(self._metering, client)
+        if not isinstance(record, bool):
+            raise ConfigError(f"record: must be True or False, not {record!r:.80}")
+        boto.attach(self._metering, client, record=record)
         return client
 
     def call(self, model: str, *, input_tokens: int, max_output_tokens: int | None = None) -> MeteredCall:

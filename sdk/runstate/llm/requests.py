@@ -10,7 +10,7 @@ from urllib.parse import unquote
 
 from runstate.llm.formats import FORMATS, interactions
 from runstate.llm.formats.base import BYTES_PER_TOKEN, price_variant
-from runstate.llm.formats.fields import Json, at, text_at
+from runstate.llm.formats.fields import Json, at, object_at, parse, text_at
 from runstate.llm.usage import Api, Demand
 
 TEMPLATE_TOKENS = 256  # the most that a chat template adds, beyond what the JSON syntax of each message covers
@@ -32,7 +32,8 @@ _ROUTES: list[tuple[str, Api, str | None]] = [
     (r"/models/([^/]*embedding[^/]*):predict", "gemini_embeddings", "google"),
 ]
 _HARMLESS = re.compile(
-    r"/(count_tokens|input_tokens|tokenize|moderations|token)$|(/count-tokens(:rawPredict)?|:countTokens|:computeTokens)$"
+    r"/(count_tokens|input_tokens|tokenize|moderations|token|traces/ingest)$"
+    r"|(/count-tokens(:rawPredict)?|:countTokens|:computeTokens)$"
 )
 _FREE = re.compile(
     _HARMLESS.pattern + r"|/(cancel|threads|threads/[^/]+/messages)$|:cancel$"
@@ -43,6 +44,7 @@ _FREE = re.compile(
 _ID = re.compile(r"(?<=/)(?=[^/]*[0-9])[^/:]{12,}")
 _DEPLOYMENT = re.compile(r"/deployments/([^/]+)/")
 _MODEL_ARN = re.compile(r"^arn:[^/]*:(foundation-model|inference-profile)/")
+_INPUT_FIELDS = ("messages", "input", "prompt", "contents", "content", "requests", "instances")
 _TIER_HEADERS = ("x-vertex-ai-llm-shared-request-type", "x-amzn-bedrock-service-tier")
 
 
@@ -54,6 +56,16 @@ def api_of(path: str, content: bytes | None = None) -> Api | None:
     if content is not None and re.search(_INVOKE + "/?$", path) and b'"anthropic_version"' not in content:
         return None
     return None if _FREE.search(path) else _route(path)[0]
+
+
+def is_model_call(path: str, content: bytes) -> bool:
+    """Return whether a POST to an unknown server calls a model. Other services have paths such as `/messages` too."""
+    api, _, model = _route(path)
+    if api is None or _FREE.search(path):
+        return False
+    body = object_at(parse(content))
+    names_model = bool(model or deployment_of(path) or text_at(body, "model"))
+    return names_model and not body.keys().isdisjoint(_INPUT_FIELDS)
 
 
 def _route(path: str) -> tuple[Api | None, str | None, str]:

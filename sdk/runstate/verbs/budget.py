@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Literal, TypedDict, get_args, overload
 from runstate._operations.billing.budgets import Charge, expiry_fields, reserve
 from runstate._operations.billing.charges import Bill
 from runstate._operations.billing.holds import HeldCharge, Hold, acquire_hold, hold_stage, record_hold, short_name
+from runstate._operations.billing.refusals import note_refusal
 from runstate._operations.billing.settings import BudgetPer
 from runstate._operations.call_tracking import CallTracker
 from runstate._operations.job_context import raise_if_attempt_ended
@@ -105,7 +106,11 @@ class Budget(BlockVerb[BudgetContext]):
             held = await reserve(space, budget, run_id, amount, await expiry_fields(space))
             return Charge(space, budget, run_id, [held["reservationId"]])
 
-        return self.bill(await self.declaration.use(space, open_charge), amount, tracker)
+        try:
+            return self.bill(await self.declaration.use(space, open_charge), amount, tracker)
+        except BudgetExceededError as error:
+            note_refusal(error, is_cap=bool(error.details.get("exhausted")))
+            raise
 
     def bill(self, charge: Charge, amount: int, tracker: CallTracker) -> Bill:
         """Return the bill for one call's reservation. Runs on the private loop."""

@@ -25,6 +25,7 @@ import { limit, type LimitOptions, slots, type SlotsOptions, take, type TakeOpti
 import { context, type RunContext } from './verbs/context.js';
 import { currentRun } from './verbs/current-run.js';
 import {
+  jobStartedAt,
   jobVersion,
   receive,
   receiveAny,
@@ -259,6 +260,19 @@ export class Runstate implements AsyncDisposable {
    */
   jobVersion(): number {
     return jobVersion();
+  }
+
+  /**
+   * Returns when this durable job began. Use it for the date in a prompt, because no replay changes it.
+   *
+   * It never waits, so any branch, step or synchronous helper can call it. Outside a durable job, and in a `once`
+   * function, it returns the current time.
+   *
+   * @example
+   * const prompt = `It is ${runstate.jobStartedAt().toISOString()}. Research ${topic}.`;
+   */
+  jobStartedAt(): Date {
+    return jobStartedAt();
   }
 
   /**

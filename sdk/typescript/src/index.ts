@@ -18,6 +18,7 @@ export const queue: Runstate['queue'] = runstate.queue.bind(runstate);
 export const step: Runstate['step'] = runstate.step.bind(runstate);
 export const receive: Runstate['receive'] = runstate.receive.bind(runstate);
 export const receiveAny: Runstate['receiveAny'] = runstate.receiveAny.bind(runstate);
+export const jobStartedAt: Runstate['jobStartedAt'] = runstate.jobStartedAt.bind(runstate);
 export const jobVersion: Runstate['jobVersion'] = runstate.jobVersion.bind(runstate);
 export const serve: Runstate['serve'] = runstate.serve.bind(runstate);
 export const checkReplay: Runstate['checkReplay'] = runstate.checkReplay.bind(runstate);

@@ -486,3 +486,22 @@ def test_a_stream_that_lost_a_race_to_a_later_call_loses_it_again(client, name):
         return order
 
     assert (world.run_twice(program), world.sent) == (["call", "stream"], 2)
+
+
+def test_only_a_span_whose_calls_were_all_replayed_is_marked(scene):
+    from opentelemetry.sdk.trace import TracerProvider
+
+    tracer = TracerProvider().get_tracer("agent")
+    spans = []
+
+    async def program():
+        with tracer.start_as_current_span("chat") as first:
+            await scene.ask("plan")
+        with tracer.start_as_current_span("agent") as second:
+            spans.extend([first, second])
+            await scene.ask("draft")
+            await runstate.areceive("ok")
+            await scene.ask("review")
+
+    scene.restart(program, approve=True)
+    assert [span.attributes.get("runstate.replayed") for span in spans] == [None, None, True, False]

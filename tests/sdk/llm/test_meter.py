@@ -302,7 +302,8 @@ def test_a_level_1_cluster_is_refused_with_the_remedy(provider):
         post(Meter("llm", rpm=10), provider.url, chat())
 
 
-def test_the_proxy_variables_apply(cluster, provider, monkeypatch):
+@pytest.mark.parametrize("exempt", ["127.0.0.1", "localhost,127.0.0.0/8"])
+def test_the_proxy_variables_apply(cluster, provider, monkeypatch, exempt):
     with socket.socket() as unused:
         unused.bind(("127.0.0.1", 0))
         closed = f"http://127.0.0.1:{unused.getsockname()[1]}"
@@ -310,7 +311,7 @@ def test_the_proxy_variables_apply(cluster, provider, monkeypatch):
         post(meter, provider.url, chat())  # connects to the cluster before the variables change
         monkeypatch.setenv("HTTP_PROXY", provider.url)
         with meter.client(verify=False) as proxied:
-            monkeypatch.setenv("NO_PROXY", "127.0.0.1")
+            monkeypatch.setenv("NO_PROXY", exempt)
             assert proxied.post(closed + CHAT, json=chat()).status_code == 200
         with pytest.raises(httpx2.ConnectError):
             post(meter, closed, chat())

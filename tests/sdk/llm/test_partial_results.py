@@ -1,9 +1,14 @@
 """A handler may catch the error of a spent budget, and return what it has."""
 
-import httpx2
+import asyncio
+import json
 
+import httpx2
+import pytest
+
+import runstate
 from chaos.harness.waiting import HANG_SECONDS
-from runstate import BudgetExceededError, Runstate
+from runstate import BudgetExceededError, ConfigError, Runstate, TaskFailedError, use
 from runstate.llm import Meter
 from tests.sdk.support.settings import options
 from tests.sdk.support.workers import serving
@@ -32,3 +37,89 @@ def test_job_that_catches_its_cap_succeeds_with_a_partial_result(shared_space):
         job = client.queue("research", research, lease="10m").send("tides")
         with meter.client(transport=provider) as http, serving(client):
             assert job.result(HANG_SECONDS) == {"partial": ["a finding"]}
+
+
+@pytest.fixture
+def ask(cluster, monkeypatch):
+    """Calls a model for a customer. Acme has spent its budget."""
+
+    def call():
+        return http.post("http://provider.test/v1/chat/completions", json=REQUEST).json()["choices"][0]["message"][
+            "content"
+        ]
+
+    monkeypatch.setattr("runstate._runtime.reporting._reported", set())
+    meter = Meter("llm", budgets={"per-customer": {"limit": "1", "by": "customer"}}, provider="openai")
+    with meter.client(transport=httpx2.MockTransport(lambda _: httpx2.Response(200, json=REPLY))) as http:
+        with customer("acme"):
+            call()
+        yield call
+
+
+def customer(name):
+    return use(runstate.child("request", key=name, tags={"customer": name}))
+
+
+def careless(call, quote=str):
+    def research(topic):
+        try:
+            return call()
+        except BudgetExceededError as error:
+            refusal = error
+        return quote(refusal)
+
+    return research
+
+
+@pytest.mark.parametrize("durable", [False, True])
+@pytest.mark.parametrize(("fail_at_cap", "warnings"), [(None, 1), (False, 0)])
+def test_a_caught_cap_is_reported_once_unless_it_is_intended(ask, caplog, fail_at_cap, warnings, durable):
+    research = runstate.once(careless(ask, lambda _: "partial"))
+    queue = runstate.queue("research", lambda topic: research(topic), fail_at_cap=fail_at_cap, durable=durable)
+    with serving(runstate), customer("acme"):
+        assert [queue.send(topic).result(HANG_SECONDS) for topic in ("tides", "lakes")] == ["partial"] * 2
+        assert research.forget("tides")  # so it was stored
+    assert caplog.text.count("succeeds although budget 'per-customer' refused") == len(caplog.records) == warnings
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_fail_at_cap_fails_the_job_and_a_retry_gets_no_partial_result(ask, cluster, is_async):
+    research = runstate.once(careless(ask, lambda _: "partial"))
+
+    async def aresearch(topic):
+        return await asyncio.to_thread(research, topic)
+
+    queue = runstate.queue("research", aresearch if is_async else research, fail_at_cap=True)
+    with serving(runstate), customer("acme"):
+        with pytest.raises(TaskFailedError, match="BudgetExceededError") as failure:
+            queue.send("tides").result(HANG_SECONDS)
+        assert (failure.value.budget, failure.value.key, research.forget("tides")) == ("per-customer", "acme", False)
+
+
+@pytest.mark.parametrize("quote", [str, repr, lambda error: {"notes": [json.dumps(f"Failed:\n{error}"[:40])]}])
+@pytest.mark.parametrize("source", ["meter", "budget"])
+def test_a_result_that_quotes_a_refusal_reaches_only_its_own_caller(ask, quote, source):
+    call = ask if source == "meter" else runstate.budget("per-customer", reserve="0.5")(lambda: "a finding")
+    cache = runstate.run("cache")
+    inner = cache.once(careless(call, quote), name="inner")
+    research = cache.once(lambda topic: inner(topic), name="outer")
+    with customer("acme"):
+        assert "acme" in str(research("tides"))
+    with customer("globex"):
+        assert research("tides") == "a finding"
+
+
+def test_an_error_that_quotes_a_customers_refusal_is_not_stored(ask):
+    def fail(refusal):
+        raise RuntimeError(f"the agent said: {refusal}")
+
+    research = runstate.run("cache").once(careless(ask, fail), attempts=1)
+    with customer("acme"), pytest.raises(RuntimeError):
+        research("tides")
+    with customer("globex"):
+        assert research("tides") == "a finding"
+
+
+def test_fail_at_cap_must_be_a_boolean():
+    with pytest.raises(ConfigError, match="fail_at_cap: must be True or False"):
+        runstate.queue("research", fail_at_cap="no")

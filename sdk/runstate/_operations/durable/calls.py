@@ -18,7 +18,15 @@ from runstate._operations.billing.charges import note_paused
 from runstate._operations.consuming.delays import DELAY_SECONDS_MAX, RetryLater
 from runstate._operations.durable.branches import IDLE_SECONDS, let_siblings_continue, warn_if_cut_off
 from runstate._operations.durable.content import failure_text, shorten
-from runstate._operations.durable.divergence import BLOCKED_LOOP, Made, Unmatched, describe, digest, explain
+from runstate._operations.durable.divergence import (
+    BLOCKED_LOOP,
+    NO_MODEL_CALL,
+    Made,
+    Unmatched,
+    describe,
+    digest,
+    explain,
+)
 from runstate._operations.durable.exceptions import REDACTED
 from runstate._operations.durable.routines import OTHER_JOBS, Phase, Routine, RoutineState, current_runner
 from runstate._operations.durable.rules import STARTS, Kind, Match, Record
@@ -194,6 +202,8 @@ class DurableCall:
         within = "" if is_certain else f" within {self.execution.stall_seconds:g} s"
         after = "" if then is None else f", and {describe(then)} comes after it"
         problem = f"the handler did not repeat {describe(awaited)}{within}{after}. {cause}"
+        if not any(each.kind == "model" for each in self.store.history.records_with("key")):
+            problem += f" {NO_MODEL_CALL}"
         if self.execution.check is not None:
             return DivergedError(problem)
         return DivergedError(

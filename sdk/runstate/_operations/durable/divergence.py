@@ -15,6 +15,10 @@ from runstate.keys import hash_args
 ALL_MESSAGES = "messages"  # the part that is named only if no other has changed
 PARTS_NAMED = 3
 
+NO_MODEL_CALL = (
+    "The history has no model call. If the handler calls a model, no meter recorded that: `meter.instrument()` sees "
+    "httpx and httpx2, but not aiohttp, requests, urllib, boto3, gRPC, WebSockets or other processes."
+)
 BLOCKED_LOOP = (
     "The waiting call is synchronous, so it blocks the event loop. If another task of that loop should make the "
     "recorded call, make the waiting one async, or run it in `asyncio.to_thread`."

@@ -220,7 +220,7 @@ async def _replay(call: DurableCall, made: Made, *identity: str) -> tuple[dict[s
     await call.play(start, outcome)
     if outcome is None:
         await call.go_live(start, after_responses=True)
-        call.routine.embeddings.write()
+        call.routine.prepare_start()
     return body, start, outcome
 
 

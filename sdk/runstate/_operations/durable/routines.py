@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 import threading
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass, field
@@ -16,9 +16,10 @@ from runstate._operations.call_tracking import call_variable, setting
 from runstate._operations.consuming.delays import DELAY_SECONDS_MAX, RetryLater
 from runstate._operations.deadlocks.waits import Wait
 from runstate._operations.durable.child_notes import ChildNotes
+from runstate._operations.durable.dates import DateWatch
 from runstate._operations.durable.divergence import Unmatched
 from runstate._operations.durable.embeddings import Embeddings
-from runstate._operations.durable.rules import Record, Replay
+from runstate._operations.durable.rules import HANDLER, Record, Replay
 from runstate._operations.durable.store import Store
 from runstate._operations.durable.tools import ToolWatch
 from runstate._operations.job_context import JobContext
@@ -137,6 +138,7 @@ class Execution:
         has_guessed: Whether a request has been matched by its conversation.
         has_read_version: Whether the handler has called `job_version`.
         has_dropped_thinking: Whether a request has been sent again without its stale thinking.
+        dates: Looks for today's date in its model requests.
         secrets: The credentials of its model requests. A client may quote them in an error that a step records.
         replays: The passes through the routines that have begun, by their numbers.
         progress_at: When a record was last returned, or will be, by `clock.monotonic`.
@@ -167,6 +169,7 @@ class Execution:
         self.closed = Flag()
         self.closes_at = self.resumes_at = math.inf
         self.unanswered = self.has_guessed = self.has_read_version = self.has_dropped_thinking = False
+        self.dates = DateWatch(store)
         self.secrets = frozenset[str]()
         self.replays: dict[int, Replay] = {}
         self.progress_at = clock.monotonic()
@@ -261,6 +264,7 @@ class Routine:
         self.waiting: dict[Record | None, Flag] = {}
         self.returning: dict[asyncio.AbstractEventLoop, Flag] = {}
         self._parent = parent
+        self._warnings: dict[str, Callable[[], None]] = {}
 
     def lineage(self) -> Iterator[Routine]:
         """Yield this routine and those that enclose it."""
@@ -348,6 +352,19 @@ class Routine:
         finally:
             self.active_at = clock.monotonic()
             del self.busy[call]
+
+    def warn_if_replayed(self, topic: str, warn: Callable[[], None]) -> None:
+        """Warn of code that a replay cannot repeat. In a step, that matters only if a nested step or wait follows."""
+        if self.number == HANDLER:
+            warn()
+        else:
+            self._warnings[topic] = warn
+
+    def prepare_start(self) -> None:
+        """Call this before a step or a wait runs in the routine. A replay must repeat all that has come before."""
+        self.embeddings.write()
+        for warn in self._warnings.copy().values():
+            warn()
 
     def note_work(self, name: str) -> None:
         """Note the call of a step or a `once` function, which may be a tool."""

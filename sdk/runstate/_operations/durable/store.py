@@ -10,6 +10,7 @@ import asyncio
 import base64
 import json
 import logging
+import time
 import zlib
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
@@ -17,7 +18,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from runstate import _native
-from runstate._operations.durable.rules import STARTS, History, Kind, Record
+from runstate._operations.durable.rules import HANDLER, STARTS, History, Kind, Record
 from runstate._operations.job_context import JobContext
 from runstate._runtime import clock
 from runstate._runtime.loop import private_loop
@@ -88,6 +89,7 @@ class Store:
         is_resumed: Whether an earlier attempt has left records.
         last_loaded: The number of the last record of an earlier attempt, or 0.
         has_appended: Whether this attempt has added a record other than a note.
+        has_start_note: Whether a note has the time of `started_at_ms`.
         version: The version under which the job runs.
         job_id: The ID that its handler sees.
         keep_ms: How long the content is kept after the job has succeeded, or None.
@@ -105,6 +107,8 @@ class Store:
         self.former_ids: dict[str, str] = {}
         self.is_resumed = self.has_appended = False
         self.last_loaded = 0
+        self.has_start_note = False
+        self._started_at_ms = int(1000 * time.time())
         self.version, self.job_id = 1, ""
         self.keep_ms = keep_ms
         self.dropped_writes, self._read_only = 0, read_only
@@ -144,6 +148,18 @@ class Store:
                     notes = self.imported_children if record.number in self.imported else self.children
                     notes.setdefault(body["child"], []).append(record)
             self.first_format = self.history.first_format() or FORMAT
+            if start_notes := self.history.notes_in(HANDLER, "startedAt"):
+                self.has_start_note = True
+                self._started_at_ms = start_notes[0].body["startedAt"]
+            elif heads:
+                self._started_at_ms = round(1000 * from_rfc3339(heads[0][0]["at"]).timestamp())
+
+    def started_at_ms(self) -> int:
+        """Return when the job began. The first call notes that, before any record that could depend on it."""
+        if not self.has_start_note:
+            self.append("note", HANDLER, {"startedAt": self._started_at_ms})
+            self.has_start_note = True
+        return self._started_at_ms
 
     async def poll(self, topics: Sequence[str]) -> tuple[float, float]:
         """Read new messages, unless a topic has one. Return the cluster's time and `clock.monotonic`, in seconds.
@@ -182,6 +198,10 @@ class Store:
         if earliest is None or from_rfc3339(self._messages[earliest[0]]["at"]).timestamp() > sent_by:
             return None
         return earliest.popleft()
+
+    def message_data(self) -> list[Any]:
+        """Return the data of all messages that have been read."""
+        return [message.get("data") for message in self._messages.values()]
 
     def message_of(self, receipt: Record) -> tuple[str, Any] | None:
         """Return the topic and a copy of the data that a wait received, or None."""

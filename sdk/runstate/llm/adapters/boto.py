@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import importlib
 import io
 import weakref
 from collections.abc import Iterator
@@ -13,6 +12,7 @@ from runstate._runtime import clock
 from runstate.errors import ConfigError
 from runstate.llm.accounting import Ticket
 from runstate.llm.adapters.metering import Metering
+from runstate.llm.adapters.recorded_boto import RecordingSender, never_connected
 from runstate.llm.formats import FORMATS
 from runstate.llm.formats.base import Format
 from runstate.llm.formats.fields import at, object_at, parse
@@ -21,15 +21,31 @@ from runstate.llm.refusals import before_sending
 from runstate.llm.usage import NOT_SENT, REJECTED, UNKNOWN
 
 _SERVICE = "bedrock-runtime"
-_NOT_SENT = ("EndpointConnectionError", "ConnectTimeoutError", "ProxyConnectionError")
+
+# For each client, the IDs of its meters, and whether each records.
+_attached: weakref.WeakKeyDictionary[Any, set[tuple[int, bool]]] = weakref.WeakKeyDictionary()
 
 
-def attach(metering: Metering, client: Any) -> None:
+def attach(metering: Metering, client: Any, *, record: bool) -> None:
     """Meter each request of a client's calls. Raises ConfigError if it is not a boto3 client of Bedrock."""
     model = getattr(getattr(client, "meta", None), "service_model", None)
     if getattr(model, "service_name", None) != _SERVICE or hasattr(client, "__aenter__"):
         raise ConfigError(f"attach: needs a synchronous boto3.client({_SERVICE!r}), not {client!r:.80}")
-    hooks, events = _Hooks(metering), client.meta.events
+    meters = _attached.get(client, set()) | {(id(metering), record)}
+    if len(meters) > 1 and any(records for _, records in meters):
+        raise ConfigError(
+            "attach: a client with record=True can be attached in no other way, or its replayed calls would be "
+            "charged. Attach one meter, and pass that any further budgets=."
+        )
+    if record:
+        sender = RecordingSender(metering, client)
+        client.meta.events.register_last(f"before-send.{_SERVICE}", sender.send, unique_id="runstate-record")
+    else:
+        _register(_Hooks(metering), client.meta.events)
+    _attached[client] = meters
+
+
+def _register(hooks: _Hooks, events: Any) -> None:
     for register, event, hook in (
         (events.register_first, "request-created", hooks.acquire),  # before the signature, which expires
         (events.register_last, "request-created", hooks.note_sending),
@@ -65,7 +81,7 @@ class _Hooks:
             api = self._metering.api_of(unquote(url.path), content)
             if api is None:
                 return
-            self._metering.account.warn_if_unrecorded("a call of a boto3 client")
+            self._metering.account.warn_if_unrecorded("a call of a boto3 client", "pass record=True to meter.attach")
             headers = {name.lower(): value for name, value in request.headers.items()}
             plain_url = f"{url.scheme}://{url.hostname}{url.path}"
             ticket = self._metering.ticket(api, plain_url, object_at(parse(content)), content, headers)
@@ -85,8 +101,7 @@ class _Hooks:
             return
         ticket = exchange.ticket
         if exception is not None:
-            errors = importlib.import_module("botocore.exceptions")
-            if isinstance(exception, tuple(getattr(errors, name) for name in _NOT_SENT)):
+            if never_connected(exception):
                 ticket.outcome = NOT_SENT
         elif response_dict["status_code"] >= 300:
             headers = {name.lower(): value for name, value in response_dict["headers"].items()}

@@ -11,12 +11,13 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
 
+from runstate._proxy import is_exempt
 from runstate.errors import ConfigError
 from runstate.llm.adapters.bodies import derive
 from runstate.llm.adapters.metering import Metering
 from runstate.llm.adapters.transports import AsyncMeteredTransport, MeteredTransport
 
-_LIBRARIES = ("httpx2", "httpx")
+LIBRARIES = ("httpx2", "httpx")
 _CONNECTION_OPTIONS = ("verify", "cert", "http1", "http2", "limits", "proxy")
 # Keep-alive probes stop a NAT gateway from dropping the connection of a long, silent call.
 _KEEP_ALIVE = [(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)] + [
@@ -57,7 +58,7 @@ def _base(http: Any, *, sync: bool) -> Any:
 
 def library_of(transport: Any, *, sync: bool) -> Any:
     """Return the library of a transport, or the first one that is installed if `transport` is None."""
-    for name in _LIBRARIES:
+    for name in LIBRARIES:
         if transport is None:
             with suppress(ImportError):
                 return importlib.import_module(name)
@@ -103,8 +104,7 @@ class _ProxyRouter:
         self._proxies = proxies
 
     def _route(self, url: Any) -> Any:
-        bypass = urllib.request.proxy_bypass_environment  # type: ignore[attr-defined]
-        if any(bypass(host, self._proxies) for host in (url.host, url.netloc.decode())):
+        if is_exempt(str(url), self._proxies.get("no", "")):
             return self._direct
         return self._proxied.get(url.scheme, self._direct)
 

@@ -7,6 +7,7 @@ from typing import Any
 
 from runstate._operations.durable.routines import Routine, keeping_busy, outside_history
 from runstate._operations.durable.rules import HANDLER
+from runstate._runtime import tracing
 from runstate._runtime.checking import refuse_in_check
 from runstate._runtime.reporting import report_once
 from runstate.llm.adapters.bodies import with_body
@@ -39,7 +40,9 @@ class EmbeddingCall:
 
     async def run(self, send: Send) -> Any:
         """Return the recorded response, or else send the request."""
-        if (kept := self._routine.embeddings.take(self._hash)) is not None:
+        kept = self._routine.embeddings.take(self._hash)
+        tracing.note_model_call(is_replayed=kept is not None)
+        if kept is not None:
             body = self._http.ByteStream(kept["content"].encode("latin-1"))
             return self._http.Response(kept["status"], headers=kept["headers"], stream=body)
         refuse_in_check("requests embeddings that have no record")

@@ -21,6 +21,7 @@ from runstate import errors
 from runstate._runtime.reporting import escape_record
 from runstate.llm import requests
 from runstate.llm.accounting import Account
+from runstate.llm.servers import ENDPOINTS
 
 HOST = "127.0.0.1"
 BODY_BYTES = 64 * 2**20
@@ -65,11 +66,14 @@ class Forwarder:
             app, access_log=None, logger=_SILENT, handler_cancellation=True, auto_decompress=False, shutdown_timeout=5
         )
         await runner.setup()
+        port = 0
         try:
             await web.TCPSite(runner, HOST, 0).start()
             port = runner.addresses[0][1]
+            ENDPOINTS.add((HOST, port))
             yield {url: f"http://{HOST}:{port}/{secret}" for secret, url in self._providers.items()}
         finally:
+            ENDPOINTS.discard((HOST, port))
             for site in runner.sites:
                 await site.stop()
             for connection in runner.server.connections if runner.server else ():

@@ -23,7 +23,7 @@ from runstate._operations.durable.divergence import Made
 from runstate._operations.durable.flows import ends_attempt
 from runstate._operations.durable.routines import Routine, outside_history
 from runstate._operations.durable.rules import Record
-from runstate._runtime import clock
+from runstate._runtime import clock, tracing
 from runstate._runtime.reporting import report, report_once
 from runstate.errors import LeaseLostError, StoppedError
 from runstate.llm.adapters.bodies import with_body
@@ -76,6 +76,8 @@ class RecordedCall:
             self._mark = routine.tools.note_request(tools)
         for names in unrecorded:
             _warn_of_tools(routine, names)
+        if self._match.record is None and (date := routine.execution.dates.find_unexplained(identity.user_texts())):
+            routine.warn_if_replayed("date", partial(_warn_of_date, routine, date))
         self._made = Made("model", self._model, identity.parts, tools)
         self._fields = self._call.note_match(self._made, self._match.record)
 
@@ -85,6 +87,7 @@ class RecordedCall:
 
     async def _replay_or_send(self, send: Send) -> Any:
         call, match = self._call, self._match
+        tracing.note_model_call(is_replayed=match.record is not None)
         await call.prepare(match)
         if match.record is None:
             await call.go_live()
@@ -284,6 +287,15 @@ class RecordedCall:
 
     def _stream(self, items: Any) -> Any:
         return queued_body(self._http, self._call, items)
+
+
+def _warn_of_date(routine: Routine, date: str) -> None:
+    delivery = routine.execution.job.delivery
+    report_once(
+        f"job {delivery.message['taskId']} has today's date, {date!r}, in a user message. If that comes from the "
+        "clock, the job cannot resume on another day. Take the date from `runstate.job_started_at()`.",
+        ("date", delivery.queue_id),
+    )
 
 
 def _warn_of_tools(routine: Routine, names: list[str]) -> None:

@@ -44,6 +44,11 @@ class Identity:
             ALL_MESSAGES: self.conversations[1],  # which saves hashing all of them again
         }
 
+    def user_texts(self) -> list[str]:
+        """Return the texts of its user messages."""
+        messages = (each for each in objects_at(self.conversation.said, "messages") if each.get("role") == "user")
+        return [text_at(part, "text") for message in messages for part in objects_at(message, "content")]
+
     def returns(self, tools: Collection[str]) -> bool:
         """Return whether the request follows calls of these tools, or continues a conversation that may have them."""
         said = self.conversation.said

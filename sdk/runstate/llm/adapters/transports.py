@@ -20,6 +20,7 @@ from runstate.llm.adapters.metering import Metering
 from runstate.llm.adapters.replay import RecordedCall
 from runstate.llm.adapters.request_identity import identify
 from runstate.llm.formats.fields import object_at, parse
+from runstate.llm.nesting import is_instrumented_by, sending_for
 from runstate.llm.readers import reader_for
 from runstate.llm.refusals import before_sending
 from runstate.verbs import stray_threads
@@ -31,10 +32,11 @@ def _may_be_metered(request: Any) -> bool:
 
 
 class _Transport:
-    def __init__(self, http: Any, metering: Metering, inner: Any) -> None:
+    def __init__(self, http: Any, metering: Metering, inner: Any, *, is_instrumented: bool = False) -> None:
         self._http = http
         self._metering = metering
         self._inner = inner
+        self._is_instrumented = is_instrumented
 
     def _recorded(self, request: Any, *, blocking: bool) -> RecordedCall | EmbeddingCall | None:
         """Return the call that a durable job records, for a request whose body has been read."""
@@ -76,6 +78,8 @@ class MeteredTransport(_Transport):
 
     def handle_request(self, request: Any) -> Any:
         """Wait for capacity and send the request, unless a durable job has its response."""
+        if is_instrumented_by(self._metering.account):
+            return self._inner.handle_request(request)
         if _may_be_metered(request):
             request.read()
             if (recorded := self._recorded(request, blocking=True)) is not None:
@@ -83,13 +87,13 @@ class MeteredTransport(_Transport):
         self._note_unrecorded(request)
         if (exchange := self._exchange(request)) is not None:
             return self._send(exchange)
-        return self._watch(request, self._inner.handle_request(request), derive(SyncBody, self._http.SyncByteStream))
+        return self._watch(request, self._forward(request), derive(SyncBody, self._http.SyncByteStream))
 
     def _send(self, exchange: Exchange) -> Any:
         with before_sending():
             exchange.ticket.acquire()
         try:
-            response = self._inner.handle_request(exchange.request)
+            response = self._forward(exchange.request)
             if response.is_success:
                 return exchange.observe(response, derive(SyncBody, self._http.SyncByteStream))
             exchange.note_rejection(response)
@@ -106,6 +110,10 @@ class MeteredTransport(_Transport):
             raise
         return response
 
+    def _forward(self, request: Any) -> Any:
+        with sending_for(self._metering.account, is_instrumented=self._is_instrumented):
+            return self._inner.handle_request(request)
+
     def close(self) -> None:
         """Close the wrapped transport."""
         self._inner.close()
@@ -116,6 +124,8 @@ class AsyncMeteredTransport(_Transport):
 
     async def handle_async_request(self, request: Any) -> Any:
         """Wait for capacity and send the request, unless a durable job has its response."""
+        if is_instrumented_by(self._metering.account):
+            return await self._inner.handle_async_request(request)
         if _may_be_metered(request):
             await request.aread()
             if (recorded := self._recorded(request, blocking=False)) is not None:
@@ -123,14 +133,14 @@ class AsyncMeteredTransport(_Transport):
         self._note_unrecorded(request)
         if (exchange := self._exchange(request)) is not None:
             return await self._send(exchange)
-        response = await self._inner.handle_async_request(request)
+        response = await self._forward(request)
         return self._watch(request, response, derive(AsyncBody, self._http.AsyncByteStream))
 
     async def _send(self, exchange: Exchange) -> Any:
         with before_sending():
             await exchange.ticket.aacquire()
         try:
-            response = await self._inner.handle_async_request(exchange.request)
+            response = await self._forward(exchange.request)
             if response.is_success:
                 return exchange.observe(response, derive(AsyncBody, self._http.AsyncByteStream))
             exchange.note_rejection(response)
@@ -146,6 +156,10 @@ class AsyncMeteredTransport(_Transport):
             await response.aclose()
             raise
         return response
+
+    async def _forward(self, request: Any) -> Any:
+        with sending_for(self._metering.account, is_instrumented=self._is_instrumented):
+            return await self._inner.handle_async_request(request)
 
     async def aclose(self) -> None:
         """Close the wrapped transport."""

@@ -1,4 +1,4 @@
-"""What the handler of a durable job calls: `step`, `receive`, `receive_any` and `job_version`."""
+"""What the handler of a durable job calls: `step`, `receive`, `receive_any`, `job_version` and `job_started_at`."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import dataclasses
 import functools
 import inspect
 from collections.abc import Callable, Collection
+from datetime import datetime, timezone
 from typing import Any, TypeVar, overload
 
 from runstate._operations import call_tracking
@@ -210,6 +211,22 @@ def job_version() -> int:
         )
     routine.execution.has_read_version = True
     return routine.execution.store.version
+
+
+def job_started_at() -> datetime:
+    """Return when this durable job began, in UTC. Use it for the date in a prompt, because no replay changes it.
+
+    It never waits, so any branch, step or synchronous helper can call it. Outside a durable job, and in a `once`
+    function, it returns the current time.
+
+    Example:
+        prompt = f"Today is {runstate.job_started_at():%B %d, %Y}. Research {topic}."
+    """
+    if (routine := ROUTINE.get()) is None:
+        stray_threads.warn_if_unrecorded("job_started_at()")
+        return datetime.now(timezone.utc)
+    with routine.execution.store.lock:
+        return datetime.fromtimestamp(routine.execution.store.started_at_ms() / 1000, timezone.utc)
 
 
 def receive(topic: str, *, timeout: Duration | None = None) -> Any:

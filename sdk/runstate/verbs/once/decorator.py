@@ -13,6 +13,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any, Concatenate, NoReturn, ParamSpec, Protocol, TypeVar, overload
 
+from runstate._operations.billing.refusals import refusals_under
 from runstate._operations.consuming.verdicts import classify
 from runstate._operations.durable import tools
 from runstate._operations.durable.routines import ROUTINE
@@ -20,6 +21,7 @@ from runstate._operations.job_context import JOB
 from runstate._operations.once import ATTEMPTS_MAX, HeldKey, acquire, parse_last_error, wait_while_held
 from runstate._runtime.checking import is_checking, refuse_in_check
 from runstate._runtime.loop import private_loop, run_async, run_sync
+from runstate._runtime.reporting import report_once
 from runstate._session.lease import Lease
 from runstate._session.retry import retry_transient
 from runstate._session.session import Space
@@ -173,7 +175,9 @@ class _OnceHooks(StackableHooks):
         self._unstorable = False
         self._data: Any = None  # this call's result as JSON; restoring it gives the value that other callers get
         self._ran = False
+        self._is_cut_short = False
         self._job = JOB.get()
+        self._routine = ROUTINE.get()
         self._is_shared = used_run() is not None and not run.is_used  # called by a request, but in another run
 
     async def begin(self) -> StoredResult | None:
@@ -279,12 +283,26 @@ class _OnceHooks(StackableHooks):
             raise self._job.refusal()
         try:
             self._data, self._ran = self._settings.codec.encode(value), True
-            yield self._data
+            self._is_cut_short = self._follows_a_refusal()
+            yield None if self._is_cut_short else self._data
         except Exception:
             self._unstorable = not self.context.signal.is_set()
             raise
 
+    def _follows_a_refusal(self) -> bool:
+        """Return whether the result must not reach other callers, or this caller's retry after a top-up."""
+        refusals = refusals_under(self.lease)
+        fails_job = refusals.cap is not None and self._job is not None and self._job.fails_at_cap
+        return fails_job or refusals.quoted_in(self._data) is not None
+
     async def end(self, value: Any) -> None:
+        if self._is_cut_short:
+            report_once(
+                f"once {self._settings.name!r} caught a budget's refusal, so its result is not stored, and the next "
+                "call runs it again. Let BudgetExceededError pass through the function."
+            )
+            await self._held.release("a budget refused one of its calls")
+            return
         try:
             await self._held.report("complete", result=value)
         finally:
@@ -292,10 +310,15 @@ class _OnceHooks(StackableHooks):
 
     def restore_result(self, value: Any) -> Any:
         data = self._data if self._ran else payloads.unpack(self._store, value, self._run.signal)
-        return self._settings.codec.decode(data)
+        return self._decode(data)
 
     async def arestore_result(self, value: Any) -> Any:
         data = self._data if self._ran else await payloads.aunpack(self._store, value, self._run.signal)
+        return self._decode(data)
+
+    def _decode(self, data: Any) -> Any:
+        if self._routine is not None:
+            self._routine.execution.dates.note_source(data)
         return self._settings.codec.decode(data)
 
     async def fail(self, error: BaseException) -> None:
@@ -303,7 +326,9 @@ class _OnceHooks(StackableHooks):
             return  # this caller no longer holds the key
         verdict = classify(error, unstorable=self._unstorable, shared=self._is_shared).once
         attempt_ended = self._job is not None and self._job.has_ended and verdict != "fail"
-        if verdict == "release" or attempt_ended or frameworks.is_control_flow(error):
+        quoted = refusals_under(self.lease).quoted_in(describe_error(error))
+        is_private = quoted is not None and quoted.key is not None  # other customers would get the stored error
+        if verdict == "release" or attempt_ended or is_private or frameworks.is_control_flow(error):
             await self.abandon(error)
             return
         attempts = self._settings.attempts or (ATTEMPTS if self._job is None else ATTEMPTS_MAX)

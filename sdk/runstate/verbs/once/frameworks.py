@@ -24,8 +24,13 @@ _WRITABLE = {
     ("pydantic_ai", "RunContext"): ("deps", "usage.requests"),
     ("google", "ReadonlyContext"): ("actions.state_delta", "actions"),
 }
-# These pause the agent or hand over to another one.
-_PAUSES = {("langgraph", "GraphBubbleUp"), ("pydantic_ai", "ApprovalRequired"), ("pydantic_ai", "CallDeferred")}
+# These pause or finish the agent, or hand over to another one.
+_PAUSES = {
+    ("langgraph", "GraphBubbleUp"),
+    ("pydantic_ai", "ApprovalRequired"),
+    ("pydantic_ai", "CallDeferred"),
+    ("minisweagent", "Submitted"),
+}
 _CONTROL_FLOW = _PAUSES | {
     # These are replies to the model. OnceFailedError in their place would end the agent.
     ("pydantic_ai", "ModelRetry"),
@@ -63,7 +68,7 @@ def is_control_flow(error: BaseException) -> bool:
 
 
 def is_pause(error: BaseException) -> bool:
-    """Return whether an exception pauses the agent or hands over to another one, which is no failure."""
+    """Return whether an exception pauses or finishes the agent, or hands over to another one, which is no failure."""
     return not _PAUSES.isdisjoint(_classes(error))
 
 

@@ -10,6 +10,7 @@ RetryLater is no failure: it postpones the job.
 from __future__ import annotations
 
 import asyncio
+import copy
 import logging
 from collections.abc import Callable, Coroutine, Iterator, Mapping
 from contextlib import contextmanager
@@ -20,6 +21,7 @@ from typing import Any
 from runstate._operations import call_tracking
 from runstate._operations.background_retry import send_with_retries
 from runstate._operations.billing.charges import Bill
+from runstate._operations.billing.refusals import refusals_under
 from runstate._operations.consuming.delays import RetryLater
 from runstate._operations.consuming.deliveries import LeasedMessage, format_error
 from runstate._operations.consuming.django import call_and_close
@@ -35,7 +37,7 @@ from runstate._operations.durable.store import Store
 from runstate._operations.job_context import JobContext
 from runstate._runtime import clock, tracing
 from runstate._runtime.loop import private_loop, run_async
-from runstate._runtime.reporting import report
+from runstate._runtime.reporting import report, report_once
 from runstate._runtime.sync_bridge import resolve_awaitable
 from runstate._runtime.threads import ReusedThreads, is_async, start_in_thread
 from runstate._session.lease import Lease
@@ -87,6 +89,7 @@ class Attempt(CallHooks):
         self._handler: Callable[[Any], Any] = queue.handler
         self._received = received
         self._job = job
+        job.fails_at_cap = bool(queue.settings.fail_at_cap)
         self._policy = queue.settings.retries
         self._address = address
         self._store = received.space.session.config.payload_store
@@ -183,7 +186,7 @@ class Attempt(CallHooks):
 
     def _call(self, loop: asyncio.AbstractEventLoop) -> Any:
         data = payloads.unpack(self._store, self._received.message["payload"], self.context.signal)
-        input = self._queue.codecs.input.decode(data)
+        input = self._decode_input(data)
         with call_tracking.calling(self._handler) as returned:
             if self._durable is None:
                 return returned(call_handler(loop, self._handler, input))
@@ -195,7 +198,7 @@ class Attempt(CallHooks):
 
     async def _call_async(self) -> Any:
         data = await payloads.aunpack(self._store, self._received.message["payload"], self.context.signal)
-        input = self._queue.codecs.input.decode(data)
+        input = self._decode_input(data)
         with call_tracking.calling(self._handler) as returned:
             if self._durable is None:
                 return returned(await await_handler(self._handler(input)))
@@ -203,17 +206,38 @@ class Attempt(CallHooks):
                 await run_handler(self._durable, lambda: await_handler(self._handler(input)), blocking=False)
             )
 
+    def _decode_input(self, data: Any) -> Any:
+        if self._durable is not None:
+            self._durable.dates.note_source(data)
+        return self._queue.codecs.input.decode(data)
+
     def prepare_result(self, value: Any) -> Any:
+        self._check_cap()
         if self._checks_replay:
             resolve_awaitable(self._check_replay(value), self._loop)
         with self._storing(value) as data:
             return payloads.pack(self._store, data, "the result", self._stop_storing)
 
     async def aprepare_result(self, value: Any) -> Any:
+        self._check_cap()
         if self._checks_replay:
             await self._check_replay(value)
         with self._storing(value) as data:
             return await payloads.apack(self._store, data, "the result", self._stop_storing)
+
+    def _check_cap(self) -> None:
+        """Fail or warn if the handler has returned although a spent budget refused one of its calls."""
+        if (cap := refusals_under(self.lease).cap) is None:
+            return
+        if self._job.fails_at_cap:
+            raise copy.copy(cap)  # the traceback of the original would keep the lease alive
+        if self._queue.settings.fail_at_cap is None:
+            report_once(
+                f"job {self._received.message['taskId']} of queue {self._queue.name!r} succeeds although budget "
+                f"{cap.budget!r} refused one of its calls, so its result may be incomplete. Pass fail_at_cap=True to "
+                "the queue to fail such jobs, or fail_at_cap=False if the handler intends that.",
+                ("cap", self._received.queue_id),
+            )
 
     async def _check_replay(self, value: Any) -> None:
         with self._storing(value) as data:

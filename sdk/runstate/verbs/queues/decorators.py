@@ -50,6 +50,7 @@ if TYPE_CHECKING:
         ttl: Duration | None
         partition: Callable[[I], Key] | None
         per_partition: int | None
+        fail_at_cap: bool | None
         durable: bool
         replay_timeout: Duration | None
         pause_after: Duration | None
@@ -91,6 +92,7 @@ class QueueVerbs(Verbs):
         ttl: Duration | None = None,
         partition: Callable[[Any], Key] | None = None,
         per_partition: int | None = None,
+        fail_at_cap: bool | None = None,
         durable: bool = False,
         replay_timeout: Duration | None = None,
         pause_after: Duration | None = None,
@@ -131,6 +133,9 @@ class QueueVerbs(Verbs):
                 priority, partitions take turns, and each is FIFO. Producers must declare it. Requires feature level 3.
             per_partition: The number of jobs of one partition that run at once, on all workers together. With 1, their
                 order holds through retries and `RetryLater`. Producers must declare it. By default, there is no limit.
+            fail_at_cap: Whether an attempt fails if its handler returns after it has caught the refusal of a spent
+                budget. By default, it succeeds and the worker warns once. The recorded calls of a durable job end the
+                attempt regardless.
             durable: Whether each job keeps a history of its model responses, steps and messages, from which it resumes
                 after any restart. The cluster then stores that content. Only workers need to declare it. Requires
                 feature level 4.
@@ -156,6 +161,8 @@ class QueueVerbs(Verbs):
             @runstate.queue("review", slots="gpu", concurrency=4)
             def review(document: str) -> dict: ...
         """
+        if not (fail_at_cap is None or isinstance(fail_at_cap, bool)):
+            raise ConfigError(f"fail_at_cap: must be True or False, not {fail_at_cap!r:.80}")
         retries = RetryPolicy.from_arguments(backoff, timeout, non_retryable)
         settings = Settings(
             JobRequirements.from_arguments(slots, limit, budget),
@@ -165,6 +172,7 @@ class QueueVerbs(Verbs):
             retries,
             JobOptions(key, label, parse_ttl_ms(ttl), partition, per_partition),
             _durable_settings(durable, replay_timeout, pause_after, version, keep_history, repeatable_tools, retries),
+            fail_at_cap,
         )
         queue = OpenQueue(self._run, name, settings)
         return queue if handler is None else with_handler(queue, handler)

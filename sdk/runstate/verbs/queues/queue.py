@@ -87,6 +87,7 @@ class Settings:
     retries: RetryPolicy
     options: JobOptions
     durable: ExecutionSettings | None
+    fail_at_cap: bool | None
 
 
 class Queue(Generic[I, R]):

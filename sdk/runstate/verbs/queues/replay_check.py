@@ -80,6 +80,9 @@ class ReplayReport:
 
 async def _replay(queue: Queue[Any, Any], check: Check, mode: CheckMode, run: RunInfo, payload: Any) -> Finding:
     """Run a check in a context like that of a worker. The run is a new object, which no handler has finished."""
+    from runstate.llm.adapters.instrument import guard_checks  # the meter builds on this layer, and is loaded on demand
+
+    guard_checks()
     space, message = check.job.delivery.space, check.job.delivery.message
     data = await payloads.aunpack(space.session.config.payload_store, payload)
     context = RunContext(run, check.job.signal, message["attempt"], message["taskKey"], check.store.job_id)

@@ -3,12 +3,12 @@
 import { BudgetExceededError } from '../errors.js';
 import { formatAmount, parseAmount } from '../money.js';
 import { routines } from '../operations/durable/routines.js';
-import { HANDLER } from '../operations/durable/rules.js';
 import { currentJob } from '../operations/job-context.js';
 import { getByName } from '../operations/lookup.js';
 import { refuseInCheck } from '../runtime/checking.js';
 import { now } from '../runtime/clock.js';
 import type { Space } from '../session/space.js';
+import { noteRefusal } from '../verbs/context.js';
 import { currentRun } from '../verbs/current-run.js';
 import { holdDeclared } from '../verbs/holds.js';
 import type { Run } from '../verbs/runs.js';
@@ -63,11 +63,17 @@ export class Accountant {
     this.#run.space.session.warnOnce(`${this.label}: ${message}`, `${this.label}: ${key}`);
   }
 
-  /** Warns if the handler of a durable job makes calls outside a step that its history cannot record. */
-  warnIfUnrecorded(what: string): void {
+  /**
+   * Warns if a durable job makes a call that its history cannot record, unless a step's result covers it.
+   *
+   * @param alternative Says how to record it.
+   */
+  warnIfUnrecorded(what: string, alternative = ''): void {
     refuseInCheck(`uses ${what}`);
-    if (routines.getStore()?.number !== HANDLER) return;
-    this.warnOnce(`a durable job does not record ${what}, so each restart repeats it; move it into a step`);
+    const message =
+      `a durable job does not record ${what}, so each restart repeats it; move it into a step that has no further ` +
+      `step or wait after it${alternative && ', or '}${alternative}`;
+    routines.getStore()?.warnIfReplayed(what, () => this.warnOnce(message));
   }
 
   /** Returns the tools and options of a request that would make its charge an estimate. */
@@ -126,7 +132,9 @@ export class Accountant {
           // Refused calls teach nothing, so one long output could otherwise lock every key out for good.
           // Only this second request counts as the key's refusal.
           if ('key' in error.details && isFirst) return acquire(cheapest([reserved, price(new Estimator())]), false);
-          throw withRemedy(error, price(estimator, 'estimate').amount, reserved.amount);
+          const refusal = withRemedy(error, price(estimator, 'estimate').amount, reserved.amount);
+          noteRefusal(refusal, { isCap: true });
+          throw refusal;
         }
       };
       return acquire(price(estimator), true);

@@ -1,5 +1,6 @@
 /** Sends or replays a request for embeddings inside a step of a durable job. */
 
+import { traceModelCall } from '../operations/consuming/tracing.js';
 import { keepingBusy, outsideHistory, type Routine } from '../operations/durable/routines.js';
 import { HANDLER } from '../operations/durable/rules.js';
 import { refuseInCheck } from '../runtime/checking.js';
@@ -21,6 +22,7 @@ export async function embedInStep(
   send: () => Promise<Response>,
 ): Promise<Response> {
   const kept = embeddings.take(request);
+  traceModelCall({ isReplayed: kept !== undefined });
   if (kept) return new Response(Buffer.from(kept.content, 'latin1'), kept);
   refuseInCheck('requests embeddings that have no record');
   if (replay.awaited) {

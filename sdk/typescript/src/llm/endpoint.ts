@@ -7,19 +7,13 @@ import { createServer, type IncomingMessage, type ServerResponse } from 'node:ht
 import type { AddressInfo } from 'node:net';
 import { unescape } from 'node:querystring';
 import { isTransient, refusalOf } from '../codes.js';
-import {
-  BudgetExceededError,
-  ConfigError,
-  LeaseLostError,
-  type RunstateError,
-  StoppedError,
-  TimeoutError,
-} from '../errors.js';
+import { BudgetExceededError, LeaseLostError, type RunstateError, StoppedError, TimeoutError } from '../errors.js';
 import { untilInterrupted } from '../operations/durable/regions.js';
 import { outsideHistory } from '../operations/durable/routines.js';
 import type { Accountant } from './accounting.js';
 import { at } from './formats/fields.js';
 import { apiOf, isSigned } from './requests.js';
+import { checkUrl, endpoints } from './servers.js';
 
 const HOST = '127.0.0.1';
 const BODY_MIB = 64;
@@ -41,11 +35,13 @@ export async function withEndpoint<T>(
   fn: (local: ProviderUrls) => T,
 ): Promise<Awaited<T>> {
   const checked = mapUrls(providers, checkUrl);
-  accountant.warnIfUnrecorded('meter.endpoint');
+  accountant.warnIfUnrecorded('meter.endpoint', 'call meter.instrument() for an agent in this process');
   const forwarder = outsideHistory(() => new Forwarder(accountant, send));
   const origin = await forwarder.listen();
+  endpoints.add(origin);
   const local = mapUrls(checked, (url) => `${origin}/${forwarder.secretFor(url)}`);
   const [outcome] = await Promise.allSettled([Promise.resolve(local).then((urls) => untilInterrupted(fn(urls)))]);
+  endpoints.delete(origin);
   await forwarder.close();
   if (forwarder.refusal !== undefined) throw forwarder.refusal; // in place of whatever the agent made of it
   if (outcome.status === 'rejected') throw outcome.reason;
@@ -62,16 +58,6 @@ function mapUrls(urls: ProviderUrls, convert: (url: string, what: string) => str
   const named = typeof urls === 'object' ? Object.entries(urls ?? {}) : [];
   if (named.length === 0) return convert(urls as string, 'endpoint');
   return Object.fromEntries(named.map(([name, url]) => [name, convert(url, `endpoint: ${name}`)]));
-}
-
-/** Returns a provider's base URL without its trailing slash. The error omits the URL, which may contain a key. */
-function checkUrl(url: unknown, what: string): string {
-  if (typeof url === 'string' && /^https?:\/\/[^@/?#\s]+(\/[^?#\s]*)?$/i.test(url) && URL.canParse(url)) {
-    return url.replace(/\/+$/, '');
-  }
-  throw new ConfigError(
-    `${what}: must be a provider's base URL without credentials or a query, such as 'https://api.openai.com/v1'`,
-  );
 }
 
 /** Serves one secret path for each provider. */

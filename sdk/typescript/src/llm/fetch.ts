@@ -16,6 +16,7 @@ import { at, isSet, type Json, objectAt, parse } from './formats/fields.js';
 import { exhaustedSeconds, rateLimited } from './formats/rate-limits.js';
 import { NotConnected } from './forwarding.js';
 import { remedyFor } from './guesses.js';
+import { currentSender, sendingFor } from './nesting.js';
 import { readerFor } from './readers.js';
 import { secretsOf } from './recorded-form.js';
 import { refuse, unsent, wasNotSent } from './refusals.js';
@@ -33,6 +34,8 @@ const NOT_CONNECTED = /^(UND_ERR_CONNECT_TIMEOUT|ERR_SSL_WRONG_VERSION_NUMBER)$|
 
 export interface FetchSettings {
   send: typeof fetch | undefined;
+  /** Whether the requests come from the hook of `instrument`. */
+  isInstrumented?: boolean;
   estimate: ((body: Json) => TokenEstimate) | undefined;
   streamUsage: boolean;
   refuseUnmetered: boolean;
@@ -43,6 +46,13 @@ type Input = Parameters<typeof fetch>[0];
 
 export function meteredFetch(accountant: Accountant, settings: FetchSettings): typeof fetch {
   return async (input, init) => {
+    const outer = currentSender();
+    if (outer?.isInstrumented) {
+      if (outer.accountant === accountant) return (settings.send ?? fetch)(input, init);
+      const cause = `${outer.accountant.label} instruments its server and would charge it too`;
+      const message = `${accountant.label}: the call was not sent, because ${cause}. Use one Meter object.`;
+      return refuse(new ConfigError(message), undefined);
+    }
     const request = typeof input === 'object' && 'url' in input ? input : undefined;
     const method = (init?.method ?? request?.method ?? 'GET').toUpperCase();
     const [url, routine] = [request?.url ?? (input as string | URL).toString(), routines.getStore()];
@@ -52,7 +62,7 @@ export function meteredFetch(accountant: Accountant, settings: FetchSettings): t
       watchRetrieval(accountant.label, method, url, response, signalOf(init, request));
     if (method !== 'POST') {
       if (routine && URL.canParse(url)) noteUnrecorded(accountant, method, unescape(new URL(url).pathname));
-      return watch(await (settings.send ?? fetch)(input, init));
+      return watch(await forward(accountant, settings, input, init));
     }
     const exchange = new Exchange(accountant, settings, input, init, request);
     try {
@@ -66,6 +76,11 @@ export function meteredFetch(accountant: Accountant, settings: FetchSettings): t
       throw error;
     }
   };
+}
+
+function forward(accountant: Accountant, settings: FetchSettings, input: Input, init?: RequestInit): Promise<Response> {
+  const send = settings.send ?? fetch;
+  return sendingFor({ accountant, isInstrumented: settings.isInstrumented ?? false }, () => send(input, init));
 }
 
 function noteUnrecorded(accountant: Accountant, method: string, path: string): void {
@@ -242,10 +257,11 @@ class Exchange {
 
   /** Calls the wrapped `fetch`, which may be another meter's. Without `body`, it gets the caller's arguments. */
   async #send(body: string | Buffer<ArrayBuffer> | undefined): Promise<Response> {
-    const [send, headers] = [this.settings.send ?? fetch, this.#headers];
+    const headers = this.#headers;
     headers.delete('content-length');
     try {
-      const response = await send(this.input, body === undefined ? this.init : { ...this.init, headers, body });
+      const init = body === undefined ? this.init : { ...this.init, headers, body };
+      const response = await forward(this.accountant, this.settings, this.input, init);
       this.sent = true;
       return response;
     } catch (error) {

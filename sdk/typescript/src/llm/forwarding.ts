@@ -9,6 +9,7 @@ import { ConfigError } from '../errors.js';
 import { chooseProxies, type Proxy } from '../proxy.js';
 import { startIoTimer } from '../runtime/clock.js';
 import { proxyCredentials, requestTunnel, TunnelAgent, type TunnelOptions } from '../transport/tunnel.js';
+import { unhookedFetch } from './instrument.js';
 
 const CONNECT_MS = 10_000; // the agent's own timeout covers the rest of a call
 const KEEP_ALIVE_MS = 60_000; // probes stop a NAT gateway from dropping the connection of a long, silent call
@@ -31,7 +32,7 @@ export class NotConnected extends Error {
 /** Returns a `fetch` for a URL, headers and a complete body. It uses the global one if the program has replaced that. */
 export function forwardingFetch(warn: (message: string) => void): typeof fetch {
   return (input, init) => {
-    if (globalThis.fetch !== originalFetch) return fetch(input, init);
+    if (unhookedFetch() !== originalFetch) return fetch(input, init);
     const url = input as URL;
     let proxy: Proxy | undefined;
     try {

@@ -13,7 +13,9 @@ import { type ProviderUrls, withEndpoint } from './endpoint.js';
 import type { TokenEstimate } from './estimates.js';
 import { defaultTimeoutMs, meteredFetch } from './fetch.js';
 import { forwardingFetch } from './forwarding.js';
+import { instrument, uninstrument } from './instrument.js';
 import { LIMIT_OPTIONS, Limits, type MeterBudget, type MeterLimits } from './limits.js';
+import { sendingFor } from './nesting.js';
 import { type ModelPrices, Prices } from './prices.js';
 import { unsent } from './refusals.js';
 
@@ -100,6 +102,7 @@ export class Meter {
   readonly fetch: typeof fetch;
   readonly #accountant: Accountant;
   readonly #forward: typeof fetch;
+  readonly #intercept: (send: typeof fetch) => typeof fetch;
   readonly #timeoutMs: number | undefined;
 
   constructor(name: string, options: MeterOptions = {}) {
@@ -127,6 +130,32 @@ export class Meter {
     this.fetch = meteredFetch(this.#accountant, { ...settings, send: options.fetch });
     const send = options.fetch ?? forwardingFetch((message) => this.#accountant.warnOnce(message));
     this.#forward = meteredFetch(this.#accountant, { ...settings, send });
+    this.#intercept = (send) => meteredFetch(this.#accountant, { ...settings, send, isInstrumented: true });
+  }
+
+  /**
+   * Meters all calls of this process to some providers through the global `fetch`, and records those of durable jobs.
+   *
+   * Call it before the providers' clients are created, because many keep the `fetch` that they find. It never changes
+   * where a request goes. A call through a meter's `fetch`, `endpoint` or `call` is left to that meter.
+   *
+   * It cannot see `node:http`, which axios, node-fetch and the AWS SDK use, nor gRPC, WebSockets, other threads or other
+   * processes.
+   *
+   * @param urls The base URLs of the providers. By default, it covers the known public providers, and the URLs in
+   * variables such as OPENAI_BASE_URL. It then warns of a model call to any other server.
+   * @throws ConfigError A URL is invalid, or another meter instruments one of the servers.
+   *
+   * @example
+   * new Meter('openai', { rpm: 500, budget: '50' }).instrument();
+   */
+  instrument(...urls: string[]): void {
+    instrument(this.#accountant, this.#intercept, urls);
+  }
+
+  /** Undoes every `instrument` of the meters with this name in this process, as at the end of a test. */
+  uninstrument(): void {
+    uninstrument(this.#accountant);
   }
 
   /**
@@ -189,9 +218,10 @@ export class Meter {
       if (error instanceof RunstateError && !isShared) unsent.add(error);
       throw error;
     };
-    return interruptible<Awaited<T>>(async (): Promise<Awaited<T>> =>
-      runMetered(fn, await this.#accountant.admit(demand, admission).catch(markUnsent)),
-    );
+    return interruptible<Awaited<T>>(async (): Promise<Awaited<T>> => {
+      const ticket = await this.#accountant.admit(demand, admission).catch(markUnsent);
+      return sendingFor({ accountant: this.#accountant, isInstrumented: false }, () => runMetered(fn, ticket));
+    });
   }
 }
 

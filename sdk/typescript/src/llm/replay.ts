@@ -11,6 +11,7 @@
 import { refusalOf } from '../codes.js';
 import { LeaseLostError, type RunstateError, StoppedError } from '../errors.js';
 import { RetryLater } from '../operations/consuming/delays.js';
+import { traceModelCall } from '../operations/consuming/tracing.js';
 import type { StoredSummary } from '../operations/durable/content.js';
 import { describe, type Description, rebuild } from '../operations/durable/exceptions.js';
 import { endsAttempt } from '../operations/durable/flows.js';
@@ -52,6 +53,14 @@ export interface ModelRequest {
   signal: AbortSignal | undefined;
   /** Sends the request through the meter. */
   send(signal: AbortSignal, recorder: Recorder, changes?: Changes): Promise<Response>;
+}
+
+function warnOfDate({ execution: { job } }: Routine, date: string): void {
+  job.space.session.warnOnce(
+    `job ${job.taskId} has today's date, '${date}', in a user message. If that comes from the clock, the job cannot ` +
+      'resume on another day. Take the date from `jobStartedAt()`.',
+    `date ${job.delivery.mailboxId}`,
+  );
 }
 
 function warnOfTools({ execution: { job } }: Routine, names: readonly string[]): void {
@@ -104,6 +113,8 @@ export class RecordedCall implements Recorder {
     routine.modelCalls++;
     this.#mark = routine.tools.noteRequest(tools);
     this.#match = routine.replay.matchRequest(hash, conversations, tools);
+    const date = this.#match.record ? undefined : routine.execution.dates.findUnexplained(identity.userTexts());
+    if (date) routine.warnIfReplayed('date', () => warnOfDate(routine, date));
     this.#call = routine.noteCall({ kind: 'model', name: textAt(body, 'model'), parts, tools }, this.#match.record);
     this.#streams = Boolean(body.stream) || request.path.includes(':stream');
   }
@@ -112,6 +123,7 @@ export class RecordedCall implements Recorder {
   async run(): Promise<Response> {
     const [routine, { record, guessed, note, restart }] = [this.#routine, this.#match];
     const { execution } = routine;
+    traceModelCall({ isReplayed: record !== undefined });
     if (guessed && !execution.hasGuessed) {
       const what = `${execution.job.delivery.description} replays a response although its request has changed`;
       execution.job.space.session.info(`${what}, because the conversation is the same`, true);

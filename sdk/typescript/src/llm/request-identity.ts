@@ -14,6 +14,8 @@ export interface Identity {
   /** The hash of its path and conversation, and one with its API instead of the path. */
   conversations: [string, string];
   tools: string[];
+  /** Returns the texts of its user messages. */
+  userTexts: () => string[];
   /** Returns the parts that a divergence can name. */
   parts: () => Json;
   /** Returns whether it follows calls of these tools, or continues a conversation that may have them. */
@@ -50,5 +52,10 @@ export function identify(api: Api, path: string, body: Json): Identity {
     const called = new Set(latest.flatMap((message) => objectsAt(message, 'content')).map(({ tool }) => tool));
     return names.every((name) => called.has(name));
   };
-  return { request, conversations: [hash(path), second], tools, parts, returns };
+  const userTexts = (): string[] =>
+    objectsAt(said, 'messages')
+      .filter(({ role }) => role === 'user')
+      .flatMap((message) => objectsAt(message, 'content'))
+      .map((part) => textAt(part, 'text'));
+  return { request, conversations: [hash(path), second], tools, userTexts, parts, returns };
 }

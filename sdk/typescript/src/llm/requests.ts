@@ -2,7 +2,7 @@
 
 import { unescape } from 'node:querystring';
 import { BYTES_PER_TOKEN, priceVariant } from './formats/base.js';
-import { at, isObject, type Json, sum, textAt } from './formats/fields.js';
+import { at, isObject, type Json, objectAt, parse, sum, textAt } from './formats/fields.js';
 import { FORMATS } from './formats/index.js';
 import { modelOf } from './formats/interactions.js';
 import type { Api, Demand } from './usage.js';
@@ -26,7 +26,7 @@ const ROUTES: [RegExp, Api, string?][] = [
   [/\/models\/([^/]*embedding[^/]*):predict\/?$/, 'gemini_embeddings', 'google'],
 ];
 const HARMLESS =
-  /(\/(count_tokens|input_tokens|tokenize|moderations|token|count-tokens(:rawPredict)?)|:countTokens|:computeTokens)$/;
+  /(\/(count_tokens|input_tokens|tokenize|moderations|token|traces\/ingest|count-tokens(:rawPredict)?)|:countTokens|:computeTokens)$/;
 const FREE = [
   HARMLESS,
   /(\/(cancel|threads|threads\/[^/]+\/messages)|:cancel)$/,
@@ -36,6 +36,7 @@ const FREE = [
 const ID = /(?<=\/)(?=[^/]*[0-9])[^/:]{12,}/g;
 const DEPLOYMENT = /\/deployments\/([^/]+)\//;
 const MODEL_ARN = /^arn:[^/]*:(foundation-model|inference-profile)\//;
+const INPUT_FIELDS = ['messages', 'input', 'prompt', 'contents', 'content', 'requests', 'instances'];
 const TIER_HEADERS = ['x-vertex-ai-llm-shared-request-type', 'x-amzn-bedrock-service-tier'];
 
 /** Returns a request without its IDs, or `undefined` if it is known to change nothing at the provider. */
@@ -56,6 +57,14 @@ function isFree(path: string): boolean {
 export function apiOf(path: string, content?: string): Api | undefined {
   if (content !== undefined && INVOKE.test(path) && !content.includes('"anthropic_version"')) return undefined;
   return isFree(path) ? undefined : route(path).api;
+}
+
+/** Returns whether a POST to an unknown server calls a model. Other services have paths such as `/messages` too. */
+export function isModelCall(path: string, content: string): boolean {
+  if (apiOf(path) === undefined) return false;
+  const body = objectAt(parse(content));
+  const namesModel = Boolean(route(path).model || DEPLOYMENT.test(path) || textAt(body, 'model'));
+  return namesModel && INPUT_FIELDS.some((field) => field in body);
 }
 
 /** Returns the API, the cloud and the model that a path names. */

@@ -7,6 +7,7 @@
 
 import { ConfigError, LeaseLostError, StoppedError } from '../errors.js';
 import { isError } from '../runtime/log.js';
+import type { Refusals } from './billing/refusals.js';
 import { Interrupted, untilInterrupted } from './durable/regions.js';
 
 // eslint-disable-next-line @typescript-eslint/no-explicit-any -- the only type that every function is assignable to
@@ -38,6 +39,8 @@ export class CallTracker {
   unstorable = false;
   /** Whether it has finished its own run. The end of that run then does not discard its result. */
   finishedRun = false;
+  /** The refusals of budgets inside it, if there were any. */
+  refusals: Refusals | undefined;
   /** Called just before the user's function. */
   onStart: (() => void) | undefined;
   /** Whether a wrapper holds a resource until the function returns. */

@@ -53,6 +53,8 @@ export class JobContext {
   resources: { ended: boolean }[] = [];
   /** The number of its calls that wait for something other than jobs, such as a timer. */
   otherWaits = 0;
+  /** Whether its queue has `failAtCap: true`. */
+  failsAtCap = false;
   readonly #finishedRuns = new Set<string>();
   readonly #slotVacatedFor = new Set<unknown>();
   readonly #onSlotChange: () => void;

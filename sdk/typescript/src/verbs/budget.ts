@@ -20,6 +20,7 @@ import type { AnyFunction } from '../operations/call-tracking.js';
 import type { Space } from '../session/space.js';
 import { declaredBudget, type OptionalBudget } from './budget-settings.js';
 import type { CallHooks } from './calls/hooks.js';
+import { noteRefusal } from './context.js';
 import { alreadyDeclared, declare, withDeclared } from './declarations.js';
 import { holdDeclared, holdStage, type Named } from './holds.js';
 import type { Run } from './runs.js';
@@ -113,9 +114,14 @@ export function budget(
           const { id: scopeId } = await run.join(signal);
           const space = run.space.pin();
           const request = { scopeId, chargeOnExpiry, timeoutMs: waitMs, signal };
-          if (usesHold) return bill(await holdMoney(space, { name, settings, reserve: amount }, request));
           const reserveIn = (found: Budget): Promise<Charge> => reserveForCall(space, found, scopeId, amount, signal);
-          return bill(await withDeclared(space, 'budgets', name, settings, signal, reserveIn));
+          try {
+            if (usesHold) return bill(await holdMoney(space, { name, settings, reserve: amount }, request));
+            return bill(await withDeclared(space, 'budgets', name, settings, signal, reserveIn));
+          } catch (error) {
+            if (error instanceof BudgetExceededError) noteRefusal(error, { isCap: error.details.exhausted === true });
+            throw error;
+          }
         },
         async stage({ space, scopeId, signal }) {
           const found = alreadyDeclared(space, 'budgets', name, settings);

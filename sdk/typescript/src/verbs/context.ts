@@ -1,5 +1,7 @@
 /** Wrapped functions and queue handlers call `context()` to get their run, attempt, key and abort signal. */
 
+import type { BudgetExceededError } from '../errors.js';
+import { Refusals } from '../operations/billing/refusals.js';
 import type { CallTracker } from '../operations/call-tracking.js';
 import { callStorage } from '../runtime/call-state.js';
 
@@ -43,6 +45,14 @@ export const contexts = callStorage<Frame>();
 /** Returns the context of the current wrapped function or queue handler, or `undefined` outside one. */
 export function context(): RunContext | undefined {
   return contexts.getStore()?.context;
+}
+
+/** Notes a budget's refusal for the job and the `once` calls around the caller. */
+export function noteRefusal(error: BudgetExceededError, { isCap }: { isCap: boolean }): void {
+  for (let frame = contexts.getStore(); frame !== undefined; frame = frame.outer) {
+    frame.call.refusals ??= new Refusals();
+    frame.call.refusals.add(error, isCap);
+  }
 }
 
 /** Returns whether a caller has its own way to end a wait. Passing on the context's signal is not one. */

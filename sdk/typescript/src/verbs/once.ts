@@ -191,6 +191,7 @@ class OnceCall {
   readonly #call: CallTracker;
   readonly #target: Target;
   readonly #settings: Settings;
+  readonly #failsAtCap = currentJob()?.failsAtCap;
   #unstarted = 0;
 
   constructor(space: Space, call: CallTracker, target: Target, settings: Settings) {
@@ -338,6 +339,15 @@ class OnceCall {
     const idempotencyKey = this.#space.newKey();
     try {
       const result = copyPayload(value, 'result');
+      if (this.#followsARefusal(result)) {
+        this.#space.session.warnOnce(
+          `once '${this.#target.key.split(':')[0]}' caught a budget's refusal, so its result is not stored, and the next ` +
+            'call runs it again. Let the error pass through the function.',
+        );
+        lease.end();
+        await this.#release(token, 'a budget refused one of its calls', send);
+        return result;
+      }
       const body = { ...this.#target, token, result: pack(result, 'result') };
       await lease.record(() => send(this.#space, 'completeOnce', { body, idempotencyKey }));
       this.#space.acknowledge(idempotencyKey);
@@ -353,11 +363,18 @@ class OnceCall {
     }
   }
 
+  /** Returns whether the result must not reach other callers, or this caller's retry after a top-up. */
+  #followsARefusal(result: unknown): boolean {
+    const { refusals } = this.#call;
+    return Boolean((refusals?.cap && this.#failsAtCap) || refusals?.quotedIn(result));
+  }
+
   async #fail(lease: Lease, token: string, error: unknown, send: SendEnd): Promise<void> {
     if (lease.isLost) return;
     const { started, unstorable, cancelled } = this.#call;
     const verdict = classify(error, { unstarted: !started, unstorable, shared: this.#settings.shared }).once;
-    if (cancelled || verdict === 'release') {
+    const isPrivate = this.#call.refusals?.quotedIn(describeError(error))?.key; // other customers would get the stored error
+    if (cancelled || verdict === 'release' || isPrivate) {
       lease.end();
       return this.#release(token, error, send);
     }

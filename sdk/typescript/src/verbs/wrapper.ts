@@ -9,7 +9,7 @@ import { type Bill, reportingTo } from '../operations/billing/charges.js';
 import { type AnyFunction, CallTracker, registerWrapper } from '../operations/call-tracking.js';
 import { holding } from '../operations/deadlocks/waits.js';
 import { interruptible, regions } from '../operations/durable/regions.js';
-import { keepingBusy, outsideHistory } from '../operations/durable/routines.js';
+import { keepingBusy, outsideHistory, routines } from '../operations/durable/routines.js';
 import { ALONE } from '../operations/endings.js';
 import { currentJob } from '../operations/job-context.js';
 import { isChecking } from '../runtime/checking.js';
@@ -100,7 +100,9 @@ export function wrap(home: Run, fn: AnyFunction, verb: Verb): AnyFunction {
       keepingBusy(verb.busyBegin, stack ? stack.begin(layer, plan, signal) : plan.begin(signal));
     const work = (): Promise<unknown> => inner?.entry(call, receiver, args, stack) ?? call.invoke(fn, receiver, args);
     try {
-      return await runCall(run, call, begin, verb.decidesOutcome ? () => outsideHistory(work) : work);
+      const result = await runCall(run, call, begin, verb.decidesOutcome ? () => outsideHistory(work) : work);
+      if (verb.decidesOutcome) routines.getStore()?.execution.dates.noteSource(result);
+      return result;
     } finally {
       if (stack !== outer) await stack?.finished();
     }

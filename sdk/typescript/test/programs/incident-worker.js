@@ -8,6 +8,7 @@ import { setTimeout as sleep } from 'node:timers/promises';
 import OpenAI from 'openai';
 import {
   context,
+  jobStartedAt,
   jobVersion,
   Meter,
   receive,
@@ -98,7 +99,7 @@ const PROGRAMS = {
     const lookUp = app.queue('steps', (draft) => app.ask('lookup', draft));
     return async (question) => {
       const facts = await lookUp(await app.ask('draft', prompt(app, question)));
-      await Promise.all(Object.keys(APPROVERS).map((approver) => consult(approver)));
+      await Promise.all(Object.keys(APPROVERS).map((approver) => consult(approver, jobStartedAt().getTime())));
       return app.step('publish')(facts);
     };
   },

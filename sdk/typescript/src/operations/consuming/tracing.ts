@@ -11,6 +11,7 @@ import type { Message } from './deliveries.js';
 
 type Api = typeof OpenTelemetry;
 
+const REPLAYED = 'runstate.replayed';
 const TRACESTATE = /^[\t -~]{1,512}$/; // what the cluster stores
 const TRACEPARENT = /^[0-9a-f]{2}-([0-9a-f]{32})-([0-9a-f]{16})-([0-9a-f]{2})/;
 
@@ -75,6 +76,14 @@ export function traceAttempt(queue: string, job: Message, work: (span: JobSpan) 
     attributes: { 'messaging.message.id': job.taskId, 'runstate.key': job.taskKey, 'runstate.attempt': job.attempt },
   };
   return inSpan(api, 'process', queue, options, parent, work);
+}
+
+/** Marks the program's active span if a durable job replays its call. A paid call in that span reverses the mark. */
+export function traceModelCall({ isReplayed }: { isReplayed: boolean }): void {
+  const span: (OpenTelemetry.Span & { attributes?: object }) | undefined = api?.trace.getSpan(api.context.active());
+  const attributes = span?.attributes ?? {};
+  const isOwn = 'runstate.attempt' in attributes;
+  if (!isOwn && (isReplayed || REPLAYED in attributes)) span?.setAttribute(REPLAYED, isReplayed);
 }
 
 async function inSpan<T>(

@@ -12,6 +12,10 @@ import type { HistoryRecord } from './rules.js';
 export const ALL_MESSAGES = 'messages';
 const PARTS_NAMED = 3;
 
+export const NO_MODEL_CALL =
+  'The history has no model call. If the handler calls a model, no meter recorded that: `meter.instrument()` sees the ' +
+  'global fetch, but not a client that was created earlier, node:http, gRPC, WebSockets or other processes.';
+
 /** A call that the handler has made. */
 export interface Made {
   kind: 'model' | 'step' | 'wait';

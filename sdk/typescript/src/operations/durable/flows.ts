@@ -205,7 +205,7 @@ async function replayOr(
   if (match.outcome) return match.outcome;
   const resumes = match.start !== undefined && routine.execution.store.history.hasCalls(match.start.number);
   const work = (): Promise<HistoryRecord> => {
-    routine.embeddings.write();
+    routine.prepareStart();
     return finish(match, call);
   };
   return routine.live(work, call, { afterResponses: true, resumes });

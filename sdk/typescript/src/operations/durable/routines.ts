@@ -11,10 +11,11 @@ import type { Wire } from '../../transport/routes.js';
 import { RetryLater } from '../consuming/delays.js';
 import type { JobContext } from '../job-context.js';
 import { ChildNotes } from './child-notes.js';
-import { describe, digest, explain, type Made, type Unmatched } from './divergence.js';
+import { DateWatch } from './dates.js';
+import { describe, digest, explain, type Made, NO_MODEL_CALL, type Unmatched } from './divergence.js';
 import { Embeddings } from './embeddings.js';
 import { type Interrupted, type Region, regions } from './regions.js';
-import { type Body, type HistoryRecord, isStart, Replay } from './rules.js';
+import { type Body, HANDLER, type HistoryRecord, isStart, Replay } from './rules.js';
 import type { Companion, Fields, Store } from './store.js';
 import { ToolWatch } from './tools.js';
 
@@ -130,6 +131,7 @@ export class Execution {
   hasReadVersion = false;
   /** Whether a request has been sent again without its stale thinking. */
   hasDroppedThinking = false;
+  readonly dates: DateWatch;
   /** The credentials of its model requests. A client may add them to an error, which a step then records. */
   readonly secrets = new Set<string>();
   /** The passes through the routines that have begun, by their numbers. */
@@ -151,6 +153,7 @@ export class Execution {
     readonly check?: CheckMode,
   ) {
     this.closed = new LinkedController([job.signal]);
+    this.dates = new DateWatch(store);
   }
 
   /** Moves to `phase`, unless the attempt is already past it. */
@@ -246,6 +249,7 @@ export class Routine {
   readonly #waiting = new Map<HistoryRecord | undefined, LinkedController>();
   /** Its calls that had no record although records were left. */
   readonly #unmatched: Unmatched[] = [];
+  readonly #warnings = new Map<string, () => void>();
 
   /** @param key The idempotency key of a step. */
   constructor(
@@ -311,6 +315,18 @@ export class Routine {
       `job ${job.taskId} sleeps until its wait for '${wait}' ends, although the code around that wait has returned. ` +
         `Nothing wins a race against a wait. ${remedy}`,
     );
+  }
+
+  /** Warns of code that a replay cannot repeat. In a step, that matters only if a nested step or wait follows. */
+  warnIfReplayed(topic: string, warn: () => void): void {
+    if (this.number === HANDLER) warn();
+    else this.#warnings.set(topic, warn);
+  }
+
+  /** Call this before a step or a wait runs in the routine. A replay must repeat all that has come before. */
+  prepareStart(): void {
+    this.embeddings.write();
+    this.#warnings.forEach((warn) => warn());
   }
 
   /** Notes a call that is made now, and the record that it matches. */
@@ -391,7 +407,8 @@ export class Routine {
       return new RetryLater(0);
     }
     const after = then ? `, and ${describe(then)} comes after it` : '';
-    const problem = `the handler did not repeat ${describe(awaited)} within ${settings.stallMs / 1000} s${after}. ${cause}`;
+    let problem = `the handler did not repeat ${describe(awaited)} within ${settings.stallMs / 1000} s${after}. ${cause}`;
+    if (!store.history.recordsWith('key').some(({ kind }) => kind === 'model')) problem += ` ${NO_MODEL_CALL}`;
     if (check) return new DivergedError(problem);
     return new DivergedError(
       `${problem} If its code ` +

@@ -18,7 +18,7 @@ import type { RequestParts, Wire } from '../../transport/routes.js';
 import type { LeasedMessage } from '../consuming/deliveries.js';
 import { failureText, shorten } from './content.js';
 import { toJson } from './exceptions.js';
-import { type Body, History, type HistoryRecord, isStart } from './rules.js';
+import { type Body, HANDLER, History, type HistoryRecord, isStart } from './rules.js';
 
 /** The newest format that this SDK reads, in which each new history begins. */
 export const FORMAT = 3;
@@ -101,6 +101,8 @@ export class Store {
   lastLoaded = 0;
   /** Whether this attempt has added a record other than a note. */
   hasAppended = false;
+  /** Whether a note has the time of `startedAtMs`. */
+  hasStartNote = false;
   /** The version under which the job runs. */
   version = 1;
   /** The ID that its handler sees. */
@@ -119,6 +121,7 @@ export class Store {
   /** The numbers of pending messages, by topic. */
   readonly #pending = new Map<string, number[]>();
   readonly #writes: Write[] = [];
+  #startedAtMs = Date.now();
   #format = 1;
   #lastRecord = 0;
   #lastMessage = 0;
@@ -154,6 +157,17 @@ export class Store {
       else this.#add({ ...recordOf(row, body, parts), generation: row.generation });
     }
     this.firstFormat = this.history.firstFormat() ?? FORMAT;
+    const [startNote] = this.history.notesIn(HANDLER, 'startedAt');
+    this.hasStartNote = startNote !== undefined;
+    if (startNote) this.#startedAtMs = startNote.body.startedAt as number;
+    else if (heads[0]) this.#startedAtMs = Date.parse(heads[0].row.at);
+  }
+
+  /** Returns when the job began. The first call notes that, before any record that could depend on it. */
+  startedAtMs(): number {
+    if (!this.hasStartNote) this.appendNote(HANDLER, { startedAt: this.#startedAtMs });
+    this.hasStartNote = true;
+    return this.#startedAtMs;
   }
 
   #add(record: HistoryRecord): void {
@@ -198,6 +212,11 @@ export class Store {
     const earliest = this.#messages.get(Math.min(...topics.map((topic) => this.#pending.get(topic)?.[0] ?? Infinity)));
     if (earliest === undefined || Date.parse(earliest.at) / 1000 > sentBy) return undefined;
     return this.#pending.get(earliest.topic)!.shift();
+  }
+
+  /** Returns the data of all messages that have been read. */
+  messageData(): unknown[] {
+    return [...this.#messages.values()].map(({ data }) => data);
   }
 
   /** Returns the message that a wait received, or `null`. */

@@ -1,4 +1,4 @@
-/** What the handler of a durable job calls: `step`, `receive`, `receiveAny` and `jobVersion`. */
+/** What the handler of a durable job calls: `step`, `receive`, `receiveAny`, `jobVersion` and `jobStartedAt`. */
 
 import { checkCallback, checkName, checkOptions, show } from '../../arguments.js';
 import { delayMs, type Duration } from '../../durations.js';
@@ -115,6 +115,10 @@ export function jobVersion(): number {
   }
   execution.hasReadVersion = true;
   return execution.store.version;
+}
+
+export function jobStartedAt(): Date {
+  return new Date(routines.getStore()?.execution.store.startedAtMs() ?? Date.now());
 }
 
 export function receive(topic: string, options: ReceiveMessageOptions): Promise<unknown> {

@@ -55,6 +55,7 @@ export class Attempt {
     this.#job = job;
     this.#received = job.delivery;
     this.#call = call;
+    job.failsAtCap = queue.failAtCap === true;
     job.ownRuns = [address.scopeId, job.delivery.message.scopeId, run.knownId];
   }
 
@@ -94,12 +95,20 @@ export class Attempt {
       call.onStart = () => (cancelTimer = startTimer(retries.timeoutMs, expire));
     }
     try {
-      const invoke = (): Promise<unknown> => call.invoke(handler!, undefined, [unpack(message.payload, 'the input')]);
+      const invoke = (): Promise<unknown> => {
+        const input = unpack(message.payload, 'the input');
+        durable?.dates.noteSource(input);
+        return call.invoke(handler!, undefined, [input]);
+      };
       const runDurably = async (): Promise<unknown> => {
         const value = await runHandler(durable!, invoke);
         return check ? check(value) : value;
       };
-      const work = (): Promise<unknown> => this.#received.start(durable ? runDurably : invoke);
+      const work = async (): Promise<unknown> => {
+        const value = await this.#received.start(durable ? runDurably : invoke);
+        this.#checkCap();
+        return value;
+      };
       await abortable(
         runCall(this.#run, call, () => this.#begin(durable), work),
         timeout?.signal,
@@ -139,6 +148,20 @@ export class Attempt {
         await Promise.all(bills.map((bill) => bill.payError(error)));
       },
     };
+  }
+
+  /** Fails or warns if the handler has returned although a spent budget refused one of its calls. */
+  #checkCap(): void {
+    const cap = this.#call.refusals?.cap;
+    const { name, failAtCap } = this.#queue;
+    if (cap === undefined || failAtCap === false) return;
+    if (failAtCap) throw cap;
+    this.#job.space.session.warnOnce(
+      `job ${this.#job.taskId} of queue '${name}' succeeds although budget '${cap.budget}' refused one of its calls, so ` +
+        'its result may be incomplete. Pass failAtCap: true to the queue to fail such jobs, or failAtCap: false if the ' +
+        'handler intends that.',
+      `cap ${this.#received.mailboxId}`,
+    );
   }
 
   async #record(value: unknown): Promise<void> {

@@ -42,6 +42,11 @@ export interface QueueOptions<I = unknown, R = unknown> extends RequirementOptio
   /** How long a job stays with a worker that has died, from 5 seconds to 10 minutes. Defaults to 30 seconds. */
   lease?: Duration | undefined;
   /**
+   * Whether an attempt fails if its handler returns after it has caught the refusal of a spent budget. By default, it
+   * succeeds and the worker warns once. The recorded calls of a durable job end the attempt regardless.
+   */
+  failAtCap?: boolean | undefined;
+  /**
    * Gives each job a history of its model responses, `step` results and messages, from which the handler resumes after
    * a restart. The cluster stores that content. Only workers need this option, and it needs feature level 4.
    */
@@ -143,6 +148,7 @@ export class QueueDefinition {
   readonly jobs: JobSettings;
   readonly concurrency: number;
   readonly leaseSeconds: number;
+  readonly failAtCap: boolean | undefined;
   /** `undefined` unless the queue is durable. */
   readonly durable: ExecutionSettings | undefined;
   readonly #attempts: number | undefined;
@@ -168,6 +174,7 @@ export class QueueDefinition {
         'slots',
         'limit',
         'budget',
+        'failAtCap',
         'durable',
         'replayTimeout',
         'pauseAfter',
@@ -183,6 +190,10 @@ export class QueueDefinition {
     this.jobs = new JobSettings(name, options);
     this.concurrency = checkCount(options.concurrency ?? 1, 'concurrency');
     this.leaseSeconds = leaseSeconds(options.lease);
+    this.failAtCap = options.failAtCap;
+    if (this.failAtCap !== undefined && typeof this.failAtCap !== 'boolean') {
+      throw new ConfigError(`failAtCap: must be true or false, not ${show(this.failAtCap)}`);
+    }
     this.durable = durableSettings(options);
     if (options.durable && handler && 'forget' in handler) {
       throw new ConfigError(

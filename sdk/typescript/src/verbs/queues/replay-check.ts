@@ -3,6 +3,8 @@
 import { checkCount, checkOptions } from '../../arguments.js';
 import { ConfigError, DivergedError, NotFoundError } from '../../errors.js';
 import { canonicalJson } from '../../keys.js';
+// eslint-disable-next-line no-restricted-imports -- a check must recognize model calls, also in a program without a meter
+import { watchRequests } from '../../llm/instrument.js';
 import { CallTracker } from '../../operations/call-tracking.js';
 import type { LeasedMessage } from '../../operations/consuming/deliveries.js';
 import { Check, type Finding } from '../../operations/durable/check.js';
@@ -67,6 +69,7 @@ function replay(
   run: Run,
   payload: unknown,
 ): Promise<Finding> {
+  watchRequests();
   return outsideCalls(() =>
     check.run(mode, (execution) => {
       const [call, { attempt, taskKey: key }] = [new CallTracker(), execution.job.delivery.message];

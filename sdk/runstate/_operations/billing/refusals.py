@@ -1,0 +1,54 @@
+"""Remember the refusals of budgets during a job or a `once` call, whose agent may catch them and return a result."""
+
+from __future__ import annotations
+
+import copy
+import re
+from dataclasses import dataclass, field
+from weakref import WeakKeyDictionary
+
+from runstate._runtime import frame_leases
+from runstate._session.lease import Lease
+from runstate.errors import BudgetExceededError
+
+
+@dataclass
+class Refusals:
+    """The refusals under one lease.
+
+    Attributes:
+        cap: The first for money that was spent, and not only reserved by other calls.
+        by_budget: One of each budget.
+    """
+
+    cap: BudgetExceededError | None = None
+    by_budget: dict[str, BudgetExceededError] = field(default_factory=dict)
+
+    def quoted_in(self, data: object) -> BudgetExceededError | None:
+        """Return the refusal whose message some data quotes, or None. Agents escape and shorten such messages."""
+        quoted = (
+            error for name, error in self.by_budget.copy().items() if _letters(f"budget {name}") in _letters(data)
+        )
+        return next(quoted, None)
+
+
+_by_lease: WeakKeyDictionary[Lease, Refusals] = WeakKeyDictionary()
+
+
+def note_refusal(error: BudgetExceededError, *, is_cap: bool) -> None:
+    """Note a refusal for the job and the `once` calls around the caller. Runs on the private loop."""
+    kept = copy.copy(error)  # without the traceback, which would keep the agent's objects alive
+    for lease in frame_leases.inherited_leases():
+        refusals = _by_lease.setdefault(lease, Refusals())
+        refusals.by_budget[error.budget or ""] = kept
+        if is_cap and refusals.cap is None:
+            refusals.cap = kept
+
+
+def refusals_under(lease: Lease) -> Refusals:
+    return _by_lease.get(lease) or Refusals()
+
+
+def _letters(data: object) -> str:
+    """Keep only the characters that no escaping changes."""
+    return re.sub(r"\\u[0-9a-f]{4}|[^A-Za-z0-9]", "", str(data))

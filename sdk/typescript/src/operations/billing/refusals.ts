@@ -1,0 +1,26 @@
+/** Remembers the refusals of budgets during a job or a `once` call, whose agent may catch them and return a result. */
+
+import type { BudgetExceededError } from '../../errors.js';
+import { canonicalJson } from '../../keys.js';
+
+export class Refusals {
+  /** The first for money that was spent, and not only reserved by other calls. */
+  cap: BudgetExceededError | undefined;
+  readonly #byBudget = new Map<string, BudgetExceededError>();
+
+  add(error: BudgetExceededError, isCap: boolean): void {
+    this.#byBudget.set(error.budget ?? '', error);
+    if (isCap) this.cap ??= error;
+  }
+
+  /** Returns the refusal whose message some JSON data quotes. Agents escape and shorten such messages. */
+  quotedIn(data: unknown): BudgetExceededError | undefined {
+    const text = letters(canonicalJson(data));
+    return [...this.#byBudget].find(([name]) => text.includes(letters(`budget ${name}`)))?.[1];
+  }
+}
+
+/** Keeps only the characters that no escaping changes. */
+function letters(text: string): string {
+  return text.replace(/\\u[0-9a-f]{4}|[^A-Za-z0-9]/g, '');
+}

@@ -1,0 +1,64 @@
+// Jobs and `once` functions that catch the refusal of a spent budget.
+
+import assert from 'node:assert/strict';
+import { describe, it } from 'node:test';
+import { Meter } from 'runstate-cluster-sdk';
+import { start } from '../queues/helpers.js';
+
+/** `ask` returns the reply of a model or the body of its refusal. Acme has spent its budget. */
+async function startAtCap(t) {
+  const started = await start(t);
+  const customers = {};
+  for (const name of ['acme', 'globex']) {
+    const run = started.rs.child('request', { key: name, tags: { customer: name } });
+    const meter = new Meter('llm', {
+      budgets: { 'per-customer': { limit: '1', by: 'customer' } },
+      prices: { small: { input: 1, output: 10 } },
+      fetch: async () => Response.json({ usage: { prompt_tokens: 9, completion_tokens: 200_000 } }),
+      runstate: run,
+    });
+    const ask = async () => {
+      const body = JSON.stringify({ model: 'small', max_tokens: 50, messages: [] });
+      const reply = await meter.fetch('http://provider.test/v1/chat/completions', { method: 'POST', body });
+      const text = await reply.text();
+      return reply.ok ? 'a finding' : text;
+    };
+    const search = () =>
+      run
+        .budget('per-customer', () => 'a finding', { reserve: '0.5' })()
+        .catch(String);
+    customers[name] = { ask, search };
+  }
+  await customers.acme.ask();
+  return { ...started, ...customers };
+}
+
+describe('a caught cap', { concurrency: true }, () => {
+  for (const failAtCap of [undefined, false, true]) {
+    it(`with failAtCap: ${failAtCap}`, async (t) => {
+      const { rs, serve, warned, acme } = await startAtCap(t);
+      const research = rs.once(() => acme.ask().then(() => 'partial'), { name: 'research' });
+      const queue = rs.queue('research', (topic) => research(topic), { failAtCap });
+      serve();
+      for (const topic of ['tides', 'lakes']) {
+        if (failAtCap) await assert.rejects(queue(topic), { budget: 'per-customer', key: 'acme' });
+        else assert.equal(await queue(topic), 'partial');
+      }
+      assert.equal(await research.forget('tides'), !failAtCap);
+      assert.equal(warned("succeeds although budget 'per-customer' refused"), Number(failAtCap === undefined));
+    });
+  }
+
+  for (const source of ['ask', 'search']) {
+    it(`of ${source} reaches no other customer through a result or an error of once`, async (t) => {
+      const { rs, acme, globex } = await startAtCap(t);
+      const research = rs.once((call) => call(), { name: 'research', key: () => 'tides', attempts: 1 });
+      assert.match(await research(acme[source]), /acme/);
+      await assert.rejects(
+        research(async () => assert.fail(await acme[source]())),
+        /acme/,
+      );
+      assert.equal(await research(globex[source]), 'a finding');
+    });
+  }
+});

@@ -1,0 +1,70 @@
+"""Model calls that a history lacks: what the first run, a check and a divergence say about them."""
+
+import httpx2
+import pytest
+
+from runstate import areceive, step
+from runstate.llm import Meter
+from runstate.llm.adapters import instrument
+from tests.sdk.durable.scene import STUCK
+from tests.sdk.durable.test_first_run import warned as warned
+
+pytestmark = pytest.mark.usefixtures("replay_clock", "short_stall")
+
+
+@pytest.fixture
+def meter(scene, monkeypatch):
+    """A meter that the scene's client does not have."""
+    monkeypatch.setattr(instrument, "_instrumented", {})
+    monkeypatch.setattr(instrument, "_handed_out", set())
+    scene.http = httpx2.AsyncClient(transport=httpx2.MockTransport(scene._provide))
+    return Meter(scene.name, runstate=scene.client)
+
+
+def park(scene):
+    """Start a job that posts to another service's `/messages`, calls a model and acts on its reply."""
+    chat = httpx2.AsyncClient(transport=httpx2.MockTransport(lambda _: httpx2.Response(204)))
+
+    async def program():
+        await chat.post("http://chat.test/channels/17/messages", json={"content": "Working on it."})
+        await scene.act(await scene.ask("draft"))
+        return await areceive("ok")
+
+    scene.start(program, **STUCK)
+    scene.pause()
+    scene.job.send("ok", True)
+
+
+def test_a_check_refuses_a_model_call_without_a_meter_and_the_divergence_names_the_cause(scene, meter):
+    park(scene)
+    (problem,) = scene.client.check_replay(progress=False).unchecked
+    assert ("model call to provider.test that no meter records" in problem.cause, scene.paid) == (True, [1, 0])
+    assert "The history has no model call" in scene.finish()
+
+
+@pytest.mark.parametrize("way", ["instrument", "hidden transport"])
+def test_a_call_that_reaches_a_meter_passes_the_check_and_is_replayed(scene, meter, way):
+    if way == "instrument":
+        meter.instrument("http://provider.test")
+    else:
+        metered = meter.async_transport(httpx2.MockTransport(scene._provide))
+        scene.http = httpx2.AsyncClient(transport=httpx2.MockTransport(metered.handle_async_request))
+    park(scene)
+    assert (scene.client.check_replay(progress=False).passed, scene.finish(), scene.paid) == (1, True, [1, 0])
+
+
+def test_a_check_reports_a_job_that_was_parked_before_instrument(scene, meter):
+    park(scene)
+    meter.instrument("http://provider.test")
+    assert (len(scene.client.check_replay(progress=False).diverged), scene.paid) == (1, [1, 0])
+
+
+@pytest.mark.parametrize("then", ["returns", "step", "wait"])
+def test_an_endpoint_in_a_step_is_reported_if_a_step_or_a_wait_follows(scene, meter, warned, then):
+    async def agent():
+        async with meter.endpoint("http://provider.test", transport=httpx2.MockTransport(scene._provide)):
+            if then != "returns":
+                await (scene.act("refund") if then == "step" else areceive("ok", timeout=0))
+
+    assert scene.run(step(agent)) is None
+    assert sum("does not record meter.endpoint" in text for text in warned()) == (then != "returns")
