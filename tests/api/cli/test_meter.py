@@ -13,9 +13,11 @@ from decimal import Decimal
 import pytest
 
 import runstate.testing
+from chaos.harness.waiting import eventually
 from chaos.testbed.llm_provider import Provider
 from ops.docgen.pages import DOCS
 from runstate_api.cli import main
+from runstate_api.cli.meter import session
 from runstate_api.cli.meter.variables import command_environment, command_line, provider_urls
 from tests.integration.support.doc_examples import blocks
 
@@ -90,14 +92,33 @@ def test_official_clients_are_charged_their_bill(rs, provider):
 def test_commands_of_the_manual_meter_their_agents(rs, provider, tmp_path):
     """Each agent is a stand-in that takes its URL from where the real one does."""
     (block,) = (block for block in blocks(DOCS / "endpoint.md") if block.language == "sh")
+    version = '[ "$1" = --version ] && echo 2.2.5 && exit'
     for name in ("claude", "codex", "opencode", "python"):
         url = "${2#openai_base_url=}" if name == "codex" else "$OPENAI_BASE_URL"
-        (tmp_path / name).write_text(f"#!/bin/sh\nOPENAI_BASE_URL={url} exec {sys.executable} {tmp_path}/agent.py 1")
+        (tmp_path / name).write_text(
+            f"#!/bin/sh\n{version}\nOPENAI_BASE_URL={url} exec {sys.executable} {tmp_path}/agent.py 1"
+        )
         (tmp_path / name).chmod(0o700)
     (tmp_path / "agent.py").write_text(CARELESS_AGENT)
     script = f"PATH={tmp_path}\n" + block.text.replace("runstate meter", shlex.join(METER))
+    script = script.replace("https://api.openai.com", provider.url)
     done = subprocess.run(["sh", "-ec", script], capture_output=True, text=True)
     assert (done.returncode, done.stderr.count(" in 1 call"), provider.stats()["calls"]) == (0, 4, 4), done.stderr
+
+
+def test_prices_may_have_an_exponent(rs):
+    done = meter("--budget", "1", "--prices", '{"gpt-4o": {"input": 0e0, "output": 2.5E+00}}')
+    assert spent(done) == Decimal("0.005")
+
+
+def test_a_command_without_a_call_is_reported_while_it_runs(rs, monkeypatch, capsys):
+    def run_until_reported(*_):
+        eventually(lambda: "in its first minute" in capsys.readouterr().err, what="the warning")
+        return 0
+
+    monkeypatch.setattr(session, "FIRST_CALL_SECONDS", 0)
+    monkeypatch.setattr(session, "run_command", run_until_reported)
+    assert main(["meter", "--budget", "1", "--", "agent"]) == 0
 
 
 def test_each_command_has_its_own_budget_and_fails_at_it(rs, provider):

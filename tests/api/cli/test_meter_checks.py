@@ -3,6 +3,7 @@
 import json
 import os
 import shlex
+from contextlib import nullcontext
 
 import pytest
 
@@ -83,6 +84,16 @@ CASES = [
     ({"opencode.json": '{"model": "google/gemini"}'}, "-- -- opencode run -m openai/gpt-5", None),
     ({"opencode.json": '{"provider": {"ours": {"api": "URL"}}}'}, "-- -- opencode", BYPASS),
     ({"opencode.json": '{"provider": {"ours": {"api": "URL"}}}'}, "-- -- opencode -m openai/gpt-5", None),
+    *(
+        ({}, f"-- -- {launcher} codex", "codex ignores")
+        for launcher in ("pnpm exec", "npm exec", "yarn dlx", "poetry run", "python3.12 -m")
+    ),
+    ({".env": "OPENAI_BASE_URL: 'URL'"}, "-- -- node", LEAK),
+    ({".env.development.local": "OPENAI_BASE_URL=URL"}, "-- -- npx next dev", LEAK),
+    ({".env.production": "OPENAI_BASE_URL=URL"}, "-- -- bun run agent.ts", LEAK),
+    ({".aider.conf.yml": "set-env:\n# ours\n- A=b\n- OPENAI_API_BASE=URL"}, "-- -- aider", LEAK),
+    ({".aider.conf.yml": "set-env: [A=b, 'OPENAI_API_BASE=URL']"}, "-- -- aider", LEAK),
+    ({".aider.conf.yml": "set-env:\n  # - OPENAI_API_BASE=URL\nalias:\n  - OPENAI_API_BASE=URL"}, "-- -- aider", None),
     ({".aider.conf.yml": "openai-api-base: 'URL'"}, "-- -- aider", LEAK),
     ({".env": "OPENAI_BASE_URL=URL"}, "-- OPENAI_BASE_URL=URL -- python -m aider", BYPASS),
     (
@@ -99,7 +110,7 @@ def with_url(text):
 
 def check(line):
     variables, flags, command = (shlex.split(part) for part in f" {with_url(line)}".split(" --", 2))
-    environ = dict(each.split("=", 1) for each in variables)
+    environ = {"PATH": os.getcwd()} | dict(each.split("=", 1) for each in variables)
     check_command(command, environ, *provider_urls(environ, flags))
 
 
@@ -128,3 +139,33 @@ def test_env_file_that_is_a_pipe_does_not_block_the_check(project):
     os.mkfifo(project / ".env")
     with pytest.raises(CommandError, match="For Azure"):
         check("AZURE_OPENAI_ENDPOINT=URL -- -- python")
+
+
+@pytest.mark.parametrize(
+    ("version", "config", "command", "refusal"),
+    [
+        ("1.19.0", "", "opencode run -m openai/gpt-5", None),
+        ("opencode v2.2.5", "", "opencode run --standalone", "ignores the variables"),
+        ("opencode v2.2.5", ROUTED, "npx @opencode/cli@latest run", "its version 2.2.*add --standalone"),
+        ("opencode v2.2.5", ROUTED, "opencode run --standalone -m anthropic/claude", "ignores the variables"),
+        ("opencode v2.2.5", ROUTED, "opencode run --standalone -m openai/gpt-5", None),
+        (
+            "opencode v2.2.5",
+            ROUTED.replace("provider", "providers").replace("options", "settings"),
+            "opencode --standalone",
+            None,
+        ),
+    ],
+)
+def test_opencode_2_must_be_configured_and_standalone(project, version, config, command, refusal):
+    program = project / command.split()[0]
+    program.write_text(f"#!/bin/sh\necho {version}")
+    program.chmod(0o700)
+    with pytest.raises(CommandError, match=refusal) if refusal else nullcontext():
+        check(f"{config} -- OPENAI_BASE_URL=URL -- {command}")
+
+
+def test_env_file_of_a_mode_only_warns_if_the_command_may_not_read_it(project, capsys):
+    (project / ".env.production").write_text(f"OPENAI_BASE_URL={URL}")
+    check("-- -- npm start")
+    assert LEAK in capsys.readouterr().err

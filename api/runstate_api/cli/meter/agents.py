@@ -1,6 +1,6 @@
 """What is known about each agent: where its settings are, and which of them would bypass the endpoint.
 
-The table was made with Claude Code 2.1.358, Codex 0.177, Gemini CLI 0.72, opencode 1.19 and aider 0.86.
+The table was made with Claude Code 2.1.358, Codex 0.177, Gemini CLI 0.72, opencode 1.19 and 2.2, and aider 0.86.
 """
 
 import os
@@ -11,7 +11,9 @@ from dataclasses import dataclass, field
 from runstate_api.cli.meter.settings import COMMAND, ENVIRONMENT
 
 # A launcher, or one of its subcommands, flags, numbers and variables.
-_BEFORE_THE_NAME = re.compile(r"npx|bunx|pnpm|python3?|uvx?|pipx|env|nice|timeout|run|tool|dlx|[-\d].*|\w+=.*")
+_BEFORE_THE_NAME = re.compile(
+    r"npx|bunx|p?npm|yarn|python[\d.]*|poetry|uvx?|pipx|env|nice|timeout|run|exec|tool|dlx|[-\d].*|\w+=.*"
+)
 
 
 @dataclass(frozen=True)
@@ -41,6 +43,7 @@ class Agent:
         rules: The reasons not to start it.
         flags: The key that each relevant flag sets.
         servers: For a provider's variable, the pattern of the agent's own settings that choose another server.
+        asks_version: Whether its rules need the setting `--version`, which is the version that it prints.
     """
 
     names: tuple[str, ...] = ()
@@ -48,9 +51,15 @@ class Agent:
     rules: tuple[Rule, ...] = ()
     flags: Mapping[str, str] = field(default_factory=dict)
     servers: Mapping[str, str] = field(default_factory=dict)
+    asks_version: bool = False
 
 
 _VERTEX_IS_METERED = r"GOOGLE_VERTEX_BASE_URL=\{"
+_OPENCODE_2 = r"--version=(?![01]\.|$)"
+_ROUTE_OPENCODE = (
+    "From version 2, it ignores the variables. Pass the provider's URL as `--base-url VARIABLE=URL`, and set "
+    'provider.NAME.options.baseURL to "{env:VARIABLE}"'
+)
 
 AGENTS = (
     Agent(
@@ -135,7 +144,7 @@ AGENTS = (
         ),
     ),
     Agent(
-        ("opencode", "opencode-ai"),
+        ("opencode", "opencode-ai", "opencode2", "@opencode/cli"),
         (
             ENVIRONMENT,
             "${XDG_CONFIG_HOME:-~/.config}/opencode/config.json",
@@ -150,28 +159,37 @@ AGENTS = (
             COMMAND,
         ),
         (
+            # Version 2 also reads `provider.NAME.options` under the name `providers.NAME.settings`.
             Rule(
-                r"provider\.(openai|anthropic|google)\.options\.baseURL=http",
+                r"providers?\.(openai|anthropic|google)\.\w+\.baseURL=http",
                 'Pass that URL as `--base-url VARIABLE=URL`, and set it to "{env:VARIABLE}"',
             ),
             Rule(
                 "model=(?!openai/|anthropic/)([^/]*)",
                 "Pass its provider's URL as `--base-url VARIABLE=URL`, and set provider.NAME.options.baseURL to "
                 '"{env:VARIABLE}"',
-                unless=r"provider\.<1>\.options\.baseURL=\{env:",
+                unless=r"providers?\.<1>\.\w+\.baseURL=\{env:",
             ),
             Rule(
-                r"provider\.[^.]+\.(options\.baseURL|api)=http",
+                r"providers?\.[^.]+\.(\w+\.baseURL|api)=http",
                 "Choose a model of another provider with -m, or pass that URL as `--base-url VARIABLE=URL`, and set "
                 'it to "{env:VARIABLE}"',
                 unless="model=.",
             ),
+            Rule(
+                _OPENCODE_2,
+                "Its background service would outlive the meter, so add --standalone",
+                unless="--standalone=",
+            ),
+            Rule(_OPENCODE_2, _ROUTE_OPENCODE, unless=r"providers?\.[^.]+\.\w+\.baseURL=\{env:"),
+            Rule("model=([^/]*)", _ROUTE_OPENCODE, unless=r"--version=([01]\.|$)|providers?\.<1>\.\w+\.baseURL=\{env:"),
         ),
-        flags={"-m": "model", "--model": "model"},
+        flags={"-m": "model", "--model": "model", "--standalone": "--standalone"},
+        asks_version=True,
         servers={
-            "OPENAI_BASE_URL": r"provider\.(openai\.options\.baseURL=|.*=\{env:OPENAI_(BASE|API_BASE))",
-            "ANTHROPIC_BASE_URL": r"provider\.(anthropic\.options\.baseURL=|.*=\{env:ANTHROPIC_(BASE|API_BASE))",
-            "GOOGLE_GEMINI_BASE_URL": r"provider\.(google\.options\.baseURL=|.*=\{env:\w*GEMINI\w*_BASE)",
+            "OPENAI_BASE_URL": r"providers?\.(openai\.\w+\.baseURL=|.*=\{env:OPENAI_(BASE|API_BASE))",
+            "ANTHROPIC_BASE_URL": r"providers?\.(anthropic\.\w+\.baseURL=|.*=\{env:ANTHROPIC_(BASE|API_BASE))",
+            "GOOGLE_GEMINI_BASE_URL": r"providers?\.(google\.\w+\.baseURL=|.*=\{env:\w*GEMINI\w*_BASE)",
         },
     ),
     Agent(
@@ -199,8 +217,15 @@ AGENTS = (
 )
 
 
-def agent_of(command: Sequence[str]) -> Agent:
-    """Return the agent that a command starts, directly or through a launcher, or an empty one."""
-    names = (word if "=" in word else os.path.basename(word).partition("@")[0] for word in command)
-    name = next((name for name in names if not _BEFORE_THE_NAME.fullmatch(name)), "")
+def program_of(command: Sequence[str]) -> tuple[str, Sequence[str]]:
+    """Return the name of the program that a command starts, maybe through a launcher, and the words up to that."""
+    for at, word in enumerate(command):
+        name = word if "=" in word else os.path.basename(word).partition("@")[0]
+        if not _BEFORE_THE_NAME.fullmatch(name):
+            return f"{os.path.dirname(word)}/cli" if name == "cli" else name, command[: at + 1]
+    return "", command
+
+
+def agent_named(name: str) -> Agent:
+    """Return the agent that has a name, or an empty one."""
     return next((agent for agent in AGENTS if name in agent.names), Agent())

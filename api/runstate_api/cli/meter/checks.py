@@ -6,17 +6,23 @@ The messages name a setting and its place, but never its value, which may contai
 import glob
 import os
 import re
+import subprocess
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 
 from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
+from runstate_api.cli.core.messages import report
 from runstate_api.cli.meter import settings
-from runstate_api.cli.meter.agents import Agent, agent_of
+from runstate_api.cli.meter.agents import Agent, agent_named, program_of
 from runstate_api.cli.meter.settings import Setting
 from runstate_api.cli.meter.variables import Provider
 
+VERSION_SECONDS = 30  # a launcher may first download the agent
+
 # What the providers' client libraries read, whichever program uses them.
 _ENV_FILES = (".../.env", ".../.env.local")
+_MODE_FILES = (".env.development", ".env.development.local", ".env.production", ".env.production.local")
+_READ_MODE_FILES = ("bun", "next")
 _PROFILES = "${ANTHROPIC_CONFIG_DIR:-~/.config/anthropic}/configs/*.json"
 _LIBRARY_SERVERS = {"OPENAI_BASE_URL": "AZURE_OPENAI_ENDPOINT=.", "ANTHROPIC_BASE_URL": "base_url=http"}
 _AZURE = "For Azure, pass `--base-url AZURE_OPENAI_ENDPOINT=URL --base-url OPENAI_BASE_URL=URL/openai`"
@@ -28,13 +34,32 @@ def check_command(
     """Raise CommandError, given the metered variables and the providers whose public server is only assumed."""
     if not command or not command[0]:
         raise CommandError("no command given; add one, as in `runstate meter --budget 5 -- claude`", EXIT_USAGE)
-    agent, environ = agent_of(command), {**environ, **{name: f"{{{name}}}" for name in metered}}
+    program, launch = program_of(command)
+    agent = agent_named(program)
+    version = Setting("--version", _read_version(launch, environ) if agent.asks_version else "", settings.COMMAND)
+    environ = {**environ, **{name: f"{{{name}}}" for name in metered}}
     own = list(settings.read(agent.places, environ, command, agent.flags))
-    _check_rules(agent, {each.key: each for each in own}.values())
+    _check_rules(agent, {each.key: each for each in (*own, version)}.values())
     found = [*own, *settings.read([*_ENV_FILES, *_env_files(command), _PROFILES], environ, command, {})]
     found = [each for each in found if each.key != "base_url" or each.place.endswith(".json")]  # only a profile's
+    of_modes = list(settings.read(_MODE_FILES, environ, command, {}))
     for provider in assumed:
-        _check_target(provider, agent, found)
+        if leak := _find_leak(provider, agent, [*found, *of_modes] if program in _READ_MODE_FILES else found):
+            raise CommandError(leak, EXIT_USAGE)
+        if not agent.names and (leak := _find_leak(provider, agent, of_modes)):  # it may be a script that starts one
+            report(f"warning, if the command reads this file: {leak}")
+
+
+def _read_version(launch: Sequence[str], environ: Mapping[str, str]) -> str:
+    """Return the major and minor version that a program prints, or an empty string."""
+    try:
+        done = subprocess.run(
+            [*launch, "--version"], env=environ, stdin=subprocess.DEVNULL, capture_output=True, timeout=VERSION_SECONDS
+        )
+    except (OSError, subprocess.TimeoutExpired):
+        return ""
+    found = re.search(rb"\d+\.\d+", done.stdout)
+    return found[0].decode() if found else ""
 
 
 def _check_rules(agent: Agent, effective: Collection[Setting]) -> None:
@@ -45,12 +70,13 @@ def _check_rules(agent: Agent, effective: Collection[Setting]) -> None:
         elif cause := _find(rule.setting, effective):
             group = next(iter(re.findall(rule.setting, f"{cause.key}={cause.value}")))
             if not _find(rule.unless.replace("<1>", re.escape(group)), effective):
-                problem = f"{agent.names[0]} would bypass the meter, because of {cause.key} in {cause.place}"
+                reason = f"its version {cause.value}" if cause.key == "--version" else f"{cause.key} in {cause.place}"
+                problem = f"{agent.names[0]} would bypass the meter, because of {reason}"
                 raise CommandError(f"{problem}. {rule.remedy}", EXIT_USAGE)
 
 
-def _check_target(provider: Provider, agent: Agent, found: Sequence[Setting]) -> None:
-    """Our variable hides such a setting, but the program still finds the key that belongs to it."""
+def _find_leak(provider: Provider, agent: Agent, found: Sequence[Setting]) -> str | None:
+    """Describe a setting of another server. Our variable hides it, but the program still finds that server's key."""
     variable = next(iter(provider.suffixes))
     signs = [f"({'|'.join(provider.suffixes)})=[^{{]", _LIBRARY_SERVERS.get(variable), agent.servers.get(variable)]
     others = [each for each in found if not provider.is_public(each.value)]
@@ -58,11 +84,11 @@ def _check_target(provider: Provider, agent: Agent, found: Sequence[Setting]) ->
         remedy = _AZURE if "AZURE" in cause.key else f"To use it, pass its URL as `--base-url {variable}=URL`"
         if ".env" in os.path.basename(cause.place):
             remedy += ", and remove it from that file, which some programs prefer to the meter's variable"
-        raise CommandError(
+        return (
             f"{cause.key} in {cause.place} names another server, whose key the meter would send to {provider.url}. "
-            f"{remedy}. Otherwise pass `--base-url {variable}={provider.url}`",
-            EXIT_USAGE,
+            f"{remedy}. Otherwise pass `--base-url {variable}={provider.url}`"
         )
+    return None
 
 
 def _find(pattern: str, found: Iterable[Setting]) -> Setting | None:

@@ -2,6 +2,7 @@
 
 import argparse
 import json
+from decimal import Decimal
 from typing import Any
 
 from runstate_api.cli.client.space_reader import SpaceReader
@@ -28,7 +29,7 @@ def meter_options(arguments: argparse.Namespace, space: SpaceReader) -> dict[str
     if not (budgets or limits):
         raise CommandError("nothing to limit; pass --budget, --charge or a rate limit such as --rpm", EXIT_USAGE)
     try:
-        prices = None if arguments.prices is None else json.loads(arguments.prices, parse_float=str)
+        prices = None if arguments.prices is None else json.loads(arguments.prices, parse_float=Decimal)
     except ValueError as error:
         example = '{"my-model": {"input": 3, "output": 15}}'
         raise CommandError(f"--prices: invalid JSON ({error}); write it like '{example}'", EXIT_USAGE) from None

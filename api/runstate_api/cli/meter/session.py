@@ -5,6 +5,7 @@ import logging
 import os
 import secrets
 import shlex
+import threading
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, nullcontext, suppress
 from decimal import Decimal
@@ -13,6 +14,7 @@ from typing import Any
 
 import runstate
 from runstate.llm import Meter
+from runstate.llm.endpoint import Endpoint
 from runstate_api.cli.client.http import ClusterUnavailableError
 from runstate_api.cli.client.settings import Connection, find_connection, is_configured
 from runstate_api.cli.client.space_reader import SpaceReader
@@ -26,6 +28,7 @@ from runstate_api.cli.meter.private_server import private_server, refuse_sharing
 from runstate_api.cli.meter.variables import command_environment, command_line, provider_urls
 from runstate_statemachine.schema.plurals import pluralize
 
+FIRST_CALL_SECONDS = 60
 DEFAULT_NAME = "meter"  # of the parent run too, because any script's `runstate.finish()` would end the SDK's default
 
 
@@ -87,7 +90,7 @@ def _run_metered(
     client.setup(budgets=options["budgets"])
     run_id, code = own.run_id(), None
     try:
-        with _printing_targets(), endpoint as local_urls:
+        with _printing_targets(), endpoint as local_urls, _warning_if_unused(endpoint):
             code = run_command(command_line(command, local_urls), command_environment(os.environ, local_urls))
     except runstate.RunstateError as refusal:
         if code is None:
@@ -98,6 +101,25 @@ def _run_metered(
         with suppress(runstate.RunstateError):
             own.finish()
     return run_id, code
+
+
+@contextmanager
+def _warning_if_unused(endpoint: Endpoint[Any]) -> Iterator[None]:
+    """The endpoint warns only at its end, by which time an agent that bypasses it has spent the money."""
+
+    def check() -> None:
+        if not endpoint.calls:
+            report(
+                "no LLM call has come through the meter in its first minute. If the agent is making calls, they are "
+                "neither limited nor charged. Check that it takes its base URL from the environment."
+            )
+
+    timer = threading.Timer(FIRST_CALL_SECONDS, check)
+    timer.start()
+    try:
+        yield
+    finally:
+        timer.cancel()
 
 
 class _Printer(logging.Handler):

@@ -20,6 +20,7 @@ ENVIRONMENT, COMMAND = "the environment", "the command"
 UPWARD = ".../"  # begins a path that is relative to the working directory and to each one above it
 
 _VARIABLE = re.compile(r"\$\{([\w-]+)(?::-([^}]*))?\}")
+_DOTENV_COLON = re.compile(r"^([ \t]*(?:export +)?\w+):[ \t]", re.MULTILINE)  # which Node's dotenv accepts
 _JSON_STRING = r'("(?:[^"\\]|\\.)*")'
 _NOT_JSON = [re.compile(rf"{_JSON_STRING}|{each}", re.DOTALL) for each in (r"//[^\n]*|/\*.*?\*/", r",(?=\s*[}\]])")]
 
@@ -42,7 +43,7 @@ def read(
             `${NAME:-DEFAULT}` stands for a variable or for a setting of the command.
         environ: The program's environment.
         command: Its arguments. Each that is a JSON object or `KEY=VALUE` counts as settings.
-        flags: The key that each of its flags sets.
+        flags: The key that each of its flags sets. A flag without a value is its own key.
     """
     given = dict(_arguments(command, flags))
     for place in places:
@@ -62,6 +63,8 @@ def upward(directory: Path) -> list[Path]:
 
 def _arguments(command: Sequence[str], flags: Mapping[str, str]) -> Iterator[tuple[str, str]]:
     for before, word in pairwise(command):
+        if word in flags and flags[word] == word:
+            yield word, "true"
         if word.startswith("-"):
             before, _, word = word.partition("=")
         if word.startswith("{") and (values := _parse(word, ".json")):
@@ -96,10 +99,19 @@ def _parse(text: str, suffix: str) -> dict[str, str]:
             return dict(_flatten(json.loads(text), ""))
         if suffix == ".toml":
             return dict(_flatten(tomllib.loads(text), ""))
-        if suffix in (".yml", ".yaml"):  # only the scalars at the top level
-            return dict(re.findall(r"""^([\w-]+): +["']?([^\s"'#]+)""", text, re.MULTILINE))
-        return parse_env(text)
+        if suffix in (".yml", ".yaml"):
+            return _parse_yaml(text)
+        return parse_env(_DOTENV_COLON.sub(r"\1=", text))
     return {}
+
+
+def _parse_yaml(text: str) -> dict[str, str]:
+    """Return the scalars at the top level, and the variables in aider's list `set-env`."""
+    text = re.sub(r"(?<!\S)#.*", "", text)
+    scalars = re.findall(r"""^([\w-]+): +["']?([^\s"'#]+)""", text, re.MULTILINE)
+    listed = re.search(r"^set-env:(.*(?:\n+[ \t-].*)*)", text, re.MULTILINE)
+    variables = re.findall(r"""(\w+)=([^\s"',\]]+)""", listed[1]) if listed else []
+    return dict([*scalars, *variables])
 
 
 def _flatten(value: object, key: str) -> Iterator[tuple[str, str]]:
