@@ -5,8 +5,11 @@ The tests import the frameworks inside their bodies: that takes seconds, which e
 
 import asyncio
 import sys
+from functools import wraps
 from types import ModuleType
 
+import httpx
+import httpx2
 import pytest
 
 from chaos.testbed.llm_provider import Provider
@@ -16,17 +19,24 @@ from runstate.testing import server
 from tests.integration.support.doc_examples import sections
 from tests.quiet import MOCK_HOST, assert_quiet
 
-BLOCKS = {
-    title: blocks
-    for page in ("frameworks.md", "reference/llm.md")
-    for title, blocks in sections((DOCS / page).read_text(encoding="utf-8"))
-    if blocks
-}
+
+def blocks_of(page):
+    return {title: blocks for title, blocks in sections((DOCS / page).read_text(encoding="utf-8")) if blocks}
+
+
+GUIDE = blocks_of("frameworks.md")
+BLOCKS = GUIDE | blocks_of("reference/llm.md")
+
+
+@pytest.fixture
+def memory():
+    with server() as made:
+        yield made
 
 
 @pytest.fixture(autouse=True)
-def provider(monkeypatch):
-    with server(), Provider() as made:
+def provider(memory, monkeypatch):
+    with Provider() as made:
         environ = {
             "OPENAI_BASE_URL": f"{made.url}/v1",
             "OPENAI_API_KEY": "test",
@@ -64,11 +74,16 @@ def load(loop, monkeypatch, warns):
     """Return a function that runs the blocks of some sections as one module. Its HTTP clients are closed afterwards."""
     clients = []
 
-    def recording(make):
-        return lambda meter: clients.append(make(meter)) or clients[-1]
+    def recording(initialize):
+        @wraps(initialize)
+        def record(client, *args, **options):
+            initialize(client, *args, **options)
+            clients.append(client)
 
-    monkeypatch.setattr(Meter, "client", recording(Meter.client))
-    monkeypatch.setattr(Meter, "async_client", recording(Meter.async_client))
+        return record
+
+    for kind in (httpx.Client, httpx.AsyncClient, httpx2.Client, httpx2.AsyncClient):
+        monkeypatch.setattr(kind, "__init__", recording(kind.__init__))
 
     def run(*titles):
         module = ModuleType("recipe")
@@ -79,6 +94,9 @@ def load(loop, monkeypatch, warns):
         return module
 
     yield run
+    Meter("openai").uninstrument()
+    if shared := sys.modules.get("agents.models.openai_provider"):
+        shared._http_client = None
     for client in clients:
         if hasattr(client, "aclose"):
             loop.run_until_complete(client.aclose())

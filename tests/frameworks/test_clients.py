@@ -1,7 +1,9 @@
 """Run the recipes for provider clients in `ops/docs/reference/llm.md` with the real packages."""
 
+import io
 import json
 import os
+import socket
 import subprocess
 import sys
 from contextlib import contextmanager
@@ -10,10 +12,12 @@ from decimal import Decimal
 import pytest
 
 import runstate
+from chaos.harness.waiting import HANG_SECONDS
 from tests.frameworks import clouds
 from tests.frameworks.clouds import TEXT
 from tests.frameworks.conftest import BLOCKS
 from tests.frameworks.test_recipes import spend_the_rest, status
+from tests.sdk.support.workers import serving
 
 CLAUDE = "claude-haiku-4-5"
 BEDROCK_CLAUDE = f"global.anthropic.{CLAUDE}-20251001-v1:0"
@@ -224,12 +228,57 @@ def test_boto3_pauses_after_throttling(boto, cloud):
     client.close()
 
 
+def test_boto3_with_record_replays_responses_streams_and_errors(boto, cloud, warns):
+    from botocore.config import Config
+    from botocore.exceptions import EndpointConnectionError
+
+    client = boto.meter.attach(boto.boto3.client("bedrock-runtime"), record=True)
+    boto.meter.attach(client, record=True)
+    with pytest.raises(runstate.ConfigError, match="attached in no other way"):
+        boto.meter.attach(client)
+    body = json.dumps({"anthropic_version": "bedrock-2023-05-31", "messages": MESSAGES, "max_tokens": 200})
+    cloud.queued.append((400, {"x-amzn-errortype": "ValidationException"}, clouds.plain({})))
+    warns.append("the call of model .* failed")
+    passes = []
+
+    def handle(_):
+        with pytest.raises(EndpointConnectionError):
+            unreachable.converse(**CONVERSE)
+        with pytest.raises(client.exceptions.ValidationException):
+            client.converse(**CONVERSE)
+        replies = [
+            client.converse(**CONVERSE)["output"],
+            list(client.converse_stream(**CONVERSE)["stream"]),
+            client.invoke_model(modelId=BEDROCK_CLAUDE, body=io.BytesIO(body.encode()))["body"].read(),
+            list(client.invoke_model_with_response_stream(modelId=BEDROCK_CLAUDE, body=body)["body"]),
+        ]
+        passes.append(replies)
+
+    queue = runstate.queue("bedrock", handle, durable=True, attempts=1)
+    with (
+        socket.socket() as unused,
+        charged(boto, 4 * Decimal(CLAUDE_COST)),
+        serving(runstate, queues=[queue], check_replay=True),
+    ):
+        unused.bind(("127.0.0.1", 0))
+        closed = f"http://127.0.0.1:{unused.getsockname()[1]}"
+        unreachable = boto.boto3.client(
+            "bedrock-runtime", endpoint_url=closed, config=Config(retries={"total_max_attempts": 1})
+        )
+        boto.meter.attach(unreachable, record=True)
+        queue.send("ticket").result(HANG_SECONDS)
+    first, replayed = passes
+    assert (replayed, [TEXT in str(reply) for reply in first], len(cloud.paths)) == (first, [True] * 4, 5)
+    assert_refused(boto, cloud, lambda: client.converse(**CONVERSE), lambda: client.converse_stream(**CONVERSE))
+    client.close()
+
+
 LITELLM_CALLS = """
 import asyncio, contextlib, json, sys
 
 litellm.telemetry, litellm.suppress_debug_info = False, True
 complete, acomplete = litellm.completion, litellm.acompletion
-url, models, messages = json.loads(sys.argv[1])
+url, models, messages, way = json.loads(sys.argv[1])
 
 def budget():
     with runstate.Runstate() as client:
@@ -238,7 +287,8 @@ def budget():
 async def calls(model):
     yield ask(model, url, "Name a river.")
     async with meter.endpoint(url) as local:
-        options = {"api_base": local, "max_tokens": 200}
+        meter.instrument(url)
+        options = {"api_base": local if way == "endpoint" else url, "max_tokens": 200}
         yield (await acomplete(model, messages, **options)).choices[0].message.content
         chunks = complete(model, messages, stream=True, **options)
         yield "".join(chunk.choices[0].delta.content or "" for chunk in chunks)
@@ -259,7 +309,8 @@ asyncio.run(main())
 """
 
 
-def test_litellm_is_metered_for_each_provider(cloud, monkeypatch):
+@pytest.mark.parametrize("way", ["endpoint", "instrument"])
+def test_litellm_is_metered_for_each_provider(cloud, monkeypatch, way):
     """It runs in one process of its own, because importing it takes seconds and changes global state."""
     costs = {
         "openai/gpt-4o-mini": "0.00021",
@@ -271,7 +322,7 @@ def test_litellm_is_metered_for_each_provider(cloud, monkeypatch):
     }
     monkeypatch.setenv("AWS_BEARER_TOKEN_BEDROCK", "test")
     program = [sys.executable, "-c", BLOCKS["LiteLLM"][0].text + LITELLM_CALLS]
-    done = subprocess.run([*program, json.dumps([cloud.url, [*costs], MESSAGES])], capture_output=True, text=True)
+    done = subprocess.run([*program, json.dumps([cloud.url, [*costs], MESSAGES, way])], capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
     total = 0
     for (model, cost), line in zip(costs.items(), done.stdout.splitlines(), strict=True):

@@ -11,6 +11,7 @@ import pytest
 import runstate
 from chaos.harness.waiting import eventually
 from tests.frameworks.conftest import BLOCKS
+from tests.frameworks.test_adoption import PACKAGES
 
 AGENTS, PYDANTIC, LANGGRAPH = "OpenAI Agents SDK", "pydantic-ai", "LangGraph"
 QUESTION, ANSWER = "How large is acme?", "acme has 120 employees"
@@ -78,12 +79,13 @@ def recipe(load, framework, api):
     made = load(framework, f"{framework} with Anthropic") if api == "anthropic" else load(framework)
     if (framework, api) == (AGENTS, "chat"):
         from agents import OpenAIChatCompletionsModel
+        from openai import AsyncOpenAI
 
-        made.model = OpenAIChatCompletionsModel("gpt-4o-mini", made.client)
+        made.model = OpenAIChatCompletionsModel("gpt-4o-mini", AsyncOpenAI())
     elif (framework, api) == (PYDANTIC, "chat"):
         from pydantic_ai.models.openai import OpenAIChatModel
 
-        made.model = OpenAIChatModel("gpt-4o-mini", provider=made.provider)
+        made.model = OpenAIChatModel("gpt-4o-mini")
     elif (framework, api) == (LANGGRAPH, "responses"):
         made.model.use_responses_api = True
     return made
@@ -117,7 +119,9 @@ def test_every_block_of_the_pages_is_run() -> None:
     # Their Python blocks run in test_durable_recipes.py.
     mcp = ("MCP in the Agents SDK", "MCP in pydantic-ai", "MCP in the AI SDK")
     in_both_languages = {"A tool that writes to the context": 2, "Sessions": 2}
-    assert counts == dict.fromkeys((*agents, *clients, *others, *mcp), 1) | in_both_languages
+    assert (
+        counts == dict.fromkeys((*agents, *clients, *others, *mcp, "More frameworks", *PACKAGES), 1) | in_both_languages
+    )
 
 
 @pytest.mark.parametrize(("framework", "api"), MODELS)

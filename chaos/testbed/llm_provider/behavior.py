@@ -16,6 +16,7 @@ class Behavior:
         text: The output. By default it is the last tool result, or else one word per token.
         tool: The tool to call if the request has tools and no tool result. By default it is the first.
         tool_arguments: The arguments of that call. By default each required parameter gets a sample value.
+        repeat_tool: Call the tool even if the request has a tool result.
         input_tokens: Replaces the provider's count of all input tokens, including cached ones.
         cached_tokens: How many of the input tokens are read from the prompt cache.
         cache_write_tokens: How many of the input tokens are written to the prompt cache (Anthropic only).
@@ -36,6 +37,7 @@ class Behavior:
     text: str | None = None
     tool: str | None = None
     tool_arguments: dict[str, Any] | None = None
+    repeat_tool: bool = False
     input_tokens: int | None = None
     cached_tokens: int = 0
     cache_write_tokens: int = 0

@@ -46,7 +46,7 @@ def compose_reply(body: Json, behavior: Behavior, *, has_output: bool) -> Reply:
         raise ValueError(f"the request has only {input_tokens} input tokens, fewer than the cached tokens")
 
     tool, result = None, _last_tool_result(body)
-    if body.get("tools") and result is None:
+    if body.get("tools") and (result is None or behavior.repeat_tool):
         tool, content = _call_tool(body["tools"], behavior)
     else:
         content = behavior.text or result or " ".join(itertools.islice(itertools.cycle(_WORDS), output_tokens))
