@@ -92,7 +92,7 @@ def test_official_clients_are_charged_their_bill(rs, provider):
 def test_commands_of_the_manual_meter_their_agents(rs, provider, tmp_path):
     """Each agent is a stand-in that takes its URL from where the real one does."""
     (block,) = (block for block in blocks(DOCS / "endpoint.md") if block.language == "sh")
-    version = '[ "$1" = --version ] && echo 2.2.5 && exit'
+    version = '[ "$1" = --version ] && echo opencode v2.2.5 && exit'
     for name in ("claude", "codex", "opencode", "python"):
         url = "${2#openai_base_url=}" if name == "codex" else "$OPENAI_BASE_URL"
         (tmp_path / name).write_text(

@@ -49,6 +49,7 @@ CASES = [
     ({"~/.config/anthropic/configs/work.json": '{"base_url": "URL"}'}, "-- -- python", LEAK),
     ({".env": "base_url=http://localhost:3000"}, "-- -- python", None),
     ({}, "-- -- claude -p gemini", None),
+    ({}, "-- -- npm run codex", None),
     ({}, "-- -- uv run agent.py --model gemini", None),
     ({}, "-- -- env A=/b nice -n 5 gemini", "selectedType"),
     ({"~/.claude/settings.json": CLAUDE}, "ANTHROPIC_BASE_URL=URL -- -- claude", "settings.json"),

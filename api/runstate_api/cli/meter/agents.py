@@ -12,8 +12,9 @@ from runstate_api.cli.meter.settings import COMMAND, ENVIRONMENT
 
 # A launcher, or one of its subcommands, flags, numbers and variables.
 _BEFORE_THE_NAME = re.compile(
-    r"npx|bunx|p?npm|yarn|python[\d.]*|poetry|uvx?|pipx|env|nice|timeout|run|exec|tool|dlx|[-\d].*|\w+=.*"
+    r"npx|bunx|pnpm|python[\d.]*|poetry|uvx?|pipx|env|nice|timeout|run|exec|tool|dlx|[-\d].*|\w+=.*"
 )
+_PACKAGE_RUNNERS = (("npm", "exec"), ("yarn", "dlx"))  # otherwise these run a script, which may set up its agent
 
 
 @dataclass(frozen=True)
@@ -221,7 +222,7 @@ def program_of(command: Sequence[str]) -> tuple[str, Sequence[str]]:
     """Return the name of the program that a command starts, maybe through a launcher, and the words up to that."""
     for at, word in enumerate(command):
         name = word if "=" in word else os.path.basename(word).partition("@")[0]
-        if not _BEFORE_THE_NAME.fullmatch(name):
+        if not (_BEFORE_THE_NAME.fullmatch(name) or (name, *command[at + 1 : at + 2]) in _PACKAGE_RUNNERS):
             return f"{os.path.dirname(word)}/cli" if name == "cli" else name, command[: at + 1]
     return "", command
 

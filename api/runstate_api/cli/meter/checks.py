@@ -36,8 +36,8 @@ def check_command(
         raise CommandError("no command given; add one, as in `runstate meter --budget 5 -- claude`", EXIT_USAGE)
     program, launch = program_of(command)
     agent = agent_named(program)
-    version = Setting("--version", _read_version(launch, environ) if agent.asks_version else "", settings.COMMAND)
     environ = {**environ, **{name: f"{{{name}}}" for name in metered}}
+    version = Setting("--version", _read_version(launch, environ) if agent.asks_version else "", settings.COMMAND)
     own = list(settings.read(agent.places, environ, command, agent.flags))
     _check_rules(agent, {each.key: each for each in (*own, version)}.values())
     found = [*own, *settings.read([*_ENV_FILES, *_env_files(command), _PROFILES], environ, command, {})]
@@ -51,14 +51,14 @@ def check_command(
 
 
 def _read_version(launch: Sequence[str], environ: Mapping[str, str]) -> str:
-    """Return the major and minor version that a program prints, or an empty string."""
+    """Return the major and minor version that a program prints as `NAME vVERSION`, or an empty string."""
     try:
         done = subprocess.run(
             [*launch, "--version"], env=environ, stdin=subprocess.DEVNULL, capture_output=True, timeout=VERSION_SECONDS
         )
     except (OSError, subprocess.TimeoutExpired):
         return ""
-    found = re.search(rb"\d+\.\d+", done.stdout)
+    found = re.search(rb"(?<= v)\d+\.\d+", done.stdout)  # a bare number may be the version of a launcher
     return found[0].decode() if found else ""
 
 

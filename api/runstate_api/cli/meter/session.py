@@ -6,7 +6,7 @@ import os
 import secrets
 import shlex
 import threading
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext, suppress
 from decimal import Decimal
 from importlib.util import find_spec
@@ -14,7 +14,6 @@ from typing import Any
 
 import runstate
 from runstate.llm import Meter
-from runstate.llm.endpoint import Endpoint
 from runstate_api.cli.client.http import ClusterUnavailableError
 from runstate_api.cli.client.settings import Connection, find_connection, is_configured
 from runstate_api.cli.client.space_reader import SpaceReader
@@ -90,7 +89,7 @@ def _run_metered(
     client.setup(budgets=options["budgets"])
     run_id, code = own.run_id(), None
     try:
-        with _printing_targets(), endpoint as local_urls, _warning_if_unused(endpoint):
+        with _printing_targets(), endpoint as local_urls, _warning_if_unused(lambda: endpoint.calls):
             code = run_command(command_line(command, local_urls), command_environment(os.environ, local_urls))
     except runstate.RunstateError as refusal:
         if code is None:
@@ -104,11 +103,11 @@ def _run_metered(
 
 
 @contextmanager
-def _warning_if_unused(endpoint: Endpoint[Any]) -> Iterator[None]:
+def _warning_if_unused(count_calls: Callable[[], int]) -> Iterator[None]:
     """The endpoint warns only at its end, by which time an agent that bypasses it has spent the money."""
 
     def check() -> None:
-        if not endpoint.calls:
+        if not count_calls():
             report(
                 "no LLM call has come through the meter in its first minute. If the agent is making calls, they are "
                 "neither limited nor charged. Check that it takes its base URL from the environment."
