@@ -30,6 +30,8 @@ from runstate.errors import ConfigError
 
 NAME_CHARACTERS = 256
 KEY_CHARACTERS = 255  # limit on the string that a `key=` function returns
+# Metadata for a field that a later release has added to one of the SDK's dataclasses. Earlier values keep their keys.
+OMIT_NONE = "runstate_omit_none"
 
 _REMEDY = "pass key= to identify the call"
 _EXACT_MAX = 2**53
@@ -141,11 +143,17 @@ def _is_plain(value: Any, levels: int) -> bool:
     return levels > 0 and all(_is_plain(each, levels - 1) for each in value if type(each) is not str)
 
 
+def stored_fields(value: Any) -> list[dataclasses.Field[Any]]:
+    """Return the fields of a dataclass instance that are part of its key and of its JSON form."""
+    fields = dataclasses.fields(value)
+    return [each for each in fields if not (OMIT_NONE in each.metadata and getattr(value, each.name) is None)]
+
+
 def _fields(value: Any) -> Mapping[Any, Any] | None:
     if isinstance(value, dict):
         return value
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
-        return {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
+        return {field.name: getattr(value, field.name) for field in stored_fields(value)}
     dump = getattr(value, "model_dump", None)
     if hasattr(type(value), "model_fields") and callable(dump) and not isinstance(value, type):
         try:

@@ -16,6 +16,7 @@ from runstate._values.annotations import Namespace, compile_annotation
 from runstate._values.comparison import Comparison, SecretMismatch
 from runstate._values.scalars import format_scalar, is_scalar
 from runstate._values.shapes import ANY, Mismatch, Shape, key_text
+from runstate.keys import stored_fields
 
 _ENCODER = json.JSONEncoder(separators=(",", ":"), ensure_ascii=False, allow_nan=False)
 _SUPPORTED = "JSON types, dataclasses, pydantic models, dates and times, UUIDs, decimals, enums, paths, sets or bytes"
@@ -66,7 +67,7 @@ class Encoder:
         if models.is_model(kind):
             return self._encode_model(value, path)
         if dataclasses.is_dataclass(kind):
-            names = [field.name for field in dataclasses.fields(kind) if hasattr(value, field.name)]
+            names = [field.name for field in stored_fields(value) if hasattr(value, field.name)]
             return {name: self.encode(getattr(value, name), f"{path}.{name}") for name in names}
         if isinstance(value, (set, frozenset)):
             return sorted((self.encode(item, f"{path}[]") for item in value), key=_order)

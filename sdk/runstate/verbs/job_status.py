@@ -8,6 +8,7 @@ from datetime import datetime
 from typing import Any, Literal
 
 from runstate._runtime.timestamps import from_rfc3339
+from runstate.keys import OMIT_NONE
 from runstate.verbs.events import RunEvent, last_event
 
 HANDLER_ERROR_PREFIX = "handler_error: "  # the cluster prepends this to a handler's error in a failure reason
@@ -52,8 +53,8 @@ class JobStatus:
     error: str | None
     event: RunEvent | None
     # A program of an earlier release may compare a status with one that it has built without these.
-    parent_id: str | None = field(default=None, compare=False)
-    waits_for: WaitsFor | None = field(default=None, compare=False)
+    parent_id: str | None = field(default=None, compare=False, metadata={OMIT_NONE: True})
+    waits_for: WaitsFor | None = field(default=None, compare=False, metadata={OMIT_NONE: True})
 
 
 def job_status(task: Mapping[str, Any]) -> JobStatus:

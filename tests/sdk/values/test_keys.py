@@ -14,9 +14,10 @@ from typing import Any
 
 import pytest
 
-from runstate import ConfigError
+from runstate import ConfigError, JobStatus
 from runstate._runtime.definitions import define
 from runstate._runtime.fingerprints import Fingerprint, fingerprint
+from runstate._values.codec import result_codec
 from runstate.keys import canonical_json, check_name, hash_args, js_number, work_key
 from tests.earlier_build import baseline_tree
 from tests.sdk.support.fixtures import cases
@@ -206,3 +207,13 @@ def test_the_stored_parts_of_a_fingerprint_match_a_fixed_vector() -> None:
     assert found.own_key("fetch:k") == "fetch:k#72e786131fef669f526a6da4b10f5eb6"
     assert Fingerprint.parse(found.text) == found
     assert not found.matches(Fingerprint.parse("from another client"))
+
+
+def test_a_status_that_an_earlier_release_recorded_keeps_its_key_and_its_json():
+    def read_status() -> JobStatus: ...
+
+    recorded = {"id": "tsk_1", "state": "failed", "attempt": 1, "error": "a bug"}
+    recorded |= dict.fromkeys(["partition", "delayed_until", "event"])
+    codec = result_codec(read_status)
+    status = codec.decode(recorded)
+    assert (type(status), hash_args([status]), codec.encode(status)) == (JobStatus, hash_args([recorded]), recorded)
