@@ -95,6 +95,9 @@ def load(loop, monkeypatch, warns):
 
     yield run
     Meter("openai").uninstrument()
+    # These two frameworks would pass their closed clients on to the next test.
+    if shared := sys.modules.get("langchain_openai.chat_models._client_utils"):
+        shared._cached_sync_httpx_client.cache_clear()
     if shared := sys.modules.get("agents.models.openai_provider"):
         shared._http_client = None
     for client in clients:
