@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Set
+from collections.abc import Collection
 from functools import partial
 
 from runstate._operations import deadlocks
@@ -44,9 +44,12 @@ class Consumer:
     """Consumes one queue, once. A subclass says what to poll, and how to process a delivery."""
 
     def __init__(
-        self, name: str, concurrency: int, served: Set[str] = frozenset(), *, reuse_threads: bool = False
+        self, name: str, concurrency: int, served: Collection[str | None] = (), *, reuse_threads: bool = False
     ) -> None:
-        """`name` is the queue's, and `served` has the IDs of the other queues that stop with it."""
+        """`name` is the queue's, and `served` has the IDs of the other queues that stop with it.
+
+        An ID is None until its queue has been located, which a shutdown may prevent. It may then be that of any queue.
+        """
         self._name = name
         self._concurrency = check_count(concurrency, "concurrency")
         self._served = served
@@ -148,7 +151,11 @@ class Consumer:
     def _on_blocked(self, job: JobContext, queue_ids: frozenset[str]) -> None:
         """Vacate the slot while the handler waits indirectly, through other work, for a task of its own queue."""
         job.vacate_slot("blocked", job.delivery.queue_id in queue_ids)
-        (self._starved.add if queue_ids & {job.delivery.queue_id, *self._served} else self._starved.discard)(job)
+        served = {job.delivery.queue_id, *self._served}
+        if any(each in served or None in served for each in queue_ids):
+            self._starved.add(job)
+        else:
+            self._starved.discard(job)
 
     def _on_done(self, task: asyncio.Task[None]) -> None:
         received, job = self._working.pop(task)

@@ -44,7 +44,9 @@ async def serve(
     The first cancellation acts like `stop`. Cancellation after that returns the running jobs immediately. An error that
     keeps one queue from being served stops all of them and is raised.
     """
-    loop, served, entered = running_loop(), set[str](), Entered()
+    loop = running_loop()
+    served: dict[Consumer, str | None] = {}
+    entered = Entered()
     consumers = [
         _QueueConsumer(queue, concurrency, stop, served, entered, reuse_threads, check_replay) for queue in queues
     ]
@@ -74,7 +76,7 @@ class _QueueConsumer(Consumer):
         definition: ServedQueue,
         concurrency: int | None,
         stop: Signal,
-        served: set[str],
+        served: dict[Consumer, str | None],
         entered: Entered,
         reuse_threads: bool,
         check_replay: bool,
@@ -84,17 +86,21 @@ class _QueueConsumer(Consumer):
         super().__init__(
             queue.name,
             queue.settings.concurrency if concurrency is None else concurrency,
-            served,
+            served.values(),
             reuse_threads=reuse_threads,
         )
-        self._queue, self._run, self._ending, self._add_served = queue, queue.run.current(), stop, served.add
+        self._queue = queue
+        self._run = queue.run.current()
+        self._ending = stop
+        self._queue_ids = served
+        served[self] = None
         self._use = USE.get() if queue.run.follows_use else None  # for jobs without a run of their own
         self._entered, self._check_replay = entered, check_replay
         self._warned: set[str] = set()
 
     async def locate(self) -> Source:
         address = self._address = await self._queue.address(self._run)
-        self._add_served(address.mailbox_id)
+        self._queue_ids[self] = address.mailbox_id
         space, seconds = self._run.space.pin(), self._queue.settings.lease_seconds
         source = Source(space, address.run.id, address.mailbox_id, True, seconds, WAIT_MS, descendants=True)
         if (durable := self._queue.settings.durable) is None:

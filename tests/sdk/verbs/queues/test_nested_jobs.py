@@ -8,6 +8,7 @@ import pytest
 from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, HANG_SECONDS, eventually
 from runstate import Runstate
 from runstate._operations.consuming import consumer
+from runstate.verbs.queues.worker import _QueueConsumer
 from tests.sdk.support.settings import options
 from tests.sdk.support.workers import serving
 
@@ -73,8 +74,8 @@ def test_gathering_pages_that_link_to_each_other_names_the_cycle(client, name):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("same_queue", [True, False])
-def test_a_shutdown_returns_a_job_that_waits_for_this_worker(client, name, same_queue, monkeypatch):
+@pytest.mark.parametrize("awaited", ["same queue", "other queue", "queue not yet located"])
+def test_a_shutdown_returns_a_job_that_waits_for_this_worker(client, name, awaited, monkeypatch):
     monkeypatch.setattr(consumer, "STARVED_SECONDS", 0.2)
     started = []
 
@@ -88,7 +89,16 @@ def test_a_shutdown_returns_a_job_that_waits_for_this_worker(client, name, same_
         return "done"
 
     outer = client.queue(name, parent, attempts=1)
-    inner = outer if same_queue else client.queue(f"{name} inner", parent)
+
+    async def locate_slowly(worker):
+        if worker._name != name and not started:
+            await asyncio.Event().wait()
+        return await locate(worker)
+
+    locate = _QueueConsumer.locate
+    if awaited == "queue not yet located":
+        monkeypatch.setattr(_QueueConsumer, "locate", locate_slowly)
+    inner = outer if awaited == "same queue" else client.queue(f"{name} inner", parent)
     with serving(client) as stop:
         job = outer.send(1)
         assert stop.wait(BEFORE_EXPIRY_SECONDS)

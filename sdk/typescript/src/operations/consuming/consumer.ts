@@ -43,8 +43,8 @@ export interface ConsumerSettings {
   stop: readonly (AbortSignal | undefined)[];
   /** Ends the wait for running handlers. */
   force?: AbortSignal;
-  /** The IDs of the other queues that stop with this one. */
-  served?: Set<string>;
+  /** The IDs of the other queues that stop with this one. A shutdown can leave one unknown, which may be any. */
+  served?: Map<object, string | undefined>;
   /** Returns whether the program has ended the run itself. */
   endRequested?(): boolean;
   /** Polls once for at most `max` deliveries, whose leases are renewed automatically. */
@@ -173,8 +173,8 @@ export class Consumer {
 
   /** Resolves if a handler keeps waiting for tasks that this worker no longer takes. */
   async #whenStarved(job: JobContext, signal: AbortSignal): Promise<void> {
-    const isStarved = (): boolean =>
-      job.pendingIn.some((id) => id === job.delivery.mailboxId || this.#settings.served?.has(id));
+    const served = new Set(this.#settings.served?.values()).add(job.delivery.mailboxId);
+    const isStarved = (): boolean => job.pendingIn.some((id) => served.has(id) || served.has(undefined));
     let wasStarved;
     do {
       wasStarved = isStarved();

@@ -55,7 +55,7 @@ export async function serve(session: Session, options: ServeOptions): Promise<vo
   const work = async (stop: LinkedController): Promise<void> => {
     const force = new LinkedController();
     const removeHandlers = options.handleSignals === false ? undefined : handleSignals(stop, force);
-    const shutdown = { shutdownMs, force: force.signal, served: new Set<string>() };
+    const shutdown = { shutdownMs, force: force.signal, served: new Map<object, string | undefined>() };
     // An error that keeps one queue from being served stops all of them.
     const outcomes = await Promise.allSettled(
       served.map(({ queue, run, isUsed }) => {
@@ -107,6 +107,7 @@ function serveQueue(
   const historyFormat = queue.durable && FORMAT;
   const isStopping = (): boolean => settings.stop.some((signal) => signal?.aborted);
   let address: Address; // as of the last poll
+  settings.served?.set(worker, undefined);
   return new Consumer(run.space, {
     ...settings,
     label: `queue '${queue.name}'`,
@@ -119,7 +120,7 @@ function serveQueue(
         address = await queue.address(run, signal);
         worker.notePoll(address);
         const { scopeId, mailboxId } = address;
-        settings.served?.add(mailboxId);
+        settings.served?.set(worker, mailboxId);
         const poll = { scopeId, mailboxId, leaseSeconds, waitMs: HOLD_MS, admission: true, includeDescendants: true };
         return await receive(run.space, { ...poll, historyFormat, max, automatic: true, signal });
       } catch (error) {
