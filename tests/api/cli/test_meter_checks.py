@@ -95,6 +95,7 @@ CASES = [
     ({".aider.conf.yml": "set-env:\n# ours\n- A=b\n- OPENAI_API_BASE=URL"}, "-- -- aider", LEAK),
     ({".aider.conf.yml": "set-env: [A=b, 'OPENAI_API_BASE=URL']"}, "-- -- aider", LEAK),
     ({".aider.conf.yml": "set-env:\n  # - OPENAI_API_BASE=URL\nalias:\n  - OPENAI_API_BASE=URL"}, "-- -- aider", None),
+    ({"OURS.YML": "openai-api-base: 'URL'"}, "-- -- aider -c OURS.YML", LEAK),
     ({".aider.conf.yml": "openai-api-base: 'URL'"}, "-- -- aider", LEAK),
     ({".env": "OPENAI_BASE_URL=URL"}, "-- OPENAI_BASE_URL=URL -- python -m aider", BYPASS),
     (

@@ -223,7 +223,9 @@ def program_of(command: Sequence[str]) -> tuple[str, Sequence[str]]:
     for at, word in enumerate(command):
         name = word if "=" in word else os.path.basename(word).partition("@")[0]
         if not (_BEFORE_THE_NAME.fullmatch(name) or (name, *command[at + 1 : at + 2]) in _PACKAGE_RUNNERS):
-            return f"{os.path.dirname(word)}/cli" if name == "cli" else name, command[: at + 1]
+            if name == "cli":  # only its scope identifies such a package
+                name = f"{os.path.dirname(word)}/cli"
+            return name, command[: at + 1]
     return "", command
 
 

@@ -52,7 +52,9 @@ def read(
         elif place.startswith("$") and place[1:] in environ:
             found = [(place[1:], _parse(environ[place[1:]], ".json"))]
         else:
-            found = [(path, _parse(_text(path), Path(path).suffix)) for path in _paths(place, {**environ, **given})]
+            found = [
+                (path, _parse(_text(path), Path(path).suffix.lower())) for path in _paths(place, {**environ, **given})
+            ]
         yield from (Setting(key, value, name) for name, values in found for key, value in values.items())
 
 
