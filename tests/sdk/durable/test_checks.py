@@ -12,6 +12,7 @@ from pydantic import BaseModel
 import runstate
 from chaos.harness.waiting import HANG_SECONDS
 from runstate import AuthError, ConfigError, RetryLater, Runstate, TaskFailedError, areceive, job_version, step
+from runstate._operations.durable.divergence import NO_MODEL_CALL
 from runstate._runtime.loop import run_sync
 from tests.sdk.durable.scene import PATIENT, STUCK, until, wait_for
 from tests.sdk.support.workers import serving
@@ -301,7 +302,7 @@ def test_a_check_shows_its_progress_and_limits_its_concurrency(client, name, cap
     assert capsys.readouterr().err.replace("check_replay: ", "").splitlines() == [
         "replaying the unfinished jobs. This runs their handlers' code, including tools that are not steps",
         f"job {jobs[0].id} of queue {name!r} would not resume: the handler did not repeat the wait for 'ok 0' (record "
-        "1). It came to the wait for 'ok 1' instead.",
+        f"1). It came to the wait for 'ok 1' instead. {NO_MODEL_CALL}",
         f"jobs of queue {name!r}: 5 of version 1",
         "4 passed, 1 diverged, 0 unchecked",
         "raise the queue's version=, and keep the old code for old jobs with `runstate.job_version()`",

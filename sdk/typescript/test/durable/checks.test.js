@@ -4,6 +4,7 @@ import assert from 'node:assert/strict';
 import { describe } from 'node:test';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { AuthError, context, jobVersion, receive, reportCost, RetryLater, step } from 'runstate-cluster-sdk';
+import { NO_MODEL_CALL } from '../../dist/operations/durable/divergence.js';
 import { forever } from '../queues/helpers.js';
 import { withSteadyClock } from '../support/clocks.js';
 import { eventually, HANG_SECONDS } from '../support/server.js';
@@ -242,7 +243,7 @@ describe('the check before a deploy', { concurrency: true }, () => {
       [
         "replaying the unfinished jobs. This runs their handlers' code, including tools that are not steps",
         `job ${jobs[0].id} of queue 'tickets' would not resume: the handler did not repeat the wait for 'ok 0' (record 1) ` +
-          "within 0.5 s. It came to the wait for 'ok 1' instead.",
+          `within 0.5 s. It came to the wait for 'ok 1' instead. ${NO_MODEL_CALL}`,
         "jobs of queue 'tickets': 5 of version 1",
         '4 passed, 1 diverged, 0 unchecked',
         "raise the queue's version, and keep the old code for old jobs with `jobVersion()`",

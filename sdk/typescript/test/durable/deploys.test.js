@@ -4,6 +4,7 @@ import assert from 'node:assert/strict';
 import { describe } from 'node:test';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { jobVersion, Meter, receive, step } from 'runstate-cluster-sdk';
+import { NO_MODEL_CALL } from '../../dist/operations/durable/divergence.js';
 import { forever } from '../queues/helpers.js';
 import { eventually } from '../support/server.js';
 import { test } from './scene.js';
@@ -276,7 +277,7 @@ describe('a divergence names', () => {
   ]) {
     test(what, async (scene) => {
       const result = await diverge(scene, before, after);
-      assert.ok(result.includes(` ${cause} If its code has changed`), result);
+      assert.ok(result.includes(` ${cause} ${NO_MODEL_CALL} If its code has changed`), result);
     });
   }
 
