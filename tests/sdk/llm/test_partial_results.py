@@ -109,6 +109,16 @@ def test_a_result_that_quotes_a_refusal_reaches_only_its_own_caller(ask, quote, 
         assert research("tides") == "a finding"
 
 
+def test_a_sub_agents_refusal_is_not_shared_through_its_lead(ask):
+    agents = runstate.queue("agents", careless(ask, repr), fail_at_cap=False)
+    lead = runstate.run("cache").once(lambda topic: agents.gather([topic]), name="lead")
+    with serving(runstate):
+        with customer("acme"):
+            assert "acme" in lead("tides")[0]
+        with customer("globex"):
+            assert lead("tides") == ["a finding"]
+
+
 def test_an_error_that_quotes_a_customers_refusal_is_not_stored(ask):
     def fail(refusal):
         raise RuntimeError(f"the agent said: {refusal}")

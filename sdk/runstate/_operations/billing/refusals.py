@@ -11,6 +11,8 @@ from runstate._runtime import frame_leases
 from runstate._session.lease import Lease
 from runstate.errors import BudgetExceededError
 
+_OF_A_KEY = re.compile(r"budget [\\'\"].{1,600}?\][\\'\"]+ has [\d.]+ of ")  # the cluster's message, maybe escaped
+
 
 @dataclass
 class Refusals:
@@ -47,6 +49,11 @@ def note_refusal(error: BudgetExceededError, *, is_cap: bool) -> None:
 
 def refusals_under(lease: Lease) -> Refusals:
     return _by_lease.get(lease) or Refusals()
+
+
+def quotes_refused_key(data: object) -> bool:
+    """Return whether data quotes the refusal of any customer or run, which a sub-agent may have met elsewhere."""
+    return _OF_A_KEY.search(str(data)) is not None
 
 
 def _letters(data: object) -> str:

@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any, Concatenate, NoReturn, ParamSpec, Protocol, TypeVar, overload
 
-from runstate._operations.billing.refusals import refusals_under
+from runstate._operations.billing.refusals import quotes_refused_key, refusals_under
 from runstate._operations.consuming.verdicts import classify
 from runstate._operations.durable import tools
 from runstate._operations.durable.routines import ROUTINE
@@ -293,7 +293,12 @@ class _OnceHooks(StackableHooks):
         """Return whether the result must not reach other callers, or this caller's retry after a top-up."""
         refusals = refusals_under(self.lease)
         fails_job = refusals.cap is not None and self._job is not None and self._job.fails_at_cap
-        return fails_job or refusals.quoted_in(self._data) is not None
+        return fails_job or refusals.quoted_in(self._data) is not None or self._is_private(self._data)
+
+    def _is_private(self, data: Any) -> bool:
+        """Return whether storing a result or an error could show one customer's refusal to another."""
+        quoted = refusals_under(self.lease).quoted_in(data)
+        return (quoted is not None and quoted.key is not None) or (self._is_shared and quotes_refused_key(data))
 
     async def end(self, value: Any) -> None:
         if self._is_cut_short:
@@ -326,9 +331,12 @@ class _OnceHooks(StackableHooks):
             return  # this caller no longer holds the key
         verdict = classify(error, unstorable=self._unstorable, shared=self._is_shared).once
         attempt_ended = self._job is not None and self._job.has_ended and verdict != "fail"
-        quoted = refusals_under(self.lease).quoted_in(describe_error(error))
-        is_private = quoted is not None and quoted.key is not None  # other customers would get the stored error
-        if verdict == "release" or attempt_ended or is_private or frameworks.is_control_flow(error):
+        if (
+            verdict == "release"
+            or attempt_ended
+            or frameworks.is_control_flow(error)
+            or self._is_private(describe_error(error))
+        ):
             await self.abandon(error)
             return
         attempts = self._settings.attempts or (ATTEMPTS if self._job is None else ATTEMPTS_MAX)

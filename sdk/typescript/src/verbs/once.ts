@@ -12,6 +12,7 @@ import { ConfigError, LeaseLostError, OnceFailedError, ValidationError } from '.
 import { checkKey, hashArguments } from '../keys.js';
 import type { Lease } from '../leases/lease.js';
 import { ignoreLoss, sendWithRetries } from '../operations/background-retry.js';
+import { quotesRefusedKey } from '../operations/billing/refusals.js';
 import { type AnyFunction, type CallTracker, unwrap } from '../operations/call-tracking.js';
 import { classify } from '../operations/consuming/verdicts.js';
 import { waiting } from '../operations/deadlocks/waits.js';
@@ -366,15 +367,19 @@ class OnceCall {
   /** Returns whether the result must not reach other callers, or this caller's retry after a top-up. */
   #followsARefusal(result: unknown): boolean {
     const { refusals } = this.#call;
-    return Boolean((refusals?.cap && this.#failsAtCap) || refusals?.quotedIn(result));
+    return Boolean((refusals?.cap && this.#failsAtCap) || refusals?.quotedIn(result)) || this.#isPrivate(result);
+  }
+
+  /** Returns whether storing a result or an error could show one customer's refusal to another. */
+  #isPrivate(data: unknown): boolean {
+    return Boolean(this.#call.refusals?.quotedIn(data)?.key) || (this.#settings.shared && quotesRefusedKey(data));
   }
 
   async #fail(lease: Lease, token: string, error: unknown, send: SendEnd): Promise<void> {
     if (lease.isLost) return;
     const { started, unstorable, cancelled } = this.#call;
     const verdict = classify(error, { unstarted: !started, unstorable, shared: this.#settings.shared }).once;
-    const isPrivate = this.#call.refusals?.quotedIn(describeError(error))?.key; // other customers would get the stored error
-    if (cancelled || verdict === 'release' || isPrivate) {
+    if (cancelled || verdict === 'release' || this.#isPrivate(describeError(error))) {
       lease.end();
       return this.#release(token, error, send);
     }

@@ -2,7 +2,7 @@
 
 import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
-import { Meter } from 'runstate-cluster-sdk';
+import { Meter, use } from 'runstate-cluster-sdk';
 import { start } from '../queues/helpers.js';
 
 /** `ask` returns the reply of a model or the body of its refusal. Acme has spent its budget. */
@@ -27,7 +27,7 @@ async function startAtCap(t) {
       run
         .budget('per-customer', () => 'a finding', { reserve: '0.5' })()
         .catch(String);
-    customers[name] = { ask, search };
+    customers[name] = { run, ask, search };
   }
   await customers.acme.ask();
   return { ...started, ...customers };
@@ -48,6 +48,13 @@ describe('a caught cap', { concurrency: true }, () => {
       assert.equal(warned("succeeds although budget 'per-customer' refused"), Number(failAtCap === undefined));
     });
   }
+
+  it('of a sub-agent is not shared through its lead', async (t) => {
+    const { rs, acme, globex } = await startAtCap(t);
+    const lead = rs.run('cache').once((report) => [report], { name: 'lead', key: () => 'tides' });
+    assert.match((await use(acme.run, async () => lead(await acme.ask())))[0], /acme/);
+    assert.deepEqual(await use(globex.run, async () => lead(await globex.ask())), ['a finding']);
+  });
 
   for (const source of ['ask', 'search']) {
     it(`of ${source} reaches no other customer through a result or an error of once`, async (t) => {

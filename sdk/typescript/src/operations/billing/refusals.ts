@@ -1,7 +1,9 @@
 /** Remembers the refusals of budgets during a job or a `once` call, whose agent may catch them and return a result. */
 
 import type { BudgetExceededError } from '../../errors.js';
-import { canonicalJson } from '../../keys.js';
+import { tryJson } from '../durable/exceptions.js';
+
+const OF_A_KEY = /budget [\\'"].{1,600}?\][\\'"]+ has [\d.]+ of /; // the cluster's message, maybe escaped
 
 export class Refusals {
   /** The first for money that was spent, and not only reserved by other calls. */
@@ -15,9 +17,14 @@ export class Refusals {
 
   /** Returns the refusal whose message some JSON data quotes. Agents escape and shorten such messages. */
   quotedIn(data: unknown): BudgetExceededError | undefined {
-    const text = letters(canonicalJson(data));
+    const text = letters(tryJson(() => data) ?? '');
     return [...this.#byBudget].find(([name]) => text.includes(letters(`budget ${name}`)))?.[1];
   }
+}
+
+/** Returns whether JSON data quotes the refusal of any customer or run, which a sub-agent may have met elsewhere. */
+export function quotesRefusedKey(data: unknown): boolean {
+  return OF_A_KEY.test(tryJson(() => data) ?? '');
 }
 
 /** Keeps only the characters that no escaping changes. */
