@@ -60,9 +60,9 @@ def api_of(path: str, content: bytes | None = None) -> Api | None:
 
 def is_model_call(path: str, content: bytes) -> bool:
     """Return whether a POST to an unknown server calls a model. Other services have paths such as `/messages` too."""
-    api, _, model = _route(path)
-    if api is None or _FREE.search(path):
+    if api_of(path) is None:
         return False
+    _, _, model = _route(path)
     body = object_at(parse(content))
     names_model = bool(model or deployment_of(path) or text_at(body, "model"))
     return names_model and not body.keys().isdisjoint(_INPUT_FIELDS)

@@ -44,6 +44,7 @@ class DateWatch:
     def __init__(self, store: Store) -> None:
         self._store = store
         self._has_source = False
+        self._searched: set[int] = set()  # the numbers of records, so that a long conversation searches each once
 
     def note_source(self, data: object) -> None:
         """Note JSON data that a replay gets again, but not from the history: the input, or a result of `once`."""
@@ -55,7 +56,9 @@ class DateWatch:
         if self._has_source or store.has_start_note or (found := _find_today(texts)) is None:
             return None
         with store.lock:
-            results = [each.body[name] for name in _RESULT_FIELDS for each in store.history.records_with(name)]
+            records = {each for name in _RESULT_FIELDS for each in store.history.records_with(name)}
             messages = store.message_data()
-        self.note_source([results, messages])
+        unsearched = [each for each in records if each.number not in self._searched]
+        self.note_source([messages, *(each.body.get(name) for each in unsearched for name in _RESULT_FIELDS)])
+        self._searched.update(each.number for each in unsearched)
         return None if self._has_source else found

@@ -34,6 +34,8 @@ function findToday(data: unknown): string | undefined {
 /** Follows where one attempt may have got today's date. */
 export class DateWatch {
   #hasSource = false;
+  /** The numbers of records, so that a long conversation searches each once. */
+  readonly #searched = new Set<number>();
 
   constructor(private readonly store: Store) {}
 
@@ -47,8 +49,13 @@ export class DateWatch {
     const { store } = this;
     const found = this.#hasSource || store.hasStartNote ? undefined : findToday(texts);
     if (found === undefined) return undefined;
-    const results = RESULT_FIELDS.flatMap((name) => store.history.recordsWith(name).map(({ body }) => body[name]));
-    this.noteSource([results, store.messageData()]);
+    const records = new Set(RESULT_FIELDS.flatMap((name) => store.history.recordsWith(name)));
+    const unsearched = [...records].filter(({ number }) => !this.#searched.has(number));
+    this.noteSource([
+      store.messageData(),
+      unsearched.map(({ body }) => RESULT_FIELDS.map((name) => body[name] ?? null)),
+    ]);
+    unsearched.forEach(({ number }) => this.#searched.add(number));
     return this.#hasSource ? undefined : found;
   }
 }
