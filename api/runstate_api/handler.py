@@ -32,7 +32,7 @@ from runstate_api.http.router import Router
 from runstate_api.http.streaming import StreamedResponse
 from runstate_api.http.urls import segments, split_target
 from runstate_api.longpoll.leader_watch import LeaderWatch
-from runstate_statemachine.core.declarations import Access
+from runstate_statemachine.core.declarations import QUERIES, Access
 from runstate_statemachine.machine import Outcome
 from runstate_statemachine.schema.errors import ApiError
 
@@ -71,6 +71,7 @@ class RequestHandler:
         self._responder = responder
         self._counters = counters
         self._leader_watch = LeaderWatch(replica)
+        self._routine_polls = {name for name, declared in QUERIES.items() if declared.routine and declared.settled}
         self._prefix = f"req_{secrets.token_hex(5)}"
         self._numbers = count(1)
         self._now = asyncio.get_running_loop().time
@@ -110,12 +111,13 @@ class RequestHandler:
             call.set_queue_limit(queue_ms)
         if (wait_ms := headers.get("X-Max-Wait-Ms")) is not None:
             call.set_wait_limit(wait_ms)
-        if (requirement := headers.get("X-Require-Leader")) is not None:
-            call.set_leader_requirement(requirement)
         # aiohttp passes the last trailer of a chunked body to the next request as a header, such as an API key.
         last = not request.keep_alive or "Transfer-Encoding" in headers or request.version <= HttpVersion10
         keep_alive = not (last or self.draining)
         endpoint = self._find(call)
+        if (requirement := headers.get("X-Require-Leader")) is not None:
+            call.set_leader_requirement(requirement, is_query=endpoint.name in QUERIES)
+        connection.set_optional(endpoint.name in self._routine_polls)
         code = ""
         self.in_flight += 1
         try:

@@ -125,6 +125,7 @@ def placeholder_query(access: Access) -> Query:
         settled=None,
         again=None,
         skip=None,
+        routine=False,
         doc="",
         handle=_never,
     )

@@ -42,8 +42,8 @@ class WritePath:
         self.authorizer = Authorizer(replica)
         self.in_flight: InFlight = {}
         self._admission = admission
-        self._rounds = SharedRounds()
-        self.parked = ParkedRequests(replica, registry, self._rounds, counters)
+        self.rounds = SharedRounds()
+        self.parked = ParkedRequests(replica, registry, self.rounds, counters)
         self.now = asyncio.get_running_loop().time
 
     def reset_deadline(self, call: Call) -> None:
@@ -96,7 +96,7 @@ class WritePath:
             <= lease.deadline_ms - self.replica.lease_now_ms()
             <= 1000 * lease.seconds * (1 - ROUTINE_USED_SHARE)
         )
-        await self._rounds.wait(hurry=not routine)
+        await self.rounds.wait(hurry=not routine)
 
     async def propose(
         self,

@@ -64,6 +64,7 @@ class Connection(asyncio.Protocol):
         "_head_timer",
         "_http",
         "_loop",
+        "_optional",
         "_read_ahead",
         "_request",
         "_unparsed",
@@ -83,6 +84,7 @@ class Connection(asyncio.Protocol):
         self._read_ahead = ReadAhead()
         self._unparsed = b""  # the start of a request that waits for its turn; reading is paused meanwhile
         self._watchers: list[Callable[[], None]] = []
+        self._optional = False
         self.transport: asyncio.Transport | None = None
         self.address = ""
         self.authenticated = False
@@ -93,6 +95,12 @@ class Connection(asyncio.Protocol):
 
     def unwatch(self, callback: Callable[[], None]) -> None:
         self._watchers.remove(callback)
+
+    def set_optional(self, optional: bool) -> None:
+        """Record whether the client can do without this connection. A full node evicts such connections first."""
+        if optional != self._optional and not self.lost:
+            self._optional = optional
+            self._all.limiter.set_optional(self, optional)
 
     @property
     def lost(self) -> bool:

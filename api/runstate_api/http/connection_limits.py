@@ -2,6 +2,9 @@
 
 When the node is full, it evicts the oldest connection that has not presented a valid API key. A flood of silent or
 unauthenticated connections therefore cannot keep workers from renewing their leases.
+
+A connection is *optional* if its last request was a routine long poll, which the SDKs can replace with periodic reads.
+At either limit, these connections are evicted before any other is evicted or rejected.
 """
 
 from __future__ import annotations
@@ -25,6 +28,7 @@ class LimitedConnection(Protocol):
     authenticated: bool
 
     def drop(self) -> None: ...
+    def reject(self, error: Exception) -> None: ...
 
 
 class ConnectionLimiter:
@@ -45,6 +49,7 @@ class ConnectionLimiter:
         self._per_address: dict[str, int] = {}
         # Oldest first. Connections that have authenticated since are skipped at eviction.
         self._unauthenticated: OrderedDict[LimitedConnection, None] = OrderedDict()
+        self._optional: dict[str, set[LimitedConnection]] = {}  # by address
 
     def add(self, connection: LimitedConnection) -> ApiError | None:
         """Count a new connection until `remove` is called. Return the error to reject it with, if any."""
@@ -52,9 +57,11 @@ class ConnectionLimiter:
         self.count += 1
         from_address = self._per_address[address] = self._per_address.get(address, 0) + 1
         if 0 < self.limit_per_address < from_address:
-            text = f"{address} has reached its limit of {self.limit_per_address} connections (connections_of_address)"
-            return ApiError(SERVICE_RATE_LIMITED, text, retry_after_ms=RETRY_MS)
-        if full and not self._evict_unauthenticated():
+            if not self._evict_optional(address):
+                limit = self.limit_per_address
+                text = f"{address} has reached its limit of {limit} connections (connections_of_address)"
+                return ApiError(SERVICE_RATE_LIMITED, text, retry_after_ms=RETRY_MS)
+        elif full and not self._evict_any():
             text = f"this node has reached its limit of {self.limit} connections; retry later or use another node"
             return ApiError(SERVICE_RATE_LIMITED, text, retry_after_ms=RETRY_MS)
         self._unauthenticated[connection] = None
@@ -64,13 +71,35 @@ class ConnectionLimiter:
         """Stop counting a closed connection."""
         self.count -= 1
         self._unauthenticated.pop(connection, None)
+        self.set_optional(connection, False)
         left = self._per_address[connection.address] - 1
         if left:
             self._per_address[connection.address] = left
         else:
             del self._per_address[connection.address]
 
-    def _evict_unauthenticated(self) -> bool:
+    def set_optional(self, connection: LimitedConnection, optional: bool) -> None:
+        """Record whether an open connection is optional."""
+        if optional:
+            self._optional.setdefault(connection.address, set()).add(connection)
+        elif of_address := self._optional.get(connection.address):
+            of_address.discard(connection)
+            if not of_address:
+                del self._optional[connection.address]
+
+    def _evict_optional(self, address: str) -> bool:
+        if address not in self._optional:
+            return False
+        connection = next(iter(self._optional[address]))
+        self.set_optional(connection, False)
+        self._unauthenticated.pop(connection, None)
+        text = "this node is at a connection limit, and needs the connection of this long poll; poll again later"
+        connection.reject(ApiError(SERVICE_RATE_LIMITED, text, retry_after_ms=RETRY_MS))
+        return True
+
+    def _evict_any(self) -> bool:
+        if self._optional:
+            return self._evict_optional(next(iter(self._optional)))
         while self._unauthenticated:
             connection, _ = self._unauthenticated.popitem(last=False)
             if not connection.authenticated:

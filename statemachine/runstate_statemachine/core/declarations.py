@@ -237,6 +237,8 @@ class Query:
         again: Builds the next request from the previous request and its unsettled response, for example to advance a
             cursor. None repeats the same request.
         skip: Advances a request from `again` past the entries up to an index, which touched none of its topics.
+        routine: The SDKs send it in the background, and no caller waits for it. It shares a ReadIndex with other
+            routine work. As a long poll, it gives way to all other requests at a node's limits.
     """
 
     name: str
@@ -251,6 +253,7 @@ class Query:
     settled: Callable[[Any], bool] | None
     again: Callable[[Any, Any], Request] | None
     skip: Callable[[View, Any, int], Any] | None
+    routine: bool
     doc: str
     handle: Callable[[Any, Any], Response]
 
@@ -327,6 +330,7 @@ def query(
     settled: Callable[[Any], bool] | None = None,
     again: Callable[[Any, Any], Request] | None = None,
     skip: Callable[[View, Any, int], Any] | None = None,
+    routine: bool = False,
 ) -> Callable[[Callable[[View, RequestT], ResponseT]], Callable[[View, RequestT], ResponseT]]:
     """Declare the decorated function as a query. `route` has the form "GET /path/{field}"."""
 
@@ -349,6 +353,7 @@ def query(
             settled=settled,
             again=again,
             skip=skip,
+            routine=routine,
             doc=doc,
             handle=handle,
         )

@@ -66,7 +66,7 @@ def test_operation_is_neither_a_get_nor_a_query(name: str) -> None:
 @pytest.mark.parametrize("name", QUERIES)
 def test_query_is_a_read_and_declares_topics_if_it_waits(name: str) -> None:
     declared = QUERIES[name]
-    assert declared.method == "GET" or declared.path.endswith(("/verify", "/poll", "/cancellations"))
+    assert declared.method == "GET" or declared.path.endswith(("/verify", "/poll", "/cancellations", "/work/watch"))
     waits = {"waitMs", "waitSeconds"} & wire_fields(declared.request).keys()
     assert bool(waits) == (declared.topics is not None)
 

@@ -548,6 +548,10 @@ export interface components {
             settleHold?: components["schemas"]["SettleHold"] | null;
             releaseHold?: components["schemas"]["ReleaseHold"] | null;
         };
+        EndedScope: {
+            scopeId: string;
+            effective: ("ACTIVE" | "CANCELLED" | "COMPLETED" | "EXPIRED") | null;
+        };
         EndedStep: {
             completeOnce?: components["schemas"]["OnceDone"];
             failOnce?: components["schemas"]["OnceTried"];
@@ -1813,6 +1817,10 @@ export interface components {
         StepsAppended: {
             lastRecord: number;
         };
+        StoppedWork: {
+            messages: components["schemas"]["Cancellation"][];
+            scopes: components["schemas"]["EndedScope"][];
+        };
         Storage: {
             now: string;
             records: number;
@@ -2203,6 +2211,11 @@ export interface components {
             name: string;
             scopeId: string;
             maxOutstanding: number;
+        };
+        WorkWatchRequest: {
+            messageIds?: string[];
+            scopeIds?: string[];
+            waitMs?: number;
         };
         Worker: {
             holder: string;
@@ -2944,6 +2957,10 @@ export interface components {
             "PATCH /work-limits/{workLimitId}": {
                 body: components["schemas"]["WorkLimitsChangeRequest"];
                 response: components["schemas"]["WorkLimitView"];
+            };
+            "POST /work/watch": {
+                body: components["schemas"]["WorkWatchRequest"];
+                response: components["schemas"]["StoppedWork"];
             };
         };
     };

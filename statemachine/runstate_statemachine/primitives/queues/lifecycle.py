@@ -425,6 +425,18 @@ def topic(message_id: str) -> Topic:
     return (MESSAGES.name, message_id)
 
 
+def cancellation_topic(message_id: str) -> Topic:
+    """Return the topic that is notified when the message is cancelled, expires or is no longer needed."""
+    return MESSAGES.name, (CANCELLED, message_id)
+
+
+def _further_topics(message: Message) -> list[tuple[str, str]]:
+    found = dispatch_topics(message)
+    if message.state in (CANCELLED, EXPIRED) or message.unneeded:
+        found.append((CANCELLED, message.id))
+    return found
+
+
 def subtree_topic(mailbox_id: str, scope_id: str) -> Topic:
     """Return the topic that is notified when a message may have become deliverable in the run or its descendants."""
     return (MESSAGES.name, subtree_place(mailbox_id, scope_id))
@@ -446,7 +458,7 @@ MESSAGES = Table(
     space=lambda m: m.space,
     weight=weight,
     size=size,
-    also=dispatch_topics,
+    also=_further_topics,
     settled=lambda m: m.ended_at_ms is not None and m.state != DEAD,
     indexes=INDEXES,
     due=(

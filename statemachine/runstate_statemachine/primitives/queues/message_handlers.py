@@ -190,10 +190,6 @@ class NackMessage(Request, frozen=True):
     cause: FailureCause | None = None
 
 
-class ListCancellations(Request, frozen=True):
-    message_ids: Annotated[list[Id], Meta(min_length=1, max_length=1_000)]
-
-
 class RenewMessage(Request, frozen=True):
     message_id: Id
     token: Token
@@ -229,17 +225,6 @@ class MessagesCompleted(Response, frozen=True):
     """The results for a prefix of the request's messages, in the same order."""
 
     messages: list[Completion]
-
-
-class Cancellation(Response, frozen=True):
-    """A message that no worker should process further. `message` is the error that a renewal would get."""
-
-    message_id: str
-    message: str
-
-
-class Cancellations(Response, frozen=True):
-    messages: list[Cancellation]
 
 
 class MessageRenewed(Response, frozen=True):
@@ -426,40 +411,14 @@ def renew(context: Context, request: RenewMessage) -> MessageRenewed:
     message = find_leased(context, request.message_id, request.token)
     runs.require_active(context, message.through)
     if (reason := cancellation_reason(context, message)) is not None:
-        raise ApiError(STALE_CLAIM, f"failed to renew the lease: {_not_needed(message, reason)}")
+        raise ApiError(STALE_CLAIM, f"failed to renew the lease: {not_needed(message, reason)}")
     lease = deliveries.renew(context, message, request.lease_seconds).lease
     assert lease is not None
     return MessageRenewed(context.lease_text(lease.deadline_ms), lease.generation)
 
 
-@query("messages.cancellations", "POST /messages/cancellations")
-def cancellations(view: View, request: ListCancellations) -> Cancellations:
-    """List those of the given messages and tasks that were cancelled or whose deadline has passed.
-
-    A worker asks about its deliveries, so that it can stop them before their next renewal. Unknown IDs are ignored.
-    From feature level 4, it also lists a delivery whose group no longer needs it, or whose own run was cancelled.
-    """
-    found = []
-    for message in map(view.rows(MESSAGES).get, request.message_ids):
-        if message is not None and runs.is_visible(view, message):
-            status = effective_status(view, message)
-            if status.state in (CANCELLED, EXPIRED):
-                found.append(Cancellation(message.id, leases.stale(_end_of_delivery(message, status)).message))
-            elif status.state == LEASED and view.feature_level >= 4 and (reason := _reason_to_stop(view, message)):
-                found.append(Cancellation(message.id, _not_needed(message, reason)))
-    return Cancellations(found)
-
-
-def _reason_to_stop(view: View, message: Message) -> str | None:
-    """A handler in a completed run may have finished it. The end of the polled run is another error."""
-    reason, all_runs = cancellation_reason(view, message), view.rows(runs.RUNS)
-    own, polled = all_runs.get(message.scope_id), all_runs.get(message.through)
-    if reason is None or own is None or polled is None or runs.effective(view, polled) != runs.ACTIVE:
-        return None
-    return None if reason == runs.ENDED_REASON and runs.effective(view, own) == runs.COMPLETED else reason
-
-
-def _not_needed(message: Message, reason: str) -> str:
+def not_needed(message: Message, reason: str) -> str:
+    """Return why a worker should stop a delivery that is still leased."""
     cause = RUN_END_TEXTS.get(reason, reason)
     return f"the {_noun(message)} is no longer needed, because {cause}; complete or nack it before the lease expires"
 
@@ -483,11 +442,11 @@ def _require_leased(view: View, message: Message) -> Message:
     """Return the message if its last delivery is still leased. Raises STALE_CLAIM."""
     status = effective_status(view, message)
     if status.state != LEASED:
-        raise leases.stale(_end_of_delivery(message, status))
+        raise leases.stale(end_of_delivery(message, status))
     return message
 
 
-def _end_of_delivery(message: Message, status: MessageStatus) -> str:
+def end_of_delivery(message: Message, status: MessageStatus) -> str:
     """Return why the last delivery of a message is no longer leased."""
     noun = _noun(message)
     if status.state == CANCELLED:
