@@ -131,12 +131,13 @@ class PrivateLoop:
         self._background.add(task)
         task.add_done_callback(self._background.discard)
 
-    def spawn_daemon(self, call: Call[Any]) -> None:
+    def spawn_daemon(self, call: Call[Any]) -> asyncio.Task[Any]:
         """Like `spawn`, but shutdown cancels the task without waiting for it to finish."""
         task = self.loop.create_task(call)
         self._daemons.add(task)
         task.add_done_callback(self._daemons.discard)
         task.add_done_callback(_log_failure)
+        return task
 
     async def pause(self, seconds: float) -> None:
         """Sleep before a retry. `drain` ends the sleep, so that the request gets another attempt before shutdown."""

@@ -59,7 +59,7 @@ class LeaseRenewer:
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = 0.0
         self._batches = True
-        self._cancellations = CancellationPoller(transport, self._apply_outcome)
+        self._cancellations: dict[str, CancellationPoller] = {}
         self._tasks: set[asyncio.Task[None]] = set()
 
     def __len__(self) -> int:
@@ -69,11 +69,17 @@ class LeaseRenewer:
         """Return whether a tracked lease has this identity, or includes that grant. Takes linear time."""
         return any(lease.identity == identity or identity[0] in lease.grant_ids for lease in self._deadlines)
 
+    def cancellations(self, space_id: str) -> CancellationPoller:
+        """Return the object that watches the client's deliveries and runs in a space."""
+        if space_id not in self._cancellations:
+            self._cancellations[space_id] = CancellationPoller(self.transport, space_id, self._apply_outcome)
+        return self._cancellations[space_id]
+
     def begin(self, lease: Lease) -> Lease:
         """Start renewing a lease."""
         self._renewing.add(lease)
         if lease.message_id is not None:
-            self._cancellations.add(lease)
+            self.cancellations(lease.space_id).add(lease)
         self._watch(lease)
         self._schedule_next(lease)
         return lease
@@ -100,7 +106,8 @@ class LeaseRenewer:
     def untrack(self, lease: Lease) -> None:
         """Stop renewing and monitoring a lease. During a release, the response shows whether it was lost."""
         self._renewing.discard(lease)
-        self._cancellations.discard(lease)
+        if lease.message_id is not None:
+            self.cancellations(lease.space_id).discard(lease)
         self._deadlines.discard(lease)
         self._due.discard(lease)
 

@@ -113,6 +113,7 @@ class HttpClient:
         self._silence_seconds = PATIENT_SILENCE_SECONDS if patient else SILENCE_SECONDS
         self._tls: ssl.SSLContext | None = None
         self._current: dict[str, _Pool] = {}  # by URL
+        self._optional: dict[str, _Pool] = {}  # the same for optional requests
         self._pools: set[_Pool] = set()  # current and retired
         self._closing: set[asyncio.Task[None]] = set()
         self.closed = False
@@ -128,24 +129,29 @@ class HttpClient:
         headers: Mapping[str, str],
         data: bytes | None,
         within_seconds: float,
+        *,
+        optional: bool = False,
     ) -> Response:
         """Send one request to the node at `url`. `target` is the percent-encoded path and query.
 
+        An `optional` request shares no connection with other requests, because a full node closes its connection.
         Raises NotSent or NoResponse, with a message suitable for users.
         """
         if self.closed:
             raise NotSent("the client is closed")
-        pool = self._current.get(url) or self._open(url)
+        current = self._optional if optional else self._current
+        if (pool := current.get(url)) is None:
+            pool = current[url] = self._open(url)
         pool.requests += 1
         try:
             return await self._request(pool, method, url + target, headers, data, within_seconds)
         except NoResponse:
-            if self._current.get(url) is pool:
-                del self._current[url]
+            if current.get(url) is pool:
+                del current[url]
             raise
         finally:
             pool.requests -= 1
-            if not pool.requests and self._current.get(url) is not pool:
+            if not pool.requests and current.get(url) is not pool:
                 self._discard(pool)
 
     def retire(self, url: str) -> None:
@@ -219,7 +225,7 @@ class HttpClient:
             auto_decompress=False,
             skip_auto_headers=("Accept-Encoding", "Accept", "Content-Type"),
         )
-        pool = self._current[url] = _Pool(session, proxy)
+        pool = _Pool(session, proxy)
         self._pools.add(pool)
         return pool
 
@@ -242,6 +248,7 @@ class HttpClient:
         """Close all connections and reject further requests."""
         self.closed = True
         self._current.clear()
+        self._optional.clear()
         for pool in list(self._pools):
             self._discard(pool)
         await asyncio.gather(*self._closing)
@@ -258,6 +265,7 @@ class HttpClient:
                 os.close(inherited.detach())
         kept = self._pools, self._closing
         self._current, self._pools, self._closing = {}, set(), set()
+        self._optional = {}
         return kept
 
 

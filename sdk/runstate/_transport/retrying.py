@@ -179,6 +179,16 @@ class Transport:
                 task.cancel()
             await asyncio.gather(*sent, return_exceptions=True)
 
+    async def watch(self, path: str, body: Body, *, long_poll_seconds: float, within_seconds: float) -> Reply:
+        """Send a read-only long poll that the client can do without. It is not retried if a node has no room for it.
+
+        It goes to a follower, which spares the leader the request and keeps the poll open through an election.
+        """
+        self._require_open()
+        attempts = self._prepare("POST", path, body, None, long_poll_seconds)
+        attempts.make_optional()
+        return await attempts.run(within_seconds, FIRST_ATTEMPT_SECONDS, math.inf, self._endpoints.pick_follower())
+
     def _pick_other(self, slow: list[Endpoint]) -> Endpoint | None:
         """Record that these nodes keep a renewal waiting, and return another one if there is any."""
         for endpoint in slow:
@@ -318,6 +328,12 @@ class _RetryLoop:
         self._time = asyncio.get_running_loop().time
         self.endpoint: Endpoint | None = None  # of the attempt in flight
         self.is_new_work = False
+        self._is_optional = False
+
+    def make_optional(self) -> None:
+        """See `Transport.watch`."""
+        self._is_optional = True
+        self._send = self._resend = partial(self._http.send, optional=True)
 
     async def run(
         self, within_seconds: float, attempt_seconds: float, busy_until: float, first: Endpoint | None = None
@@ -405,7 +421,8 @@ class _RetryLoop:
         """Return the headers that limit how long a node holds an attempt. `poll_seconds` remain of the long poll."""
         queue_ms = min(self._queue_ms, int((within_seconds - poll_seconds) * QUEUE_SHARE * 1000))
         headers = {"X-Max-Queue-Ms": str(max(queue_ms, 1))}
-        if self._long_poll_seconds and self._config.retries is None:  # limited retries could run out in an election
+        # Limited retries could run out in an election.
+        if self._is_optional or (self._long_poll_seconds and self._config.retries is None):
             headers["X-Require-Leader"] = "true"
         if poll_seconds < self._long_poll_seconds:  # a retry must have the same body, so a header shortens it
             headers["X-Max-Wait-Ms"] = str(math.ceil(poll_seconds * 1000))
@@ -443,6 +460,8 @@ class _RetryLoop:
         endpoint.leaving = response.status == 503 and _REMOVED in response_error(response).message
         if members := response.headers.get("X-Raft-Members"):
             self._endpoints.record_members(endpoint, members, current=response.status < 300)
+        if response.status == 429 and self._is_optional:
+            return response  # the node may still have room for the client's other requests
         if response.status == 429 and (rejection := response_error(response)).code == SHED_CODE:
             self._endpoints.shed_at = self._time()
             self._in_doubt |= number > 1  # from an earlier request with this key

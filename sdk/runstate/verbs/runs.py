@@ -29,6 +29,7 @@ from runstate._runtime.loop import PrivateLoop, private_loop, run_sync
 from runstate._runtime.reporting import report_once
 from runstate._runtime.single_flight import SingleFlightCache
 from runstate._runtime.timestamps import parse_deadline
+from runstate._session.cancellations import CancellationPoller, WatchedRun
 from runstate._session.session import Space
 from runstate._transport.encoding import drop_none, quote_segment
 from runstate.errors import ConfigError, ConflictError, NotFoundError, RunstateError, StoppedError
@@ -41,6 +42,7 @@ from runstate.verbs.context import RunContext, RunInfo, context
 T = TypeVar("T")
 
 POLL_INTERVAL_SECONDS = 5.0
+WATCH_AFTER_SHARE = 0.2  # of that interval; the run is joined by then, and most calls have ended
 _ID_SHAPE = re.compile(r"scp_[0-9a-f]+")
 
 USE: ContextVar[Use[Any] | None] = call_variable("runstate_use", None)
@@ -109,6 +111,11 @@ class _CachedRun:
         self.info: RunInfo | None = None
         self.flag = Flag()
         self.end_requested = False
+
+    def note_state(self, effective: str | None) -> None:
+        """Set the flag unless the run is active. None means that the run has been purged."""
+        if effective != "ACTIVE":
+            self.flag.set(StoppedError("it has been purged" if effective is None else f"it is {effective.lower()}"))
 
 
 class Run:
@@ -251,7 +258,7 @@ class Run:
         info = run_info(found)
         if self._reopens:
             self._cached().info = info  # before the signal, so that no caller sees an ended run without its identity
-            self._note_state(found)
+            self._cached().note_state(found["effective"])
         return info
 
     async def _open(self, id: str) -> Mapping[str, Any]:
@@ -331,7 +338,7 @@ class Run:
         info = self._cached().info
         if info is None or not is_missing_run(error, info.id):
             return False
-        self.mark_stopped(StoppedError("it has been purged"))
+        self._cached().note_state(None)
         return True
 
     async def context(self) -> RunContext:
@@ -380,16 +387,33 @@ class Run:
                 self._active_calls[home] -= 1
 
     async def _poll(self) -> None:
-        """Refresh the run's state periodically, until it ends or no call is in progress."""
+        """Watch the run until it ends or no call is in progress. Read its state while no long poll covers it."""
         while True:
-            await asyncio.sleep(POLL_INTERVAL_SECONDS)
+            await asyncio.sleep(POLL_INTERVAL_SECONDS * WATCH_AFTER_SHARE)
+            poller = self._watch()
+            await asyncio.sleep(POLL_INTERVAL_SECONDS * (1 - WATCH_AFTER_SHARE))
             # An idle client may have no settings left, which `_cached` needs.
             ended = self._active_calls[private_loop()] and self._cached().flag.is_set()
             with self._lock:
                 if ended or not self._active_calls[private_loop()]:
                     self._polling_loop = None
                     return
-            await self._refresh()
+            if poller is None or not poller.covers_run(self._cached()):
+                await self._refresh()
+
+    def _watch(self) -> CancellationPoller | None:
+        """If a call is in progress, add the run to the client's poller and return the poller."""
+        home = private_loop()
+        calls = self._active_calls
+        if not calls[home]:
+            return None
+        cached = self._cached()
+        if cached.info is None:
+            return None
+        watched = WatchedRun(cached.info.id, lambda: calls[home] > 0 and not cached.flag.is_set(), cached.note_state)
+        poller = self.space.leases.cancellations(self.space.id)
+        poller.add_run(cached, watched)
+        return poller
 
     async def _refresh(self) -> None:
         """Read the run's state, and set the signal if it has ended."""
@@ -402,11 +426,7 @@ class Run:
             if not self.note_if_purged(error):
                 logger.debug("failed to read the run's state: %s", error)
         else:
-            self._note_state(found)
-
-    def _note_state(self, found: Mapping[str, Any]) -> None:
-        if found["effective"] != "ACTIVE":
-            self.mark_stopped(StoppedError(f"it is {found['effective'].lower()}"))
+            cached.note_state(found["effective"])
 
 
 class _Borrowed(Run):

@@ -167,10 +167,10 @@ def long_reply():
 def test_a_settlement_shares_the_request_of_its_record(world, monkeypatch, respond, body):
     batches, send = [], HttpClient.send
 
-    async def noting(self, method, url, target, headers, data, *rest):
+    async def noting(self, method, url, target, headers, data, *rest, **options):
         if target.endswith("/batch"):
             batches.append({each["path"].rpartition("/")[2] for each in json.loads(data)["operations"]})
-        return await send(self, method, url, target, headers, data, *rest)
+        return await send(self, method, url, target, headers, data, *rest, **options)
 
     async def program():
         await world.post(body=body)

@@ -18,6 +18,8 @@ export const timings = {
   runPollMs: 5000,
   /** The interval between checks whether running jobs were cancelled. */
   cancellationPollMs: 1500,
+  /** How long an open long poll for cancellations is kept, because replacing it costs a new connection. */
+  replaceWatchMs: 5000,
   /** The interval between checks whether a durable job can pause. */
   pauseCheckMs: 500,
   /** The interval between reads of a durable job's messages while it waits for other jobs. */

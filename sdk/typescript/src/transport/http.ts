@@ -65,6 +65,8 @@ export interface HttpRequest {
   timeoutMs: number;
   /** Whether the node may hold the request, so that its timeout is too long to notice a silent host. */
   isLongPoll?: boolean;
+  /** An optional request shares no connection with other requests, because a full node closes its connection. */
+  isOptional?: boolean | undefined;
   signal: AbortSignal | undefined;
 }
 
@@ -100,7 +102,8 @@ export class HttpClient {
   async send(attempt: HttpRequest): Promise<Response> {
     attempt.signal?.throwIfAborted();
     if (this.closed) throw new NotSent('the client is closed');
-    const pool = this.#pools.get(attempt.url) ?? this.#open(attempt.url);
+    const key = attempt.isOptional ? `optional ${attempt.url}` : attempt.url;
+    const pool = this.#pools.get(key) ?? this.#open(key, attempt.url);
     pool.requests++;
     try {
       const response = await outsideCalls(() => this.#exchange(pool, attempt)); // later calls reuse the socket
@@ -109,10 +112,10 @@ export class HttpClient {
     } catch (error) {
       if (error instanceof AttemptError) pool.silence.recordNoResponse();
       // Behind a load balancer, any idle connection may lead to the node that has just failed.
-      if (error instanceof NoResponse && this.#pools.get(attempt.url) === pool) this.#pools.delete(attempt.url);
+      if (error instanceof NoResponse && this.#pools.get(key) === pool) this.#pools.delete(key);
       throw error;
     } finally {
-      if (--pool.requests === 0 && this.#pools.get(attempt.url) !== pool) pool.agent.destroy();
+      if (--pool.requests === 0 && this.#pools.get(key) !== pool) pool.agent.destroy();
     }
   }
 
@@ -131,7 +134,7 @@ export class HttpClient {
     this.#pools.clear();
   }
 
-  #open(url: string): Pool {
+  #open(key: string, url: string): Pool {
     const secure = new URL(url).protocol === 'https:';
     // Some proxies, such as tinyproxy, close the connection after each relayed response without announcing it.
     const options = { keepAlive: secure || !(url in this.#proxies), timeout: IDLE_MS };
@@ -140,7 +143,7 @@ export class HttpClient {
       ? new (url in this.#proxies ? TunnelAgent : https.Agent)({ ...options, secureContext: this.#secureContext })
       : new http.Agent(options);
     const pool = { agent, requests: 0, silence: new SilenceCheck() };
-    this.#pools.set(url, pool);
+    this.#pools.set(key, pool);
     return pool;
   }
 

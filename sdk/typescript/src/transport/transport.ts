@@ -84,6 +84,8 @@ interface Encoded {
   data: string | undefined;
   key: string | undefined;
   isNewWork?: boolean;
+  /** See `Transport.watch`. */
+  isOptional?: boolean;
 }
 
 /** The node of a request's attempt in flight. A caller can also set it, to choose the node of the first attempt. */
@@ -183,6 +185,17 @@ export class Transport {
     }
   }
 
+  /**
+   * Sends a read-only long poll that the client can do without. It is not retried if a node has no room for it.
+   *
+   * It goes to a follower, which spares the leader the request and keeps the poll open through an election.
+   */
+  async watch({ method, path, body }: Operation, options: SendOptions): Promise<Reply> {
+    this.#requireActive(options.signal);
+    const request = { method, path, data: encodeBody(body), key: undefined, isOptional: true };
+    return this.#send(request, options, { endpoint: this.#endpoints.pickFollower() });
+  }
+
   /** Records that these nodes keep a renewal waiting, and returns another one if there is any. */
   #pickOther(routes: Route[]): Endpoint | undefined {
     const slow = new Set(routes.flatMap(({ endpoint }) => endpoint ?? []));
@@ -221,7 +234,7 @@ export class Transport {
   }
 
   async #send(
-    { method, path, data, key, isNewWork }: Encoded,
+    { method, path, data, key, isNewWork, isOptional }: Encoded,
     options: SendOptions,
     route: Route = {},
   ): Promise<Reply> {
@@ -232,7 +245,7 @@ export class Transport {
       'user-agent': `runstate-cluster-sdk/${VERSION} node/${process.versions.node}`,
       ...(data !== undefined && { 'content-type': 'application/json' }),
       // Limited retries could run out in an election.
-      ...(holdMs > 0 && this.#config.retries === Infinity && { 'x-require-leader': 'true' }),
+      ...(holdMs > 0 && (isOptional || this.#config.retries === Infinity) && { 'x-require-leader': 'true' }),
     };
 
     // A short first attempt leaves time for another node. Without retries, it would only fail a slow request.
@@ -275,9 +288,12 @@ export class Transport {
         headers['idempotency-key'] = key;
         headers['idempotency-attempt'] = `${this.keys.attempt(key)}`;
       }
-      const attempt = { url: endpoint.url, method, path, headers, data, timeoutMs, isLongPoll: holdMs > 0, signal };
+      // Optional polls have pauses between them, so a check for silence would cost each a connection.
+      const isLongPoll = holdMs > 0 && !isOptional;
+      const attempt = { url: endpoint.url, method, path, headers, data, timeoutMs, isLongPoll, isOptional, signal };
       route.endpoint = endpoint;
       const outcome = await this.#attempt(endpoint, inDoubt, key, () => {
+        if (isOptional) return this.#http.send(attempt).then(throwIfRefused);
         if (coalesce) return this.#coalescer.send(attempt);
         return batchable ? this.#coalescer.sendAlone(attempt) : this.#http.send(attempt);
       });
@@ -458,6 +474,12 @@ export function encodeBody(body: unknown): string {
 /** Whether a node has rejected the connection, as it does at its connection limit. Another node may have room. */
 function isFull(response: Response): boolean {
   return isShed(response) && header(response, 'connection')?.toLowerCase() === 'close';
+}
+
+/** A refusal of an optional request is no failure of the node, which may still have room for other requests. */
+function throwIfRefused(response: Response): Response {
+  if (response.status === 429) throw responseError(response);
+  return response;
 }
 
 /** Returns the wait before a shed request is sent again: `Retry-After` with jitter. */

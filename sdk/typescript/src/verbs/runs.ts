@@ -6,6 +6,7 @@
  */
 
 import { ConflictError, StoppedError } from '../errors.js';
+import { pollerOf } from '../operations/consuming/cancellations.js';
 import { callingJob } from '../operations/job-context.js';
 import { isMissingRun, purgeRun } from '../operations/purges.js';
 import { callStorage } from '../runtime/call-state.js';
@@ -20,6 +21,8 @@ import type { Space } from '../session/space.js';
 import type { Wire } from '../transport/routes.js';
 import { contexts, type RunInfo } from './context.js';
 import { isStable, openRun, type Origin } from './run-origins.js';
+
+const WATCH_AFTER_SHARE = 0.2; // of the interval between reads; the run is joined by then, and most calls have ended
 
 /** The run of the innermost `use`. */
 export const usedRun = callStorage<Run>();
@@ -216,18 +219,41 @@ export class Run {
       const found = reference.deref();
       if (found === undefined) return undefined;
       found.#polling = found.#activeCalls > 0;
-      return found.#polling ? found.#refresh().then(() => true) : undefined;
+      return found.#polling ? found.#refresh({ unlessCovered: true }).then(() => true) : undefined;
+    };
+    const watchIfActive = (): void => {
+      const found = reference.deref();
+      if (found !== undefined && found.#activeCalls > 0) found.#watch();
     };
     void detach(async () => {
-      do await sleep(timings.runPollMs);
-      while (await pollIfActive());
+      do {
+        await sleep(timings.runPollMs * WATCH_AFTER_SHARE);
+        watchIfActive();
+        await sleep(timings.runPollMs * (1 - WATCH_AFTER_SHARE));
+      } while (await pollIfActive());
     });
   }
 
-  async #refresh(): Promise<void> {
+  /** Adds the run to the client's long poll, for as long as calls are in progress. */
+  #watch(): void {
+    try {
+      const joined = this.#joined;
+      if (joined.info === undefined) return;
+      pollerOf(this.space).addRun(joined, {
+        id: joined.info.id,
+        isInUse: () => this.#activeCalls > 0 && !joined.ended.signal.aborted,
+        onEnd: (state) => this.#stop(joined, state === null ? 'it has been purged' : `it is ${state.toLowerCase()}`),
+      });
+    } catch (error) {
+      debug('failed to watch the run: %s', error); // `configure` can make the settings invalid during a call
+    }
+  }
+
+  async #refresh({ unlessCovered = false } = {}): Promise<void> {
     try {
       const joined = this.#joined;
       if (joined.info === undefined || joined.ended.signal.aborted) return;
+      if (unlessCovered && pollerOf(this.space).coversRun(joined)) return;
       const { effective } = await this.space.call('GET /scopes/{scopeId}', { params: { scopeId: joined.info.id } });
       if (effective !== 'ACTIVE') this.#stop(joined, `it is ${effective.toLowerCase()}`);
     } catch (error) {
