@@ -1,7 +1,7 @@
-"""A simulated agent: the requests of an SDK process that holds a claim, serves an empty queue and makes calls.
+"""A simulated agent: the requests of a worker process that runs one long job, and makes calls from its handler.
 
 The call is that of a function under `@once`, `@limit` and `@budget`, once the SDK has looked up their names.
-tests/bench/test_agents.py compares the requests with those of the real SDK.
+tests/bench/test_agents.py compares the requests with those of both real SDKs.
 """
 
 import asyncio
@@ -15,11 +15,10 @@ from typing import Any
 from chaos.harness.http import call
 from ops.bench.agents.transport import RequestFailed, Tally, Transport
 from runstate._operations.acquire import LEASE_SECONDS
-from runstate._operations.consuming.intake import POLL_SHARE
+from runstate._session import cancellations
 from runstate._session.lease import VALID_SHARE
-from runstate._session.lease_renewer import RENEW_SHARE
+from runstate._session.lease_renewer import BATCH_WINDOW_SHARE, RENEW_SHARE
 from runstate.config import DEFAULT_TIMEOUT_SECONDS
-from runstate.verbs.queues.worker import WAIT_MS
 
 RESULT = "x" * 98  # 100 characters of JSON
 _FINGERPRINT = "py1:5f5b93223bdd3753:23f88f28f8179684:3bd03db7,c067772e,7572767d,8fc73514:ab8d1b05:5a65169d:bb66e8e2"
@@ -28,10 +27,10 @@ _PAUSE_SECONDS = 1.0  # after an error
 
 @dataclass(frozen=True)
 class Timing:
-    """The length of the claim's lease and of the longest poll. The defaults are the SDK's."""
+    """The length of the job's lease, and the range of the lengths of long polls. The defaults are the SDK's."""
 
     lease_seconds: int = LEASE_SECONDS
-    poll_seconds: float = WAIT_MS / 1000
+    poll_seconds: tuple[float, float] = cancellations.POLL_SECONDS
 
 
 @dataclass(frozen=True)
@@ -62,44 +61,31 @@ class Agent:
 
     def __init__(self, name: str, shared: Shared, timing: Timing, tally: Tally) -> None:
         self.transport = Transport(shared.urls, shared.space_path, shared.api_key, tally)
-        self.holds_claim = asyncio.Event()
+        self.has_job = asyncio.Event()
         self._name = name
         self._shared = shared
         self._timing = timing
         self._tally = tally
         self._holder = {"scopeId": shared.run, "holder": name, "holderSession": secrets.token_hex(8)}
         self._acknowledging: asyncio.Task[None] | None = None
+        self._message_id = ""
 
-    async def hold_claim(self) -> None:
-        """Hold a claim until cancelled. After losing it, take another."""
-        time, seconds = asyncio.get_running_loop().time, self._timing.lease_seconds
+    async def work(self) -> None:
+        """Run a job until cancelled. After losing its lease, take another."""
         while True:
-            key, sent_at = f"{self._name}-{secrets.token_hex(4)}", time()
+            sent_at = asyncio.get_running_loop().time()
             try:
-                claim = await self._post("/claims", {"key": key, **self._holder, "leaseSeconds": seconds})
+                job = await self._take_job()
             except RequestFailed as error:
                 await self._back_off(error)
                 continue
-            self.holds_claim.set()
-            await self._renew_until_lost(f"/claims/{key}/renew", claim["token"], sent_at)
+            self._message_id = job["messageId"]
+            self.has_job.set()
+            async with asyncio.TaskGroup() as group:
+                watching = group.create_task(self._watch())
+                await self._renew_until_lost(f"/messages/{self._message_id}/renew", job["token"], sent_at)
+                watching.cancel()
             self._tally.lost_leases += 1
-
-    async def wait_for_work(self) -> None:
-        """Long-poll the empty queue until cancelled."""
-        admit = {
-            **self._holder,
-            "leaseSeconds": LEASE_SECONDS,
-            "includeDescendants": True,
-            "maxTasks": 1,
-            "mailboxId": self._shared.queue,
-        }
-        while True:
-            seconds = self._timing.poll_seconds * random.uniform(*POLL_SHARE)
-            body, key = {**admit, "waitMs": round(1000 * seconds)}, self.transport.keys.new()
-            try:
-                await self.transport.post("/tasks/admit-many", body, key, long_poll_seconds=seconds)
-            except RequestFailed as error:
-                await self._back_off(error)
 
     async def call(self) -> bool:
         """Make one decorated call with a new argument, and return whether it succeeded."""
@@ -115,7 +101,14 @@ class Agent:
         begin = [
             {"once": {"key": key, "leaseSeconds": LEASE_SECONDS, "fingerprint": _FINGERPRINT}},
             {"quota": {"allowanceId": shared.quota, "units": 1}},
-            {"budget": {"budgetId": shared.budget, "amount": "0.02", "settleBy": settle_by}},
+            {
+                "budget": {
+                    "budgetId": shared.budget,
+                    "amount": "0.02",
+                    "settleBy": settle_by,
+                    "messageId": self._message_id,
+                }
+            },
         ]
         once, _, budget = _results(await self._post("/calls/begin", {**self._holder, "steps": begin}), begin)
         reservation = budget["reservationId"]
@@ -126,11 +119,44 @@ class Agent:
         ]
         _results(await self._post("/calls/end", {"steps": end}), end)
 
+    async def _take_job(self) -> Any:
+        """Send a job to the shared queue, and return the delivery of the first job there."""
+        shared = self._shared
+        await self._post(
+            "/tasks",
+            {"scopeId": shared.run, "mailboxId": shared.queue, "taskKey": secrets.token_hex(16), "input": RESULT},
+        )
+        admit = {
+            **self._holder,
+            "mailboxId": shared.queue,
+            "leaseSeconds": self._timing.lease_seconds,
+            "includeDescendants": True,
+        }
+        if (job := await self._post("/tasks/admit", admit)) is None:
+            raise RequestFailed("the queue had no job")
+        return job
+
+    async def _watch(self) -> None:
+        """Keep a long poll open for the end of the job or the run.
+
+        A failure counts as an error, because the SDKs
+        would then send the periodic reads, which this agent does not.
+        """
+        while True:
+            await asyncio.sleep(cancellations.INTERVAL_SECONDS * random.random())
+            seconds = random.uniform(*self._timing.poll_seconds)
+            body = {"messageIds": [self._message_id], "scopeIds": [self._shared.run], "waitMs": round(1000 * seconds)}
+            try:
+                await self.transport.post("/work/watch", body, None, cancellations.TIMEOUT_SECONDS, seconds)
+            except RequestFailed as error:
+                await self._back_off(error)
+
     async def _renew_until_lost(self, path: str, token: str, renewed_at: float) -> None:
         """Return when the cluster rejects a renewal, or when the SDK would stop trusting the lease."""
         time, seconds = asyncio.get_running_loop().time, self._timing.lease_seconds
         while True:
-            await asyncio.sleep(renewed_at + seconds * RENEW_SHARE * random.uniform(0.8, 1.0) - time())
+            share = RENEW_SHARE * random.uniform(0.8, 1.0) - BATCH_WINDOW_SHARE * random.random()
+            await asyncio.sleep(renewed_at + seconds * share - time())
             sent_at = time()
             if (left := renewed_at + seconds * VALID_SHARE - sent_at) <= 0:
                 return

@@ -1,7 +1,8 @@
-"""Find the highest call rate that one cluster sustains with 5,000 agents, and kill its leader under them."""
+"""Find the highest call rate that one cluster sustains with 5,000 working agents, and kill its leader under them."""
 
 import asyncio
 import math
+import statistics
 import sys
 import time
 from collections.abc import Callable, Coroutine, Sequence
@@ -44,8 +45,8 @@ class Plan:
         return self.agents * calls_per_minute / 60
 
 
-FULL = Plan(5_000, Timing(), (1, 2, 3, 4, 6, 8, 12, 16), step_seconds=18, failover_seconds=35)
-QUICK = Plan(30, Timing(lease_seconds=3, poll_seconds=1), (30, 60), step_seconds=1, failover_seconds=4)
+FULL = Plan(5_000, Timing(), (1, 2, 3, 4, 6, 8, 12, 16), step_seconds=30, failover_seconds=35)
+QUICK = Plan(30, Timing(lease_seconds=3, poll_seconds=(0.8, 1.0)), (30, 60), step_seconds=1, failover_seconds=4)
 
 
 def measure(bench: Bench) -> list[Figure]:
@@ -64,7 +65,11 @@ def measure(bench: Bench) -> list[Figure]:
 
 @dataclass(frozen=True)
 class Step:
-    """What happened at one call rate. CPU use is in cores, and memory is in bytes at the end of the step."""
+    """What happened at one call rate.
+
+    CPU use is in cores, and `follower_cpu` is the followers' mean. Memory and connections are those of the node that
+    has the most at the end of the step.
+    """
 
     calls_per_minute: float
     rate: float
@@ -72,10 +77,11 @@ class Step:
     errors: int
     lost_leases: int
     elections: int
+    busiest_cpu: float
     leader_cpu: float
     follower_cpu: float
     generator_cpu: float
-    leader_memory: int
+    memory: int
     connections: float
 
     def meets(self, p99_ms: float) -> bool:
@@ -84,14 +90,15 @@ class Step:
         return is_fast and not (self.errors or self.lost_leases or self.elections)
 
     def figures(self) -> list[Figure]:
-        step = f"{self.rate:,.0f} calls/s ({self.calls_per_minute:g}/min per agent)" if self.calls else "Idle"
+        step = f"{self.rate:,.0f} calls/s ({self.calls_per_minute:g}/min per agent)" if self.calls else "No calls"
         latencies = [("Median", 0.5), ("p99", 0.99)] if self.calls else []
         return [
+            _figure("Busiest node's CPU", "%", 100 * self.busiest_cpu, step=step),
             _figure("Leader CPU", "%", 100 * self.leader_cpu, step=step),
             _figure("CPU per follower", "%", 100 * self.follower_cpu, step=step),
             _figure("Generator CPU", "%", 100 * self.generator_cpu, step=step),
-            _figure("Leader memory", "MB", self.leader_memory / 1e6, step=step),
-            _figure("Leader connections", "", self.connections, step=step),
+            _figure("Most memory", "MB", self.memory / 1e6, step=step),
+            _figure("Most connections", "", self.connections, step=step),
             _figure("Errors", "", self.errors, step=step),
             _figure("Lost leases", "", self.lost_leases, step=step),
             _figure("Elections", "", self.elections, step=step),
@@ -100,7 +107,8 @@ class Step:
 
 
 async def _raise_rate(cluster: LocalCluster, plan: Plan) -> list[Figure]:
-    rates, empty_memory = iter(plan.calls_per_minute), _memory(cluster.leader_pid())
+    rates = iter(plan.calls_per_minute)
+    empty_memory = max(map(_memory, cluster.pids()))
     async with connected_swarm(_shared(cluster), plan.agents, plan.timing) as swarm:
         steps = [idle := await _run_step(cluster, swarm, plan, 0)]
         records = []  # after each step that passed; after another, the cluster may have no leader to ask
@@ -111,11 +119,11 @@ async def _raise_rate(cluster: LocalCluster, plan: Plan) -> list[Figure]:
             steps.append(await _run_step(cluster, swarm, plan, calls_per_minute))
     best = next((step for step in reversed(steps) if step.meets(P99_MAX_MS)), idle)
     figures = [
-        _figure("Leader CPU per idle agent and second", "µs", 1e6 * idle.leader_cpu / plan.agents),
-        _figure("Leader memory per idle agent", "kB", (idle.leader_memory - empty_memory) / plan.agents / 1000),
+        _figure("Busiest node's CPU per agent and second, without calls", "µs", 1e6 * idle.busiest_cpu / plan.agents),
+        _figure("Most memory of a node per agent", "kB", (idle.memory - empty_memory) / plan.agents / 1000),
     ]
     if best.calls:
-        label = f"Decorated calls with {plan.agents:,} agents, at a p99 within {P99_MAX_MS / 1000:g} s"
+        label = f"Decorated calls with {plan.agents:,} working agents, at a p99 within {P99_MAX_MS / 1000:g} s"
         figures += [
             _figure(label, "/s", best.rate, headline=True),
             _figure("Further leader CPU per call", "ms", 1000 * (best.leader_cpu - idle.leader_cpu) / best.rate),
@@ -128,15 +136,16 @@ async def _raise_rate(cluster: LocalCluster, plan: Plan) -> list[Figure]:
 async def _run_step(cluster: LocalCluster, swarm: Swarm, plan: Plan, calls_per_minute: float) -> Step:
     tally, rate = swarm.tally, plan.rate(calls_per_minute)
     errors, lost_leases = tally.errors.total(), tally.lost_leases
-    term, node, leader = await asyncio.to_thread(lambda: (cluster.term(), cluster.leader(), cluster.leader_pid()))
-    followers = [pid for pid in cluster.pids() if pid != leader]
+    term = await asyncio.to_thread(cluster.term)
+    leader = await asyncio.to_thread(cluster.leader_pid)
+    pids = [leader, *(pid for pid in cluster.pids() if pid != leader)]
 
     def clocks() -> tuple[float, ...]:
-        return time.perf_counter(), cpu_seconds([leader]), cpu_seconds(followers) / len(followers), time.process_time()
+        return time.perf_counter(), time.process_time(), *(cpu_seconds([pid]) for pid in pids)
 
     before = clocks()
     calls = await swarm.call(rate, plan.step_seconds)
-    seconds, leader_cpu, follower_cpu, generator_cpu = (now - then for now, then in zip(clocks(), before, strict=True))
+    seconds, generator_cpu, *nodes_cpu = (now - then for now, then in zip(clocks(), before, strict=True))
     step = await asyncio.to_thread(
         lambda: Step(
             calls_per_minute,
@@ -145,11 +154,12 @@ async def _run_step(cluster: LocalCluster, swarm: Swarm, plan: Plan, calls_per_m
             errors=tally.errors.total() - errors,
             lost_leases=tally.lost_leases - lost_leases,
             elections=cluster.term() - term,
-            leader_cpu=leader_cpu / seconds,
-            follower_cpu=follower_cpu / seconds,
+            busiest_cpu=max(nodes_cpu) / seconds,
+            leader_cpu=nodes_cpu[0] / seconds,
+            follower_cpu=statistics.mean(nodes_cpu[1:]) / seconds,
             generator_cpu=generator_cpu / seconds,
-            leader_memory=_memory(leader),
-            connections=cluster.metric("runstate_connections", [node]),
+            memory=max(map(_memory, pids)),
+            connections=max(cluster.metric("runstate_connections", [node]) for node in cluster.nodes),
         )
     )
     print(f"  {rate:.0f} calls/s: {'passed' if step.meets(P99_MAX_MS) else 'missed'}; {tally}", file=sys.stderr)

@@ -19,9 +19,8 @@ from typing import Any
 
 from ops.bench.agents.agent import Agent, Shared, Timing
 from ops.bench.agents.transport import Tally
-from runstate._operations.consuming.intake import POLL_SHARE
 
-_FILES_PER_AGENT = 4  # after a failover, an agent has connections to two nodes
+_FILES_PER_AGENT = 4  # for renewals, the long poll and calls, and one more after a failover
 _JOIN_SECONDS = 60.0
 _SWEEP_SECONDS = 5.0
 
@@ -49,15 +48,15 @@ class Swarm:
     async def join(self) -> None:
         """Start the agents over the length of one long poll, so that their polls end at an even rate."""
         self._start(self._close_idle_connections())
-        mean_poll_seconds = self._timing.poll_seconds * statistics.mean(POLL_SHARE)
+        mean_poll_seconds = statistics.mean(self._timing.poll_seconds)
         for number, agent in enumerate(self.agents):
             self._start(self._live(agent, number / len(self.agents) * mean_poll_seconds))
         try:
-            async with asyncio.timeout(self._timing.poll_seconds + _JOIN_SECONDS):
+            async with asyncio.timeout(mean_poll_seconds + _JOIN_SECONDS):
                 for agent in self.agents:
-                    await agent.holds_claim.wait()
+                    await agent.has_job.wait()
         except TimeoutError:
-            raise RuntimeError(f"gave up waiting for the agents to acquire their claims: {self.tally}") from None
+            raise RuntimeError(f"gave up waiting for the agents to start their jobs: {self.tally}") from None
 
     async def call(self, rate: float, seconds: float) -> list[Call]:
         """Start `rate` calls per second at random times, and return them when all have ended. The agents take turns."""
@@ -77,9 +76,10 @@ class Swarm:
             await asyncio.sleep(began + seconds - time.perf_counter())
         return sorted(calls, key=lambda call: call.scheduled_at)
 
-    def stop(self) -> None:
+    async def stop(self) -> None:
         for task in self._tasks:
             task.cancel()
+        await asyncio.wait(self._tasks)
         for agent in self.agents:
             agent.transport.close_idle(0)
 
@@ -88,9 +88,7 @@ class Swarm:
 
     async def _live(self, agent: Agent, delay_seconds: float) -> None:
         await asyncio.sleep(delay_seconds)
-        self._start(agent.hold_claim())
-        await agent.holds_claim.wait()
-        await agent.wait_for_work()
+        await agent.work()
 
     async def _close_idle_connections(self) -> None:
         while True:
@@ -101,7 +99,7 @@ class Swarm:
 
 @asynccontextmanager
 async def connected_swarm(shared: Shared, count: int, timing: Timing) -> AsyncIterator[Swarm]:
-    """Yield a swarm whose agents all hold their claims, and disconnect it on exit."""
+    """Yield a swarm whose agents all run a job, and disconnect it on exit."""
     _allow_open_files(_FILES_PER_AGENT * count)
     gc.disable()  # a full collection would pause all agents at once
     try:
@@ -111,7 +109,7 @@ async def connected_swarm(shared: Shared, count: int, timing: Timing) -> AsyncIt
                 await swarm.join()
                 yield swarm
             finally:
-                swarm.stop()
+                await swarm.stop()
     finally:
         gc.enable()
 
