@@ -110,7 +110,7 @@ def charge(context: Context, account: Budget, amount: int, scope_id: str) -> Bud
 
 def set_spent(context: Context, budget: Budget, key: str, spent: int) -> None:
     """Store a key's spending in the budget's current period."""
-    total = replace(total_of(context, budget, key), **amounts.stored(spent=spent))
+    total = replace(total_of(context, budget, key), spent_minor=amounts.split(spent))
     keys.store(context, caps.marked(context, budget, total))
     budgets.wake_waiter(context, budgets.join_id(budget.id, key))
 

@@ -10,6 +10,7 @@ On the wire, an exact amount is a decimal string in major units with at most 12 
 
 from __future__ import annotations
 
+from functools import lru_cache
 from typing import Any, TypeAlias
 
 from msgspec import UNSET, UnsetType
@@ -30,10 +31,10 @@ def join(minor: Stored) -> int:
     return minor * MINOR_UNIT if isinstance(minor, int) else minor[0] * MINOR_UNIT + minor[1]
 
 
-def stored(**named: int) -> dict[str, Any]:
-    """Return the `*_minor` record field for each amount."""
-    pairs = {f"{name}_minor": divmod(amount, MINOR_UNIT) for name, amount in named.items()}
-    return {field: pair if pair[1] else pair[0] for field, pair in pairs.items()}
+def split(amount: int) -> Stored:
+    """Return the record field for an amount. This is the inverse of `join`."""
+    pair = divmod(amount, MINOR_UNIT)
+    return pair if pair[1] else pair[0]
 
 
 def round_up(amount: int) -> int:
@@ -61,6 +62,7 @@ def parse(field: str, decimal: str, scale: int) -> int:
     return amount
 
 
+@lru_cache(maxsize=256)  # an operation formats the same amounts for its event and its response
 def text(amount: int, scale: int) -> str:
     """Format an amount in major units, with at least `scale` decimal places."""
     whole, rest = divmod(amount, 10 ** (scale + PLACES))
@@ -80,11 +82,13 @@ def exact(view: View, scale: int, **named: int) -> dict[str, Any]:
 
 def facts(view: View, scale: int, **named: int) -> dict[str, Any]:
     """Return the `*Minor` and exact fields of an event or an error. Only `available` is rounded down."""
-    rounded = {
-        f"{name}Minor": str(round_down(amount) if name == "available" else round_up(amount))
-        for name, amount in named.items()
-    }
-    return rounded | exact(view, scale, **named)
+    found = {}
+    for name, amount in named.items():
+        found[f"{name}Minor"] = str(round_down(amount) if name == "available" else round_up(amount))
+    if view.feature_level >= 2:
+        for name, amount in named.items():
+            found[name] = text(amount, scale)
+    return found
 
 
 def balance(limit: int, spent: int, reserved: int) -> tuple[int, int, int]:

@@ -49,6 +49,7 @@ ACTIVE = "ACTIVE"
 SETTLED = "SETTLED"
 VOIDED = "VOIDED"
 RELEASED = "RELEASED"
+ENDED_STATES = (SETTLED, VOIDED, RELEASED)
 
 IN_HANDLER_MAX = 100  # reservations that end with one delivery; any others keep their deadline
 
@@ -146,7 +147,7 @@ def next_deadline_ms(reservation: Reservation) -> int | None:
 
 # ---------------------------------------------------------------------- indexes
 
-RESERVED: Sum[Reservation] = Sum(group=lambda r: r.account_id, amount=lambda r: r.left)
+RESERVED: Sum[Reservation] = Sum(group=lambda r: r.account_id, amount=lambda r: r.left, states=(ACTIVE,))
 RESERVED_IN_KEYS: Sum[Reservation] = Sum(
     group=lambda r: None if r.key is UNSET else r.budget_id, amount=lambda r: r.left, states=(ACTIVE,)
 )
@@ -154,6 +155,7 @@ ACTIVE_COUNT: Sum[Reservation] = Sum(group=lambda r: r.budget_id, states=(ACTIVE
 BY_SETTLE_BY: Ordered[Reservation] = Ordered(
     group=lambda r: None if r.release_at_ms is None else r.account_id,
     order=lambda r: (r.settle_by_ms, r.number),
+    states=(ACTIVE,),
 )
 # Newest first, in two groups per budget: active or released, and settled or voided.
 NEWEST: Ordered[Reservation] = Ordered(
@@ -161,17 +163,17 @@ NEWEST: Ordered[Reservation] = Ordered(
 )
 # Ended reservations are in one of these two.
 ENDED: Ordered[Reservation] = Ordered(
-    group=lambda r: None if r.state == ACTIVE or r.is_late else r.space, order=lambda r: (r.ended_at_ms, r.number)
+    group=lambda r: None if r.is_late else r.space, order=lambda r: (r.ended_at_ms, r.number), states=ENDED_STATES
 )
 ENDED_LATE: Ordered[Reservation] = Ordered(
-    group=lambda r: r.space if r.state != ACTIVE and r.is_late else None, order=ENDED.order
+    group=lambda r: r.space if r.is_late else None, order=ENDED.order, states=ENDED_STATES
 )
-BY_CHARGE_KEY: Unique[Reservation] = Unique(by=lambda r: None if r.charge_key is UNSET else (r.budget_id, r.charge_key))
-IN_RUN: Ordered[Reservation] = Ordered(
-    group=lambda r: r.scope_id if r.state == ACTIVE else None, order=lambda r: r.number
+BY_CHARGE_KEY: Unique[Reservation] = Unique(
+    by=lambda r: None if r.charge_key is UNSET else (r.budget_id, r.charge_key), fixed=True
 )
+IN_RUN: Ordered[Reservation] = Ordered(group=lambda r: r.scope_id, order=lambda r: r.number, states=(ACTIVE,))
 IN_HANDLER: Ordered[Reservation] = Ordered(
-    group=lambda r: (r.space, r.message_id) if r.state == ACTIVE and r.message_id else None, order=lambda r: r.number
+    group=lambda r: (r.space, r.message_id) if r.message_id else None, order=lambda r: r.number, states=(ACTIVE,)
 )
 
 
@@ -299,7 +301,8 @@ def reserve(
         charge_key=charge_key,
         message_id=message_id,
         key=budget.key or UNSET,
-        **amounts.stored(amount=amount, left=amount),
+        amount_minor=amounts.split(amount),
+        left_minor=amounts.split(amount),
     )
     context.rows(RESERVATIONS).put(created)
     _emit(context, "budget.reserved", budget, created, amount=amount, available=_require_covered(context, budget))
@@ -311,8 +314,17 @@ def settle(
 ) -> StoredResponse:
     """Call `charge`, and store the response under the work key."""
     after, charged = charge(context, reservation, amount, work_key, final=final)
-    fields = amounts.stored(amount=amount, charged=charged, remaining=after.left)
-    return store_response(context, StoredResponse(after.id, SETTLE, work_key, after.space, after.state, **fields))
+    stored = StoredResponse(
+        after.id,
+        SETTLE,
+        work_key,
+        after.space,
+        after.state,
+        amount_minor=amounts.split(amount),
+        charged_minor=amounts.split(charged),
+        remaining_minor=after.left_minor,
+    )
+    return store_response(context, stored)
 
 
 def settle_orphaned(context: Context, reservation: Reservation, amount: int, work_key: str) -> StoredResponse:
@@ -349,9 +361,9 @@ def charge(
         headroom = _require_covered(context, budget)
     replaced = amounts.join(reservation.provisional_minor or 0)
     charged = min(amount, reservation.left + replaced + headroom)
-    changes = {"parts": reservation.parts + 1, **amounts.stored(charged=reservation.charged - replaced + charged)}
+    changes = {"parts": reservation.parts + 1, "charged_minor": amounts.split(reservation.charged - replaced + charged)}
     if amount < reservation.left and not final:
-        changes |= amounts.stored(left=reservation.left - charged)
+        changes["left_minor"] = amounts.split(reservation.left - charged)
         after = context.rows(RESERVATIONS).put(msgspec.structs.replace(reservation, **changes))
     else:
         after = _end(context, reservation, SETTLED, provisional_minor=UNSET, estimated=UNSET, **changes)
@@ -374,9 +386,16 @@ def expire(context: Context, reservation: Reservation) -> None:
         release(context, reservation)
         return
     budget, left = accounts.current(context, accounts.get(context, reservation.account_id)), reservation.left
-    fields = amounts.stored(charged=reservation.charged + left, provisional=left)
-    fields["estimated"] = context.feature_level >= 3 or UNSET
-    after = _end(context, reservation, SETTLED, parts=reservation.parts + 1, provisional_period=budget.resets, **fields)
+    after = _end(
+        context,
+        reservation,
+        SETTLED,
+        parts=reservation.parts + 1,
+        provisional_period=budget.resets,
+        charged_minor=amounts.split(reservation.charged + left),
+        provisional_minor=amounts.split(left),
+        estimated=context.feature_level >= 3 or UNSET,
+    )
     _emit(context, "budget.settled", budget, after, charged=left, uncharged=0, remaining=0)
     added = spending.totals(left, int(not reservation.parts), 0, 0, left if after.estimated else 0)
     _spend(context, budget, after, left, added)
@@ -396,7 +415,7 @@ def void(context: Context, reservation: Reservation, work_key: str) -> StoredRes
     _require_covered(context, budget)
     _emit(context, "budget.voided", budget, reservation, work_key, released=released)
     stored = StoredResponse(
-        reservation.id, VOID, work_key, reservation.space, reservation.state, **amounts.stored(released=released)
+        reservation.id, VOID, work_key, reservation.space, reservation.state, released_minor=amounts.split(released)
     )
     return store_response(context, stored)
 
@@ -443,14 +462,14 @@ def current(context: Context, budget: Budget) -> Budget:
 def _end(context: Context, reservation: Reservation, state: str, **changes: Any) -> Reservation:
     """End a reservation, or settle one that has ended without a settlement. Every reservation ends here."""
     assert reservation.state == ACTIVE or (state == SETTLED and reservation.accepts_final), reservation
-    assert state in (SETTLED, VOIDED, RELEASED), state
+    assert state in ENDED_STATES, state
     rows, now_ms = context.rows(RESERVATIONS), context.wall_now_ms
     forget_at_ms = now_ms + effective_retention_ms(
         context, RELEASED_RETENTION_MS if state == RELEASED else ENDED_RETENTION_MS
     )
     changes["orphaned"] = reservation.orphaned if state == RELEASED else UNSET
     ended = msgspec.structs.replace(
-        reservation, state=state, ended_at_ms=now_ms, forget_at_ms=forget_at_ms, **amounts.stored(left=0), **changes
+        reservation, state=state, ended_at_ms=now_ms, forget_at_ms=forget_at_ms, left_minor=0, **changes
     )
     rows.put(ended)
     budgets.wake_waiter(context, ended.account_id)
@@ -477,21 +496,15 @@ def _require_covered(view: View, budget: Budget) -> int:
 def _emit(
     context: Context, type_: str, budget: Budget, reservation: Reservation, work_key: str = "", /, **moved: int
 ) -> None:
-    facts: dict[str, Any] = ({"workKey": work_key} if work_key else {}) | amounts.facts(context, budget.scale, **moved)
+    facts = budget.subject | {"reservationId": reservation.id, "holder": reservation.holder, "state": reservation.state}
+    if work_key:
+        facts["workKey"] = work_key
+    facts |= amounts.facts(context, budget.scale, **moved)
     if reservation.model is not UNSET:
         facts["model"] = reservation.model
     if reservation.provisional_minor is not UNSET:
         facts["provisional"] = True
-    context.emit(
-        type_,
-        ("budget", reservation.budget_id),
-        reservation.scope_id or None,
-        **budget.subject,
-        reservationId=reservation.id,
-        holder=reservation.holder,
-        state=reservation.state,
-        **facts,
-    )
+    context.emit_payload(type_, ("budget", reservation.budget_id), reservation.scope_id or None, facts)
 
 
 def _expire_or_purge(context: Context, reservation: Reservation) -> None:
@@ -614,7 +627,7 @@ CLOSED_IN_RUN: Ordered[Reservation] = Ordered(
 AWAITING_FINAL_IN_RUN: Ordered[Reservation] = Ordered(
     group=lambda r: r.charged_run_id if r.accepts_final else None,
     order=lambda r: r.id,
-    states=(SETTLED, VOIDED, RELEASED),
+    states=ENDED_STATES,
     key=lambda _, id_: id_,
 )
 

@@ -135,7 +135,7 @@ def _boundaries(context: Context, budget: Budget, request: RestoreSpending) -> B
     if _start_ms(previous) >= start_ms:
         raise ApiError(VALIDATION_FAILED, "previous.start: must be before current.start")
     spent = amounts.parse("previous.spent", previous.spent, budget.scale)
-    return Boundaries(start_ms, end_ms, _start_ms(previous), **amounts.stored(previous_spent=spent))
+    return Boundaries(start_ms, end_ms, _start_ms(previous), previous_spent_minor=amounts.split(spent))
 
 
 def _start_ms(period: RestoredPeriod) -> int:

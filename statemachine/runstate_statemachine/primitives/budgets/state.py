@@ -164,7 +164,7 @@ def add_spending(context: Context, budget: Budget, amount: int) -> Budget:
         resets_at_ms = None
     elif resets_at_ms is None and budget.terms.reset_every != NEVER:
         resets_at_ms = periods.next_start(budget.terms.reset_every, context.wall_now_ms)
-    budget = msgspec.structs.replace(budget, resets_at_ms=resets_at_ms, **amounts.stored(spent=total))
+    budget = msgspec.structs.replace(budget, resets_at_ms=resets_at_ms, spent_minor=amounts.split(total))
     _put(context, budget)
     return budget
 
@@ -189,7 +189,7 @@ def change(context: Context, budget: Budget, terms: Terms) -> Budget:
 
 def restore(context: Context, budget: Budget, bounds: Boundaries, spent: int) -> Budget:
     """Put an unused budget into a period in which it has spent an amount. That period may have ended."""
-    fields = {"resets_at_ms": bounds.end_ms if spent else None, **amounts.stored(spent=spent)}
+    fields = {"resets_at_ms": bounds.end_ms if spent else None, "spent_minor": amounts.split(spent)}
     budget = msgspec.structs.replace(budget, bounds=bounds, imported=True, resets=RESTORED_PERIOD, **fields)
     _put(context, budget)
     return budget

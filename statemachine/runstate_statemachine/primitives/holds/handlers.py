@@ -207,7 +207,8 @@ def _needs(context: Context, run: runs.Run, wanted: HoldRequirements) -> tuple[N
     for position, reserved in enumerate(wanted.budgets):
         budget = budgets.find_by_name(context, reserved.name)
         assert budget is not None, reserved
-        units, fields = amounts.round_up(money[budget.id]), amounts.stored(amount=money[budget.id])
+        units = amounts.round_up(money[budget.id])
+        fields: dict[str, Any] = {"amount_minor": amounts.split(money[budget.id])}
         if (key := accounts.for_run(context, budget, run).key) is not None:
             fields["position"] = position
         need = Need(BUDGET, budget.id, budget.name, key, units, 0, budget.scale, **fields)
