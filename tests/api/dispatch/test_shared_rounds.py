@@ -1,4 +1,4 @@
-"""Routine renewals and the checks of parked requests wait for a shared round. Nothing else does."""
+"""Routine renewals, routine queries and the checks of parked requests wait for a shared round. Nothing else does."""
 
 import asyncio
 
@@ -76,6 +76,18 @@ async def test_routine_renewal_does_not_delay_a_batch(api, waiting):
     async with asyncio.timeout(HANG_SECONDS):
         assert [one["status"] for one in (await batch(api, pressing, routine))["results"]] == [200, 200]
         assert [one["status"] for one in (await batch(api, routine, acquire(run, "new")))["results"]] == [200, 201]
+
+
+@served
+async def test_checks_for_cancellations_wait_for_a_round(api, waiting):
+    run = await api.run()
+    pressing = await renewal(api, run, "pressing", 300)
+    check = {"method": "POST", "path": "/messages/cancellations", "body": {"messageIds": ["msg_1"]}}
+    checks = [send(api, check) for _ in range(3)]
+    await eventually(lambda: len(waiting) == 3)
+    assert not any(one.done() for one in checks)
+    await send(api, pressing)
+    assert [reply["messages"] for reply in await asyncio.gather(*checks)] == [[]] * 3
 
 
 def test_every_renewal_declares_its_lease():

@@ -11,7 +11,7 @@ from tests.api.support.mailbox import ME, WAIT_MS, Box, payloads
 from tests.api.support.server import served, serving
 
 REQUIRE_LEADER = {"X-Require-Leader": "true"}
-KINDS = ["query", "parked", "queued", "queued with a TTL"]
+KINDS = ["query", "parked", "queued", "queued with a TTL", "query by POST"]
 
 
 @pytest.fixture(autouse=True)
@@ -28,13 +28,16 @@ async def start_wait(box, kind, headers):
     if kind == "query":
         task_id = (await box.submit("job"))["taskId"]
         return asyncio.create_task(box.api.call("GET", f"/tasks/{task_id}?waitMs={WAIT_MS}", headers=headers))
+    if kind == "query by POST":
+        body = {"scopeIds": [box.run], "waitMs": WAIT_MS}
+        return asyncio.create_task(box.api.call("POST", "/work/watch", body, headers=headers))
     if kind == "parked":
         return asyncio.create_task(box.receive(WAIT_MS, idempotency_key="wait", headers=headers))
     await claim(box.api, box.run, "owner")
     return claim(box.api, box.run, "wait", headers, **({} if kind == "queued" else {"ttlSeconds": 600}))
 
 
-@pytest.mark.parametrize(("kind", "status"), list(zip(KINDS, [200, 204, None, 202], strict=True)))
+@pytest.mark.parametrize(("kind", "status"), list(zip(KINDS, [200, 204, None, 202, 200], strict=True)))
 @served
 async def test_poll_that_requires_a_leader_ends_without_one(api, kind, status):
     box = await Box.made(api)
@@ -63,7 +66,7 @@ async def test_only_polls_with_the_header_end_even_if_they_arrive_during_the_out
     assert payloads([await plain]) == [1]
 
 
-@pytest.mark.parametrize(("kind", "status"), list(zip(KINDS, [200, 204, 409, 202], strict=True)))
+@pytest.mark.parametrize(("kind", "status"), list(zip(KINDS, [200, 204, 409, 202, 200], strict=True)))
 @served
 async def test_header_shortens_a_poll(api, kind, status):
     wait = await start_wait(await Box.made(api), kind, {"X-Max-Wait-Ms": "5"})

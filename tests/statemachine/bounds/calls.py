@@ -59,6 +59,7 @@ def _values(service, made, key):
         "work_limit_id": service.work_limit,
         "task_id": made["approvals"]["taskId"],
         "message_id": made["delivery"]["messageId"],
+        "scope_ids": [made["request"]["id"]],
         "message_ids": [made["delivery"]["messageId"]],
         "token": made["delivery"]["token"],
         "waiter_id": made["pool waiter"]["waiterId"],

@@ -60,7 +60,7 @@ describe('job control', { concurrency: true }, () => {
 
   it('cancel reaches a handler before its renewal, even after a failed read, and the job can be retried', async (t) => {
     useTimings({ cancellationPollMs: DEFAULTS.cancellationPollMs });
-    const { proxied, serve } = await start(t);
+    const { proxied, serve } = await start(t, { featureLevel: 5 }); // which has no long poll for cancellations
     const { proxy, client } = await proxied();
     proxy.fault = nextRequest('/cancellations', json(500, { error: { code: 'INTERNAL', message: 'failed' } }));
     const handler = gated();
@@ -121,7 +121,7 @@ describe('job control', { concurrency: true }, () => {
 
   it('an idle worker does not ask for cancellations', async (t) => {
     useTimings({ cancellationPollMs: 100 });
-    const { proxied, serve } = await start(t);
+    const { proxied, serve } = await start(t, { featureLevel: 5 });
     const { proxy, client } = await proxied();
     const reads = () => operations(proxy).filter((route) => route === 'POST /messages/cancellations').length;
     // The first read stays open until the worker is idle, so that no other is on its way then.

@@ -7,7 +7,7 @@ import threading
 import pytest
 
 from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, HANG_SECONDS, eventually
-from runstate import ConfigError, NotFoundError, TaskFailedError, UnavailableError, context
+from runstate import ConfigError, NotFoundError, RateLimitError, TaskFailedError, UnavailableError, context
 from runstate._session import cancellations
 from runstate._transport.retrying import Transport
 from runstate.testing import server
@@ -16,7 +16,7 @@ from tests.sdk.support.workers import serving
 
 @pytest.fixture
 def polls(monkeypatch):
-    """The message IDs of each request for cancellations. The first request fails."""
+    """The message IDs of each request for cancellations. The long poll is refused, and the first read fails."""
     seen, request = [], Transport.request
 
     async def record(self, method, path, body=None, **options):
@@ -26,6 +26,10 @@ def polls(monkeypatch):
                 raise UnavailableError("no leader", status=503)
         return await request(self, method, path, body, **options)
 
+    async def refuse(*_, **__):
+        raise RateLimitError("too many long polls", status=429)
+
+    monkeypatch.setattr(Transport, "watch", refuse)
     monkeypatch.setattr(Transport, "request", record)
     monkeypatch.setattr(cancellations, "INTERVAL_SECONDS", 0.02)
     return seen
@@ -58,7 +62,7 @@ def test_cancelled_handler_gets_the_reason_before_its_renewal_and_can_be_retried
         finish.set()
         assert [job.retry().result(HANG_SECONDS), other.result(HANG_SECONDS)] == ["done", "done"]
         eventually(
-            lambda: not client._space.leases._cancellations._polling,
+            lambda: not client._space.leases.cancellations(client._space.id)._polling,
             what="the idle worker stops polling",
         )
 
