@@ -1,7 +1,7 @@
 """A simulated agent: the requests of a worker process that runs one long job, and makes calls from its handler.
 
 The call is that of a function under `@once`, `@limit` and `@budget`, once the SDK has looked up their names.
-tests/bench/test_agents.py compares the requests with those of both real SDKs.
+tests/bench/test_agent_requests.py compares the requests with those of both real SDKs.
 """
 
 import asyncio
@@ -139,8 +139,7 @@ class Agent:
     async def _watch(self) -> None:
         """Keep a long poll open for the end of the job or the run.
 
-        A failure counts as an error, because the SDKs
-        would then send the periodic reads, which this agent does not.
+        A failure counts as an error, because the SDKs would then send the periodic reads, which this agent does not.
         """
         while True:
             await asyncio.sleep(cancellations.INTERVAL_SECONDS * random.random())
