@@ -5,7 +5,7 @@
     python sdk/examples/fan_out.py pick    # in one more shell: the editor, which finishes the run
 
 The `accept` callback runs in the process that calls `agather`. No new draft starts after the third is accepted. A
-writer with a draft in progress learns of the cancellation at its next lease renewal, here within two seconds.
+writer with a draft in progress learns of the cancellation within two seconds.
 """
 
 import asyncio

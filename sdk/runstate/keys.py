@@ -171,27 +171,38 @@ def _tagged(value: Any, path: str, depth: int) -> str:
         case set() | frozenset():
             return _unordered("set", value, path, depth)
         case deque():
-            tag, content = "deque", list(value)
+            tag = "deque"
+            content = list(value)
         case enum.Enum():
-            tag, content = "enum", [type(value).__name__, value.value if isinstance(value, enum.Flag) else value.name]
+            tag = "enum"
+            content = [type(value).__name__, value.value if isinstance(value, enum.Flag) else value.name]
         case datetime():  # with its UTC offset, because a function may depend on the local time
-            tag, content = "datetime", value.isoformat()
+            tag = "datetime"
+            content = value.isoformat()
         case date():
-            tag, content = "date", value.isoformat()
+            tag = "date"
+            content = value.isoformat()
         case time():
-            tag, content = "time", value.isoformat()
+            tag = "time"
+            content = value.isoformat()
         case timedelta():
-            tag, content = "timedelta", [value.days, value.seconds, value.microseconds]
+            tag = "timedelta"
+            content = [value.days, value.seconds, value.microseconds]
         case UUID():
-            tag, content = "uuid", str(value)
+            tag = "uuid"
+            content = str(value)
         case Decimal():
-            tag, content = "decimal", _decimal(value)
+            tag = "decimal"
+            content = _decimal(value)
         case PurePath():
-            tag, content = "windows-path" if isinstance(value, PureWindowsPath) else "path", str(value)
+            tag = "windows-path" if isinstance(value, PureWindowsPath) else "path"
+            content = str(value)
         case bytes() | bytearray():
-            tag, content = "bytes", value.hex()
+            tag = "bytes"
+            content = value.hex()
         case _ if isinstance(value, getattr(sys.modules.get("pydantic.networks"), "AnyUrl", ())):
-            tag, content = "url", str(value)
+            tag = "url"
+            content = str(value)
         case _:
             example = "for a method, key=lambda self, url: url" if path == "$[0]" else "such as key=lambda db, url: url"
             raise ConfigError(

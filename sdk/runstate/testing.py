@@ -122,7 +122,8 @@ class Server:
     @contextmanager
     def _as_default(self) -> Iterator[None]:
         """Make this the server of all clients without explicit settings, including existing ones."""
-        before, default = {name: os.environ.get(name) for name in self.environ()}, runstate._default._space.session
+        before = {name: os.environ.get(name) for name in self.environ()}
+        default = runstate._default._space.session
         options = default.options
         _set_environ(self.environ())
         default.restore(options.changed(**self._options()))
@@ -194,7 +195,8 @@ def _warn_if_sdk_is_overwritten() -> None:
 def _find_installed_sdk(name: str) -> str | None:
     """Return the path at which a distribution installed `runstate/__init__.py`, or None if it did not."""
     with suppress(metadata.PackageNotFoundError):
-        distribution, file = metadata.distribution(name), "runstate/__init__.py"
+        distribution = metadata.distribution(name)
+        file = "runstate/__init__.py"
         if f"\n{file}," in f"\n{distribution.read_text('RECORD')}":  # `files` omits deleted files
             return str(distribution.locate_file(file))
     return None

@@ -26,7 +26,6 @@ class Schemas:
 
     def __init__(self) -> None:
         self._components: dict[str, Any] = {}
-        self._titles: dict[str, type[Any]] = {}
 
     def components(self) -> dict[str, Any]:
         return dict(sorted(self._components.items()))

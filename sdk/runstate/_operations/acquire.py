@@ -118,7 +118,9 @@ async def acquire(
         TimeoutError: `wait` is true and the resource was not granted within `timeout_ms`.
         DeadlockError: `wait` is true and the resource is held by work that waits for the caller.
     """
-    space, session, time = space.pin(), space.session, asyncio.get_running_loop().time
+    session = space.session
+    space = space.pin()
+    time = asyncio.get_running_loop().time
     body = {
         **request.body,
         "holder": session.holder,
@@ -153,7 +155,8 @@ async def _wait_and_acquire(
     shortage: Mapping[str, Any] = {}
     while True:
         seconds = min(max(deadline - time(), 0.0), WAITER_TTL_SECONDS_MAX)
-        until, open_seconds = time() + seconds, min(seconds, WAIT_SECONDS_MAX)
+        until = time() + seconds
+        open_seconds = min(seconds, WAIT_SECONDS_MAX)
         stays = {} if seconds == open_seconds else {"ttlSeconds": math.ceil(seconds)}
         try:
             fields = {**body, **stays, "waitMs": int(open_seconds * 1000)}
@@ -201,7 +204,8 @@ async def _acquire_once(
     If the caller does not get the grant, add the task that cleans up after the request to `cleanups`.
     """
     while True:
-        idempotency_key, acquisition = space.new_key(), None
+        idempotency_key = space.new_key()
+        acquisition = None
         try:
             acquisition = await _request_grant(space, request, body, idempotency_key, **options)
             await space.leases.begin_after_wait(acquisition.lease)
@@ -258,7 +262,8 @@ async def _request_grant(
     space: Space, request: AcquireRequest, body: Mapping[str, Any], idempotency_key: str, **options: Any
 ) -> Acquisition:
     reply = await space.request("POST", request.path, body, idempotency_key=idempotency_key, **options)
-    sent_at, waiter_expires_at = reply.sent_at, reply.sent_at + body.get("ttlSeconds", 0)
+    sent_at = reply.sent_at
+    waiter_expires_at = reply.sent_at + body.get("ttlSeconds", 0)
     while reply.status == STILL_WAITING:
         if clock.now() >= waiter_expires_at:  # another request would create a new waiter
             expired = f"{request.label}: the position in the wait queue expired"

@@ -235,7 +235,8 @@ def until_attempt_ends(queue_id: str = "") -> Iterator[None]:
         yield
         return
     raise_if_attempt_ended()
-    guard, vacates = LeaseGuard(job.delivery.lease), job.delivery.queue_id == queue_id
+    guard = LeaseGuard(job.delivery.lease)
+    vacates = job.delivery.queue_id == queue_id
     if vacates:
         job.vacate_slot(guard, True)
     was_in_job_wait = _IN_JOB_WAIT.get()

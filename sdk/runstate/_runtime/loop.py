@@ -102,8 +102,10 @@ class PrivateLoop:
         try:
             # Bypass the event loop policy: a loop implementation that the program installed may not be fork-safe.
             # Create the loop in this thread, because gevent ties its sockets to the thread that creates them.
-            self.loop, self.thread_id = _EventLoop(), _native.thread_id()
-            self.inbox, self.outbox = Inbox(self.loop), Outbox(self.loop)
+            self.loop = _EventLoop()
+            self.thread_id = _native.thread_id()
+            self.inbox = Inbox(self.loop)
+            self.outbox = Outbox(self.loop)
         except Exception as error:  # for example, no file descriptor is free
             self._failure = error
             return

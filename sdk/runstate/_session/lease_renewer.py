@@ -237,7 +237,8 @@ class LeaseRenewer:
         elif lease not in self._renewing:
             self._lose(lease, LeaseLostError("the lease was not renewed in time"))
         elif stalled_seconds < lease.seconds * RENEW_SHARE:
-            why, removal = "the lease could not be renewed in time", self.transport.explain_removal()
+            why = "the lease could not be renewed in time"
+            removal = self.transport.explain_removal()
             self._lose(lease, LeaseLostError(f"{why}. {removal}" if removal else why))
         else:
             why = f"its renewals could not run for {stalled_seconds:.0f} s, and its lease is {lease.seconds} s"

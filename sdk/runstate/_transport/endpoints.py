@@ -149,7 +149,8 @@ class Endpoints:
 
     def record_failure(self, endpoint: Endpoint, retry_after: float | None = None) -> None:
         """Put an unresponsive or unavailable node in backoff, for at least `retry_after` seconds."""
-        now, backoff = asyncio.get_running_loop().time(), 0.0
+        now = asyncio.get_running_loop().time()
+        backoff = 0.0
         if endpoint.backoff_until <= now:  # concurrent requests that hit the same outage count as one failure
             endpoint.failures += 1
             doublings = min(endpoint.failures - 1, _DOUBLINGS_MAX)

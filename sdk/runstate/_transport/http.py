@@ -169,7 +169,8 @@ class HttpClient:
         data: bytes | None,
         within_seconds: float,
     ) -> Response:
-        address, proxy = URL(url, encoded=True), pool.proxy
+        address = URL(url, encoded=True)
+        proxy = pool.proxy
         tunnel = proxy is not None and address.scheme == "https"
         credentials = {"Proxy-Authorization": proxy.authorization} if proxy and proxy.authorization else None
         if credentials and not tunnel:
@@ -264,7 +265,9 @@ class HttpClient:
             if inherited.fileno() >= 0:
                 os.close(inherited.detach())
         kept = self._pools, self._closing
-        self._current, self._pools, self._closing = {}, set(), set()
+        self._current = {}
+        self._pools = set()
+        self._closing = set()
         self._optional = {}
         return kept
 
@@ -309,7 +312,8 @@ def _classify(error: Exception, proxy: Proxy | None, within_seconds: float) -> A
         reason = getattr(error.certificate_error, "verify_message", error.certificate_error)
         return NotSent(f"its certificate is not trusted: {str(reason).rstrip('.')}", _TRUST_REMEDY, permanent=True)
     unsent = isinstance(error, aiohttp.ClientConnectorError | aiohttp.ConnectionTimeoutError | ssl.SSLError)
-    kind, message = NotSent if unsent else NoResponse, str(error) or type(error).__name__
+    kind = NotSent if unsent else NoResponse
+    message = str(error) or type(error).__name__
     if not unsent and isinstance(error, asyncio.TimeoutError | TimeoutError):
         message = f"no response within {within_seconds:.2g} s"
     if proxy is None:

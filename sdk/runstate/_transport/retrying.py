@@ -344,7 +344,8 @@ class _RetryLoop:
         timeout_response: Response | None = None
         busy_until = min(busy_until, deadline - self._long_poll_seconds - LAST_ATTEMPT_SECONDS)
         sent_at = clock.now()
-        attempts, tried = 0, set[Endpoint]()
+        attempts = 0
+        tried = set[Endpoint]()
         permanent: dict[Endpoint, AttemptError] = {}
         while True:
             endpoint = first if first is not None and not attempts else self._endpoints.pick(tried)
@@ -356,7 +357,8 @@ class _RetryLoop:
                 assert endpoint is not None
             tried.add(endpoint)
             attempt_seconds = min(attempt_seconds, self._config.attempt_seconds)
-            timeout, began = attempt_seconds + self._long_poll_seconds, self._time()
+            timeout = attempt_seconds + self._long_poll_seconds
+            began = self._time()
             left = deadline - began
             if self._queue_ms == RETRY_QUEUE_MS:  # only writes with the same timeout share a batch
                 left = left // WAKE_GRID_SECONDS * WAKE_GRID_SECONDS

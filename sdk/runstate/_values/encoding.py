@@ -154,7 +154,8 @@ def _order(data: Any) -> tuple[bool, Any]:
 def _sort_sets(value: Any, data: Any) -> None:
     """Sort the arrays in a model's JSON form that stand for sets. pydantic writes them in iteration order."""
     if models.is_model(type(value)):
-        fields, declared = models.field_values(value), models.model_fields(type(value))
+        fields = models.field_values(value)
+        declared = models.model_fields(type(value))
         if getattr(value, "__pydantic_root_model__", False):
             _sort_sets(value.root, data)
         elif isinstance(data, dict):

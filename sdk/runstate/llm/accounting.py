@@ -224,7 +224,8 @@ class Ticket:
     async def _acquire(self) -> None:
         raise_if_attempt_ended()
         space = self._run.space
-        resources, tentative = await self._declare(), True
+        resources = await self._declare()
+        tentative = True
         while True:
             try:
                 self._hold = await self._acquire_hold(resources, tentative=tentative)
@@ -237,11 +238,13 @@ class Ticket:
                     note_refusal(refusal, is_cap=True)
                     raise refusal from None
                 first = self._price(Estimator(), strict=self.account.strict)
-                self._reserve, tentative = min(self._reserve, first, key=lambda priced: priced.amount), False
+                self._reserve = min(self._reserve, first, key=lambda priced: priced.amount)
+                tentative = False
             except (NotFoundError, ValidationError):  # a resource may have been deleted, or its limit lowered
                 for resource in resources:
                     forget(space, resource)
-                stale, resources = resources, await self._declare()
+                stale = resources
+                resources = await self._declare()
                 if list(map(_version, resources)) == list(map(_version, stale)):
                     raise
         if self.account.bypass is not None:

@@ -84,11 +84,13 @@ class Endpoint(Generic[T]):
             "meter.endpoint", "call meter.instrument() for an agent in this process"
         )
         with outside_history():
-            self._entered, context = True, copy_context()  # with the current run and job, for every request
+            self._entered = True
+            context = copy_context()  # with the current run and job, for every request
         start_thread(lambda: context.run(self._run), "runstate-endpoint")
 
     def _local_urls(self) -> T:
-        local, providers = self._listening.result(), self._providers
+        local = self._listening.result()
+        providers = self._providers
         return cast(T, local[providers] if isinstance(providers, str) else {n: local[u] for n, u in providers.items()})
 
     def _conclude(self, error: BaseException | None) -> None:
@@ -112,7 +114,8 @@ class Endpoint(Generic[T]):
             self._closed.set_result(None)
 
     async def _serve(self) -> None:
-        loop, closing = asyncio.get_running_loop(), asyncio.Event()
+        loop = asyncio.get_running_loop()
+        closing = asyncio.Event()
         self._closing.add_callback(lambda: call_in(loop, closing.set))
         transport = make_transport(self._metering, self._transport, sync=False)
         async with transport, self._forwarder.serving(self._http, transport) as local:

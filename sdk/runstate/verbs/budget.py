@@ -191,7 +191,8 @@ class _BudgetHooks(BillingHooks):
             hold = record_hold(space, self._run_id, self._stage["hold"], self._budget.label, granted["hold"], sent_at)
             charge: Charge = HeldCharge(space, self._found, self._run_id, hold)
         else:
-            hold, charge = None, Charge(space, self._found, self._run_id, [granted["budget"]["reservationId"]])
+            hold = None
+            charge = Charge(space, self._found, self._run_id, [granted["budget"]["reservationId"]])
         self.bills = [self._budget.bill(charge, self._amount, self.tracker)]
         return None if hold is None else hold.lease
 

@@ -68,7 +68,8 @@ class Use(Generic[T]):
     def __enter__(self) -> T:
         if self._entered:
             raise ConfigError("use: its result covers one block; call use(run) again for each block")
-        self._entered, self.outer = True, USE.get()
+        self._entered = True
+        self.outer = USE.get()
         self._token = USE.set(self)
         _open_uses.add(self)
         self.run.space.session.has_requests = True

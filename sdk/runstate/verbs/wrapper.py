@@ -230,7 +230,8 @@ def _expected_by(caller: FrameType | None) -> Returns:
 
 def _plain_wrapper(calls: _Calls) -> Callable[..., Any]:
     def call(*args: Any, **kwargs: Any) -> Any:
-        in_loop, kind = in_a_loop(), _expected_by(sys._getframe().f_back)
+        in_loop = in_a_loop()
+        kind = _expected_by(sys._getframe().f_back)
         if kind is Returns.VALUE:
             kind = calls.predictor.predict(args, kwargs, in_loop)
         elif kind is Returns.COROUTINE and calls.before and calls.predictor.predict(args, kwargs, in_loop) is not kind:
@@ -275,7 +276,8 @@ def _async_generator_wrapper(calls: _Calls) -> Callable[..., Any]:
             except StopAsyncIteration:
                 return
             try:
-                action, argument = generator.asend, (yield item)
+                action = generator.asend
+                argument = yield item
             except GeneratorExit:
                 await follower.close(generator.aclose)
                 raise

@@ -60,10 +60,6 @@ class Supervisor:
         """
         self._tasks = [asyncio.create_task(self._keep_running(program)) for program in self._programs]
 
-    def pids(self) -> dict[str, int]:
-        """Return the PIDs of the running programs by name."""
-        return {name: process.pid for name, process in self._processes.items()}
-
     async def wait_for_crash_loops(self, count: int) -> dict[str, Path]:
         """Wait until this many programs keep dying, and return their log files by name."""
         while len(self._crashing) < count:

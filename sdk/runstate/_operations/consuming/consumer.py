@@ -84,7 +84,9 @@ class Consumer:
         seconds = math.inf
         if shutdown_timeout is not None and shutdown_timeout != math.inf:
             seconds = parse_duration(shutdown_timeout, "shutdown_timeout")
-        loop, self._stop_event, why = running_loop(), stop_event, "the worker was interrupted"
+        loop = running_loop()
+        self._stop_event = stop_event
+        why = "the worker was interrupted"
         taking = loop.create_task(self._take())
         self._stop.add_callback(lambda: call_in(loop, taking.cancel))
         last_requests = private_loop().last_requests
@@ -179,7 +181,8 @@ class Consumer:
 
     async def _drain(self, seconds: float) -> None:
         """Wait for the running handlers. Cancel those that keep waiting for tasks which this worker no longer takes."""
-        time, starved = asyncio.get_running_loop().time, set[JobContext]()
+        time = asyncio.get_running_loop().time
+        starved = set[JobContext]()
         until = time() + seconds
         while self._working and time() < until:
             for task, (_, job) in self._working.items():

@@ -82,7 +82,8 @@ class LeasedMessage:
     def advance(self, state: State) -> State:
         """Move to `state`, unless the delivery is already past it. Return the previous state."""
         with self._advancing:
-            before, self.state = self.state, max(self.state, state)
+            before = self.state
+            self.state = max(self.state, state)
         return before
 
     @property
@@ -112,7 +113,8 @@ class LeasedMessage:
         if state in (State.RECEIVED, State.ENDED):
             return
         # A worker that ends the lease itself, at a timeout, still holds it on the cluster.
-        lost, failed = self.lease.is_lost and self.lease.signal.reason is not error, isinstance(error, Exception)
+        lost = self.lease.is_lost and self.lease.signal.reason is not error
+        failed = isinstance(error, Exception)
         if not failed:  # a handler thread may still be running, and must see the loss
             self.lease.lose(LeaseLostError("its worker stopped, and returned it to its queue"))
         if isinstance(error, RetryLater):
@@ -136,7 +138,8 @@ class LeasedMessage:
 
     async def _describe(self, error: BaseException) -> Fields:
         """Return the fields of a nack that say why the work failed."""
-        verdict, level = classify(error), await self.space.feature_level()
+        verdict = classify(error)
+        level = await self.space.feature_level()
         has_traceback = error.__traceback__ is not None and level >= 2
         return {
             "error": format_error(verdict.blamed),
@@ -262,7 +265,8 @@ async def admit_many(source: Source, count: int) -> tuple[list[LeasedMessage], b
 
 async def _poll(source: Source, path: str, key: str, **fields: Any) -> Reply:
     """Send a request for deliveries, and withdraw it if an attempt may deliver something unseen."""
-    space, wait_ms = source.space, min(round(source.wait_ms), WAIT_MS_MAX)
+    space = source.space
+    wait_ms = min(round(source.wait_ms), WAIT_MS_MAX)
     body = {
         "scopeId": source.scope_id,
         "holder": space.session.holder,

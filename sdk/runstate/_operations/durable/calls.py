@@ -164,7 +164,8 @@ class DurableCall:
 
     async def _wait_for_turn(self, record: Record | None) -> None:
         """Wait until the earlier records of the routine have been returned. For None, that is all of them."""
-        execution, since = self.execution, clock.monotonic()
+        execution = self.execution
+        since = clock.monotonic()
         while True:
             with self.store.lock:
                 if self.routine.replay.is_next(record):
@@ -303,8 +304,10 @@ class DurableCall:
 
     async def wait_in_order(self, written: Flag) -> None:
         """Return records one at a time, as `play` does. Callers that resumed together could overtake each other."""
-        loop, returned = asyncio.get_running_loop(), Flag()
-        previous, self.routine.returning[loop] = self.routine.returning.get(loop), returned
+        loop = asyncio.get_running_loop()
+        returned = Flag()
+        previous = self.routine.returning.get(loop)
+        self.routine.returning[loop] = returned
         try:
             await self.wait(written)
             if previous is not None and not previous.is_set():
@@ -346,7 +349,8 @@ class DurableCall:
     async def run_routine(self, function: Callable[[], Awaitable[T]]) -> T:
         """Run the routine's own function. It returns only after all its records have been replayed."""
         self.routine.task = None if self.blocking else asyncio.current_task()
-        self.routine.runner, self._is_own = current_runner(), True
+        self.routine.runner = current_runner()
+        self._is_own = True
         with self.routine.entered():
             value = await function()
         if self.routine.waits and self.routine.state is not RoutineState.LEFT:
@@ -380,7 +384,8 @@ class DurableCall:
     async def _wait_for(self, running: Sequence[Flag], seconds: float | None = None) -> bool:
         """Wait for running work, unless its event loop cannot run meanwhile. Return whether there was any."""
         blocked = asyncio.get_running_loop() if self.blocking and in_a_loop() else None
-        began, waited = clock.monotonic(), False
+        began = clock.monotonic()
+        waited = False
         for ended in running:
             loop = None if (task := self.routine.running.get(ended)) is None else task.get_loop()
             if not self.execution.job.has_ended and (loop is None or (loop.is_running() and loop is not blocked)):

@@ -323,7 +323,8 @@ async def run_wait(
 
 
 async def _replay_or_wait(call: DurableCall, topics: Sequence[str], seconds: float | None) -> Record:
-    name, several = ", ".join(topics), topics if len(topics) > 1 else None
+    name = ", ".join(topics)
+    several = topics if len(topics) > 1 else None
     body, start, outcome = await _replay(call, Made("wait", name), *topics)
     if outcome is not None:
         return outcome

@@ -99,7 +99,8 @@ def next_try(execution: Execution) -> dict[str, Any] | None:
     if execution.check == "result":
         return None
     store, task_id, version = execution.store, execution.job.delivery.message["taskId"], execution.settings.version
-    (own, _), newest = store.history.versions(task_id, version), store.history.newest_call()
+    own, _ = store.history.versions(task_id, version)
+    newest = store.history.newest_call()
     if newest is not None and newest.body.get("worker", 0) > version:
         return {"needsWorker": newest.body["worker"]}
     if store.has_appended or (store.version == own and store.history.trial(task_id) is not None):

@@ -112,13 +112,15 @@ class History:
 
     def trial(self, task_id: str) -> Record | None:
         """Return the note of the version that this generation tries, unless a newer call has recorded a version."""
-        note, call = self._newest_with("triedBy"), self.newest_call()
+        note = self._newest_with("triedBy")
+        call = self.newest_call()
         is_open = note is not None and call is not None and note.number > call.number
         return note if note is not None and is_open and note.body["triedBy"] == task_id else None
 
     def versions(self, task_id: str, current: int) -> tuple[int, int]:
         """Return the job's own version, and the one to run. Until it has recorded a call, both are `current`."""
-        call, trial = self.newest_call(), self.trial(task_id)
+        call = self.newest_call()
+        trial = self.trial(task_id)
         own = current if call is None else call.body.get("version", 1)
         return own, own if trial is None else trial.body["version"]
 
@@ -213,7 +215,9 @@ class Replay:
     def match_request(self, request: str, conversations: Sequence[str], tools: Sequence[str]) -> Match:
         """Return the match of a request that starts now, given its hash and those of its conversation."""
         body: dict[str, Any] = {"key": self._count(request), "tools": tools}
-        record, guessed, note = self._by_key.pop(body["key"], None), False, {}
+        record = self._by_key.pop(body["key"], None)
+        guessed = False
+        note = {}
         for (field, note_field), each in zip(CONVERSATIONS.items(), conversations, strict=False):
             body[field] = self._count(each)
             if self._first_requests.setdefault(each, request) != request and each not in self._ambiguous:
@@ -221,7 +225,8 @@ class Replay:
                 note[note_field] = each
             similar = None if each in self._ambiguous else self._by_conversation.get(body[field])
             if record is None and similar is not None and self._may_guess(similar, tools):
-                record, guessed = self._by_key.pop(similar.body["key"]), True
+                record = self._by_key.pop(similar.body["key"])
+                guessed = True
                 self._guessed.add(each)
         return Match(body, record, guessed, note or None, not self._guessed.isdisjoint(note.values()))
 

@@ -125,12 +125,14 @@ class Store:
 
     async def load(self) -> None:
         """Read the whole history."""
-        pages, heads = await self._read(), list[tuple[Fields, list[str]]]()
+        pages = await self._read()
+        heads = list[tuple[Fields, list[str]]]()
         first = pages[0]
         self.id, self._last_record = first["historyId"], first["lastRecord"]
         self.last_loaded = self._last_record
         self._count, self._bytes = first["recordCount"], first["bytes"]
-        self.is_resumed, self._stored_keep_ms = self._count > 0, first.get("keepMs")
+        self.is_resumed = self._count > 0
+        self._stored_keep_ms = first.get("keepMs")
         for row in (row for page in pages for row in page["records"] if "body" in row):
             if row["kind"] != "part":
                 heads.append((row, [row["body"]]))
@@ -255,7 +257,8 @@ class Store:
         self._last_record += len(parts)
         self.has_appended |= kind != "note"
         self._format = max([self._format, *(FORMATS_BY_FIELD.get(each, 1) for each in body)])
-        self._count, self._bytes = self._count + len(parts), self._bytes + len(text)
+        self._count = self._count + len(parts)
+        self._bytes = self._bytes + len(text)
         self.history.add(record := _record(head, body, parts))
         return record, self._enqueue([_Write(head, companion=companion), *map(_Write, rest)])
 
@@ -268,7 +271,8 @@ class Store:
     def _discard(self, numbers: Sequence[int]) -> Flag:
         """The newest go first, so that a crash in between leaves no record without its predecessors."""
         self._count -= len(numbers)
-        order, size = sorted(numbers, reverse=True), DISCARDS_PER_REQUEST
+        order = sorted(numbers, reverse=True)
+        size = DISCARDS_PER_REQUEST
         return self._enqueue([_Write(discard=order[at : at + size]) for at in range(0, len(order), size)])
 
     def flush(self) -> Flag:
@@ -277,7 +281,8 @@ class Store:
 
     def _enqueue(self, writes: Sequence[_Write]) -> Flag:
         if self._read_only:
-            self.dropped_writes, writes = self.dropped_writes + len(writes), ()
+            self.dropped_writes = self.dropped_writes + len(writes)
+            writes = ()
         if writes and not self._writes:
             private_loop().post(lambda: private_loop().spawn(self._write_all()))
         self._writes.extend(writes)
@@ -306,7 +311,8 @@ class Store:
                 more = bool(self._writes)
 
     def _next_batch(self) -> list[_Write]:
-        batch, size = list[_Write](), 0
+        batch = list[_Write]()
+        size = 0
         for write in self._writes:
             size += CHARACTERS_PER_REQUEST if write.record is None else len(write.record["body"])
             if len(batch) == RECORDS_PER_REQUEST or size > CHARACTERS_PER_REQUEST:

@@ -74,7 +74,8 @@ class _Hooks:
     def acquire(self, request: Any, **_: Any) -> None:
         if request.method != "POST":
             return
-        url, content = urlsplit(request.url), request.body or b""
+        url = urlsplit(request.url)
+        content = request.body or b""
         if hasattr(content, "read"):
             content = request.data = content.read()
         with before_sending():

@@ -138,7 +138,8 @@ class RecordedCall:
     # ------------------------------------------------------------------ a live call
 
     async def _send(self, send: Send) -> Any:
-        call, self._began_at = self._call, clock.monotonic()
+        call = self._call
+        self._began_at = clock.monotonic()
         try:
             response = await self._respond(send)
             reader = self._exchange.reader if self._exchange and response.is_success else None
@@ -159,7 +160,8 @@ class RecordedCall:
 
     async def _respond(self, send: Send) -> Any:
         """Send the request. Send it once more if Claude rejects the thinking that an earlier attempt received."""
-        execution, response = self._call.execution, await self._send_once(send, self._request, self._body)
+        execution = self._call.execution
+        response = await self._send_once(send, self._request, self._body)
         if self._api != "messages" or response.status_code != 400 or not execution.store.is_resumed:
             return response
         rejection = response.read() if self._call.blocking else await response.aread()
@@ -299,7 +301,8 @@ def _warn_of_date(routine: Routine, date: str) -> None:
 
 
 def _warn_of_tools(routine: Routine, names: list[str]) -> None:
-    delivery, listed = routine.execution.job.delivery, ", ".join(map(repr, names))
+    delivery = routine.execution.job.delivery
+    listed = ", ".join(map(repr, names))
     which = f"tool {listed}" if len(names) == 1 else f"at least one of the tools {listed}"
     report_once(
         f"job {delivery.message['taskId']}: {which} is not a step, so it runs again at every wake and restart. Make it "

@@ -62,7 +62,8 @@ class Identity:
 def identify(api: Api, path: str, body: Json) -> Identity:
     """Return the identity of a request."""
     conversation = FORMATS[api].converse(body)
-    said, streams = canonical_json(conversation.said), bool(body.get("stream"))
+    said = canonical_json(conversation.said)
+    streams = bool(body.get("stream"))
     form = [canonical_json(each) for each in (streams, bool(conversation.tools), conversation.structured)]
     first = hash_json([canonical_json(path), said, *form])
     thread = text_at(body, "thread", "previous_message_id") if api == "messages" else ""

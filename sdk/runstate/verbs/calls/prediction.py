@@ -71,7 +71,8 @@ class Predictor:
         """Remember the kind of a result. Arguments that have ever led to a plain value predict one from then on."""
         if not (in_loop and self._learns):
             return
-        shape, kind = _shape(args, kwargs), self._classify(value)
+        shape = _shape(args, kwargs)
+        kind = self._classify(value)
         if shape in self._seen or len(self._seen) < _SHAPES:
             self._seen[shape] = min(kind, self._seen.get(shape, kind))
 
@@ -104,7 +105,8 @@ def expected_by(caller: FrameType) -> Returns:
     """Return what the caller's next instruction needs, unless C code may have called the wrapper for its own use."""
     if not caller.f_code.co_flags & (inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR):
         return Returns.VALUE
-    trace, names = _trace(caller.f_code), ChainMap(_locals(caller.f_code), caller.f_globals, caller.f_builtins)
+    trace = _trace(caller.f_code)
+    names = ChainMap(_locals(caller.f_code), caller.f_globals, caller.f_builtins)
     index = bisect.bisect(trace, caller.f_lasti, key=lambda entry: entry[0].offset)
     (call, stack), following = trace[index - 1], [each for each, _ in trace[index : index + 2]]
     # In `await min(tasks, key=wrapper)`, a builtin calls the wrapper. A class calls its `__init__` in the same way.
@@ -154,7 +156,8 @@ def _returns_coroutine(function: Any, args: Sequence[Any], depth: int) -> bool:
     annotation = "" if hasattr(function, "__wrapped__") else str(own_annotations(function).get("return"))
     if "] |" not in annotation and _ANNOTATION.fullmatch(annotation):
         return True
-    code, callees = function.__code__, _returned_calls(function.__code__)
+    code = function.__code__
+    callees = _returned_calls(function.__code__)
     given = dict(zip(code.co_varnames[: code.co_argcount], args, strict=False))
     names = ChainMap(closure(function), given, _locals(code), function.__globals__)
     return bool(callees) and all(_returns_coroutine(_look_up(names, each), (), depth - 1) for each in callees)
@@ -174,10 +177,13 @@ def _returned_calls(code: CodeType) -> list[str]:
 @functools.lru_cache(maxsize=256)
 def _trace(code: CodeType) -> list[tuple[dis.Instruction, list[str]]]:
     """Return each instruction with the stack before it. A value is like "a.b" or "a.b()", "?" if unknown, or empty."""
-    trace, stack, branches = [], ["?"], dict[int, list[str]]()
+    trace = []
+    stack = ["?"]
+    branches = dict[int, list[str]]()
     for each in dis.get_instructions(code):
         trace.append((each, stack := branches.get(each.offset, stack)))
-        effect, top = dis.stack_effect(each.opcode, each.arg, jump=False), _RESULTS.get(each.opname, ["?"])
+        effect = dis.stack_effect(each.opcode, each.arg, jump=False)
+        top = _RESULTS.get(each.opname, ["?"])
         if each.opcode in (*dis.hasjrel, *dis.hasjabs):
             branches[each.argval] = _after(stack, dis.stack_effect(each.opcode, each.arg, jump=True), top)
         elif each.opname in _NAMES:

@@ -118,7 +118,8 @@ class Limit(BlockVerb[LimitContext]):
         """Wait for the units and take them. Runs on the private loop."""
         if is_checking():
             return
-        space, run_id = run.space, (await run.join()).id
+        space = run.space
+        run_id = (await run.join()).id
 
         async def take(found: Mapping[str, Any]) -> None:
             quota = ResourceRef("allowances", self.name, found["id"], key)
@@ -128,7 +129,8 @@ class Limit(BlockVerb[LimitContext]):
 
     async def open_bill(self, run: Run, estimate: int, key: str | None, tracker: CallTracker) -> Bill:
         """Wait for the estimated units and hold them for one call. Runs on the private loop."""
-        space, run_id = run.space, (await run.join()).id
+        space = run.space
+        run_id = (await run.join()).id
         await space.require_feature_level(2, f"cost= of limit {self.name!r}")
         quota = ResourceRef("allowances", self.name, key=key)
         held = await self.declaration.use(space, lambda _: hold_units(space, run_id, quota, estimate, self._timeout_ms))
@@ -198,7 +200,8 @@ class _HoldHooks(BillingHooks, _TakeHooks):
     async def stage(self, space: Space, run_id: str) -> dict[str, Any] | None:
         if self._limit.declaration.cached(space) is None:
             return None
-        self._run_id, self._quota = run_id, ResourceRef("allowances", self._limit.name, key=self._key)
+        self._run_id = run_id
+        self._quota = ResourceRef("allowances", self._limit.name, key=self._key)
         self._stage = hold_stage(estimate_requirements(self._quota, self._units))
         return {"hold": self._stage}
 
@@ -290,7 +293,8 @@ class LimitVerbs(Verbs):
             TimeoutError: The units were not granted within `timeout`.
             NotFoundError: The quota does not exist. Declare it with `setup` or `limit`.
         """
-        count, text = check_count(1 if units is None else units, "units"), parse_key(key)
+        count = check_count(1 if units is None else units, "units")
+        text = parse_key(key)
         limit = Limit(self._run, name, {}, timeout=timeout)
         with (run := self._run.current()).monitor(), keeping_busy(limit.wait_name):
             run_sync(limit.take(run, count, text))
@@ -299,7 +303,8 @@ class LimitVerbs(Verbs):
         self, name: str, *, units: int | None = None, key: Key = OMITTED, timeout: Duration | None = None
     ) -> None:
         """Async version of `take`."""
-        count, text = check_count(1 if units is None else units, "units"), parse_key(key)
+        count = check_count(1 if units is None else units, "units")
+        text = parse_key(key)
         limit = Limit(self._run, name, {}, timeout=timeout)
         with (run := self._run.current()).monitor(), keeping_busy(limit.wait_name):
             await run_async(limit.take(run, count, text))

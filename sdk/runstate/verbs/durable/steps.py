@@ -134,7 +134,8 @@ class _Steps:
         return ROUTINE.get()
 
     async def call(self, routine: Routine, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        outer, tracker = context(), call_tracking.CallTracker()  # so that an outer budget charges no replay
+        outer = context()
+        tracker = call_tracking.CallTracker()  # so that an outer budget charges no replay
         assert outer is not None
 
         async def work(key: str) -> Any:

@@ -188,7 +188,8 @@ class _OnceHooks(StackableHooks):
     async def _prepare(self, space: Space) -> None:
         if self._settings.ttl_ms is not None:
             await space.require_feature_level(3, f"ttl= of once {self._settings.name!r}")
-        self._info, self._space = await self._run.join(), space
+        self._info = await self._run.join()
+        self._space = space
         self._level = await space.feature_level()
         self._key.resolve_locally(space, self._info.id, self._level)
 
@@ -251,7 +252,8 @@ class _OnceHooks(StackableHooks):
 
     def _set_context(self) -> None:
         signal = AnyOf([self.lease.signal, self._run.signal])
-        attempt, outer = self._held.attempts - self._held.unstarted + 1, context()
+        attempt = self._held.attempts - self._held.unstarted + 1
+        outer = context()
         self.context = RunContext(self._info, signal, attempt, self._key.text, None if outer is None else outer.job_id)
 
     async def _reopen(self, target: dict[str, Any]) -> bool:
@@ -282,7 +284,8 @@ class _OnceHooks(StackableHooks):
         if self._job is not None and self._job.was_refused_under(self.lease):
             raise self._job.refusal()
         try:
-            self._data, self._ran = self._settings.codec.encode(value), True
+            self._data = self._settings.codec.encode(value)
+            self._ran = True
             self._is_cut_short = self._follows_a_refusal()
             yield None if self._is_cut_short else self._data
         except Exception:

@@ -98,7 +98,8 @@ class Attempt(CallHooks):
         self._timer: asyncio.TimerHandle | None = None
         self._timing_out: asyncio.Task[None] | None = None
         # A handler that has finished its own run must still store its result.
-        task, signal = received.message, AnyOf([job.signal, worker_ended])
+        task = received.message
+        signal = AnyOf([job.signal, worker_ended])
         self._stop_storing = signal
         if "run" in task:
             signal = AnyOf([signal, run.signal])

@@ -166,7 +166,8 @@ class GatherCall:
                 self.tally.accept(indexes, result)
             else:
                 rejected = TaskFailedError("accept= rejected the result", job_id=job["id"], reason="not_accepted")
-                rejected.job, rejected.input = Job(space, job["id"], job["mailboxId"], self._codecs), input
+                rejected.job = Job(space, job["id"], job["mailboxId"], self._codecs)
+                rejected.input = input
                 self.tally.reject(indexes, rejected)
             if self.tally.need is not None:  # otherwise the group is finalized without verdicts
                 self._verdicts[job["id"]] = good

@@ -148,7 +148,8 @@ class Queue(Generic[I, R]):
             TimeoutError: The queue stayed full.
             StoppedError: The run has ended.
         """
-        order, task = _parse_order(priority, delay), self.task(input)
+        order = _parse_order(priority, delay)
+        task = self.task(input)
         with (run := self._sender()).monitor():
             failed = set[str]()
             job_id, queue_id = self._sending(run, task, order, failed).send()
@@ -156,7 +157,8 @@ class Queue(Generic[I, R]):
 
     async def asend(self, input: I, *, priority: int = 0, delay: Duration | None = None) -> Job[R]:
         """Async version of `send`."""
-        order, task = _parse_order(priority, delay), await self._atask(input)
+        order = _parse_order(priority, delay)
+        task = await self._atask(input)
         with (run := self._sender()).monitor():
             failed = set[str]()
             job_id, queue_id = await self._sending(run, task, order, failed).asend()
@@ -371,7 +373,8 @@ class Queue(Generic[I, R]):
         seconds = parse_timeout(timeout)
         tasks = [await self._atask(input) | order for input in given]
         has_callbacks = accept is not None or bool(progress)
-        tally, run = Tally(len(given), need, progress, aligned=return_exceptions), self._sender()
+        tally = Tally(len(given), need, progress, aligned=return_exceptions)
+        run = self._sender()
         name = None if name is None else check_name(name, "name")
 
         def prepare(default_name: str | None, wait: JobWait | None) -> GatherCall:
@@ -451,7 +454,8 @@ class Queue(Generic[I, R]):
         each job, unless an update has replaced them.
         """
         run = run or self.run.current()
-        info, space = await run.info(), run.space
+        info = await run.info()
+        space = run.space
         if not may_have_ended or info.key is None:
             run.raise_if_stopped()
         needs = drop_none(requirements=await self.settings.requirements.to_wire(space))
@@ -491,7 +495,8 @@ class Queue(Generic[I, R]):
         self, run: Run, task: dict[str, Any], priority: int, delay_seconds: float, failed: set[str], submission_id: str
     ) -> list[str]:
         """Send a job, and return its ID and the queue's. If it has already failed, also add its ID to `failed`."""
-        space, address = run.space, await self._destination(run, may_have_ended=True)
+        space = run.space
+        address = await self._destination(run, may_have_ended=True)
         body = {"scopeId": address.run.id, "mailboxId": address.mailbox_id, **await address.fields_of(space, task)}
         if priority:
             body["priority"] = priority
@@ -588,7 +593,8 @@ def _parse_order(priority: int, delay: Duration | None) -> tuple[int, float]:
 
 def _warn_if_different(name: str, earlier: Callable[[Any], Any], handler: Callable[[Any], Any]) -> None:
     """Warn that a job is sent through a replaced handler, unless that was only defined again, as in a notebook."""
-    old, new = define(earlier), define(handler)
+    old = define(earlier)
+    new = define(handler)
     if (old.name, old.directory) != (new.name, new.directory) or (old.code == new.code and old.state != new.state):
         warnings.warn(
             f"queue {name!r}: a job for {old.name} may get the result of {new.name}, a different handler of the same "

@@ -96,7 +96,9 @@ async def _replay(queue: Queue[Any, Any], check: Check, mode: CheckMode, run: Ru
 
 
 async def _call_handler(queue: Queue[Any, Any], data: Any, execution: Execution) -> Any:
-    handler, loop, input = queue.handler, asyncio.get_running_loop(), queue.codecs.input.decode(data)
+    handler = queue.handler
+    loop = asyncio.get_running_loop()
+    input = queue.codecs.input.decode(data)
     assert handler is not None
     if is_async(handler):
         return await run_handler(execution, lambda: await_handler(handler(input)), blocking=False)

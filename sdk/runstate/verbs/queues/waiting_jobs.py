@@ -56,9 +56,8 @@ async def list_waiting(space: Space, locate: Locate, codecs: JobCodecs, limit: i
         try:
             page = (await space.request("GET", "/tasks", query=query)).body
         except ValidationError:
-            await space.require_feature_level(
-                6, "listing waiting jobs"
-            )  # a node of an earlier release lacks the filter
+            # A node of an earlier release lacks the filter.
+            await space.require_feature_level(6, "listing waiting jobs")
             raise
         found += [_waiting_job(space, codecs, task) for task in page["tasks"]]
         if page["nextCursor"] is None or (limit is not None and len(found) >= limit):

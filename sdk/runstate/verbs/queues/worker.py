@@ -101,7 +101,8 @@ class _QueueConsumer(Consumer):
     async def locate(self) -> Source:
         address = self._address = await self._queue.address(self._run)
         self._queue_ids[self] = address.mailbox_id
-        space, seconds = self._run.space.pin(), self._queue.settings.lease_seconds
+        space = self._run.space.pin()
+        seconds = self._queue.settings.lease_seconds
         source = Source(space, address.run.id, address.mailbox_id, True, seconds, WAIT_MS, descendants=True)
         if (durable := self._queue.settings.durable) is None:
             return source
@@ -118,7 +119,8 @@ class _QueueConsumer(Consumer):
             info = run_info(received.message["run"])
             key = run.space, info.id
             run = self._entered.get(key) or self._entered.setdefault(key, Run.entered(run.space, info))
-            address, use = replace(address, run=info), Use(run, None)
+            address = replace(address, run=info)
+            use = Use(run, None)
         USE.set(self._use)  # each job has its own task, and so its own context
         job.own_runs = frozenset({self._address.run.id, address.run.id, received.message["scopeId"]})
         attempt = Attempt(

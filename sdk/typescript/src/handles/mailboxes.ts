@@ -253,7 +253,8 @@ export class MailboxRef {
     how = { max: 1, automatic: false },
   ): Promise<LeasedMessage[]> {
     const { includeDescendants = false, signal } = options;
-    const [leaseSeconds, waitMs] = [checkLeaseSeconds(options.leaseSeconds), checkMs(options.waitMs ?? 0, 'waitMs')];
+    const leaseSeconds = checkLeaseSeconds(options.leaseSeconds);
+    const waitMs = checkMs(options.waitMs ?? 0, 'waitMs');
     const { mailboxId } = await this.#params(signal);
     return receive(this.#space, {
       scopeId: this.scopeId,

@@ -84,7 +84,9 @@ export class Accountant {
   /** Waits until the call may start. */
   async admit(demand: Demand, { tokens, timeoutMs, signal }: Admission): Promise<Ticket> {
     currentJob()?.throwIfEnded();
-    const [run, { label }, { refund, estimateStopped }] = [currentRun(this.#run), this, this.#policy];
+    const run = currentRun(this.#run);
+    const { label } = this;
+    const { refund, estimateStopped } = this.#policy;
     const quote = this.#limits.hasBudget(demand.model) ? await this.#prices.quote(demand) : undefined;
     const estimator = this.#estimators.get(demand.model) ?? new Estimator();
     this.#estimators.set(demand.model, estimator);

@@ -55,7 +55,8 @@ export function meteredFetch(accountant: Accountant, settings: FetchSettings): t
     }
     const request = typeof input === 'object' && 'url' in input ? input : undefined;
     const method = (init?.method ?? request?.method ?? 'GET').toUpperCase();
-    const [url, routine] = [request?.url ?? (input as string | URL).toString(), routines.getStore()];
+    const url = request?.url ?? (input as string | URL).toString();
+    const routine = routines.getStore();
     const secrets = routine ? secretsOf(url, init?.headers ?? request?.headers) : [];
     secrets.forEach((secret) => routine!.execution.secrets.add(secret));
     const watch = (response: Response): Response =>

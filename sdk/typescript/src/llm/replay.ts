@@ -268,7 +268,8 @@ export class RecordedCall implements Recorder {
       ahead.close();
     };
     const start = (ahead: ReadableStreamDefaultController<Uint8Array>): void => {
-      const [{ responses }, reading] = [this.#routine, regions.getStore()!.track(read(ahead))];
+      const { responses } = this.#routine;
+      const reading = regions.getStore()!.track(read(ahead));
       responses.add(reading);
       const forget = (): unknown => responses.delete(reading);
       reading.then(forget, forget); // after an interrupt, the stream never ends
@@ -281,7 +282,8 @@ export class RecordedCall implements Recorder {
   }
 
   #bodyOf({ ok, status, statusText, headers }: Response): Body {
-    const [{ secrets }, content] = [this.#request, Buffer.concat(this.#chunks).toString('latin1')];
+    const { secrets } = this.#request;
+    const content = Buffer.concat(this.#chunks).toString('latin1');
     return {
       status,
       statusText: redact(statusText, secrets) || undefined,

@@ -23,8 +23,10 @@ export interface Identity {
 }
 
 export function identify(api: Api, path: string, body: Json): Identity {
-  const [request, { said, tools, structured }] = [hashArguments([path, body]), FORMATS[api].converse(body)];
-  const [text, form] = [canonicalJson(said), [Boolean(body.stream), tools.length > 0, structured].map(canonicalJson)];
+  const request = hashArguments([path, body]);
+  const { said, tools, structured } = FORMATS[api].converse(body);
+  const text = canonicalJson(said);
+  const form = [Boolean(body.stream), tools.length > 0, structured].map(canonicalJson);
   const hash = (place: unknown, spoken = text): string => hashJson([canonicalJson(place), spoken, ...form]);
   const thread = api === 'messages' ? textAt(body, 'thread', 'previous_message_id') : '';
   const streamsByPath = path.includes(':stream') || path.endsWith('-stream');

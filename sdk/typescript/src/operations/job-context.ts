@@ -192,7 +192,8 @@ export class JobContext {
  * The cluster has one code for all lost leases, so only its text tells them apart.
  */
 export function parseEnd(loss: RunstateError): [EndReason, string] {
-  const [why, cancelled] = [loss.message.replace(/^the token is no longer valid: /, ''), 'the job was cancelled'];
+  const why = loss.message.replace(/^the token is no longer valid: /, '');
+  const cancelled = 'the job was cancelled';
   const byCaller = /^the \w+ was cancelled(: .*)?$/s.exec(why);
   if (byCaller) return ['CANCELLED', cancelled + (byCaller[1] ?? '')];
   if (why.includes('group was finalized')) return ['NOT_NEEDED', `${cancelled}, because its gather no longer needs it`];

@@ -213,7 +213,8 @@ export class HttpClient {
         const chunks: Buffer[] = [];
         response.on('data', (chunk: Buffer) => chunks.push(chunk)).on('error', fail);
         response.on('end', () => {
-          const [status, body] = [response.statusCode ?? 0, parseBody(chunks)];
+          const status = response.statusCode ?? 0;
+          const body = parseBody(chunks);
           if (relay && status >= 300 && !isApiError(body)) reject(proxyRefusal(relay, status, NoResponse));
           else resolve({ status, headers: response.headers, body });
         });

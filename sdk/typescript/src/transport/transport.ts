@@ -251,7 +251,8 @@ export class Transport {
     // A short first attempt leaves time for another node. Without retries, it would only fail a slow request.
     const firstMs = options.attemptMs ?? (this.#config.retries === 0 ? this.#config.attemptMs : timings.firstAttemptMs);
     let sentAt = instant();
-    const [tried, permanent] = [new Set<Endpoint>(), new Map<Endpoint, Error>()];
+    const tried = new Set<Endpoint>();
+    const permanent = new Map<Endpoint, Error>();
     let leftMs = withinMs + holdMs;
     const pollEndsAt = now() + holdMs;
     let timeoutResponse: Response | undefined;

@@ -100,7 +100,8 @@ export function budget(
   if (onExpiry !== 'release' && onExpiry !== 'charge') {
     throw new ConfigError(`onExpiry: must be 'release' or 'charge', not ${show(onExpiry)}`);
   }
-  const [waitMs, chargeOnExpiry] = [timeout === undefined ? undefined : timeoutMs(timeout), onExpiry === 'charge'];
+  const waitMs = timeout === undefined ? undefined : timeoutMs(timeout);
+  const chargeOnExpiry = onExpiry === 'charge';
   const settings = declaredBudget(home.space, options);
   const usesHold = waitMs !== undefined || chargeOnExpiry;
   return wrap(home, fn, {

@@ -143,7 +143,8 @@ export function limit(
       throw new ConfigError(`cost: must be a function of the result, or 'reported', not ${show(cost)}`);
     }
   }
-  const [settings, keyOf] = [limitSettings(options), perCallKey(options)];
+  const settings = limitSettings(options);
+  const keyOf = perCallKey(options);
   const unitsOf = unitsOption(options.units, cost === undefined ? 1 : 0);
   const waitMs = timeoutMs(options.timeout, TIMEOUT_MS);
   return wrap(home, fn, {
@@ -151,7 +152,8 @@ export function limit(
     constant: isConstant(options),
     busyBegin: `the wait for limit '${name}'`,
     prepare(run, call, receiver, args) {
-      const [units, key] = [unitsOf(receiver, args), keyOf(receiver, args)];
+      const units = unitsOf(receiver, args);
+      const key = keyOf(receiver, args);
       const bill = (space: Space, hold: Hold): CallHooks => {
         const settle: Account['settle'] = (total, send) =>
           hold.settle({ quotas: [{ name, units: Number(total) }] }, send);
@@ -184,7 +186,9 @@ export function slots(home: Run, name: string, fn: AnyFunction, options: SlotsOp
   checkName(name, 'slots');
   checkFunction(fn, 'slots');
   checkOptions(options, ['max', 'units', 'key', 'timeout', 'lease', 'signal'], 'slots');
-  const [settings, unitsOf, keyOf] = [slotsSettings(options), unitsOption(options.units), perCallKey(options)];
+  const settings = slotsSettings(options);
+  const unitsOf = unitsOption(options.units);
+  const keyOf = perCallKey(options);
   const wait = {
     wait: true,
     timeoutMs: timeoutMs(options.timeout, TIMEOUT_MS),
@@ -194,7 +198,8 @@ export function slots(home: Run, name: string, fn: AnyFunction, options: SlotsOp
     signal: options.signal,
     constant: isConstant(options),
     prepare(run, _, receiver, args) {
-      const [units, key] = [unitsOf(receiver, args), keyOf(receiver, args)];
+      const units = unitsOf(receiver, args);
+      const key = keyOf(receiver, args);
       const slotsOf = (id: string, scopeId: string) => poolSlots(`pool '${name}'`, id, scopeId, units, key);
       return {
         async begin(signal) {
@@ -208,7 +213,8 @@ export function slots(home: Run, name: string, fn: AnyFunction, options: SlotsOp
         stage({ space, scopeId, signal }) {
           const found = alreadyDeclared(space, 'permits', name, settings);
           if (found === undefined) return undefined;
-          const [resource, seconds] = [slotsOf(found.id, scopeId), wait.leaseSeconds];
+          const resource = slotsOf(found.id, scopeId);
+          const seconds = wait.leaseSeconds;
           return {
             request: { pool: { permitId: found.id, units, key, leaseSeconds: seconds } },
             timeoutMs: wait.timeoutMs,

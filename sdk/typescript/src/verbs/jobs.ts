@@ -121,7 +121,9 @@ export class Job<R = unknown> {
     const { timeout, signal } = checkOptions(options, ['timeout', 'signal'], 'result');
     const ms = timeoutMs(timeout);
     const until = now() + ms;
-    const [space, abortable, retriedAt] = [this.#space, isOwnSignal(signal), callingJob(this.#space)?.retriedAt];
+    const space = this.#space;
+    const abortable = isOwnSignal(signal);
+    const retriedAt = callingJob(this.#space)?.retriedAt;
     const timedOut = (): TimeoutError =>
       new TimeoutError(
         `job ${this.id} has not ended within ${ms / 1000} s and was not cancelled. ` +
@@ -189,7 +191,8 @@ export class Job<R = unknown> {
    * @throws ConfigError The cluster is at feature level 1.
    */
   async retry(options: RetryJobOptions = {}): Promise<this> {
-    const [space, { fromStep, signal }] = [this.#space, checkOptions(options, ['fromStep', 'signal'], 'retry')];
+    const space = this.#space;
+    const { fromStep, signal } = checkOptions(options, ['fromStep', 'signal'], 'retry');
     await space.requireLevel(2, 'retrying a job', signal);
     if (fromStep !== undefined) {
       checkCount(fromStep, 'fromStep', 0);
@@ -217,7 +220,8 @@ export class Job<R = unknown> {
    * @throws ResourceExhaustedError The job has 1,000 pending messages.
    */
   async send(topic: string, data: unknown, options: SendMessageOptions = {}): Promise<void> {
-    const [space, { key, signal }] = [this.#space, checkOptions(options, ['key', 'signal'], 'send')];
+    const space = this.#space;
+    const { key, signal } = checkOptions(options, ['key', 'signal'], 'send');
     if (data === undefined || data === null) {
       throw new ConfigError(
         `data: must not be ${data}, because receive returns null at a timeout; send true or an object`,
@@ -260,7 +264,8 @@ export class Job<R = unknown> {
    * @throws CursorExpiredError The events that follow `after` are no longer retained.
    */
   async *events(options: Omit<EventsOptions, 'types'> = {}): AsyncGenerator<RunEvent, void> {
-    const [space, { after, signal }] = [this.#space, checkOptions(options, ['after', 'signal'], 'events')];
+    const space = this.#space;
+    const { after, signal } = checkOptions(options, ['after', 'signal'], 'events');
     const read = (signal: AbortSignal | undefined): Promise<Task> => this.#current(signal);
     try {
       for (let position = positionAfter(checkAfter(after)); ;) {

@@ -144,14 +144,16 @@ export function once(home: Run, fn: AnyFunction, options: OnceOptions<never, nev
   return Object.assign(wrapper, {
     async forget(this: unknown, ...args: unknown[]): Promise<boolean> {
       const id = identify(this === wrapper ? undefined : this, adapt(args));
-      const [run, signals] = [currentRun(home), [options.signal, splitSignal(args).signal]];
+      const run = currentRun(home);
+      const signals = [options.signal, splitSignal(args).signal];
       return withController(signals, ({ signal }) => forget(run, `${name}:${id}`, signal, signals.some(isOwnSignal)));
     },
   });
 }
 
 async function forget(run: Run, key: string, signal: AbortSignal, abortable: boolean): Promise<boolean> {
-  const [space, target] = [run.space.pin(), { scopeId: (await run.join(signal)).id, key }];
+  const space = run.space.pin();
+  const target = { scopeId: (await run.join(signal)).id, key };
   await space.requireLevel(2, 'forget', signal);
   for (;;) {
     const { state } = await space.call('POST /once/forget', { body: target, signal });
@@ -251,7 +253,8 @@ class OnceCall {
 
   /** Forgets a failed key for a retried job, which would only get the failure again. Returns whether to acquire it. */
   async #reopen(signal: AbortSignal | undefined): Promise<boolean> {
-    const [job, key] = [currentJob(), JSON.stringify(this.#target)];
+    const job = currentJob();
+    const key = JSON.stringify(this.#target);
     if (job === undefined || job.reopened.has(key)) return false;
     const failedBefore = job.retriedAt && (await this.#space.featureLevel(signal)) >= 4 ? job.retriedAt : undefined;
     const { retryOf, attempt } = job.delivery.message;

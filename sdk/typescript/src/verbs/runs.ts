@@ -120,7 +120,8 @@ export class Run {
 
   /** Ends the run, unless the client has already seen it end. A handler finishes its own when its attempt ends. */
   async end(how: 'cancel' | 'complete'): Promise<void> {
-    const [space, joined] = [this.space.pin(), this.#joined];
+    const space = this.space.pin();
+    const joined = this.#joined;
     if (joined.ended.signal.aborted || isChecking()) return;
     joined.endRequested = true;
     try {
@@ -195,7 +196,8 @@ export class Run {
 
   async #open(joined: Joined): Promise<RunInfo> {
     // The settings are read before the first `await`, because the result is stored under them.
-    const [space, stable] = [this.space.pin(), isStable(this.#origin)];
+    const space = this.space.pin();
+    const stable = isStable(this.#origin);
     const parent = await (stable ? this.#parent?.info() : this.#parent?.join());
     const opened = await openRun(space, this.#origin, parent?.id);
     joined.info = runInfo(opened);

@@ -54,7 +54,8 @@ export function perCall<T>(option: PerCall<T, never, never>, receiver: unknown, 
 /** Splits off the caller's abort signal, which is the last argument or the `signal` property of that. */
 export function splitSignal(args: readonly unknown[]): { signal?: AbortSignal; rest: readonly unknown[] } {
   const index = args.findLastIndex((argument) => argument !== undefined);
-  const [last, before] = [args[index], args.slice(0, index)];
+  const last = args[index];
+  const before = args.slice(0, index);
   if (last instanceof AbortSignal) return { signal: last, rest: before };
   if (typeof last !== 'object' || last === null || !('signal' in last)) return { rest: args };
   const { signal } = last;
@@ -149,7 +150,9 @@ async function inContext(
   hooks: CallHooks,
   work: () => Promise<unknown>,
 ): Promise<unknown> {
-  const [outer, job, info] = [context(), currentJob(), await run.info()];
+  const outer = context();
+  const job = currentJob();
+  const info = await run.info();
   const sources = [...call.cancellations, run.signal, outer?.signal, job?.signal, regions.getStore()?.left];
   return withController(sources, ({ signal }) => {
     call.cancellations.forEach((each) => each.throwIfAborted());

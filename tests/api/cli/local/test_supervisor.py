@@ -22,6 +22,10 @@ def program(tmp_path: Path, code: str, name: str = "n1") -> Program:
     return Program(name, (sys.executable, "-c", code), tmp_path / f"{name}.log")
 
 
+def pids(supervised):
+    return {name: process.pid for name, process in supervised._processes.items()}
+
+
 class Reports:
     """Collects a supervisor's messages. `matching` waits for a line."""
 
@@ -66,7 +70,7 @@ def test_restarts_with_backoff_and_reports_the_cause(tmp_path: Path) -> None:
         await supervised.stop(HANG_SECONDS)
         said = "n1 died: exit status 1; last log line: the disk is full; restarting in {} s"
         assert died[:5] == [said.format(pause) for pause in ("0.02", "0.04", "0.08", "0.08", "0.08")]
-        assert supervised.pids() == {}
+        assert pids(supervised) == {}
 
     asyncio.run(run())
 
@@ -77,11 +81,11 @@ def test_killed_process_is_reported_by_signal_and_restarted(tmp_path: Path) -> N
         supervised = Supervisor([program(tmp_path, FOREVER)], reports)
         supervised.start()
         await until_says(tmp_path / "n1.log", "up\n")
-        first = supervised.pids()["n1"]
+        first = pids(supervised)["n1"]
         supervised._processes["n1"].send_signal(signal.SIGKILL)
         await reports.matching(lambda line: line.startswith(KILLED))
         async with asyncio.timeout(HANG_SECONDS):
-            while supervised.pids().get("n1", first) == first:
+            while pids(supervised).get("n1", first) == first:
                 await asyncio.sleep(0.01)
         await supervised.stop(HANG_SECONDS)
 
@@ -119,9 +123,9 @@ def test_stop_terminates_every_process(tmp_path: Path) -> None:
         supervised.start()
         for name in ("n1", "n2", "n3"):
             await until_says(tmp_path / f"{name}.log", "up")
-        assert len(set(supervised.pids().values())) == 3
+        assert len(set(pids(supervised).values())) == 3
         await supervised.stop(HANG_SECONDS)
-        assert supervised.pids() == {}
+        assert pids(supervised) == {}
         assert reports.lines == []
 
     asyncio.run(run())
@@ -135,7 +139,7 @@ def test_stop_kills_a_process_that_ignores_sigterm(tmp_path: Path) -> None:
         await until_says(tmp_path / "n1.log", "up\n")
         await supervised.stop(0.1)
         assert reports.lines == ["n1 did not stop within 0.1 s; sending SIGKILL"]
-        assert supervised.pids() == {}
+        assert pids(supervised) == {}
 
     asyncio.run(run())
 

@@ -72,7 +72,8 @@ export function shorten(text: string, limit: number): string {
 export function readContents(records: readonly Row[], messages: readonly Wire<'SentView'>[]): Map<number, StepContent> {
   const live = records.filter(({ body }) => body !== undefined);
   const outcomes = new Map(live.map((row) => [row.ends, row]));
-  const [reader, sent] = [new Reader(live), new Map(messages.map((message) => [message.number, message]))];
+  const reader = new Reader(live);
+  const sent = new Map(messages.map((message) => [message.number, message]));
   const contentOf = (row: Row): StepContent => {
     const outcome = outcomes.get(row.number);
     if (row.kind === 'model') return ofResponse(reader.body(row), Boolean(row.failed));

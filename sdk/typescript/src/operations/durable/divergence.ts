@@ -48,7 +48,8 @@ function resembles(call: Made, { kind, name }: HistoryRecord): boolean {
 
 /** Returns a sentence on what came instead of the awaited record. There is no `waiting` if the routine has returned. */
 export function explain(awaited: HistoryRecord, unmatched: readonly Unmatched[], waiting: Made | undefined): string {
-  const [similar, instead] = [unmatched.find((each) => resembles(each, awaited)), unmatched[0] ?? waiting];
+  const similar = unmatched.find((each) => resembles(each, awaited));
+  const instead = unmatched[0] ?? waiting;
   if (similar) return difference(awaited, similar);
   return instead ? `It came to ${describe(instead)} instead.` : 'It returned instead.';
 }

@@ -83,7 +83,8 @@ export function describe(
     const text = tryJson(() => error);
     return text === undefined ? describe(new Error(describeError(error)), [], secrets) : redactStrings(text, secrets);
   }
-  const [known, classes] = [knownClasses(listed), [] as string[]];
+  const known = knownClasses(listed);
+  const classes = [] as string[];
   for (let each: unknown = error; each !== null; each = Object.getPrototypeOf(each)) {
     classes.push(...known.filter(([, kind]) => kind.prototype === each).map(([name]) => name));
   }

@@ -105,7 +105,8 @@ function forgetTimeouts(routine: Routine, error: unknown): boolean {
 
 /** Discards the tails. Warns if the attempt changed nothing, because the next one may then end the same way. */
 async function noteFailure(routine: Routine, error: unknown): Promise<void> {
-  const [{ job, store }, isFailure] = [routine.execution, !endsAttempt(error)];
+  const { job, store } = routine.execution;
+  const isFailure = !endsAttempt(error);
   const changed = isFailure && (await routine.discardTails());
   const records = store.history.recordsIn(HANDLER);
   if (changed || store.hasAppended || !records.some(({ kind }) => kind === 'step')) return;
@@ -214,7 +215,8 @@ async function replayOr(
 async function tryStep(routine: Routine, step: Step, start: HistoryRecord, tries: number): Promise<HistoryRecord> {
   const { execution } = routine;
   const key = stepKey(execution.store.id, start);
-  const [inner, region] = [new Routine(execution, start.number, key, routine), regions.getStore()!.child()];
+  const inner = new Routine(execution, start.number, key, routine);
+  const region = regions.getStore()!.child();
   const fields = { kind: 'outcome', name: step.name, ends: start.number } as const;
   const [outcome] = await Promise.allSettled([regions.run(region, () => inner.run(() => step.run(key)))]);
   if (region.wait) forgetRestart(inner);
@@ -265,8 +267,10 @@ function resultBody(routine: Routine, { name }: Step, value: unknown): HistoryRe
 
 /** Returns the earliest message on any of the topics, or `null` after `ms`. Until then, the attempt ends. */
 export async function runWait(routine: Routine, given: readonly string[], ms: number): Promise<JobMessage | null> {
-  const [{ store, job }, topics] = [routine.execution, [...new Set(given)].sort()];
-  const [name, several] = [topics.join(', '), topics.length > 1 ? topics : undefined];
+  const { store, job } = routine.execution;
+  const topics = [...new Set(given)].sort();
+  const name = topics.join(', ');
+  const several = topics.length > 1 ? topics : undefined;
   const fail = (error: unknown): Promise<never> => Promise.reject(routine.interrupt(error));
   const receipt = await replayOr(routine, { kind: 'wait', name }, topics, async ({ key, start }, call) => {
     if (several) await job.space.requireLevel(5, 'receiveAny').catch(fail);

@@ -52,7 +52,9 @@ export function chooseVersion(job: JobContext, store: Store, workerVersion: numb
 
 /** Returns the ID that the handler must see. */
 export async function findJobId(job: JobContext, store: Store): Promise<string> {
-  const [taskId, isRetry, newest] = [job.taskId!, Boolean(job.delivery.message.retryOf), store.history.newestCall()];
+  const taskId = job.taskId!;
+  const isRetry = Boolean(job.delivery.message.retryOf);
+  const newest = store.history.newestCall();
   if ((await job.space.featureLevel()) < 5) return taskId; // where the earlier generations may have been deleted
   // An import invalidates the recorded IDs.
   if (!newest || store.imported.has(newest.number)) return isRetry ? (await traceBack(job, store, 1)).id : taskId;
@@ -87,7 +89,8 @@ async function traceBack(job: JobContext, store: Store, generation: number): Pro
 export function nextTry({ job, store, settings, hasReadVersion, check }: Execution): Body | undefined {
   if (check === 'result') return undefined;
   const [triedBy, { history, version }] = [job.taskId!, store];
-  const [{ own }, worker] = [history.versions(triedBy, settings.version), history.newestCall()?.body.worker ?? 0];
+  const { own } = history.versions(triedBy, settings.version);
+  const worker = history.newestCall()?.body.worker ?? 0;
   if (worker > settings.version) return { needsWorker: worker };
   if (store.hasAppended || (version === own && history.trial(triedBy))) return undefined;
   if (version < settings.version && hasReadVersion) {

@@ -285,7 +285,8 @@ export class Routine {
 
   /** Runs the routine's own function in the current region. It returns only after all its records have been replayed. */
   async run<T>(fn: () => Promise<T>): Promise<T> {
-    const [region, result] = [regions.getStore()!, routines.run(this, fn)];
+    const region = regions.getStore()!;
+    const result = routines.run(this, fn);
     void Promise.resolve(result).then(
       () => this.#warnIfRaced(region),
       () => {},
@@ -372,7 +373,8 @@ export class Routine {
 
   /** Waits until the earlier records of the routine have been returned. Without a record, that is all of them. */
   async #waitForTurn(record: HistoryRecord | undefined, call?: NotedCall): Promise<void> {
-    const [{ execution }, since] = [this, now()];
+    const { execution } = this;
+    const since = now();
     while (!this.replay.isNext(record)) {
       if (execution.closed.signal.aborted) throw this.interrupt();
       const isNote = this.replay.awaited!.kind === 'note';
@@ -396,7 +398,8 @@ export class Routine {
   #endStuckReplay(call: NotedCall | undefined): Error {
     const { store, job, check, settings } = this.execution;
     const tail = check === 'result' ? [] : this.replay.toDiscardIfStuck();
-    const [awaited, then] = [this.replay.awaited!, this.replay.nextStart()];
+    const awaited = this.replay.awaited!;
+    const then = this.replay.nextStart();
     const cause = explain(awaited, this.#unmatched, call);
     store.discard(tail);
     if (tail[0] !== undefined) {

@@ -139,7 +139,8 @@ export class History {
 
   /** Returns the note of the version that this generation tries, unless a newer call has recorded a version. */
   trial(taskId: string): HistoryRecord | undefined {
-    const [note, call] = [this.#newestWith('triedBy'), this.newestCall()];
+    const note = this.#newestWith('triedBy');
+    const call = this.newestCall();
     return note && call && note.number > call.number && note.body.triedBy === taskId ? note : undefined;
   }
 
@@ -280,7 +281,8 @@ export class Replay {
       }
       const similar = this.#ambiguous.has(conversation) ? undefined : this.#byConversation.get(body[field]);
       if (match.record === undefined && similar !== undefined && this.#mayGuess(similar, tools)) {
-        [match.record, match.guessed] = [this.#take(similar.body.key!), true];
+        match.record = this.#take(similar.body.key!);
+        match.guessed = true;
         this.#guessed.add(conversation);
       }
     }
@@ -305,7 +307,8 @@ export class Replay {
    * the record's tools. Elsewhere it needs one, or a new agent would get the reply of the one that it replaced.
    */
   #mayGuess(record: HistoryRecord, tools: readonly string[]): boolean {
-    const [{ key, tools: offered = [], content = '' }, isInTail] = [record.body, this.#tail.has(record)];
+    const { key, tools: offered = [], content = '' } = record.body;
+    const isInTail = this.#tail.has(record);
     if (this.#byKey.get(key!) !== record) return false;
     const remaining = offered.filter((tool) => tools.includes(tool)).length;
     if (remaining === offered.length) return remaining > 0 || !isInTail;

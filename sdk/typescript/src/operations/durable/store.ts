@@ -171,7 +171,8 @@ export class Store {
   }
 
   #add(record: HistoryRecord): void {
-    const [{ child }, notes] = [record.body, this.imported.has(record.number) ? this.importedChildren : this.children];
+    const { child } = record.body;
+    const notes = this.imported.has(record.number) ? this.importedChildren : this.children;
     this.history.add(record);
     if (child !== undefined) notes.set(child, [...(notes.get(child) ?? []), record]);
   }
@@ -273,7 +274,8 @@ export class Store {
       body = { ...body, job: this.jobId, ...(version > 1 && { version }), ...(worker > version && { worker }) };
       if (this.firstFormat >= 3) body.firstFormat = this.firstFormat;
     }
-    const [text, number] = [encode(body), this.#lastRecord + 1];
+    const text = encode(body);
+    const number = this.#lastRecord + 1;
     const [first, ...rest] = text.match(new RegExp(`.{1,${PART_CHARACTERS}}`, 'g'))!;
     this.requireRoom(1 + rest.length, text.length);
     const name = wellFormed([...(fields.name ?? '')].slice(0, NAME_CHARACTERS).join('')) || undefined;

@@ -70,7 +70,8 @@ export class ToolWatch {
     const returned = this.#turns.filter(({ names }) => isReturned(names));
     this.#turns = this.#turns.filter((turn) => !returned.includes(turn));
     return returned.flatMap(({ names, mark }) => {
-      const [suspects, work] = [this.#suspects(names), this.#work - mark]; // again, because a tool may define its own step
+      const suspects = this.#suspects(names); // again, because a tool may define its own step
+      const work = this.#work - mark;
       return work === 0 ? suspects.map((name) => [name]) : work < suspects.length ? [suspects] : [];
     });
   }

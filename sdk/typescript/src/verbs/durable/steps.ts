@@ -57,19 +57,23 @@ export function step(fn: AnyFunction, options: StepOptions<never, never>): AnyFu
   checkName(name, 'name');
   checkCallback(key, 'key');
   declareTool(name);
-  const [attempts, delayAfter] = [checkAttempts(options.attempts ?? 1), parseBackoff(backoff)];
+  const attempts = checkAttempts(options.attempts ?? 1);
+  const delayAfter = parseBackoff(backoff);
   const errors = [TaskFailedError, ...checkErrors(options.errors ?? [])];
   const retryDelayMs = (error: unknown, tries: number): number | undefined =>
     tries >= attempts || error instanceof NonRetryableError ? undefined : delayAfter(tries);
 
   // The wrappers around it share `call`, so that a `budget` charges no replay.
   const entry = async (call: CallTracker, receiver: unknown, args: unknown[]): Promise<unknown> => {
-    const [routine, outer] = [routines.getStore(), contexts.getStore()!];
+    const routine = routines.getStore();
+    const outer = contexts.getStore()!;
     if (routine === undefined) return call.invoke(fn, receiver, args);
     let id: string, given: readonly unknown[];
     try {
-      if (key) [id, given] = [checkKey(Reflect.apply(key, receiver, args)), []];
-      else ({ id, given } = identifyCall(args, (each) => hasStep(routine, `${name}:${each}`)));
+      if (key) {
+        id = checkKey(Reflect.apply(key, receiver, args));
+        given = [];
+      } else ({ id, given } = identifyCall(args, (each) => hasStep(routine, `${name}:${each}`)));
     } catch (cause) {
       // A framework would pass the error of a tool only to the model.
       const problem = cause instanceof ConfigError ? cause.message : `its key function threw ${describeError(cause)}`;
@@ -130,7 +134,8 @@ export function receiveAny(topics: readonly string[], options: ReceiveMessageOpt
 }
 
 function waitFor(verb: string, topics: readonly string[], options: ReceiveMessageOptions): Promise<JobMessage | null> {
-  const [routine, { timeout = Infinity }] = [routines.getStore(), checkOptions(options, ['timeout'], verb)];
+  const routine = routines.getStore();
+  const { timeout = Infinity } = checkOptions(options, ['timeout'], verb);
   if (routine === undefined) {
     throw new ConfigError(
       `${verb}: only the handler of a durable job can wait for a message. Pass durable: true to its queue, and do ` +

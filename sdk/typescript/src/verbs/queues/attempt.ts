@@ -240,7 +240,8 @@ async function openBills(
 ): Promise<Bill[]> {
   const { space, message } = received;
   const { reservations = [] } = message;
-  const [declared, { id: scopeId }] = [queue.requirements.budget, await run.info()];
+  const declared = queue.requirements.budget;
+  const { id: scopeId } = await run.info();
   // Without `use`, the handler works in the worker's run, but the job's own run selects a split budget's key.
   const runOf = (budget: Budget): string => (isSplit(budget) && message.run === undefined ? message.scopeId : scopeId);
   const own = address.requirementsReplaced ? undefined : declared;

@@ -37,7 +37,8 @@ async function select(
 }
 
 export async function listFailed(queue: Source, options: FailedOptions): Promise<TaskFailedError[]> {
-  const [space, selection] = [queue.run.space.pin(), await select(queue, options, 'failed', 'listing')];
+  const space = queue.run.space.pin();
+  const selection = await select(queue, options, 'failed', 'listing');
   const { signal } = options;
   const errors: Error[] = [];
   let cursor: string | undefined;
@@ -53,7 +54,8 @@ export async function listFailed(queue: Source, options: FailedOptions): Promise
 
 /** Returns the number of jobs that were retried. */
 export async function retryFailed(queue: Source, options: FailedOptions): Promise<number> {
-  const [space, selection] = [queue.run.space.pin(), await select(queue, options, 'retryFailed', 'retrying')];
+  const space = queue.run.space.pin();
+  const selection = await select(queue, options, 'retryFailed', 'retrying');
   let retried = 0;
   let cursor: string | undefined;
   do {

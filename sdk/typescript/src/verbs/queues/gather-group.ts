@@ -109,7 +109,8 @@ export class GatherGroup {
   async join(address: Address): Promise<void> {
     const [space, signal, { members, name, threshold, ttlMs, isPrivate }] = [this.#space, this.#signal, this.#plan];
     if (name !== undefined) await space.requireLevel(3, 'gather with name', signal);
-    [this.#level, this.#parentId] = [await space.featureLevel(signal), address.scopeId];
+    this.#level = await space.featureLevel(signal);
+    this.#parentId = address.scopeId;
     const requests = members.map(({ request }) => request);
     const body = {
       parentScopeId: address.scopeId,

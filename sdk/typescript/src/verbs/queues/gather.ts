@@ -65,7 +65,8 @@ export async function gather(queue: Source, given: Iterable<unknown>, options: G
   if (options.returnExceptions && wanted !== 'all') {
     throw new ConfigError('gather: returnExceptions waits for every job, so omit need');
   }
-  const [inputs, ms] = [[...given], timeoutMs(options.timeout)];
+  const inputs = [...given];
+  const ms = timeoutMs(options.timeout);
   if (inputs.length === 0) return [];
   const need = wanted === 'all' ? undefined : checkCount(wanted, 'need', 1, inputs.length);
 
@@ -76,8 +77,10 @@ export async function gather(queue: Source, given: Iterable<unknown>, options: G
     byKey.get(request.taskKey)!.indexes.push(index);
     return request.taskKey;
   });
-  const [members, space] = [[...byKey.values()], queue.run.space.pin()];
-  const [threshold, incremental] = [need && fewestJobs(members, need), (need ?? accept ?? progress) !== undefined];
+  const members = [...byKey.values()];
+  const space = queue.run.space.pin();
+  const threshold = need && fewestJobs(members, need);
+  const incremental = (need ?? accept ?? progress) !== undefined;
 
   const caller = currentJob();
   const planFor = (controller: LinkedController, defaultName?: string, wait?: JobWait): GroupPlan => {
@@ -88,7 +91,8 @@ export async function gather(queue: Source, given: Iterable<unknown>, options: G
   };
   const collect = async (controller: LinkedController, plan: GroupPlan): Promise<Collected> => {
     if (!options.signal?.aborted) caller?.throwIfEnded();
-    const [{ signal }, until] = [controller, now() + ms];
+    const { signal } = controller;
+    const until = now() + ms;
     const cancelTimer = startTimer(plan.wait?.isResumed ? Infinity : ms, plan.timeOut);
     const group = new GatherGroup(space, plan, signal);
     const tally = new Tally(space, group, plan, inputs, need, options, signal);

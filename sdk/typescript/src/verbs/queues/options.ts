@@ -113,7 +113,8 @@ export class JobSettings {
 
   /** Returns a job's key and a copy of its input, which later changes to the input do not affect. */
   request(given: unknown): JobRequest {
-    const [{ key }, copy] = [this.#options, copyPayload(given, 'input')];
+    const { key } = this.#options;
+    const copy = copyPayload(given, 'input');
     const id = key ? checkKey(key(given)) : hashArguments([copy]);
     return { taskKey: `${this.#queue}:${id}`, ...this.#content(given, copy) };
   }

@@ -229,7 +229,8 @@ export class QueueDefinition {
 
   /** Calls `submit` with the address for the jobs that the caller sends now. */
   submitting<T>(signal: AbortSignal | undefined, submit: (address: Address) => Promise<T>): Promise<T> {
-    const [run, useRun] = [currentRun(this.run), followsUse(this.run) || undefined];
+    const run = currentRun(this.run);
+    const useRun = followsUse(this.run) || undefined;
     return run.monitor(async () => {
       if (useRun) await run.space.requireLevel(3, 'sending a job under use()', signal);
       await this.jobs.requireLevels(run.space, signal);
@@ -244,7 +245,8 @@ export class QueueDefinition {
   }
 
   async send(input: unknown, { priority, delay, signal }: SendOptions): Promise<Job> {
-    const [request, space] = [this.jobs.request(input), this.run.space.pin()];
+    const request = this.jobs.request(input);
+    const space = this.run.space.pin();
     checkPriority(priority);
     const ms = delay === undefined ? 0 : delayMs(delay, 'delay');
     let hadFailed = false;

@@ -72,7 +72,8 @@ function replay(
   watchRequests();
   return outsideCalls(() =>
     check.run(mode, (execution) => {
-      const [call, { attempt, taskKey: key }] = [new CallTracker(), execution.job.delivery.message];
+      const call = new CallTracker();
+      const { attempt, taskKey: key } = execution.job.delivery.message;
       const invoke = (): Promise<unknown> =>
         call.invoke(handler!, undefined, [unpack(structuredClone(payload), 'the input')]);
       const begin = (): Promise<object> => Promise.resolve({ attempt, key });
