@@ -1,4 +1,4 @@
-"""Scenarios of the version and the ID that a job keeps."""
+"""Scenarios of the version, the ID and the start time that a job keeps."""
 
 from scenario import PHASE, Scenario, act, approved, wait_delayed, wait_until
 
@@ -10,6 +10,10 @@ RETRIED = set()  # job IDs
 async def version():
     """No call depends on the version, or a worker that had lost it could find it again by trial."""
     return runstate.job_version()
+
+
+async def start_time():
+    return runstate.job_started_at().isoformat()
 
 
 async def fail_until_retried():
@@ -28,5 +32,6 @@ def retry(job):
 
 SCENARIOS = {
     "version": Scenario(version, queue="versioned"),
+    "start time": Scenario(start_time),
     "retried job": approved(before=fail_until_retried, park=retry),
 }

@@ -1,6 +1,9 @@
 """Scenarios of model calls, and the provider that answers them."""
 
+import asyncio
 import json
+import threading
+from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 
 import httpx2
@@ -22,6 +25,35 @@ class Broken(httpx2.SyncByteStream, httpx2.AsyncByteStream):
             yield chunk
 
 
+class TwoPieces(httpx2.SyncByteStream, httpx2.AsyncByteStream):
+    """The second piece comes only after the handler has made another call about the first."""
+
+    FIRST = b'data: {"choices": [{"delta": {"content": "Hi"}}]}\n\n'
+    SECOND = b'data: {"choices": [{"delta": {}, "finish_reason": "stop"}]}\n\ndata: [DONE]\n\n'
+    checked = threading.Event()
+
+    def __iter__(self):
+        yield self.FIRST
+        self.checked.wait()
+        yield self.SECOND
+
+    async def __aiter__(self):
+        yield self.FIRST
+        await asyncio.to_thread(self.checked.wait)
+        yield self.SECOND
+
+
+class InstrumentedProvider(BaseHTTPRequestHandler):
+    """`instrument` sees only real connections."""
+
+    def do_POST(self):
+        self.rfile.read(int(self.headers["content-length"]))
+        self.send_response_only(200)
+        self.send_header("content-type", "application/json")
+        self.end_headers()
+        self.wfile.write(provide(self).content)
+
+
 def provide(request):
     label = request.headers["label"]
     text = effect(label)
@@ -33,9 +65,11 @@ def provide(request):
         raise httpx2.ConnectError("refused")
     if label == "broken stream":
         return httpx2.Response(200, headers={"content-type": "text/event-stream"}, stream=Broken())
+    if label == "two pieces":
+        return httpx2.Response(200, headers={"content-type": "text/event-stream"}, stream=TwoPieces())
     if label.startswith("status"):
         return httpx2.Response(int(label[-3:]), headers={"x-should-retry": "false"}, json={"error": {"message": text}})
-    if label.startswith("embed in"):
+    if label == "embed":
         return httpx2.Response(200, json={"data": [{"embedding": [0.25, -1e-7]}], "usage": {"prompt_tokens": 3}})
     usage = {"prompt_tokens": 1000, "completion_tokens": 10}
     return httpx2.Response(200, json={"choices": [{"message": {"content": text}}], "usage": usage})
@@ -43,6 +77,10 @@ def provide(request):
 
 meter = runstate.llm.Meter("llm", rpm=100_000, runstate=client)
 http = (meter.client if BLOCKING else meter.async_client)(transport=httpx2.MockTransport(provide))
+server = HTTPServer(("127.0.0.1", 0), InstrumentedProvider)
+threading.Thread(target=server.serve_forever, daemon=True).start()
+INSTRUMENTED_URL = f"http://127.0.0.1:{server.server_port}/v1"
+meter.instrument(INSTRUMENTED_URL)
 
 
 async def post(label, path, body):
@@ -65,9 +103,31 @@ async def post(label, path, body):
     return [*seen, content.decode("latin-1")]
 
 
+def chat(label, **fields):
+    return {"model": "gpt-4o", "messages": [{"role": "user", "content": label}], **fields}
+
+
 async def ask(label, **fields):
-    body = {"model": "gpt-4o", "messages": [{"role": "user", "content": label}], **fields}
-    return await post(label, "/v1/chat/completions", json.dumps(body))
+    return await post(label, "/v1/chat/completions", json.dumps(chat(label, **fields)))
+
+
+async def instrumented_call():
+    plain = (httpx2.Client if BLOCKING else httpx2.AsyncClient)(trust_env=False, timeout=None)
+    options = {"json": chat("instrumented"), "headers": {"label": "instrumented"}}
+    return (await call(plain.post, plain.post, f"{INSTRUMENTED_URL}/chat/completions", **options)).text
+
+
+async def call_during_stream():
+    options = {"json": chat("two pieces", stream=True), "headers": {"label": "two pieces"}}
+    request = http.build_request("POST", "http://provider.test/v1/chat/completions", **options)
+    response = await call(http.send, http.send, request, stream=True)
+    pieces = response.iter_text() if BLOCKING else response.aiter_text()
+    text = await call(next, anext, pieces)
+    verdict = await ask("check the first piece")
+    TwoPieces.checked.set()
+    while piece := await call(next, anext, pieces, ""):
+        text += piece
+    return [text, verdict]
 
 
 async def listed_calls(name, prefix=""):
@@ -82,9 +142,8 @@ async def failed_calls():
 
 
 async def embed_and_wait():
-    """The label has the phase, because an SDK that does not record this call makes it again."""
     body = json.dumps({"model": "text-embedding-3-small", "input": "rivers"})
-    *_, content = await post(f"embed in {PHASE}", "/v1/embeddings", body)
+    *_, content = await post("embed", "/v1/embeddings", body)
     return [await act(f"search near {json.loads(content)['data'][0]['embedding']}"), await approval()]
 
 
@@ -93,5 +152,7 @@ SCENARIOS = {
     "edited requests": Scenario(lambda: listed_calls("edited")),
     "changed gateway path": Scenario(lambda: listed_calls("edited", f"/gateways/{PHASE}")),
     "failed calls": Scenario(failed_calls),
+    "instrumented call": Scenario(instrumented_call),
+    "call during a stream": Scenario(call_during_stream),
     "embeddings in a waiting step": approved(pause=embed_and_wait),
 }

@@ -13,6 +13,7 @@ import children
 import identity
 import models
 import steps
+import subagents
 import waits
 from models import ask
 from modes import step
@@ -20,7 +21,9 @@ from scenario import PHASE, REPORT, act, client, queue
 
 import runstate
 
-SCENARIOS = models.SCENARIOS | steps.SCENARIOS | waits.SCENARIOS | children.SCENARIOS | identity.SCENARIOS
+SCENARIOS = (
+    models.SCENARIOS | steps.SCENARIOS | waits.SCENARIOS | children.SCENARIOS | subagents.SCENARIOS | identity.SCENARIOS
+)
 
 
 @step()
@@ -40,6 +43,7 @@ async def handle(name):
 
 QUEUES = {
     "jobs": queue("jobs", durable=True, non_retryable=[steps.FINAL_ERROR])(handle),
+    "leads": queue("leads", durable=True, pause_after="100ms")(handle),
     "versioned": queue("versioned", durable=True, version=2 if PHASE == "park" else 3, keep_history="7d")(handle),
 }
 

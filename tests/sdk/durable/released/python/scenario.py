@@ -26,7 +26,7 @@ client = runstate.Runstate(run="released", timeout=HANG_SECONDS)
 
 def queue(name, **options):
     # With 2 attempts, the resumed jobs would run one at a time.
-    options = {"attempts": 3, "concurrency": 40, "backoff": 0, "lease": "10m", **options}
+    options = {"attempts": 3, "concurrency": 60, "backoff": 0, "lease": "10m", **options}
     if options.get("durable"):
         options["replay_timeout"] = HANG_SECONDS / 4  # so that a divergence is reported as one
     return lambda function: client.queue(name, native(function), **options)

@@ -65,6 +65,7 @@ async def failed_steps():
     errors = {
         "own": Declined("declined", 51),
         "file": FileNotFoundError(2, "No such file", "/reports/17"),
+        "tuple": KeyError(("acme", 17)),
         "sdk": runstate.NonRetryableError("never"),
     }
 
@@ -128,7 +129,7 @@ async def large_or_abandoned_step():
 async def steps_in_executor():
     @runstate.step
     def without_context():
-        effect(f"executor in {PHASE}")  # an SDK that does not record this step runs it again
+        effect(f"executor in {PHASE}" if BLOCKING else "executor")  # only the worker's executor passes the context
 
     @runstate.step
     def with_context():

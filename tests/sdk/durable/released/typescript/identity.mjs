@@ -1,6 +1,6 @@
-// Scenarios of the version and the ID that a job keeps.
+// Scenarios of the version, the ID and the start time that a job keeps.
 
-import { context, jobVersion, NonRetryableError } from 'runstate-cluster-sdk';
+import { context, jobStartedAt, jobVersion, NonRetryableError } from 'runstate-cluster-sdk';
 import { act, approved, PHASE, scenario, stateOf, waitDelayed, waitUntil } from './scenario.mjs';
 
 const retried = new Set(); // job IDs
@@ -21,5 +21,6 @@ async function retry(job) {
 export default {
   // No call depends on the version, or a worker that had lost it could find it again by trial.
   version: scenario({ before: () => jobVersion(), queue: 'versioned' }),
+  'start time': scenario({ before: () => jobStartedAt().toISOString() }),
   'retried job': approved({ before: failUntilRetried, park: retry }),
 };

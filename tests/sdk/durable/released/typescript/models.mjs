@@ -2,13 +2,22 @@
 
 import { readFileSync } from 'node:fs';
 import { Meter, refusalOf } from 'runstate-cluster-sdk';
-import { act, approval, approved, client, describe, effect, PHASE, scenario } from './scenario.mjs';
+import { act, approval, approved, client, describe, effect, PHASE, scenario, waitUntil } from './scenario.mjs';
 
 const CALLS = JSON.parse(readFileSync(new URL('calls.json', import.meta.url), 'utf8'));
 
 async function* broken() {
   yield Buffer.from('data: {"choices": [{"delta": {"content": "Half"}}]}\n\n');
   throw new TypeError('terminated', { cause: new Error('reset') });
+}
+
+let isChecked = false;
+
+/** The second piece comes only after the handler has made another call about the first. */
+async function* twoPieces() {
+  yield Buffer.from('data: {"choices": [{"delta": {"content": "Hi"}}]}\n\n');
+  await waitUntil(() => isChecked);
+  yield Buffer.from('data: {"choices": [{"delta": {}, "finish_reason": "stop"}]}\n\ndata: [DONE]\n\n');
 }
 
 const caller = new AbortController();
@@ -22,6 +31,9 @@ async function provide(_, { headers, signal }) {
   if (label === 'broken stream') {
     return new Response(ReadableStream.from(broken()), { headers: { 'content-type': 'text/event-stream' } });
   }
+  if (label === 'two pieces') {
+    return new Response(ReadableStream.from(twoPieces()), { headers: { 'content-type': 'text/event-stream' } });
+  }
   if (label === 'aborted') {
     caller.abort();
     signal.throwIfAborted();
@@ -30,7 +42,7 @@ async function provide(_, { headers, signal }) {
     const head = { status: Number(label.slice(-3)), headers: { 'x-should-retry': 'false' } };
     return Response.json({ error: { message: text } }, head);
   }
-  if (label.startsWith('embed in')) {
+  if (label === 'embed') {
     return Response.json({ data: [{ embedding: [0.25, -1e-7] }], usage: { prompt_tokens: 3 } });
   }
   const usage = { prompt_tokens: 1000, completion_tokens: 10 };
@@ -39,6 +51,8 @@ async function provide(_, { headers, signal }) {
 
 const llm = new Meter('llm', { rpm: 100_000, runstate: client, fetch: provide });
 const scarce = new Meter('scarce', { rpm: 1, timeout: 0, runstate: client, fetch: provide });
+globalThis.fetch = provide;
+llm.instrument('http://provider.test/v1');
 
 /** Returns all that the caller sees of a model call. */
 async function post(label, path, body, { meter = llm, signal } = {}) {
@@ -61,6 +75,20 @@ export function ask(label, { stream, ...options } = {}) {
   return post(label, '/v1/chat/completions', JSON.stringify(body), options);
 }
 
+async function callDuringStream() {
+  const body = JSON.stringify({ model: 'gpt-4o', messages: [{ role: 'user', content: 'two pieces' }], stream: true });
+  const headers = { label: 'two pieces', 'content-type': 'application/json' };
+  const response = await llm.fetch('http://provider.test/v1/chat/completions', { method: 'POST', body, headers });
+  let text = '';
+  let verdict;
+  for await (const piece of response.body) {
+    text += Buffer.from(piece);
+    verdict ??= await ask('check the first piece');
+    isChecked = true;
+  }
+  return [text, verdict];
+}
+
 async function listedCalls(name, prefix = '') {
   const seen = {};
   for (const { label, path, requests } of CALLS[name]) {
@@ -76,10 +104,9 @@ async function failedCalls() {
   return seen;
 }
 
-/** The label has the phase, because an SDK that does not record this call makes it again. */
 async function embedAndWait() {
   const body = JSON.stringify({ model: 'text-embedding-3-small', input: 'rivers' });
-  const seen = await post(`embed in ${PHASE}`, '/v1/embeddings', body);
+  const seen = await post('embed', '/v1/embeddings', body);
   return [await act(`search near ${JSON.parse(seen.at(-1)).data[0].embedding}`), await approval()];
 }
 
@@ -88,5 +115,7 @@ export default {
   'edited requests': scenario({ before: () => listedCalls('edited') }),
   'changed gateway path': scenario({ before: () => listedCalls('edited', `/gateways/${PHASE}`) }),
   'failed calls': scenario({ before: failedCalls }),
+  'instrumented call': scenario({ before: () => ask('instrumented', { meter: globalThis }) }),
+  'call during a stream': scenario({ before: callDuringStream }),
   'embeddings in a waiting step': approved({ pause: embedAndWait }),
 };

@@ -9,9 +9,10 @@ import identity from './identity.mjs';
 import models, { ask } from './models.mjs';
 import { act, client, PHASE, queue, REPORT } from './scenario.mjs';
 import steps, { Blocked } from './steps.mjs';
+import subagents from './subagents.mjs';
 import waits from './waits.mjs';
 
-const SCENARIOS = { ...models, ...steps, ...waits, ...children, ...identity };
+const SCENARIOS = { ...models, ...steps, ...waits, ...children, ...subagents, ...identity };
 
 const inProgress = step(
   async (name) => {
@@ -31,6 +32,7 @@ async function handle(name) {
 
 const QUEUES = {
   jobs: queue('jobs', handle, { durable: true, nonRetryable: [Blocked] }),
+  leads: queue('leads', handle, { durable: true, pauseAfter: '100ms' }),
   versioned: queue('versioned', handle, { durable: true, version: PHASE === 'park' ? 2 : 3, keepHistory: '7d' }),
 };
 

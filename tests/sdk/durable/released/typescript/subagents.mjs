@@ -1,0 +1,114 @@
+// Scenarios of leads that pause for their sub-agents, and of what a history records about such waits.
+
+import { createHash, randomBytes } from 'node:crypto';
+import { receive, TimeoutError } from 'runstate-cluster-sdk';
+import {
+  act,
+  approval,
+  approved,
+  effect,
+  queue,
+  resultOf,
+  scenario,
+  stateOf,
+  waitDelayed,
+  waitUntil,
+} from './scenario.mjs';
+
+const COPIES = 300; // of a 60 KB result, which together exceed a history
+
+const analysts = queue('analysts', async (name) => [await act(`${name}: draft`), await approval()], { durable: true });
+const downloads = queue('downloads', (name) => {
+  effect(name);
+  return randomBytes(45_000).toString('base64');
+});
+
+async function waitingChildren(lead) {
+  const children = [];
+  for (const { job } of await analysts.waiting()) {
+    if ((await job.status()).parentId === lead.id) children.push(job);
+  }
+  return children;
+}
+
+async function approveChildren(lead) {
+  for (const child of await waitingChildren(lead)) await child.send('approval', 'approved');
+  return resultOf(lead);
+}
+
+async function cancelAndRetry(lead) {
+  const children = await waitingChildren(lead);
+  await lead.cancel();
+  for (const child of children) await waitUntil(async () => (await stateOf(child)) === 'cancelled');
+  await lead.retry();
+  for (const child of children) {
+    await waitDelayed(child);
+    await child.send('approval', 'approved');
+  }
+  return resultOf(lead);
+}
+
+/** Returns a scenario whose lead has paused while this many of its sub-agents wait for an approval. */
+function paused(pause, children, fields) {
+  async function park(lead) {
+    await waitUntil(async () => (await waitingChildren(lead)).length === children);
+    await waitDelayed(lead);
+  }
+  return scenario({ pause, park, queue: 'leads', inStep: false, finish: approveChildren, ...fields });
+}
+
+const delegate = (name, options) => analysts.gather([`${name} 1`, `${name} 2`], options);
+
+async function resultOrTimeout(job, timeout) {
+  try {
+    return await job.result({ timeout });
+  } catch (error) {
+    if (!(error instanceof TimeoutError)) throw error;
+    return 'timed out';
+  }
+}
+
+const resultWithin = async (timeout) => resultOrTimeout(await analysts.send(`within ${timeout}`), timeout);
+const questionBesideGather = () => Promise.all([delegate('asking'), receive('question')]);
+
+/** The child has ended before the replay, which must time out nevertheless. */
+async function recordedTimeout() {
+  const job = await analysts.send('late');
+  const first = await resultOrTimeout(job, 0.05);
+  await job.send('approval', 'approved');
+  return [first, await job.result()];
+}
+
+/** Both children have ended before the replay, in which the first branch must still return last. */
+async function recordedOrder() {
+  const slow = await analysts.send('slow');
+  const fast = await analysts.send('fast');
+  const order = [];
+  async function followFast() {
+    await fast.send('approval', 'approved');
+    await fast.result();
+    order.push('fast');
+    await slow.send('approval', 'approved');
+  }
+  await Promise.all([slow.result().then(() => order.push('slow')), followFast()]);
+  return order;
+}
+
+/** Equal inputs share one job, which keeps the archive small. */
+async function largeGather() {
+  const results = await downloads.gather(Array(COPIES).fill('large result'));
+  return [results.length, createHash('sha256').update(results.at(-1)).digest('hex')];
+}
+
+export default {
+  'paused gather': paused(() => delegate('all', { priority: 5 }), 2),
+  'paused gather in a step': paused(() => delegate('needed', { need: 2 }), 2, { inStep: true }),
+  'cancelled lead': paused(() => delegate('cancelled'), 2, { finish: cancelAndRetry }),
+  'question beside a gather': paused(questionBesideGather, 2, { answers: [['question', 'Which year?']] }),
+  'paused result': paused(() => resultWithin('3d'), 1),
+  // This deadline passes between the workers.
+  'expired result': paused(() => resultWithin('30m'), 1, { finish: resultOf }),
+  'recorded timeout': scenario({ before: recordedTimeout, inStep: false }),
+  'recorded order': scenario({ before: recordedOrder, inStep: false }),
+  'large gather': approved({ before: largeGather, inStep: false }),
+};
