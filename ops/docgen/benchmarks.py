@@ -45,12 +45,12 @@ def readme() -> str:
     if not results:
         return markdown.replace_block(README, _NOT_MEASURED, _README_MARKERS)
     rows = [
-        (figure.label, _two_digits(figure.value, figure.unit), _speedups(figure))
+        (figure.label, _two_digits(figure.value, figure.unit), _peer_figures(figure))
         for result in results
         for figure in result.figures
         if figure.headline
     ]
-    table = markdown.table(("Measurement", "runstate", "Its speed relative to others"), rows)
+    table = markdown.table(("Measurement", "runstate", "Other systems"), rows)
     machines = " or ".join(dict.fromkeys(_machine(result.about) for result in results))
     return markdown.replace_block(
         README, "\n".join([*table, "", _wrap(f"Measured on {machines}. {_CAVEATS}")]), _README_MARKERS
@@ -107,12 +107,13 @@ def _machine(about: About) -> str:
     return f"{about.cores} cores ({about.processor}) with Python {about.python.split()[0]}"
 
 
-def _speedups(figure: Figure) -> str:
-    """Return the ratios of the rounds. The quotient of two medians would disagree with the benchmark page."""
-    return "; ".join(f"{_two_digits(figure.speedup(peer))} × {peer.name}" for peer in figure.peers)
+def _peer_figures(figure: Figure) -> str:
+    return "; ".join(
+        f"{peer.name}: {_two_digits(statistics.median(peer.values), figure.unit)}" for peer in figure.peers
+    )
 
 
-def _two_digits(value: float, unit: str = "") -> str:
+def _two_digits(value: float, unit: str) -> str:
     return tables.amount(float(f"{value:.2g}"), unit)
 
 

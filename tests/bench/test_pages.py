@@ -79,7 +79,8 @@ def test_the_chart_points_right_where_runstate_is_faster() -> None:
 
 def test_the_readme_shows_the_headlines() -> None:
     text = benchmarks.readme()
-    assert "| Latency | 2 ms | 0.8 × etcd; 0.25 × Redis |" in text
+    assert "| Claims | 9,000/s | etcd: 3,000/s |" in text
+    assert "| Latency | 2 ms | etcd: 1.6 ms; Redis: 0.5 ms |" in text
     assert "| Failover | 0.76 s |  |" in text
     assert "| CPU |" not in text
     assert text.count("## ") == benchmarks.README.read_text().count("## ")

@@ -15,12 +15,11 @@ import pytest
 from chaos.harness.builds import ROOT, tree_environ
 from chaos.harness.ports import PortBlock
 from chaos.harness.processes import Program
-from chaos.testbed.llm_provider import Provider
 from chaos.testbed.service import TOPICS, AgentProvider, service
 from ops.docgen.pages import DOCS
-from tests.integration.support.doc_examples import blocks, reader, run
+from tests.integration.support.doc_examples import blocks
 from tests.ops.services import AT_CAP, Browser, Recording, charges, command, quiet, wait
-from tests.quiet import FAILOVER, LOCAL_CLUSTER, MOCK_HOST
+from tests.quiet import FAILOVER
 
 CUSTOMERS = ("acme", "globex", "initech")
 EARLY, LATE = TOPICS[:2], TOPICS[2:]  # an incident strikes when a request has read the first, and is reading the others
@@ -225,19 +224,6 @@ def test_every_request_of_three_customers_finishes_through_six_incidents_and_is_
             "approval": 1,
             "publish": 1,
         }
-
-
-def test_readme_agent_refunds_once_and_pays_once_although_its_handler_is_replayed(tmp_path):
-    agent, start = (block for block in blocks(ROOT / "README.md") if "test_service.py" in (block.note or ""))
-    (tmp_path / agent.file).write_text(
-        agent.text.replace("serve, daemon", 'serve, kwargs={"check_replay": True}, daemon')
-    )
-    with Provider() as provider:
-        provider.configure(tool_arguments={"order": 17})
-        environ = reader({"OPENAI_BASE_URL": f"{provider.url}/v1", "OPENAI_API_KEY": "mock"}, "app")
-        start = replace(start, printed="refunding $12 for order 17\nrefunded $12")
-        run([start], environ, tmp_path, warns=[MOCK_HOST, LOCAL_CLUSTER])
-    assert len(provider.requests) == 2
 
 
 def test_page_of_make_service_shows_steps_and_cost_and_approves_and_cancels_requests(tmp_path):

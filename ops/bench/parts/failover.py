@@ -40,7 +40,8 @@ def _measure_kills(bench: Bench) -> list[Figure]:
             return {"seconds": seconds}
 
         rounds = bench.alternate({OURS: turn}, KILLS)
-    return [rounds.figure(f"Failover, election timeout {shortest}–{longest} ms", "seconds", "s", headline=True)]
+    label = f"Writes work again after the leader is killed, election timeout {shortest}–{longest} ms"
+    return [rounds.figure(label, "seconds", "s", headline=True)]
 
 
 def _measure_waits(bench: Bench) -> list[Figure]:
