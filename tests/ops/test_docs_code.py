@@ -22,7 +22,6 @@ from tests.integration.support.doc_examples import PAGE_WARNINGS, blocks, can_fo
 from tests.quiet import LOCAL_CLUSTER, assert_quiet, showing_warnings
 from tests.sdk.support.pythons import SDK
 
-NOT_RUN_MAX = 3  # blocks that cannot run in a test, across all pages
 OWN_CLUSTER = "runs: with its own cluster"  # marks the blocks of the word-by-word quickstart test
 DEFAULT_PERMISSIONS = ("work", "resource_config", "read", "content")  # of the key that `make up` creates
 README = pages.ROOT / "README.md"
@@ -87,10 +86,10 @@ def test_quickstart_works_as_written(tmp_path: Path) -> None:
     assert_quiet(log.read_text(), LOCAL_CLUSTER)
 
 
-def test_at_most_three_examples_are_untested() -> None:
+def test_every_example_has_a_test() -> None:
     assert all(block.language in ("python", "sh") for found in TO_RUN.values() for block in found)
     notes = [(page, block, block.note) for page, found in SHOWN.items() for block in found if block.note]
-    assert sum(note.startswith("not run: ") for _, _, note in notes) <= NOT_RUN_MAX
+    assert [page for page, _, note in notes if note.startswith("not run: ")] == []
     for page, block, note in notes:
         if note.startswith("runs: in "):
             tested = (pages.ROOT / note.removeprefix("runs: in ")).read_text()
