@@ -54,6 +54,17 @@ def test_relative_links_resolve_in_the_repository() -> None:
                 assert not anchor or anchor in anchors(text), f"{name}: {target}"
 
 
+def test_guide_to_durable_jobs_keeps_the_anchors_of_its_moved_sections() -> None:
+    assert anchors((pages.DOCS / "durable.md").read_text(encoding="utf-8")) >= {
+        "messages",
+        "deploys",
+        "check-that-jobs-can-resume",
+        "see-what-a-job-did",
+        "repair-a-job",
+        "write-a-handler-that-can-be-replayed",
+    }
+
+
 def test_pages_use_no_directive_that_hides_content_in_the_repository() -> None:
     for name, file in pages.sources().items():
         assert set(re.findall(r"^```\{(\w+)\}", file.read_text(encoding="utf-8"), re.MULTILINE)) <= {"toctree"}, name

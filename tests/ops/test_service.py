@@ -96,8 +96,8 @@ def edited(directory, edits):
 
 
 def check_before_deploy(running, safe, breaking):
-    """Run the script of durable.md on two versions of the service, while two requests of each customer wait."""
-    (script,) = (block for block in blocks(DOCS / "durable.md") if "check_replay()" in block.text)
+    """Run the script of replay.md on two versions of the service, while two requests of each customer wait."""
+    (script,) = (block for block in blocks(DOCS / "replay.md") if "check_replay()" in block.text)
 
     def check(directory):
         line, text = [sys.executable, "-c", script.text], {"capture_output": True, "text": True}
