@@ -135,9 +135,36 @@ async def choose(rs, build, done):
     stop.set()
     await worker
     return done and ([step.content.result for step in await ended.asteps(content=True)], await waiting.aresult())
+
+async def delegate(rs, build, done):
+    async def draft(topic):
+        return build
+
+    async def analyse(topic):
+        return [await runstate.step(draft)(topic), await runstate.areceive("ok")]
+
+    async def lead(topics):
+        return await analysts.agather(topics)
+
+    analysts = rs.queue("analysts", analyse, durable=True)
+    leads = rs.queue("leads", lead, durable=True, pause_after=0)
+    job = await leads.asend(["demand", "prices"])
+    stop = asyncio.Event()
+    worker = asyncio.create_task(rs.aserve(queues=[analysts, leads], signal=stop, handle_signals=False))
+    while len(waiting := await analysts.awaiting()) < 2:
+        await asyncio.sleep(0.05)
+    if done:
+        for each in waiting:
+            await each.job.asend("ok", build)
+    while (await job.astatus()).state != ("succeeded" if done else "delayed"):
+        await asyncio.sleep(0.05)
+    stop.set()
+    await worker
+    return done and await job.aresult()
 """
 WRITE_AT_LEVEL_4 = "import agent, asyncio, runstate; asyncio.run(agent.approve(runstate.run('nightly'), 'old', False))"
 WRITE_AT_LEVEL_5 = "import agent, asyncio, runstate; asyncio.run(agent.choose(runstate.run('nightly'), 'old', False))"
+WRITE_AT_LEVEL_6 = "import agent, asyncio, runstate; asyncio.run(agent.delegate(runstate.run('nightly'), 'old', False))"
 WRITE_AFTER_SNAPSHOT = "import runstate; runstate.Runstate(run='nightly').once(lambda: 'in the WAL', name='late')()"
 
 
@@ -169,6 +196,8 @@ def written(request, tmp_path_factory, port):
             run_baseline(written, "-c", WRITE_AT_LEVEL_4)
         if level >= 5:
             run_baseline(written, "-c", WRITE_AT_LEVEL_5)
+        if level >= 6:
+            run_baseline(written, "-c", WRITE_AT_LEVEL_6)
         if level >= 2:
             run_baseline(written, "-c", WRITE_AT_LEVEL_2)
             wait_for_segments(written.variables)
@@ -239,6 +268,9 @@ def check_contents(rs, written):
     if written.level >= 5:
         choose = runpy.run_path(str(written.folder / "agent.py"), run_name="agent")["choose"]
         assert asyncio.run(asyncio.wait_for(choose(rs, "new", True), 60)) == (["old", "old"], ["old", "no", "new"])
+    if written.level >= 6:
+        delegate = runpy.run_path(str(written.folder / "agent.py"), run_name="agent")["delegate"]
+        assert asyncio.run(asyncio.wait_for(delegate(rs, "new", True), 60)) == [["old", "new"], ["old", "new"]]
 
 
 def admit_all(queue):
@@ -337,8 +369,11 @@ def test_the_export_imports(written, port, tmp_path):
         key = json.loads(command(tmp_path, "key", "create", "--space", space_id, permissions, "--json"))["key"]
         command(tmp_path, "space", "export", space_id, "again")
         before, after = ((tmp_path / name).read_text().splitlines() for name in ("export", "again"))
-        assert [json.loads(line)["type"] for line in after] == [json.loads(line)["type"] for line in before]
+        arrange = sorted if written.level >= 6 else list  # a paused lead is imported as ready, so its lines move up
+        assert arrange(json.loads(line)["type"] for line in after) == arrange(
+            json.loads(line)["type"] for line in before
+        )
         if written.level >= 3:
-            assert json.loads(before[0])["format"] == written.level
+            assert json.loads(before[0])["format"] == min(written.level, 5)  # level 6 has no format of its own
         with connect(variables, space_id=space_id, api_key=key) as rs:
             check_contents(rs, written)
