@@ -86,6 +86,13 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "p90 fsync latency on {{ $labels.instance }} is {{ $value | humanizeDuration }}"
+      - alert: RunstateCpuHigh
+        # Other programs export the first metric too, so the second one selects the nodes.
+        expr: rate(process_cpu_seconds_total[5m]) > 0.7 and runstate_raft_term
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of a core, which leaves little for a failover"
       - alert: RunstateOverloaded
         # A backlog with waits under the limit is queued, but not shed.
         expr: |

@@ -205,6 +205,21 @@ tests:
           - exp_labels: {job: runstate, instance: b, severity: warning}
             exp_annotations: {summary: "p90 fsync latency on b is 100ms"}
 
+  - name: lasting high CPU use is reported for a node, but not after a burst or for another program
+    interval: 1m
+    input_series:
+      - {series: 'process_cpu_seconds_total{job="runstate", instance="a"}', values: "0+48x20"}
+      - {series: 'process_cpu_seconds_total{job="runstate", instance="b"}', values: "0+30x14 480+60x5"}
+      - {series: 'process_cpu_seconds_total{job="postgres", instance="c"}', values: "0+60x20"}
+      - {series: 'runstate_raft_term{job="runstate", instance="a"}', values: "1x20"}
+      - {series: 'runstate_raft_term{job="runstate", instance="b"}', values: "1x20"}
+    alert_rule_test:
+      - eval_time: 20m
+        alertname: RunstateCpuHigh
+        exp_alerts:
+          - exp_labels: {job: runstate, instance: a, severity: warning}
+            exp_annotations: {summary: "a uses 80% of a core, which leaves little for a failover"}
+
   - name: a node is overloaded if it keeps shedding or queueing requests, but not after a burst
     interval: 30s
     input_series:
