@@ -5,7 +5,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from runstate._operations.durable import branches, calls, check, children, held_up, job_waits, pauses, routines, store
+from runstate._operations.durable import branches, calls, check, held_up, routines, store
+from runstate._operations.durable.other_jobs import children, job_waits, pauses
 from runstate._runtime import clock
 from tests.sdk.durable.scene import Agents, ReplayClock, Scene
 from tests.sdk.verbs.conftest import client as client

@@ -21,7 +21,7 @@ from tests.sdk.support.fixtures import cases
 @pytest.fixture
 def warned(caplog, monkeypatch):
     monkeypatch.setattr("runstate._runtime.reporting._reported", set())
-    monkeypatch.setattr("runstate._operations.durable.tools._declared", set())
+    monkeypatch.setattr("runstate._operations.durable.warnings.tools._declared", set())
     return lambda: [each.message for each in caplog.records if each.levelno >= logging.WARNING]
 
 

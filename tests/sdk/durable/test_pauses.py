@@ -10,7 +10,7 @@ import runstate
 from chaos.harness.waiting import HANG_SECONDS
 from runstate import step
 from runstate._operations.deadlocks import reports, waits
-from runstate._operations.durable import pauses
+from runstate._operations.durable.other_jobs import pauses
 from runstate._operations.job_context import JOB
 from runstate.testing import server
 from runstate.verbs.queues import attempt

@@ -18,7 +18,10 @@ from runstate._operations.billing.charges import note_paused
 from runstate._operations.consuming.delays import DELAY_SECONDS_MAX, RetryLater
 from runstate._operations.durable.branches import IDLE_SECONDS, let_siblings_continue, warn_if_cut_off
 from runstate._operations.durable.content import failure_text, shorten
-from runstate._operations.durable.divergence import (
+from runstate._operations.durable.exceptions import REDACTED
+from runstate._operations.durable.routines import OTHER_JOBS, Phase, Routine, RoutineState, current_runner
+from runstate._operations.durable.rules import STARTS, Kind, Match, Record
+from runstate._operations.durable.warnings.divergence import (
     BLOCKED_LOOP,
     NO_MODEL_CALL,
     Made,
@@ -27,9 +30,6 @@ from runstate._operations.durable.divergence import (
     digest,
     explain,
 )
-from runstate._operations.durable.exceptions import REDACTED
-from runstate._operations.durable.routines import OTHER_JOBS, Phase, Routine, RoutineState, current_runner
-from runstate._operations.durable.rules import STARTS, Kind, Match, Record
 from runstate._runtime import clock, worker_loop
 from runstate._runtime.loop import run_async, run_sync
 from runstate._runtime.reporting import report

@@ -11,10 +11,10 @@ from runstate._operations.consuming.deliveries import format_error
 from runstate._operations.durable import exceptions
 from runstate._operations.durable.calls import LOGGED_CHARACTERS, DurableCall
 from runstate._operations.durable.content import shorten
-from runstate._operations.durable.divergence import describe
 from runstate._operations.durable.identity import next_try, report_try
 from runstate._operations.durable.routines import Phase, Routine
 from runstate._operations.durable.rules import Record
+from runstate._operations.durable.warnings.divergence import describe
 from runstate._runtime.reporting import report
 
 

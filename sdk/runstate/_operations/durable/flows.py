@@ -15,14 +15,15 @@ from typing import Any, TypeVar
 
 from runstate._operations.consuming.delays import DELAY_SECONDS_MAX, RetryLater
 from runstate._operations.consuming.verdicts import classify, mark_final
-from runstate._operations.durable import early_errors, exceptions, job_waits
+from runstate._operations.durable import early_errors, exceptions
 from runstate._operations.durable.calls import DurableCall, Interrupted
 from runstate._operations.durable.content import shorten
-from runstate._operations.durable.divergence import Made, describe
 from runstate._operations.durable.identity import next_try, report_try
+from runstate._operations.durable.other_jobs import job_waits
 from runstate._operations.durable.routines import RUNNING, Execution, Phase, Routine, RoutineState
 from runstate._operations.durable.rules import HANDLER, Record
 from runstate._operations.durable.step_keys import key_fields, step_key
+from runstate._operations.durable.warnings.divergence import Made, describe
 from runstate._runtime.reporting import report, report_once
 from runstate.errors import DivergedError, NonRetryableError
 from runstate.keys import canonical_json, hash_args

@@ -15,13 +15,13 @@ from typing import Any, Literal
 from runstate._operations.call_tracking import call_variable, setting
 from runstate._operations.consuming.delays import DELAY_SECONDS_MAX, RetryLater
 from runstate._operations.deadlocks.waits import Wait
-from runstate._operations.durable.child_notes import ChildNotes
-from runstate._operations.durable.dates import DateWatch
-from runstate._operations.durable.divergence import Unmatched
 from runstate._operations.durable.embeddings import Embeddings
+from runstate._operations.durable.other_jobs.child_notes import ChildNotes
 from runstate._operations.durable.rules import HANDLER, Record, Replay
 from runstate._operations.durable.store import Store
-from runstate._operations.durable.tools import ToolWatch
+from runstate._operations.durable.warnings.dates import DateWatch
+from runstate._operations.durable.warnings.divergence import Unmatched
+from runstate._operations.durable.warnings.tools import ToolWatch
 from runstate._operations.job_context import JobContext
 from runstate._runtime import clock
 from runstate._runtime.reporting import report

@@ -19,10 +19,10 @@ from typing import Any
 
 from runstate._operations.durable import exceptions
 from runstate._operations.durable.calls import DurableCall, run_blocking
-from runstate._operations.durable.divergence import Made
 from runstate._operations.durable.flows import ends_attempt
 from runstate._operations.durable.routines import Routine, outside_history
 from runstate._operations.durable.rules import Record
+from runstate._operations.durable.warnings.divergence import Made
 from runstate._runtime import clock, tracing
 from runstate._runtime.reporting import report, report_once
 from runstate.errors import LeaseLostError, StoppedError

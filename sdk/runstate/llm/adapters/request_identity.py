@@ -6,7 +6,7 @@ from collections.abc import Collection
 from dataclasses import dataclass
 from itertools import takewhile
 
-from runstate._operations.durable.divergence import ALL_MESSAGES
+from runstate._operations.durable.warnings.divergence import ALL_MESSAGES
 from runstate.keys import canonical_json, hash_args, hash_json
 from runstate.llm.formats import FORMATS
 from runstate.llm.formats.base import Conversation

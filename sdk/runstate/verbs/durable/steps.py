@@ -11,11 +11,11 @@ from typing import Any, TypeVar, overload
 
 from runstate._operations import call_tracking
 from runstate._operations.consuming.delays import parse_delay
-from runstate._operations.durable import tools
 from runstate._operations.durable.calls import DurableCall, run_blocking
 from runstate._operations.durable.early_errors import try_other_version
 from runstate._operations.durable.flows import Step, run_step, run_wait
 from runstate._operations.durable.routines import ROUTINE, Routine
+from runstate._operations.durable.warnings import tools
 from runstate._runtime.threads import is_async
 from runstate._values.codec import result_codec
 from runstate.errors import ConfigError, NonRetryableError, ValidationError

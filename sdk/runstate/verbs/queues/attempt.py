@@ -31,7 +31,7 @@ from runstate._operations.durable.calls import run_blocking
 from runstate._operations.durable.flows import end_without, run_handler
 from runstate._operations.durable.held_up import HoldUpWatch
 from runstate._operations.durable.identity import open_history
-from runstate._operations.durable.pauses import Pauser
+from runstate._operations.durable.other_jobs.pauses import Pauser
 from runstate._operations.durable.routines import Execution
 from runstate._operations.durable.store import Store
 from runstate._operations.job_context import JobContext

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import accumulate
 from typing import Any
 
-from runstate._operations.durable import job_waits
+from runstate._operations.durable.other_jobs import job_waits
 from runstate._operations.job_context import job_in
 from runstate._runtime.loop import run_async, running_loop
 from runstate._values import payloads

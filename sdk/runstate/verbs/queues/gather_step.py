@@ -11,9 +11,10 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from runstate._operations.durable import exceptions, job_waits
+from runstate._operations.durable import exceptions
 from runstate._operations.durable.calls import DurableCall
 from runstate._operations.durable.flows import Step, run_step
+from runstate._operations.durable.other_jobs import job_waits
 from runstate._operations.durable.routines import ROUTINE, JobWait, Routine
 from runstate._operations.job_context import until_attempt_ends
 from runstate._session.retry import retry_transient

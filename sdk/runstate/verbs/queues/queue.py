@@ -23,7 +23,7 @@ from datetime import tzinfo
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, overload
 
 from runstate._operations.consuming.delays import parse_delay
-from runstate._operations.durable import children
+from runstate._operations.durable.other_jobs import children
 from runstate._operations.durable.routines import ROUTINE, ExecutionSettings, JobWait, Routine
 from runstate._operations.job_context import job_in, raise_if_attempt_ended
 from runstate._operations.lookup import OMITTED, Omitted

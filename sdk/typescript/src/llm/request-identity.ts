@@ -1,7 +1,7 @@
 /** What a history stores of a model request. The hashes are a format: add one rather than change one. */
 
 import { canonicalJson, hashArguments, hashJson } from '../keys.js';
-import { ALL_MESSAGES } from '../operations/durable/divergence.js';
+import { ALL_MESSAGES } from '../operations/durable/warnings/divergence.js';
 import { type Json, objectsAt, textAt } from './formats/fields.js';
 import { FORMATS } from './formats/index.js';
 import type { Api } from './usage.js';

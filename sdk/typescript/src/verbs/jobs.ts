@@ -9,7 +9,7 @@ import { type Duration, timeoutMs } from '../durations.js';
 import { ConfigError, type ErrorFields, NotFoundError, RunstateError, StoppedError, TimeoutError } from '../errors.js';
 import type { TraceFields } from '../operations/consuming/tracing.js';
 import { waiting } from '../operations/deadlocks/waits.js';
-import { type Child, endingOf } from '../operations/durable/children.js';
+import { type Child, endingOf } from '../operations/durable/other-jobs/children.js';
 import { interruptible } from '../operations/durable/regions.js';
 import { type JobWait, routines } from '../operations/durable/routines.js';
 import { callingJob, duringAttempt, type JobContext, waitingForQueue } from '../operations/job-context.js';

@@ -17,7 +17,7 @@ import { type AnyFunction, type CallTracker, unwrap } from '../operations/call-t
 import { classify } from '../operations/consuming/verdicts.js';
 import { waiting } from '../operations/deadlocks/waits.js';
 import { routines } from '../operations/durable/routines.js';
-import { declareTool } from '../operations/durable/tools.js';
+import { declareTool } from '../operations/durable/warnings/tools.js';
 import { ALONE, sendAlone, type SendEnd } from '../operations/endings.js';
 import { currentJob } from '../operations/job-context.js';
 import { type Poll, pollWhile } from '../operations/long-poll.js';

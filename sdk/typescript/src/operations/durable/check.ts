@@ -14,7 +14,7 @@ import type { Space } from '../../session/space.js';
 import { RetryLater } from '../consuming/delays.js';
 import type { LeasedMessage } from '../consuming/deliveries.js';
 import { JobContext } from '../job-context.js';
-import { describe } from './divergence.js';
+import { describe } from './warnings/divergence.js';
 import { chooseVersion, findJobId } from './identity.js';
 import { type CheckMode, Execution, type ExecutionSettings, routines } from './routines.js';
 import { HANDLER, Replay } from './rules.js';

@@ -8,7 +8,7 @@
 import { describeError, redact } from '../../runtime/log.js';
 import { RetryLater } from '../consuming/delays.js';
 import { shorten } from './content.js';
-import { describe } from './divergence.js';
+import { describe } from './warnings/divergence.js';
 import { nextTry, reportTry } from './identity.js';
 import type { Routine } from './routines.js';
 import type { HistoryRecord } from './rules.js';

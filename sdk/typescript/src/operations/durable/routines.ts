@@ -10,14 +10,14 @@ import { abortable, LinkedController, onAbort, withController } from '../../runt
 import type { Wire } from '../../transport/routes.js';
 import { RetryLater } from '../consuming/delays.js';
 import type { JobContext } from '../job-context.js';
-import { ChildNotes } from './child-notes.js';
-import { DateWatch } from './dates.js';
-import { describe, digest, explain, type Made, NO_MODEL_CALL, type Unmatched } from './divergence.js';
+import { ChildNotes } from './other-jobs/child-notes.js';
+import { DateWatch } from './warnings/dates.js';
+import { describe, digest, explain, type Made, NO_MODEL_CALL, type Unmatched } from './warnings/divergence.js';
 import { Embeddings } from './embeddings.js';
 import { type Interrupted, type Region, regions } from './regions.js';
 import { type Body, HANDLER, type HistoryRecord, isStart, Replay } from './rules.js';
 import type { Companion, Fields, Store } from './store.js';
-import { ToolWatch } from './tools.js';
+import { ToolWatch } from './warnings/tools.js';
 
 const SIBLING_STALL_MS = 1000; // for which a wait lets the replay of another step stand still
 const POLL_MS = 10;

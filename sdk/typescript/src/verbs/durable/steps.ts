@@ -10,7 +10,7 @@ import { hasStep, runStep, runWait } from '../../operations/durable/flows.js';
 import { interruptible } from '../../operations/durable/regions.js';
 import { routines } from '../../operations/durable/routines.js';
 import type { JobMessage } from '../../operations/durable/store.js';
-import { declareTool } from '../../operations/durable/tools.js';
+import { declareTool } from '../../operations/durable/warnings/tools.js';
 import type { Stored } from '../../operations/payloads.js';
 import { describeError } from '../../runtime/log.js';
 import { contexts } from '../context.js';

@@ -11,7 +11,7 @@ import { AuthError, ConflictError, CursorExpiredError, NotFoundError, StoppedErr
 import { createOrUndo, sendWithRetries } from '../../operations/background-retry.js';
 import type { TraceFields } from '../../operations/consuming/tracing.js';
 import type { WaitTarget } from '../../operations/deadlocks/reports.js';
-import { block } from '../../operations/durable/job-waits.js';
+import { block } from '../../operations/durable/other-jobs/job-waits.js';
 import type { JobWait, Target } from '../../operations/durable/routines.js';
 import { callingJob, currentJob, type JobContext } from '../../operations/job-context.js';
 import { HOLD_MS, retryTransient } from '../../operations/long-poll.js';

@@ -8,7 +8,7 @@ import { NonRetryableError, NotFoundError } from '../../errors.js';
 import { hashArguments } from '../../keys.js';
 import { describe, type Description, rebuild } from '../../operations/durable/exceptions.js';
 import { runStep, type Step } from '../../operations/durable/flows.js';
-import { withJobWait } from '../../operations/durable/job-waits.js';
+import { withJobWait } from '../../operations/durable/other-jobs/job-waits.js';
 import { interruptible, regions } from '../../operations/durable/regions.js';
 import { type JobWait, type Routine, routines } from '../../operations/durable/routines.js';
 import { retryTransient } from '../../operations/long-poll.js';

@@ -6,7 +6,7 @@ import { ConfigError, TimeoutError } from '../../errors.js';
 import { traceSend } from '../../operations/consuming/tracing.js';
 import type { WaitTarget } from '../../operations/deadlocks/reports.js';
 import { waiting } from '../../operations/deadlocks/waits.js';
-import { evaluating, isLate } from '../../operations/durable/job-waits.js';
+import { evaluating, isLate } from '../../operations/durable/other-jobs/job-waits.js';
 import { regions } from '../../operations/durable/regions.js';
 import type { JobWait } from '../../operations/durable/routines.js';
 import { currentJob, type JobContext, waitingForQueue } from '../../operations/job-context.js';

@@ -11,11 +11,11 @@ import { delayMs, type Duration, durationMs, timeoutMs } from '../../durations.j
 import { ConfigError, StoppedError } from '../../errors.js';
 import type { AnyFunction } from '../../operations/call-tracking.js';
 import { traceSend } from '../../operations/consuming/tracing.js';
-import { rename } from '../../operations/durable/children.js';
+import { rename } from '../../operations/durable/other-jobs/children.js';
 import { interruptible } from '../../operations/durable/regions.js';
 import { routines } from '../../operations/durable/routines.js';
 import type { ExecutionSettings } from '../../operations/durable/routines.js';
-import { toolPattern } from '../../operations/durable/tools.js';
+import { toolPattern } from '../../operations/durable/warnings/tools.js';
 import { callingJob, duringAttempt } from '../../operations/job-context.js';
 import { retryWhileBusy } from '../../session/batch.js';
 import { currentRun, followsUse } from '../current-run.js';

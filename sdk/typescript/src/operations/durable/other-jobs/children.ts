@@ -6,15 +6,15 @@
 
 import { setImmediate } from 'node:timers/promises';
 import { isDeepStrictEqual } from 'node:util';
-import { NotFoundError } from '../../errors.js';
-import { now } from '../../runtime/clock.js';
-import { abortable, withController } from '../../runtime/signals.js';
-import type { Space } from '../../session/space.js';
-import { isUnfinished, type Task } from '../tasks.js';
+import { NotFoundError } from '../../../errors.js';
+import { now } from '../../../runtime/clock.js';
+import { abortable, withController } from '../../../runtime/signals.js';
+import type { Space } from '../../../session/space.js';
+import { isUnfinished, type Task } from '../../tasks.js';
 import { block, isLate, withJobWait } from './job-waits.js';
-import { regions } from './regions.js';
-import { type JobWait, NOTE_STALL_SHARE, OTHER_JOBS, type Routine } from './routines.js';
-import type { Body, HistoryRecord } from './rules.js';
+import { regions } from '../regions.js';
+import { type JobWait, NOTE_STALL_SHARE, OTHER_JOBS, type Routine } from '../routines.js';
+import type { Body, HistoryRecord } from '../rules.js';
 
 const POLL_MS = 100; // between the checks of whether an ending must still be withheld
 const TIMEOUT_MARGIN_MS = 1000; // by which a caller's timeout may fire later than it did the first time

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from runstate._operations.durable.branches import IDLE_TURNS
-from runstate._operations.durable.job_waits import TARGETS_MAX, can_note_deadline
+from runstate._operations.durable.other_jobs.job_waits import TARGETS_MAX, can_note_deadline
 from runstate._operations.durable.routines import OTHER_JOBS, Execution, JobWait, Phase, Routine, RoutineState
 from runstate._runtime import clock
 from runstate._runtime.reporting import report_once

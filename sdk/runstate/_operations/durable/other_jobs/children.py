@@ -12,8 +12,8 @@ from copy import deepcopy
 from dataclasses import dataclass, replace
 from typing import Any
 
-from runstate._operations.durable import job_waits
 from runstate._operations.durable.calls import NOTE_STALL_SHARE, TIMEOUT_MARGIN_SECONDS, DurableCall
+from runstate._operations.durable.other_jobs import job_waits
 from runstate._operations.durable.routines import JobWait, Phase, Routine
 from runstate._operations.durable.rules import Record
 from runstate._runtime import clock

@@ -1,12 +1,12 @@
 /** The life cycle of a wait for other jobs: its deadline, its long polls, and what it leaves for a postponement. */
 
-import { now } from '../../runtime/clock.js';
-import { LinkedController } from '../../runtime/signals.js';
-import type { Space } from '../../session/space.js';
-import { callingJob } from '../job-context.js';
-import type { Task } from '../tasks.js';
-import { regions } from './regions.js';
-import { type Execution, type JobWait, OTHER_JOBS, type Routine, type Target } from './routines.js';
+import { now } from '../../../runtime/clock.js';
+import { LinkedController } from '../../../runtime/signals.js';
+import type { Space } from '../../../session/space.js';
+import { callingJob } from '../../job-context.js';
+import type { Task } from '../../tasks.js';
+import { regions } from '../regions.js';
+import { type Execution, type JobWait, OTHER_JOBS, type Routine, type Target } from '../routines.js';
 
 /** The cluster's limit for one postponement. */
 export const TARGETS_MAX = 256;

@@ -4,13 +4,13 @@
  * One object decides for the whole attempt, or the loser of a race could interrupt the steps of the winner.
  */
 
-import { now, sleep, startTimer } from '../../runtime/clock.js';
-import { detach } from '../../runtime/detached.js';
-import { debug } from '../../runtime/log.js';
-import { timings } from '../../runtime/timings.js';
+import { now, sleep, startTimer } from '../../../runtime/clock.js';
+import { detach } from '../../../runtime/detached.js';
+import { debug } from '../../../runtime/log.js';
+import { timings } from '../../../runtime/timings.js';
 import { canNoteDeadline, TARGETS_MAX } from './job-waits.js';
-import type { Region } from './regions.js';
-import { type JobWait, Phase, type Routine } from './routines.js';
+import type { Region } from '../regions.js';
+import { type JobWait, Phase, type Routine } from '../routines.js';
 
 const SETTLE_MS = 200;
 const PAUSE_MS_MAX = 86_400_000; // the job then reports its waits again, in case it has paused in a cycle

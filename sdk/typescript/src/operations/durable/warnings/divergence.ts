@@ -5,8 +5,8 @@
  * without storing a value. No match depends on these hashes.
  */
 
-import { hashArguments } from '../../keys.js';
-import type { HistoryRecord } from './rules.js';
+import { hashArguments } from '../../../keys.js';
+import type { HistoryRecord } from '../rules.js';
 
 /** The part that is named only if no other has changed. */
 export const ALL_MESSAGES = 'messages';

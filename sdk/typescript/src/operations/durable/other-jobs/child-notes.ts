@@ -5,8 +5,8 @@
  * that polls a job therefore fills no history.
  */
 
-import { type HistoryRecord, isStart } from './rules.js';
-import type { Store } from './store.js';
+import { type HistoryRecord, isStart } from '../rules.js';
+import type { Store } from '../store.js';
 
 interface Facts {
   /** The first and the last call that timed out. */
