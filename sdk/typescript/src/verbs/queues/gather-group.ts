@@ -33,6 +33,7 @@ import type { Reply, SendOptions } from '../../transport/transport.js';
 import { type Address, jobFields } from '../jobs.js';
 import { byEnd, joinNamedGroup } from './named-group.js';
 import type { JobRequest } from './options.js';
+import { failedAfterResuming, retryTimes } from './resumed-members.js';
 
 const POLL_INTERVAL_MS = 1000; // between reads of all jobs, if the API key cannot read events
 const MAX_SINGLE_READS = 10; // more members than this, or all of them, are read by listing the group's tasks
@@ -256,14 +257,19 @@ export class GatherGroup {
 
   #canReopen(task: Task): boolean {
     const wasUnneeded = task.state === 'CANCELLED' && task.outcomeReason === UNNEEDED;
-    return this.#reopens && (wasUnneeded || isOldFailure(task, this.#retriedAt));
+    const missedRetry = this.#plan.isPrivate && failedAfterResuming(task, this.#retriedAt);
+    return this.#reopens && (wasUnneeded || missedRetry || isOldFailure(task, this.#retriedAt));
   }
 
   /** Replaces members by new generations. Returns those that the cluster refuses. */
   async #reopen(ended: Ended[]): Promise<Ended[]> {
     const refused: Ended[] = [];
+    const { isPrivate, threshold } = this.#plan;
+    const lead = isPrivate ? this.#caller?.delivery.message : undefined;
+    const tasks = ended.map(([task]) => task);
+    const times = lead && (await retryTimes(lead, tasks, (id) => this.#readTask(id), threshold !== undefined));
     const resend = async ([task, member]: Ended): Promise<void> => {
-      const body = { retriedAt: this.#retriedAt, input: member.request.input };
+      const body = { retriedAt: times?.get(task.id) ?? this.#retriedAt, input: member.request.input };
       const successorId = await reopen(this.#space, task.id, body, { signal: this.#signal });
       if (successorId === undefined) refused.push([task, member]);
       else this.#replace(member, successorId);

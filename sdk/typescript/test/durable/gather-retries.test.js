@@ -1,0 +1,101 @@
+// What a gather makes of retries: of its cancelled or failed lead, and of its members.
+
+import assert from 'node:assert/strict';
+import { describe } from 'node:test';
+import { context, NonRetryableError, receive, TaskFailedError } from 'runstate-cluster-sdk';
+import { eventually, HANG_SECONDS } from '../support/server.js';
+import { useTimings } from '../support/timings.js';
+import { test } from './scene.js';
+
+const reaches = (job, state) => eventually(async () => (await job.status()).state === state);
+const result = ({ job }) => job.result({ timeout: HANG_SECONDS });
+
+async function serve(scene, lead, options) {
+  useTimings({ pauseCheckMs: 20, cancellationPollMs: 200 });
+  await scene.start(lead, options);
+  scene.serve({}, scene.rs);
+}
+
+/**
+ * Defines a sub-agent whose search fails once. It goes on without the search, and waits for approval.
+ *
+ * For the topic `bug`, it only acts out the state of `bug`.
+ */
+function defineAnalyst({ rs }) {
+  const analyst = { searches: 0, needsSearch: false, bug: 'hidden' };
+  const search = rs.queue('search', () => {
+    if (++analyst.searches === 1) throw new NonRetryableError('the search is down');
+    return 'rumours';
+  });
+  const handle = async (topic) => {
+    if (topic === 'bug') {
+      await eventually(() => analyst.bug !== 'hidden');
+      if (analyst.bug === 'fails') throw new NonRetryableError('a bug');
+      return analyst.bug;
+    }
+    const text = await search('prices').catch((error) => {
+      if (!(error instanceof TaskFailedError)) throw error;
+      if (analyst.needsSearch) throw new NonRetryableError('nothing to report');
+      return 'our own figures';
+    });
+    analyst.job = analyst.queue.job(context().jobId);
+    await receive('approval');
+    return text;
+  };
+  analyst.queue = rs.queue('analysts', handle, { durable: true, concurrency: 2 });
+  analyst.hasDraft = async () => reaches(await eventually(() => analyst.job), 'delayed');
+  return analyst;
+}
+
+async function cancelAndRetry({ job }, analyst) {
+  await analyst.hasDraft();
+  await reaches(job, 'delayed');
+  await job.cancel();
+  await reaches(analyst.job, 'cancelled');
+  await job.retry();
+  await eventually(async () => (await analyst.job.status()).state !== 'cancelled');
+}
+
+describe('the retry of a lead', { concurrency: true }, () => {
+  for (const [need, depth] of [
+    ['all', 1],
+    [1, 1],
+    [1, 2],
+  ]) {
+    test(`keeps the failure that a resumed member went on without (need ${need}, depth ${depth})`, async (scene) => {
+      const analyst = defineAnalyst(scene);
+      const delegate = async (topic) => (await analyst.queue.gather([topic], { need }))[0];
+      const middle = scene.rs.queue('middle', delegate, { durable: true, pauseAfter: 0 });
+      await serve(scene, () => (depth === 2 ? middle : analyst.queue).gather(['prices'], { need }), { pauseAfter: 0 });
+      await cancelAndRetry(scene, analyst);
+      await cancelAndRetry(scene, analyst);
+      await analyst.job.send('approval', true);
+      assert.deepEqual([await result(scene), analyst.searches], [['our own figures'], 1]);
+    });
+  }
+
+  test('reaches a resumed member that then fails', async (scene) => {
+    const analyst = defineAnalyst(scene);
+    await serve(scene, () => analyst.queue.gather(['prices'], { need: 1 }), { pauseAfter: 0 });
+    await analyst.hasDraft();
+    analyst.needsSearch = true;
+    await cancelAndRetry(scene, analyst);
+    await eventually(() => analyst.searches === 2);
+    await analyst.job.send('approval', true);
+    assert.deepEqual(await result(scene), ['rumours']);
+  });
+
+  test('that has failed reaches the members that its missed need cancelled', async (scene) => {
+    const analyst = defineAnalyst(scene);
+    await serve(scene, () => analyst.queue.gather(['prices', 'bug'], { need: 2 }), { attempts: 1 });
+    await analyst.hasDraft();
+    analyst.bug = 'fails';
+    await reaches(scene.job, 'failed');
+    await reaches(analyst.job, 'cancelled');
+    analyst.bug = 'fixed';
+    await scene.job.retry();
+    await eventually(() => analyst.searches === 2);
+    await analyst.job.send('approval', true);
+    assert.deepEqual(await result(scene), ['rumours', 'fixed']);
+  });
+});

@@ -1,0 +1,110 @@
+"""What a gather makes of retries: of its cancelled or failed lead, and of its members."""
+
+import pytest
+
+import runstate
+from chaos.harness.waiting import HANG_SECONDS
+from runstate import NonRetryableError, TaskFailedError
+from tests.sdk.durable.scene import PATIENT, until, wait_for
+from tests.sdk.durable.test_pauses import short_timers as short_timers
+from tests.sdk.support.workers import serving
+
+
+def wait_until(job, state):
+    wait_for(lambda: job.status().state == state)
+
+
+class Analyst:
+    """A sub-agent whose search fails once. It goes on without the search, and waits for approval.
+
+    For the topic "bug", it only acts out the state of `bug`.
+    """
+
+    def __init__(self, scene):
+        self.searches = 0
+        self.needs_search = False
+        self.bug = "hidden"
+        self.job = None
+        self._search = scene.client.queue(f"{scene.name} search", self._handle_search)
+        self.queue = scene.client.queue(f"{scene.name} analysts", self._handle, durable=True, concurrency=2, **PATIENT)
+
+    async def _handle_search(self, _):
+        self.searches += 1
+        if self.searches == 1:
+            raise NonRetryableError("the search is down")
+        return "rumours"
+
+    async def _handle(self, topic):
+        if topic == "bug":
+            await until(lambda: self.bug != "hidden")
+            if self.bug == "fails":
+                raise NonRetryableError("a bug")
+            return self.bug
+        try:
+            text = await self._search.acall("prices")
+        except TaskFailedError:
+            if self.needs_search:
+                raise NonRetryableError("nothing to report") from None
+            text = "our own figures"
+        self.job = self.queue.job(runstate.context().job_id)
+        await runstate.areceive("approval")
+        return text
+
+    def wait_for_draft(self):
+        wait_for(lambda: self.job)
+        wait_until(self.job, "delayed")
+
+
+def cancel_and_retry(scene, analyst):
+    analyst.wait_for_draft()
+    wait_until(scene.job, "delayed")
+    scene.job.cancel()
+    wait_until(analyst.job, "cancelled")
+    scene.job.retry()
+    wait_for(lambda: analyst.job.status().state != "cancelled")
+
+
+# ---------------------------------------------------------------------- a retry of the lead
+
+
+@pytest.mark.parametrize(("need", "is_nested"), [("all", False), (1, False), (1, True)])
+def test_a_resumed_member_keeps_the_failure_that_it_went_on_without(scene, need, is_nested):
+    async def delegate(topic):
+        return (await analyst.queue.agather([topic], need=need))[0]
+
+    analyst = Analyst(scene)
+    middle = scene.client.queue(f"{scene.name} middle", delegate, durable=True, pause_after=0)
+    scene.start(lambda: (middle if is_nested else analyst.queue).agather(["prices"], need=need), pause_after=0)
+    with serving(scene.client):
+        cancel_and_retry(scene, analyst)
+        cancel_and_retry(scene, analyst)
+        analyst.job.send("approval", True)
+        assert scene.job.result(HANG_SECONDS) == ["our own figures"]
+    assert analyst.searches == 1
+
+
+def test_the_retry_reaches_a_resumed_member_that_then_fails(scene):
+    analyst = Analyst(scene)
+    scene.start(lambda: analyst.queue.agather(["prices"], need=1), pause_after=0)
+    with serving(scene.client):
+        analyst.wait_for_draft()
+        analyst.needs_search = True
+        cancel_and_retry(scene, analyst)
+        wait_for(lambda: analyst.searches == 2)
+        analyst.job.send("approval", True)
+        assert scene.job.result(HANG_SECONDS) == ["rumours"]
+
+
+def test_the_retry_of_a_failed_lead_reaches_the_members_that_its_missed_need_cancelled(scene):
+    analyst = Analyst(scene)
+    scene.start(lambda: analyst.queue.agather(["prices", "bug"], need=2), attempts=1)
+    with serving(scene.client):
+        analyst.wait_for_draft()
+        analyst.bug = "fails"
+        wait_until(scene.job, "failed")
+        wait_until(analyst.job, "cancelled")
+        analyst.bug = "fixed"
+        scene.job.retry()
+        wait_for(lambda: analyst.searches == 2)
+        analyst.job.send("approval", True)
+        assert scene.job.result(HANG_SECONDS) == ["rumours", "fixed"]
