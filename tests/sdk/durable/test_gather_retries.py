@@ -1,4 +1,4 @@
-"""What a gather makes of retries: of its cancelled or failed lead, and of its members."""
+"""What a gather makes of retries: of its cancelled or failed lead, after a top-up, and of its members."""
 
 import pytest
 
@@ -108,3 +108,51 @@ def test_the_retry_of_a_failed_lead_reaches_the_members_that_its_missed_need_can
         wait_for(lambda: analyst.searches == 2)
         analyst.job.send("approval", True)
         assert scene.job.result(HANG_SECONDS) == ["rumours", "fixed"]
+
+
+# ---------------------------------------------------------------------- a top-up
+
+TOPICS = ["demand", "prices", "rivals"]
+
+
+def define_researchers(scene, **split):
+    """Return a queue whose budget lasts for the first of `TOPICS`."""
+    ask = scene.client.budget(scene.name, reserve="0.10", limit="0.10", **split)(lambda topic: topic)
+    return scene.client.queue(f"{scene.name} researchers", lambda topic: ask(topic), attempts=1)
+
+
+@pytest.mark.parametrize(
+    ("durable", "retries_all", "split"),
+    [(True, True, {"per": "run"}), (True, False, {"per": "run"}), (True, False, {}), (False, False, {"per": "run"})],
+)
+def test_a_lead_that_fails_at_a_cap_has_all_results_after_a_top_up(scene, durable, retries_all, split):
+    researchers = define_researchers(scene, **split)
+    lead = scene.client.queue(
+        scene.name, lambda topics: researchers.gather(topics), durable=durable, attempts=1, fail_at_cap=True
+    )
+    job = lead.send(TOPICS)
+    with serving(scene.client):
+        with pytest.raises(TaskFailedError, match="a budget refused 2 of 3 inputs") as failure:
+            job.result(HANG_SECONDS)
+        assert failure.value.budget == scene.name
+        scene.client.setup(budgets={scene.name: {"limit": "5", **split}}, update=True)
+        if retries_all:
+            researchers.retry_failed()
+        assert job.retry().result(HANG_SECONDS) == TOPICS
+
+
+@pytest.mark.parametrize(
+    ("fail_at_cap", "options", "length"),
+    [(None, {}, 1), (True, {"need": 1}, 1), (True, {"return_exceptions": True}, 3)],
+)
+def test_a_lead_can_choose_to_go_on_without_refused_members(scene, fail_at_cap, options, length):
+    async def lead():
+        return len(await researchers.agather(TOPICS, **options))
+
+    researchers = define_researchers(scene, per="run")
+    assert scene.run(lead, fail_at_cap=fail_at_cap) == length
+
+
+def test_a_lead_that_fails_at_a_cap_omits_other_failures(scene, agents):
+    agents.failing.add("bug")
+    assert scene.run(lambda: agents.queue.agather(["bug", "draft"]), fail_at_cap=True) == ["draft"]

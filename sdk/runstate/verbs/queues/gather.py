@@ -14,7 +14,7 @@ from itertools import accumulate
 from typing import Any
 
 from runstate._operations.durable.other_jobs import job_waits
-from runstate._operations.job_context import job_in
+from runstate._operations.job_context import JOB, job_in
 from runstate._runtime.loop import run_async, running_loop
 from runstate._values import payloads
 from runstate.errors import TaskFailedError, TimeoutError
@@ -70,7 +70,8 @@ class GatherCall:
                 f"gather: not enough results within {seconds:g} s, {outcome}. "
                 "Check that a worker serves the queue, or raise timeout=."
             ) from error
-        return self.tally.outcome()
+        caller = JOB.get()
+        return self.tally.outcome(fails_at_cap=caller is not None and caller.fails_at_cap)
 
     async def _collect(self, tasks: Sequence[Mapping[str, Any]], until: float) -> None:
         """Send the jobs, and evaluate them until the call is decided. Then close the group."""

@@ -82,8 +82,11 @@ class Tally:
         """Whether further outcomes cannot change what the call returns or raises."""
         return not self._open if self.need is None else self.is_missed or len(self._results) >= self.need
 
-    def outcome(self) -> list[Any]:
-        """Return the value of a decided call. Raises TaskFailedError if it has missed `need`."""
+    def outcome(self, *, fails_at_cap: bool) -> list[Any]:
+        """Return the value of a decided call.
+
+        Raises TaskFailedError if it has missed `need` or, with `fails_at_cap`, would omit a job that a budget refused.
+        """
         if self.aligned:
             outcomes = self._results | self._errors | self._rejections
             return [outcomes[index] for index in range(self._total)]
@@ -93,6 +96,15 @@ class Tally:
             why = first or TaskFailedError("too many results were not accepted")
             text = f"gather: failed to reach need={self.need} (accepted so far: {len(self._results)}): {why}"
             raise TaskFailedError(text, reason=why.reason, details=why.details) from first
+        refused = [error for error in errors if error.details]
+        if refused and fails_at_cap and self.need is None:
+            # A durable job would record the shortened list, and replay it after a top-up.
+            why = max(refused, key=lambda error: bool(error.details.get("exhausted")))
+            text = (
+                f"gather: a budget refused {len(refused)} of {self._total} inputs, and the calling job has "
+                f"fail_at_cap=True. After a top-up, retry that job. The first error: {why}"
+            )
+            raise TaskFailedError(text, reason=why.reason, details=why.details) from why
         if errors and self.need is None:
             report(
                 f"gather: {len(errors)} of {self._total} inputs failed and have no item in the result. "

@@ -1,4 +1,4 @@
-// What a gather makes of retries: of its cancelled or failed lead, and of its members.
+// What a gather makes of retries: of its cancelled or failed lead, after a top-up, and of its members.
 
 import assert from 'node:assert/strict';
 import { describe } from 'node:test';
@@ -97,5 +97,48 @@ describe('the retry of a lead', { concurrency: true }, () => {
     await eventually(() => analyst.searches === 2);
     await analyst.job.send('approval', true);
     assert.deepEqual(await result(scene), ['rumours', 'fixed']);
+  });
+});
+
+describe('a lead with failAtCap', { concurrency: true }, () => {
+  const TOPICS = ['demand', 'prices', 'rivals'];
+
+  /** Defines a queue whose budget lasts for the first of `TOPICS`. */
+  function defineResearchers({ rs }, split = { per: 'run' }) {
+    const ask = rs.budget('report', (topic) => topic, { reserve: '0.10', limit: '0.10', ...split });
+    return rs.queue('researchers', (topic) => ask(topic), { attempts: 1 });
+  }
+
+  for (const [what, { durable = true, retriesAll = false, split = { per: 'run' } }] of Object.entries({
+    'a retry of all jobs': { retriesAll: true },
+    'a retry of the lead': {},
+    'a retry, if the budget is not split': { split: {} },
+    'a retry, if it is not durable': { durable: false },
+  })) {
+    test(`has all results after a top-up and ${what}`, async (scene) => {
+      const researchers = defineResearchers(scene, split);
+      await serve(scene, () => researchers.gather(TOPICS), { durable, attempts: 1, failAtCap: true });
+      await assert.rejects(result(scene), { message: /a budget refused 2 of 3 inputs/, budget: 'report' });
+      await scene.rs.setup({ budgets: { report: { limit: '5', ...split } }, update: true });
+      if (retriesAll) await researchers.retryFailed();
+      await scene.job.retry();
+      assert.deepEqual(await result(scene), TOPICS);
+    });
+  }
+
+  test('can choose to go on without refused members', async (scene) => {
+    const researchers = defineResearchers(scene);
+    const lead = async () => (await researchers.gather(TOPICS, { returnExceptions: true })).length;
+    assert.equal(await scene.run(lead, { failAtCap: true }), 3);
+  });
+
+  test('differs from one without it, which omits them', async (scene) => {
+    const researchers = defineResearchers(scene);
+    assert.deepEqual(await scene.run(() => researchers.gather(TOPICS)), ['demand']);
+  });
+
+  test('omits other failures', async (scene) => {
+    const analyst = Object.assign(defineAnalyst(scene), { bug: 'fails' });
+    assert.deepEqual(await scene.run(() => analyst.queue.gather(['bug']), { failAtCap: true }), []);
   });
 });

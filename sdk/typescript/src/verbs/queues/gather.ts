@@ -267,6 +267,15 @@ class Tally {
       const message = `gather: failed to reach need ${need} (accepted so far: ${this.#accepted.size}): ${why}`;
       throw new TaskFailedError(message, { reason: cause?.reason ?? why, details: cause?.details, cause });
     }
+    const refused = failures.filter(([, { state, cause }]) => state === 'FAILED' && cause);
+    if (need === undefined && refused.length > 0 && currentJob()?.failsAtCap) {
+      // A durable job would record the shortened list, and replay it after a top-up.
+      const cause = await error(refused.find(([, job]) => job.cause!.exhausted) ?? refused[0]!);
+      const message =
+        `gather: a budget refused ${refused.length} of ${inputs.length} inputs, and the calling job has ` +
+        `failAtCap: true. After a top-up, retry that job. The first error: ${cause.message}`;
+      throw new TaskFailedError(message, { reason: cause.reason, details: cause.details, cause });
+    }
     if (need === undefined && first !== undefined) {
       space.session.warn(
         `gather: ${failures.length} of ${inputs.length} inputs failed and have no item in the result. ` +
