@@ -109,6 +109,25 @@ def test_a_result_that_quotes_a_refusal_reaches_only_its_own_caller(ask, quote, 
         assert research("tides") == "a finding"
 
 
+@pytest.mark.parametrize("split", [{}, {"by": "customer"}], ids=["plain", "split"])
+def test_a_fallback_that_only_names_the_budget_is_stored(cluster, caplog, split):
+    premium = runstate.budget("premium", limit="0.30", reserve="0.20", **split)(lambda: "a finding")
+    research = runstate.once(careless(premium, lambda error: {"over_budget": error.budget, "has": error.key}))
+    with customer("acme"):
+        premium()
+        assert research("tides")["over_budget"] == "premium"
+        assert research.forget("tides")  # so it was stored
+    assert not caplog.messages
+
+
+def test_a_fallback_that_names_a_customers_budget_is_not_shared(ask):
+    research = runstate.run("cache").once(careless(ask, lambda error: {"over_budget": error.budget, "of": error.key}))
+    with customer("acme"):
+        assert research("tides") == {"over_budget": "per-customer", "of": "acme"}
+    with customer("globex"):
+        assert research("tides") == "a finding"
+
+
 def test_a_sub_agents_refusal_is_not_shared_through_its_lead(ask):
     agents = runstate.queue("agents", careless(ask, repr), fail_at_cap=False)
     lead = runstate.run("cache").once(lambda topic: agents.gather([topic]), name="lead")

@@ -12,6 +12,7 @@ from runstate._session.lease import Lease
 from runstate.errors import BudgetExceededError
 
 _OF_A_KEY = re.compile(r"budget [\\'\"].{1,600}?\][\\'\"]+ has [\d.]+ of ")  # the cluster's message, maybe escaped
+_QUOTED_LETTERS = 4  # of a message after the budget's name: "has" and a digit, or the start of a key
 
 
 @dataclass
@@ -28,10 +29,12 @@ class Refusals:
 
     def quoted_in(self, data: object) -> BudgetExceededError | None:
         """Return the refusal whose message some data quotes, or None. Agents escape and shorten such messages."""
-        quoted = (
-            error for name, error in self.by_budget.copy().items() if _letters(f"budget {name}") in _letters(data)
-        )
-        return next(quoted, None)
+        return next((error for error in self.by_budget.copy().values() if _excerpt(error) in _letters(data)), None)
+
+    def is_split_budget_named_in(self, data: object) -> bool:
+        """Return whether data names a budget that has refused one customer or run, in whatever words."""
+        refused = (error for error in self.by_budget.copy().values() if error.key is not None)
+        return any(_letters(f"budget {error.budget}") in _letters(data) for error in refused)
 
 
 _by_lease: WeakKeyDictionary[Lease, Refusals] = WeakKeyDictionary()
@@ -54,6 +57,14 @@ def refusals_under(lease: Lease) -> Refusals:
 def quotes_refused_key(data: object) -> bool:
     """Return whether data quotes the refusal of any customer or run, which a sub-agent may have met elsewhere."""
     return _OF_A_KEY.search(str(data)) is not None
+
+
+def _excerpt(error: BudgetExceededError) -> str:
+    """Return the letters by which a quotation is recognized. A deliberate fallback may well name the budget alone."""
+    message = _letters(error.message)
+    name = _letters(f"budget {error.budget or ''}")
+    start = max(message.find(name), 0)
+    return message[start : start + len(name) + _QUOTED_LETTERS]
 
 
 def _letters(data: object) -> str:

@@ -300,8 +300,11 @@ class _OnceHooks(StackableHooks):
 
     def _is_private(self, data: Any) -> bool:
         """Return whether storing a result or an error could show one customer's refusal to another."""
-        quoted = refusals_under(self.lease).quoted_in(data)
-        return (quoted is not None and quoted.key is not None) or (self._is_shared and quotes_refused_key(data))
+        refusals = refusals_under(self.lease)
+        if self._is_shared and (quotes_refused_key(data) or refusals.is_split_budget_named_in(data)):
+            return True
+        quoted = refusals.quoted_in(data)
+        return quoted is not None and quoted.key is not None
 
     async def end(self, value: Any) -> None:
         if self._is_cut_short:

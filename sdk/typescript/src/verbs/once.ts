@@ -375,7 +375,9 @@ class OnceCall {
 
   /** Returns whether storing a result or an error could show one customer's refusal to another. */
   #isPrivate(data: unknown): boolean {
-    return Boolean(this.#call.refusals?.quotedIn(data)?.key) || (this.#settings.shared && quotesRefusedKey(data));
+    const { refusals } = this.#call;
+    if (this.#settings.shared && (quotesRefusedKey(data) || refusals?.isSplitBudgetNamedIn(data))) return true;
+    return Boolean(refusals?.quotedIn(data)?.key);
   }
 
   async #fail(lease: Lease, token: string, error: unknown, send: SendEnd): Promise<void> {

@@ -49,6 +49,17 @@ describe('a caught cap', { concurrency: true }, () => {
     });
   }
 
+  for (const isShared of [false, true]) {
+    it(`whose budget a fallback only names is stored ${isShared ? 'for no other customer' : 'once'}`, async (t) => {
+      const { rs, acme } = await startAtCap(t);
+      const search = acme.run.budget('per-customer', () => 'a finding', { reserve: '0.5' });
+      const fallBack = () => search().catch(({ budget, key }) => ({ over_budget: budget, of: key }));
+      const research = (isShared ? rs.run('cache') : acme.run).once(fallBack, { name: 'research' });
+      assert.deepEqual(await use(acme.run, () => research()), { over_budget: 'per-customer', of: 'acme' });
+      assert.equal(await research.forget(), !isShared);
+    });
+  }
+
   it('of a sub-agent is not shared through its lead', async (t) => {
     const { rs, acme, globex } = await startAtCap(t);
     const lead = rs.run('cache').once((report) => [report], { name: 'lead', key: () => 'tides' });

@@ -4,6 +4,7 @@ import type { BudgetExceededError } from '../../errors.js';
 import { tryJson } from '../durable/exceptions.js';
 
 const OF_A_KEY = /budget [\\'"].{1,600}?\][\\'"]+ has [\d.]+ of /; // the cluster's message, maybe escaped
+const QUOTED_LETTERS = 4; // of a message after the budget's name: "has" and a digit, or the start of a key
 
 export class Refusals {
   /** The first for money that was spent, and not only reserved by other calls. */
@@ -18,13 +19,27 @@ export class Refusals {
   /** Returns the refusal whose message some JSON data quotes. Agents escape and shorten such messages. */
   quotedIn(data: unknown): BudgetExceededError | undefined {
     const text = letters(tryJson(() => data) ?? '');
-    return [...this.#byBudget].find(([name]) => text.includes(letters(`budget ${name}`)))?.[1];
+    return [...this.#byBudget.values()].find((error) => text.includes(excerpt(error)));
+  }
+
+  /** Returns whether JSON data names a budget that has refused one customer or run, in whatever words. */
+  isSplitBudgetNamedIn(data: unknown): boolean {
+    const text = letters(tryJson(() => data) ?? '');
+    return [...this.#byBudget].some(([name, { key }]) => key && text.includes(letters(`budget ${name}`)));
   }
 }
 
 /** Returns whether JSON data quotes the refusal of any customer or run, which a sub-agent may have met elsewhere. */
 export function quotesRefusedKey(data: unknown): boolean {
   return OF_A_KEY.test(tryJson(() => data) ?? '');
+}
+
+/** Returns the letters by which a quotation is recognized. A deliberate fallback may well name the budget alone. */
+function excerpt(error: BudgetExceededError): string {
+  const message = letters(error.message);
+  const name = letters(`budget ${error.budget ?? ''}`);
+  const start = Math.max(message.indexOf(name), 0);
+  return message.slice(start, start + name.length + QUOTED_LETTERS);
 }
 
 /** Keeps only the characters that no escaping changes. */
