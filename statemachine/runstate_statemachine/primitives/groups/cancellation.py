@@ -2,11 +2,14 @@
 
 The task may be paused, or its worker may be dead, so no handler can be relied on to do this. A cancelled member can
 own such groups too, so the cancellation reaches any depth.
+
+A group outlasts its owner's timeout and its owner's end. From feature level 7, the cancellation therefore also
+continues below a member that has already ended, or that completes although it was told to stop.
 """
 
 from __future__ import annotations
 
-from msgspec import UNSET
+from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
 from runstate_statemachine.core import cleanup_hooks
@@ -39,6 +42,9 @@ class Cancellation(Record, frozen=True):
         at_ms: The lease time of the next step.
         member_id: The task ID of the current member of `group_id`, or "" before the first.
         next_id: The message ID of that member's next generation to visit, or "".
+        reached_through: From feature level 7, the ID of the group in which another walk found the owner already ended.
+            Only later groups are visited, as a member's own always are. Otherwise two ended tasks that are members of
+            each other's groups would start each other's walks forever.
     """
 
     message_id: str
@@ -48,15 +54,23 @@ class Cancellation(Record, frozen=True):
     group_id: str = ""
     member_id: str = ""
     next_id: str = ""
+    reached_through: str | UnsetType = UNSET
 
 
 def _task_ended(context: Context, task: Message) -> None:
-    if task.state not in (CANCELLED, EXPIRED) or not context.rows(GROUPS).count(CANCELLED_WITH, job_key(task)):
+    if task.state in (CANCELLED, EXPIRED) or (task.unneeded and context.feature_level >= 7):
+        _begin(context, task)
+
+
+def _begin(context: Context, task: Message, reached_through: str | UnsetType = UNSET) -> None:
+    """Schedule the walk over the groups of a task that has ended, if it has any."""
+    if not context.rows(GROUPS).count(CANCELLED_WITH, job_key(task)):
         return
     at_ms = context.lease_now_ms
-    if task.lease is not None and not (task.postponed or task.returned):
+    if task.state in (CANCELLED, EXPIRED) and task.lease is not None and not (task.postponed or task.returned):
         at_ms = max(at_ms, task.lease.deadline_ms)  # a handler that still runs would reopen the members
-    context.rows(CANCELLATIONS).put(Cancellation(task.id, task.space, job_key(task), at_ms))
+    walk = Cancellation(task.id, task.space, job_key(task), at_ms, reached_through=reached_through)
+    context.rows(CANCELLATIONS).put(walk)
 
 
 def _step(context: Context, walk: Cancellation) -> None:
@@ -75,22 +89,30 @@ def _step(context: Context, walk: Cancellation) -> None:
 def _move(context: Context, walk: Cancellation) -> Cancellation | None:
     """Return the next position, or None after the last."""
     if walk.next_id:
-        return replace(walk, next_id=_cancel(context, walk.next_id))
+        return replace(walk, next_id=_cancel(context, walk.next_id, walk.group_id))
     member = next(context.rows(MEMBERS).ordered(IN_GROUP, walk.group_id, walk.member_id), None)
     if member is not None:
         return replace(walk, member_id=member.task_id, next_id=message_id_of(member.task_id))
-    group = next(context.rows(GROUPS).ordered(CANCELLED_WITH, walk.owner, walk.group_id), None)
+    after = walk.group_id or walk.reached_through or ""
+    group = next(context.rows(GROUPS).ordered(CANCELLED_WITH, walk.owner, after), None)
     return None if group is None else replace(walk, group_id=group.id, member_id="")
 
 
-def _cancel(context: Context, message_id: str) -> str:
-    """Cancel a task unless other callers may share it. Return the message ID of its successor, or ""."""
+def _cancel(context: Context, message_id: str, group_id: str) -> str:
+    """Cancel a task unless other callers may share it, or continue below one that has ended.
+
+    Return the message ID of its successor, or "".
+    """
     task = context.rows(MESSAGES).get(message_id)
     if task is None:
         return ""
     task = lifecycle.catch_up(context, task)
-    if task.state in UNSETTLED and retries.serves_group(context, task):
-        lifecycle.cancel_for_group(context, task)
+    if task.state in UNSETTLED:
+        if retries.serves_group(context, task):
+            lifecycle.cancel_for_group(context, task)
+    elif context.feature_level >= 7 and task.retried_as is UNSET and task.id not in context.rows(CANCELLATIONS):
+        # The generations of a job share their groups, so only the newest decides whether those are still needed.
+        _begin(context, task, group_id)
     return task.retried_as or ""
 
 

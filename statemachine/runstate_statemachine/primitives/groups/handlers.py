@@ -227,7 +227,8 @@ def create(context: Context, request: CreateGroup) -> GroupCreated:
 
     With a `name`, a handler passes its task's `taskKey` and `originId` as `ownerKey` and `ownerId`. If the group of
     that name has the same `ownerKey` but another `ownerId`, the handler gets a group of its own. With
-    `cancelWithOwner`, the members are cancelled as with `byGroup` when that task is cancelled or expires.
+    `cancelWithOwner`, the members are cancelled as with `byGroup` when that task is cancelled or expires. From
+    feature level 7, that continues with the groups of members that have already ended.
     """
     _validate_threshold(request)
     owner = _owner(request)
