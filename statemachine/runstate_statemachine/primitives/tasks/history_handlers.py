@@ -1,4 +1,4 @@
-"""API operations that append to a task's history, and that send a message to it."""
+"""The API operation that appends to a task's history, and the stored form of its records and messages."""
 
 from __future__ import annotations
 
@@ -11,7 +11,6 @@ from runstate_statemachine.core.context import Context
 from runstate_statemachine.core.declarations import Audit, operation
 from runstate_statemachine.core.steps import ITEMS_MAX
 from runstate_statemachine.primitives.histories import state as histories
-from runstate_statemachine.primitives.histories import waits
 from runstate_statemachine.primitives.histories.records import (
     FORMAT_MAX,
     STARTS,
@@ -20,15 +19,10 @@ from runstate_statemachine.primitives.histories.records import (
     HistoryRecord,
     Kind,
 )
-from runstate_statemachine.primitives.queues import lifecycle
 from runstate_statemachine.primitives.queues.message_handlers import find_leased
-from runstate_statemachine.primitives.queues.records import DELAYED, LEASED, UNSETTLED, Message
-from runstate_statemachine.primitives.tasks import retries, task_histories
-from runstate_statemachine.primitives.tasks.submission import ENDED_EVENTS
-from runstate_statemachine.primitives.tasks.views import state_of
+from runstate_statemachine.primitives.tasks import task_histories
 from runstate_statemachine.schema.errors import (
     CONFLICT,
-    NOT_FOUND,
     RESOURCE_EXHAUSTED,
     STALE_CLAIM,
     VALIDATION_FAILED,
@@ -38,9 +32,7 @@ from runstate_statemachine.schema.types import (
     COUNT_MAX,
     Exact,
     Id,
-    Key,
     Name,
-    Payload,
     Request,
     Response,
     Time,
@@ -97,20 +89,6 @@ class AppendSteps(Request, frozen=True):
 
 class StepsAppended(Response, frozen=True):
     last_record: int
-
-
-class SendToTask(Request, frozen=True):
-    task_id: Id
-    topic: Name
-    data: Payload
-    key: Key | None = None
-
-
-class SentToTask(Response, frozen=True):
-    """A message in a task's history. `duplicate` is true if the topic already had a message with this key."""
-
-    number: int
-    duplicate: bool
 
 
 @operation(
@@ -190,50 +168,6 @@ def stored_record(history: History, new: NewRecord, **added: Any) -> HistoryReco
         **{name: value for name in optional if (value := getattr(new, name)) is not None},
         **added,
     )
-
-
-@operation(
-    "tasks.send",
-    "POST /tasks/{taskId}/send",
-    drains=False,
-    audit=Audit.JOB,
-    errors=(NOT_FOUND, CONFLICT, RESOURCE_EXHAUSTED),
-    events=("task.woken", *ENDED_EVENTS),
-    since=4,
-)
-def send(context: Context, request: SendToTask) -> SentToTask:
-    """Add a message to the history of a task's newest generation.
-
-    That ends the task's postponement if an open wait has the topic, but no other delay. Below feature level 5, every
-    message wakes the task.
-
-    If the topic has had a message with this `key`, the response is that message, even after the task has ended. A task
-    that can be retried keeps the message for its retry. Fails with CONFLICT for any other task that has ended, and with
-    RESOURCE_EXHAUSTED if 1,000 messages are pending.
-    """
-    *_, task = task_histories.generations(context, lifecycle.find_task(context, request.task_id))
-    known = histories.find(context, task.history_id)
-    if known is not None and (number := task_histories.find_key(context, known, request.topic, request.key)):
-        return SentToTask(number, duplicate=True)
-    task = lifecycle.catch_up(context, task)
-    if task.state not in UNSETTLED and (task.retried_as is not UNSET or retries.obstacle(context, task) is not None):
-        state = state_of(context, task)
-        text = f"failed to send to job {task.task_id}: it is {state} and will not run again; submit a new job"
-        raise ApiError(CONFLICT, text, state=state)
-    history = task_histories.find_or_new(context, task)
-    message = stored_message(history, request.topic, request.key, context.wall_now_ms, bytes(request.data))
-    history = histories.add_message(context, history, message)
-    task = task_histories.store(context, task, history)
-    if context.feature_level < 5 or (_is_paused(task) and waits.is_awaited(context, history, {message.topic})):
-        lifecycle.wake(context, task)
-    elif task.state == LEASED and task.first_arrival is UNSET:  # its postponement then checks the messages
-        context.rows(lifecycle.MESSAGES).put(replace(task, first_arrival=message.number))
-    return SentToTask(message.number, duplicate=False)
-
-
-def _is_paused(task: Message) -> bool:
-    """Return whether a task has a delay that is no backoff. An imported one is delayed without an attempt."""
-    return task.state == DELAYED and bool(task.postponed or not task.attempt)
 
 
 def stored_message(history: History, topic: str, key: str | None, at_ms: int, data: bytes) -> HistoryMessage:

@@ -87,7 +87,7 @@ def reopen(context: Context, task: Message, retried_at_ms: int | None, input_: b
             state=state_of(context, task),
         )
     run = destination(context, task.scope_id)
-    if input_ is None or not resends or run is None or _is_past_deadline(context, task):
+    if input_ is None or not resends or run is None or is_past_deadline(context, task):
         return retry(context, task, retried_at_ms)
     runs.require_active(context, run.id)
     return _create(context, run, task, [task], 0, retried_at_ms, resend=input_), True
@@ -312,14 +312,14 @@ def obstacle(view: View, task: Message) -> str | None:
         return "its group has no parent run to retry it in; submit its input in an active run"
     if (state := runs.effective(view, run)) != ACTIVE:
         return f"run {run.name or run.id!r} is {state}; submit its input in an active run"
-    if _is_past_deadline(view, task):
+    if is_past_deadline(view, task):
         return f"its deadline has passed; {_SUBMIT_AGAIN}"
     if key_is_taken(view, task):
         return f"run {run.name or run.id!r} uses its key for a job in another queue; {_SUBMIT_AGAIN}"
     return None
 
 
-def _is_past_deadline(view: View, task: Message) -> bool:
+def is_past_deadline(view: View, task: Message) -> bool:
     return task.deadline_ms is not None and task.deadline_ms <= view.wall_now_ms
 
 

@@ -402,6 +402,27 @@ async def test_a_resent_member_keeps_the_history_that_it_inherited(api, move):
     assert await history(api, (await members(api, group))["a"]["id"]) == before
 
 
+@served
+async def test_a_member_that_was_cancelled_with_its_lead_keeps_messages_from_before_and_after_the_move(api, move):
+    async def send_to_member():
+        group, _ = await gather(api, "a", ownerKey="lead", ownerId=lead, cancelWithOwner=True)
+        api.replica.advance(1_000)
+        member = (await members(api, group))["a"]
+        assert member["state"] == "CANCELLED"
+        return await post(api, f"/tasks/{member['id']}/send", topic="sign-off", data=True)
+
+    where = await locate(api)
+    lead = (await post(api, "/tasks", where, taskKey="lead", input=1))["taskId"]
+    taken = await admit(api, where)
+    await record_steps(api, taken)
+    await gather(api, "a", ownerKey="lead", ownerId=lead, cancelWithOwner=True)
+    await end(api, taken, "postpone", delayMs=HOUR_MS)
+    await post(api, f"/tasks/{lead}/cancel")
+    await send_to_member()
+    await move(api, format_=4)
+    assert (await send_to_member())["number"] == 2
+
+
 async def retry_beside_a_holder(api, **group_options):
     """Retry a member with a history after a job with its key has succeeded. Return the retry's response."""
     where = await locate(api)
