@@ -272,6 +272,16 @@ def test_a_delay_of_a_year_is_a_wait_only_if_one_is_open(console, job, has_wait)
     expect(console.main).to_contain_text(re.compile("a message on approval" if has_wait else r"until \d+/\d+"))
 
 
+def test_a_wait_inside_a_step_that_has_ended_is_abandoned(console, job):
+    outer = job.append("step", name="negotiate")
+    job.append("wait", name="approval", parent=job.append("step", name="offer", parent=outer))
+    job.append("outcome", ends=outer, failed=True)
+    job.settle("postpone", delayMs=3_600_000)
+    console.open("tasks", job.id)
+    expect(rows(console).last).to_contain_text("3wait approval abandoned")
+    expect(console.main).not_to_contain_text(re.compile("until a message|waits for a message"))
+
+
 def test_a_date_in_another_year_has_its_year(console):
     script = "async () => (await import('./console/lib/clock.js')).clock(new Date(2099, 11, 30, 8, 11, 1))"
     assert console.page.evaluate(script) == "12/30/2099 08:11:01"

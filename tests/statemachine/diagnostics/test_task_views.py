@@ -188,6 +188,54 @@ def test_a_job_is_listed_only_while_its_wait_needs_a_message(family, lead, end):
     assert waiting_count(family) is None
 
 
+def append(family, task, *records, first=1, **fields):
+    numbered = [{"number": number, "body": "", **record} for number, record in enumerate(records, first)]
+    family.do("messages.append-steps", format=1, records=numbered, **fields, **family.deliveries[task])
+
+
+def awaited_steps(family, task):
+    return [wait["step"] for wait in family.read(task).body.get("waitsFor", {}).get("messages", [])]
+
+
+@pytest.mark.parametrize("level", [4, 7])
+@pytest.mark.parametrize("step", [1, 2, 3], ids=["outermost", "middle", "innermost"])
+@pytest.mark.parametrize("end", ["succeeded", "failed", "discarded"])
+def test_a_wait_is_not_listed_once_a_step_around_it_has_ended(end, step, level):
+    family = Family(Driver(reload_every=5, feature_level=level))
+    job = family.start("agent")
+    steps = [{"kind": "step"}, {"kind": "step", "parent": 1}, {"kind": "step", "parent": 2}]
+    append(family, job, *steps, *[{"kind": "wait", "name": topic, "parent": 3} for topic in ("offer", "terms")])
+    assert awaited_steps(family, job) == [4, 5]
+    if end == "discarded":
+        append(family, job, discard=[step])
+    else:
+        append(family, job, {"kind": "outcome", "ends": step, "failed": end == "failed"}, first=6)
+    assert awaited_steps(family, job) == listed(family, waits_for="message") == []
+    assert waiting_count(family) is None
+
+
+def test_a_wait_is_listed_again_when_a_retry_reopens_its_step(family):
+    job = family.start("agent", input=1)
+    append(family, job, {"kind": "step"}, {"kind": "wait", "parent": 1}, {"kind": "outcome", "ends": 1, "failed": True})
+    family.fail(job)
+    assert awaited_steps(family, family.do("tasks.retry", task_id=job, from_step=3)["taskId"]) == [2]
+
+
+def test_abandoned_waits_do_not_hide_a_later_one(family, lead, monkeypatch):
+    monkeypatch.setattr(awaited, "WAITS_MAX", 2)
+    append(family, lead, {"kind": "step"}, *[{"kind": "wait", "parent": 1}] * 3, {"kind": "outcome", "ends": 1})
+    family.ask_for(lead, "sign-off", number=6)
+    assert awaited_steps(family, lead) == [6]
+
+
+def test_a_wait_is_listed_if_its_steps_form_a_cycle_are_missing_or_are_too_many(family, lead, monkeypatch):
+    monkeypatch.setattr(awaited, "STEPS_MAX", 2)
+    steps = [{"kind": "step", "parent": 2}, {"kind": "step", "parent": 1}, {"kind": "step"}]
+    waits = [{"kind": "wait", "parent": parent} for parent in (99, 1, 3)]
+    append(family, lead, *steps, *waits, {"kind": "outcome", "ends": 3})
+    assert awaited_steps(family, lead) == [4, 5, 6]
+
+
 def test_the_list_of_one_run_has_no_job_of_another(family):
     acme, globex = (family.do("scopes.create", parent_id=family.run)["id"] for _ in range(2))
     jobs = [park(family, "refund", scope_id=run) for run in (acme, globex)]

@@ -29,7 +29,8 @@ def fetch_history(space: SpaceReader, task: Row, *, content: bool = False) -> Ro
 
     A record has `restart` if an earlier delivery appended the one before it. `discards` counts the discarded records,
     including the kinds that are not listed. With `content`, each record has that unless it has been deleted.
-    `keptUntil` is present while a task that has succeeded keeps its content.
+    `keptUntil` is present while a task that has succeeded keeps its content. A wait has `abandonedAfterMs` if a step
+    around it ended before it did.
     """
     if "steps" not in task:
         return None
@@ -47,9 +48,22 @@ def fetch_history(space: SpaceReader, task: Row, *, content: bool = False) -> Ro
     for before, record in pairwise(records):
         if (before["generation"], before["delivery"]) != (record["generation"], record["delivery"]):
             record["restart"] = True
+    _mark_abandoned_waits(records)
     discards = page["lastRecord"] - page["recordCount"]
     kept = {"keptUntil": page["keptUntil"]} if "keptUntil" in page else {}
     return {"records": records, "messages": messages, "discards": discards, "totals": _totals(records), **kept}
+
+
+def _mark_abandoned_waits(records: list[Row]) -> None:
+    """Such a wait never gets an outcome, although the job can no longer receive its message."""
+    ends_ms: dict[int, float] = {}  # when a record or a step around it ended
+    for record in records:
+        at_ms = round(datetime.fromisoformat(record["at"]).timestamp() * 1000)
+        duration_ms = 0 if record.get("discarded") else record.get("durationMs", math.inf)
+        end_ms = min(at_ms + duration_ms, ends_ms.get(record.get("parent", 0), math.inf))
+        ends_ms[record["number"]] = end_ms
+        if record["kind"] == "wait" and duration_ms == math.inf and end_ms < math.inf:
+            record["abandonedAfterMs"] = max(end_ms - at_ms, 0)
 
 
 def _totals(records: list[Row]) -> Row:
@@ -113,6 +127,8 @@ def _cells(record: Row, depth: int, oldest: int) -> tuple[object, ...]:
     if record.get("parent", oldest) < oldest:
         name += f" (in step {record['parent']})"
     state = "discarded" if record.get("discarded") else record["state"].replace("_", " ")
+    if "abandonedAfterMs" in record:
+        state = "abandoned"
     took = None
     if "durationMs" in record:
         seconds = record["durationMs"] / 1000
@@ -188,7 +204,8 @@ def was_waiting(history: Row, at: str) -> bool:
     for record in history["records"]:
         if record["kind"] == "wait" and not record.get("discarded"):
             elapsed = datetime.fromisoformat(at) - datetime.fromisoformat(record["at"])
-            if 0 <= elapsed / timedelta(milliseconds=1) < record.get("durationMs", math.inf):
+            open_ms = record.get("durationMs", record.get("abandonedAfterMs", math.inf))
+            if 0 <= elapsed / timedelta(milliseconds=1) < open_ms:
                 return True
     return False
 

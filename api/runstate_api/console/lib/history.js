@@ -14,6 +14,19 @@ function skipSettled(entries, open, after) {
   return after;
 }
 
+/** Add `abandonedAfterMs` to each wait that can get no outcome, because a step around it has ended. */
+function markAbandonedWaits(records) {
+  const endsMs = new Map(); // when a record or a step around it ended
+  return records.map((record) => {
+    const atMs = Date.parse(record.at);
+    const durationMs = record.discarded ? 0 : (record.durationMs ?? Infinity);
+    const endMs = Math.min(atMs + durationMs, endsMs.get(record.parent) ?? Infinity);
+    endsMs.set(record.number, endMs);
+    const isAbandoned = record.kind === 'wait' && durationMs === Infinity && endMs < Infinity;
+    return isAbandoned ? { ...record, abandonedAfterMs: Math.max(endMs - atMs, 0) } : record;
+  });
+}
+
 /** Return the `records` and `messages` in order, the number of `discards` and `keptUntil`, or null without a history.
  *  A repeated call reads only the pages with new or open entries. A discard can change any record or received message,
  *  so it causes one full read. */
@@ -37,14 +50,14 @@ export async function loadHistory(task) {
   }
   known = history;
   const { records, messages, discards, keptUntil } = history;
-  return { records: [...records.values()], messages: [...messages.values()], discards, keptUntil };
+  return { records: markAbandonedWaits([...records.values()]), messages: [...messages.values()], discards, keptUntil };
 }
 
 export const messagesIn = ({ messages }, state) => messages.filter((message) => message.state === state);
 
 /** Whether a wait for a message was open at a time. */
 export const wasWaiting = ({ records }, when) =>
-  records.some(({ kind, discarded, at, durationMs = Infinity }) => {
+  records.some(({ kind, discarded, at, abandonedAfterMs = Infinity, durationMs = abandonedAfterMs }) => {
     const elapsedMs = Date.parse(when) - Date.parse(at);
     return kind === 'wait' && !discarded && elapsedMs >= 0 && elapsedMs < durationMs;
   });

@@ -13,7 +13,14 @@ from runstate_statemachine.primitives.deadlocks import state as reports
 from runstate_statemachine.primitives.groups import members
 from runstate_statemachine.primitives.groups.state import GROUPS
 from runstate_statemachine.primitives.histories import state as histories
-from runstate_statemachine.primitives.histories.records import OPEN_WAITS, PENDING_ON_TOPIC, RECORDS, SENT, History
+from runstate_statemachine.primitives.histories.records import (
+    OPEN_WAITS,
+    PENDING_ON_TOPIC,
+    RECORDS,
+    SENT,
+    History,
+    HistoryRecord,
+)
 from runstate_statemachine.primitives.job_waits.state import JOB_WAITS, OF_PAUSE
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
 from runstate_statemachine.primitives.queues.records import DELAYED, LEASED, UNSETTLED, Message, effective_status
@@ -21,7 +28,9 @@ from runstate_statemachine.primitives.tasks.views import AwaitedGroup, AwaitedMe
 from runstate_statemachine.runs import state as runs
 from runstate_statemachine.schema.types import Response, time_text
 
-WAITS_MAX = 256  # open waits that are read of one history
+WAITS_MAX = 256  # open waits that are read of one history, without the abandoned ones
+ABANDONED_MAX = 2_000  # further waits that are read of it, because a job keeps all that it has abandoned
+STEPS_MAX = 4_000  # steps that are read of it, after which the remaining waits count as not abandoned
 READS_MAX = 1_000  # records after which a query takes no further task; a large record counts as several
 EXAMINED_MAX = 5_000  # tasks that a count examines
 
@@ -71,15 +80,48 @@ class WaitReader:
         history = histories.find(view, task.history_id)
         if history is None or effective_status(view, task).state not in UNSETTLED:
             return
-        for _, number in islice(view.rows(RECORDS).ordered_keys(OPEN_WAITS, history.id), WAITS_MAX):
-            wait = histories.find_record(view, history, number)
-            assert wait is not None, (history, number)
+        for wait in islice(self._open_waits(history), WAITS_MAX):
             topics = wait.topics or (() if wait.name is UNSET else (wait.name,))
             self.reads += max(len(topics), 1) + wait.size // BYTES_PER_RECORD
             is_overdue = wait.until_ms is not UNSET and wait.until_ms <= view.read_now_ms
             if not (wait.discarded or is_overdue or self._is_answered(history, topics)):
                 until = None if wait.until_ms is UNSET else time_text(wait.until_ms)
-                yield AwaitedMessage(number, topics, time_text(wait.at_ms), until)
+                yield AwaitedMessage(wait.number, topics, time_text(wait.at_ms), until)
+
+    def _open_waits(self, history: History) -> Iterator[HistoryRecord]:
+        """Yield the waits without an outcome, unless they are abandoned."""
+        steps: dict[int, bool] = {}
+        keys = self._view.rows(RECORDS).ordered_keys(OPEN_WAITS, history.id)
+        for _, number in islice(keys, WAITS_MAX + ABANDONED_MAX):
+            wait = histories.find_record(self._view, history, number)
+            assert wait is not None, (history, number)
+            if self._is_abandoned(history, wait, steps):
+                self.reads += 1 + wait.size // BYTES_PER_RECORD
+            else:
+                yield wait
+
+    def _is_abandoned(self, history: History, wait: HistoryRecord, steps: dict[int, bool]) -> bool:
+        """Return whether a step around a wait has ended or was discarded, so that no replay reaches the wait.
+
+        `steps` has the answers for the steps of this history that were read before, and gets the new ones.
+        """
+        visited = []
+        number = wait.parent
+        is_abandoned = False
+        while number is not UNSET and not is_abandoned:
+            if number in steps:
+                is_abandoned = steps[number]
+                break
+            step = histories.find_record(self._view, history, number) if len(steps) < STEPS_MAX else None
+            if step is None:
+                break
+            self.reads += 1 + step.size // BYTES_PER_RECORD
+            steps[number] = False  # a worker can name any parent, so this also ends a cycle
+            visited.append(number)
+            is_abandoned = step.ending is not UNSET or step.discarded is True
+            number = step.parent
+        steps.update(dict.fromkeys(visited, is_abandoned))
+        return is_abandoned
 
     def _is_answered(self, history: History, topics: tuple[str, ...]) -> bool:
         if not history.pending:

@@ -105,6 +105,15 @@ def test_a_delay_of_a_year_is_a_wait_only_if_one_is_open(space, job, has_wait):
     assert ("'approval'" in space.run("jobs", "--waiting").out) == has_wait
 
 
+def test_a_wait_inside_a_step_that_has_ended_is_abandoned(space, job):
+    outer = job.append("step", name="negotiate")
+    job.append("wait", name="approval", parent=job.append("step", name="offer", parent=outer))
+    job.append("outcome", ends=outer, failed=True)
+    job.settle("postpone", delayMs=3_600_000)
+    assert steps(space, job)[3].startswith("3 wait approval abandoned")
+    assert "a message" not in space.run("tasks").out + space.run("explain", job.id).out
+
+
 def test_explain_leads_from_a_parent_to_its_children_and_back(space, job):
     waiting = DurableJob(job.do, "acme", parentId=job.id).start()
     waiting.append("wait", name="sign-off\x1b[2J")

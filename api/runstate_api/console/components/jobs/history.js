@@ -42,6 +42,7 @@ const deliveryTitle = ({ attempt, generation, holder, at }, restart) =>
 
 function recordState(record, task) {
   if (record.discarded) return state('CANCELLED', 'discarded');
+  if ('abandonedAfterMs' in record) return state('CANCELLED', 'abandoned');
   const idle = record.state === 'started' && (record.kind === 'wait' || task.state !== 'RUNNING');
   return state(idle ? 'WAITING' : STATES[record.state], record.state.replace('_', ' '));
 }

@@ -80,6 +80,7 @@ export function contentPanel(content, record) {
     mut(h`${num(count)} more characters. <code>runstate explain --content --json</code> prints all of them.`);
   const shown = fields(content).map(([label, text]) => h`<dt>${label}</dt><dd><pre class="lines"
     tabindex="0">${text.slice(0, SHOWN_CHARACTERS)}</pre>${rest(text.length - SHOWN_CHARACTERS)}</dd>`);
+  if ('abandonedAfterMs' in record) return h`<p class="content">Its step ended before a message was received.</p>`;
   const nothing = { started: 'It has not ended yet.', timed_out: 'No message came before its deadline.' }[record.state];
   return shown.length ? h`<dl class="content">${shown}</dl>` : h`<p class="content">${nothing ?? 'It is empty.'}</p>`;
 }
