@@ -12,8 +12,10 @@ from runstate_statemachine.idempotency.state import RESPONSES
 from runstate_statemachine.primitives.budgets.spending import BY_TAG, IDLE_VALUES
 from runstate_statemachine.primitives.groups.notifications import NOTIFICATIONS
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
+from runstate_statemachine.schema.types import time_text
 from tests.statemachine.compatibility.logs import Log, LogDriver
 from tests.statemachine.support.driver import Result
+from tests.statemachine.support.family import Family
 
 DAY_MS = 86_400_000
 WORKER = {"holder": "ann", "holder_session": "s"}
@@ -139,6 +141,44 @@ def expired_task_of_another_queue_blocks_a_retry(scene: Scene) -> None:
     assert scene.driver.do("tasks.retry", task_id=task).code == "CONFLICT"
 
 
+def cancellation_stops_at_members_that_succeed(scene: Scene) -> None:
+    family = Family(scene.driver)
+    lead = family.start("lead")
+    _, (early, late) = family.gather(lead, "ab", cancel_with_owner=True)
+    leaves = [family.gather(member, "c", cancel_with_owner=True)[1][0] for member in (early, late)]
+    for task in (lead, *leaves):
+        family.pause(task)
+    family.complete(early)
+    family.cancel(lead)
+    family.settle()
+    family.complete(late)
+    assert [family.state(leaf) for leaf in leaves] == ["PAUSED", "PAUSED"]
+
+
+def cancelled_member_refuses_a_message(scene: Scene) -> None:
+    family = Family(scene.driver)
+    lead = family.start("lead", input=1)
+    _, (member,) = family.gather(lead, "a", cancel_with_owner=True)
+    family.pause(member)
+    family.pause(lead)
+    family.cancel(lead)
+    family.settle()
+    assert scene.driver.do("tasks.send", task_id=member, topic="approval", data=True).code == "CONFLICT"
+
+
+def lead_sleeps_despite_a_kept_result_and_expires_with_its_member(scene: Scene) -> None:
+    """These rules have no gate, but none of the logs that were recorded at the release reaches them."""
+    family = Family(scene.driver)
+    lead = family.start("lead", deadline=time_text(scene.driver.wall_ms + DAY_MS))
+    _, (done, member) = family.gather(lead, "ab", cancel_with_owner=True)
+    family.complete(done)
+    family.pause(member)
+    family.pause(lead, {"taskId": done, "keepOnly": True})
+    assert family.state(lead) == "PAUSED"
+    family.settle(DAY_MS)
+    assert family.state(member) == "CANCELLED"
+
+
 SCENARIOS = {
     1: [stored_response_keeps_a_large_payload],
     2: [retry_ignores_the_generations_of_purged_keys],
@@ -150,6 +190,11 @@ SCENARIOS = {
         retry_of_a_member_that_lost_its_key_is_an_internal_error,
     ],
     4: [retry_leaves_a_history_behind, expired_task_of_another_queue_blocks_a_retry],
+    6: [
+        cancellation_stops_at_members_that_succeed,
+        cancelled_member_refuses_a_message,
+        lead_sleeps_despite_a_kept_result_and_expires_with_its_member,
+    ],
 }
 
 
