@@ -20,20 +20,20 @@ from runstate import (
     report_cost,
 )
 from runstate.testing import Server, server
+from runstate_statemachine.schema.log_entry import FEATURE_LEVEL
 from tests.sdk.support.workers import serving
 
 PRICED: dict[str, Any] = {"name": "llm", "reserve": 0.004, "cost": lambda _: 0.0004}
-HIGHEST = None  # the default feature level of a test server
-BOTH_LEVELS = pytest.mark.parametrize("level", [1, HIGHEST])
+BOTH_LEVELS = pytest.mark.parametrize("level", [1, FEATURE_LEVEL])
 
 
 @pytest.fixture
-def level() -> int | None:
-    return HIGHEST
+def level() -> int:
+    return FEATURE_LEVEL
 
 
 @pytest.fixture
-def memory(level: int | None) -> Iterator[Server]:
+def memory(level: int) -> Iterator[Server]:
     with server(feature_level=level) as made:
         yield made
 
@@ -55,9 +55,9 @@ def spent(rs: Runstate, name: str = "llm") -> str:
 
 
 @pytest.mark.parametrize("kind", [float, str, Decimal])
-@pytest.mark.parametrize(("level", "calls", "total"), [(HIGHEST, 23, "0.092"), (1, 10, "0.10")])
+@pytest.mark.parametrize(("level", "calls", "total"), [(FEATURE_LEVEL, 23, "0.092"), (1, 10, "0.10")])
 def test_sub_cent_costs_exhaust_a_budget(
-    rs: Runstate, kind: type, level: int | None, calls: int, total: str, caplog: pytest.LogCaptureFixture
+    rs: Runstate, kind: type, level: int, calls: int, total: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     ask = rs.budget("llm", lambda: "0.004", reserve=0.01, cost=kind)
     for _ in range(calls):
@@ -271,9 +271,9 @@ def test_reports_go_to_the_budgets_of_the_innermost_function(rs: Runstate) -> No
 
 
 @pytest.mark.parametrize(
-    ("level", "amounts"), [(HIGHEST, ("0.025", "0.0004", "0.0246")), (1, ("0.03", "0.01", "0.02"))]
+    ("level", "amounts"), [(FEATURE_LEVEL, ("0.025", "0.0004", "0.0246")), (1, ("0.03", "0.01", "0.02"))]
 )
-def test_handles_reserve_and_settle_sub_cent_amounts(rs: Runstate, level: int | None, amounts: tuple[str, ...]) -> None:
+def test_handles_reserve_and_settle_sub_cent_amounts(rs: Runstate, level: int, amounts: tuple[str, ...]) -> None:
     budget = rs.scopes.create().budget("llm")
     held = budget.reservation(budget.reserve(amount="0.025").id)
     assert (held.reserved, held.settle(amount=0.0004, usage_key="a")["charged"], held.reserved) == amounts
