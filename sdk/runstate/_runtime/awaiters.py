@@ -76,12 +76,12 @@ def blocked_leases(caller: frame_leases.Caller) -> dict[Any, bool]:
 
 def _task_leases(task: asyncio.Task[Any]) -> tuple[list[tuple[Any, bool]], bool]:
     """Return a task's leases, each with whether its block waits without a timeout, and whether the whole task does."""
-    chain = list(_coroutines(task.get_coro()))
+    chain = list(coroutines(task.get_coro()))
     found: list[tuple[Any, bool]] = []
     unlimited = True
     for index, (coroutine, frame) in reversed(list(enumerate(chain))):
-        if _is(frame, "asyncio.tasks", "wait_for"):
-            own = index > 0 and _module(chain[index - 1][1]).startswith("runstate.")  # reported with the wait
+        if is_in(frame, "asyncio.tasks", "wait_for"):
+            own = index > 0 and module_of(chain[index - 1][1]).startswith("runstate.")  # reported with the wait
             unlimited = unlimited and (own or frame.f_locals["timeout"] is None)
             continue
         leases, inside = frame_leases.leases_of(frame), _blocks_inside_timeout(coroutine, frame)
@@ -90,7 +90,7 @@ def _task_leases(task: asyncio.Task[Any]) -> tuple[list[tuple[Any, bool]], bool]
     return found, unlimited
 
 
-def _coroutines(awaitable: Any) -> Iterator[tuple[Any, FrameType]]:
+def coroutines(awaitable: Any) -> Iterator[tuple[Any, FrameType]]:
     """Iterate over a suspended coroutine and those that it awaits, with their frames."""
     while awaitable is not None:
         if type(awaitable).__name__ in ("async_generator_asend", "async_generator_athrow", "coroutine_wrapper"):
@@ -165,17 +165,17 @@ def _woken_by(callback: Any, future: Any) -> Link:
 def _stack_frames(stack: _Stack) -> list[FrameType]:
     frames = frame_leases.stack(None if stack.thread is None else sys._current_frames().get(stack.thread))
     if stack.runs_loop:
-        return list(dropwhile(lambda frame: not _is(frame, "asyncio.base_events", "run_until_complete"), frames))
+        return list(dropwhile(lambda frame: not is_in(frame, "asyncio.base_events", "run_until_complete"), frames))
     return list(frames)
 
 
 def _completed_by(frame: FrameType) -> Iterator[Any]:
     """Iterate over the futures and threads that end only after a frame returns."""
-    if _is(frame, "concurrent.futures.thread", "run") and hasattr(frame.f_locals["self"], "future"):
+    if is_in(frame, "concurrent.futures.thread", "run") and hasattr(frame.f_locals["self"], "future"):
         yield frame.f_locals["self"].future
-    elif _is(frame, "threading", "_bootstrap_inner"):
+    elif is_in(frame, "threading", "_bootstrap_inner"):
         yield frame.f_locals["self"]
-    elif _is(frame, "runstate._runtime.threads", "run"):
+    elif is_in(frame, "runstate._runtime.threads", "run"):
         yield closure(frame.f_locals["settle"])["outcome"]
 
 
@@ -194,18 +194,18 @@ def _blocked_threads(period: int) -> weakref.WeakKeyDictionary[Any, list[Link]]:
 
 def _awaited_by(frame: FrameType) -> list[tuple[Any, bool]]:
     """Return the futures or thread that a blocking call waits for, each with whether it needs that one to end."""
-    if _is(frame, "threading", "join") or _is(frame, "concurrent.futures._base", "result", "exception"):
+    if is_in(frame, "threading", "join") or is_in(frame, "concurrent.futures._base", "result", "exception"):
         return [(frame.f_locals["self"], True)] if frame.f_locals["self"] is not None else []
-    if _is(frame, "concurrent.futures._base", "wait", "as_completed"):
+    if is_in(frame, "concurrent.futures._base", "wait", "as_completed"):
         pending = [future for future in list(frame.f_locals["fs"]) if not future.done()]
         first = frame.f_locals.get("return_when", concurrent.futures.FIRST_COMPLETED)
         return [(future, first != concurrent.futures.FIRST_COMPLETED or len(pending) == 1) for future in pending]
     return []
 
 
-def _module(frame: FrameType) -> str:
+def module_of(frame: FrameType) -> str:
     return str(frame.f_globals.get("__name__"))
 
 
-def _is(frame: FrameType, module: str, *functions: str) -> bool:
-    return frame.f_code.co_name in functions and _module(frame) == module
+def is_in(frame: FrameType, module: str, *functions: str) -> bool:
+    return frame.f_code.co_name in functions and module_of(frame) == module

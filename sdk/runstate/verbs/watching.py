@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from datetime import datetime
 
+from runstate._operations.durable.routines import keeping_busy
 from runstate._operations.event_stream import (
     WAIT_SECONDS,
     AsyncEvents,
@@ -192,12 +193,12 @@ class WatchVerbs(Verbs):
         Example:
             runstate.emit("progress", {"read": 3, "total": 8})
         """
-        with (run := self._run.current().check_thread("emit")).monitor():
+        with (run := self._run.current().check_thread("emit")).monitor(), keeping_busy("emit"):
             return run_sync(emit(run, event_fields(type, data)))
 
     async def aemit(self, type: str, data: object = None) -> str:
         """Async version of `emit`."""
-        with (run := self._run.current().check_thread("emit")).monitor():
+        with (run := self._run.current().check_thread("emit")).monitor(), keeping_busy("emit"):
             return await run_async(emit(run, event_fields(type, data)))
 
     def status(self) -> RunStatus:

@@ -16,6 +16,7 @@ import type { Amount } from './money.js';
 import { reportCost, reportUnits } from './operations/billing/charges.js';
 import type { AnyFunction } from './operations/call-tracking.js';
 import { interruptible } from './operations/durable/regions.js';
+import { keepingBusy } from './operations/durable/routines.js';
 import type { JobMessage } from './operations/durable/store.js';
 import type { Stored } from './operations/payloads.js';
 import { Session } from './session/session.js';
@@ -425,7 +426,7 @@ export class Runstate implements AsyncDisposable {
    * @throws LeaseLostError The calling handler has lost its job.
    */
   async emit(type: string, data?: object, options: Abortable = {}): Promise<string> {
-    return emit(this.#current, type, data, options);
+    return keepingBusy('emit', emit(this.#current, type, data, options));
   }
 
   /** Call `events()` to follow the run's events. `events.watch()` and `events.list()` cover the whole space. */

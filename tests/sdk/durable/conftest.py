@@ -5,9 +5,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from runstate._operations.durable import branches, calls, check, held_up, routines, store
+from runstate._operations.deadlocks import reports, waits
+from runstate._operations.durable import branches, calls, check, cut_off, held_up, routines, store
 from runstate._operations.durable.other_jobs import children, job_waits, pauses
 from runstate._runtime import clock
+from runstate.verbs.queues import attempt
 from tests.sdk.durable.scene import Agents, ReplayClock, Scene
 from tests.sdk.verbs.conftest import client as client
 from tests.sdk.verbs.conftest import name as name
@@ -27,7 +29,7 @@ def agents(client, name):
 def replay_clock(monkeypatch):
     """Replace the clock by which a worker finds that a replay is stuck, or that a branch is idle."""
     made = ReplayClock()
-    for module in (branches, calls, check, children, held_up, job_waits, pauses, routines, store):
+    for module in (branches, calls, check, children, cut_off, held_up, job_waits, pauses, routines, store):
         monkeypatch.setattr(module, "clock", SimpleNamespace(now=clock.now, monotonic=made.monotonic))
     stop = threading.Event()
     ticker = threading.Thread(target=made.tick, args=[stop])
@@ -41,3 +43,13 @@ def replay_clock(monkeypatch):
 def short_stall(monkeypatch):
     """Report a certain divergence at once."""
     monkeypatch.setattr(calls, "CERTAIN_STALL_SECONDS", 0.05)
+
+
+@pytest.fixture
+def short_timers(monkeypatch):
+    """Pause a job, and read its messages, without delay."""
+    monkeypatch.setattr(attempt, "WATCH_SECONDS", 0.02)
+    monkeypatch.setattr(pauses, "SETTLE_SECONDS", 0.02)
+    monkeypatch.setattr(pauses, "MESSAGE_POLL_SECONDS", 0.05)
+    monkeypatch.setattr(waits, "CHECK_SECONDS", (0.02, 5.0))
+    monkeypatch.setattr(reports, "SPACING_SECONDS", 0.02)

@@ -77,6 +77,9 @@ class Agents:
         await until(lambda: not name.startswith("slow") or name in self.released)
         return name
 
+    def has_ended(self, name):
+        return name in self.ids and self.queue.job(self.ids[name]).status().state in ("succeeded", "failed")
+
     def finish(self, name):
         self.released.add(name)
         self.queue.send(name).result(HANG_SECONDS)

@@ -2,6 +2,7 @@
 
 import asyncio
 import secrets
+from contextlib import suppress
 
 import pytest
 
@@ -42,7 +43,27 @@ async def cancelled_caller(agents):
         return "fast"
 
 
-@pytest.mark.parametrize("choose", [race, race_to_the_end, own_timeout, cancelled_caller])
+async def waiting_on(agents):
+    draft = await own_timeout(agents)
+    agents.released.add("slow")
+    await agents.queue("slow")
+    return draft
+
+
+async def loser_read_in_step(agents):
+    async def archive():
+        agents.released.add("slow")
+        await agents.queue("slow")
+
+    draft = await race(agents)
+    await step(archive)()
+    await agents.queue("slow")
+    return draft
+
+
+@pytest.mark.parametrize(
+    "choose", [race, race_to_the_end, own_timeout, cancelled_caller, waiting_on, loser_read_in_step]
+)
 def test_a_lead_publishes_the_draft_that_was_approved(scene, agents, choose, caplog):
     async def lead():
         draft = await choose(agents)
@@ -63,6 +84,28 @@ def test_a_lead_publishes_the_draft_that_was_approved(scene, agents, choose, cap
         assert scene.job.result(HANG_SECONDS) == "fast"
     assert set(scene.effects) == {"fast"}
     assert not caplog.messages
+
+
+def test_a_race_between_reopened_jobs_keeps_its_winner(scene, agents):
+    async def lead():
+        calls = [asyncio.create_task((await agents.queue.asend(name)).aresult()) for name in ("slow", "fast")]
+        for each in asyncio.as_completed(calls):
+            with suppress(TaskFailedError):
+                scene.effects.append(draft := await each)
+                await runstate.areceive("ok")
+                return draft
+        raise NonRetryableError("no draft")
+
+    agents.failing.update(["slow", "fast"])
+    assert "no draft" in scene.run(lead)
+    agents.failing.clear()
+    scene.job.retry()
+    with serving(scene.client):
+        wait_for(lambda: scene.job.status().state == "delayed")
+        agents.finish("slow")
+        scene.job.send("ok", True)
+        assert scene.job.result(HANG_SECONDS) == "fast"
+    assert set(scene.effects) == {"fast"}
 
 
 def test_a_replay_that_omits_a_result_warns_and_continues(scene, agents, caplog):
@@ -95,7 +138,7 @@ def test_a_polling_loop_fills_no_history(scene, agents):
         await scene.act(await job.aresult())
 
     scene.run(lead)
-    assert [each.number for each in scene.job.steps()] == [1, 4]
+    assert [each.number for each in scene.job.steps()] == [1, 5]
 
 
 @pytest.mark.parametrize("in_step", [False, True])

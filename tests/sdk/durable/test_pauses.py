@@ -9,22 +9,13 @@ import pytest
 import runstate
 from chaos.harness.waiting import HANG_SECONDS
 from runstate import step
-from runstate._operations.deadlocks import reports, waits
 from runstate._operations.durable.other_jobs import pauses
 from runstate._operations.job_context import JOB
 from runstate.testing import server
-from runstate.verbs.queues import attempt
 from tests.sdk.durable.scene import Agents, Scene, until, wait_for
 from tests.sdk.support.workers import serving
 
-
-@pytest.fixture(autouse=True)
-def short_timers(monkeypatch):
-    monkeypatch.setattr(attempt, "WATCH_SECONDS", 0.02)
-    monkeypatch.setattr(pauses, "SETTLE_SECONDS", 0.02)
-    monkeypatch.setattr(pauses, "MESSAGE_POLL_SECONDS", 0.05)
-    monkeypatch.setattr(waits, "CHECK_SECONDS", (0.02, 5.0))
-    monkeypatch.setattr(reports, "SPACING_SECONDS", 0.02)
+pytestmark = pytest.mark.usefixtures("short_timers")
 
 
 def wait_until_paused(job):
@@ -211,6 +202,27 @@ def test_a_lead_answers_a_question_during_a_gather_or_names_the_option(scene, ag
         scene.job.send("question", "slow")
         if in_step and pause_after is None:
             wait_for(lambda: "has a message that it cannot receive" in caplog.text)
+            agents.released.add("slow")
+        assert scene.job.result(HANG_SECONDS) == [["slow"], None]
+    assert agents.started == ["slow"]
+
+
+@pytest.mark.parametrize("error", [OSError("overloaded"), runstate.RetryLater(0)], ids=["error", "postponement"])
+@pytest.mark.parametrize(("in_step", "pause_after"), [(False, None), (True, "1h"), (True, None)])
+def test_a_failed_answer_ends_the_attempt_during_a_gather(scene, agents, caplog, in_step, pause_after, error):
+    async def delegate():
+        return await agents.queue.agather(["slow"])
+
+    async def answer():
+        await until(lambda: agents.started)
+        if scene.first_time("answer"):
+            raise error
+        agents.released.add("slow")
+
+    scene.start(lambda: asyncio.gather((step(delegate) if in_step else delegate)(), answer()), pause_after=pause_after)
+    with serving(scene.client):
+        if in_step and pause_after is None:
+            wait_for(lambda: "has met an error, but cannot start again" in caplog.text)
             agents.released.add("slow")
         assert scene.job.result(HANG_SECONDS) == [["slow"], None]
     assert agents.started == ["slow"]

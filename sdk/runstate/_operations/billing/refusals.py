@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import copy
 import re
+from contextvars import ContextVar
 from dataclasses import dataclass, field
 from weakref import WeakKeyDictionary
 
+from runstate._operations.call_tracking import call_variable
 from runstate._runtime import frame_leases
 from runstate._session.lease import Lease
 from runstate.errors import BudgetExceededError
@@ -17,7 +19,7 @@ _QUOTED_LETTERS = 4  # of a message after the budget's name: "has" and a digit, 
 
 @dataclass
 class Refusals:
-    """The refusals under one lease.
+    """The refusals under one lease, or in one routine of a durable job.
 
     Attributes:
         cap: The first for money that was spent, and not only reserved by other calls.
@@ -26,6 +28,11 @@ class Refusals:
 
     cap: BudgetExceededError | None = None
     by_budget: dict[str, BudgetExceededError] = field(default_factory=dict)
+
+    def add(self, error: BudgetExceededError, *, is_cap: bool) -> None:
+        self.by_budget[error.budget or ""] = error
+        if is_cap and self.cap is None:
+            self.cap = error
 
     def quoted_in(self, data: object) -> BudgetExceededError | None:
         """Return the refusal whose message some data quotes, or None. Agents escape and shorten such messages."""
@@ -38,16 +45,17 @@ class Refusals:
 
 
 _by_lease: WeakKeyDictionary[Lease, Refusals] = WeakKeyDictionary()
+# Unlike the routine itself, this stays set in a `once` function, whose result the routine may go on to record.
+ROUTINE_REFUSALS: ContextVar[Refusals | None] = call_variable("runstate_refusals", None)
 
 
 def note_refusal(error: BudgetExceededError, *, is_cap: bool) -> None:
-    """Note a refusal for the job and the `once` calls around the caller. Runs on the private loop."""
+    """Note a refusal for the job, the routine and the `once` calls around the caller. Runs on the private loop."""
     kept = copy.copy(error)  # without the traceback, which would keep the agent's objects alive
     for lease in frame_leases.inherited_leases():
-        refusals = _by_lease.setdefault(lease, Refusals())
-        refusals.by_budget[error.budget or ""] = kept
-        if is_cap and refusals.cap is None:
-            refusals.cap = kept
+        _by_lease.setdefault(lease, Refusals()).add(kept, is_cap=is_cap)
+    if (refusals := ROUTINE_REFUSALS.get()) is not None:
+        refusals.add(kept, is_cap=is_cap)
 
 
 def refusals_under(lease: Lease) -> Refusals:

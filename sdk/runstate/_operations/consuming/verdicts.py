@@ -95,6 +95,11 @@ def mark_final(error: Exception) -> Exception:
     return error
 
 
+def follows_failed_job(error: BaseException) -> bool:
+    """Return whether an error is, or wraps, the failure of another job."""
+    return any(isinstance(each, errors.TaskFailedError) for each in _unwrap(error, implicit=False))
+
+
 def is_temporary(refusal: errors.RunstateError) -> bool:
     """Return whether the error that returned a job can pass without a change to the worker."""
     shortages = (errors.BudgetExceededError, errors.RateLimitError, errors.TimeoutError)

@@ -10,7 +10,6 @@ from collections.abc import Awaitable, Callable
 
 from runstate._operations.durable.routines import Phase, Routine
 from runstate._runtime import clock
-from runstate._runtime.reporting import report
 from runstate._runtime.sync_bridge import in_a_loop
 from runstate.signals import Flag, Signal, call_in
 
@@ -49,15 +48,3 @@ async def _pass_turn(routine: Routine, wait: Wait, *, blocking: bool) -> bool:
     if routine.task is not None and call_in(routine.task.get_loop(), passed.set):
         await wait(passed, BLOCKED_LOOP_SECONDS)
     return passed.is_set()
-
-
-def warn_if_cut_off(routine: Routine) -> None:
-    """Report the unrecorded calls that are still running when a pause leaves the routine."""
-    execution = routine.execution
-    names = ", ".join(sorted(set(routine.busy.values()) - {""}))
-    if names and clock.monotonic() >= execution.closes_at and not routine.is_unwinding:
-        report(
-            f"job {execution.job.delivery.message['taskId']} pauses for a message before {names} has finished, so that "
-            f"may start again at its next wake. After a wait, other branches continue for {execution.stall_seconds:g} "
-            "s. Make the call inside a step, or raise replay_timeout=."
-        )

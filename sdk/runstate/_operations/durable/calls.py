@@ -7,6 +7,7 @@ They run in the caller's own task or thread, because a detour through the privat
 from __future__ import annotations
 
 import asyncio
+import copy
 import logging
 import math
 import sys
@@ -16,9 +17,11 @@ from typing import Any, NoReturn, TypeVar
 
 from runstate._operations.billing.charges import note_paused
 from runstate._operations.consuming.delays import DELAY_SECONDS_MAX, RetryLater
-from runstate._operations.durable.branches import IDLE_SECONDS, let_siblings_continue, warn_if_cut_off
+from runstate._operations.durable import cut_off
+from runstate._operations.durable.branches import IDLE_SECONDS, let_siblings_continue
 from runstate._operations.durable.content import failure_text, shorten
 from runstate._operations.durable.exceptions import REDACTED
+from runstate._operations.durable.restarts import Restart
 from runstate._operations.durable.routines import OTHER_JOBS, Phase, Routine, RoutineState, current_runner
 from runstate._operations.durable.rules import STARTS, Kind, Match, Record
 from runstate._operations.durable.warnings.divergence import (
@@ -41,6 +44,7 @@ T = TypeVar("T")
 
 TIMEOUT_MARGIN_SECONDS = 1.0  # by which a caller's timeout may fire later than it did the first time
 CERTAIN_STALL_SECONDS = 1.0  # replaces `stall_seconds` if the task or thread that made the awaited call is waiting
+TRIAL_STALL_SECONDS = 3.0  # replaces it for a new call after a late result, which the history may not fit
 NOTE_STALL_SHARE = 0.5  # of `stall_seconds`, so that a note gives way before any other call finds the replay stuck
 LOGGED_CHARACTERS = 500  # of an error
 
@@ -123,7 +127,7 @@ class DurableCall:
         if match.note is not None:
             await self.append("note", match.note)
         if match.restart:
-            raise self.interrupt(RetryLater(0))
+            raise self.interrupt(Restart("a response may have gone to the wrong request"))
 
     async def play(self, *records: Record | None) -> None:
         """Wait until each record may be returned. A cancelled caller's are skipped, or they would block the others.
@@ -178,6 +182,8 @@ class DurableCall:
                 stall = min(execution.stall_seconds, CERTAIN_STALL_SECONDS if is_certain else math.inf)
                 if awaited.kind == "note":
                     stall *= NOTE_STALL_SHARE
+                elif record is None and any(each.children.has_deviated for each in self.routine.lineage()):
+                    stall = min(stall, TRIAL_STALL_SECONDS)
                 seconds = max(since, execution.progress_at) + stall - clock.monotonic()
                 if seconds <= 0 and awaited.kind == "note":
                     self.routine.skip_notes(is_stalled=True)
@@ -188,6 +194,8 @@ class DurableCall:
             await self.wait(AnyOf([turn, execution.closed]), seconds)
 
     def _end_stuck_replay(self, awaited: Record, *, is_certain: bool) -> Exception:
+        if any(each.children.restore() for each in self.routine.lineage()):
+            return Restart("a late result did not fit its history")
         replay, job_id = self.routine.replay, self.execution.job.delivery.message["taskId"]
         cause = explain(awaited, self.routine.unmatched, self._made)
         if self.blocking and in_a_loop() and not is_certain:
@@ -198,7 +206,7 @@ class DurableCall:
                 f"job {job_id} restarts and pays again from {describe(tail[0])} on, because its handler did not "
                 f"repeat that call. {cause}"
             )
-            return RetryLater(0)
+            return Restart(f"it did not repeat {describe(tail[0])}")
         then = replay.next_start(awaited.number)
         within = "" if is_certain else f" within {self.execution.stall_seconds:g} s"
         after = "" if then is None else f", and {describe(then)} comes after it"
@@ -231,6 +239,7 @@ class DurableCall:
         if self.routine.is_closed:
             self._warn_if_left_behind()
             raise self.interrupt()
+        self.raise_if_cut_short_by_cap()
         if self.execution.stopping.is_set():
             raise self.interrupt(RetryLater(0))
         try:
@@ -238,6 +247,14 @@ class DurableCall:
                 self.store.require_room()
         except RunstateError as error:
             raise self.interrupt(error) from None
+
+    def raise_if_cut_short_by_cap(self) -> None:
+        """With `fail_at_cap`, record nothing more of a routine that has caught the refusal of a spent budget.
+
+        A replay would not meet the refusal again, so the job would succeed with what the routine had made of it.
+        """
+        if self.execution.job.fails_at_cap and (cap := self.routine.refusals.cap) is not None:
+            raise self.interrupt(copy.copy(cap)) from None
 
     async def stop_checking(self) -> NoReturn:
         """End a branch of a check that has nothing left to replay. Like a wait, it lets the others continue."""
@@ -264,7 +281,7 @@ class DurableCall:
         else:
             is_late = self.routine.is_unwinding or clock.monotonic() >= execution.closes_at
         if is_late and execution.restarts_for_late_calls:
-            execution.resumes_at = clock.monotonic()
+            execution.restart = Restart("a pause had left one of its branches behind")
         elif is_late and any(each.topics for each in self.routine.lineage()):  # a pause for jobs wakes by itself
             report(
                 f"job {execution.job.delivery.message['taskId']} pauses for a message, so its parallel call of "
@@ -280,9 +297,11 @@ class DurableCall:
         """
         try:
             with self.store.lock:
+                if kind == "outcome" and fields.get("failed"):
+                    self.routine.children.note_failed_step()
+                elif kind != "note":
+                    self.routine.note_progress()
                 self.routine.write_child_notes()
-                if kind != "note":
-                    self.routine.children.has_withheld = False
                 record, written = self.store.append(kind, self.routine.number, body, **fields)
         except RunstateError as error:
             raise self.interrupt(error) from None
@@ -410,6 +429,7 @@ class DurableCall:
         Otherwise that code would close their clients and event loops. The wait is bounded, because they may need a lock
         that it holds.
         """
+        self.routine.callers.add(current_runner())
         try:
             with self.routine.busy_with() if busy else nullcontext():
                 return await work
@@ -420,8 +440,10 @@ class DurableCall:
             if not self.execution.job.has_ended:
                 note_paused()
             await let_siblings_continue(self.routine, self.wait, blocking=self.blocking)
+            if not self.blocking:
+                await cut_off.warn_of_plain_code(self.routine)
             await self._wait_for(list(self.routine.running), self.execution.stall_seconds)
-            warn_if_cut_off(self.routine)
+            cut_off.warn_of_calls(self.routine)
             self.routine.advance(RoutineState.LEFT)
             if (task := self.routine.task) is None:
                 raise

@@ -6,12 +6,12 @@ became a step's outcome at once, a framework could catch it, and the job would s
 
 from __future__ import annotations
 
-from runstate._operations.consuming.delays import RetryLater
 from runstate._operations.consuming.deliveries import format_error
 from runstate._operations.durable import exceptions
 from runstate._operations.durable.calls import LOGGED_CHARACTERS, DurableCall
 from runstate._operations.durable.content import shorten
 from runstate._operations.durable.identity import next_try, report_try
+from runstate._operations.durable.restarts import Restart
 from runstate._operations.durable.routines import Phase, Routine
 from runstate._operations.durable.rules import Record
 from runstate._operations.durable.warnings.divergence import describe
@@ -44,7 +44,7 @@ async def restart_after(call: DurableCall, error: BaseException, unread: Record)
     text = shorten(exceptions.redact(format_error(error), execution.secrets), LOGGED_CHARACTERS)
     report(f"job {task_id} restarts once, because its replay failed before {describe(unread)}: {text}")
     await call.append("note", {"restarted": True})
-    raise call.interrupt(RetryLater(execution.backoff_seconds))
+    raise call.interrupt(Restart("its replay failed", execution.backoff_seconds))
 
 
 async def try_other_version(call: DurableCall) -> None:
@@ -52,7 +52,8 @@ async def try_other_version(call: DurableCall) -> None:
     if call.execution.phase is Phase.INTERRUPTED:  # another branch may have begun a trial already
         raise call.interrupt()
     if (note := next_try(call.execution)) is not None:
-        interrupted = call.interrupt(RetryLater(0))  # first, because another branch's new call would end the trial
+        # The interrupt comes first, because another branch's new call would end the trial.
+        interrupted = call.interrupt(Restart("it tries another version"))
         report_try(call.execution, note)
         await call.append("note", note)
         raise interrupted

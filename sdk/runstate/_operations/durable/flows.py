@@ -15,11 +15,12 @@ from typing import Any, TypeVar
 
 from runstate._operations.consuming.delays import DELAY_SECONDS_MAX, RetryLater
 from runstate._operations.consuming.verdicts import classify, mark_final
-from runstate._operations.durable import early_errors, exceptions
+from runstate._operations.durable import early_errors, exceptions, restarts
 from runstate._operations.durable.calls import DurableCall, Interrupted
 from runstate._operations.durable.content import shorten
 from runstate._operations.durable.identity import next_try, report_try
-from runstate._operations.durable.other_jobs import job_waits
+from runstate._operations.durable.other_jobs import job_waits, polling
+from runstate._operations.durable.restarts import Restart
 from runstate._operations.durable.routines import RUNNING, Execution, Phase, Routine, RoutineState
 from runstate._operations.durable.rules import HANDLER, Record
 from runstate._operations.durable.step_keys import key_fields, step_key
@@ -75,17 +76,17 @@ async def _conclude(call: DurableCall, work: Awaitable[T]) -> T:
         if call.routine.waits and not has_failed:
             early_errors.forget_restart(call.routine)
         unread = early_errors.find_unread(call.routine) if has_failed and not _is_final(execution, error) else None
+        call.routine.has_raised = isinstance(error, Exception) and not is_left
         execution.advance(Phase.CLOSED)
         await call.drain()
         if not has_failed:
             job_waits.prepare_postponement(execution)
         # The handler's error is not recorded, so it needs a restart only if another version may follow.
-        if unread is not None and execution.interrupt is None and next_try(execution) is not None:
+        may_try_version = execution.interrupt is None and not call.routine.children.has_deviated
+        if unread is not None and may_try_version and next_try(execution) is not None:
             with suppress(Interrupted):
                 await early_errors.restart_after(call, error, unread)
-        if execution.interrupt is None and _forget_timeouts(call.routine, error):
-            execution.stop(RetryLater(0))
-        if execution.interrupt is None:
+        if execution.interrupt is None and not _restart_to_poll(call, error):
             await _note_failure(call, error)
             await call.flush()
             raise
@@ -93,6 +94,7 @@ async def _conclude(call: DurableCall, work: Awaitable[T]) -> T:
         interrupted = execution.phase is not Phase.OPEN
         with call.store.lock:
             if not (interrupted or execution.check):
+                call.routine.note_progress()
                 call.routine.write_child_notes()  # its result depends on them
         execution.advance(Phase.CLOSED)
         await call.drain()
@@ -112,32 +114,25 @@ async def _final_interrupt(call: DurableCall) -> BaseException:
     execution = call.execution
     await call.flush()
     assert execution.interrupt is not None
-    if isinstance(execution.interrupt, DivergedError) and (note := next_try(execution)) is not None:
+    ending = execution.interrupt
+    if isinstance(ending, DivergedError) and (note := next_try(execution)) is not None:
         report_try(execution, note)
         with suppress(Interrupted):
             await call.append("note", note)
-            return RetryLater(0)
-    return execution.interrupt
+            ending = Restart("it tries another version")
+    if isinstance(ending, Restart) and execution.check is None:
+        ending = restarts.limit(call.store, execution.job_id, ending, execution.idle_restarts)
+        await call.flush()
+    return ending
 
 
-def _forget_timeouts(routine: Routine, error: BaseException) -> bool:
-    """Let a routine that has raised wait for its jobs again. Return whether it must restart for that.
-
-    It must if it has only replayed a timeout, or a routine that polls a job would never see it end.
-    """
-    if routine.execution.check is not None or (ends_attempt(error) and not isinstance(error, RetryLater)):
+def _restart_to_poll(call: DurableCall, error: BaseException) -> bool:
+    """Interrupt the attempt if a routine that has raised must wait for its jobs again. Return whether it must."""
+    is_refusal = ends_attempt(error) and not isinstance(error, RetryLater)
+    if is_refusal or (restart := polling.after_error(call.routine, error)) is None:
         return False
-    is_polling = routine.children.has_withheld and early_errors.find_unread(routine) is None
-    with routine.execution.store.lock:
-        routine.children.discard(even_if_followed=is_polling)
-        has_received = any(each.receives for each in routine.execution.store.history.records_in(routine.number))
-    if is_polling and has_received:
-        report(
-            f"job {routine.execution.job.delivery.message['taskId']} raised after it had only replayed its history, so "
-            "it waits again for the jobs that it had gone on without. A message that it has received, such as an "
-            "approval, may not cover their results. To keep the first outcome, put that wait into a step."
-        )
-    return is_polling
+    call.execution.stop(restart)
+    return True
 
 
 async def _note_failure(call: DurableCall, error: BaseException) -> None:
@@ -262,12 +257,14 @@ async def _run(call: DurableCall, step: Step, start: Record) -> tuple[Record, Ex
                 raise call.interrupt() from None
             if not isinstance(error, Exception):
                 raise
-            if not call.routine.is_unwinding and _forget_timeouts(inner.routine, error):
-                raise call.interrupt(RetryLater(0)) from None
+            inner.routine.has_raised = True
+            if not call.routine.is_unwinding and _restart_to_poll(inner, error):
+                raise call.interrupt() from None
             if ends_attempt(error):
                 raise call.interrupt(error) from None
             if call.routine.is_unwinding:
                 raise call.interrupt() from None
+            inner.raise_if_cut_short_by_cap()
             if execution.check is not None:
                 problem = f"{describe(start)} raises {type(error).__name__} before its last record: {error}"
                 raise call.interrupt(DivergedError(problem)) from None
@@ -279,6 +276,7 @@ async def _run(call: DurableCall, step: Step, start: Record) -> tuple[Record, Ex
         await call.go_live()
     if inner.routine.state >= RoutineState.CUT_SHORT:  # it swallowed the interrupt
         raise call.interrupt()
+    inner.raise_if_cut_short_by_cap()
     try:
         text = json.dumps(step.encode(value))
     except Exception as error:

@@ -7,6 +7,7 @@ from contextlib import suppress
 from typing import Any
 
 from runstate._operations.consuming.delays import RetryLater
+from runstate._operations.durable import restarts
 from runstate._operations.durable.routines import Execution
 from runstate._operations.durable.store import Store
 from runstate._operations.job_context import JobContext
@@ -36,6 +37,7 @@ async def open_history(execution: Execution) -> None:
         raise RetryLater(back_off(f"{job.delivery.space.session.id} {job.delivery.message['taskId']}"))
     store.job_id = await find_job_id(job, store)
     await store.update_keep_ms()
+    execution.idle_restarts = restarts.take_count(store)
 
 
 def back_off(job: str) -> float:

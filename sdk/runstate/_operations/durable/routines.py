@@ -11,12 +11,15 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field
 from enum import IntEnum, auto
 from typing import Any, Literal
+from weakref import WeakSet
 
+from runstate._operations.billing.refusals import ROUTINE_REFUSALS, Refusals
 from runstate._operations.call_tracking import call_variable, setting
 from runstate._operations.consuming.delays import DELAY_SECONDS_MAX, RetryLater
 from runstate._operations.deadlocks.waits import Wait
 from runstate._operations.durable.embeddings import Embeddings
 from runstate._operations.durable.other_jobs.child_notes import ChildNotes
+from runstate._operations.durable.restarts import Restart
 from runstate._operations.durable.rules import HANDLER, Record, Replay
 from runstate._operations.durable.store import Store
 from runstate._operations.durable.warnings.dates import DateWatch
@@ -125,6 +128,7 @@ class Execution:
     """What all routines of an attempt share. The store's lock guards their state too.
 
     Attributes:
+        job_id: The ID of the job's current generation.
         stopping: Set when the worker shuts down.
         check: None, unless this is a replay check. Then it is what the handler must reach: the last record of its
             "history", or its "result".
@@ -134,6 +138,8 @@ class Execution:
         closed: Wakes the waiting calls when the phase reaches `CLOSED`.
         closes_at: Until when other branches may continue after a wait, by `clock.monotonic`.
         resumes_at: The earliest deadline of the waits that found no message, by the same clock.
+        restart: What ends the attempt in place of a pause until that deadline, or None.
+        idle_restarts: The number of consecutive restarts before this attempt that added nothing to the history.
         unanswered: Whether the last model call was cancelled before its response.
         has_guessed: Whether a request has been matched by its conversation.
         has_read_version: Whether the handler has called `job_version`.
@@ -158,6 +164,7 @@ class Execution:
         backoff_seconds: float = 0,
     ) -> None:
         self.job = job
+        self.job_id: str = job.delivery.message["taskId"]
         self.store = store
         self.settings = settings
         self.stall_seconds = settings.stall_seconds
@@ -168,6 +175,8 @@ class Execution:
         self.interrupt: BaseException | None = None
         self.closed = Flag()
         self.closes_at = self.resumes_at = math.inf
+        self.restart: Restart | None = None
+        self.idle_restarts = 0
         self.unanswered = self.has_guessed = self.has_read_version = self.has_dropped_thinking = False
         self.dates = DateWatch(store)
         self.secrets = frozenset[str]()
@@ -211,7 +220,9 @@ class Execution:
     def stop_for_waits(self) -> None:
         """Postpone the job until the earliest deadline, if a wait has found no message."""
         if self.restarts_for_late_calls and clock.monotonic() >= self.closes_at:
-            self.stop(RetryLater(0))
+            self.stop(Restart("a pause had left one of its branches behind"))
+        elif self.restart is not None:
+            self.stop(self.restart)
         elif self.resumes_at < math.inf:
             self.stop(RetryLater(min(max(self.resumes_at - clock.monotonic(), 0), DELAY_SECONDS_MAX)))
 
@@ -233,6 +244,9 @@ class Routine:
         children: The notes on its waits for other jobs.
         busy: Its own calls that have neither ended nor been interrupted. Those without a record have their names.
         active_at: When one of them last did either.
+        refusals: Those of budgets, for its own unrecorded calls.
+        has_raised: Whether its function has raised an error of its own, and only its running steps are left.
+        callers: The tasks and threads that have made its steps, waits and model calls.
         has_branches: Whether a task or thread other than its runner has made a call in it.
         running: The unfinished steps and model calls in it at any depth, by the flag of their end, with their tasks.
         responses: The flags of its own responses that are still being read.
@@ -245,8 +259,12 @@ class Routine:
         self.number = number
         self.key = key
         with execution.store.lock:
+            self.children = ChildNotes(execution.store, number, execution.job_id)
+            if execution.check is not None:  # the history was recorded under the notes
+                self.children.cancel_trial()
             self.replay = execution.replays[number] = Replay(execution.store.history, number)
-            self.children = ChildNotes(execution.store, number)
+            for note in self.children.on_trial:
+                self.replay.note_returned(note)
         self.task: asyncio.Task[Any] | None = None
         self.runner: object = None
         self.unmatched: list[Unmatched] = []
@@ -254,6 +272,9 @@ class Routine:
         self.embeddings = Embeddings(execution.store, number)
         self.model_calls = 0
         self.state = RoutineState.RUNNING
+        self.refusals = Refusals()
+        self.has_raised = False
+        self.callers: WeakSet[Any] = WeakSet()
         self.has_branches = False
         self.waits: list[str] = []
         self.topics: list[str] = []
@@ -326,13 +347,20 @@ class Routine:
         if self.replay.awaited is None:  # until then, a recorded call may still need the jobs that are open
             self.children.write(ordered=self.has_branches)
 
+    def note_progress(self) -> None:
+        """Call this before a record that depends on what the routine has seen, with the store's lock."""
+        self.children.note_progress()
+        for routine in self.lineage():
+            if routine.children.end_trial():
+                routine.write_child_notes()
+
     @contextmanager
     def entered(self) -> Iterator[None]:
         """Surround its function. If that ends by itself, nobody awaits the waits for jobs that it leaves open."""
         execution = self.execution
         execution.routines.add(self)
         try:
-            with setting(ROUTINE, self):
+            with setting(ROUTINE, self), setting(ROUTINE_REFUSALS, self.refusals):
                 yield
         finally:
             execution.routines.discard(self)
@@ -363,6 +391,8 @@ class Routine:
     def prepare_start(self) -> None:
         """Call this before a step or a wait runs in the routine. A replay must repeat all that has come before."""
         self.embeddings.write()
+        if self.children.lacks_room:
+            self.execution.store.warn_of_lost_notes()
         for warn in self._warnings.copy().values():
             warn()
 

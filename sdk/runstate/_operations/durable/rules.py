@@ -105,10 +105,21 @@ class History:
 
     def records_with(self, field: str) -> list[Record]:
         """Return the records of all routines that have a field."""
-        return [each for routine in self._routines.values() for each in routine.values() if field in each.body]
+        return [each for each in self._all() if field in each.body]
 
     def _newest_with(self, field: str) -> Record | None:
         return max(self.records_with(field), key=lambda record: record.number, default=None)
+
+    def _all(self) -> Iterator[Record]:
+        return (each for routine in self._routines.values() for each in routine.values())
+
+    def last_receipt(self) -> int:
+        """Return the number of the newest outcome that has received a message, or 0."""
+        return max((each.number for each in self._all() if each.receives), default=0)
+
+    def has_advanced_since(self, number: int) -> bool:
+        """Return whether a later record is a call or an outcome, or moves the job to another version."""
+        return any(each.number > number and (each.kind != "note" or "triedBy" in each.body) for each in self._all())
 
     def trial(self, task_id: str) -> Record | None:
         """Return the note of the version that this generation tries, unless a newer call has recorded a version."""
@@ -262,6 +273,10 @@ class Replay:
     def find_due(self, number: int) -> Record | None:
         """Return the record with a number, if it takes a turn and has yet to be returned."""
         return self._due.get(number)
+
+    def due_after(self, number: int) -> Record | None:
+        """Return the first record after a number that has yet to be returned."""
+        return next((each for each in self._due.values() if each.number > number), None)
 
     def due_notes(self) -> list[Record]:
         return [each for each in self._due.values() if each.kind == "note"]

@@ -22,6 +22,7 @@ from runstate._operations.durable.rules import HANDLER, STARTS, History, Kind, R
 from runstate._operations.job_context import JobContext
 from runstate._runtime import clock
 from runstate._runtime.loop import private_loop
+from runstate._runtime.reporting import report_once
 from runstate._runtime.timestamps import from_rfc3339
 from runstate._session.lease_renewer import FINISH_PAUSES
 from runstate._session.retry import retry
@@ -145,16 +146,22 @@ class Store:
                 if (body := _decode("".join(parts))) is None:  # its worker died between two parts
                     self._discard(range(row["number"], row["number"] + len(parts)))
                     continue
-                self.history.add(record := _record(row, body, parts))
-                if "child" in body:
-                    notes = self.imported_children if record.number in self.imported else self.children
-                    notes.setdefault(body["child"], []).append(record)
+                self._add(_record(row, body, parts))
             self.first_format = self.history.first_format() or FORMAT
             if start_notes := self.history.notes_in(HANDLER, "startedAt"):
                 self.has_start_note = True
                 self._started_at_ms = start_notes[0].body["startedAt"]
             elif heads:
                 self._started_at_ms = round(1000 * from_rfc3339(heads[0][0]["at"]).timestamp())
+
+    def _add(self, record: Record) -> None:
+        self.history.add(record)
+        if "child" in record.body:
+            self._notes_on_child(record).append(record)
+
+    def _notes_on_child(self, note: Record) -> list[Record]:
+        notes = self.imported_children if note.number in self.imported else self.children
+        return notes.setdefault(note.body["child"], [])
 
     def started_at_ms(self) -> int:
         """Return when the job began. The first call notes that, before any record that could depend on it."""
@@ -220,9 +227,23 @@ class Store:
     def require_room(self, records: int = 2, characters: int = 1_000) -> None:
         """Raise NonRetryableError unless the history can take more. The defaults are what any call needs."""
         if not self._fits(records, characters):  # a job must not fail because of the notes on its open waits
-            self.discard([note for note in self.history.records_with("timeouts") if not note.body["timeouts"]])
+            self._discard_open_notes()
         if not self._fits(records, characters):
             raise _full_error(f"it has {self._count} records of {self._bytes} bytes, and needs {characters} more")
+
+    def _discard_open_notes(self) -> None:
+        if notes := [note for note in self.history.records_with("timeouts") if not note.body["timeouts"]]:
+            self.discard(notes)
+            self.warn_of_lost_notes()
+
+    def warn_of_lost_notes(self) -> None:
+        """Report, once for each job, that a replay will not learn how its waits for other jobs have ended."""
+        report_once(
+            f"the history of job {self._job.delivery.message['taskId']} is more than half full, so it no longer keeps "
+            "the timeouts, failures and order of the jobs that it waits for. A replay may see other ones. Make each "
+            "decision that depends on them inside a step, or return references to large data from steps.",
+            ("half full", self._job.delivery.space.session.id, self.id),
+        )
 
     def has_room_for(self, body: Fields) -> bool:
         characters = len(_encode(body))
@@ -259,12 +280,14 @@ class Store:
         self._format = max([self._format, *(FORMATS_BY_FIELD.get(each, 1) for each in body)])
         self._count = self._count + len(parts)
         self._bytes = self._bytes + len(text)
-        self.history.add(record := _record(head, body, parts))
+        self._add(record := _record(head, body, parts))
         return record, self._enqueue([_Write(head, companion=companion), *map(_Write, rest)])
 
     def discard(self, records: Sequence[Record]) -> Flag:
         """Remove records, and return the flag of the write."""
         self.history.discard(records)
+        for note in (each for each in records if "child" in each.body):
+            self._notes_on_child(note).remove(note)
         self._bytes -= sum(each.size for each in records)
         return self._discard([each.number + part for each in records for part in range(each.parts + 1)])
 

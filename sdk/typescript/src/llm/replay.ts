@@ -10,7 +10,7 @@
 
 import { refusalOf } from '../codes.js';
 import { LeaseLostError, type RunstateError, StoppedError } from '../errors.js';
-import { RetryLater } from '../operations/consuming/delays.js';
+import { Restart } from '../operations/durable/restarts.js';
 import { traceModelCall } from '../operations/consuming/tracing.js';
 import type { StoredSummary } from '../operations/durable/content.js';
 import { describe, type Description, rebuild } from '../operations/durable/exceptions.js';
@@ -130,7 +130,7 @@ export class RecordedCall implements Recorder {
     }
     execution.hasGuessed ||= guessed;
     if (note) await routine.append({ kind: 'note' }, note);
-    if (restart) throw routine.interrupt(new RetryLater(0));
+    if (restart) throw routine.interrupt(new Restart('a response may have gone to the wrong request'));
     if (record === undefined) return routine.live(() => this.#send(), this.#call);
     const isEarly = 'readEarly' in record.body && !routine.replay.isNext(record);
     const turn = routine.play(record, this.#call);

@@ -1,7 +1,7 @@
 /** Wrapped functions and queue handlers call `context()` to get their run, attempt, key and abort signal. */
 
 import type { BudgetExceededError } from '../errors.js';
-import { Refusals } from '../operations/billing/refusals.js';
+import { Refusals, routineRefusals } from '../operations/billing/refusals.js';
 import type { CallTracker } from '../operations/call-tracking.js';
 import { callStorage } from '../runtime/call-state.js';
 
@@ -47,12 +47,13 @@ export function context(): RunContext | undefined {
   return contexts.getStore()?.context;
 }
 
-/** Notes a budget's refusal for the job and the `once` calls around the caller. */
+/** Notes a budget's refusal for the job, the routine and the `once` calls around the caller. */
 export function noteRefusal(error: BudgetExceededError, { isCap }: { isCap: boolean }): void {
   for (let frame = contexts.getStore(); frame !== undefined; frame = frame.outer) {
     frame.call.refusals ??= new Refusals();
     frame.call.refusals.add(error, isCap);
   }
+  routineRefusals.getStore()?.add(error, isCap);
 }
 
 /** Returns whether a caller has its own way to end a wait. Passing on the context's signal is not one. */

@@ -10,6 +10,7 @@ import { ConfigError, type ErrorFields, NotFoundError, RunstateError, StoppedErr
 import type { TraceFields } from '../operations/consuming/tracing.js';
 import { waiting } from '../operations/deadlocks/waits.js';
 import { type Child, endingOf } from '../operations/durable/other-jobs/children.js';
+import { watchingOwnTimer } from '../operations/durable/other-jobs/own-timers.js';
 import { interruptible } from '../operations/durable/regions.js';
 import { type JobWait, routines } from '../operations/durable/routines.js';
 import { callingJob, duringAttempt, type JobContext, waitingForQueue } from '../operations/job-context.js';
@@ -167,7 +168,8 @@ export class Job<R = unknown> {
       if (task === undefined) throw timedOut();
       return task;
     };
-    const task = await interruptible(() => duringAttempt(signal, routine ? followDurably : follow, true));
+    const ending = (): Promise<Task> => duringAttempt(signal, routine ? followDurably : follow, true);
+    const task = await interruptible(() => watchingOwnTimer(signal, ending()));
     if (task.state === 'SUCCEEDED') return jobResult(task) as R;
     const error = jobError(space, task);
     // A durable job's replay does not send again, and must get the same error.

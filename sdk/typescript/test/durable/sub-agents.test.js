@@ -15,33 +15,8 @@ import {
 } from 'runstate-cluster-sdk';
 import { routines } from '../../dist/operations/durable/routines.js';
 import { eventually, HANG_SECONDS } from '../support/server.js';
-import { useTimings } from '../support/timings.js';
+import { paused, reaches, result, serve, subAgents, warned } from './agents.js';
 import { STUCK, test } from './scene.js';
-
-/** Defines sub-agents that return their names. One whose name begins with `slow` first waits until it is released. */
-function subAgents({ rs }, timings) {
-  useTimings({ pauseCheckMs: 20, messagePollMs: 50, cancellationPollMs: 200, ...timings });
-  const agents = { started: [], ids: {}, released: new Set(), failing: new Set() };
-  const handle = async (name) => {
-    const { jobId, signal } = context();
-    agents.started.push(name);
-    agents.ids[name] = jobId;
-    if (agents.failing.has(name)) throw new NonRetryableError('a bug');
-    while (name.startsWith('slow') && !agents.released.has(name)) await sleep(10, undefined, { signal });
-    return name;
-  };
-  return Object.assign(agents, { queue: rs.queue('agents', handle, { concurrency: 8 }) });
-}
-
-async function serve(scene, lead, options, serving = {}) {
-  await scene.start(lead, options);
-  return scene.serve(serving, scene.rs);
-}
-
-const reaches = (job, state) => eventually(async () => (await job.status()).state === state);
-const paused = ({ job }) => reaches(job, 'delayed');
-const result = ({ job }) => job.result({ timeout: HANG_SECONDS });
-const warned = ({ server }, text) => eventually(() => server.warnings.some((each) => each.includes(text)));
 
 const LIMITS = {
   'a timeout': async ({ queue }) => (await queue.send('slow')).result({ timeout: 0.05 }).catch(() => 'fast'),
@@ -53,7 +28,27 @@ const LIMITS = {
 describe('a replay', { concurrency: true }, () => {
   const race = ({ queue }) => Promise.race([queue('slow'), queue('fast')]);
 
-  for (const [how, choose] of Object.entries({ 'a race': race, ...LIMITS })) {
+  const CHOICES = {
+    'a race': race,
+    ...LIMITS,
+    'a timeout, before it waited on': async (agents) => {
+      const draft = await LIMITS['a timeout'](agents);
+      agents.released.add('slow');
+      await agents.queue('slow');
+      return draft;
+    },
+    'a race whose loser a step has read': async ({ queue, released }) => {
+      const jobs = [await queue.send('slow'), await queue.send('fast')];
+      const decided = new AbortController();
+      const draft = await Promise.race(jobs.map((job) => job.result({ signal: decided.signal })));
+      decided.abort();
+      await step(() => released.add('slow') && jobs[0].result(), { name: 'archive' })();
+      await jobs[0].result();
+      return draft;
+    },
+  };
+
+  for (const [how, choose] of Object.entries(CHOICES)) {
     test(`has the draft that was chosen by ${how}`, async (scene) => {
       const agents = subAgents(scene);
       const lead = async () => {
@@ -107,6 +102,26 @@ describe('a replay', { concurrency: true }, () => {
       assert.equal(scene.server.warnings.join().includes('may not cover their results'), !inStep);
     });
   }
+
+  test('has the winner of a race between reopened jobs', async (scene) => {
+    const { queue, failing, released } = subAgents(scene);
+    const lead = async () => {
+      const jobs = [await queue.send('slow'), await queue.send('fast')];
+      scene.effects.push(await Promise.any(jobs.map((job) => job.result())));
+      await receive('ok');
+    };
+    failing.add('slow').add('fast');
+    await serve(scene, lead, { attempts: 1 });
+    await reaches(scene.job, 'failed');
+    failing.clear();
+    await scene.job.retry();
+    await paused(scene);
+    released.add('slow');
+    await queue('slow');
+    await scene.job.send('ok', true);
+    await result(scene);
+    assert.deepEqual(new Set(scene.effects), new Set(['fast']));
+  });
 
   test('warns and continues if it omits a result', async (scene) => {
     const { queue } = subAgents(scene);
@@ -284,6 +299,31 @@ describe('a lead', { concurrency: true }, () => {
       }
       assert.deepEqual([await result(scene), started], [['slow'], ['slow']]);
     });
+  }
+
+  for (const error of [new Error('overloaded'), new RetryLater(0)]) {
+    for (const [outcome, inStep, pauseAfter] of [
+      ['ends its attempt during a gather', false, undefined],
+      ['ends its attempt during a step, with pauseAfter', true, '1h'],
+      ['names the option if a step holds up its attempt', true, undefined],
+    ]) {
+      test(`${outcome}, after ${error.name} in another branch`, async (scene) => {
+        const { queue, ids, released, started } = subAgents(scene);
+        const gather = () => queue.gather(['slow']);
+        const delegate = inStep ? step(gather, { name: 'tool' }) : gather;
+        const answer = async () => {
+          await eventually(() => ids.slow);
+          if (scene.firstTime('answer')) throw error;
+          released.add('slow');
+        };
+        await serve(scene, async () => (await Promise.all([delegate(), answer()]))[0], { pauseAfter });
+        if (inStep && pauseAfter === undefined) {
+          await warned(scene, 'has met an error, but cannot start again');
+          released.add('slow');
+        }
+        assert.deepEqual([await result(scene), started], [['slow'], ['slow']]);
+      });
+    }
   }
 
   test('restarts at once if it plans for long beside a receive', async (scene) => {

@@ -54,9 +54,9 @@ describe('a caught cap', { concurrency: true }, () => {
       const { rs, acme } = await startAtCap(t);
       const search = acme.run.budget('per-customer', () => 'a finding', { reserve: '0.5' });
       const fallBack = () => search().catch(({ budget, key }) => ({ over_budget: budget, of: key }));
-      const research = (isShared ? rs.run('cache') : acme.run).once(fallBack, { name: 'research' });
+      const research = (isShared ? rs.run('cache') : rs).once(fallBack, { name: 'research' });
       assert.deepEqual(await use(acme.run, () => research()), { over_budget: 'per-customer', of: 'acme' });
-      assert.equal(await research.forget(), !isShared);
+      assert.equal(await use(acme.run, () => research.forget()), !isShared);
     });
   }
 

@@ -1,18 +1,41 @@
-"""Note which of a routine's waits for jobs had *not* succeeded when it went on, so that a replay sees the same.
+"""Note which of a routine's waits for jobs had *not* succeeded when it went on, and decide when to forget that.
 
-The facts stay in memory until the routine's next record, because nothing recorded depends on them before that. A loop
-that polls a job therefore fills no history.
+`DESIGN.md` explains the rules, and `sdk/fixtures/other-jobs.json` specifies them for both SDKs.
 """
 
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from typing import Any
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import Any, Literal
 
 from runstate._operations.durable.rules import STARTS, Record
 from runstate._operations.durable.store import Store
 
-_FIELDS = frozenset({"timeouts", "open", "deadline"})
+REPEATED_DELAY_SECONDS_MAX = 2.0  # of a polling loop's own delays, which a replay repeats
+BRIEF_WAIT_SECONDS = 1.0
+
+# What has ended a routine: its own error or RetryLater, the RetryLater of a step in it, or another job's failure.
+Cause = Literal["error", "busy step", "failed job"]
+Decision = Literal["keep", "forget", "restore"]
+
+
+@dataclass
+class _Timeouts:
+    """The calls that have timed out on one job since the routine's last record.
+
+    Attributes:
+        last_quick: The last call that a replay reaches within `REPEATED_DELAY_SECONDS_MAX`.
+        delay: The seconds that the routine has spent between the calls.
+        ended_at: When the last one returned.
+    """
+
+    first: int
+    last: int
+    last_quick: int
+    delay: float
+    ended_at: float
 
 
 class ChildNotes:
@@ -20,33 +43,50 @@ class ChildNotes:
 
     Attributes:
         has_withheld: Whether a note has kept an ending from the routine, and the routine has made no progress since.
+        on_trial: The notes that this pass ignores, to find out whether the routine polls their jobs.
+        has_deviated: Whether one of those jobs has given this pass another answer than its note.
     """
 
-    def __init__(self, store: Store, routine: int) -> None:
+    def __init__(self, store: Store, routine: int, task_id: str) -> None:
         self.has_withheld = False
+        self.has_deviated = False
         self._store = store
         self._routine = routine
+        self._task_id = task_id
         self._calls: Counter[str] = Counter()
-        self._timeouts: dict[str, list[int]] = {}  # unwritten: the first and the last call that timed out
+        self._timeouts: dict[str, _Timeouts] = {}  # unwritten
         self._open: dict[str, float] = {}  # unwritten: the seconds after which the caller gave up, or 0
         self._notes: defaultdict[tuple[bool, str], list[Record]] = defaultdict(list)  # by (is imported, job ID)
-        for note in self._recorded():
+        self._has_failed_step = False
+        self._has_unrecorded_ending = False
+        self._trial = next((each for each in self._with("forgetsAfter") if each.number > self._last_start()), None)
+        self.on_trial = set() if self._trial is None else set(self._facts_after(self._trial.body["forgetsAfter"]))
+        for note in self._facts_after(0):
             self._index(note)
 
-    def _recorded(self) -> list[Record]:
-        records = self._store.history.records_in(self._routine)
-        return [each for each in records if each.kind == "note" and not _FIELDS.isdisjoint(each.body)]
-
     def _index(self, note: Record) -> None:
-        for job_id in {*note.body.get("timeouts", ()), *note.body.get("open", ())}:
+        for job_id in {*note.body["timeouts"], *note.body["open"]}:
             self._notes[note.number in self._store.imported, job_id].append(note)
 
-    def _find(self, field: str, job_id: str) -> list[tuple[Record, Any]]:
+    def _with(self, field: str) -> list[Record]:
+        return self._store.history.notes_in(self._routine, field)
+
+    def _facts_after(self, number: int) -> list[Record]:
+        return [note for note in self._with("timeouts") if note.number > number]
+
+    def _last_start(self) -> int:
+        """Return the number of the routine's last step, wait or received message."""
+        records = self._store.history.records_in(self._routine)
+        return max((each.number for each in records if each.kind in STARTS or each.receives), default=0)
+
+    def _find(self, field: str, job_id: str, *, on_trial: bool = False) -> list[tuple[Record, Any]]:
         found = []
         for is_imported, known_as in ((True, self._store.former_ids.get(job_id, "")), (False, job_id)):
-            notes = self._notes.get((is_imported, known_as), ())
-            found += [(note, note.body[field][known_as]) for note in notes if known_as in note.body.get(field, ())]
+            notes = [note for note in self._notes.get((is_imported, known_as), ()) if known_as in note.body[field]]
+            found += [(note, note.body[field][known_as]) for note in notes if (note in self.on_trial) == on_trial]
         return found
+
+    # ------------------------------------------------------------------ what a replay learns
 
     def count(self, job_id: str) -> int:
         """Return the number of a wait for a job that begins now."""
@@ -57,37 +97,137 @@ class ChildNotes:
         """Return the note that says that a wait has timed out."""
         return next((note for note, (first, last) in self._find("timeouts", job_id) if first <= call <= last), None)
 
-    def find_open(self, job_id: str) -> float | None:
-        """If the routine went on beside a wait for the job, return the seconds after which its caller gave up, or 0."""
-        return max((seconds for _, seconds in self._find("open", job_id)), default=None)
+    def find_open(self, job_id: str, after: int = 0) -> float | None:
+        """If the routine went on beside a wait for the job, return the seconds after which its caller gave up, or 0.
 
-    def note_open(self, job_id: str, abandoned_after: float = 0) -> None:
-        known = self.find_open(job_id)
+        `after` is the number of the job's noted failure if it has been retried since, because older notes are stale.
+        """
+        return max((seconds for note, seconds in self._find("open", job_id) if note.number > after), default=None)
+
+    def limit_timeout(self, job_id: str, call: int, seconds: float) -> float:
+        """Return how long a wait may take. A step that is only busy must not wait for the whole timeout again."""
+        is_brief = self._trial is not None and self._trial.body["isBrief"]
+        calls = (calls for _, calls in self._find("timeouts", job_id, on_trial=True))
+        has_timed_out = any(first <= call <= last for first, last in calls)
+        return min(seconds, BRIEF_WAIT_SECONDS) if is_brief and has_timed_out else seconds
+
+    # ------------------------------------------------------------------ what the routine sees
+
+    def note_open(self, job_id: str, abandoned_after: float = 0, after: int = 0) -> None:
+        known = self.find_open(job_id, after)
         if known is None or (abandoned_after and not known):
             self._open[job_id] = max(abandoned_after, self._open.get(job_id, 0))
 
-    def note_timeout(self, job_id: str, call: int) -> None:
+    def note_timeout(self, job_id: str, call: int, began_at: float, ended_at: float) -> None:
         self._open.pop(job_id, None)
-        self._timeouts.setdefault(job_id, [call, call])[1] = call
+        timeouts = self._timeouts.setdefault(job_id, _Timeouts(call, call, call, 0, began_at))
+        timeouts.delay += max(began_at - timeouts.ended_at, 0)
+        timeouts.ended_at = ended_at
+        timeouts.last = call
+        if timeouts.delay <= REPEATED_DELAY_SECONDS_MAX:
+            timeouts.last_quick = call
 
     def note_ended(self, job_id: str) -> None:
+        """Note that a wait has found its job ended or deleted, whether in the cluster or in a note."""
         self._open.pop(job_id, None)
-        self._timeouts.pop(job_id, None)
+        if (timeouts := self._timeouts.get(job_id)) is not None:
+            timeouts.last = timeouts.last_quick  # or each replay of a loop that sleeps would take as long as the job
+        self.has_deviated |= any(self._find(field, job_id, on_trial=True) for field in ("timeouts", "open"))
+
+    def note_unrecorded_ending(self) -> None:
+        self._has_unrecorded_ending = True
 
     @property
     def has_unwritten_timeouts(self) -> bool:
         return bool(self._timeouts) or any(self._open.values())
 
+    @property
+    def lacks_room(self) -> bool:
+        """Whether a replay will not learn all that the routine has seen."""
+        return self._store.is_half_full and bool(self._timeouts or self._open or self._has_unrecorded_ending)
+
     def write(self, *, ordered: bool) -> None:
         """Append what has not been written. The next record is written after it, so the caller need not wait."""
-        if (self._timeouts or self._open) and not self._store.is_half_full:
-            body = {"timeouts": self._timeouts, "open": self._open, "ordered": ordered and bool(self._timeouts)}
-            self._index(self._store.append("note", self._routine, body)[0])
+        if not (self._timeouts or self._open) or self._trial is not None or self._store.is_half_full:
+            return
+        timeouts = {job_id: [each.first, each.last] for job_id, each in self._timeouts.items()}
+        body = {"timeouts": timeouts, "open": self._open, "ordered": ordered and bool(timeouts)}
+        self._index(self._store.append("note", self._routine, body)[0])
+        self._timeouts = {}
+        self._open = {}
+
+    def note_failed_step(self) -> None:
+        """Note a step's error. That is no progress, because the step may poll for what its caller has gone without."""
+        self._has_failed_step = True
+
+    def note_progress(self) -> None:
+        self.has_withheld = False
+        self._has_failed_step = False
+
+    # ------------------------------------------------------------------ forgetting
+
+    def decide(self, cause: Cause, *, is_early: bool) -> Decision:
+        """Forget what the next pass may find out again, now that the routine has raised. Only this forgets a note.
+
+        `is_early` says that the routine has not repeated all its steps and waits.
+        """
+        if is_early and self.restore():
+            return "restore"
+        may_poll = self.has_withheld and not is_early and cause != "failed job"
+        stale = [] if cause == "busy step" else self._facts_after(self._last_start())
+        self._store.discard(stale)
+        kept_until = self._kept_until(is_own_error=cause == "error" and not self._has_failed_step)
+        starts_trial = may_poll and self._trial is None and bool(self._facts_after(kept_until))
+        if starts_trial:
+            body = {"forgetsAfter": kept_until, "isBrief": cause == "busy step"}
+            self._trial, _ = self._store.append("note", self._routine, body)
+        if cause != "busy step" or self._trial is not None:
+            self._store.discard(self._with("deadline"))
+        return "forget" if starts_trial or (may_poll and stale) else "keep"
+
+    def _kept_until(self, *, is_own_error: bool) -> int:
+        """Return the number of the record before which nothing may be forgotten."""
+        restored = [note.number for note in self._with("restoredBy") if note.body["restoredBy"] == self._task_id]
+        return max([*restored, 0 if is_own_error else self._store.history.last_receipt()])
+
+    @property
+    def forgets_past_message(self) -> bool:
+        """Whether a received message, which may be an approval, has followed a note of the trial."""
+        notes = [] if self._trial is None else self._facts_after(self._trial.body["forgetsAfter"])
+        return bool(notes) and notes[0].number < self._store.history.last_receipt()
+
+    def end_trial(self) -> bool:
+        """Keep the notes or the new answers, before a record that depends on them. Return whether a trial has ended."""
+        if self._trial is None:
+            return False
+        self._close_trial(self.on_trial if self.has_deviated else ())
+        # A second note on the same timeout would take a turn in the replay, but no call would ask for it.
+        for job_id, timeouts in list(self._timeouts.items()):
+            if self.find_timeout(job_id, timeouts.last) is not None:
+                del self._timeouts[job_id]
+        return True
+
+    def restore(self) -> bool:
+        """Return to the notes if the history does not fit the new answers. Return whether there were any."""
+        if self._trial is None or not self.has_deviated:
+            return False
+        self.cancel_trial()
+        self._store.append("note", self._routine, {"restoredBy": self._task_id})
+        return True
+
+    def cancel_trial(self) -> None:
+        """Discard what the routine has learned during its trial, if it has one."""
+        if (trial := self._trial) is not None:
             self._timeouts = {}
             self._open = {}
+            learned = self._with("child") + self._with("deadline")
+            self._close_trial([note for note in learned if note.number > trial.number])
 
-    def discard(self, *, even_if_followed: bool) -> None:
-        """Let the routine's next pass wait again. By default, the notes that a step or a wait has followed remain."""
-        starts = [each.number for each in self._store.history.records_in(self._routine) if each.kind in STARTS]
-        after = 0 if even_if_followed else max(starts, default=0)
-        self._store.discard([note for note in self._recorded() if note.number > after or "deadline" in note.body])
+    def _close_trial(self, discarded: Iterable[Record]) -> None:
+        self._store.discard([*discarded, *self._with("forgetsAfter")])
+        self._trial = None
+        self.on_trial = set()
+        self.has_deviated = False
+        self._notes.clear()
+        for note in self._facts_after(0):
+            self._index(note)

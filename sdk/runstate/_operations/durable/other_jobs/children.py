@@ -1,22 +1,25 @@
 """Record how the jobs that a handler waits for have ended and in which order, and replay that.
 
-Each ending is a note. A replay can do without any note, so a history resumes whether or not its worker kept them.
+Each ending is a note. A history that lacks one still resumes, because SDK 0.2.0 and a half-full history keep none.
 """
 
 from __future__ import annotations
 
 import asyncio
 import math
+import threading
 from collections.abc import Callable, Coroutine, Mapping
 from copy import deepcopy
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any
 
 from runstate._operations.durable.calls import NOTE_STALL_SHARE, TIMEOUT_MARGIN_SECONDS, DurableCall
 from runstate._operations.durable.other_jobs import job_waits
 from runstate._operations.durable.routines import JobWait, Phase, Routine
 from runstate._operations.durable.rules import Record
-from runstate._runtime import clock
+from runstate._runtime import clock, joins
+from runstate._runtime.reporting import report_once
 from runstate._session.session import Space
 from runstate.errors import NotFoundError
 from runstate.signals import AnyOf, Flag
@@ -58,7 +61,26 @@ class Child:
 async def ending_of(routine: Routine, child: Child, seconds: float, *, blocking: bool) -> Task | None:
     """Return how a job has ended, or None if it has not within `seconds`."""
     call = DurableCall(routine, blocking=blocking)
-    return await call.guard(_ResultCall(call, child, seconds).run(), busy=False)
+    task = await call.guard(_ResultCall(call, child, seconds).run(), busy=False)
+    if blocking and _is_race_between_threads(routine):
+        routine.warn_if_replayed("race", partial(_warn_of_race, routine))
+    return task
+
+
+def _is_race_between_threads(routine: Routine) -> bool:
+    """Return whether the routine's thread takes the results of other threads in the order in which they wake up."""
+    owner = routine.runner
+    if not isinstance(owner, threading.Thread) or owner is threading.current_thread():
+        return False
+    return joins.takes_results_as_they_come(owner)
+
+
+def _warn_of_race(routine: Routine) -> None:
+    report_once(
+        f"job {routine.execution.job_id} takes the results of other jobs in the order in which its threads get them. "
+        "A replay can wake those threads in another order. Decide the race inside a step, or use `gather`.",
+        ("race between threads", routine.execution.job.delivery.queue_id),
+    )
 
 
 class _ResultCall:
@@ -71,7 +93,7 @@ class _ResultCall:
         self._routine = call.routine
         self._store = call.store
         self._notes = call.routine.children
-        self._task_id = call.execution.job.delivery.message["taskId"]
+        self._task_id = call.execution.job_id
         self._began_at = clock.monotonic()
 
     async def run(self) -> Task | None:
@@ -90,14 +112,20 @@ class _ResultCall:
                     return await self._keep(task, number, note)
         except NotFoundError:
             if note is None:
+                self._note_ended()
                 raise
         except asyncio.CancelledError:
             if not self._routine.is_unwinding:
                 with self._store.lock:
-                    self._notes.note_open(self._child.id, clock.monotonic() - self._began_at)
+                    self._notes.note_open(self._child.id, clock.monotonic() - self._began_at, _number(note))
             raise
         await self._play(note)
+        self._note_ended()
         return dict(deepcopy(note.body["task"]))
+
+    def _note_ended(self) -> None:
+        with self._store.lock:
+            self._notes.note_ended(self._child.id)
 
     # ------------------------------------------------------------------ replaying
 
@@ -122,6 +150,7 @@ class _ResultCall:
     async def _play(self, note: Record) -> None:
         with self._routine.busy_with():
             if (due := self._routine.replay.find_due(note.number)) is None:
+                await self._wait_for_step(note)
                 await self._call.run(asyncio.sleep(0))  # as slow as in earlier releases, whose jobs may rely on that
                 return
             try:
@@ -132,6 +161,14 @@ class _ResultCall:
                 self._routine.note_returned(due)
         if self._call.execution.check == "history" and self._routine.replay.awaited is None:
             await self._call.stop_checking()
+
+    async def _wait_for_step(self, note: Record) -> None:
+        """Withhold an ending that a step has seen after the routine had gone on without it, until that step."""
+        with self._store.lock:
+            is_late = note.parent != self._routine.number and self._notes.find_open(self._child.id) is not None
+            following = self._routine.replay.due_after(note.number)
+        if is_late:
+            await self._wait_for_turn(following)
 
     async def _wait_for_turn(self, note: Record | None) -> None:
         """Withhold an ending until the earlier records have been returned. For a new ending, that is all of them."""
@@ -144,7 +181,8 @@ class _ResultCall:
                 # Unless the routine has gone on beside this wait before, its next call may need the ending.
                 if replay.is_next(note) or (abandoned_after is None and _is_call(replay.awaited)):
                     return
-                self._notes.has_withheld |= replay.next_start(0) is not None
+                if (start := replay.next_start(0)) is not None and (note is None or start.number < note.number):
+                    self._notes.has_withheld = True  # otherwise it only waits for its turn among other endings
                 turn = self._routine.waiting.setdefault(note, Flag())
             if abandoned_after and clock.monotonic() < self._began_at + abandoned_after + TIMEOUT_MARGIN_SECONDS:
                 execution.progress_at = max(execution.progress_at, clock.monotonic())  # its timeout will fire again
@@ -160,17 +198,20 @@ class _ResultCall:
 
     async def _wait(self, number: int, outdated: Record | None) -> Task | None:
         child = self._child
-        if outdated is None:
-            with self._store.lock:
+        with self._store.lock:
+            seconds = self._notes.limit_timeout(child.id, number, self._seconds)
+            if outdated is None:
                 self._notes.note_open(child.id)
-        async with job_waits.open_wait(self._call, child.space, f"{child.id}#{number}", self._seconds) as wait:
+        async with job_waits.open_wait(self._call, child.space, f"{child.id}#{number}", seconds) as wait:
             with self._routine.busy_with():
                 task = await self._call.run(child.read(self._seconds))
                 if _is_unfinished(task):
                     wait.targets = [{"taskId": task["id"]}]
             if _is_unfinished(task):
-                if outdated is not None:
+                if outdated is not None:  # the job has been retried
                     self._routine.note_returned(outdated)
+                    with self._store.lock:
+                        self._notes.note_open(child.id, after=outdated.number)
                 task = await self._call.run(child.poll(job_waits.seconds_left(wait), wait))
         return None if _is_unfinished(task) or job_waits.is_late(wait, task) else task
 
@@ -182,11 +223,12 @@ class _ResultCall:
             routine.note_returned(outdated)
         with routine.busy_with():
             was_open = self._notes.find_open(job_id) is not None
-            if was_open and outdated is None and not self._store.is_half_full:
+            is_late = self._notes.find_open(job_id, _number(outdated)) is not None
+            if is_late and not self._store.is_half_full:
                 await self._wait_for_turn(None)
             if task is None:
                 with self._store.lock:
-                    self._notes.note_timeout(job_id, number)
+                    self._notes.note_timeout(job_id, number, self._began_at, clock.monotonic())
             else:
                 await self._append(task, ordered=routine.replay.awaited is None if was_open else routine.has_branches)
         return task
@@ -196,13 +238,16 @@ class _ResultCall:
         body = self._body(task)
         with self._store.lock:
             self._notes.note_ended(self._child.id)
-            notes = self._store.children.setdefault(self._child.id, [])
+            notes = self._store.children.get(self._child.id, [])
             is_known = any(each.parent == routine.number and _without_order(each) == body for each in notes)
-            if is_known or self._store.is_half_full or routine.execution.phase >= Phase.CLOSED:
+            if is_known or routine.execution.phase >= Phase.CLOSED:
+                return
+            if self._store.is_half_full:
+                if ordered or task["state"] != "SUCCEEDED":  # a lone result is the same when it is read again
+                    self._notes.note_unrecorded_ending()
                 return
             routine.write_child_notes()
-            note, written = self._store.append("note", routine.number, body | {"ordered": True} if ordered else body)
-            notes.append(note)
+            _, written = self._store.append("note", routine.number, body | {"ordered": True} if ordered else body)
         if ordered:  # otherwise the caller need not wait, because the next record is written after this one
             await (self._call.wait(written) if self._call.blocking else self._call.wait_in_order(written))
 
@@ -214,6 +259,10 @@ class _ResultCall:
 
 def _without_order(note: Record) -> dict[str, Any]:
     return {name: value for name, value in note.body.items() if name != "ordered"}
+
+
+def _number(note: Record | None) -> int:
+    return 0 if note is None else note.number
 
 
 def _is_call(record: Record | None) -> bool:

@@ -135,8 +135,13 @@ def can_note_deadline(wait: JobWait) -> bool:
 def _note_deadline(wait: JobWait) -> None:
     routine = wait.routine
     execution = routine.execution
-    if execution.check is not None or (execution.settings.pause_seconds is None and not wait.released.is_set()):
+    if execution.check is not None:
         return
+    if execution.settings.pause_seconds is None and not wait.released.is_set():
+        _warn_of_lost_timeout(wait, "Set the queue's pause_after=, with which it counts through pauses.")
+        return
+    if not can_note_deadline(wait):
+        _warn_of_lost_timeout(wait, "Its history is half full, so the deadline cannot be recorded.")
     with execution.store.lock:
         if routine.children.has_unwritten_timeouts:  # or the replay would wait for those jobs again
             routine.write_child_notes()
@@ -144,3 +149,13 @@ def _note_deadline(wait: JobWait) -> None:
             execution.resumes_at = min(execution.resumes_at, wait.expires_at)
             if not wait.is_resumed:
                 execution.store.append("note", routine.number, {"deadline": wait.name, "until": wait.until})
+
+
+def _warn_of_lost_timeout(wait: JobWait, remedy: str) -> None:
+    execution = wait.routine.execution
+    if wait.until < math.inf and wait.targets:
+        report_once(
+            f"job {execution.job_id} pauses for a message, so the timeout of its wait for another job does not fire, "
+            f"and starts again at the next wake. {remedy}",
+            ("lost timeout", execution.job.delivery.queue_id),
+        )

@@ -12,6 +12,7 @@ from contextlib import suppress
 
 from runstate._operations.durable.branches import IDLE_TURNS
 from runstate._operations.durable.other_jobs.job_waits import TARGETS_MAX, can_note_deadline
+from runstate._operations.durable.restarts import Restart
 from runstate._operations.durable.routines import OTHER_JOBS, Execution, JobWait, Phase, Routine, RoutineState
 from runstate._runtime import clock
 from runstate._runtime.reporting import report_once
@@ -29,7 +30,6 @@ class Pauser:
     def __init__(self, execution: Execution, queue_name: str) -> None:
         self._execution = execution
         self._queue_name = queue_name
-        self._job_id = execution.job.delivery.message["taskId"]
         self._polled_at = clock.monotonic()
 
     async def check(self) -> None:
@@ -50,6 +50,7 @@ class Pauser:
                 self._pause(self._blocked())
         if self._blocked() and clock.monotonic() >= self._polled_at + MESSAGE_POLL_SECONDS:
             self._polled_at = clock.monotonic()
+            self._yield_to_failure()
             with suppress(RunstateError):  # the next poll tries again
                 await self._yield_to_messages()
 
@@ -101,10 +102,29 @@ class Pauser:
         for wait in waits:
             wait.released.set()
 
+    def _yield_to_failure(self) -> None:
+        """Interrupt the steps that hold up a failed attempt. Their jobs may need an answer from the next one."""
+        execution = self._execution
+        for wait in self._blocked():
+            *steps, handler = wait.routine.lineage()
+            has_ended = handler.has_raised or execution.interrupt is not None
+            repeats_no_code = wait.can_yield and all(step.has_raised for step in steps[1:])
+            may_restart = repeats_no_code or execution.settings.pause_seconds is not None
+            if steps and has_ended and may_restart and not execution.job.holds_resources:
+                wait.released.set()
+            elif steps and (has_ended or any(step.has_raised for step in steps[1:])):
+                self._report(
+                    "has met an error, but cannot start again until one of its steps has finished waiting for other "
+                    "jobs. If those wait for its reply, set pause_after=, and neither hold a claim or a slot nor give "
+                    "a step attempts= around that wait."
+                )
+
     async def _yield_to_messages(self) -> None:
         """Interrupt the gathers that hold up an answered `receive`. Their jobs may be waiting for its reply."""
         execution = self._execution
-        *_, handler = self._blocked()[0].routine.lineage()
+        if not (waits := self._blocked()):
+            return
+        *_, handler = waits[0].routine.lineage()
         if not (topics := list(handler.topics)):
             return
         await execution.store.poll(topics)
@@ -115,6 +135,7 @@ class Pauser:
             can_yield = wait.can_yield and can_note_deadline(wait) and not execution.job.holds_resources
             if can_yield and execution.store.has_message(caller.topics):
                 wait.routine.pause(OTHER_JOBS, clock.monotonic())
+                execution.restart = Restart("it has a message to receive")
                 wait.released.set()
             elif execution.settings.pause_seconds is None:
                 self._report(
@@ -123,7 +144,7 @@ class Pauser:
                 )
 
     def _report(self, text: str) -> None:
-        report_once(f"job {self._job_id} of queue {self._queue_name!r} {text}", (text, self._queue_name))
+        report_once(f"job {self._execution.job_id} of queue {self._queue_name!r} {text}", (text, self._queue_name))
 
 
 async def _let_branches_run(routine: Routine) -> None:

@@ -1,6 +1,7 @@
 /** Remembers the refusals of budgets during a job or a `once` call, whose agent may catch them and return a result. */
 
 import type { BudgetExceededError } from '../../errors.js';
+import { callStorage } from '../../runtime/call-state.js';
 import { tryJson } from '../durable/exceptions.js';
 
 const OF_A_KEY = /budget [\\'"].{1,600}?\][\\'"]+ has [\d.]+ of /; // the cluster's message, maybe escaped
@@ -28,6 +29,13 @@ export class Refusals {
     return [...this.#byBudget].some(([name, { key }]) => key && text.includes(letters(`budget ${name}`)));
   }
 }
+
+/**
+ * The refusals of the running routine of a durable job.
+ *
+ * Unlike the routine itself, this stays set in a `once` function, whose result the routine may go on to record.
+ */
+export const routineRefusals = callStorage<Refusals>();
 
 /** Returns whether JSON data quotes the refusal of any customer or run, which a sub-agent may have met elsewhere. */
 export function quotesRefusedKey(data: unknown): boolean {

@@ -60,14 +60,28 @@ function isFinal(error: unknown, listed: Circumstances['listed']): boolean {
   return error instanceof errors.NonRetryableError || error instanceof errors.DeadlockError || listed?.(error) === true;
 }
 
+/** Returns whether an error is, or wraps, the failure of another job. */
+export function followsFailedJob(error: unknown): boolean {
+  try {
+    return unwrap(error).some((each) => errors.isRunstateError(each) && each.code === 'TASK_FAILED');
+  } catch {
+    return false; // the getters of a thrown value can throw
+  }
+}
+
+/** Returns an error, its causes and the members of its groups. */
+function unwrap(error: unknown): object[] {
+  const all = new Set(causeChain(error));
+  for (const each of all) {
+    if (each instanceof AggregateError) each.errors.flatMap(causeChain).forEach((member) => all.add(member));
+  }
+  return [...all];
+}
+
 /** Of several refusals, returns the one that decides: a spent key, a full space, another key, or any budget. */
 function findRefusal(error: unknown): errors.RunstateError | undefined {
   try {
-    const all = new Set(causeChain(error));
-    for (const each of all) {
-      if (each instanceof AggregateError) each.errors.flatMap(causeChain).forEach((member) => all.add(member));
-    }
-    const found = [...all].map((each) => (errors.isRunstateError(each) ? each : refusalOf(each)));
+    const found = unwrap(error).map((each) => (errors.isRunstateError(each) ? each : refusalOf(each)));
     return (
       found.find((each) => causeOf(each)?.exhausted) ??
       found.find((each) => each?.details.spaceFull === true) ??

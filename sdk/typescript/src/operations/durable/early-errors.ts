@@ -6,10 +6,10 @@
  */
 
 import { describeError, redact } from '../../runtime/log.js';
-import { RetryLater } from '../consuming/delays.js';
 import { shorten } from './content.js';
 import { describe } from './warnings/divergence.js';
 import { nextTry, reportTry } from './identity.js';
+import { Restart } from './restarts.js';
 import type { Routine } from './routines.js';
 import type { HistoryRecord } from './rules.js';
 import { LOGGED_CHARACTERS } from './store.js';
@@ -35,13 +35,14 @@ export async function restartAfter(routine: Routine, error: unknown, unread: His
     `job ${job.taskId} restarts once, because its replay failed before ${describe(unread)}: ${text}`,
   );
   await routine.append({ kind: 'note' }, { restarted: true });
-  throw routine.interrupt(new RetryLater(`${Math.ceil(settings.backoffMs?.() ?? 0)}ms`));
+  throw routine.interrupt(new Restart('its replay failed', settings.backoffMs?.()));
 }
 
 async function tryOtherVersion(routine: Routine): Promise<void> {
   const note = nextTry(routine.execution);
   if (note === undefined) return;
-  const interrupted = routine.interrupt(new RetryLater(0)); // first, because another branch's new call would end the trial
+  // The interrupt comes first, because another branch's new call would end the trial.
+  const interrupted = routine.interrupt(new Restart('it tries another version'));
   reportTry(routine.execution, note);
   await routine.append({ kind: 'note' }, note);
   throw interrupted;

@@ -17,7 +17,9 @@ import { describe, type Description, listedErrors, rebuild, toJson } from './exc
 import { nextTry, reportTry } from './identity.js';
 import { preparePostponement } from './other-jobs/job-waits.js';
 import { Pauser } from './other-jobs/pauses.js';
+import { afterError } from './other-jobs/polling.js';
 import { Interrupted, Region, regions } from './regions.js';
+import { limitRestart, Restart } from './restarts.js';
 import { type Execution, type NotedCall, Phase, Routine } from './routines.js';
 import { type CallMatch, HANDLER, type HistoryRecord } from './rules.js';
 import { keyFields, stepKey } from './step-keys.js';
@@ -54,7 +56,11 @@ export async function runHandler(execution: Execution, handler: () => Promise<un
   if (hasFailed) execution.forgetWaits();
   else if (region.wait) forgetRestart(routine);
   const unread = hasFailed && findUnread(routine);
-  if (succeeded && !execution.check) routine.writeChildNotes(); // its result depends on them
+  if (succeeded && !execution.check) {
+    routine.noteProgress();
+    routine.writeChildNotes(); // its result depends on them
+  }
+  routine.hasThrown = outcome.status === 'rejected' && !(region.isLeft || outcome.reason instanceof Interrupted);
   execution.advance(Phase.CLOSED);
   await region.drain();
   cancelWarning();
@@ -64,43 +70,42 @@ export async function runHandler(execution: Execution, handler: () => Promise<un
   if (succeeded) return outcome.value;
   job.signal.throwIfAborted();
   // The handler's error is not recorded, so it needs a restart only if another version may follow.
-  if (unread && execution.interrupt === undefined && nextTry(execution) && !isFinal(execution, outcome.reason)) {
+  const mayTryVersion = execution.interrupt === undefined && !routine.children.hasDeviated;
+  if (unread && mayTryVersion && nextTry(execution) && !isFinal(execution, outcome.reason)) {
     await regions.run(region, () => restartAfter(routine, outcome.reason, unread)).catch(() => {});
   }
   if (execution.interrupt === undefined && outcome.status === 'rejected') {
-    if (forgetTimeouts(routine, outcome.reason)) execution.stop(new RetryLater(0));
+    restartToPoll(routine, outcome.reason);
     await store.flushed;
   }
   if (execution.interrupt !== undefined) {
-    const note = execution.interrupt instanceof DivergedError && nextTry(execution);
-    if (note) reportTry(execution, note);
-    const isNoted = note && (await store.append({ kind: 'note' }, note).catch(() => {}));
-    job.abort(new LeaseLostError(ENDED), ['BY_WORKER', ENDED]);
-    throw isNoted ? new RetryLater(0) : (execution.interrupt as Error);
+    throw await finalInterrupt(execution).finally(() => job.abort(new LeaseLostError(ENDED), ['BY_WORKER', ENDED]));
   }
   const error: unknown = (outcome as PromiseRejectedResult).reason;
   await noteFailure(routine, error);
   throw error;
 }
 
-/**
- * Lets a routine that has thrown wait for its jobs again. Returns whether it must restart for that.
- *
- * It must if it has only replayed a timeout, or a routine that polls a job would never see it end.
- */
-function forgetTimeouts(routine: Routine, error: unknown): boolean {
-  if (routine.execution.check || (endsAttempt(error) && !(error instanceof RetryLater))) return false;
-  const isPolling = routine.children.hasWithheld && !findUnread(routine);
-  routine.children.discard(isPolling);
-  const { job, store } = routine.execution;
-  if (isPolling && store.history.recordsIn(routine.number).some(({ receives }) => receives)) {
-    job.space.session.warn(
-      `job ${job.taskId} threw after it had only replayed its history, so it waits again for the jobs that it had gone ` +
-        'on without. A message that it has received, such as an approval, may not cover their results. To keep the ' +
-        'first outcome, put that wait into a step.',
-    );
-  }
-  return isPolling;
+/** Returns what an interrupted attempt ends with. */
+async function finalInterrupt(execution: Execution): Promise<Error> {
+  const { job, store } = execution;
+  let ending = execution.interrupt as Error;
+  const note = ending instanceof DivergedError && nextTry(execution);
+  if (note) reportTry(execution, note);
+  const isNoted = note && (await store.append({ kind: 'note' }, note).catch(() => {}));
+  if (isNoted) ending = new Restart('it tries another version');
+  if (!(ending instanceof Restart) || execution.check) return ending;
+  ending = limitRestart(store, job, ending, execution.idleRestarts);
+  await store.flushed;
+  return ending;
+}
+
+/** Interrupts the attempt if a routine that has thrown must wait for its jobs again. Returns whether it must. */
+function restartToPoll(routine: Routine, error: unknown): boolean {
+  const isRefusal = endsAttempt(error) && !(error instanceof RetryLater);
+  const restart = isRefusal ? undefined : afterError(routine, error);
+  if (restart) routine.execution.stop(restart);
+  return restart !== undefined;
 }
 
 /** Discards the tails. Warns if the attempt changed nothing, because the next one may then end the same way. */
@@ -222,6 +227,7 @@ async function tryStep(routine: Routine, step: Step, start: HistoryRecord, tries
   if (region.wait) forgetRestart(inner);
   if (region.state !== 'running' || execution.job.signal.aborted) throw routine.interrupt();
   if (outcome.status === 'fulfilled') {
+    inner.throwIfCutShortByCap();
     let body = resultBody(routine, step, outcome.value);
     if (step.refer && !execution.store.hasRoomFor(body)) body = { value: toJson(step.refer()), isReference: true };
     const record = await routine.append(fields, body);
@@ -229,10 +235,12 @@ async function tryStep(routine: Routine, step: Step, start: HistoryRecord, tries
     return record;
   }
   const error: unknown = outcome.reason;
+  inner.hasThrown = true;
   if (error instanceof RetryLater) forgetRestart(inner);
-  if (!execution.isUnwinding() && forgetTimeouts(inner, error)) throw routine.interrupt(new RetryLater(0));
+  if (!execution.isUnwinding() && restartToPoll(inner, error)) throw routine.interrupt();
   if (endsAttempt(error)) throw routine.interrupt(error);
   if (execution.isUnwinding()) throw routine.interrupt();
+  inner.throwIfCutShortByCap();
   if (execution.check) {
     const problem = `${describeCall(start)} throws before its last record: ${describeError(error)}`;
     throw routine.interrupt(new DivergedError(problem));

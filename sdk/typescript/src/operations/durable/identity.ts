@@ -4,6 +4,7 @@ import { NotFoundError } from '../../errors.js';
 import { RetryLater } from '../consuming/delays.js';
 import type { JobContext } from '../job-context.js';
 import type { Task } from '../tasks.js';
+import { takeRestartCount } from './restarts.js';
 import type { Execution } from './routines.js';
 import type { Body } from './rules.js';
 import type { Store } from './store.js';
@@ -30,6 +31,7 @@ export async function openHistory(execution: Execution): Promise<void> {
   }
   job.jobId = store.jobId = await findJobId(job, store);
   await store.updateKeepMs();
+  execution.idleRestarts = takeRestartCount(store);
 }
 
 /**

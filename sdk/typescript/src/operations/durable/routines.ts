@@ -8,6 +8,7 @@ import { clamp, now, sleep, startTimer } from '../../runtime/clock.js';
 import { detach } from '../../runtime/detached.js';
 import { abortable, LinkedController, onAbort, withController } from '../../runtime/signals.js';
 import type { Wire } from '../../transport/routes.js';
+import { Refusals, routineRefusals } from '../billing/refusals.js';
 import { RetryLater } from '../consuming/delays.js';
 import type { JobContext } from '../job-context.js';
 import { ChildNotes } from './other-jobs/child-notes.js';
@@ -15,12 +16,15 @@ import { DateWatch } from './warnings/dates.js';
 import { describe, digest, explain, type Made, NO_MODEL_CALL, type Unmatched } from './warnings/divergence.js';
 import { Embeddings } from './embeddings.js';
 import { type Interrupted, type Region, regions } from './regions.js';
+import { Restart } from './restarts.js';
 import { type Body, HANDLER, type HistoryRecord, isStart, Replay } from './rules.js';
 import type { Companion, Fields, Store } from './store.js';
 import { ToolWatch } from './warnings/tools.js';
 
 const SIBLING_STALL_MS = 1000; // for which a wait lets the replay of another step stand still
 const POLL_MS = 10;
+const TRIAL_STALL_MS = 3000; // replaces `stallMs` for a new call after a late result, which the history may not fit
+const LEFT_BEHIND = 'a pause had left one of its branches behind';
 /** Of `stallMs`, so that a note gives way before any other call finds the replay stuck. */
 export const NOTE_STALL_SHARE = 0.5;
 /** The name of a wait for jobs in `Region.wait`. */
@@ -125,6 +129,10 @@ export class Execution {
   readonly closed: LinkedController;
   /** The error that ends the attempt, even if the handler returns. */
   interrupt: unknown;
+  /** What ends the attempt in place of a pause until the deadline of its waits. */
+  restart: Restart | undefined;
+  /** The number of consecutive restarts before this attempt that added nothing to the history. */
+  idleRestarts = 0;
   /** Whether a request has been matched by its conversation. */
   hasGuessed = false;
   /** Whether the handler has called `jobVersion`. */
@@ -192,7 +200,7 @@ export class Execution {
     // Closing a check would hide a stuck branch as a pause.
     if (this.phase === Phase.OPEN && !this.check) {
       const close = (): void => {
-        if (this.restartsForLateCalls) this.#resumesAt = now();
+        if (this.restartsForLateCalls) this.restart = new Restart(LEFT_BEHIND);
         this.advance(Phase.CLOSED);
       };
       const cancel = detach(() => startTimer(this.settings.stallMs, close));
@@ -214,7 +222,8 @@ export class Execution {
   /** Postpones the job until the earliest deadline, if a wait has found no message. */
   stopForWaits(): void {
     if (this.#resumesAt === Infinity) return;
-    this.#postponement = new RetryLater(`${clamp(Math.ceil(this.#resumesAt - now()), 0, DELAY_MS_MAX)}ms`);
+    const ms = clamp(Math.ceil(this.#resumesAt - now()), 0, DELAY_MS_MAX);
+    this.#postponement = this.restart ?? new RetryLater(`${ms}ms`);
     this.stop(this.#postponement);
   }
 
@@ -238,6 +247,10 @@ export class Routine {
   readonly children: ChildNotes;
   /** The topics of the waits in it, at any depth, that found no message. */
   readonly topics: string[] = [];
+  /** Those of budgets, for its own unrecorded calls. */
+  readonly refusals = new Refusals();
+  /** Whether its function has thrown an error of its own, and only its running steps are left. */
+  hasThrown = false;
   /** Whether two of its calls have overlapped. */
   hasBranches = false;
   #openCalls = 0;
@@ -258,10 +271,12 @@ export class Routine {
     readonly key = '',
     readonly parent?: Routine,
   ) {
+    this.children = new ChildNotes(execution.store, number, execution.job.taskId!);
+    if (execution.check) this.children.cancelTrial(); // the history was recorded under the notes
     this.replay = new Replay(execution.store.history, number);
+    this.children.onTrial.forEach((note) => this.replay.noteReturned(note));
     this.tools = new ToolWatch(execution.settings.repeatableTools);
     this.embeddings = new Embeddings(execution.store, number);
-    this.children = new ChildNotes(execution.store, number);
     execution.replays.set(number, this.replay);
   }
 
@@ -286,7 +301,7 @@ export class Routine {
   /** Runs the routine's own function in the current region. It returns only after all its records have been replayed. */
   async run<T>(fn: () => Promise<T>): Promise<T> {
     const region = regions.getStore()!;
-    const result = routines.run(this, fn);
+    const result = routines.run(this, () => routineRefusals.run(this.refusals, fn));
     void Promise.resolve(result).then(
       () => this.#warnIfRaced(region),
       () => {},
@@ -327,6 +342,7 @@ export class Routine {
   /** Call this before a step or a wait runs in the routine. A replay must repeat all that has come before. */
   prepareStart(): void {
     this.embeddings.write();
+    if (this.children.lacksRoom) this.execution.store.warnOfLostNotes();
     this.#warnings.forEach((warn) => warn());
   }
 
@@ -378,7 +394,9 @@ export class Routine {
     while (!this.replay.isNext(record)) {
       if (execution.closed.signal.aborted) throw this.interrupt();
       const isNote = this.replay.awaited!.kind === 'note';
-      const stallMs = execution.settings.stallMs * (isNote ? NOTE_STALL_SHARE : 1);
+      const mayNotFit = !record && this.lineage.some(({ children }) => children.hasDeviated);
+      const longestMs = execution.settings.stallMs * (isNote ? NOTE_STALL_SHARE : 1);
+      const stallMs = mayNotFit && !isNote ? Math.min(longestMs, TRIAL_STALL_MS) : longestMs;
       const ms = Math.max(since, execution.progressAt) + stallMs - now();
       if (ms > 0) await this.sleepUntilTurn(record, ms);
       else if (isNote) this.skipNotes(true);
@@ -396,6 +414,9 @@ export class Routine {
   }
 
   #endStuckReplay(call: NotedCall | undefined): Error {
+    if (this.lineage.some(({ children }) => children.restore())) {
+      return new Restart('a late result did not fit its history');
+    }
     const { store, job, check, settings } = this.execution;
     const tail = check === 'result' ? [] : this.replay.toDiscardIfStuck();
     const awaited = this.replay.awaited!;
@@ -407,7 +428,7 @@ export class Routine {
         `job ${job.taskId} restarts and pays again from ${describe(tail[0])} on, because its handler did not repeat ` +
           `that call. ${cause}`,
       );
-      return new RetryLater(0);
+      return new Restart(`it did not repeat ${describe(tail[0])}`);
     }
     const after = then ? `, and ${describe(then)} comes after it` : '';
     let problem = `the handler did not repeat ${describe(awaited)} within ${settings.stallMs / 1000} s${after}. ${cause}`;
@@ -442,6 +463,7 @@ export class Routine {
       if (call && this.execution.isPausing) this.#warnLeftBehind(call);
       throw this.interrupt();
     }
+    this.throwIfCutShortByCap();
     if (settings.isStopping?.()) throw this.interrupt(new RetryLater(0));
     try {
       store.requireRoom();
@@ -449,6 +471,15 @@ export class Routine {
       throw this.interrupt(error);
     }
     return isRetry ? work() : this.during(regions.getStore()!.track(work())); // its first try still counts as running
+  }
+
+  /**
+   * With `failAtCap`, records nothing more of a routine that has caught the refusal of a spent budget.
+   *
+   * A replay would not meet the refusal again, so the job would succeed with what the routine had made of it.
+   */
+  throwIfCutShortByCap(): void {
+    if (this.execution.job.failsAtCap && this.refusals.cap) throw this.interrupt(this.refusals.cap);
   }
 
   /** Ends a branch of a check that has nothing left to replay. Like a wait, it lets the others continue. */
@@ -463,12 +494,18 @@ export class Routine {
   }
 
   #warnLeftBehind({ name }: NotedCall): void {
-    const { job, settings } = this.execution;
-    if (this.execution.restartsForLateCalls) return this.execution.pause(now());
+    const { execution } = this;
+    const { job, settings } = execution;
+    // Once the attempt is interrupted, its delay has been chosen.
+    if (execution.restartsForLateCalls && execution.phase < Phase.INTERRUPTED) {
+      execution.restart = new Restart(LEFT_BEHIND);
+    }
+    if (execution.restart) return;
+    const awaited = this.lineage.at(-1)!.topics.length > 0 ? 'a message' : OTHER_JOBS;
     job.space.session.warn(
-      `job ${job.taskId} pauses for a message, so its parallel call of '${name}' starts only at its next wake. After ` +
+      `job ${job.taskId} pauses for ${awaited}, so its parallel call of '${name}' starts only at its next wake. After ` +
         `a wait, other branches continue only while they run steps, model calls or \`once\`, and for ${settings.stallMs / 1000} s. ` +
-        'Make each tool a step, or set a longer replayTimeout.',
+        'Put each tool and all other slow work into a step, or set a longer replayTimeout.',
     );
   }
 
@@ -477,11 +514,18 @@ export class Routine {
     if (!this.replay.awaited) this.children.write(this.hasBranches);
   }
 
+  /** Call this before a record that depends on what the routine has seen. */
+  noteProgress(): void {
+    this.children.noteProgress();
+    for (const routine of this.lineage) if (routine.children.endTrial()) routine.writeChildNotes();
+  }
+
   /** Records something in the routine. */
   async append(fields: Fields, body: Body, companion?: Companion): Promise<HistoryRecord> {
     try {
+      if (fields.kind === 'outcome' && fields.failed) this.children.noteFailedStep();
+      else if (fields.kind !== 'note') this.noteProgress();
       this.writeChildNotes();
-      if (fields.kind !== 'note') this.children.hasWithheld = false;
       return await this.execution.store.append({ ...fields, parent: this.number || undefined }, body, companion);
     } catch (error) {
       throw this.interrupt(error);

@@ -129,7 +129,21 @@ export class History {
 
   /** Returns the records of all routines that have a field. */
   recordsWith(field: string): HistoryRecord[] {
-    return [...this.#routines.values()].flatMap((routine) => [...routine].filter(({ body }) => field in body));
+    return this.#all().filter(({ body }) => field in body);
+  }
+
+  #all(): HistoryRecord[] {
+    return [...this.#routines.values()].flatMap((routine) => [...routine]);
+  }
+
+  /** Returns the number of the newest outcome that has received a message, or 0. */
+  lastReceipt(): number {
+    return Math.max(0, ...this.#all().map(({ number, receives }) => (receives ? number : 0)));
+  }
+
+  /** Returns whether a later record is a call or an outcome, or moves the job to another version. */
+  hasAdvancedSince(after: number): boolean {
+    return this.#all().some(({ number, kind, body }) => number > after && (kind !== 'note' || 'triedBy' in body));
   }
 
   #newestWith(field: string): HistoryRecord | undefined {
@@ -330,6 +344,11 @@ export class Replay {
   /** Returns the record with a number, if it takes a turn and has yet to be returned. */
   findDue(number: number): HistoryRecord | undefined {
     return this.#due.get(number);
+  }
+
+  /** Returns the first record after a number that has yet to be returned. */
+  dueAfter(after: number): HistoryRecord | undefined {
+    return [...this.#due.values()].find(({ number }) => number > after);
   }
 
   dueNotes(): HistoryRecord[] {

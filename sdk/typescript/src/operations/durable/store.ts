@@ -235,9 +235,22 @@ export class Store {
   requireRoom(records = 2, characters = 1000): void {
     if (this.#fits(records, characters)) return;
     // A job must not fail because of the notes on its open waits.
-    this.discard(this.history.recordsWith('timeouts').filter(({ body }) => Object.keys(body.timeouts!).length === 0));
+    const notes = this.history.recordsWith('timeouts').filter(({ body }) => Object.keys(body.timeouts!).length === 0);
+    this.discard(notes);
+    if (notes.length > 0) this.warnOfLostNotes();
     if (this.#fits(records, characters)) return;
     throw fullError(`it has ${this.#count} records of ${this.#bytes} bytes, and needs ${characters} more`);
+  }
+
+  /** Reports, once for each job, that a replay will not learn how its waits for other jobs have ended. */
+  warnOfLostNotes(): void {
+    const { space, message } = this.#delivery;
+    space.session.warnOnce(
+      `the history of job ${message.taskId} is more than half full, so it no longer keeps the timeouts, failures and ` +
+        'order of the jobs that it waits for. A replay may see other ones. Make each decision that depends on them ' +
+        'inside a step, or return references to large data from steps.',
+      `half full ${this.id}`,
+    );
   }
 
   hasRoomFor(body: Body): boolean {
@@ -309,6 +322,10 @@ export class Store {
   /** Removes records. `flushed` includes the write. */
   discard(records: readonly HistoryRecord[]): void {
     this.history.discard(records);
+    for (const note of records.filter(({ body }) => body.child !== undefined)) {
+      const notes = (this.imported.has(note.number) ? this.importedChildren : this.children).get(note.body.child!)!;
+      notes.splice(notes.indexOf(note), 1);
+    }
     this.#bytes -= records.reduce((sum, { size }) => sum + size, 0);
     this.#discard(records.flatMap(({ number, parts }) => Array.from({ length: parts + 1 }, (_, at) => number + at)));
   }

@@ -7,6 +7,7 @@ import { traceSend } from '../../operations/consuming/tracing.js';
 import type { WaitTarget } from '../../operations/deadlocks/reports.js';
 import { waiting } from '../../operations/deadlocks/waits.js';
 import { evaluating, isLate } from '../../operations/durable/other-jobs/job-waits.js';
+import { watchingOwnTimer } from '../../operations/durable/other-jobs/own-timers.js';
 import { regions } from '../../operations/durable/regions.js';
 import type { JobWait } from '../../operations/durable/routines.js';
 import { currentJob, type JobContext, waitingForQueue } from '../../operations/job-context.js';
@@ -126,8 +127,11 @@ export async function gather(queue: Source, given: Iterable<unknown>, options: G
     timeoutMs: ms,
     hasCallbacks: (accept ?? progress) !== undefined,
     collect: (defaultName, wait) =>
-      withController([options.signal, caller?.signal, wait?.released.signal], (controller) =>
-        collect(controller, planFor(controller, defaultName, wait)),
+      watchingOwnTimer(
+        options.signal,
+        withController([options.signal, caller?.signal, wait?.released.signal], (controller) =>
+          collect(controller, planFor(controller, defaultName, wait)),
+        ),
       ),
     rejoin: (defaultName) =>
       withController([options.signal, caller?.signal], async (controller) => {

@@ -1,7 +1,7 @@
 /**
  * Records how the jobs that a handler waits for have ended and in which order, and replays that.
  *
- * Each ending is a note. A replay can do without any note, so a history resumes whether or not its worker kept them.
+ * Each ending is a note. A history that lacks one still resumes, because SDK 0.2.0 and a half-full history keep none.
  */
 
 import { setImmediate } from 'node:timers/promises';
@@ -65,10 +65,12 @@ class ResultCall {
           return await this.#region.track(this.#keep(task, number, note));
       }
     } catch (error) {
-      if (this.signal?.aborted) children.noteOpen(this.child.id, (now() - this.#beganAt) / 1000);
+      if (this.signal?.aborted) children.noteOpen(this.child.id, (now() - this.#beganAt) / 1000, note?.number);
+      if (!note && error instanceof NotFoundError) children.noteEnded(this.child.id);
       if (!(note && error instanceof NotFoundError)) throw error;
     }
     await this.#region.track(this.#play(note));
+    children.noteEnded(this.child.id);
     return structuredClone(note.body.task as Task);
   }
 
@@ -95,7 +97,9 @@ class ResultCall {
     const { routine } = this;
     const due = routine.replay.findDue(note.number);
     try {
-      if (due) await this.#waitForTurn(due);
+      // A step may have seen this ending after the routine had gone on without it. It is then withheld until that step.
+      const isFromStep = note.parent !== routine.number && routine.children.findOpen(this.child.id) !== undefined;
+      if (due ?? isFromStep) await this.#waitForTurn(due ?? routine.replay.dueAfter(note.number));
       await setImmediate(); // as the live wait did, or parallel calls would run in another order
     } finally {
       if (due) routine.noteReturned(due);
@@ -115,7 +119,8 @@ class ResultCall {
       const awaitsCall = 'key' in replay.awaited!.body;
       // Unless the routine has gone on beside this wait before, its next call may need the ending.
       if (awaitsCall && abandonedAfter === undefined) return;
-      children.hasWithheld ||= replay.nextStart(0) !== undefined;
+      // Without an earlier step or wait, it only waits for its turn among other endings.
+      children.hasWithheld ||= (replay.nextStart(0)?.number ?? Infinity) < (note?.number ?? Infinity);
       const firesAgain = abandonedAfter && now() < this.#beganAt + 1000 * abandonedAfter + TIMEOUT_MARGIN_MS;
       if (firesAgain) execution.progressAt = now();
       const ms = Math.max(since, execution.progressAt) + NOTE_STALL_SHARE * execution.settings.stallMs - now();
@@ -130,20 +135,20 @@ class ResultCall {
 
   #wait(number: number, outdated: HistoryRecord | undefined): Promise<Task | undefined> {
     const { routine, child } = this;
+    const timeoutMs = routine.children.limitTimeout(child.id, number, this.ms);
     if (!outdated) routine.children.noteOpen(child.id);
-    return withJobWait(
-      routine,
-      { space: child.space, name: `${child.id}#${number}`, timeoutMs: this.ms },
-      async (wait) => {
-        let task = await this.#region.track(child.read());
-        if (isUnfinished(task)) {
-          if (outdated) routine.noteReturned(outdated);
-          const polling = withController([this.signal, wait.released.signal], ({ signal }) => child.poll(wait, signal));
-          task = await block(wait, [{ taskId: task.id }], polling);
+    return withJobWait(routine, { space: child.space, name: `${child.id}#${number}`, timeoutMs }, async (wait) => {
+      let task = await this.#region.track(child.read());
+      if (isUnfinished(task)) {
+        if (outdated) {
+          routine.noteReturned(outdated); // the job has been retried
+          routine.children.noteOpen(child.id, 0, outdated.number);
         }
-        return isUnfinished(task) || isLate(wait, task) ? undefined : task;
-      },
-    );
+        const polling = withController([this.signal, wait.released.signal], ({ signal }) => child.poll(wait, signal));
+        task = await block(wait, [{ taskId: task.id }], polling);
+      }
+      return isUnfinished(task) || isLate(wait, task) ? undefined : task;
+    });
   }
 
   /** Records an ending or a timeout, and returns it in its turn. */
@@ -151,9 +156,10 @@ class ResultCall {
     const { routine, child } = this;
     const wasOpen = routine.children.findOpen(child.id) !== undefined;
     if (outdated) routine.noteReturned(outdated);
-    else if (wasOpen && !routine.execution.store.isHalfFull) await this.#waitForTurn(undefined);
+    const mustWait = routine.children.findOpen(child.id, outdated?.number) !== undefined;
+    if (mustWait && !routine.execution.store.isHalfFull) await this.#waitForTurn(undefined);
     if (task) await this.#append(task, wasOpen ? !routine.replay.awaited : routine.hasBranches);
-    else routine.children.noteTimeout(child.id, number);
+    else routine.children.noteTimeout(child.id, number, this.#beganAt, now());
     return task;
   }
 
@@ -164,7 +170,12 @@ class ResultCall {
     const isKnown = store.children
       .get(child.id)
       ?.some((note) => note.parent === routine.number && this.#describes(note, task));
-    if (isKnown || store.isHalfFull || closed.signal.aborted) return;
+    if (isKnown || closed.signal.aborted) return;
+    if (store.isHalfFull) {
+      // A lone result is the same when it is read again.
+      if (ordered || task.state !== 'SUCCEEDED') routine.children.noteUnrecordedEnding();
+      return;
+    }
     routine.writeChildNotes();
     if (ordered) await routine.append({ kind: 'note' }, { ...this.#body(task), ordered });
     else store.appendNote(routine.number, this.#body(task));

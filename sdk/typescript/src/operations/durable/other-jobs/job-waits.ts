@@ -107,9 +107,23 @@ export function canNoteDeadline({ until, isResumed, routine }: JobWait): boolean
 function noteDeadline(wait: JobWait): void {
   const { routine, name, until } = wait;
   const { execution } = routine;
-  if (execution.check || (execution.settings.pauseMs === undefined && !wait.released.signal.aborted)) return;
+  if (execution.check) return;
+  if (execution.settings.pauseMs === undefined && !wait.released.signal.aborted) {
+    return warnOfLostTimeout(wait, "Set the queue's pauseAfter, with which it counts through pauses.");
+  }
+  if (!canNoteDeadline(wait)) warnOfLostTimeout(wait, 'Its history is half full, so the deadline cannot be recorded.');
   if (routine.children.hasUnwrittenTimeouts) routine.writeChildNotes(); // or the replay would wait for those jobs again
   if (until === Infinity || !canNoteDeadline(wait)) return;
   execution.pause(wait.expiresAt);
   if (!wait.isResumed) execution.store.appendNote(routine.number, { deadline: name, until });
+}
+
+function warnOfLostTimeout({ routine, until, targets }: JobWait, remedy: string): void {
+  const { job } = routine.execution;
+  if (until === Infinity || targets.length === 0) return;
+  job.space.session.warnOnce(
+    `job ${job.taskId} pauses for a message, so the timeout of its wait for another job does not fire, and starts ` +
+      `again at the next wake. ${remedy}`,
+    `lost timeout ${job.delivery.mailboxId}`,
+  );
 }

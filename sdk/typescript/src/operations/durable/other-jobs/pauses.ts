@@ -10,6 +10,7 @@ import { debug } from '../../../runtime/log.js';
 import { timings } from '../../../runtime/timings.js';
 import { canNoteDeadline, TARGETS_MAX } from './job-waits.js';
 import type { Region } from '../regions.js';
+import { Restart } from '../restarts.js';
 import { type JobWait, Phase, type Routine } from '../routines.js';
 
 const SETTLE_MS = 200;
@@ -64,6 +65,7 @@ export class Pauser {
     }
     if (now() < this.#polledAt + timings.messagePollMs) return;
     this.#polledAt = now();
+    this.#yieldToFailure();
     await this.#yieldToMessages();
   }
 
@@ -103,6 +105,27 @@ export class Pauser {
     this.#blocked.forEach(({ released }) => released.abort());
   }
 
+  /** Interrupts the steps that hold up a failed attempt. Their jobs may need an answer from the next one. */
+  #yieldToFailure(): void {
+    const { job, settings, interrupt } = this.handler.execution;
+    const hasEnded = this.handler.hasThrown || interrupt !== undefined;
+    for (const { routine, canYield, released } of this.#blocked) {
+      if (routine === this.handler) continue;
+      const outerSteps = routine.lineage.slice(1, -1);
+      const repeatsNoCode = canYield && outerSteps.every(({ hasThrown }) => hasThrown);
+      const mayRestart = repeatsNoCode || settings.pauseMs !== undefined;
+      if (hasEnded && mayRestart && !job.holdsResources) {
+        released.abort();
+      } else if (hasEnded || outerSteps.some(({ hasThrown }) => hasThrown)) {
+        this.#warn(
+          'has met an error, but cannot start again until one of its steps has finished waiting for other jobs. If ' +
+            'those wait for its reply, set pauseAfter, and neither hold a claim or a slot nor give a step attempts ' +
+            'around that wait.',
+        );
+      }
+    }
+  }
+
   /** Interrupts the gathers that hold up an answered `receive`. Their jobs may be waiting for its reply. */
   async #yieldToMessages(): Promise<void> {
     const { execution, topics } = this.handler;
@@ -113,6 +136,7 @@ export class Pauser {
       if (caller === undefined) continue; // a `receive` cuts it off anyway
       if (wait.canYield && canNoteDeadline(wait) && !job.holdsResources && store.hasMessage(caller.topics)) {
         execution.pause(now());
+        execution.restart = new Restart('it has a message to receive');
         wait.released.abort();
       } else if (settings.pauseMs === undefined) {
         this.#warn(
