@@ -90,6 +90,29 @@ def test_a_timeout_counts_through_a_pause_however_late_the_lead_resumes(scene, m
         assert scene.job.result(HANG_SECONDS) == ("draft" if end == "in time" else None)
 
 
+def test_a_new_attempt_has_a_new_timeout(scene, memory_server):
+    async def lead():
+        scene.effects.append(runstate.context().attempt)
+        if scene.again and scene.first_time("outage"):
+            JOB.get().time_out(runstate.TimeoutError("the worker has died"))  # so that nothing is discarded
+        return await (await children.asend("draft")).aresult(timeout="1h")
+
+    children = scene.client.queue(f"{scene.name} children", lambda text: text)
+    leads = scene.start(lead, pause_after=0)
+    with serving(scene.client, queues=[leads]):
+        wait_until_paused(scene.job)
+    scene.again = True
+    memory_server.advance("70m")
+    with serving(scene.client, queues=[leads]):
+        wait_for(lambda: len(scene.effects) == 2)
+        memory_server.advance("11m")
+        wait_for(lambda: 2 in scene.effects)
+        wait_until_paused(scene.job)
+    with serving(scene.client):
+        assert scene.job.result(HANG_SECONDS) == "draft"
+    assert set(scene.effects) == {1, 2}
+
+
 @pytest.mark.parametrize("work", ["step", "sleep", "slots", "budget"])
 def test_other_work_and_held_resources_put_off_the_pause(scene, agents, memory_server, work, caplog):
     async def other():

@@ -196,7 +196,7 @@ class DurableCall:
     def _end_stuck_replay(self, awaited: Record, *, is_certain: bool) -> Exception:
         if any(each.children.restore() for each in self.routine.lineage()):
             return Restart("a late result did not fit its history")
-        replay, job_id = self.routine.replay, self.execution.job.delivery.message["taskId"]
+        replay, job_id = self.routine.replay, self.execution.job_id
         cause = explain(awaited, self.routine.unmatched, self._made)
         if self.blocking and in_a_loop() and not is_certain:
             cause += f" {BLOCKED_LOOP}"
@@ -284,7 +284,7 @@ class DurableCall:
             execution.restart = Restart("a pause had left one of its branches behind")
         elif is_late and any(each.topics for each in self.routine.lineage()):  # a pause for jobs wakes by itself
             report(
-                f"job {execution.job.delivery.message['taskId']} pauses for a message, so its parallel call of "
+                f"job {execution.job_id} pauses for a message, so its parallel call of "
                 f"{made.name!r} starts only at its next wake. After a wait, other branches continue only while they "
                 f"run steps, model calls or `once`, and for {execution.stall_seconds:g} s. Make each tool a step, "
                 "give each a thread or make it async, or raise replay_timeout=."
@@ -314,7 +314,7 @@ class DurableCall:
 
     def _report_failure(self, record: Record, level: int) -> None:
         """Log an error, which a framework may show only to the model."""
-        job_id, number = self.execution.job.delivery.message["taskId"], record.ends or record.number
+        job_id, number = self.execution.job_id, record.ends or record.number
         what = "the call of model" if record.kind == "model" else "step"
         error = shorten(failure_text(record.body), LOGGED_CHARACTERS)
         if record.ends and REDACTED in str(record.body):  # a header's name cannot prove that its value is no data
@@ -377,7 +377,7 @@ class DurableCall:
             if self.routine.waits[0] == OTHER_JOBS:
                 remedy = "With pause_after=, put long work beside a wait for a job into a step."
             report(
-                f"job {self.execution.job.delivery.message['taskId']} sleeps until its wait for "
+                f"job {self.execution.job_id} sleeps until its wait for "
                 f"{self.routine.waits[0]!r} ends, although the code around that wait has returned. Nothing wins a race "
                 f"against a wait. {remedy}"
             )

@@ -35,7 +35,7 @@ async def restart_after(call: DurableCall, error: BaseException, unread: Record)
     version whose code also fits its history.
     """
     execution = call.execution
-    task_id = execution.job.delivery.message["taskId"]
+    task_id = execution.job_id
     with call.store.lock:
         has_restarted = _restart_notes(call.routine) or call.store.history.trial(task_id)
     if has_restarted:
@@ -61,7 +61,7 @@ async def try_other_version(call: DurableCall) -> None:
 
 def report_unread(call: DurableCall, start: Record, unread: Record) -> None:
     """Warn that an early error has become the outcome of a step."""
-    job_id = call.execution.job.delivery.message["taskId"]
+    job_id = call.execution.job_id
     report(
         f"job {job_id}: {describe(start)} has failed before it came back to {describe(unread)}. It leaves its records "
         f"from there on unread, and any answer that it waited for. `runstate explain {job_id}` shows what it had done. "

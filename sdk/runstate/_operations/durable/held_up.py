@@ -35,7 +35,7 @@ class HoldUpWatch:
         must_end = (has_cause and execution.settings.pause_seconds is not None) or self._fails_anyway()
         remedy = "The job keeps its worker until it does. To end such attempts, set the queue's pause_after=."
         report(
-            f"job {execution.job.delivery.message['taskId']} was interrupted {execution.stall_seconds:g} s ago, but "
+            f"job {execution.job_id} was interrupted {execution.stall_seconds:g} s ago, but "
             "its code has not ended. A framework or a retry loop may have caught the interrupt, or may wait for the "
             f"interrupted call. {'The worker ends the attempt without it.' if must_end else remedy}"
         )

@@ -100,7 +100,7 @@ def next_try(execution: Execution) -> dict[str, Any] | None:
     """
     if execution.check == "result":
         return None
-    store, task_id, version = execution.store, execution.job.delivery.message["taskId"], execution.settings.version
+    store, task_id, version = execution.store, execution.job_id, execution.settings.version
     own, _ = store.history.versions(task_id, version)
     newest = store.history.newest_call()
     if newest is not None and newest.body.get("worker", 0) > version:

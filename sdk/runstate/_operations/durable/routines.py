@@ -337,7 +337,7 @@ class Routine:
         self.note_returned(*notes)
         if is_stalled:
             report(
-                f"job {self.execution.job.delivery.message['taskId']} has not repeated its waits for other jobs in "
+                f"job {self.execution.job_id} has not repeated its waits for other jobs in "
                 "their recorded order, so a race between them may end differently. Make the same calls at every "
                 "replay, and limit a wait with its own timeout=. If the handler is only slow, raise replay_timeout=."
             )

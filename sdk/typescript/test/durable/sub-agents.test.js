@@ -245,7 +245,6 @@ describe('a lead', { concurrency: true }, () => {
   const holds = (scene) => () => warned(scene, 'cannot pause, because its code holds');
   const OTHER_WORK = {
     step: (scene) => scene.work('search', 2000),
-    sleep: ({ rs }) => rs.sleep('nap', 2),
     slot: (scene) => scene.rs.slots('gpu', holds(scene), { max: 1 })(),
     budget: (scene) => scene.rs.budget('tools', holds(scene), { limit: '1', reserve: '0.0004' })(),
   };
@@ -259,6 +258,20 @@ describe('a lead', { concurrency: true }, () => {
       assert.deepEqual(scene.effects, ['done']);
     });
   }
+
+  test('pauses only after a parallel sleep', async (scene) => {
+    const { queue, ids } = subAgents(scene);
+    const options = { durable: true, pauseAfter: 0.5, lease: '10m' };
+    const nap = () => scene.rs.sleep('nap', '2m').then(() => scene.act('done'));
+    const later = scene.rs.queue('later leads', () => queue('slower'), options);
+    await serve(scene, () => Promise.all([queue('slow'), nap()]), options);
+    await eventually(() => ids.slow);
+    await reaches(await later.send('x'), 'delayed'); // so the first lead has had the time to pause too
+    assert.equal((await scene.job.status()).state, 'running');
+    await scene.server.advance(120);
+    await paused(scene);
+    assert.deepEqual(scene.effects, ['done']);
+  });
 
   test('keeps its attempt when its lease cannot be renewed', async (scene) => {
     const { queue, ids, released } = subAgents(scene);

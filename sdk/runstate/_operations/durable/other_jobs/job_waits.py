@@ -118,7 +118,7 @@ def prepare_postponement(execution: Execution) -> None:
     targets += [{"groupId": group_id, "keepOnly": True} for group_id in execution.kept_groups]
     if is_pausing and len(targets) > TARGETS_MAX:
         report_once(
-            f"job {execution.job.delivery.message['taskId']} pauses while it waits for {len(targets)} jobs, of which "
+            f"job {execution.job_id} pauses while it waits for {len(targets)} jobs, of which "
             f"only the first {TARGETS_MAX} can wake it. Use `gather` for so many.",
             ("too many targets", execution.job.delivery.queue_id),
         )
