@@ -20,6 +20,8 @@ from typing import Any
 from runstate._runtime import frame_leases
 from runstate._runtime.awaiters import BLOCKING_CALL_DEPTH, coroutines, is_in, module_of
 
+UNKNOWN_INTERNALS = (AttributeError, LookupError, RuntimeError, TypeError, ValueError)
+
 _ASYNC_PACKAGES = ("asyncio", "anyio", "contextlib")
 _SYNCHRONIZING = ("asyncio.locks", "asyncio.queues")
 
@@ -58,7 +60,7 @@ def takes_results_as_they_come(thread: threading.Thread) -> bool:
     return any(
         is_in(frame, "queue", "get")
         or is_in(frame, "concurrent.futures._base", "as_completed")
-        or (is_in(frame, "concurrent.futures._base", "wait") and frame.f_locals["return_when"] == FIRST_COMPLETED)
+        or (is_in(frame, "concurrent.futures._base", "wait") and frame.f_locals.get("return_when") == FIRST_COMPLETED)
         for frame in islice(frame_leases.stack(top), BLOCKING_CALL_DEPTH)
     )
 

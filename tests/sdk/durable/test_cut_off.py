@@ -157,7 +157,8 @@ def test_a_race_between_threads_belongs_in_a_step(client, name, agents, caplog, 
             return choose(calls)
 
     def lead(_):
-        return (step(decide) if in_step else decide)()
+        (step(decide) if in_step else decide)()
+        runstate.receive("ok", timeout=0)
 
     chooser = []
     jobs = [agents.queue.send(each) for each in ("slow", "slower")]

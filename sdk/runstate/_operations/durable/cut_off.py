@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+from contextlib import suppress
 from typing import Any
 
 from runstate._operations.durable.routines import Routine
@@ -27,9 +28,13 @@ async def warn_of_plain_code(routine: Routine) -> None:
     """Report the program's own work and timers, which a pause is about to cancel. Call it from the interrupted task."""
     execution = routine.execution
     is_sleeping = execution.resumes_at < math.inf and execution.restart is None and not routine.is_unwinding
-    if is_sleeping and routine.task is not None and routine.task.get_loop() is asyncio.get_running_loop():
+    root = routine.task
+    if not is_sleeping or routine.is_inspected or root is None or root.get_loop() is not asyncio.get_running_loop():
+        return
+    routine.is_inspected = True  # or each of a thousand parallel waits would look at all the others
+    with suppress(*joins.UNKNOWN_INTERNALS):
         # Another task does this, because only a suspended task shows what it waits for.
-        await asyncio.ensure_future(_inspect(routine, routine.task, asyncio.current_task()))
+        await asyncio.ensure_future(_inspect(routine, root, asyncio.current_task()))
 
 
 async def _inspect(routine: Routine, root: asyncio.Task[Any], interrupted: object) -> None:

@@ -247,6 +247,7 @@ class Routine:
         refusals: Those of budgets, for its own unrecorded calls.
         has_raised: Whether its function has raised an error of its own, and only its running steps are left.
         callers: The tasks and threads that have made its steps, waits and model calls.
+        is_inspected: Whether `cut_off` has looked at its tasks.
         has_branches: Whether a task or thread other than its runner has made a call in it.
         running: The unfinished steps and model calls in it at any depth, by the flag of their end, with their tasks.
         responses: The flags of its own responses that are still being read.
@@ -275,6 +276,7 @@ class Routine:
         self.refusals = Refusals()
         self.has_raised = False
         self.callers: WeakSet[Any] = WeakSet()
+        self.is_inspected = False
         self.has_branches = False
         self.waits: list[str] = []
         self.topics: list[str] = []
@@ -386,7 +388,11 @@ class Routine:
         if self.number == HANDLER:
             warn()
         else:
-            self._warnings[topic] = warn
+            self.warn_before_start(topic, warn)
+
+    def warn_before_start(self, topic: str, warn: Callable[[], None]) -> None:
+        """Warn if a step or a wait follows in the routine."""
+        self._warnings[topic] = warn
 
     def prepare_start(self) -> None:
         """Call this before a step or a wait runs in the routine. A replay must repeat all that has come before."""

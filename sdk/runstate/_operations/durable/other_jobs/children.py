@@ -63,7 +63,7 @@ async def ending_of(routine: Routine, child: Child, seconds: float, *, blocking:
     call = DurableCall(routine, blocking=blocking)
     task = await call.guard(_ResultCall(call, child, seconds).run(), busy=False)
     if blocking and _is_race_between_threads(routine):
-        routine.warn_if_replayed("race", partial(_warn_of_race, routine))
+        routine.warn_before_start("race", partial(_warn_of_race, routine))
     return task
 
 
