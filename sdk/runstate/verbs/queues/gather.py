@@ -14,6 +14,8 @@ from itertools import accumulate
 from typing import Any
 
 from runstate._operations.durable.other_jobs import job_waits
+from runstate._operations.durable.routines import JobWait
+from runstate._operations.durable.rules import STARTS
 from runstate._operations.job_context import JOB, job_in
 from runstate._runtime.loop import run_async, running_loop
 from runstate._values import payloads
@@ -142,6 +144,11 @@ class GatherCall:
                     evaluated.pop().result()
                 with job_waits.evaluating(self.group.wait):
                     await self.tally.report_progress()
+        except DeadlinePassedError:
+            # An error before the last recorded call of `accept` would restart the job, with a new timeout.
+            while (running := [task for task in evaluating if not task.done()]) and _is_replaying(self.group.wait):
+                await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED)
+            raise
         finally:
             unfinished: list[asyncio.Future[Any]] = [*reading, *evaluating]
             for task in unfinished:
@@ -183,6 +190,16 @@ class GatherCall:
             self._failed[job["id"]] = job["taskKey"]
         if not good:
             self._min_ended = min(self._min_ended + 1, len(self._input_indexes))
+
+
+def _is_replaying(wait: JobWait | None) -> bool:
+    """Return whether the callbacks have recorded calls left to repeat, of which none can still wait for something."""
+    assert wait is not None
+    routine = wait.routine
+    store = routine.execution.store
+    with store.lock:
+        starts = [each for each in store.history.records_in(routine.number) if each.kind in STARTS]
+        return routine.replay.awaited is not None and all(map(store.history.outcome_of, starts))
 
 
 def _fewest_jobs(input_indexes: Iterable[Sequence[int]], need: int) -> int:

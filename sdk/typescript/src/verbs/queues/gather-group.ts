@@ -145,8 +145,11 @@ export class GatherGroup {
     });
   }
 
-  /** Yields the latest generation of each member, in the order of their ends. Throws `StoppedError` if the run ends. */
-  async *ended(): AsyncGenerator<Ended, void> {
+  /**
+   * Yields the latest generation of each member, in the order of their ends, and those of one read together. Throws
+   * `StoppedError` if the run ends.
+   */
+  async *ended(): AsyncGenerator<Ended[], void> {
     while (this.#pending.size > 0) {
       const ended: Ended[] = [];
       do {
@@ -163,8 +166,8 @@ export class GatherGroup {
       if (cancelled.length > 0) await this.#throwIfRunEnded();
       const heldBack = new Set(ended.filter(([task]) => this.#canReopen(task)));
       for (const [task] of cancelled) task.outcomeReason = UNNEEDED;
-      yield* ended.filter((each) => !heldBack.has(each)).sort(([a], [b]) => byEnd(a, b));
-      yield* await this.#reopen([...heldBack]);
+      yield ended.filter((each) => !heldBack.has(each)).sort(([a], [b]) => byEnd(a, b));
+      yield await this.#reopen([...heldBack]);
     }
   }
 

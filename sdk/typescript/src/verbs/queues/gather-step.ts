@@ -11,6 +11,7 @@ import { runStep, type Step } from '../../operations/durable/flows.js';
 import { withJobWait } from '../../operations/durable/other-jobs/job-waits.js';
 import { interruptible, regions } from '../../operations/durable/regions.js';
 import { type JobWait, type Routine, routines } from '../../operations/durable/routines.js';
+import { isStart } from '../../operations/durable/rules.js';
 import { retryTransient } from '../../operations/long-poll.js';
 import type { Task } from '../../operations/tasks.js';
 import type { Space } from '../../session/space.js';
@@ -90,6 +91,25 @@ export async function gatherAsStep(call: GatherCall): Promise<unknown[]> {
     if (Array.isArray(recorded)) return recorded.map(decode);
     return (await regions.getStore()!.track(resolve(routine, call, recorded, isImported))).map(decode);
   });
+}
+
+/** Returns whether the callbacks have recorded calls left to repeat, of which none can still wait for something. */
+export function isReplaying({ routine }: JobWait): boolean {
+  if (routine.replay.awaited === undefined) return false;
+  const { history } = routine.execution.store;
+  return history.recordsIn(routine.number).every((record) => !isStart(record) || history.outcomeOf(record));
+}
+
+/** Returns when the callbacks of a resumed call made their last recorded call before its first pause, or `-Infinity`. */
+export async function lastCallBeforePause({ routine, name }: JobWait, signal: AbortSignal): Promise<number> {
+  const { job, store } = routine.execution;
+  const records = store.history.recordsIn(routine.number);
+  const pause = records.findIndex(({ body }) => body.deadline === name);
+  const call = records.findLast(({ body }, index) => index < pause && body.key !== undefined);
+  if (call === undefined) return -Infinity;
+  const request = { params: { taskId: job.taskId! }, query: { number: call.number }, signal };
+  const page = await retryTransient(job.space, () => job.space.call('GET /tasks/{taskId}/steps', request), { signal });
+  return Date.parse(page.records[0]!.at);
 }
 
 async function resolve(routine: Routine, call: GatherCall, reference: Reference, isImported: boolean): Promise<Item[]> {

@@ -19,7 +19,8 @@ import { isOwnSignal } from '../context.js';
 import { type Address, jobResult, taskFailed, TaskFailedError } from '../jobs.js';
 import type { Run } from '../runs.js';
 import { GatherGroup, type GroupPlan, type Member, type Outcome } from './gather-group.js';
-import { type Collected, gatherAsStep } from './gather-step.js';
+import { type Collected, gatherAsStep, isReplaying, lastCallBeforePause } from './gather-step.js';
+import { endTime } from './named-group.js';
 import { checkPriority, type JobSettings } from './options.js';
 
 export interface GatherOptions<I = unknown, R = unknown> extends Abortable {
@@ -194,10 +195,7 @@ class Tally {
     private readonly signal: AbortSignal,
   ) {}
 
-  /**
-   * Returns the value of `gather`. A slow `accept` delays neither polling nor other results, except in a named call with
-   * a numeric `need`: that evaluates one job at a time, so that a later call chooses the same results.
-   */
+  /** Returns the value of `gather`. */
   async collect(): Promise<unknown[]> {
     while (this.#counting) {
       await this.#countUntilDecided();
@@ -217,18 +215,43 @@ class Tally {
     return [...this.#accepted.keys()].slice(0, this.need).sort((a, b) => a - b);
   }
 
+  /**
+   * Returns the time up to which ended jobs are evaluated in parallel, so that a slow `accept` delays no other result.
+   *
+   * With a numeric `need`, a named call evaluates one job at a time, so that a later call chooses the same results. So
+   * does a call that has resumed with a deadline, because the jobs that ended in time must count first. Its replay still
+   * overlaps the evaluations from before the pause, or it could not repeat their recorded order.
+   */
+  async #parallelUntil(): Promise<number> {
+    const { wait } = this.plan;
+    if (this.need === undefined) return Infinity;
+    if (this.options.name !== undefined) return -Infinity;
+    return wait?.isResumed ? lastCallBeforePause(wait, this.signal) : Infinity;
+  }
+
   async #countUntilDecided(): Promise<void> {
     const { wait, timeOut } = this.plan;
-    const inOrder = (this.options.name !== undefined || wait?.isResumed) && this.need !== undefined;
+    const parallelUntil = await this.#parallelUntil();
+    const evaluations: Promise<unknown>[] = [];
+    const isOver = (): boolean => !this.#counting || this.signal.aborted;
+    // A timeout before the last recorded call of `accept` would restart the job, with a new deadline.
+    const finishReplay = async (): Promise<void> => {
+      while (evaluations.length > 0 && wait?.isResumed && isReplaying(wait)) await evaluations.shift();
+    };
     await new Promise<void>((resolve, reject) => {
       const follow = async (): Promise<void> => {
-        for await (const [job, member] of this.group.ended()) {
-          if (isLate(wait, job)) return timeOut();
-          if (job.state !== 'SUCCEEDED') this.#failed.set(job.id, member);
-          const counted = evaluating(wait, this.#count(job, member.indexes)).then(() => this.#counting || resolve());
-          if (inOrder) await counted;
-          else counted.catch(reject);
-          if (!this.#counting || this.signal.aborted) return;
+        for await (const ended of this.group.ended()) {
+          for (const [job, member] of ended) {
+            if (endTime(job) > parallelUntil) await Promise.all(evaluations.splice(0));
+            if (isOver()) return;
+            if (isLate(wait, job)) return finishReplay().then(timeOut);
+            if (job.state !== 'SUCCEEDED') this.#failed.set(job.id, member);
+            const counted = evaluating(wait, this.#count(job, member.indexes)).then(() => this.#counting || resolve());
+            counted.catch(reject);
+            evaluations.push(counted);
+          }
+          await (parallelUntil < Infinity ? Promise.all(evaluations.splice(0)) : finishReplay());
+          if (isOver()) return;
         }
       };
       follow().catch(reject);

@@ -56,8 +56,12 @@ function fingerprint(jobs: readonly JobRequest[]): string {
   return createHash('sha256').update(keys.join('\n')).digest('hex');
 }
 
-/** Orders jobs by their end, then by ID. A cancellation that the cluster has not recorded yet comes last. */
+/** Returns when a job has ended. A cancellation that the cluster has not recorded yet comes last. */
+export function endTime({ endedAt }: Task): number {
+  return endedAt === undefined ? Number.MAX_SAFE_INTEGER : Date.parse(endedAt);
+}
+
+/** Orders jobs by their end, then by ID. */
 export function byEnd(a: Task, b: Task): number {
-  const end = ({ endedAt }: Task): number => (endedAt === undefined ? Number.MAX_SAFE_INTEGER : Date.parse(endedAt));
-  return end(a) - end(b) || (a.id < b.id ? -1 : 1);
+  return endTime(a) - endTime(b) || (a.id < b.id ? -1 : 1);
 }
