@@ -5,7 +5,8 @@ import pytest
 import runstate
 from chaos.harness.waiting import HANG_SECONDS
 from runstate import NonRetryableError, TaskFailedError
-from tests.sdk.durable.scene import PATIENT, until, wait_for
+from runstate.testing import server
+from tests.sdk.durable.scene import PATIENT, Agents, Scene, until, wait_for
 from tests.sdk.durable.test_pauses import short_timers as short_timers
 from tests.sdk.support.workers import serving
 
@@ -156,3 +157,101 @@ def test_a_lead_can_choose_to_go_on_without_refused_members(scene, fail_at_cap, 
 def test_a_lead_that_fails_at_a_cap_omits_other_failures(scene, agents):
     agents.failing.add("bug")
     assert scene.run(lambda: agents.queue.agather(["bug", "draft"]), fail_at_cap=True) == ["draft"]
+
+
+# ---------------------------------------------------------------------- a retry of a member
+
+NOT_DURABLE = {"durable": False, "replay_timeout": None}
+
+
+def first_result(scene, agents):
+    return agents.queue.agather(["bug", "slow"], need=1, progress=lambda *_: scene.effects.append("ended"))
+
+
+def retry_the_failure(agents):
+    [failure] = wait_for(agents.queue.failed)
+    agents.failing.clear()
+    failure.job.retry()
+
+
+@pytest.mark.parametrize(
+    "options", [NOT_DURABLE, {}, {"pause_after": 0}], ids=["not durable", "keeps its worker", "paused"]
+)
+def test_a_need_counts_a_member_that_is_retried(scene, agents, options):
+    def lead():
+        return agents.queue.agather(["fast", "bug", "slow"], need=2, progress=lambda done, _: seen.append(done))
+
+    seen = []
+    agents.failing.add("bug")
+    scene.start(lead, attempts=1, **options)
+    with serving(scene.client, shutdown_timeout=0):
+        wait_for(lambda: 2 in seen)
+        if "pause_after" in options:
+            wait_until(scene.job, "delayed")
+        retry_the_failure(agents)
+        assert scene.job.result(HANG_SECONDS) == ["fast", "bug"]
+    assert agents.started.count("fast") == 1
+
+
+@pytest.mark.parametrize("options", [NOT_DURABLE, {}], ids=["not durable", "durable"])
+def test_a_member_that_is_retried_during_the_last_judgement_counts(scene, agents, options):
+    async def accept(draft, _):
+        scene.effects.append(draft)
+        await until(lambda: scene.again)
+        return draft == "bug"
+
+    agents.failing.add("bug")
+    scene.start(lambda: agents.queue.agather(["bug", "slow"], need=1, accept=accept), attempts=1, **options)
+    with serving(scene.client):
+        wait_for(agents.queue.failed)
+        agents.released.add("slow")
+        wait_for(lambda: scene.effects)
+        retry_the_failure(agents)
+        scene.again = True
+        assert scene.job.result(HANG_SECONDS) == ["bug"]
+
+
+def test_a_member_that_fails_again_lets_its_lead_sleep(scene, agents):
+    agents.failing.add("bug")
+    scene.start(lambda: first_result(scene, agents), pause_after=0)
+    with serving(scene.client, shutdown_timeout=0):
+        wait_for(lambda: scene.effects)
+        wait_until(scene.job, "delayed")
+        agents.queue.retry_failed()
+        wait_for(lambda: len(scene.effects) == 2)
+        wait_until(scene.job, "delayed")
+        retry_the_failure(agents)
+        assert scene.job.result(HANG_SECONDS) == ["bug"]
+    assert len(scene.effects) == 3
+
+
+def test_a_need_pauses_with_a_failed_member_at_level_6(name):
+    with server(feature_level=6) as cluster:
+        scene = Scene(cluster.client(run=name), name)
+        agents = Agents(scene.client, name)
+        agents.failing.add("bug")
+        scene.start(lambda: first_result(scene, agents), pause_after=0)
+        with serving(scene.client):
+            wait_for(lambda: scene.effects)
+            wait_until(scene.job, "delayed")
+            agents.released.add("slow")
+            assert scene.job.result(HANG_SECONDS) == ["slow"]
+
+
+def test_a_paused_lead_counts_all_resumed_members_and_replays_for_few(scene):
+    members = scene.client.queue(f"{scene.name} members", lambda _: runstate.receive("sign-off"), durable=True)
+    scene.start(lambda: scene.effects.append("start") or members.agather(range(3)), pause_after=0)
+    with serving(scene.client):
+        wait_for(lambda: len(members.waiting()) == 3)
+        wait_until(scene.job, "delayed")
+        scene.job.cancel()
+        wait_for(lambda: not members.waiting())
+        scene.job.retry()
+        wait_until(scene.job, "delayed")
+        assert scene.job.status().waits_for.jobs == 3
+        wait_for(lambda: len(members.waiting()) == 3)
+        for job in sorted((each.job for each in members.waiting()), key=lambda job: job.id, reverse=True):
+            job.send("sign-off", True)
+            job.result(HANG_SECONDS)
+        assert scene.job.result(HANG_SECONDS) == [True] * 3
+    assert len(scene.effects) == 3

@@ -83,9 +83,8 @@ class GatherCall:
                 await run_async(self.group.submit(*self._plan(tasks)))
             while not tally.is_decided:
                 await self._evaluate_all(until)
-                if tally.need is None and self._failed:
-                    for job_id in await run_async(self.group.follow_retried(list(self._failed))):
-                        tally.reopen(self._input_indexes[self._failed.pop(job_id)])
+                if tally.need is None:
+                    await self._follow_retried()
         finally:
             if self.group.name is None or (tally.is_decided and tally.need is not None):
                 await run_async(self.group.close(self._verdicts, missed=tally.is_missed), shield=True)
@@ -107,7 +106,22 @@ class GatherCall:
         return [tasks[indexes[0]] for indexes in by_key.values()], threshold
 
     async def _next_ended(self, until: float) -> list[Task]:
-        return await run_async(self.group.next_ended(self._min_ended, until - asyncio.get_running_loop().time()))
+        min_ended = min(self._min_ended, len(self._input_indexes))
+        ended = await run_async(self.group.next_ended(min_ended, until - asyncio.get_running_loop().time()))
+        self._forget_retried()
+        return ended
+
+    async def _follow_retried(self) -> None:
+        """Look for retries of the failed jobs, before their failures decide the call."""
+        if self._failed:
+            await run_async(self.group.follow_retried(list(self._failed)))
+            self._forget_retried()
+
+    def _forget_retried(self) -> None:
+        """Take the failures of the jobs that have been retried out of the tally."""
+        for job_id in self.group.retried.intersection(self._failed):
+            self.tally.reopen(self._input_indexes[self._failed.pop(job_id)])
+            self._min_ended -= 1
 
     async def _evaluate_all(self, until: float) -> None:
         reading: set[asyncio.Future[list[Task]]] = set()
@@ -176,6 +190,8 @@ class GatherCall:
                 rejected = TaskFailedError("accept= rejected the result", job_id=job["id"], reason="not_accepted")
                 rejected.job = Job(space, job["id"], job["mailboxId"], self._codecs)
                 rejected.input = input
+                if self.tally.would_miss(indexes):
+                    await self._follow_retried()
                 self.tally.reject(indexes, rejected)
             if self.tally.need is not None:  # otherwise the group is finalized without verdicts
                 self._verdicts[job["id"]] = good
@@ -186,10 +202,14 @@ class GatherCall:
             if not isinstance(error, TaskFailedError):
                 raise error  # the run has ended
             error.input = input
+            if self.tally.would_miss(indexes):
+                await self._follow_retried()
+            if job["id"] in self.group.retried:  # during this evaluation
+                return
             self.tally.fail(indexes, error)
             self._failed[job["id"]] = job["taskKey"]
         if not good:
-            self._min_ended = min(self._min_ended + 1, len(self._input_indexes))
+            self._min_ended += 1
 
 
 def _is_replaying(wait: JobWait | None) -> bool:

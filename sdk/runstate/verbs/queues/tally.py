@@ -77,6 +77,10 @@ class Tally:
         """Whether a numeric `need` can no longer be reached."""
         return self.need is not None and len(self._results) + self._open < self.need
 
+    def would_miss(self, indexes: Sequence[int]) -> bool:
+        """Return whether a numeric `need` would be missed without these inputs."""
+        return self.need is not None and len(self._results) + self._open - len(indexes) < self.need
+
     @property
     def is_decided(self) -> bool:
         """Whether further outcomes cannot change what the call returns or raises."""

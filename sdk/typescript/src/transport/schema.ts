@@ -131,6 +131,7 @@ export interface components {
             minEnded?: number | null;
             suspected?: boolean;
             keepOnly?: boolean;
+            followedTaskIds?: string[] | null;
         };
         BarrierView: {
             id: string;

@@ -3,7 +3,7 @@
 import assert from 'node:assert/strict';
 import { describe } from 'node:test';
 import { context, NonRetryableError, receive, TaskFailedError } from 'runstate-cluster-sdk';
-import { eventually, HANG_SECONDS } from '../support/server.js';
+import { aborted, deferred, eventually, HANG_SECONDS } from '../support/server.js';
 import { useTimings } from '../support/timings.js';
 import { test } from './scene.js';
 
@@ -141,4 +141,78 @@ describe('a lead with failAtCap', { concurrency: true }, () => {
     const analyst = Object.assign(defineAnalyst(scene), { bug: 'fails' });
     assert.deepEqual(await scene.run(() => analyst.queue.gather(['bug']), { failAtCap: true }), []);
   });
+});
+
+describe('a gather with a numeric need', { concurrency: true }, () => {
+  /** Defines sources that return their names. `bug` fails until it is fixed, and `slow` runs until it is cancelled. */
+  function defineSources({ rs }) {
+    let isFixed = false;
+    const handle = async (name) => {
+      if (name === 'bug' && !isFixed) throw new NonRetryableError('a bug');
+      if (name === 'slow') await aborted(context().signal);
+      return name;
+    };
+    const queue = rs.queue('sources', handle, { concurrency: 3 });
+    return { queue, fix: () => ((isFixed = true), queue.retryFailed()) };
+  }
+
+  for (const [lead, options] of Object.entries({
+    'is not durable': { durable: false },
+    'keeps its worker': {},
+    'is paused': { pauseAfter: 0 },
+  })) {
+    test(`counts a retried member while its lead ${lead}`, async (scene) => {
+      const { queue, fix } = defineSources(scene);
+      const progress = (done) => scene.effects.push(done);
+      await serve(scene, () => queue.gather(['fast', 'bug', 'slow'], { need: 2, progress }), {
+        attempts: 1,
+        ...options,
+      });
+      await eventually(() => scene.effects.includes(2));
+      if ('pauseAfter' in options) await reaches(scene.job, 'delayed');
+      await fix();
+      assert.deepEqual(await result(scene), ['fast', 'bug']);
+    });
+  }
+
+  for (const name of [undefined, 'drafts']) {
+    test(`counts a member that is retried during the last judgement, ${name ? 'with' : 'without'} a name`, async (scene) => {
+      const { queue, fix } = defineSources(scene);
+      const hasFailed = deferred();
+      const accept = async (draft) => {
+        if (draft === 'bug') return true;
+        if (name === undefined) await hasFailed.promise;
+        await eventually(async () => (await queue.failed()).length);
+        await fix();
+        return false;
+      };
+      const options = { name, need: 1, accept, progress: () => hasFailed.resolve() };
+      await serve(scene, () => queue.gather(['bug', 'fast'], options), { attempts: 1 });
+      assert.deepEqual(await result(scene), ['bug']);
+    });
+  }
+
+  test('lets its lead sleep after a member has failed again', async (scene) => {
+    const { queue, fix } = defineSources(scene);
+    const progress = () => scene.effects.push('ended');
+    await serve(scene, () => queue.gather(['bug', 'slow'], { need: 1, progress }), { pauseAfter: 0 });
+    for (const retry of [() => queue.retryFailed(), fix]) {
+      await eventually(() => scene.effects.length === (retry === fix ? 2 : 1));
+      await reaches(scene.job, 'delayed');
+      await retry();
+    }
+    assert.deepEqual([await result(scene), scene.effects.length], [['bug'], 3]);
+  });
+});
+
+test('a paused lead counts all resumed members', async (scene) => {
+  const members = scene.rs.queue('members', () => receive('sign-off'), { durable: true });
+  await serve(scene, () => members.gather([1, 2, 3]), { pauseAfter: 0 });
+  await reaches(scene.job, 'delayed');
+  await eventually(async () => (await members.waiting()).length === 3);
+  await scene.job.cancel();
+  await eventually(async () => (await members.waiting()).length === 0);
+  await scene.job.retry();
+  await reaches(scene.job, 'delayed');
+  assert.equal((await scene.job.status()).waitsFor.jobs, 3);
 });

@@ -113,7 +113,7 @@ def _expand_task(view: View, node: Node, *, suspected: bool) -> Needs:
 
 
 def _target_of(wait: JobWait) -> Node:
-    min_ended = 0 if wait.wakes_at is None or wait.wakes_at == ENDED else wait.wakes_at
+    min_ended = 0 if wait.wakes_at is None or wait.wakes_at >= ENDED else wait.wakes_at
     return Target(GROUP if wait.is_group else TASK, wait.target_id, count=min_ended)
 
 

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from itertools import islice
 from typing import Annotated, NamedTuple
 
-from msgspec import Meta
+from msgspec import UNSET, Meta
 
 from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.core.declarations import Audit, operation
@@ -12,7 +13,7 @@ from runstate_statemachine.primitives.groups import members
 from runstate_statemachine.primitives.groups import state as groups
 from runstate_statemachine.primitives.groups.handlers import MemberCount
 from runstate_statemachine.primitives.job_waits import state as job_waits
-from runstate_statemachine.primitives.job_waits.state import ENDED, WAITS_MAX, JobWait
+from runstate_statemachine.primitives.job_waits.state import ENDED, RETRIED, WAITS_MAX, JobWait
 from runstate_statemachine.primitives.queues import deliveries, lifecycle, message_handlers
 from runstate_statemachine.primitives.queues.lifecycle import TASK_END_GROUP_EVENTS
 from runstate_statemachine.primitives.queues.message_handlers import RELEASE_EVENTS, MessageSettled
@@ -30,6 +31,10 @@ class AwaitedTarget(Request, frozen=True):
     min_ended: Annotated[MemberCount, Meta(description="With `groupId`: how many members must end.")] | None = None
     suspected: Annotated[bool, Meta(description="The task may be able to continue without this target.")] = False
     keep_only: Annotated[bool, Meta(description="Keep the target's results, but do not wake the task.")] = False
+    followed_task_ids: (
+        Annotated[list[Id], Meta(max_length=WAITS_MAX, description="Further tasks to keep. Only a retry of one wakes.")]
+        | None
+    ) = None
 
 
 class PostponeMessage(Request, frozen=True):
@@ -61,7 +66,7 @@ class _Target(NamedTuple):
         *TASK_END_GROUP_EVENTS,
     ),
     since=3,
-    later_fields={"waits": 6},
+    later_fields={"waits": 6, "waits.followedTaskIds": 7},
 )
 def postpone(context: Context, request: PostponeMessage) -> MessageSettled:
     """Return a message or task to its queue for `delayMs`, without using an attempt.
@@ -72,6 +77,9 @@ def postpone(context: Context, request: PostponeMessage) -> MessageSettled:
     A task's delay also ends when one of its `waits` does: a task ends, or a group is finalized or has `minEnded` ended
     members. There is no delay if that has already happened, or if the target does not exist. The targets and their
     results are kept until the task ends or passes another list.
+
+    From feature level 7, the delay also ends when one of the `followedTaskIds` is retried, but not when it ends. Those
+    that are unfinished appear in the task's `waitsFor`. Only the first 256 of all waits together count.
     """
     later = () if request.waits is None else (request.waits,)  # the digests of earlier levels must not change
     digest = message_handlers.request_digest("postpone", request.delay_ms, *later)
@@ -92,13 +100,20 @@ def _store_waits(context: Context, parent: Message, items: list[AwaitedTarget]) 
     context.search(job_waits.count(context, parent.id))
     waits = []
     is_ready = False
-    for position, item in enumerate(items):
+    followed = (
+        AwaitedTarget(task_id=task_id, suspected=True, keep_only=item.keep_only)
+        for item in items
+        for task_id in item.followed_task_ids or ()
+    )
+    for position, item in enumerate([*items, *islice(followed, WAITS_MAX)]):
         if (item.task_id is None) == (item.group_id is None) or (item.task_id and item.min_ended):
             raise ApiError(VALIDATION_FAILED, "waits: each needs either taskId, or groupId with an optional minEnded")
         target = _find_target(context, item)
         context.search(1 if target is None else len(target.keeps))
-        wakes_at = item.min_ended or ENDED
-        is_over = target is None or target.progress >= wakes_at
+        is_followed = position >= len(items)
+        wakes_at = RETRIED if is_followed else item.min_ended or ENDED
+        # A followed task that is gone can never be retried, so a wake for it would recur at every postponement.
+        is_over = not is_followed if target is None else target.progress >= wakes_at
         is_ready |= is_over and not item.keep_only
         if target is not None:
             wait = JobWait(
@@ -122,6 +137,8 @@ def _find_target(view: View, item: AwaitedTarget) -> _Target | None:
         if item.task_id is not None:
             task = lifecycle.find_task(view, item.task_id)
             progress = 0 if effective_status(view, task).state in UNSETTLED else ENDED
+            if task.retried_as is not UNSET:
+                progress = RETRIED
             return _Target(task.id, progress, (task.origin_id or task.task_id, *task.path))
         group = groups.find(view, item.group_id or "")
         gate = runs.find(view, group.scope_id)

@@ -13,8 +13,9 @@ from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.schema.types import Record
 from runstate_statemachine.store.tables import Counts, Ordered, Table, group_and_order
 
-WAITS_MAX = 256  # per parent
+WAITS_MAX = 256  # per parent, which can follow as many further tasks
 ENDED = 1 << 31  # the progress of a target that has ended; until then, a group's progress counts its ended members
+RETRIED = ENDED + 1  # the progress of a task that has a successor, from feature level 7
 
 
 class JobWait(Record, frozen=True):

@@ -32,6 +32,7 @@ from msgspec import UNSET
 from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.core.declarations import event_types
 from runstate_statemachine.primitives.histories import state as histories
+from runstate_statemachine.primitives.job_waits.state import RETRIED
 from runstate_statemachine.primitives.queues import backlog, dispatch, lifecycle
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
 from runstate_statemachine.primitives.queues.message_handlers import RUN_END_TEXTS
@@ -49,7 +50,7 @@ from runstate_statemachine.primitives.queues.records import (
 )
 from runstate_statemachine.primitives.queues.resources import NO_REQUIREMENTS, ResourceRequirements, without_deleted
 from runstate_statemachine.primitives.queues.state import QUEUES
-from runstate_statemachine.primitives.tasks import options, submission, task_histories
+from runstate_statemachine.primitives.tasks import options, submission, task_histories, waking
 from runstate_statemachine.primitives.tasks.views import state_of
 from runstate_statemachine.primitives.work_limits.state import LIMITS
 from runstate_statemachine.runs import state as runs
@@ -244,6 +245,8 @@ def _link(context: Context, old: Message, successor_id: str, run: Run, generatio
     context.rows(MESSAGES).put(msgspec.structs.replace(old, retried_as=successor_id, key_released=released))
     facts = event_subject(old) | {"retriedAs": task_id_of(successor_id), "generation": generation}
     context.emit_payload("task.resubmitted", ("task", old.task_id), old.scope_id, facts)
+    if context.feature_level >= 7:
+        waking.note_progress(context, old.id, old.space, RETRIED)
 
 
 def _successor(view: View, task: Message, successor_id: str) -> Message:

@@ -24,7 +24,7 @@ class Progress(Record, frozen=True):
     """How far a task or group has come, until the sweep has processed the waits that this concerns.
 
     Attributes:
-        reached: The number of a group's ended members, or `ENDED`.
+        reached: The number of a group's ended members, `ENDED` or `RETRIED`.
         at_ms: The lease time of the next step.
     """
 

@@ -11,7 +11,7 @@ import { AuthError, ConflictError, CursorExpiredError, NotFoundError, StoppedErr
 import { createOrUndo, sendWithRetries } from '../../operations/background-retry.js';
 import type { TraceFields } from '../../operations/consuming/tracing.js';
 import type { WaitTarget } from '../../operations/deadlocks/reports.js';
-import { block } from '../../operations/durable/other-jobs/job-waits.js';
+import { block, TARGETS_MAX } from '../../operations/durable/other-jobs/job-waits.js';
 import type { JobWait, Target } from '../../operations/durable/routines.js';
 import { callingJob, currentJob, type JobContext } from '../../operations/job-context.js';
 import { HOLD_MS, retryTransient } from '../../operations/long-poll.js';
@@ -79,6 +79,10 @@ export class GatherGroup {
   id = '';
   /** The number of jobs that failed or were rejected. */
   unusableJobs = 0;
+  /** The jobs that ended without a result, by ID, until they are retried. The caller adds them as it counts them. */
+  readonly failed = new Map<string, Member>();
+  /** Called when a job of `failed` is replaced by its successor. */
+  onRetried: (member: Member) => void = () => {};
   readonly #space: Space;
   readonly #plan: GroupPlan;
   readonly #signal: AbortSignal;
@@ -188,19 +192,36 @@ export class GatherGroup {
     const others = outside.map((taskId) => ({ taskId }));
     const unfinished = this.#pending.size - others.length;
     const group = { groupId: this.id, keepOnly: unfinished === 0 };
-    if (threshold === undefined) return unfinished > 0 ? [group] : [group, others[0]!]; // all must end anyway
+    if (threshold === undefined) {
+      return this.#followingAlso(unfinished > 0 ? [group] : [group, others[0]!], outside); // all must end anyway
+    }
     const nextEnd = members.length - unfinished + 1;
     const minEnded = this.#successors.size > 0 ? nextEnd : Math.max(nextEnd, threshold + this.unusableJobs);
-    return [{ ...group, minEnded: Math.min(minEnded, members.length) }, ...others];
+    const alternatives = [{ ...group, minEnded: Math.min(minEnded, members.length) }, ...others];
+    return this.#followingAlso(alternatives, [...this.failed.keys()]);
   }
 
-  /** Makes the successors of failed jobs pending, and returns the IDs of the jobs that have one. */
-  async followRetried(failed: ReadonlyMap<string, Member>): Promise<string[]> {
-    if (!this.#plan.incremental && this.#successors.size === 0 && !this.#retriedAt) return []; // all have just been read
-    for (const id of failed.keys()) this.#unread.add(id);
-    const retried = (await this.#readUnread(true)).filter(({ retriedAs }) => retriedAs !== undefined);
-    for (const { id, retriedAs } of retried) this.#replace(failed.get(id)!, retriedAs!);
-    return retried.map(({ id }) => id);
+  /** Adds the jobs that the cluster must keep and show, and whose retry ends the pause, to the last target. */
+  #followingAlso(targets: Target[], ids: string[]): Target[] {
+    if (ids.length === 0 || this.#level < 7) return targets;
+    return [...targets.slice(0, -1), { ...targets.at(-1), followedTaskIds: ids.slice(0, TARGETS_MAX) }];
+  }
+
+  /** Makes the successors of failed jobs pending. */
+  async followRetried(ids: Iterable<string> = this.failed.keys()): Promise<void> {
+    if (!this.#plan.incremental && this.#successors.size === 0 && !this.#retriedAt) return; // all have just been read
+    for (const { id, retriedAs } of await this.#readTasks(ids, true)) {
+      const member = this.failed.get(id);
+      if (member === undefined || retriedAs === undefined) continue;
+      this.failed.delete(id);
+      this.#replace(member, retriedAs);
+      this.onRetried(member);
+    }
+  }
+
+  /** Whether a retry matters at once. A call that needs all jobs looks for retries when the others have ended. */
+  get #watchesRetries(): boolean {
+    return this.#plan.threshold !== undefined && this.failed.size > 0 && this.#level >= 2;
   }
 
   /** Returns a job with its stack trace, which events and lists omit. */
@@ -299,7 +320,10 @@ export class GatherGroup {
   async #nextTasks(): Promise<Task[]> {
     const watches = this.#canWatch && (this.#plan.incremental || this.#retriedIn !== undefined);
     const included = this.#unread.size > 0 ? [] : await (watches ? this.#watch() : this.#poll());
-    return included.concat(await this.#readUnread());
+    const unread = [...this.#unread];
+    this.#unread.clear();
+    await this.followRetried(unread.filter((id) => this.failed.has(id)));
+    return included.concat(await this.#readTasks(unread.filter((id) => this.#pending.has(id))));
   }
 
   /** Returns the tasks that the response includes, and marks the others that may have ended as unread. */
@@ -308,7 +332,7 @@ export class GatherGroup {
     const holdMs = cursor === undefined ? 0 : HOLD_MS;
     const query = {
       scopeId: retriedIn ?? this.#scopeId,
-      types: EVENT_TYPES,
+      types: this.#watchesRetries ? `${EVENT_TYPES},task.resubmitted` : EVENT_TYPES,
       limit: 1000,
       waitSeconds: holdMs / 1000,
       cursor,
@@ -319,10 +343,11 @@ export class GatherGroup {
       const { events, nextCursor } = await this.#read('GET /watch', { query }, holdMs);
       this.#cursor = nextCursor;
       if (cursor === undefined) this.#markAllUnread();
-      for (const { aggregate, payload, task } of events) {
+      for (const { aggregate, type, payload, task } of events) {
         if (aggregate.id === this.id && (payload as { reason?: string }).reason === RUN_ENDED)
           await this.#throwIfRunEnded();
-        if (task !== undefined) included.push(task);
+        if (type === 'task.resubmitted' && this.failed.has(aggregate.id)) this.#unread.add(aggregate.id);
+        else if (task !== undefined) included.push(task);
         else if (this.#pending.has(aggregate.id)) this.#unread.add(aggregate.id);
       }
     } catch (error) {
@@ -354,14 +379,15 @@ export class GatherGroup {
 
   #markAllUnread(): void {
     for (const id of this.#pending.keys()) this.#unread.add(id);
+    for (const id of this.#watchesRetries ? this.failed.keys() : []) this.#unread.add(id);
   }
 
-  async #readUnread(mayBeGone = false): Promise<Task[]> {
+  async #readTasks(wanted: Iterable<string>, mayBeGone = false): Promise<Task[]> {
     const read = (id: string): Promise<Task | []> =>
       this.#readTask(id).catch((error: Error) =>
         mayBeGone && error instanceof NotFoundError ? [] : Promise.reject(error),
       );
-    const [unread, tasks] = [this.#unread, [] as Task[]];
+    const [unread, tasks] = [new Set(wanted), [] as Task[]];
     const members = [...unread].filter((id) => !this.#successors.has(id));
     const wantsAll = members.length > 1 && members.length === this.#plan.members.length;
     if (wantsAll || members.length > Math.max(MAX_SINGLE_READS, this.#plan.members.length / PAGE_SIZE)) {
@@ -375,7 +401,6 @@ export class GatherGroup {
     for (const ids = [...unread]; ids.length > 0;) {
       tasks.push(...(await Promise.all(ids.splice(0, MAX_SINGLE_READS).map(read))).flat());
     }
-    unread.clear();
     return tasks;
   }
 

@@ -178,8 +178,6 @@ class Tally {
   // These are by input index, in order of arrival.
   readonly #accepted = new Map<number, unknown>();
   readonly #unusable = new Map<number, Task>();
-  /** The jobs that ended without a result, by ID. */
-  readonly #failed = new Map<string, Member>();
   /** The inputs that `progress` has counted, also those that were retried afterwards. */
   readonly #ended = new Set<number>();
   #reported: Promise<unknown> = Promise.resolve();
@@ -193,17 +191,20 @@ class Tally {
     private readonly need: number | undefined,
     private readonly options: GatherOptions,
     private readonly signal: AbortSignal,
-  ) {}
+  ) {
+    group.onRetried = ({ indexes }) => {
+      if (this.#unusable.has(indexes[0]!)) group.unusableJobs--;
+      indexes.forEach((index) => this.#unusable.delete(index));
+    };
+  }
 
   /** Returns the value of `gather`. */
   async collect(): Promise<unknown[]> {
     while (this.#counting) {
       await this.#countUntilDecided();
-      for (const id of this.need === undefined ? await this.group.followRetried(this.#failed) : []) {
-        this.#failed.get(id)!.indexes.forEach((index) => this.#unusable.delete(index));
-        this.#failed.delete(id);
-        this.#counting = true;
-      }
+      if (this.need !== undefined) break;
+      await this.group.followRetried();
+      this.#counting = this.#accepted.size + this.#unusable.size < this.inputs.length;
     }
     this.outcome = this.#accepted.size < (this.need ?? 0) ? 'missed' : 'reached';
     return this.#value();
@@ -245,7 +246,7 @@ class Tally {
             if (endTime(job) > parallelUntil) await Promise.all(evaluations.splice(0));
             if (isOver()) return;
             if (isLate(wait, job)) return finishReplay().then(timeOut);
-            if (job.state !== 'SUCCEEDED') this.#failed.set(job.id, member);
+            if (job.state !== 'SUCCEEDED') this.group.failed.set(job.id, member);
             const counted = evaluating(wait, this.#count(job, member.indexes)).then(() => this.#counting || resolve());
             counted.catch(reject);
             evaluations.push(counted);
@@ -253,6 +254,9 @@ class Tally {
           await (parallelUntil < Infinity ? Promise.all(evaluations.splice(0)) : finishReplay());
           if (isOver()) return;
         }
+        // All jobs have ended, but one of the last evaluations can still find that a failed job has been retried.
+        await Promise.all(evaluations.splice(0));
+        if (!isOver()) await follow();
       };
       follow().catch(reject);
     }).finally(() => {
@@ -265,16 +269,23 @@ class Tally {
     const [{ accept, progress }, total, succeeded] = [this.options, this.inputs.length, job.state === 'SUCCEEDED'];
     const result = succeeded ? jobResult(job) : undefined;
     const good = succeeded && (accept === undefined || Boolean(await accept(result, this.inputs[indexes[0]!])));
-    if (!this.#counting || this.signal.aborted) return;
+    const { need, group } = this;
+    if (!good && need !== undefined && total - this.#unusable.size - indexes.length < need) {
+      // Earlier failures must not decide the call if their jobs have been retried since the last event.
+      const others = [...group.failed.keys()].filter((id) => id !== job.id);
+      if (others.length > 0 && this.#counting) await group.followRetried(others);
+    }
+    const isRetried = !succeeded && !group.failed.has(job.id);
+    if (!this.#counting || this.signal.aborted || isRetried) return;
     if (succeeded && (accept ?? this.need) !== undefined) this.verdicts.set(job.id, good);
     if (!good) this.group.unusableJobs++;
     indexes.forEach((index) => (good ? this.#accepted.set(index, result) : this.#unusable.set(index, job)));
     const [accepted, unusable] = [this.#accepted.size, this.#unusable.size];
-    const { need } = this;
     this.#counting = need === undefined ? accepted + unusable < total : accepted < need && total - unusable >= need;
     if (this.#ended.has(indexes[0]!)) return;
     indexes.forEach((index) => this.#ended.add(index));
-    await (this.#reported = this.#reported.then(() => this.signal.aborted || progress?.(accepted + unusable, total)));
+    const done = this.#ended.size;
+    await (this.#reported = this.#reported.then(() => this.signal.aborted || progress?.(done, total)));
   }
 
   async #value(): Promise<unknown[]> {
