@@ -8,8 +8,9 @@ import pytest
 import runstate
 from chaos.harness.waiting import HANG_SECONDS
 from tests.sdk.durable.scene import until, wait_for
-from tests.sdk.durable.test_pauses import short_timers as short_timers
 from tests.sdk.support.workers import serving
+
+pytestmark = pytest.mark.usefixtures("short_timers")
 
 
 @pytest.mark.parametrize("is_late", [False, True])

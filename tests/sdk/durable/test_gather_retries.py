@@ -7,8 +7,9 @@ from chaos.harness.waiting import HANG_SECONDS
 from runstate import NonRetryableError, TaskFailedError
 from runstate.testing import server
 from tests.sdk.durable.scene import PATIENT, Agents, Scene, until, wait_for
-from tests.sdk.durable.test_pauses import short_timers as short_timers
 from tests.sdk.support.workers import serving
+
+pytestmark = pytest.mark.usefixtures("short_timers")
 
 
 def wait_until(job, state):
