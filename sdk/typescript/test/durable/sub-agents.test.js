@@ -4,15 +4,7 @@ import assert from 'node:assert/strict';
 import { randomBytes } from 'node:crypto';
 import { describe } from 'node:test';
 import { setTimeout as sleep } from 'node:timers/promises';
-import {
-  context,
-  LeaseLostError,
-  NonRetryableError,
-  receive,
-  RetryLater,
-  step,
-  TimeoutError,
-} from 'runstate-cluster-sdk';
+import { context, LeaseLostError, receive, RetryLater, step, TimeoutError } from 'runstate-cluster-sdk';
 import { routines } from '../../dist/operations/durable/routines.js';
 import { eventually, HANG_SECONDS } from '../support/server.js';
 import { paused, reaches, result, serve, subAgents, warned } from './agents.js';
