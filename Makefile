@@ -69,7 +69,7 @@ help:
 	@echo "make test-pauses  find races: pause the processes of the SDK and API tests at random (TESTS=tests/sdk/llm)"
 	@echo "make check     format, lint, types, import contracts, generated files"
 	@echo "make simulate  inject faults into simulated clusters under virtual time (SEEDS=1000 SEED_FROM=1 JOBS=2)"
-	@echo "make fuzz      interrupt generated durable programs, and compare them with an oracle (SEEDS=20 SEED_FROM=1)"
+	@echo "make fuzz      interrupt generated durable programs and 504 trees of agents, and compare them with an oracle (SEEDS=7 SEED_FROM=1)"
 	@echo "make chaos     inject faults into real nodes and clients, and check the guarantees (CHAOS=\"--seed 7\")"
 	@echo "make chaos-long  the same for an hour"
 	@echo "make soak      20 minutes of SDK traffic on three nodes: no stall, no 429, no leak, exact totals (MINUTES=2)"
@@ -144,7 +144,7 @@ build-typescript: $(VENV)/.installed-dev
 simulate: $(VENV)/.installed-dev
 	@$(BIN)/python -m tests.simulation --seeds $(SEEDS) --seed-from $(SEED_FROM) --jobs $(JOBS)
 
-fuzz: SEEDS = 20
+fuzz: SEEDS = 7
 fuzz: $(VENV)/.installed-dev
 	@$(BIN)/python -m tests.generator --seeds $(SEEDS) --seed-from $(SEED_FROM) --jobs $(JOBS)
 

@@ -1,21 +1,69 @@
-"""Compare what a job did with the oracle."""
+"""Compare what a program did with the oracle."""
 
+import re
+from collections import Counter
 from dataclasses import dataclass, field
+from functools import cached_property
 
 from tests.generator.oracle import Oracle
-from tests.generator.programs import Style
+from tests.generator.programs import Style, mix, walk
+from tests.generator.trees import members_of
 
 REPEATABLE = {"plain"}  # the kinds of effect that any replay may run again
+DISCARDABLE = {"model", "stream", "failing-effect"}  # those that a failed attempt discards from its tail
+STARTS_PER_GENERATION = 20  # allows for all attempts, and for the interruptions
+STARTS_PER_NODE = 3
+
+# The errors of a tree: an outage, a cap, or a cancelled sub-agent.
+TREE_ERRORS = r"the service is down|budget 'requests\[|is CANCELLED|results were not accepted"
+# A worker may log only these. Any other warning is a fault, such as one of a limit, or of restarts without progress.
+EXPECTED_WARNINGS = [
+    rf"(failed [io]n attempt \d+ and will (not )?be retried|\(record \d+\) failed|The first error): .*({TREE_ERRORS})",
+    r"(be retried|\(record \d+\) failed): .*(must stop|was lost|run (has )?ended)",
+    r"step 'failing-effect' \(record \d+\) failed",
+    r"\(record \d+\) failed: (status 400|TimeoutError: gather)",
+    r"was lost: the (token is no longer valid: the task was cancelled|task is no longer needed)",
+    r"failed after it had only replayed its history",  # a hint, if an outage follows a model call or a caught error
+    r"keeps its worker while it waits for other jobs",  # a hint after a minute
+    # A sub-agent's failure can leave a step before the step's other branch has replayed its records.
+    r"restarts once, because its replay failed before .*: TaskFailedError",
+    r"step 'step' \(record \d+\) has failed before it came back",
+    r"is stopping because it received SIGTERM",
+    r"because it waits for jobs that no worker has taken",
+    r"so it waits for a worker with at least that version",
+]
+
+
+@dataclass(frozen=True)
+class Note:
+    """What a handler has done besides its effects. The other attributes are those of a `provider.Call`.
+
+    Attributes:
+        kind: "started", "raised", "chose", or "followed" if a step or a wait is known to have followed the choice.
+    """
+
+    request: str
+    kind: str
+    tag: str
+    worker: int
+    start: int
+    choice: str | None = None
+    agent: str = ""
+    owner: str | None = None
 
 
 @dataclass
 class Trace:
-    """One job's program, and what a trial has seen of it.
+    """One program, and what a trial has seen of it. An agent is named by the ID of its node.
 
     Attributes:
         calls: The runs of its effects, in the order in which they began.
+        notes: The notes of its handlers.
+        tasks: Each generation of its agents' jobs by its ID, as last listed. Its `label` is the agent.
         answered: The tags of the questions that have been answered.
-        lost_by: The workers that could not record its work in progress, because of a kill or a cancellation.
+        cancelled: The agents that the operator has cancelled.
+        retried: The agents that the operator has retried.
+        lost: The agents, each with a worker that could not record its work, because of a kill or a cancellation.
         stopped_by: The workers that were shut down.
     """
 
@@ -23,72 +71,169 @@ class Trace:
     style: Style
     program: dict
     calls: list = field(default_factory=list)
+    notes: list[Note] = field(default_factory=list)
+    tasks: dict[str, dict] = field(default_factory=dict)
     answered: set[str] = field(default_factory=set)
-    lost_by: set[int] = field(default_factory=set)
+    cancelled: set[str] = field(default_factory=set)
+    retried: set[str] = field(default_factory=set)
+    lost: set[tuple[str, int]] = field(default_factory=set)
     stopped_by: set[int] = field(default_factory=set)
+
+    @cached_property
+    def members(self):
+        return members_of(self.program)
 
     @property
     def version(self):
-        """The version that its first effect saw, or None before that."""
-        if not self.calls:
+        """The version that its first effect saw, or None before that. A tree's effects do not show it."""
+        if not self.calls or self.style.is_tree:
             return None
-        return 1 if self.calls[0].tag in Oracle(self.program, self.name, 1).effects else 2
+        return 1 if self.calls[0].tag in Oracle(self.program, mix(self.name, "1")).effects else 2
+
+    def oracle(self, answered=None):
+        version = self.version or 1
+        failures = [task for task in self.tasks.values() if task["state"] == "FAILED"]
+        uncapped = self.cancelled | {task["label"] for task in failures if "cause" not in task}
+        failed = uncapped | {task["label"] for task in failures}
+        return Oracle(
+            self.program,
+            self.name if self.style.is_tree else mix(self.name, str(version)),
+            version=version,
+            answered=answered,
+            choices={note.tag: note.choice for note in self.choices()},
+            failed=failed,
+            capped=failed - uncapped,
+        )
+
+    def choices(self):
+        """Return the notes of choices by the start of their handler, as a cancelled one can outlast its successor."""
+        return sorted((note for note in self.notes if note.choice is not None), key=_start_of)
+
+    def keeps_worker(self, agent):
+        """Return whether an agent keeps its worker while it waits for sub-agents."""
+        is_lead = any(agent in member.leads for member in self.members.values())
+        return is_lead and self.members[agent].agent["queue"] == "keeping"
 
     def is_first_run(self, call):
         return call is next(each for each in self.calls if each.tag == call.tag)
 
-    def may_have_lost(self, worker, kind):
+    def may_have_lost(self, call):
         """Return whether a worker could not keep an effect. A shutdown waits only for steps and recorded calls."""
-        is_unrecorded = kind == "embedding" or (kind == "once" and self.style.bare_leaves is not None)
+        is_unrecorded = call.kind == "embedding" or (call.kind == "once" and self.style.bare_leaves is not None)
         # A step's error is dropped if the shutdown has already interrupted a parallel branch.
-        is_unrecorded |= kind == "failing-effect"
-        return worker in self.lost_by or (is_unrecorded and worker in self.stopped_by)
+        is_unrecorded |= call.kind == "failing-effect"
+        return (call.agent, call.worker) in self.lost or (is_unrecorded and call.worker in self.stopped_by)
+
+    def may_have_discarded(self, call):
+        failures = (note for note in self.notes if note.kind == "raised" and note.agent == call.agent)
+        return call.kind in DISCARDABLE and any(_start_of(note) >= _start_of(call) for note in failures)
 
     def is_checking_stream(self):
         """Return whether a call about a stream may be recorded, although the stream is not."""
         checked = {call.tag for call in self.calls if call.tag.endswith(".check") and call.released.done()}
         return bool(checked - {call.tag.replace(".end", ".check") for call in self.calls if call.kind == "effect"})
 
-    def asker_of(self, tag):
-        return next(call.owner for call in self.calls if call.tag == tag)
-
     def open_questions(self):
-        return sorted({call.tag for call in self.calls if call.kind in ("ask", "ask-any")} - self.answered)
+        """Return a call of each question that has no answer."""
+        calls = (call for call in self.calls if call.kind in ("ask", "ask-any") and call.tag not in self.answered)
+        return list({call.tag: call for call in calls}.values())
+
+
+def _start_of(event):
+    return event.worker, event.start
+
+
+def check_running(trace):
+    """Yield the problems that can show at any time."""
+    yield from _check_choices(trace)
+    yield from _check_starts(trace)
+    yield from _check_errors(trace)
 
 
 def check_sleeping(trace):
     """Yield the problems of a job that waits: the effects that it could have run first."""
-    oracle = Oracle(trace.program, trace.name, trace.version, trace.answered)
-    for tag in sorted(oracle.effects.keys() - {call.tag for call in trace.calls}):
+    for tag in sorted(trace.oracle(trace.answered).effects.keys() - {call.tag for call in trace.calls}):
         yield f"the job sleeps although {tag} could run"
 
 
 def check_finished(trace, result):
-    """Yield the problems of a job that has succeeded."""
-    oracle = Oracle(trace.program, trace.name, trace.version or 1)
+    """Yield the problems of a program whose root has succeeded."""
+    oracle = trace.oracle()
+    yield from oracle.problems
     if result != oracle.result:
         yield f"the result is {result!r}, not {oracle.result!r}"
     tags = {call.tag for call in trace.calls}
-    for tag in sorted(oracle.effects.keys() - tags):
+    for tag in sorted(oracle.required - tags):
         yield f"{tag} never ran"
     for tag in sorted(tags - oracle.effects.keys()):
         yield f"{tag} ran, but is not an effect of the program"
     yield from _check_repeats(trace, oracle)
     yield from _check_keys(trace)
+    yield from _check_reopened(trace)
+
+
+def check_abandoned(trace, agents, last_worker):
+    """Yield the problems of a tree that was ended for good, once no lease of `last_worker` is left."""
+    for task in trace.tasks.values():
+        if task["label"] in agents and task["state"] in ("PENDING", "RUNNING"):
+            yield f"{task['label']} has survived the cancellation"
+    for call in trace.calls:
+        if call.agent in agents and call.worker > last_worker:
+            yield f"{call.tag} began after the cancellation"
+    yield from _check_repeats(trace, trace.oracle())
+
+
+def check_log(log):
+    """Yield the unexpected warnings in a worker's log, such as those of a limit or of restarts without progress."""
+    for line in log.splitlines():
+        if line.startswith("runstate:") and not any(re.search(each, line) for each in EXPECTED_WARNINGS):
+            yield f"the worker warned: {line}"
+
+
+def _check_choices(trace):
+    """No handler changes a choice that a step or a wait has followed."""
+    followed = {}
+    changes = {}
+    for note in trace.choices():
+        if followed.get(note.tag, note.choice) != note.choice:
+            changes[note.tag] = note.choice
+        elif note.kind == "followed":
+            followed[note.tag] = note.choice
+    for tag, choice in changes.items():
+        yield f"{tag} changed its choice from {followed[tag]!r} to {choice!r}"
+
+
+def _check_starts(trace):
+    """A job starts a few times for each attempt, wait and sub-agent."""
+    generations = Counter(task["label"] for task in trace.tasks.values())
+    for (agent, tag), starts in Counter((n.agent, n.tag) for n in trace.notes if n.kind == "started").items():
+        nodes = len(list(walk(trace.members[agent].agent)))
+        if starts > STARTS_PER_GENERATION * max(generations[agent], 1) + STARTS_PER_NODE * nodes:
+            yield f"{tag} has started {starts} times"
+
+
+def _check_errors(trace):
+    """A later attempt would hide that one has failed."""
+    for task in trace.tasks.values():
+        error = task.get("lastError") if task["state"] != "CANCELLED" else None
+        if error and "lease" not in error and not (trace.style.is_tree and re.search(TREE_ERRORS, error)):
+            yield f"an attempt of {task['label']} has failed: {error}"
 
 
 def _check_repeats(trace, oracle):
     """An effect may run again only if its worker lost the job, and no other effect has used its result."""
-    last_worker = {}
+    last_calls = {}
     used = set()
     for call in trace.calls:
-        worker = last_worker.get(call.tag)
-        if worker is not None and call.kind not in REPEATABLE:
-            if worker == call.worker or not trace.may_have_lost(worker, call.kind):
-                yield f"{call.tag} ran again, although worker {worker} could record it"
+        last = last_calls.get(call.tag)
+        if last is not None and _start_of(call) < _start_of(last):
+            continue  # a cancelled handler was overtaken by its successor
+        if last is not None and call.kind not in REPEATABLE and not trace.may_have_discarded(last):
+            if _start_of(call) == _start_of(last) or not trace.may_have_lost(last):
+                yield f"{call.tag} ran again, although worker {last.worker} could record it"
             elif call.tag in used:
                 yield f"{call.tag} ran again after its result was used"
-        last_worker[call.tag] = call.worker
+        last_calls[call.tag] = call
         used.update(oracle.effects.get(call.tag, ()))
 
 
@@ -97,7 +242,7 @@ def _check_keys(trace):
     keys = {}
     tags = {}
     for call in trace.calls:
-        if call.key is None:
+        if call.key is None or trace.may_have_discarded(call):
             continue
         first_key = keys.setdefault(call.tag, call.key)
         first_tag = tags.setdefault(call.key, call.tag)
@@ -105,3 +250,21 @@ def _check_keys(trace):
             yield f"{call.tag} ran again with another key"
         if call.tag != first_tag:
             yield f"{call.tag} has the key of {first_tag}"
+
+
+def _check_reopened(trace):
+    """A lead that only resumes with its own lead does not reopen a failure, because it may have gone on without it."""
+    failures = [task for task in trace.tasks.values() if task["state"] == "FAILED"]
+    retried = trace.retried | {task["label"] for task in failures}
+    for task in failures:
+        member = trace.members[task["label"]]
+        is_asked_for = task["label"] in trace.retried or not retried.isdisjoint(member.leads[-1:])
+        if "retriedAs" not in task or is_asked_for or member.agent["is_shared"]:
+            continue
+        if not _may_have_missed_need(trace.members[member.leads[-1]].caller, retried):
+            yield f"{task['label']} was reopened, although its lead had neither failed nor been retried"
+
+
+def _may_have_missed_need(gather, failed):
+    """Such a gather cancels its other members, and then passes the retry of its own job on to them."""
+    return gather.get("need") and (gather["rejected"] or any(agent["id"] in failed for agent in gather["children"]))

@@ -1,22 +1,42 @@
-"""Compute what a program does if nothing interrupts it."""
+"""Compute what a program does if nothing interrupts it, given the choices that it has made."""
 
-from tests.generator.programs import mix
+from tests.generator.programs import mix, walk
+from tests.generator.trees import NEVER_SECONDS
 
 
 class Oracle:
-    """The expected run of one job. A *tag* names one run of a node, as `ID.INPUT`.
+    """The expected run of one program. A *tag* names one run of a node, as `ID.INPUT`.
+
+    The outcome of a race, a timeout or a gather is a *choice*. The oracle accepts any legal one.
 
     Attributes:
-        effects: The tag of each effect, with the tags of those that must be finished before it begins.
-        result: The job's result, or None if it waits.
+        effects: The tag of each effect that may run, with the tags of those that must be finished before it begins.
+        required: The tags of the effects on which the result depends.
+        result: The root's result, or None if it waits or lacks a choice.
+        problems: The choices that are not legal.
     """
 
-    def __init__(self, program, name, version, answered=None):
-        """With `answered`, each branch stops at a timer, or at a question whose tag is not in that set."""
+    def __init__(self, program, value, *, version=1, answered=None, choices=None, failed=(), capped=()):
+        """Run a program.
+
+        Args:
+            program: The root agent.
+            value: Its input.
+            version: The version of its job.
+            answered: If given, each branch stops at a timer, or at a question whose tag is not in this set.
+            choices: The choice of each tag. A branch stops at a node that has none.
+            failed: The IDs of the agents that have failed, or that the operator has cancelled.
+            capped: Those of them that have failed only at a budget's cap.
+        """
         self._version = version
         self._answered = answered
+        self._choices = choices or {}
+        self._failed = set(failed)
+        self._capped = set(capped)
         self.effects = {}
-        self.result = self._run(program, mix(name, str(version)), set())
+        self.required = set()
+        self.problems = []
+        self.result = self._run(program, value, self.required)
 
     def _run(self, node, value, finished):
         """Return a node's result, and add its effects to `finished`."""
@@ -25,17 +45,19 @@ class Oracle:
         tag = f"{node['id']}.{value}"
         children = node["children"]
         match node["kind"]:
-            case "sequence" | "step" | "loop" | "sub-agent":
-                for child in children * (2 if node["kind"] == "loop" else 1):
-                    value = self._run(child, value, finished)
+            case "agent":
+                value = self._run_each(children, value, finished)
+                value = value and f"{node['id']}-{value}"
+            case "sequence" | "step" | "run" | "loop":
+                value = self._run_each(children * (2 if node["kind"] == "loop" else 1), value, finished)
             case "version":
                 value = self._run(children[self._version - 1], value, finished)
-            case "parallel" | "sub-agents":
+            case "parallel":
                 branches = [set(finished) for _ in children]
                 results = [self._run(child, value, own) for child, own in zip(children, branches, strict=True)]
                 finished.update(*branches)
-                value = None if None in results else mix(*results)
-            case "effect" | "model" | "stream" | "plain" | "child" | "once" | "race" | "question":
+                value = _mix(*results)
+            case "effect" | "paid" | "guarded-paid" | "model" | "stream" | "plain" | "child" | "once":
                 self._expect([tag], finished)
                 value = mix(tag)
             case "failing-effect" | "failing-model":
@@ -53,14 +75,104 @@ class Oracle:
                 value = mix(tag, "answer") if self._answered is None or tag in self._answered else None
             case "timer":
                 value = mix(tag) if self._answered is None else None
-            case "timeout":
-                value = mix(tag, "timeout")
-            case "emit":
+            case "emit" | "raise":
                 pass
-            case unknown:
-                raise ValueError(f"the oracle has no case for {unknown!r}")
+            case _:
+                value = self._run_lead(node, value, finished)
+        return value
+
+    def _run_each(self, nodes, value, finished):
+        for node in nodes:
+            value = self._run(node, value, finished)
         return value
 
     def _expect(self, tags, finished):
         self.effects |= dict.fromkeys(tags, frozenset(finished))
         finished.update(tags)
+
+    # ------------------------------------------------------------------ trees
+
+    def _run_lead(self, node, value, finished):
+        tag = f"{node['id']}.{value}"
+        choice = self._choices.get(tag)
+        children = node["children"]
+        results = {}
+        effects = {}
+        for agent in (child for child in children if child["kind"] == "agent"):
+            results[agent["id"]], effects[agent["id"]] = self._start(node, agent, value, finished)
+
+        def collect(*agent_ids):
+            finished.update(*(effects.get(each, ()) for each in agent_ids))
+            return [results.get(each, "error") for each in agent_ids]
+
+        def commit(is_legal, *agent_ids, own=()):
+            if choice is None:
+                return None
+            if not is_legal:
+                self.problems.append(f"{node['kind']} {tag} chose {choice!r}, which is not legal")
+                return None
+            used = [*collect(*agent_ids), *own]
+            if node["follow"] != "wait":
+                self._expect([f"{tag}.shown"], finished)
+            return _mix(tag, choice, *used)
+
+        match node["kind"]:
+            case "call":
+                return mix(tag, "failed") if children[0]["is_doomed"] else _mix(*collect(*results))
+            case "timeout":
+                is_legal = choice == "in-time" or (choice == "late" and node["seconds"] != NEVER_SECONDS)
+                value = commit(is_legal, *(results if choice == "in-time" or node["then"] == "wait-on" else ()))
+                return _mix(value, *collect(*results)) if node["then"] == "collect" else value
+            case "race":
+                losers = [agent_id for agent_id in results if agent_id != choice]
+                value = commit(choice in results, choice, *(losers if node["then"] == "collect-first" else ()))
+                return _mix(value, *collect(*losers)) if node["then"] in ("collect", "collect-in-step") else value
+            case "sub-agents" | "question":
+                items = [] if choice in (None, "", "late", "failed") else choice.split("+")
+                return commit(self._is_legal_gather(node, choice, items), *items)
+            case "tool":
+                result = self._run_each(children, value, finished if choice == "done" else set(finished))
+                has_failure = any(each["id"] in self._failed for each in walk(node))
+                is_legal = choice == "done" or (choice == "failed" and has_failure)
+                return commit(is_legal, own=[result] if choice == "done" else [])
+            case "job-version":
+                value = commit(choice in ("1", "2"))
+                return value and self._run(children[int(choice) - 1], value, finished)
+            case "start-time":
+                return commit(is_legal=True)
+        raise ValueError(f"the oracle has no case for {node['kind']!r}")
+
+    def _start(self, node, agent, value, finished):
+        """Return the result of a sub-agent, and the effects that are finished once its lead has that result."""
+        tag = f"{node['id']}.{value}"
+        if agent["is_shared"]:
+            value = "shared"
+        elif node["kind"] == "question":
+            value = mix(tag, agent["id"])
+        effects = set() if agent["is_shared"] else set(finished)
+        result = self._run(agent, value, effects)
+        if node.get("accept") == "step":
+            self._expect([f"{tag}.{agent['id']}"], effects)
+        return result, effects
+
+    def _is_legal_gather(self, node, choice, items):
+        """`items` has the ID of the agent of each result, or "error" for an exception."""
+        agent_ids = [agent["id"] for agent in node["children"]]
+        doomed = {agent["id"] for agent in node["children"] if agent["is_doomed"]}
+        good = [each for each in agent_ids if each not in doomed and each not in node["rejected"]]
+        certain = [each for each in good if each not in self._failed]
+        if choice == "late":
+            return node["seconds"] not in (None, NEVER_SECONDS)
+        if choice == "failed":
+            return len(certain) < node["need"] if node["need"] else not self._capped.isdisjoint(agent_ids)
+        returned = [each for each in good if each in items]  # in the order of the inputs, and each once
+        if node["returns_errors"]:
+            return items == [each if each in returned else "error" for each in agent_ids] and {*certain} <= {*returned}
+        if node["need"]:
+            return items == returned and len(items) == node["need"]
+        # With `fail_at_cap=True`, a lead does not go on without a sub-agent that has only run out of money.
+        return items == returned and {*certain, *self._capped.intersection(good)} <= {*returned}
+
+
+def _mix(*parts):
+    return None if None in parts else mix(*parts)

@@ -1,8 +1,11 @@
-"""Generate correct durable programs. A node is a JSON object with a `kind`, a unique `id` and `children`."""
+"""Generate correct durable programs of one agent. `trees` generates those of several.
+
+A node is a JSON object with a `kind`, a unique `id`, `children`, and the options of its kind. The root is an `agent`.
+"""
 
 import hashlib
 import random
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from itertools import count
 
 DEPTH = 2
@@ -35,16 +38,14 @@ COMPOUND = {
     "version": 1,  # runs its first child in a job of version 1, and otherwise its second
 }
 TREE_LEAVES = {
-    "race": 4,  # two sub-agents, of which the first can end only after its lead has seen the second win
-    "timeout": 3,  # a sub-agent that can end only after its lead's wait has timed out
-    "question": 3,  # a gathered sub-agent asks its lead, which answers in a parallel branch
-}
-TREE_COMPOUND = {
-    "sub-agent": 3,  # runs its child as a job of the same queue
-    "sub-agents": 3,  # gathers its children as such jobs
-    "parallel": 2,
-    "step": 1,
-    "loop": 1,
+    "paid": 8,  # a step under the request's budget
+    "guarded-paid": 3,  # the same, but it catches the budget's refusal and returns a fallback
+    "failing-effect": 1,
+    "model": 1,
+    "stream": 1,
+    "ask": 3,
+    "ask-any": 1,
+    "timer": 1,
 }
 
 
@@ -56,15 +57,13 @@ class Style:
         leaves: The weights of the nodes without children.
         bare_leaves: The same in a parallel branch that is not a step. Without them, every branch is a step.
         finishes_branches: Whether a job must do all the work that it can before it sleeps.
-        compounds: The weights of the nodes with children.
-        queue: The queue of its jobs. That of "leads" has `pause_after`.
+        is_tree: Whether `trees` generates its programs.
     """
 
     leaves: dict[str, int]
     bare_leaves: dict[str, int] | None = None
     finishes_branches: bool = True
-    compounds: dict[str, int] = field(default_factory=COMPOUND.copy)
-    queue: str = "programs"
+    is_tree: bool = False
 
 
 STYLES = {
@@ -72,15 +71,18 @@ STYLES = {
     # Beside a wait, a slow worker leaves a bare branch until the next wake.
     "bare-branches": Style(RECORDED | UNRECORDED, bare_leaves=RECORDED | {"once": 3}, finishes_branches=False),
     # A lead sleeps while its sub-agents work.
-    "trees": Style(
-        RECORDED | TREE_LEAVES | {"child": 2}, finishes_branches=False, compounds=TREE_COMPOUND, queue="leads"
-    ),
+    "trees": Style(TREE_LEAVES, finishes_branches=False, is_tree=True),
 }
 
 
 def mix(*parts):
     """Return a short hash of some strings."""
     return hashlib.sha256("|".join(parts).encode()).hexdigest()[:8]
+
+
+def label_of(task):
+    """Return the label of an agent's job, given its input."""
+    return f"{task['request']}/{task['agent']['id']}"
 
 
 def generate(style, seed):
@@ -100,14 +102,12 @@ def generate(style, seed):
         return block("step", depth, style.leaves)
 
     def draw(depth, leaves):
-        weights = style.compounds if rng.random() < 0.3 * depth else leaves
+        weights = COMPOUND if rng.random() < 0.3 * depth else leaves
         [kind] = rng.choices(list(weights), list(weights.values()))
         match kind:
             case "parallel":
                 return node(kind, [branch(depth - 1) for _ in range(rng.randint(2, 3))])
-            case "sub-agent":
-                return node(kind, [block("sequence", depth - 1, leaves)])
-            case "version" | "sub-agents":
+            case "version":
                 return node(kind, [block("sequence", depth - 1, leaves) for _ in range(2)])
             case "step":
                 return block(kind, depth - 1, style.leaves)
@@ -115,10 +115,19 @@ def generate(style, seed):
                 return block(kind, depth - 1, leaves)
         return node(kind)
 
-    return node("sequence", [node("effect"), *(draw(DEPTH, style.leaves) for _ in range(3))])
+    body = [node("effect"), *(draw(DEPTH, style.leaves) for _ in range(3))]
+    return node("agent", body) | {"queue": "keeping"}
+
+
+def walk(node):
+    """Yield a node and all nodes below it, including those of sub-agents."""
+    yield node
+    for child in node["children"]:
+        yield from walk(child)
 
 
 def outline(node, indent=""):
     """Return a program as indented text."""
+    options = [f"{name}={value}" for name, value in node.items() if value and name not in ("kind", "id", "children")]
     children = [outline(child, indent + "  ") for child in node["children"]]
-    return "\n".join([f"{indent}{node['kind']} {node['id']}", *children])
+    return "\n".join([indent + " ".join([node["kind"], node["id"], *options]), *children])

@@ -13,12 +13,14 @@ from tests.generator.programs import mix
 class Call:
     """One run of an effect, as the worker describes it in the header `x-call`."""
 
-    job: str
+    request: str  # the name of the program
     kind: str
     tag: str
     key: str | None  # the idempotency key of a step, a child job or a `once` call
     worker: int  # the workers of a trial are numbered from 1
-    owner: str | None = None  # the ID of the job that waits for the answer to a question
+    start: int = 0  # the number of the handler's start in that worker, or 0 outside a durable job
+    agent: str = ""  # the ID of the `agent` node to which the effect belongs
+    owner: str | None = None  # the ID of that agent's job
     released: Future = field(default_factory=Future, repr=False)
 
 

@@ -2,21 +2,37 @@
 
 import pytest
 
-from tests.generator.checker import Trace, check_finished, check_sleeping
+from tests.generator.checker import (
+    Note,
+    Trace,
+    check_abandoned,
+    check_finished,
+    check_log,
+    check_running,
+    check_sleeping,
+)
 from tests.generator.programs import STYLES, mix
 from tests.generator.provider import Call
+from tests.generator.trees import PLAIN_GATHER
 
 ASK = f"ask.{mix('refund', '1')}"
 PAY = f"pay.{mix(ASK, 'answer')}"
-RESULT = mix(PAY)
+RESULT = f"lead-{mix(PAY)}"
+
+
+def node(kind, node_id, *children, **options):
+    return {"kind": kind, "id": node_id, "children": list(children), **options}
+
+
+def agent(agent_id, *children):
+    return node("agent", agent_id, *children, queue="pausing", is_doomed=False, is_shared=False)
 
 
 def trace_of(runs):
     """Return the trace of a job that asks and then pays. A run has a tag, a key and a worker. Worker 1 was killed."""
-    nodes = [{"kind": "ask", "id": "ask", "children": []}, {"kind": "effect", "id": "pay", "children": []}]
-    program = {"kind": "sequence", "id": "all", "children": nodes}
-    calls = [Call("refund", "effect", *run) for run in runs]
-    return Trace("refund", STYLES["step-branches"], program, calls, lost_by={1})
+    program = agent("lead", node("ask", "ask"), node("effect", "pay"))
+    calls = [Call("refund", "effect", *run, agent="lead") for run in runs]
+    return Trace("refund", STYLES["step-branches"], program, calls, lost={("lead", 1)})
 
 
 @pytest.mark.parametrize(
@@ -46,3 +62,96 @@ def test_a_job_may_sleep_only_until_it_is_answered():
     assert list(check_sleeping(trace)) == []
     trace.answered.add(ASK)
     assert list(check_sleeping(trace)) == [f"the job sleeps although {PAY} could run"]
+
+
+# ---------------------------------------------------------------------- trees
+
+RACE = node("race", "pick", agent("a"), agent("b"), then="leave", follow="wait")
+
+
+def tree_of(choice_node, notes=(), tasks=()):
+    """Return the trace of a lead with one node. A note has a kind, the number of its start, and a choice."""
+    notes = [Note("q4", kind, "pick.q4", 1, start, choice, "lead") for kind, start, choice in notes]
+    return Trace("q4", STYLES["trees"], agent("lead", choice_node), notes=notes, tasks=dict(enumerate(tasks)))
+
+
+def published(winner):
+    return f"lead-{mix('pick.q4', winner, f'{winner}-q4')}"
+
+
+@pytest.mark.parametrize(
+    ("notes", "is_changed"),
+    [
+        ([("chose", 1, "a"), ("followed", 1, "a"), ("chose", 2, "a")], False),
+        ([("chose", 1, "b"), ("chose", 2, "a"), ("followed", 2, "a")], False),
+        ([("chose", 2, "a"), ("followed", 2, "a"), ("chose", 1, "b")], False),  # a cancelled handler was slow
+        ([("chose", 1, "a"), ("followed", 1, "a"), ("chose", 2, "b")], True),
+        ([("chose", 1, "a"), ("followed", 1, "a"), ("chose", 2, "b"), ("chose", 3, "a")], True),
+    ],
+)
+def test_a_choice_may_change_only_until_a_step_or_a_wait_has_followed_it(notes, is_changed):
+    problems = ["pick.q4 changed its choice from 'a' to 'b'"] if is_changed else []
+    assert list(check_running(tree_of(RACE, notes))) == problems
+
+
+@pytest.mark.parametrize(("winner", "loser"), [("a", "b"), ("b", "a")])
+def test_either_agent_may_win_a_race_but_the_lead_must_publish_the_approved_one(winner, loser):
+    trace = tree_of(RACE, [("followed", 1, winner)])
+    assert list(check_finished(trace, published(winner))) == []
+    assert list(check_finished(trace, published(loser))) == [
+        f"the result is {published(loser)!r}, not {published(winner)!r}"
+    ]
+
+
+FAILED = {"label": "b", "state": "FAILED"}
+CAPPED = FAILED | {"cause": {"budget": "requests"}}
+
+
+@pytest.mark.parametrize(
+    ("options", "tasks", "legal", "illegal"),
+    [
+        ({}, [], ["a+b+c"], ["a+c", "b+a+c", "a+b+b+c", "late", "failed"]),
+        ({}, [FAILED], ["a+b+c", "a+c"], ["a+b", "failed"]),
+        ({}, [CAPPED], ["a+b+c", "failed"], ["a+c"]),
+        ({"need": 2}, [], ["a+b", "a+c", "b+c"], ["a", "a+b+c", "failed"]),
+        ({"need": 2, "rejected": ["c"]}, [FAILED], ["a+b", "failed"], ["a+c"]),
+        ({"returns_errors": True}, [FAILED], ["a+b+c", "a+error+c"], ["a+c", "error+b+c"]),
+        ({"seconds": 2}, [], ["a+b+c", "late"], ["a"]),
+    ],
+)
+def test_a_gather_may_return_only_what_its_options_and_failures_allow(options, tasks, legal, illegal):
+    gather = node("sub-agents", "pick", agent("a"), agent("b"), agent("c"), follow="wait", **PLAIN_GATHER | options)
+    for choice in legal + illegal:
+        oracle = tree_of(gather, [("followed", 1, choice)], tasks).oracle()
+        assert bool(oracle.problems) == (choice in illegal), choice
+
+
+def test_a_job_may_not_restart_without_bound():
+    trace = tree_of(RACE, [("started", start, None) for start in range(50)])
+    assert list(check_running(trace)) == ["pick.q4 has started 50 times"]
+
+
+def test_a_failure_may_be_reopened_only_for_a_retry():
+    trace = tree_of(RACE, [("followed", 1, "a")], [FAILED | {"retriedAs": "tsk_2"}])
+    assert list(check_finished(trace, published("a"))) == [
+        "b was reopened, although its lead had neither failed nor been retried"
+    ]
+    trace.retried.add("lead")
+    assert list(check_finished(trace, published("a"))) == []
+
+
+def test_an_abandoned_tree_may_neither_survive_nor_spend():
+    trace = tree_of(RACE, tasks=[{"label": "a", "state": "PENDING"}, {"label": "b", "state": "RUNNING"}])
+    trace.calls += [Call("q4", "paid", f"pay.{worker}", None, worker, agent="a") for worker in (1, 2)]
+    assert list(check_abandoned(trace, {"lead", "a"}, last_worker=1)) == [
+        "a has survived the cancellation",
+        "pay.2 began after the cancellation",
+    ]
+
+
+def test_a_worker_may_warn_only_of_the_failures_of_its_programs():
+    failure = "runstate: job tsk_1 of queue 'pausing' failed on attempt 1 and will be retried: the service is down"
+    restarts = "runstate: job tsk_1 has restarted 3 times without adding to its history: the service is down"
+    limit = "runstate: job tsk_1 pauses for a message, so the timeout of its wait for another job does not fire."
+    problems = check_log("\n".join([failure, restarts, limit]))
+    assert list(problems) == [f"the worker warned: {restarts}", f"the worker warned: {limit}"]

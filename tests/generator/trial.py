@@ -1,4 +1,4 @@
-"""Run the programs of one seed through interruptions, and report the first job that differs from the oracle."""
+"""Run the programs of one seed through interruptions, and report those that differ from the oracle."""
 
 import json
 import random
@@ -6,104 +6,166 @@ import shutil
 import signal
 import sys
 import traceback
+from collections import Counter, deque
 from contextlib import ExitStack
+from dataclasses import dataclass
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
 import runstate.testing
-from chaos.harness import http, node_sdk
+from chaos.harness import node_sdk
 from chaos.harness.builds import ROOT, tree_environ
 from chaos.harness.processes import Program
 from chaos.harness.waiting import HANG_SECONDS, eventually
-from tests.generator.checker import Trace, check_finished, check_sleeping
-from tests.generator.oracle import Oracle
-from tests.generator.programs import STYLES, generate, mix, outline
+from tests.generator.checker import Note, Trace, check_log
+from tests.generator.operators import Operator, call_api
+from tests.generator.programs import STYLES, generate, outline, walk
 from tests.generator.provider import GatedProvider
+from tests.generator.trees import generate_tree, shapes_of
 
 MODES = ("async", "threads", "typescript")
 NODE_WORKER = node_sdk.PACKAGE / "test" / "programs" / "generated-worker.js"
 PROGRAMS_PER_STYLE = 4
-STEPS = {"effect", "failing-effect", "ask", "ask-any"}  # the kinds of effect that are steps
-LEASE_SECONDS = 600
-TIMER_SECONDS = 60  # much less than a lease, so that a timer can fire while a worker runs
-QUEUE_OPTIONS = {"lease": f"{LEASE_SECONDS}s", "concurrency": 32}
+STEPS = {"effect", "failing-effect", "ask", "ask-any", "paid", "guarded-paid"}  # the kinds of effect that are steps
+LEASE_SECONDS = 3600
+ISOLATION_SECONDS = 300  # for which a job that has lost a worker keeps other such jobs from its next one
+QUEUE_OPTIONS = {"lease": f"{LEASE_SECONDS}s", "concurrency": 200, "attempts": 5}
 
 
-def run_trial(mode, seed):
-    """Return the report of a failed trial, or None."""
+@dataclass
+class Outcome:
+    """The report of a failed trial or "", and the counts of what it has run."""
+
+    report: str
+    totals: Counter
+    shapes: Counter
+    interruptions: Counter
+
+
+def run_trial(mode, seed, trees=PROGRAMS_PER_STYLE):
     if mode == "typescript":
         node_sdk.ensure_built()
-    with Trial(mode, seed) as trial:
+    with Trial(mode, seed, trees) as trial:
         try:
             trial.run()
         except Exception:
-            return trial.report(traceback.format_exc())
-    return None
+            trial.look_at_all()
+            return trial.outcome(traceback.format_exc())
+        return trial.outcome()
 
 
 class Trial(ExitStack):
-    """A server, a provider, one worker at a time, and the jobs of one seed."""
+    """A server, a provider, one worker at a time, and the programs of one seed."""
 
-    def __init__(self, mode, seed):
+    def __init__(self, mode, seed, trees):
         super().__init__()
         self._mode = mode
         self._seed = seed
+        self._trees = trees
         self._rng = random.Random(seed)
         self._traces = {}
-        for number in range(PROGRAMS_PER_STYLE):
-            for style_name, style in STYLES.items():
+        for style_name, style in STYLES.items():
+            for number in range(trees if style.is_tree else PROGRAMS_PER_STYLE):
                 name = f"{style_name}-{seed}-{number}"
-                self._traces[name] = Trace(name, style, generate(style, name))
-        self._provider = GatedProvider(lambda call: self._traces[call.job].calls.append(call))
-        self._jobs = {}  # the handles of the unfinished jobs, by name
+                if style.is_tree:
+                    program = generate_tree(style, f"{name}-{mode}", has_threads=mode == "threads")
+                else:
+                    program = generate(style, name)
+                self._traces[name] = Trace(name, style, program)
+        self._provider = GatedProvider(lambda call: self._traces[call.request].calls.append(call))
+        self._operators = deque()  # of the programs that have been sent
         self._workers = []
         self._version = 1  # of the newest worker
-        self._events = []
-        self._culprit = None
+        self._waited_out = set()  # the suspects whose isolation is over, each with its worker
+        self._events = []  # each as a kind and a detail
 
     def run(self):
-        """Interrupt three workers, each after it has been sent more jobs, and let a fourth finish."""
+        """Interrupt three workers, each after it has been sent more programs, and let a fourth finish."""
         self._folder = Path(self.enter_context(TemporaryDirectory()))
+        self._notes = self.enter_context((self._folder / "notes").open("a+b"))
         self._server = self.enter_context(runstate.testing.server())
         self.enter_context(self._provider)
         self._client = self._server.client(run="generated", timeout=HANG_SECONDS)
+        self._client.setup(slots={"agents": {"max": 50}}, budgets={"requests": {"limit": "100", "by": "request"}})
         interruptions = self._rng.sample([self._kill, self._stop, self._cancel], 3)
         versions = self._rng.choice([(1, 1, 2), (1, 2, 1), (1, 2, 2)])
         shares = [self._rng.uniform(0.3, 0.9) for _ in interruptions]
         for number, interrupt in enumerate(interruptions):
-            batch = list(self._traces.values())[number :: len(interruptions)]
-            for trace in batch:
-                queue = self._client.queue(trace.style.queue)
-                self._jobs[trace.name] = queue.send({"name": trace.name, "program": trace.program})
+            batch = [self._send(trace) for trace in list(self._traces.values())[number :: len(interruptions)]]
             self._start_worker(versions[number])
             self._drive_into_step(batch, shares[number])
+            for operator in self.look_at_all():
+                if operator.will_abandon:
+                    operator.abandon(len(self._workers))
             interrupt()
             self._expire_leases()
+            self.look_at_all()
         self._start_worker(2)
-        self._drive(lambda: not self._jobs)
+        self._drive(lambda: all(operator.is_done for operator in self._operators))
+        for operator in self._open_operators():
+            self._attend(operator)
 
-    def report(self, error):
-        """Describe the job that is wrong, or else all unfinished ones."""
-        lines = [self._workers[-1].log_tail(30)] if self._workers else []
-        lines += ["", *self._events]
-        for name in [self._culprit] if self._culprit else self._jobs:
-            trace = self._traces[name]
-            lines += ["", f"Program {name}:", outline(trace.program, "  "), "Its calls:"]
-            lines += [f"  worker {call.worker}: {call.kind} {call.tag}" for call in trace.calls]
-        command = f"python -m tests.generator --seeds 1 --seed-from {self._seed} --mode {self._mode}"
-        return "\n".join([*lines, "", error, f"To repeat this trial: {command}"])
+    def outcome(self, error=""):
+        trees = [trace for trace in self._traces.values() if trace.style.is_tree]
+        totals = Counter({"programs of one agent": len(self._traces) - len(trees), "trees": len(trees)})
+        totals["jobs of trees"] = sum("retryOf" not in task for trace in trees for task in trace.tasks.values())
+        totals["starts of those jobs"] = sum(note.kind == "started" for trace in trees for note in trace.notes)
+        report = self._report(error)
+        totals["failed programs"] = sum(bool(each.problems) or not each.is_done for each in self._operators)
+        events = [*self._events, *(event for operator in self._operators for event in operator.events)]
+        shapes = Counter(shape for trace in trees for shape in shapes_of(trace.program))
+        return Outcome(report, totals, shapes, Counter(kind for kind, _ in events))
+
+    def _report(self, error):
+        """Describe the programs that are wrong or unfinished."""
+        warnings = [problem for worker in self._workers for problem in check_log(worker.output())]
+        for operator in self._operators:
+            operator.problems += [each for each in warnings if any(job in each for job in operator.trace.tasks)]
+        culprits = [operator for operator in self._operators if operator.problems or not operator.is_done]
+        warnings = [each for each in warnings if not any(each in operator.problems for operator in culprits)]
+        if not (error or warnings or culprits):
+            return ""
+        lines = [self._workers[-1].log_tail(30)] if error and self._workers else []
+        lines += ["", *(" ".join(event) for event in self._events)]
+        for operator in culprits:
+            trace = operator.trace
+            sections = {
+                "Its jobs:": operator.describe_jobs(),
+                "Its operator:": [" ".join(event) for event in operator.events],
+                "Its handlers:": [
+                    f"worker {each.worker}, start {each.start}, {each.agent}: {each.kind} {each.tag} "
+                    + (getattr(each, "choice", None) or "")
+                    for each in sorted([*trace.notes, *trace.calls], key=lambda each: (each.worker, each.start))[:200]
+                ],
+            }
+            lines += ["", f"Program {trace.name}:", outline(trace.program, "  ")]
+            for title, items in sections.items():
+                lines += [title, *(f"  {item}" for item in items)]
+        lines += ["", error]
+        lines += [f"Problem: {each.trace.name}: {'; '.join(each.problems) or 'it has not ended'}" for each in culprits]
+        lines += [f"Problem: {warning}" for warning in warnings]
+        options = f"--seeds 1 --seed-from {self._seed} --mode {self._mode} --trees {self._trees}"
+        return "\n".join([*lines, f"To repeat this trial: python -m tests.generator {options}"])
 
     # ------------------------------------------------------------------ progress
 
+    def _send(self, trace):
+        operator = Operator(
+            trace, random.Random(f"{trace.name}-{self._mode}"), self._server, self._client, self._folder
+        )
+        operator.send()
+        self._operators.append(operator)
+        return operator
+
     def _drive_into_step(self, batch, share):
         """Let the worker make as many calls as a share of the batch has, and return while a step is in progress."""
-        effects = sum(len(Oracle(trace.program, trace.name, self._version).effects) for trace in batch)
+        effects = sum(not node["children"] for operator in batch for node in walk(operator.trace.program))
 
         def is_due():
-            runnable = (trace for trace in self._traces.values() if (trace.version or 1) <= self._version)
-            if any(trace.is_checking_stream() for trace in runnable):
+            runnable = (trace for trace in self._traces.values() if trace.is_checking_stream())
+            if any(trace.version <= self._version for trace in runnable):
                 return False  # after a kill, the replay would wait out `replay_timeout` before it streams again
-            if not any(trace.name in self._jobs for trace in batch):
+            if all(operator.is_done or operator.will_abandon for operator in batch):
                 return True  # a rollback may hold up all other jobs
             calls = sum(call.worker == len(self._workers) for call in self._provider.calls)
             return calls >= share * effects and any(call.kind in STEPS for call in self._provider.held())
@@ -112,61 +174,69 @@ class Trial(ExitStack):
 
     def _drive(self, is_done):
         while not is_done():
-            eventually(lambda: is_done() or self._make_progress(), what=lambda: f"progress of {self._states()}")
+            eventually(lambda: is_done() or self._make_progress(), what="any program to make progress")
 
     def _make_progress(self):
-        """Release some replies and attend to some jobs. Return whether a new effect got its reply."""
+        """Release some replies and attend to some programs. Return whether a new effect got its reply."""
         assert self._workers[-1].alive, "the worker has exited"
         held = self._provider.held()
         for call in self._rng.sample(held, (len(held) + 1) // 2):
             call.released.set_result(None)
-        # Stop at the first active job, because polling all of them would cost as much as running them.
-        for name in self._rng.sample(list(self._jobs), len(self._jobs)):
-            needs_clock = self._attend(self._traces[name], self._jobs[name])
-            if not needs_clock:
-                break
-        else:
-            if not self._has_running_jobs():  # or the leases of sub-agents would expire
-                self._server.advance(TIMER_SECONDS)
+        # Polling all of them would cost as much as running them.
+        for operator in self._open_operators()[:2]:
+            self._operators.remove(operator)
+            self._operators.append(operator)
+            self._attend(operator)
+        if not held:
+            self._end_isolation()
         # A job that replays forever repeats calls, and must not pass for progress.
-        return any(self._traces[call.job].is_first_run(call) for call in held)
+        return any(self._traces[call.request].is_first_run(call) for call in held)
 
-    def _attend(self, trace, job):
-        """Check a job, and perhaps answer one of its questions. Return whether only the clock can wake it."""
-        status = job.status()
-        if status.state == "succeeded":
-            self._require_none(trace, check_finished(trace, job.result()))
-            del self._jobs[trace.name]
-            return False
-        # A correct program fails no attempt, and a retry would hide one that did.
-        if status.state == "failed" or (status.error and "lease" not in status.error):
-            self._require_none(trace, [f"an attempt has failed: {status.error}"])
-        is_asleep = status.state == "delayed"
+    def _end_isolation(self):
+        """A worker gets one suspect at a time, so a lead that keeps its worker can hold back its own sub-agent."""
+        suspects = [(operator.trace, job) for operator in self._open_operators() for job in operator.suspects()]
+        leads = {
+            (job["id"], len(self._workers))
+            for trace, job in suspects
+            if job["state"] == "RUNNING" and trace.keeps_worker(job["label"])
+        }
+        is_holding_back = any(job["state"] == "PENDING" and "delayedUntil" not in job for _, job in suspects)
+        if is_holding_back and leads - self._waited_out:
+            self._waited_out |= leads
+            self._server.advance(ISOLATION_SECONDS)
+
+    def _open_operators(self):
+        return [operator for operator in self._operators if not (operator.has_succeeded or operator.problems)]
+
+    def look_at_all(self):
+        operators = self._open_operators()
+        for operator in operators:
+            operator.look(len(self._workers))
+        return operators
+
+    def _attend(self, operator):
+        trace = operator.trace
+        operator.look(len(self._workers))
+        self._read_notes()
         # A thread that is slow to start counts as idle, and a job of a later version sleeps without having run.
         must_finish = trace.style.finishes_branches and self._mode != "threads"
-        if is_asleep and must_finish and (trace.version or 2) <= self._version:
-            self._require_none(trace, check_sleeping(trace))
-        questions = trace.open_questions()
-        if questions and (is_asleep or self._rng.random() < 0.2):
-            tag = self._rng.choice(questions)
-            asker = self._client.queue(trace.style.queue).job(trace.asker_of(tag))
-            asker.send(tag.partition(".")[0], mix(tag, "answer"))
-            trace.answered.add(tag)
-        return is_asleep and not questions
+        operator.check(must_finish_branches=must_finish and (trace.version or 2) <= self._version)
+        if not (operator.has_succeeded or operator.problems):
+            operator.act()
 
-    def _require_none(self, trace, problems):
-        if text := "; ".join(problems):
-            self._culprit = trace.name
-            raise AssertionError(f"{trace.name}: {text}")
+    def _read_notes(self):
+        for line in self._notes.readlines():
+            if line.endswith(b"\n"):
+                note = Note(**json.loads(line))
+                self._traces[note.request].notes.append(note)
+            else:
+                self._notes.seek(-len(line), 1)
 
-    def _has_running_jobs(self):
-        path = f"/v1/spaces/{self._server.space_id}/tasks?state=RUNNING&limit=1"
-        return http.call(self._server.url, "GET", path, key=self._server.api_key, within_seconds=HANG_SECONDS).body[
-            "tasks"
-        ]
-
-    def _states(self):
-        return {name: job.status().state for name, job in self._jobs.items()}
+    def _running_agents(self):
+        """Return the trace and the agent of each running job. A job of the queue "children" has no trace."""
+        jobs = call_api(self._server, "GET", "/tasks?state=RUNNING&limit=1000").body["tasks"]
+        labels = [job["label"].partition("/") for job in jobs]
+        return [(self._traces.get(request), agent) for request, _, agent in labels]
 
     # ------------------------------------------------------------------ interruptions
 
@@ -179,7 +249,6 @@ class Trial(ExitStack):
             "version": version,
             "provider": f"{self._provider.url}/v1",
             "queueOptions": QUEUE_OPTIONS,
-            "timerSeconds": TIMER_SECONDS,
             "hangSeconds": HANG_SECONDS,
         }
         if self._mode == "typescript":
@@ -188,51 +257,53 @@ class Trial(ExitStack):
             command = [sys.executable, "-m", "tests.generator.worker", json.dumps(settings)]
         environ = tree_environ() | self._server.environ()
         environ["PYTHONPATH"] += f":{ROOT / 'sdk'}"  # the installed SDK may be that of another clone
-        worker = Program(f"worker {number}", command, self._folder / "log", environ=environ)
+        worker = Program(f"worker {number}", command, self._folder / f"log-{number}", environ=environ)
         self.callback(worker.close)
         self._workers.append(worker)
+        if version != self._version:
+            self._events.append(("deploy" if version > self._version else "roll back", f"to version {version}"))
         self._version = version
-        self._events.append(f"Started worker {number} with version {version}.")
 
     def _kill(self):
-        self._events.append("Killed the worker.")
+        self._events.append(("kill", f"worker {len(self._workers)}"))
         self._workers[-1].kill()
         for trace in self._traces.values():
-            trace.lost_by.add(len(self._workers))
+            trace.lost.update((agent, len(self._workers)) for agent in trace.members)
 
     def _stop(self):
-        self._events.append("Stopped the worker.")
+        """Stop the worker. Kill it if only leads without `pause_after` are left, which may wait for the next worker."""
+        self._events.append(("stop", f"worker {len(self._workers)}"))
         worker = self._workers[-1]
         for trace in self._traces.values():
             trace.stopped_by.add(len(self._workers))
         worker.send(signal.SIGTERM)
 
-        def has_exited():
+        def has_stopped():
             for call in self._provider.held():
                 call.released.set_result(None)
-            return not worker.alive
+            agents = self._running_agents()
+            return not worker.alive or (agents and all(trace and trace.keeps_worker(name) for trace, name in agents))
 
-        eventually(has_exited, what="the worker's exit")
-        assert worker.status == 0, f"the worker exited with status {worker.status}"
+        eventually(has_stopped, what="the worker's exit")
+        assert worker.status in (0, None), f"the worker exited with status {worker.status}"
+        if worker.alive:
+            worker.kill()
+            for trace, agent in self._running_agents():
+                if trace is not None:
+                    trace.lost.add((agent, len(self._workers)))
 
     def _cancel(self):
-        """Cancel half of the jobs. Retry them after their worker's exit, so that none of its calls can arrive late."""
-        cancelled = []
-        for name, job in list(self._jobs.items())[::2]:
-            status = job.cancel()
-            if status.state == "cancelled":
-                self._events.append(f"Cancelled {name}, to retry it.")
-                self._traces[name].lost_by.add(len(self._workers))
-                cancelled.append(job)
+        """Cancel half of the roots and stop the worker. Their operators retry them under the next one."""
+        for operator in self._open_operators()[::2]:
+            if not operator.is_done:
+                operator.cancel(operator.root)
         self._stop()
-        for job in cancelled:
-            job.retry()
 
     def _expire_leases(self):
         """Free what the last worker held. The server may grant it more until it has noticed the closed connections."""
 
         def is_free():
-            was_free = not self._has_running_jobs()
+            was_free = not self._running_agents()
             self._server.advance(2 * LEASE_SECONDS)
             return was_free
 

@@ -1,78 +1,23 @@
 """A worker that interprets generated programs: `python -m tests.generator.worker SETTINGS`, as `Trial` starts it.
 
-The interpreter is written once, as coroutines. With `Threads` they never suspend, and the SDK sees only synchronous
-functions. A step or a model call is identified by its node alone, so the two rounds of a loop make equal calls with
-different results.
+A step or a model call is identified by its node alone, so the two rounds of a loop make equal calls with different
+results. For the same reason, a replay that has changed a value does not diverge, but ends with a wrong result.
 """
 
 import asyncio
 import json
+import os
 import re
 import sys
-from concurrent.futures import ThreadPoolExecutor
-from contextvars import copy_context
-
-import httpx2
+from itertools import count
 
 import runstate
 import runstate.llm
-from runstate._operations.durable.calls import run_blocking
-from tests.generator.programs import mix
+from tests.generator.leads import JOB, Job, Lead
+from tests.generator.modes import Tasks, Threads
+from tests.generator.programs import label_of, mix
 
-
-class Tasks:
-    """Runs a program with the SDK's async forms."""
-
-    def __init__(self, meter, **connection):
-        self.metered = meter.async_client(**connection)
-        self.unmetered = httpx2.AsyncClient(**connection)
-
-    def adapt(self, function):
-        return function
-
-    async def call(self, function, *args, **options):
-        return await function(*args, **options)
-
-    async def verb(self, owner, name, *args, **options):
-        return await getattr(owner, f"a{name}")(*args, **options)
-
-    async def next(self, chunks):
-        return await anext(chunks, None)
-
-    def chunks(self, response):
-        return response.aiter_text()
-
-    async def parallel(self, branches):
-        return await asyncio.gather(*branches)
-
-
-class Threads:
-    """Runs a program with the SDK's synchronous forms."""
-
-    def __init__(self, meter, **connection):
-        self.metered = meter.client(**connection)
-        self.unmetered = httpx2.Client(**connection)
-
-    def adapt(self, function):
-        return lambda argument: run_blocking(function(argument))
-
-    async def call(self, function, *args, **options):
-        return function(*args, **options)
-
-    async def verb(self, owner, name, *args, **options):
-        function = owner if name == "call" else getattr(owner, name)
-        return function(*args, **options)
-
-    async def next(self, chunks):
-        return next(chunks, None)
-
-    def chunks(self, response):
-        return response.iter_text()
-
-    async def parallel(self, branches):
-        with ThreadPoolExecutor(len(branches)) as pool:
-            futures = [pool.submit(copy_context().run, run_blocking, branch) for branch in branches]
-            return [future.result() for future in futures]
+TIMER_SECONDS = 2
 
 
 def text_of(content):
@@ -84,7 +29,7 @@ class EffectError(Exception):
 
 
 class Interpreter:
-    """Defines the worker's queues. A `call` has the `job`, `kind` and `tag` of an effect."""
+    """Defines the worker's queues. A `call` has the fields of a `provider.Call` that are the same at each replay."""
 
     def __init__(self, settings):
         self.settings = settings
@@ -96,46 +41,74 @@ class Interpreter:
         self.mode = mode(meter, trust_env=False, verify=False, timeout=None)
         options = settings["queueOptions"]
         self.once = runstate.once(self.mode.adapt(self.act), name="once", lease=options["lease"])
+        self.pay = runstate.budget("requests", reserve="0.01", limit="100", by="request")(self.mode.adapt(self.act))
         self.children = runstate.queue("children", self.mode.adapt(self.act), **options)
-        durable = {"durable": True, "version": settings["version"], "replay_timeout": hang_seconds}
-        self.programs = runstate.queue("programs", self.mode.adapt(self.handle), **durable, **options)
-        self.leads = runstate.queue("leads", self.mode.adapt(self.handle), pause_after=0.5, **durable, **options)
+        options = options | {
+            "durable": True,
+            "version": settings["version"],
+            "replay_timeout": hang_seconds,
+            "fail_at_cap": True,
+            "backoff": 0.05,
+            "label": label_of,
+        }
+        variants = {
+            "keeping": {},
+            "pausing": {"pause_after": 0.5},
+            "expiring": {"pause_after": 0.5, "ttl": 1},
+            "partitioned": {"partition": lambda task: task["request"], "per_partition": 1, "slots": "agents"},
+        }
+        handler = self.mode.adapt(self.handle)
+        self.queues = {name: runstate.queue(name, handler, **options, **own) for name, own in variants.items()}
+        self.starts = count(1)
 
     async def serve(self):
         """Serve until SIGTERM. The children's queue stops last, or a parent would wait for another worker."""
         stop = asyncio.Event()
         async with asyncio.TaskGroup() as group:
             group.create_task(runstate.aserve(queues=[self.children], signal=stop, handle_signals=False))
-            await runstate.aserve(queues=[self.programs, self.leads])
+            await runstate.aserve(queues=list(self.queues.values()))
             stop.set()
 
-    async def handle(self, job):
-        return await self.run(
-            job["name"], job["program"], job.get("value") or mix(job["name"], str(runstate.job_version()))
-        )
+    async def handle(self, task):
+        agent = task["agent"]
+        job = Job(task["request"], agent, self.settings["worker"], next(self.starts))
+        JOB.set(job)
+        job.note("started", f"{agent['id']}.{task.get('value')}")
+        try:
+            value = task.get("value") or mix(job.request, str(runstate.job_version()))
+            if "lead" in task:
+                value = await Lead(self, agent, value).ask_lead(**task["lead"])
+            return f"{agent['id']}-{await self.run_each(agent['children'], value)}"
+        except Exception:
+            job.note("raised", agent["id"])
+            raise
 
-    async def run(self, job, node, value):
+    async def run(self, node, value):
         mode = self.mode
         children = node["children"]
         tag = f"{node['id']}.{value}"
-        call = {"job": job, "kind": node["kind"], "tag": tag, "owner": runstate.context().job_id}
+        call = JOB.get().call(node["kind"], tag)
         match node["kind"]:
             case "sequence":
-                return await self.run_each(job, children, value)
+                return await self.run_each(children, value)
             case "loop":
-                return await self.run_each(job, children * 2, value)
+                return await self.run_each(children * 2, value)
             case "step":
-                return await self.step(node, self.run_each, job, children, value)
+                return await self.step(node, self.run_each, children, value)
             case "version":
                 is_new = self.settings["version"] == 2 and runstate.job_version() == 2
-                return await self.run(job, children[1 if is_new else 0], value)
+                return await self.run(children[1 if is_new else 0], value)
             case "parallel":
-                return mix(*await mode.parallel([self.run(job, child, value) for child in children]))
+                return mix(*await mode.parallel([self.run(child, value) for child in children]))
             case "effect" | "failing-effect":
                 try:
                     return await self.step(node, self.act, call)
                 except EffectError as error:
                     return mix(str(error), "error")
+            case "paid":
+                return await self.step(node, mode.call, self.pay, call)
+            case "guarded-paid":
+                return await self.step(node, self.pay_or_fall_back, call)
             case "model" | "failing-model" | "stream":
                 return await self.post(mode.metered, call)
             case "checked-stream" | "closed-stream" | "embedding":
@@ -149,7 +122,7 @@ class Interpreter:
                 topic, data = await mode.verb(runstate, "receive_any", ["idle", node["id"]], timeout="30d")
                 return data if topic == node["id"] else topic
             case "timer":
-                message = await mode.verb(runstate, "receive", node["id"], timeout=self.settings["timerSeconds"])
+                message = await mode.verb(runstate, "receive", node["id"], timeout=TIMER_SECONDS)
                 return message or mix(tag)
             case "gather":
                 calls = [call | {"tag": f"{tag}.{part}"} for part in "ab"]
@@ -163,61 +136,11 @@ class Interpreter:
             case "emit":
                 await mode.verb(runstate, "emit", "progress")
                 return value
-        return await self.run_tree(job, node, value)
+        return await Lead(self, node, value).run()
 
-    async def run_tree(self, job, node, value):
-        """Run a node that involves sub-agents. Only those have the kinds `gate` and `asker`."""
-        mode = self.mode
-        tag = f"{node['id']}.{value}"
-
-        def task(program):
-            return {"name": job, "program": program, "value": value}
-
-        async def start(kind):
-            return await mode.verb(self.leads, "send", task(node | {"kind": kind}))
-
-        async def answer():
-            asker = await mode.verb(runstate, "receive", tag)
-            await mode.verb(self.leads.job(asker), "send", "answer", value)
-
-        match node["kind"]:
-            case "sub-agent":
-                return await mode.verb(self.leads, "call", task(node["children"][0]))
-            case "sub-agents":
-                return mix(*await mode.verb(self.leads, "gather", map(task, node["children"])))
-            case "race":
-                gate = await start("gate")
-                fast = await start("effect")
-                results = []
-
-                async def finish(sub_agent):
-                    results.append(await mode.verb(sub_agent, "result"))
-                    if sub_agent is fast:
-                        await mode.verb(gate, "send", "open", "late")
-
-                await mode.parallel([finish(gate), finish(fast)])
-                return results[0]
-            case "timeout":
-                gate = await start("gate")
-                try:
-                    return await mode.verb(gate, "result", timeout=0.2)
-                except runstate.TimeoutError:
-                    await mode.verb(gate, "send", "open", "timeout")
-                    return mix(tag, await mode.verb(gate, "result"))
-            case "gate":
-                return await mode.verb(runstate, "receive", "open")
-            case "question":
-                asker = task(node | {"kind": "asker", "lead": runstate.context().job_id})
-                [result], _ = await mode.parallel([mode.verb(self.leads, "gather", [asker]), answer()])
-                return result
-            case "asker":
-                await mode.verb(self.leads.job(node["lead"]), "send", tag, runstate.context().job_id)
-                return await self.run(job, node | {"kind": "effect"}, await mode.verb(runstate, "receive", "answer"))
-        raise ValueError(f"the worker has no case for {node['kind']!r}")
-
-    async def run_each(self, job, nodes, value):
+    async def run_each(self, nodes, value):
         for node in nodes:
-            value = await self.run(job, node, value)
+            value = await self.run(node, value)
         return value
 
     async def step(self, node, function, *args):
@@ -231,6 +154,12 @@ class Interpreter:
         if call["kind"] == "failing-effect":
             raise EffectError(call["tag"])
         return reply
+
+    async def pay_or_fall_back(self, call):
+        try:
+            return await self.mode.call(self.pay, call)
+        except runstate.BudgetExceededError:
+            return "nothing-found"
 
     async def check_stream(self, call):
         mode = self.mode
@@ -260,11 +189,13 @@ class Interpreter:
             path = "/chat/completions"
             messages = [{"role": "user", "content": node_id}]
             body = {"model": "gpt-4o", "messages": messages, "max_tokens": 50, "stream": "stream" in call["kind"]}
+        origin = {"key": key, "worker": self.settings["worker"], "start": JOB.get().start if JOB.get(None) else 0}
         # Without `close`, a slow worker could reuse a connection just as it expires.
-        headers = {"x-call": json.dumps(call | {"key": key, "worker": self.settings["worker"]}), "connection": "close"}
+        headers = {"x-call": json.dumps(call | origin), "connection": "close"}
         request = client.build_request("POST", self.settings["provider"] + path, json=body, headers=headers)
         return await self.mode.call(client.send, request, stream=stream)
 
 
 if __name__ == "__main__":
     asyncio.run(Interpreter(json.loads(sys.argv[1])).serve())
+    os._exit(0)  # Python would join the threads that wait for the losers of races

@@ -1,7 +1,9 @@
 // A worker that interprets generated programs. It is the TypeScript version of tests/generator/worker.py.
 
-import { createHash } from 'node:crypto';
-import runstate, { Meter, TimeoutError } from 'runstate-cluster-sdk';
+import runstate, { BudgetExceededError, Meter } from 'runstate-cluster-sdk';
+import { Job, jobs, Lead, mix } from './generated-leads.js';
+
+const TIMER = '2s';
 
 const settings = JSON.parse(process.argv[2]);
 const { queueOptions, version } = settings;
@@ -10,37 +12,63 @@ const hangTimeout = `${settings.hangSeconds}s`;
 runstate.configure({ run: settings.run, timeout: hangTimeout });
 const meter = new Meter('openai', { budget: '1000', prices: { 'gpt-4o': { input: '2.50', output: '10' } } });
 const once = runstate.once(act, { name: 'once', lease: queueOptions.lease });
+const pay = runstate.budget('requests', act, { reserve: '0.01', limit: '100', by: 'request' });
 const childQueue = runstate.queue('children', (call) => act(call), queueOptions);
-const durable = { durable: true, version, replayTimeout: hangTimeout };
-const programs = runstate.queue('programs', handle, { ...durable, ...queueOptions });
-const leads = runstate.queue('leads', handle, { ...durable, ...queueOptions, pauseAfter: 0.5 });
+const options = {
+  ...queueOptions,
+  durable: true,
+  version,
+  replayTimeout: hangTimeout,
+  failAtCap: true,
+  backoff: 0.05,
+  label: (task) => `${task.request}/${task.agent.id}`,
+};
+const variants = {
+  keeping: {},
+  pausing: { pauseAfter: 0.5 },
+  expiring: { pauseAfter: 0.5, ttl: 1 },
+  partitioned: { partition: (task) => task.request, perPartition: 1, slots: 'agents' },
+};
+const queues = Object.fromEntries(
+  Object.entries(variants).map(([name, own]) => [name, runstate.queue(name, handle, { ...options, ...own })]),
+);
+const interpreter = { queues, run, runEach, step, act, pay };
+let starts = 0;
 
 /** The error of a `failing-effect` node. */
 class EffectError extends Error {}
 
-function mix(...parts) {
-  return createHash('sha256').update(parts.join('|')).digest('hex').slice(0, 8);
+function handle(task) {
+  const { request, agent, lead } = task;
+  const job = new Job(request, agent, settings.worker, ++starts);
+  job.note('started', `${agent.id}.${task.value}`);
+  return jobs.run(job, async () => {
+    try {
+      let value = task.value ?? mix(request, runstate.jobVersion());
+      if (lead) value = await new Lead(interpreter, agent, value).askLead(lead);
+      return `${agent.id}-${await runEach(agent.children, value)}`;
+    } catch (error) {
+      job.note('raised', agent.id);
+      throw error;
+    }
+  });
 }
 
-function handle({ name, program, value }) {
-  return run(name, program, value ?? mix(name, runstate.jobVersion()));
-}
-
-async function run(job, node, value) {
+async function run(node, value) {
   const { kind, id, children } = node;
   const tag = `${id}.${value}`;
-  const call = { job, kind, tag, owner: runstate.context().jobId };
+  const call = jobs.getStore().call(kind, tag);
   switch (kind) {
     case 'sequence':
-      return runEach(job, children, value);
+      return runEach(children, value);
     case 'loop':
-      return runEach(job, [...children, ...children], value);
+      return runEach([...children, ...children], value);
     case 'step':
-      return step(node, () => runEach(job, children, value));
+      return step(node, () => runEach(children, value));
     case 'version':
-      return run(job, children[version === 2 && runstate.jobVersion() === 2 ? 1 : 0], value);
+      return run(children[version === 2 && runstate.jobVersion() === 2 ? 1 : 0], value);
     case 'parallel':
-      return mix(...(await Promise.all(children.map((child) => run(job, child, value)))));
+      return mix(...(await Promise.all(children.map((child) => run(child, value)))));
     case 'effect':
     case 'failing-effect':
       try {
@@ -49,6 +77,10 @@ async function run(job, node, value) {
         if (!(error instanceof EffectError)) throw error;
         return mix(error.message, 'error');
       }
+    case 'paid':
+      return step(node, () => pay(call));
+    case 'guarded-paid':
+      return step(node, () => payOrFallBack(call));
     case 'model':
     case 'failing-model':
     case 'stream':
@@ -57,7 +89,7 @@ async function run(job, node, value) {
     case 'closed-stream':
     case 'embedding': {
       const text = await (kind === 'embedding' ? post(meter.fetch, call) : checkStream(call));
-      return mix(text, await step(node, () => act({ job, kind: 'effect', tag: `${tag}.end` })));
+      return mix(text, await step(node, () => act({ ...call, kind: 'effect', tag: `${tag}.end` })));
     }
     case 'ask':
       await step(node, () => act(call));
@@ -68,7 +100,7 @@ async function run(job, node, value) {
       return topic === id ? data : topic;
     }
     case 'timer':
-      return (await runstate.receive(id, { timeout: `${settings.timerSeconds}s` })) ?? mix(tag);
+      return (await runstate.receive(id, { timeout: TIMER })) ?? mix(tag);
     case 'gather':
       return mix(...(await childQueue.gather(['a', 'b'].map((part) => ({ ...call, tag: `${tag}.${part}` })))));
     case 'plain':
@@ -81,55 +113,12 @@ async function run(job, node, value) {
       await runstate.emit('progress');
       return value;
     default:
-      return runTree(job, node, value);
+      return new Lead(interpreter, node, value).run();
   }
 }
 
-async function runTree(job, node, value) {
-  const { kind, id, children } = node;
-  const tag = `${id}.${value}`;
-  const task = (program) => ({ name: job, program, value });
-  const start = (kind) => leads.send(task({ ...node, kind }));
-  switch (kind) {
-    case 'sub-agent':
-      return leads(task(children[0]));
-    case 'sub-agents':
-      return mix(...(await leads.gather(children.map(task))));
-    case 'race': {
-      const gate = await start('gate');
-      const fast = await start('effect');
-      const results = [gate.result(), fast.result()];
-      const first = await Promise.race(results);
-      await gate.send('open', 'late');
-      await Promise.all(results);
-      return first;
-    }
-    case 'timeout': {
-      const gate = await start('gate');
-      return gate.result({ timeout: 0.2 }).catch(async (error) => {
-        if (!(error instanceof TimeoutError)) throw error;
-        await gate.send('open', 'timeout');
-        return mix(tag, await gate.result());
-      });
-    }
-    case 'gate':
-      return runstate.receive('open');
-    case 'question': {
-      const asker = task({ ...node, kind: 'asker', lead: runstate.context().jobId });
-      const answer = async () => leads.job(await runstate.receive(tag)).send('answer', value);
-      const [[result]] = await Promise.all([leads.gather([asker]), answer()]);
-      return result;
-    }
-    case 'asker':
-      await leads.job(node.lead).send(tag, runstate.context().jobId);
-      return run(job, { ...node, kind: 'effect' }, await runstate.receive('answer'));
-    default:
-      throw new Error(`the worker has no case for '${kind}'`);
-  }
-}
-
-async function runEach(job, nodes, value) {
-  for (const node of nodes) value = await run(job, node, value);
+async function runEach(nodes, value) {
+  for (const node of nodes) value = await run(node, value);
   return value;
 }
 
@@ -141,6 +130,15 @@ async function act(call) {
   const reply = await post(fetch, call, runstate.context().key);
   if (call.kind === 'failing-effect') throw new EffectError(call.tag);
   return reply;
+}
+
+async function payOrFallBack(call) {
+  try {
+    return await pay(call);
+  } catch (error) {
+    if (!(error instanceof BudgetExceededError)) throw error;
+    return 'nothing-found';
+  }
 }
 
 function textOf(content) {
@@ -170,7 +168,7 @@ function request(send, call, key = null) {
   const body = JSON.stringify({ model: 'gpt-4o', ...(embeds ? { input: id } : chat) });
   const headers = {
     'content-type': 'application/json',
-    'x-call': JSON.stringify({ ...call, key, worker: settings.worker }),
+    'x-call': JSON.stringify({ ...call, key, worker: settings.worker, start: jobs.getStore()?.start ?? 0 }),
     connection: 'close', // or a slow worker could reuse a connection just as it expires
   };
   return send(`${settings.provider}/${embeds ? 'embeddings' : 'chat/completions'}`, { method: 'POST', body, headers });
@@ -179,7 +177,7 @@ function request(send, call, key = null) {
 // The children's queue stops last, or a parent would wait for another worker.
 const stop = new AbortController();
 await Promise.all([
-  runstate.serve({ queues: [programs, leads] }).then(() => stop.abort()),
+  runstate.serve({ queues: Object.values(queues) }).then(() => stop.abort()),
   runstate.serve({ queues: [childQueue], signal: stop.signal, handleSignals: false }),
 ]);
 process.exit(0);

@@ -1,0 +1,254 @@
+// The part of generated-worker.js that interprets trees. It is the TypeScript version of tests/generator/leads.py.
+
+import { AsyncLocalStorage } from 'node:async_hooks';
+import { createHash } from 'node:crypto';
+import { appendFileSync, existsSync, writeFileSync } from 'node:fs';
+import runstate, {
+  ConflictError,
+  NonRetryableError,
+  NotFoundError,
+  TaskFailedError,
+  TimeoutError,
+} from 'runstate-cluster-sdk';
+
+export const jobs = new AsyncLocalStorage();
+
+export function mix(...parts) {
+  return createHash('sha256').update(parts.join('|')).digest('hex').slice(0, 8);
+}
+
+function agentOf(result) {
+  return result.split('-')[0];
+}
+
+/** One start of an agent's handler. */
+export class Job {
+  constructor(request, agent, worker, start) {
+    Object.assign(this, { request, agent, worker, start });
+  }
+
+  call(kind, tag) {
+    return { request: this.request, kind, tag, agent: this.agent.id, owner: runstate.context().jobId };
+  }
+
+  note(kind, tag, choice = null) {
+    const note = { ...this.call(kind, tag), worker: this.worker, start: this.start, choice };
+    appendFileSync('notes', `${JSON.stringify(note)}\n`);
+  }
+}
+
+/** Runs one node of a tree. */
+export class Lead {
+  constructor(interpreter, node, value) {
+    this.interpreter = interpreter;
+    this.job = jobs.getStore();
+    this.node = node;
+    this.children = node.children;
+    this.value = value;
+    this.tag = `${node.id}.${value}`;
+  }
+
+  async run() {
+    switch (this.node.kind) {
+      case 'call':
+        return this.call();
+      case 'sub-agents':
+        return this.commit(...(await this.gather()));
+      case 'question': {
+        const [decision] = await Promise.all([this.delegate(), this.answerQuestions()]);
+        return this.commit(...decision);
+      }
+      case 'timeout':
+        return this.timeout();
+      case 'race':
+        return this.race();
+      case 'tool':
+        return this.commit(...(await this.step('tool', () => this.tool())));
+      case 'raise':
+        this.raiseInOutage(this.node.outage);
+        return this.value;
+      case 'run': {
+        const part = runstate.child('part', { key: `${this.job.request}-${this.tag}` });
+        return runstate.use(part, () => this.interpreter.runEach(this.children, this.value));
+      }
+      case 'job-version': {
+        const version = runstate.jobVersion();
+        return this.interpreter.run(this.children[version - 1], await this.commit(String(version), []));
+      }
+      case 'start-time':
+        return this.commit(String(runstate.jobStartedAt().getTime()), []);
+      default:
+        throw new Error(`the worker has no case for '${this.node.kind}'`);
+    }
+  }
+
+  /** Follows a choice with a step or a wait, after which no replay may change it. Returns the node's value. */
+  async commit(choice, results) {
+    const { job, node, tag } = this;
+    const show = () => {
+      job.note('followed', tag, choice);
+      return this.interpreter.act(job.call('effect', `${tag}.shown`));
+    };
+    job.note('chose', tag, choice);
+    if (node.follow === 'wait') await runstate.receive(`approve-${tag}`);
+    else await this.step(node.follow === 'keyed-step' ? `show-${choice}` : 'show', show);
+    return mix(tag, choice, ...results);
+  }
+
+  step(name, body) {
+    return this.interpreter.step({ ...this.node, kind: name }, body);
+  }
+
+  decide(body) {
+    return this.node.in_step ? this.step('decide', body) : body();
+  }
+
+  task(agent) {
+    return { request: this.job.request, agent, value: agent.is_shared ? 'shared' : this.value };
+  }
+
+  queue(agent) {
+    return this.interpreter.queues[agent.queue];
+  }
+
+  send(agent) {
+    return this.queue(agent).send(this.task(agent));
+  }
+
+  // ------------------------------------------------------------------ failures
+
+  raiseInOutage(outage) {
+    const over = `${this.job.request}-${this.tag}.over`;
+    const isDown =
+      typeof outage === 'number'
+        ? runstate.context().attempt <= outage && !existsSync(over)
+        : outage === 'permanent' || !existsSync(`${this.job.request}.repaired`);
+    if (isDown) throw new (['fatal', 'permanent'].includes(outage) ? NonRetryableError : Error)('the service is down');
+    writeFileSync(over, '');
+  }
+
+  async call() {
+    const [agent] = this.children;
+    try {
+      return mix(await this.queue(agent)(this.task(agent)));
+    } catch (error) {
+      if (!(error instanceof TaskFailedError && agent.is_doomed)) throw error;
+      return mix(this.tag, 'failed');
+    }
+  }
+
+  async tool() {
+    try {
+      return ['done', [await this.interpreter.runEach(this.children, this.value)]];
+    } catch (error) {
+      if (!(error instanceof TaskFailedError)) throw error;
+      return ['failed', []];
+    }
+  }
+
+  // ------------------------------------------------------------------ races and timeouts
+
+  async timeout() {
+    const { then, seconds } = this.node;
+    const job = await this.send(this.children[0]);
+    const wait = async () => {
+      try {
+        return ['in-time', [await job.result({ timeout: seconds })]];
+      } catch (error) {
+        if (!(error instanceof TimeoutError)) throw error;
+        return ['late', then === 'wait-on' ? [await job.result()] : []];
+      }
+    };
+    const value = await this.commit(...(await this.decide(wait)));
+    return then === 'collect' ? mix(value, await job.result()) : value;
+  }
+
+  async race() {
+    const { then } = this.node;
+    const rivals = {};
+    for (const agent of this.children) rivals[agent.id] = await this.send(agent);
+    const branches = {};
+    const loserOf = (winner) => Object.keys(rivals).find((id) => id !== winner);
+    const choose = async () => {
+      const abort = new AbortController();
+      const signal = ['cancel', 'collect-in-step'].includes(then) ? abort.signal : undefined;
+      for (const [id, job] of Object.entries(rivals)) branches[id] = job.result({ signal });
+      const result = await Promise.race(Object.values(branches));
+      const winner = agentOf(result);
+      abort.abort();
+      return [winner, then === 'collect-first' ? [result, await branches[loserOf(winner)]] : [result]];
+    };
+    const [winner, results] = await this.decide(choose);
+    const value = await this.commit(winner, results);
+    const loser = loserOf(winner);
+    if (then === 'collect-in-step') return mix(value, await this.step('collect', () => rivals[loser].result()));
+    if (then === 'collect') return mix(value, await (this.node.in_step ? rivals[loser].result() : branches[loser]));
+    return value;
+  }
+
+  // ------------------------------------------------------------------ gathers
+
+  /** Returns the choice, which names the agents in the result, and their results. */
+  async gather(fields) {
+    const { node } = this;
+    const tasks = this.children.map((agent) => ({ ...this.task(agent), ...fields }));
+    const options = {
+      need: node.need ?? 'all',
+      accept: { plain: (_, task) => this.accept(task), step: (_, task) => this.judge(task) }[node.accept],
+      timeout: node.seconds ?? undefined,
+      returnExceptions: node.returns_errors,
+      name: node.is_named ? `${this.job.request}-${this.tag}` : undefined,
+    };
+    try {
+      const items = await this.queue(this.children[0]).gather(tasks, options);
+      const results = items.map((item) => (typeof item === 'string' ? item : 'error'));
+      return [results.map(agentOf).join('+'), results];
+    } catch (error) {
+      if (error instanceof TimeoutError) return ['late', []];
+      if (!(error instanceof TaskFailedError && node.catches)) throw error;
+      return ['failed', []];
+    }
+  }
+
+  accept(task) {
+    return !this.node.rejected.includes(task.agent.id);
+  }
+
+  async judge(task) {
+    const pay = (tag) => this.interpreter.pay(this.job.call('paid', tag));
+    await runstate.step(pay, { name: 'judge' })(`${this.tag}.${task.agent.id}`);
+    return this.accept(task);
+  }
+
+  // ------------------------------------------------------------------ questions, as in the guide to sub-agents
+
+  async delegate() {
+    const lead = { queue: this.job.agent.queue, jobId: runstate.context().jobId, topic: `ask-${this.tag}` };
+    const decision = await this.gather({ lead });
+    await this.tell(lead.queue, lead.jobId, `done-${this.tag}`, true);
+    return decision;
+  }
+
+  async answerQuestions() {
+    for (;;) {
+      const { topic, data: asker } = await runstate.receiveAny([`ask-${this.tag}`, `done-${this.tag}`]);
+      if (topic.startsWith('done')) return;
+      if (this.node.outage) this.raiseInOutage(this.node.outage);
+      await this.tell(this.children[0].queue, asker.jobId, 'answer', mix(this.tag, asker.agent));
+    }
+  }
+
+  async askLead({ queue, jobId, topic }) {
+    await this.tell(queue, jobId, topic, { jobId: runstate.context().jobId, agent: this.node.id });
+    return runstate.receive('answer');
+  }
+
+  /** Sends a message, unless its recipient has ended for good. If that refusal is wrong, the tree hangs. */
+  async tell(queue, jobId, topic, data) {
+    try {
+      await this.interpreter.queues[queue].job(jobId).send(topic, data);
+    } catch (error) {
+      if (!(error instanceof ConflictError || error instanceof NotFoundError)) throw error;
+    }
+  }
+}

@@ -1,0 +1,105 @@
+"""The two ways in which the Python worker calls the SDK.
+
+The interpreter is written once, as coroutines. With `Threads` they never suspend, and the SDK sees only synchronous
+functions.
+"""
+
+import asyncio
+from concurrent.futures import FIRST_EXCEPTION, ThreadPoolExecutor, as_completed, wait
+from contextvars import copy_context
+
+import httpx2
+
+from runstate._operations.durable.calls import run_blocking
+
+
+class Tasks:
+    """Runs a program with the SDK's async forms."""
+
+    def __init__(self, meter, **connection):
+        self.metered = meter.async_client(**connection)
+        self.unmetered = httpx2.AsyncClient(**connection)
+
+    def adapt(self, function):
+        return function
+
+    async def call(self, function, *args, **options):
+        return await function(*args, **options)
+
+    async def verb(self, owner, name, /, *args, **options):
+        return await getattr(owner, f"a{name}")(*args, **options)
+
+    async def next(self, chunks):
+        return await anext(chunks, None)
+
+    def chunks(self, response):
+        return response.aiter_text()
+
+    async def parallel(self, branches):
+        return await asyncio.gather(*branches)
+
+    def spawn(self, branch):
+        task = asyncio.ensure_future(branch)
+        task.add_done_callback(lambda _: task.cancelled() or task.exception())  # nobody may await a race's loser
+        return task
+
+    async def first(self, branches):
+        done, _ = await asyncio.wait(branches, return_when=asyncio.FIRST_COMPLETED)
+        return next(branch for branch in branches if branch in done).result()
+
+    async def join(self, branch):
+        return await branch
+
+    async def from_loop(self, coroutine):
+        return await coroutine
+
+
+class Threads:
+    """Runs a program with the SDK's synchronous forms."""
+
+    def __init__(self, meter, **connection):
+        self.metered = meter.client(**connection)
+        self.unmetered = httpx2.Client(**connection)
+
+    def adapt(self, function):
+        return lambda argument: run_blocking(function(argument))
+
+    async def call(self, function, *args, **options):
+        return function(*args, **options)
+
+    async def verb(self, owner, name, /, *args, **options):
+        function = owner if name == "call" else getattr(owner, name)
+        return function(*args, **options)
+
+    async def next(self, chunks):
+        return next(chunks, None)
+
+    def chunks(self, response):
+        return response.iter_text()
+
+    async def parallel(self, branches):
+        futures = [self.spawn(branch) for branch in branches]
+        pending = futures
+        while pending:
+            done, pending = wait(pending, return_when=FIRST_EXCEPTION)
+            # An error must not wait for the other branches, whose sub-agents may need the next attempt's answer.
+            for future in done:
+                if isinstance(future.exception(), Exception):
+                    raise future.exception()
+        return [future.result() for future in futures]
+
+    def spawn(self, branch):
+        pool = ThreadPoolExecutor(1)
+        future = pool.submit(copy_context().run, run_blocking, branch)
+        pool.shutdown(wait=False)
+        return future
+
+    async def first(self, branches):
+        return next(as_completed(branches)).result()
+
+    async def join(self, branch):
+        return branch.result()
+
+    async def from_loop(self, coroutine):
+        """Run the interpreter's code from a real coroutine, such as `accept`."""
+        return await asyncio.to_thread(run_blocking, coroutine)

@@ -1,0 +1,233 @@
+"""The person who looks after one program: sends it, answers its questions, interferes with it and retries its jobs."""
+
+from dataclasses import replace
+
+import runstate
+from chaos.harness import http
+from chaos.harness.waiting import HANG_SECONDS
+from tests.generator.checker import check_abandoned, check_finished, check_running, check_sleeping
+from tests.generator.programs import label_of, mix, walk
+
+# What the operator of a tree does, with the weights.
+PLANS = {
+    "watch": 2,
+    "cancel any job": 6,  # and retry it
+    "cancel the root": 2,
+    "cap": 4,  # lower the request's budget, and top it up once a job has failed
+    "wake": 1,
+    "abandon": 2,  # answer nothing, and cancel the root for good
+    "stop the run": 1,
+}
+UNFINISHED = ("PENDING", "RUNNING")
+QUIET_VISITS = 4  # without a change, after which a patient operator retries a failed sub-agent
+RETRIES_MAX = 10  # of one agent
+
+
+def call_api(server, method, path, body=None):
+    path = f"/v1/spaces/{server.space_id}{path}"
+    return http.call(server.url, method, path, body, key=server.api_key, within_seconds=HANG_SECONDS)
+
+
+class Operator:
+    """Acts at random moments. The checker must accept whatever the order of events makes of that.
+
+    Attributes:
+        events: What it has done, each as a kind and a detail.
+        problems: What is wrong with the program.
+        has_succeeded: Whether the root has succeeded, and no job is left that must end.
+        abandoned_under: The worker that ran when it ended the program for good, or None.
+    """
+
+    def __init__(self, trace, rng, server, client, folder):
+        self.trace = trace
+        self.events = []
+        self.problems = []
+        self.has_succeeded = False
+        self.abandoned_under = None
+        self._rng = rng
+        self._server = server
+        self._client = client
+        self._folder = folder
+        self._plan = rng.choices(list(PLANS), list(PLANS.values()))[0] if trace.style.is_tree else "watch"
+        size = len(list(walk(trace.program)))
+        self._acts_after = sorted(rng.randint(0, size // 2) for _ in range(rng.randint(1, 2)))  # numbers of calls
+        self._is_patient = rng.random() < 0.7
+        self._quiet_visits = 0
+        self._jobs = []  # the newest generations
+        self._to_retry = []  # the jobs that it has cancelled
+        self._unretryable = set()
+        self._approved = set()
+        self._run = client.child("request", key=trace.name, tags={"request": trace.name})
+
+    @property
+    def is_done(self):
+        return self.has_succeeded or bool(self.problems) or self.abandoned_under is not None
+
+    @property
+    def will_abandon(self):
+        return self._plan in ("abandon", "stop the run") and not self.is_done
+
+    def send(self):
+        trace = self.trace
+        task = {"request": trace.name, "agent": trace.program} | ({"value": trace.name} if trace.style.is_tree else {})
+        with runstate.use(self._run):
+            self._client.queue(trace.program["queue"], label=label_of).send(task)
+        self._run_id = self._run.run_id()
+
+    def describe_jobs(self):
+        fields = ("label", "id", "state", "attempt", "outcomeReason", "lastError", "delayedUntil", "waitsFor")
+        return [" ".join(str(task[name]) for name in fields if name in task) for task in self.trace.tasks.values()]
+
+    # ------------------------------------------------------------------ observing
+
+    def look(self, worker):
+        """Read the program's jobs. `worker` is the number of the newest worker."""
+        trace = self.trace
+        path = f"/tasks?scopeId={self._run_id}&includeDescendants=true&limit=1000"
+        tasks = call_api(self._server, "GET", path).body["tasks"]
+        tasks = [task | {"label": task["label"].removeprefix(f"{trace.name}/")} for task in tasks]
+        tasks = [task for task in tasks if task["label"] in trace.members]
+        for task in tasks:
+            if task["state"] == "CANCELLED" and trace.tasks.get(task["id"], {}).get("state") != "CANCELLED":
+                trace.lost.add((task["label"], worker))
+        is_quiet = all(trace.tasks.get(task["id"]) == task for task in tasks)
+        self._quiet_visits = self._quiet_visits + 1 if is_quiet else 0
+        # Of the jobs that their TTL has deleted, only the failures still matter.
+        trace.tasks = {each["id"]: each for each in trace.tasks.values() if each["state"] not in UNFINISHED}
+        trace.tasks |= {task["id"]: task for task in tasks}
+        self._jobs = [task for task in tasks if "retriedAs" not in task]
+
+    @property
+    def root(self):
+        return next(job for job in self._jobs if job["label"] == self.trace.program["id"])
+
+    def suspects(self):
+        """Return the jobs that have lost their last worker, once nothing in the program changes any more."""
+        is_quiet = self._quiet_visits >= QUIET_VISITS
+        return [job for job in self._jobs if is_quiet and "worker died" in job.get("lastError", "")]
+
+    def check(self, *, must_finish_branches):
+        """Check what `look` has read. The trace must have all notes that were written before that."""
+        trace = self.trace
+        problems = list(check_running(trace))
+        if self.abandoned_under is not None:
+            agents = {name for name, each in trace.members.items() if each.is_private or self._plan != "abandon"}
+            problems += check_abandoned(trace, agents, self.abandoned_under)
+        elif self.root["state"] == "SUCCEEDED" and not any(map(self._must_end, self._jobs)):
+            problems += check_finished(trace, self.root["outcome"])
+            self.has_succeeded = True
+        elif must_finish_branches and "delayedUntil" in self.root:
+            problems += check_sleeping(trace)
+        self.problems += problems
+        if self.problems or (self.has_succeeded and any(job["state"] in UNFINISHED for job in self._jobs)):
+            self._post(f"/scopes/{self._run_id}/cancel")
+
+    def _must_end(self, job):
+        """A sub-agent may wait for the answer of a lead that has ended, or for the lease of one that was cancelled."""
+        members = self.trace.members
+        lineage = {job["label"], *members[job["label"]].leads}
+        cancelled = {each["label"] for each in self._jobs if each["state"] == "CANCELLED"}
+        is_asker = any(members[agent].caller.get("kind") == "question" for agent in lineage)
+        is_orphan = is_asker or not cancelled.isdisjoint(lineage)
+        return job["state"] in UNFINISHED and not is_orphan
+
+    # ------------------------------------------------------------------ acting
+
+    def act(self):
+        if self.will_abandon:
+            return
+        self._answer()
+        if self.abandoned_under is not None:
+            return
+        if self._to_retry:
+            if self._rng.random() < 0.4:
+                self._retry(self._to_retry.pop(), "retry after a cancellation")
+        elif self._acts_after and len(self.trace.calls) >= self._acts_after[0]:
+            self._acts_after.pop(0)
+            self._interfere()
+        else:
+            self._retry_failed()
+
+    def cancel(self, job):
+        """Cancel a job, to retry it later."""
+        if job["state"] in UNFINISHED and self._post(f"/tasks/{job['id']}/cancel").body.get("state") == "CANCELLED":
+            self.events.append(("cancel the root" if job is self.root else "cancel a sub-agent", job["label"]))
+            self.trace.cancelled.add(job["label"])
+            self._to_retry.append(job)
+
+    def abandon(self, worker):
+        """End the program for good. Do not `check` it until the leases of `worker` have expired."""
+        path = f"/tasks/{self.root['id']}" if self._plan == "abandon" else f"/scopes/{self._run_id}"
+        if self._post(f"{path}/cancel").body.get("state") == "CANCELLED" or self._plan != "abandon":
+            self.events.append((self._plan, f"under worker {worker}"))
+            self.abandoned_under = worker
+        else:
+            self._plan = "watch"  # the root has failed
+
+    def _interfere(self):
+        job = self._rng.choice([job for job in self._jobs if job["state"] in UNFINISHED] or self._jobs)
+        match self._plan:
+            case "cancel any job":
+                self.cancel(job)
+            case "cancel the root":
+                self.cancel(self.root)
+            case "cap":
+                # With nothing left, no call is refused only because of the reservations of others.
+                self._client.budgets.update("requests", key=self.trace.name, limit="0")
+                self.events.append(("cap", ""))
+            case "wake":
+                self._post(f"/tasks/{job['id']}/wake")
+                self.events.append(("wake", job["label"]))
+
+    def _answer(self):
+        trace = self.trace
+        for call in trace.open_questions():
+            if self._rng.random() < (0.8 if self._quiet_visits else 0.3):
+                self._send(call.owner, call.tag.partition(".")[0], mix(call.tag, "answer"))
+                trace.answered.add(call.tag)
+        waits = [wait for job in self._jobs for wait in job.get("waitsFor", {}).get("messages", ())]
+        topics = {topic for wait in waits for topic in wait["topics"]} - self._approved
+        for note in {note.tag: note for note in trace.choices()}.values():
+            if (topic := f"approve-{note.tag}") in topics:
+                if replace(note, kind="followed") not in trace.notes:
+                    trace.notes.append(replace(note, kind="followed"))
+                # A late approval gives the loser of a race the time to end.
+                if self._rng.random() < 0.4:
+                    self._send(note.owner, topic, True)
+                    self._approved.add(topic)
+
+    def _send(self, job_id, topic, data):
+        """The cluster refuses a message for a job that has ended for good. If it is wrong, the program hangs."""
+        reply = self._post(f"/tasks/{job_id}/send", {"topic": topic, "data": data})
+        if reply.code:
+            self.events.append(("refused answer", f"{topic}: {reply.body['error']['message']}"))
+
+    def _retry_failed(self):
+        """Retry any failed job. A patient operator retries the highest, which must reopen those that it needs."""
+        members = self.trace.members
+        failed = [job for job in self._jobs if job["state"] == "FAILED" and job["id"] not in self._unretryable]
+        failed = [job for job in failed if not members[job["label"]].agent.get("is_doomed")]
+        if self._is_patient and failed:
+            highest = min(failed, key=lambda job: len(members[job["label"]].leads))
+            failed = [highest] if highest is self.root or self._quiet_visits >= QUIET_VISITS else []
+        if failed:
+            (self._folder / f"{self.trace.name}.repaired").touch()
+        if any("cause" in task for task in self.trace.tasks.values()) and failed:
+            self._client.budgets.update("requests", key=self.trace.name, limit="100")
+            self.events.append(("top-up", ""))
+        for job in failed:
+            self._retry(job, "retry after a failure")
+
+    def _retry(self, job, kind):
+        self.trace.retried.add(job["label"])
+        reply = self._post(f"/tasks/{job['id']}/retry")
+        if reply.code:
+            self._unretryable.add(job["id"])
+            self.events.append(("refused retry", f"{job['label']}: {reply.body['error']['message']}"))
+            return
+        self.events.append((kind, job["label"]))
+        if self.events.count((kind, job["label"])) > RETRIES_MAX:
+            self.problems.append(f"{RETRIES_MAX} retries of {job['label']} have not helped")
+
+    def _post(self, path, body=None):
+        return call_api(self._server, "POST", path, body or {})
