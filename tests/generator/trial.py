@@ -27,8 +27,7 @@ MODES = ("async", "threads", "typescript")
 NODE_WORKER = node_sdk.PACKAGE / "test" / "programs" / "generated-worker.js"
 PROGRAMS_PER_STYLE = 4
 STEPS = {"effect", "failing-effect", "ask", "ask-any", "paid", "guarded-paid"}  # the kinds of effect that are steps
-LEASE_SECONDS = 3600
-ISOLATION_SECONDS = 300  # for which a job that has lost a worker keeps other such jobs from its next one
+LEASE_SECONDS = 600
 QUEUE_OPTIONS = {"lease": f"{LEASE_SECONDS}s", "concurrency": 200, "attempts": 5}
 
 
@@ -76,7 +75,6 @@ class Trial(ExitStack):
         self._operators = deque()  # of the programs that have been sent
         self._workers = []
         self._version = 1  # of the newest worker
-        self._waited_out = set()  # the suspects whose isolation is over, each with its worker
         self._events = []  # each as a kind and a detail
 
     def run(self):
@@ -193,17 +191,18 @@ class Trial(ExitStack):
         return any(self._traces[call.request].is_first_run(call) for call in held)
 
     def _end_isolation(self):
-        """A worker gets one suspect at a time, so a lead that keeps its worker can hold back its own sub-agent."""
-        suspects = [(operator.trace, job) for operator in self._open_operators() for job in operator.suspects()]
-        leads = {
-            (job["id"], len(self._workers))
-            for trace, job in suspects
-            if job["state"] == "RUNNING" and trace.keeps_worker(job["label"])
-        }
-        is_holding_back = any(job["state"] == "PENDING" and "delayedUntil" not in job for _, job in suspects)
-        if is_holding_back and leads - self._waited_out:
-            self._waited_out |= leads
-            self._server.advance(ISOLATION_SECONDS)
+        """Cancel the suspects that wait behind a lead, to retry them.
+
+        A worker gets one suspect in five minutes, so a lead that keeps its worker can hold back its own sub-agent.
+        Advancing the clock that far could expire the lead's lease.
+        """
+        suspects = [(operator, job) for operator in self._open_operators() for job in operator.suspects()]
+        if any(job["state"] == "RUNNING" and each.trace.keeps_worker(job["label"]) for each, job in suspects):
+            for operator, job in suspects:
+                is_held_back = job["state"] == "PENDING" and "delayedUntil" not in job
+                if is_held_back and not (operator.is_done or operator.will_abandon):
+                    operator.cancel(job)
+                    operator.look(len(self._workers))
 
     def _open_operators(self):
         return [operator for operator in self._operators if not (operator.has_succeeded or operator.problems)]
