@@ -54,6 +54,8 @@ def observe(store, notes, line):
         notes.note_ended(line["ended"])
         notes.write(ordered=False)
         store.append("note", 0, {"child": line["ended"]})
+    elif "deadline" in line:
+        store.append("note", 0, line)
     elif "record" in line:
         record(store, notes, line["record"])
     bodies = [each.body for each in store.history.records_in(0) if each.kind == "note"]

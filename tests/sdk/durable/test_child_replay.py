@@ -108,6 +108,25 @@ def test_a_race_between_reopened_jobs_keeps_its_winner(scene, agents):
     assert set(scene.effects) == {"fast"}
 
 
+def test_a_retry_does_not_wait_for_the_failure_of_a_cancelled_loser(scene, agents, caplog):
+    async def lead():
+        jobs = [await agents.queue.asend(name) for name in ("good", "buggy")]
+        winner, loser = [asyncio.ensure_future(job.aresult()) for job in jobs]
+        await asyncio.wait([winner, loser], timeout=0 if scene.again else None)
+        loser.cancel()
+        await asyncio.gather(winner, loser, return_exceptions=True)
+        return await runstate.areceive("ok")
+
+    agents.failing.add("buggy")
+    scene.start(lead)
+    scene.pause()
+    scene.again = True
+    scene.job.cancel()
+    scene.job.retry().send("ok", True)
+    assert scene.finish() is True
+    assert "recorded order" not in caplog.text
+
+
 def test_a_replay_that_omits_a_result_warns_and_continues(scene, agents, caplog):
     async def lead():
         jobs = [await agents.queue.asend(name) for name in "ab"]

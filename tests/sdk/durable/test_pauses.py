@@ -90,6 +90,23 @@ def test_a_timeout_counts_through_a_pause_however_late_the_lead_resumes(scene, m
         assert scene.job.result(HANG_SECONDS) == ("draft" if end == "in time" else None)
 
 
+def test_a_gather_whose_accept_waits_for_a_person_does_not_restart_after_its_deadline(scene, agents, memory_server):
+    async def lead():
+        scene.effects.append("start")
+        return await agents.queue.agather(["fast"], timeout="5m", accept=lambda *_: runstate.areceive("ok"))
+
+    scene.start(lead, pause_after=0, attempts=1)
+    with serving(scene.client):
+        wait_for(lambda: any(each.kind == "wait" for each in scene.job.steps()))
+        wait_until_paused(scene.job)
+        scene.effects.clear()
+        memory_server.advance("6m")
+        wait_for(lambda: scene.effects and scene.job.status().state == "delayed")
+        scene.job.send("ok", True)
+        assert scene.job.result(HANG_SECONDS) == ["fast"]
+    assert len(scene.effects) == 2
+
+
 def test_a_new_attempt_has_a_new_timeout(scene, memory_server):
     async def lead():
         scene.effects.append(runstate.context().attempt)

@@ -105,6 +105,7 @@ class JobWait:
         expires_at: Its deadline by `clock.monotonic`.
         until: The same in the cluster's time, in seconds.
         is_resumed: Whether an earlier delivery has noted that deadline.
+        is_overdue: Whether the deadline had already passed when it resumed.
         targets: What it last saw unfinished, as the `waits` of a postponement.
         blocked: While it is in a long poll, the wait that deadlock detection watches.
         evaluations: The number of its results that the program's code is evaluating.
@@ -118,6 +119,7 @@ class JobWait:
     expires_at: float
     until: float = math.inf
     is_resumed: bool = False
+    is_overdue: bool = False
     targets: Sequence[Mapping[str, Any]] = ()
     blocked: Wait | None = None
     evaluations: int = 0
@@ -223,6 +225,8 @@ class Execution:
             self.stop(Restart("a pause had left one of its branches behind"))
         elif self.restart is not None:
             self.stop(self.restart)
+        elif self.resumes_at <= clock.monotonic() and not self.store.has_written:
+            self.stop(Restart("the deadline of one of its waits has passed"))
         elif self.resumes_at < math.inf:
             self.stop(RetryLater(min(max(self.resumes_at - clock.monotonic(), 0), DELAY_SECONDS_MAX)))
 

@@ -253,6 +253,11 @@ class Store:
         return self._count + records <= RECORDS_MAX and self._bytes + characters <= BYTES_MAX
 
     @property
+    def has_written(self) -> bool:
+        """Whether this attempt has added a record, even if only a note."""
+        return self._last_record > self.last_loaded
+
+    @property
     def is_half_full(self) -> bool:
         """Whether the rest of the history is reserved for the records that a job cannot do without."""
         return 2 * self._count > RECORDS_MAX or 2 * self._bytes > BYTES_MAX

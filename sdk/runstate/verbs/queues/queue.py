@@ -324,7 +324,8 @@ class Queue(Generic[I, R]):
                 omitted, so the list can be shorter than `inputs`.
 
         Raises:
-            TaskFailedError: Too many jobs failed or were rejected to reach a numeric `need`.
+            TaskFailedError: Too many jobs failed or were rejected to reach a numeric `need`. In a job with
+                `fail_at_cap=True`, also instead of omitting a job that a budget has refused.
             TimeoutError: There were not enough results within `timeout`.
             StoppedError: The run ended first.
             ConfigError: `need` is neither `"all"` nor an integer from 1 to the number of inputs.

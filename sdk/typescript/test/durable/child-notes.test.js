@@ -48,6 +48,8 @@ async function observe(store, notes, line) {
     notes.noteEnded(line.ended);
     notes.write(false);
     store.appendNote(0, { child: line.ended });
+  } else if ('deadline' in line) {
+    store.appendNote(0, line);
   } else if ('record' in line) {
     await record(store, notes, line.record);
   }

@@ -115,6 +115,25 @@ describe('a replay', { concurrency: true }, () => {
     assert.deepEqual(new Set(scene.effects), new Set(['fast']));
   });
 
+  test('does not wait for the failure of an aborted loser after a retry', async (scene) => {
+    const { queue, failing } = subAgents(scene);
+    const lead = async () => {
+      const jobs = [await queue.send('good'), await queue.send('buggy')];
+      const decided = new AbortController();
+      const results = Promise.allSettled([jobs[0].result(), jobs[1].result({ signal: decided.signal })]);
+      if (scene.again) decided.abort();
+      await results;
+      return receive('ok');
+    };
+    failing.add('buggy');
+    await scene.start(lead, { replayTimeout: '10m' });
+    await scene.pause();
+    scene.again = true;
+    await scene.job.cancel();
+    await (await scene.job.retry()).send('ok', true);
+    assert.equal(await scene.finish(), true);
+  });
+
   test('warns and continues if it omits a result', async (scene) => {
     const { queue } = subAgents(scene);
     const lead = async () => {
@@ -145,6 +164,20 @@ describe('a gather', { concurrency: true }, () => {
     const accept = (draft) => (draft === 'a' ? new Promise(() => {}) : receive('ok'));
     const lead = () => queue.gather(['a', 'b'], { need: 1, accept });
     assert.deepEqual(await scene.restart(lead, { approve: true, replayTimeout: '10m' }), ['b']);
+  });
+
+  test('whose accept waits for a person does not restart after its deadline', async (scene) => {
+    const { queue } = subAgents(scene);
+    const gather = () => queue.gather(['fast'], { timeout: '5m', accept: () => receive('ok') });
+    await serve(scene, () => scene.effects.push('start') && gather(), { pauseAfter: 0, attempts: 1 });
+    await eventually(async () => (await scene.job.steps()).at(-1)?.kind === 'wait');
+    await paused(scene);
+    scene.effects.length = 0;
+    await scene.server.advance(360);
+    await eventually(() => scene.effects.length);
+    await paused(scene);
+    await scene.job.send('ok', true);
+    assert.deepEqual([await result(scene), scene.effects.length], [['fast'], 2]);
   });
 
   test('gives its priority to its jobs', async (scene) => {

@@ -17,7 +17,7 @@ REPEATED_DELAY_SECONDS_MAX = 2.0  # of a polling loop's own delays, which a repl
 BRIEF_WAIT_SECONDS = 1.0
 
 # What has ended a routine: its own error or RetryLater, the RetryLater of a step in it, or another job's failure.
-Cause = Literal["error", "busy step", "failed job"]
+Cause = Literal["error", "postponement", "busy step", "failed job"]
 Decision = Literal["keep", "forget", "restore"]
 
 
@@ -176,12 +176,14 @@ class ChildNotes:
         may_poll = self.has_withheld and not is_early and cause != "failed job"
         stale = [] if cause == "busy step" else self._facts_after(self._last_start())
         self._store.discard(stale)
-        kept_until = self._kept_until(is_own_error=cause == "error" and not self._has_failed_step)
+        kept_until = self._kept_until(is_own_error=cause in ("error", "postponement") and not self._has_failed_step)
         starts_trial = may_poll and self._trial is None and bool(self._facts_after(kept_until))
         if starts_trial:
             body = {"forgetsAfter": kept_until, "isBrief": cause == "busy step"}
             self._trial, _ = self._store.append("note", self._routine, body)
-        if cause != "busy step" or self._trial is not None:
+        # An early error restarts the job in the same attempt, and a timeout must count through that.
+        starts_over = cause == "postponement" or (cause != "busy step" and not is_early)
+        if starts_over or self._trial is not None:
             self._store.discard(self._with("deadline"))
         return "forget" if starts_trial or (may_poll and stale) else "keep"
 

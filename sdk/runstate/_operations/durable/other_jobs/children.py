@@ -115,6 +115,8 @@ class _ResultCall:
                 self._note_ended()
                 raise
         except asyncio.CancelledError:
+            if note is not None:  # or the later calls would wait for its turn
+                self._routine.note_returned(note)
             if not self._routine.is_unwinding:
                 with self._store.lock:
                     self._notes.note_open(self._child.id, clock.monotonic() - self._began_at, _number(note))

@@ -44,6 +44,7 @@ async def open_wait(
         noted = [note.body["until"] for note in notes if note.body["deadline"] == name]
         wait.is_resumed = bool(noted)
         wait.until = min(noted, default=now + seconds)
+        wait.is_overdue = wait.is_resumed and wait.until <= now
         wait.expires_at = clock.monotonic() + wait.until - now
     call.execution.job_waits[wait] = None
     try:
@@ -138,13 +139,16 @@ def _note_deadline(wait: JobWait) -> None:
     if execution.check is not None:
         return
     if execution.settings.pause_seconds is None and not wait.released.is_set():
-        _warn_of_lost_timeout(wait, "Set the queue's pause_after=, with which it counts through pauses.")
+        _warn_of_lost_timeout(wait, "It starts again at each wake, unless you set the queue's pause_after=.")
         return
     if not can_note_deadline(wait):
         _warn_of_lost_timeout(wait, "Its history is half full, so the deadline cannot be recorded.")
     with execution.store.lock:
         if routine.children.has_unwritten_timeouts:  # or the replay would wait for those jobs again
             routine.write_child_notes()
+        if wait.is_overdue:  # only an `accept` that waits for a message can have kept it from timing out
+            _warn_of_lost_timeout(wait, "It fires only after `accept` has its message. Give that `receive` a timeout.")
+            return
         if wait.until < math.inf and can_note_deadline(wait):
             execution.resumes_at = min(execution.resumes_at, wait.expires_at)
             if not wait.is_resumed:
@@ -155,7 +159,7 @@ def _warn_of_lost_timeout(wait: JobWait, remedy: str) -> None:
     execution = wait.routine.execution
     if wait.until < math.inf and wait.targets:
         report_once(
-            f"job {execution.job_id} pauses for a message, so the timeout of its wait for another job does not fire, "
-            f"and starts again at the next wake. {remedy}",
+            f"job {execution.job_id} pauses for a message, so the timeout of its wait for another job does not fire. "
+            f"{remedy}",
             ("lost timeout", execution.job.delivery.queue_id),
         )

@@ -17,13 +17,19 @@ def after_error(routine: Routine, error: BaseException) -> Exception | None:
     if routine.execution.check is not None:
         return None
     try:
-        restart = _decide(routine, "failed job" if follows_failed_job(error) else "error", error)
+        restart = _decide(routine, _cause_of(error), error)
         if isinstance(error, RetryLater):  # the routines around a step never see this error
             for outer in list(routine.lineage())[1:]:
                 _decide(outer, "busy step", error)
     except RunstateError as full:
         return full
     return restart
+
+
+def _cause_of(error: BaseException) -> Cause:
+    if isinstance(error, RetryLater):
+        return "postponement"
+    return "failed job" if follows_failed_job(error) else "error"
 
 
 def _decide(routine: Routine, cause: Cause, error: BaseException) -> Restart | None:

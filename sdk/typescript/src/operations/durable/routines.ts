@@ -96,6 +96,8 @@ export interface JobWait {
   until: number;
   /** Whether an earlier delivery has noted that deadline. */
   isResumed: boolean;
+  /** Whether the deadline had already passed when it resumed. */
+  isOverdue: boolean;
   /** What it last saw unfinished. */
   targets: readonly Target[];
   /** Whether it is in a long poll. */
@@ -223,6 +225,7 @@ export class Execution {
   stopForWaits(): void {
     if (this.#resumesAt === Infinity) return;
     const ms = clamp(Math.ceil(this.#resumesAt - now()), 0, DELAY_MS_MAX);
+    if (ms === 0 && !this.store.hasWritten) this.restart ??= new Restart('the deadline of one of its waits has passed');
     this.#postponement = this.restart ?? new RetryLater(`${ms}ms`);
     this.stop(this.#postponement);
   }

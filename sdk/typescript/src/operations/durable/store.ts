@@ -262,6 +262,11 @@ export class Store {
     return this.#count + records <= RECORDS_MAX && this.#bytes + characters <= BYTES_MAX;
   }
 
+  /** Whether this attempt has added a record, even if only a note. */
+  get hasWritten(): boolean {
+    return this.#lastRecord > this.lastLoaded;
+  }
+
   /** Whether the rest of the history is reserved for the records that a job cannot do without. */
   get isHalfFull(): boolean {
     return 2 * this.#count > RECORDS_MAX || 2 * this.#bytes > BYTES_MAX;

@@ -110,7 +110,8 @@ export interface Queue<I = unknown, R = unknown> {
    * In a handler, the call ends with the attempt. In a durable job, it is a step, and has a name by default.
    *
    * @returns The accepted results in input order. Failed jobs and rejected results are omitted.
-   * @throws TaskFailedError Too many jobs failed or were rejected to reach a numeric `need`.
+   * @throws TaskFailedError Too many jobs failed or were rejected to reach a numeric `need`. In a job with
+   *   `failAtCap: true`, also instead of omitting a job that a budget has refused.
    * @throws TimeoutError There were not enough results within `timeout`.
    * @throws ConflictError An earlier call with this `name` had another queue, other inputs or another `need`.
    */

@@ -11,7 +11,7 @@ const REPEATED_DELAY_MS_MAX = 2000; // of a polling loop's own delays, which a r
 const BRIEF_WAIT_MS = 1000;
 
 /** What has ended a routine: its own error or RetryLater, the RetryLater of a step in it, or another job's failure. */
-export type Cause = 'error' | 'busy step' | 'failed job';
+export type Cause = 'error' | 'postponement' | 'busy step' | 'failed job';
 export type Decision = 'keep' | 'forget' | 'restore';
 
 interface Facts {
@@ -199,12 +199,14 @@ export class ChildNotes {
     const mayPoll = this.hasWithheld && !isEarly && cause !== 'failed job';
     const stale = cause === 'busy step' ? [] : this.#factsAfter(this.#lastStart());
     this.store.discard(stale);
-    const keptUntil = this.#keptUntil(cause === 'error' && !this.#hasFailedStep);
+    const keptUntil = this.#keptUntil((cause === 'error' || cause === 'postponement') && !this.#hasFailedStep);
     const startsTrial = mayPoll && !this.#trial && this.#factsAfter(keptUntil).length > 0;
     if (startsTrial) {
       this.#trial = this.store.appendNote(this.routine, { forgetsAfter: keptUntil, isBrief: cause === 'busy step' });
     }
-    if (cause !== 'busy step' || this.#trial) this.store.discard(this.#with('deadline'));
+    // An early error restarts the job in the same attempt, and a timeout must count through that.
+    const startsOver = cause === 'postponement' || (cause !== 'busy step' && !isEarly);
+    if (startsOver || this.#trial) this.store.discard(this.#with('deadline'));
     return startsTrial || (mayPoll && stale.length > 0) ? 'forget' : 'keep';
   }
 

@@ -66,6 +66,7 @@ class ResultCall {
       }
     } catch (error) {
       if (this.signal?.aborted) children.noteOpen(this.child.id, (now() - this.#beganAt) / 1000, note?.number);
+      if (note && this.signal?.aborted) this.routine.noteReturned(note); // or the later calls would wait for its turn
       if (!note && error instanceof NotFoundError) children.noteEnded(this.child.id);
       if (!(note && error instanceof NotFoundError)) throw error;
     }

@@ -27,6 +27,7 @@ export async function withJobWait<T>(
     expiresAt: Infinity,
     until: Infinity,
     isResumed: false,
+    isOverdue: false,
     targets: [],
     isBlocked: false,
     evaluations: 0,
@@ -38,6 +39,7 @@ export async function withJobWait<T>(
     const note = store.history.notesIn(routine.number, 'deadline').find(({ body }) => body.deadline === wait.name);
     wait.isResumed = note !== undefined;
     wait.until = note ? (note.body.until as number) : (clusterMs + timeoutMs) / 1000;
+    wait.isOverdue = wait.isResumed && 1000 * wait.until <= clusterMs;
     wait.expiresAt = now() + 1000 * wait.until - clusterMs;
   }
   jobWaits.add(wait);
@@ -109,11 +111,15 @@ function noteDeadline(wait: JobWait): void {
   const { execution } = routine;
   if (execution.check) return;
   if (execution.settings.pauseMs === undefined && !wait.released.signal.aborted) {
-    return warnOfLostTimeout(wait, "Set the queue's pauseAfter, with which it counts through pauses.");
+    return warnOfLostTimeout(wait, "It starts again at each wake, unless you set the queue's pauseAfter.");
   }
   if (!canNoteDeadline(wait)) warnOfLostTimeout(wait, 'Its history is half full, so the deadline cannot be recorded.');
   if (routine.children.hasUnwrittenTimeouts) routine.writeChildNotes(); // or the replay would wait for those jobs again
   if (until === Infinity || !canNoteDeadline(wait)) return;
+  // Only an `accept` that waits for a message can have kept it from timing out.
+  if (wait.isOverdue) {
+    return warnOfLostTimeout(wait, 'It fires only after `accept` has its message. Give that `receive` a timeout.');
+  }
   execution.pause(wait.expiresAt);
   if (!wait.isResumed) execution.store.appendNote(routine.number, { deadline: name, until });
 }
@@ -122,8 +128,7 @@ function warnOfLostTimeout({ routine, until, targets }: JobWait, remedy: string)
   const { job } = routine.execution;
   if (until === Infinity || targets.length === 0) return;
   job.space.session.warnOnce(
-    `job ${job.taskId} pauses for a message, so the timeout of its wait for another job does not fire, and starts ` +
-      `again at the next wake. ${remedy}`,
+    `job ${job.taskId} pauses for a message, so the timeout of its wait for another job does not fire. ${remedy}`,
     `lost timeout ${job.delivery.mailboxId}`,
   );
 }

@@ -11,13 +11,18 @@ import type { Cause } from './child-notes.js';
 export function afterError(routine: Routine, error: unknown): Error | undefined {
   if (routine.execution.check) return undefined;
   try {
-    const restart = decide(routine, followsFailedJob(error) ? 'failed job' : 'error', error);
+    const restart = decide(routine, causeOf(error), error);
     // The routines around a step never see this error.
     if (error instanceof RetryLater) routine.lineage.slice(1).forEach((outer) => decide(outer, 'busy step', error));
     return restart;
   } catch (full) {
     return full as Error;
   }
+}
+
+function causeOf(error: unknown): Cause {
+  if (error instanceof RetryLater) return 'postponement';
+  return followsFailedJob(error) ? 'failed job' : 'error';
 }
 
 function decide(routine: Routine, cause: Cause, error: unknown): Restart | undefined {
