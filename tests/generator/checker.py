@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 
 from tests.generator.oracle import Oracle
-from tests.generator.programs import Style, mix, walk
+from tests.generator.programs import Style, mix, walk, walk_own
 from tests.generator.trees import members_of
 
 REPEATABLE = {"plain"}  # the kinds of effect that any replay may run again
@@ -183,11 +183,30 @@ def check_abandoned(trace, agents, last_worker):
     yield from _check_repeats(trace, trace.oracle())
 
 
-def check_log(log):
+def check_log(log, traces=()):
     """Yield the unexpected warnings in a worker's log, such as those of a limit or of restarts without progress."""
     for line in log.splitlines():
-        if line.startswith("runstate:") and not any(re.search(each, line) for each in EXPECTED_WARNINGS):
+        if not line.startswith("runstate:") or any(re.search(each, line) for each in EXPECTED_WARNINGS):
+            continue
+        jobs = [(trace, task) for trace in traces for task in trace.tasks.values() if task["id"] in line]
+        if not any(_is_harmless(line, trace, trace.members[task["label"]].agent) for trace, task in jobs):
             yield f"the worker warned: {line}"
+
+
+def _is_harmless(warning, trace, agent):
+    """Return whether an agent can get a warning although it is correct, because of its timing."""
+    is_keeping = agent["queue"] == "keeping"
+    branches = [node for node in walk_own(agent) if node["kind"] in ("parallel", "question")]
+    if "has a message that it cannot receive" in warning:
+        return not trace.style.is_tree  # its child jobs need no answer, so the message is only late
+    if "starts only at its next wake" in warning:
+        return bool(branches)  # a slow branch looks idle
+    if "has met an error, but cannot start again" in warning:  # these sub-agents need no answer either
+        nodes = [node for branch in branches for node in walk_own(branch)]
+        return is_keeping and any(node["kind"] == "tool" or node.get("accept") for node in nodes)
+    if "sleeps until its wait for 'other jobs' ends" in warning:  # the winner has ended just as the pause began
+        return not is_keeping and any(node["kind"] == "race" for node in walk_own(agent))
+    return False
 
 
 def _check_choices(trace):

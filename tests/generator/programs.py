@@ -126,6 +126,14 @@ def walk(node):
         yield from walk(child)
 
 
+def walk_own(node):
+    """Yield a node and those below it that the same agent runs."""
+    yield node
+    for child in node["children"]:
+        if child["kind"] != "agent":
+            yield from walk_own(child)
+
+
 def outline(node, indent=""):
     """Return a program as indented text."""
     options = [f"{name}={value}" for name, value in node.items() if value and name not in ("kind", "id", "children")]

@@ -149,6 +149,12 @@ def test_an_abandoned_tree_may_neither_survive_nor_spend():
     ]
 
 
+def test_only_a_lead_with_a_race_may_seem_to_have_left_a_wait():
+    log = "runstate: job tsk_1 sleeps until its wait for 'other jobs' ends"
+    assert list(check_log(log, [tree_of(RACE, tasks=[{"id": "tsk_1", "label": "lead"}])])) == []
+    assert list(check_log(log, [tree_of(RACE, tasks=[{"id": "tsk_1", "label": "a"}])])) == [f"the worker warned: {log}"]
+
+
 def test_a_worker_may_warn_only_of_the_failures_of_its_programs():
     failure = "runstate: job tsk_1 of queue 'pausing' failed on attempt 1 and will be retried: the service is down"
     restarts = "runstate: job tsk_1 has restarted 3 times without adding to its history: the service is down"

@@ -116,7 +116,7 @@ class Trial(ExitStack):
 
     def _report(self, error):
         """Describe the programs that are wrong or unfinished."""
-        warnings = [problem for worker in self._workers for problem in check_log(worker.output())]
+        warnings = list(check_log("".join(worker.output() for worker in self._workers), self._traces.values()))
         for operator in self._operators:
             operator.problems += [each for each in warnings if any(job in each for job in operator.trace.tasks)]
         culprits = [operator for operator in self._operators if operator.problems or not operator.is_done]
