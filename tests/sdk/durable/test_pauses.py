@@ -111,7 +111,7 @@ def test_a_new_attempt_has_a_new_timeout(scene, memory_server):
     async def lead():
         scene.effects.append(runstate.context().attempt)
         if scene.again and scene.first_time("outage"):
-            JOB.get().time_out(runstate.TimeoutError("the worker has died"))  # so that nothing is discarded
+            raise OSError("no connection")  # before its calls, so that the deadline is not discarded
         return await (await children.asend("draft")).aresult(timeout="1h")
 
     children = scene.client.queue(f"{scene.name} children", lambda text: text)
@@ -121,8 +121,6 @@ def test_a_new_attempt_has_a_new_timeout(scene, memory_server):
     scene.again = True
     memory_server.advance("70m")
     with serving(scene.client, queues=[leads]):
-        wait_for(lambda: len(scene.effects) == 2)
-        memory_server.advance("11m")
         wait_for(lambda: 2 in scene.effects)
         wait_until_paused(scene.job)
     with serving(scene.client):

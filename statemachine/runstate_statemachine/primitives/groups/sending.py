@@ -115,11 +115,9 @@ def _is_resumed_by_owner(view: View, member: Message) -> bool:
         if owner.retried_as is not UNSET:
             owner = view.rows(MESSAGES).get(owner.retried_as)
         elif _is_cancelled_by_group(view, owner):
-            member = owner
-            owner = _find_reopener(view, member)
+            owner = _find_reopener(view, owner)
         elif effective_status(view, owner).state in UNSETTLED:
-            # A later generation has yet to reopen the member. The one that sent it has decided to do without it.
-            return owner.number > member.number
+            return True  # it has yet to reopen the member, or may be about to fail because it has missed a threshold
         else:
             return retries.obstacle(view, owner) is None
     return True

@@ -120,10 +120,10 @@ def test_it_refuses_a_message_after_its_own_deadline(family):
     assert send(family, member) == "CONFLICT"
 
 
-def test_it_refuses_a_message_if_its_unfinished_owner_does_without_it(family):
+def test_it_keeps_a_message_while_an_owner_that_has_cancelled_it_can_still_fail(family):
     _, middle, leaf = paused_chain(family, 3)
     cancel(family, middle, by_group=True)
-    assert [send(family, middle), send(family, leaf)] == ["CONFLICT"] * 2
+    assert [send(family, middle), send(family, leaf)] == [""] * 2
 
 
 @pytest.mark.parametrize("group_end", ["enough results", "no owner"])
