@@ -18,7 +18,8 @@ STARTS_PER_NODE = 3
 TREE_ERRORS = r"the service is down|budget 'requests\[|is CANCELLED|results were not accepted"
 # A worker may log only these. Any other warning is a fault, such as one of a limit, or of restarts without progress.
 EXPECTED_WARNINGS = [
-    rf"(failed [io]n attempt \d+ and will (not )?be retried|\(record \d+\) failed|The first error): .*({TREE_ERRORS})",
+    rf"failed [io]n attempt \d+( and will (not )?be retried)?: .*({TREE_ERRORS})",  # neither, if it was cancelled
+    rf"(\(record \d+\) failed|The first error): .*({TREE_ERRORS})",
     r"(be retried|\(record \d+\) failed): .*(must stop|was lost|run (has )?ended)",
     r"step 'failing-effect' \(record \d+\) failed",
     r"\(record \d+\) failed: (status 400|TimeoutError: gather)",

@@ -27,10 +27,8 @@ def time_out(notes, line):
 
 
 def record(store, notes, what):
-    if what == "failure":
-        notes.note_failed_step()
-    else:
-        notes.note_progress()
+    if what != "failure":
+        notes.has_withheld = False
         notes.end_trial()
     notes.write(ordered=False)
     kind, fields = RECORDS[what]

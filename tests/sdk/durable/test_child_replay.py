@@ -108,6 +108,46 @@ def test_a_race_between_reopened_jobs_keeps_its_winner(scene, agents):
     assert set(scene.effects) == {"fast"}
 
 
+def test_a_loser_that_failed_first_does_not_win_after_its_retry(scene, agents):
+    async def lead():
+        calls = [asyncio.create_task((await agents.queue.asend(name)).aresult()) for name in ("buggy", "slow")]
+        for each in asyncio.as_completed(calls):
+            try:
+                draft = await each
+            except TaskFailedError:
+                agents.released.add("slow")
+            else:
+                break
+        return [draft, await runstate.areceive("ok")]
+
+    agents.failing.add("buggy")
+    scene.start(lead)
+    with serving(scene.client):
+        wait_for(lambda: scene.job.status().state == "delayed")
+        agents.failing.clear()
+        agents.queue.job(agents.ids["buggy"]).retry().result(HANG_SECONDS)
+        scene.job.cancel()
+        scene.job.retry().send("ok", True)
+        assert scene.job.result(HANG_SECONDS) == ["slow", True]
+
+
+def test_the_timeout_of_a_reopened_job_does_not_wait_for_its_failure(scene, agents):
+    async def lead():
+        draft = await asyncio.create_task(own_timeout(agents) if scene.again else agents.queue("slow"))
+        return [draft, await runstate.areceive("ok")]
+
+    agents.failing.add("slow")
+    assert "a bug" in scene.run(lead, attempts=1)
+    agents.failing.clear()
+    scene.again = True
+    scene.job.retry()
+    with serving(scene.client):
+        wait_for(lambda: scene.job.status().state == "delayed")
+        scene.job.send("ok", True)
+        assert scene.job.result(HANG_SECONDS) == ["fast", True]
+        agents.released.add("slow")
+
+
 def test_a_retry_does_not_wait_for_the_failure_of_a_cancelled_loser(scene, agents, caplog):
     async def lead():
         jobs = [await agents.queue.asend(name) for name in ("good", "buggy")]

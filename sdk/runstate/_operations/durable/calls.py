@@ -297,9 +297,8 @@ class DurableCall:
         """
         try:
             with self.store.lock:
-                if kind == "outcome" and fields.get("failed"):
-                    self.routine.children.note_failed_step()
-                elif kind != "note":
+                # A step's error is no progress, because the step may poll for what its caller has gone without.
+                if kind != "note" and not (kind == "outcome" and fields.get("failed")):
                     self.routine.note_progress()
                 self.routine.write_child_notes()
                 record, written = self.store.append(kind, self.routine.number, body, **fields)

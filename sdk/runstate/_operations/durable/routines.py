@@ -355,7 +355,7 @@ class Routine:
 
     def note_progress(self) -> None:
         """Call this before a record that depends on what the routine has seen, with the store's lock."""
-        self.children.note_progress()
+        self.children.has_withheld = False
         for routine in self.lineage():
             if routine.children.end_trial():
                 routine.write_child_notes()

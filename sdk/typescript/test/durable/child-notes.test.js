@@ -23,10 +23,8 @@ function timeOut(notes, { timeout: job, from = 0, to = 0 }) {
 }
 
 async function record(store, notes, what) {
-  if (what === 'failure') {
-    notes.noteFailedStep();
-  } else {
-    notes.noteProgress();
+  if (what !== 'failure') {
+    notes.hasWithheld = false;
     notes.endTrial();
   }
   notes.write(false);

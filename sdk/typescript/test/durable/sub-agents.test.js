@@ -115,6 +115,42 @@ describe('a replay', { concurrency: true }, () => {
     assert.deepEqual(new Set(scene.effects), new Set(['fast']));
   });
 
+  test('keeps the winner of a race whose loser failed first, after both were retried', async (scene) => {
+    const { queue, failing, released, ids } = subAgents(scene);
+    const lead = async () => {
+      const jobs = [await queue.send('buggy'), await queue.send('slow')];
+      const results = jobs.map((job) => job.result());
+      results[0].catch(() => released.add('slow'));
+      return [await Promise.any(results), await receive('ok')];
+    };
+    failing.add('buggy');
+    await serve(scene, lead);
+    await paused(scene);
+    failing.clear();
+    await (await queue.job(ids.buggy).retry()).result();
+    await scene.job.cancel();
+    await (await scene.job.retry()).send('ok', true);
+    assert.deepEqual(await result(scene), ['slow', true]);
+  });
+
+  test('does not wait for the failure of a reopened job that has timed out', async (scene) => {
+    const agents = subAgents(scene);
+    const lead = async () => {
+      await Promise.all([scene.act('a'), scene.act('b')]);
+      return [await (scene.again ? LIMITS['a timeout'](agents) : agents.queue('slow')), await receive('ok')];
+    };
+    agents.failing.add('slow');
+    assert.match(await scene.run(lead, { attempts: 1, replayTimeout: '10m' }), /a bug/);
+    agents.failing.clear();
+    scene.again = true;
+    await scene.job.retry();
+    const worker = scene.serve({}, scene.rs);
+    await paused(scene);
+    await scene.job.send('ok', true);
+    assert.deepEqual(await result(scene), ['fast', true]);
+    await worker.stop();
+  });
+
   test('does not wait for the failure of an aborted loser after a retry', async (scene) => {
     const { queue, failing } = subAgents(scene);
     const lead = async () => {

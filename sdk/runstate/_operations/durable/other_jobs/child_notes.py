@@ -57,7 +57,6 @@ class ChildNotes:
         self._timeouts: dict[str, _Timeouts] = {}  # unwritten
         self._open: dict[str, float] = {}  # unwritten: the seconds after which the caller gave up, or 0
         self._notes: defaultdict[tuple[bool, str], list[Record]] = defaultdict(list)  # by (is imported, job ID)
-        self._has_failed_step = False
         self._has_unrecorded_ending = False
         self._trial = next((each for each in self._with("forgetsAfter") if each.number > self._last_start()), None)
         self.on_trial = set() if self._trial is None else set(self._facts_after(self._trial.body["forgetsAfter"]))
@@ -156,14 +155,6 @@ class ChildNotes:
         self._timeouts = {}
         self._open = {}
 
-    def note_failed_step(self) -> None:
-        """Note a step's error. That is no progress, because the step may poll for what its caller has gone without."""
-        self._has_failed_step = True
-
-    def note_progress(self) -> None:
-        self.has_withheld = False
-        self._has_failed_step = False
-
     # ------------------------------------------------------------------ forgetting
 
     def decide(self, cause: Cause, *, is_early: bool) -> Decision:
@@ -176,7 +167,7 @@ class ChildNotes:
         may_poll = self.has_withheld and not is_early and cause != "failed job"
         stale = [] if cause == "busy step" else self._facts_after(self._last_start())
         self._store.discard(stale)
-        kept_until = self._kept_until(is_own_error=cause in ("error", "postponement") and not self._has_failed_step)
+        kept_until = self._kept_until(cause)
         starts_trial = may_poll and self._trial is None and bool(self._facts_after(kept_until))
         if starts_trial:
             body = {"forgetsAfter": kept_until, "isBrief": cause == "busy step"}
@@ -187,9 +178,11 @@ class ChildNotes:
             self._store.discard(self._with("deadline"))
         return "forget" if starts_trial or (may_poll and stale) else "keep"
 
-    def _kept_until(self, *, is_own_error: bool) -> int:
+    def _kept_until(self, cause: Cause) -> int:
         """Return the number of the record before which nothing may be forgotten."""
         restored = [note.number for note in self._with("restoredBy") if note.body["restoredBy"] == self._task_id]
+        has_failed_step = any(each.kind == "outcome" for each in self._store.history.tail(self._routine))
+        is_own_error = cause == "postponement" or (cause == "error" and not has_failed_step)
         return max([*restored, 0 if is_own_error else self._store.history.last_receipt()])
 
     @property

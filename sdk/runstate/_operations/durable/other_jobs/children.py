@@ -102,6 +102,7 @@ class _ResultCall:
             timeout = self._notes.find_timeout(self._child.id, number) if self._seconds < math.inf else None
         if timeout is not None:
             self._notes.has_withheld = True
+            self._skip_endings_before(timeout)  # the job has been retried since
             await self._play(timeout)
             return None
         note, is_final = self._recall()
@@ -145,9 +146,14 @@ class _ResultCall:
             position = math.inf if (start := replay.next_start(0)) is None else start.number
             own = [each for each in notes if each.body.get("seenBy") == self._task_id and each.number < position]
             note = (own or notes)[-1]
-            self._routine.note_returned(*[each for each in notes if each.number < note.number])
+            self._skip_endings_before(note)
             is_followed = note.body.get("seenBy") == self._task_id and replay.next_start(note.number) is not None
         return note, is_followed or note.body["task"]["state"] == "SUCCEEDED"
+
+    def _skip_endings_before(self, note: Record) -> None:
+        with self._store.lock:
+            endings = self._store.children.get(self._child.id, [])
+            self._routine.note_returned(*[each for each in endings if each.number < note.number])
 
     async def _play(self, note: Record) -> None:
         with self._routine.busy_with():
@@ -221,9 +227,9 @@ class _ResultCall:
         """Record an ending or a timeout, and return it in its turn."""
         job_id = self._child.id
         routine = self._routine
-        if outdated is not None:
-            routine.note_returned(outdated)
         with routine.busy_with():
+            if outdated is not None:
+                await self._replace(outdated)
             was_open = self._notes.find_open(job_id) is not None
             is_late = self._notes.find_open(job_id, _number(outdated)) is not None
             if is_late and not self._store.is_half_full:
@@ -234,6 +240,18 @@ class _ResultCall:
             else:
                 await self._append(task, ordered=routine.replay.awaited is None if was_open else routine.has_branches)
         return task
+
+    async def _replace(self, outdated: Record) -> None:
+        """Give up the turn of a failure. The endings that wait behind it come first, or a race could change."""
+        routine = self._routine
+        with self._store.lock:
+            following = routine.replay.due_after(outdated.number)
+            is_holding_up = routine.replay.awaited is outdated
+            while following is not None and following.kind == "note" and following in routine.waiting:
+                following = routine.replay.due_after(following.number)
+            routine.note_returned(outdated)
+        if is_holding_up:
+            await self._wait_for_turn(following)
 
     async def _append(self, task: Task, *, ordered: bool) -> None:
         routine = self._routine

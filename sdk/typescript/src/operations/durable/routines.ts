@@ -407,6 +407,11 @@ export class Routine {
     }
   }
 
+  /** Returns whether a call is waiting for the turn of a record. */
+  isWaitingFor(record: HistoryRecord): boolean {
+    return this.#waiting.has(record);
+  }
+
   /** Sleeps until a record is next or the attempt is closed, but no longer than `ms`. */
   sleepUntilTurn(record: HistoryRecord | undefined, ms: number): Promise<void> {
     const turn = this.#waiting.get(record) ?? new LinkedController();
@@ -519,15 +524,15 @@ export class Routine {
 
   /** Call this before a record that depends on what the routine has seen. */
   noteProgress(): void {
-    this.children.noteProgress();
+    this.children.hasWithheld = false;
     for (const routine of this.lineage) if (routine.children.endTrial()) routine.writeChildNotes();
   }
 
   /** Records something in the routine. */
   async append(fields: Fields, body: Body, companion?: Companion): Promise<HistoryRecord> {
     try {
-      if (fields.kind === 'outcome' && fields.failed) this.children.noteFailedStep();
-      else if (fields.kind !== 'note') this.noteProgress();
+      // A step's error is no progress, because the step may poll for what its caller has gone without.
+      if (fields.kind !== 'note' && !(fields.kind === 'outcome' && fields.failed)) this.noteProgress();
       this.writeChildNotes();
       return await this.execution.store.append({ ...fields, parent: this.number || undefined }, body, companion);
     } catch (error) {

@@ -47,7 +47,6 @@ export class ChildNotes {
   readonly #open = new Map<string, Facts['open']>();
   /** By whether they are imported, and the job's ID. */
   readonly #notes = new Map<string, HistoryRecord[]>();
-  #hasFailedStep = false;
   #hasUnrecordedEnding = false;
   #trial: HistoryRecord | undefined;
 
@@ -177,16 +176,6 @@ export class ChildNotes {
     this.#open.clear();
   }
 
-  /** Notes a step's error. That is no progress, because the step may poll for what its caller has gone without. */
-  noteFailedStep(): void {
-    this.#hasFailedStep = true;
-  }
-
-  noteProgress(): void {
-    this.hasWithheld = false;
-    this.#hasFailedStep = false;
-  }
-
   // ------------------------------------------------------------------ forgetting
 
   /**
@@ -199,7 +188,7 @@ export class ChildNotes {
     const mayPoll = this.hasWithheld && !isEarly && cause !== 'failed job';
     const stale = cause === 'busy step' ? [] : this.#factsAfter(this.#lastStart());
     this.store.discard(stale);
-    const keptUntil = this.#keptUntil((cause === 'error' || cause === 'postponement') && !this.#hasFailedStep);
+    const keptUntil = this.#keptUntil(cause);
     const startsTrial = mayPoll && !this.#trial && this.#factsAfter(keptUntil).length > 0;
     if (startsTrial) {
       this.#trial = this.store.appendNote(this.routine, { forgetsAfter: keptUntil, isBrief: cause === 'busy step' });
@@ -211,8 +200,10 @@ export class ChildNotes {
   }
 
   /** Returns the number of the record before which nothing may be forgotten. */
-  #keptUntil(isOwnError: boolean): number {
+  #keptUntil(cause: Cause): number {
     const restored = this.#with('restoredBy').findLast(({ body }) => body.restoredBy === this.taskId);
+    const hasFailedStep = this.store.history.tail(this.routine).some(({ kind }) => kind === 'outcome');
+    const isOwnError = cause === 'postponement' || (cause === 'error' && !hasFailedStep);
     return Math.max(restored?.number ?? 0, isOwnError ? 0 : this.store.history.lastReceipt());
   }
 

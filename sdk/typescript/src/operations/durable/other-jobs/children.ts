@@ -54,6 +54,7 @@ class ResultCall {
     const timeout = this.ms < Infinity && children.findTimeout(this.child.id, number);
     if (timeout) {
       children.hasWithheld = true;
+      this.#skipEndingsBefore(timeout); // the job has been retried since
       await this.#region.track(this.#play(timeout));
       return undefined;
     }
@@ -89,9 +90,14 @@ class ResultCall {
     const next = routine.replay.nextStart(0)?.number ?? Infinity;
     const note = notes.findLast(({ number, body }) => number < next && body.seenBy === job.taskId) ?? notes.at(-1);
     if (note === undefined) return {};
-    for (const earlier of notes) if (earlier.number < note.number) routine.noteReturned(earlier);
+    this.#skipEndingsBefore(note);
     const isFollowed = note.body.seenBy === job.taskId && routine.replay.nextStart(note.number) !== undefined;
     return { note, isFinal: (note.body.task as Task).state === 'SUCCEEDED' || isFollowed };
+  }
+
+  #skipEndingsBefore({ number }: HistoryRecord): void {
+    const endings = this.routine.execution.store.children.get(this.child.id) ?? [];
+    for (const ending of endings) if (ending.number < number) this.routine.noteReturned(ending);
   }
 
   async #play(note: HistoryRecord): Promise<void> {
@@ -156,12 +162,24 @@ class ResultCall {
   async #keep(task: Task | undefined, number: number, outdated: HistoryRecord | undefined): Promise<Task | undefined> {
     const { routine, child } = this;
     const wasOpen = routine.children.findOpen(child.id) !== undefined;
-    if (outdated) routine.noteReturned(outdated);
+    if (outdated) await this.#replace(outdated);
     const mustWait = routine.children.findOpen(child.id, outdated?.number) !== undefined;
     if (mustWait && !routine.execution.store.isHalfFull) await this.#waitForTurn(undefined);
     if (task) await this.#append(task, wasOpen ? !routine.replay.awaited : routine.hasBranches);
     else routine.children.noteTimeout(child.id, number, this.#beganAt, now());
     return task;
+  }
+
+  /** Gives up the turn of a failure. The endings that wait behind it come first, or a race could change. */
+  async #replace(outdated: HistoryRecord): Promise<void> {
+    const { routine } = this;
+    const isHoldingUp = routine.replay.awaited === outdated;
+    let following = routine.replay.dueAfter(outdated.number);
+    while (following?.kind === 'note' && routine.isWaitingFor(following)) {
+      following = routine.replay.dueAfter(following.number);
+    }
+    routine.noteReturned(outdated);
+    if (isHoldingUp) await this.#waitForTurn(following);
   }
 
   async #append(task: Task, ordered: boolean): Promise<void> {
