@@ -131,6 +131,31 @@ def test_a_loser_that_failed_first_does_not_win_after_its_retry(scene, agents):
         assert scene.job.result(HANG_SECONDS) == ["slow", True]
 
 
+def test_a_loser_that_failed_late_does_not_win_after_its_retry(scene, agents):
+    async def lead():
+        calls = [asyncio.create_task((await agents.queue.asend(name)).aresult()) for name in ("slow", "fast")]
+        scene.effects.append(await next(asyncio.as_completed(calls)))
+        await scene.work("show", 0)
+        await asyncio.gather(*calls, return_exceptions=True)
+        await runstate.areceive("ok")
+        await runstate.areceive("again")
+
+    scene.start(lead)
+    with serving(scene.client):
+        wait_for(lambda: "slow" in agents.ids and any("work" in each.name for each in scene.job.steps()))
+        loser = agents.queue.job(agents.ids["slow"])
+        loser.cancel()
+        wait_for(lambda: scene.job.status().state == "delayed")
+        agents.released.add("slow")
+        loser.retry().result(HANG_SECONDS)
+        scene.job.cancel()
+        scene.job.retry().send("ok", True)
+        wait_for(lambda: scene.job.steps()[-1].name == "again" and scene.job.status().state == "delayed")
+        scene.job.send("again", True)
+        scene.job.result(HANG_SECONDS)
+    assert set(scene.effects) == {"fast"}
+
+
 def test_the_timeout_of_a_reopened_job_does_not_wait_for_its_failure(scene, agents):
     async def lead():
         draft = await asyncio.create_task(own_timeout(agents) if scene.again else agents.queue("slow"))

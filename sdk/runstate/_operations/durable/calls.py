@@ -371,7 +371,7 @@ class DurableCall:
         self._is_own = True
         with self.routine.entered():
             value = await function()
-        if self.routine.waits and self.routine.state is not RoutineState.LEFT:
+        if self.routine.waits and self.routine.state is RoutineState.CUT_SHORT:
             remedy = "Use `runstate.receive_any(topics, timeout=...)` for the first of several messages."
             if self.routine.waits[0] == OTHER_JOBS:
                 remedy = "With pause_after=, put long work beside a wait for a job into a step."

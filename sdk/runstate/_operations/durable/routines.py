@@ -34,6 +34,8 @@ CheckMode = Literal["history", "result"]
 
 ROUTINE: ContextVar[Routine | None] = call_variable("runstate_routine", None)
 OTHER_JOBS = "other jobs"  # the name of a wait for jobs in `Routine.waits`
+# The estimate of the cluster's time varies by a second, so a deadline that has just passed can seem to be ahead again.
+DUE_RESTART_SECONDS = 0.5
 RUNNING: set[Execution] = set()  # the attempts of this process
 
 
@@ -105,7 +107,7 @@ class JobWait:
         expires_at: Its deadline by `clock.monotonic`.
         until: The same in the cluster's time, in seconds.
         is_resumed: Whether an earlier delivery has noted that deadline.
-        is_overdue: Whether the deadline had already passed when it resumed.
+        is_overdue: Whether it is a gather with callbacks, whose deadline had already passed when it resumed.
         targets: What it last saw unfinished, as the `waits` of a postponement.
         blocked: While it is in a long poll, the wait that deadlock detection watches.
         evaluations: The number of its results that the program's code is evaluating.
@@ -226,7 +228,7 @@ class Execution:
         elif self.restart is not None:
             self.stop(self.restart)
         elif self.resumes_at <= clock.monotonic() and not self.store.has_written:
-            self.stop(Restart("the deadline of one of its waits has passed"))
+            self.stop(Restart("the deadline of one of its waits has passed", DUE_RESTART_SECONDS))
         elif self.resumes_at < math.inf:
             self.stop(RetryLater(min(max(self.resumes_at - clock.monotonic(), 0), DELAY_SECONDS_MAX)))
 

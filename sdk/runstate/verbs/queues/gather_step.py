@@ -69,7 +69,7 @@ class GatherStep:
         assert routine is not None
         call = DurableCall(routine, blocking=False)
         async with job_waits.open_wait(
-            call, self.space, "gather", self.seconds, can_yield=not self.has_callbacks
+            call, self.space, "gather", self.seconds, can_yield=not self.has_callbacks, has_callbacks=self.has_callbacks
         ) as wait:
             gather = self.prepare(name, wait)
             return gather, await gather.results_within(self.tasks, self.seconds)

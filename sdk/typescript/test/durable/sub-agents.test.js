@@ -133,6 +133,31 @@ describe('a replay', { concurrency: true }, () => {
     assert.deepEqual(await result(scene), ['slow', true]);
   });
 
+  test('keeps the winner of a race whose loser failed late, after both were retried', async (scene) => {
+    const { queue, released, ids } = subAgents(scene);
+    const lead = async () => {
+      const results = [await queue.send('slow'), await queue.send('fast')].map((job) => job.result());
+      scene.effects.push(await Promise.race(results));
+      await scene.work('show', 0);
+      await Promise.allSettled(results);
+      await receive('ok');
+      await receive('again');
+    };
+    await serve(scene, lead);
+    await eventually(async () => ids.slow && (await scene.job.steps()).at(-1).name === 'work');
+    await queue.job(ids.slow).cancel();
+    await paused(scene);
+    released.add('slow');
+    await (await queue.job(ids.slow).retry()).result();
+    await scene.job.cancel();
+    await (await scene.job.retry()).send('ok', true);
+    await eventually(async () => (await scene.job.steps()).at(-1).name === 'again');
+    await paused(scene);
+    await scene.job.send('again', true);
+    await result(scene);
+    assert.deepEqual(new Set(scene.effects), new Set(['fast']));
+  });
+
   test('does not wait for the failure of a reopened job that has timed out', async (scene) => {
     const agents = subAgents(scene);
     const lead = async () => {

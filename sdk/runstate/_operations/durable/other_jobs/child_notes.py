@@ -103,6 +103,10 @@ class ChildNotes:
         """
         return max((seconds for note, seconds in self._find("open", job_id) if note.number > after), default=None)
 
+    def last_open(self, job_id: str, before: int) -> int | None:
+        """Return the number of the last earlier note that says that the routine went on beside a wait for the job."""
+        return max((note.number for note, _ in self._find("open", job_id) if note.number < before), default=None)
+
     def limit_timeout(self, job_id: str, call: int, seconds: float) -> float:
         """Return how long a wait may take. A step that is only busy must not wait for the whole timeout again."""
         is_brief = self._trial is not None and self._trial.body["isBrief"]

@@ -158,7 +158,8 @@ class _ResultCall:
     async def _play(self, note: Record) -> None:
         with self._routine.busy_with():
             if (due := self._routine.replay.find_due(note.number)) is None:
-                await self._wait_for_step(note)
+                if "task" in note.body:  # and not a timeout
+                    await self._wait_until_seen(note)
                 await self._call.run(asyncio.sleep(0))  # as slow as in earlier releases, whose jobs may rely on that
                 return
             try:
@@ -170,12 +171,16 @@ class _ResultCall:
         if self._call.execution.check == "history" and self._routine.replay.awaited is None:
             await self._call.stop_checking()
 
-    async def _wait_for_step(self, note: Record) -> None:
-        """Withhold an ending that a step has seen after the routine had gone on without it, until that step."""
+    async def _wait_until_seen(self, note: Record) -> None:
+        """If the routine has gone on without the job, withhold its ending until the place where one was first seen.
+
+        The note that answers the call has no turn of its own if a step has made it, or if it replaces a failure.
+        """
         with self._store.lock:
-            is_late = note.parent != self._routine.number and self._notes.find_open(self._child.id) is not None
-            following = self._routine.replay.due_after(note.number)
-        if is_late:
+            opened = self._notes.last_open(self._child.id, note.number)
+            seen = [each.number for each in self._store.children[self._child.id] if opened and each.number > opened]
+            following = self._routine.replay.due_after(min(seen, default=0))
+        if seen:
             await self._wait_for_turn(following)
 
     async def _wait_for_turn(self, note: Record | None) -> None:
@@ -242,8 +247,11 @@ class _ResultCall:
         return task
 
     async def _replace(self, outdated: Record) -> None:
-        """Give up the turn of a failure. The endings that wait behind it come first, or a race could change."""
+        """Take the turn of a failure. The endings that wait behind it come first, or a race could change."""
         routine = self._routine
+        if routine.replay.find_due(outdated.number) is None:
+            return
+        await self._wait_for_turn(outdated)
         with self._store.lock:
             following = routine.replay.due_after(outdated.number)
             is_holding_up = routine.replay.awaited is outdated

@@ -29,7 +29,7 @@ class _ReleasedError(Exception):
 
 @asynccontextmanager
 async def open_wait(
-    call: DurableCall, space: Space, name: str, seconds: float, *, can_yield: bool = False
+    call: DurableCall, space: Space, name: str, seconds: float, *, can_yield: bool = False, has_callbacks: bool = False
 ) -> AsyncIterator[JobWait]:
     """Surround the live part of a call. `name` is unique in its routine, and `seconds` is its timeout."""
     routine = call.routine
@@ -44,7 +44,7 @@ async def open_wait(
         noted = [note.body["until"] for note in notes if note.body["deadline"] == name]
         wait.is_resumed = bool(noted)
         wait.until = min(noted, default=now + seconds)
-        wait.is_overdue = wait.is_resumed and wait.until <= now
+        wait.is_overdue = has_callbacks and wait.is_resumed and wait.until <= now
         wait.expires_at = clock.monotonic() + wait.until - now
     call.execution.job_waits[wait] = None
     try:
@@ -146,7 +146,7 @@ def _note_deadline(wait: JobWait) -> None:
     with execution.store.lock:
         if routine.children.has_unwritten_timeouts:  # or the replay would wait for those jobs again
             routine.write_child_notes()
-        if wait.is_overdue:  # only an `accept` that waits for a message can have kept it from timing out
+        if wait.is_overdue and routine.topics:  # its `accept` waits for a message, so a wake would change nothing
             _warn_of_lost_timeout(wait, "It fires only after `accept` has its message. Give that `receive` a timeout.")
             return
         if wait.until < math.inf and can_note_deadline(wait):

@@ -24,6 +24,8 @@ import { ToolWatch } from './warnings/tools.js';
 const SIBLING_STALL_MS = 1000; // for which a wait lets the replay of another step stand still
 const POLL_MS = 10;
 const TRIAL_STALL_MS = 3000; // replaces `stallMs` for a new call after a late result, which the history may not fit
+// The estimate of the cluster's time varies by a second, so a deadline that has just passed can seem to be ahead again.
+const DUE_RESTART_MS = 500;
 const LEFT_BEHIND = 'a pause had left one of its branches behind';
 /** Of `stallMs`, so that a note gives way before any other call finds the replay stuck. */
 export const NOTE_STALL_SHARE = 0.5;
@@ -96,7 +98,7 @@ export interface JobWait {
   until: number;
   /** Whether an earlier delivery has noted that deadline. */
   isResumed: boolean;
-  /** Whether the deadline had already passed when it resumed. */
+  /** Whether it is a gather with callbacks, whose deadline had already passed when it resumed. */
   isOverdue: boolean;
   /** What it last saw unfinished. */
   targets: readonly Target[];
@@ -225,7 +227,8 @@ export class Execution {
   stopForWaits(): void {
     if (this.#resumesAt === Infinity) return;
     const ms = clamp(Math.ceil(this.#resumesAt - now()), 0, DELAY_MS_MAX);
-    if (ms === 0 && !this.store.hasWritten) this.restart ??= new Restart('the deadline of one of its waits has passed');
+    if (ms === 0 && !this.store.hasWritten)
+      this.restart ??= new Restart('the deadline of one of its waits has passed', DUE_RESTART_MS);
     this.#postponement = this.restart ?? new RetryLater(`${ms}ms`);
     this.stop(this.#postponement);
   }

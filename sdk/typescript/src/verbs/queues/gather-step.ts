@@ -49,7 +49,7 @@ export interface GatherCall {
 }
 
 export async function gatherAsStep(call: GatherCall): Promise<unknown[]> {
-  const { space, queue, timeoutMs } = call;
+  const { space, queue, timeoutMs, hasCallbacks } = call;
   const routine = routines.getStore();
   if (routine === undefined) return (await call.collect()).results;
   const errors = [TaskFailedError];
@@ -68,7 +68,7 @@ export async function gatherAsStep(call: GatherCall): Promise<unknown[]> {
     identity: hashArguments(['gather', call.identity]),
     errors,
     async run(name) {
-      const options = { space, name: 'gather', timeoutMs, canYield: !call.hasCallbacks };
+      const options = { space, name: 'gather', timeoutMs, canYield: !hasCallbacks, hasCallbacks };
       const { results, positions, groupId } = await withJobWait(routines.getStore()!, options, (wait) =>
         call.collect(name, wait),
       );

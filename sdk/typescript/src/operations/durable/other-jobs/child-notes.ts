@@ -118,6 +118,11 @@ export class ChildNotes {
     return seconds.length === 0 ? undefined : Math.max(...seconds);
   }
 
+  /** Returns the number of the last earlier note that says that the routine went on beside a wait for the job. */
+  lastOpen(jobId: string, before: number): number | undefined {
+    return this.#find('open', jobId).findLast(({ note }) => note.number < before)?.note.number;
+  }
+
   /** Returns how long a wait may take. A step that is only busy must not wait for the whole timeout again. */
   limitTimeout(jobId: string, call: number, ms: number): number {
     return this.#trial?.body.isBrief && this.findTimeout(jobId, call, true) ? Math.min(ms, BRIEF_WAIT_MS) : ms;

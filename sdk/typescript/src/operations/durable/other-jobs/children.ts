@@ -104,9 +104,8 @@ class ResultCall {
     const { routine } = this;
     const due = routine.replay.findDue(note.number);
     try {
-      // A step may have seen this ending after the routine had gone on without it. It is then withheld until that step.
-      const isFromStep = note.parent !== routine.number && routine.children.findOpen(this.child.id) !== undefined;
-      if (due ?? isFromStep) await this.#waitForTurn(due ?? routine.replay.dueAfter(note.number));
+      if (due) await this.#waitForTurn(due);
+      else if ('task' in note.body) await this.#waitUntilSeen(note); // and not for a timeout
       await setImmediate(); // as the live wait did, or parallel calls would run in another order
     } finally {
       if (due) routine.noteReturned(due);
@@ -114,6 +113,18 @@ class ResultCall {
     if (due && routine.execution.check === 'history' && !routine.replay.awaited) {
       throw routine.stopChecking({ kind: 'wait', name: OTHER_JOBS });
     }
+  }
+
+  /**
+   * If the routine has gone on without the job, withholds its ending until the place where one was first seen.
+   *
+   * The note that answers the call has no turn of its own if a step has made it, or if it replaces a failure.
+   */
+  async #waitUntilSeen(note: HistoryRecord): Promise<void> {
+    const { children, execution, replay } = this.routine;
+    const opened = children.lastOpen(this.child.id, note.number) ?? Infinity;
+    const seen = execution.store.children.get(this.child.id)!.find(({ number }) => number > opened);
+    if (seen) await this.#waitForTurn(replay.dueAfter(seen.number));
   }
 
   /** Withholds an ending until the earlier records have been returned. For a new ending, that is all of them. */
@@ -170,9 +181,11 @@ class ResultCall {
     return task;
   }
 
-  /** Gives up the turn of a failure. The endings that wait behind it come first, or a race could change. */
+  /** Takes the turn of a failure. The endings that wait behind it come first, or a race could change. */
   async #replace(outdated: HistoryRecord): Promise<void> {
     const { routine } = this;
+    if (!routine.replay.findDue(outdated.number)) return;
+    await this.#waitForTurn(outdated);
     const isHoldingUp = routine.replay.awaited === outdated;
     let following = routine.replay.dueAfter(outdated.number);
     while (following?.kind === 'note' && routine.isWaitingFor(following)) {

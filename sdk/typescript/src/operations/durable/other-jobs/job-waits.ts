@@ -11,10 +11,18 @@ import { type Execution, type JobWait, OTHER_JOBS, type Routine, type Target } f
 /** The cluster's limit for one postponement. */
 export const TARGETS_MAX = 256;
 
+interface WaitOptions {
+  space: Space;
+  name: string;
+  timeoutMs: number;
+  canYield?: boolean;
+  hasCallbacks?: boolean;
+}
+
 /** Runs the live part of a call, which must abort with `released`. `name` is unique in its routine. */
 export async function withJobWait<T>(
   routine: Routine,
-  { space, name, timeoutMs, canYield = false }: { space: Space; name: string; timeoutMs: number; canYield?: boolean },
+  { space, name, timeoutMs, canYield = false, hasCallbacks = false }: WaitOptions,
   work: (wait: JobWait) => Promise<T>,
 ): Promise<T> {
   const { job, store, jobWaits } = routine.execution;
@@ -39,7 +47,7 @@ export async function withJobWait<T>(
     const note = store.history.notesIn(routine.number, 'deadline').find(({ body }) => body.deadline === wait.name);
     wait.isResumed = note !== undefined;
     wait.until = note ? (note.body.until as number) : (clusterMs + timeoutMs) / 1000;
-    wait.isOverdue = wait.isResumed && 1000 * wait.until <= clusterMs;
+    wait.isOverdue = hasCallbacks && wait.isResumed && 1000 * wait.until <= clusterMs;
     wait.expiresAt = now() + 1000 * wait.until - clusterMs;
   }
   jobWaits.add(wait);
@@ -116,8 +124,8 @@ function noteDeadline(wait: JobWait): void {
   if (!canNoteDeadline(wait)) warnOfLostTimeout(wait, 'Its history is half full, so the deadline cannot be recorded.');
   if (routine.children.hasUnwrittenTimeouts) routine.writeChildNotes(); // or the replay would wait for those jobs again
   if (until === Infinity || !canNoteDeadline(wait)) return;
-  // Only an `accept` that waits for a message can have kept it from timing out.
-  if (wait.isOverdue) {
+  // If its `accept` waits for a message, a wake would change nothing.
+  if (wait.isOverdue && routine.topics.length > 0) {
     return warnOfLostTimeout(wait, 'It fires only after `accept` has its message. Give that `receive` a timeout.');
   }
   execution.pause(wait.expiresAt);
