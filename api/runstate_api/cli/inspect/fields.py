@@ -80,7 +80,7 @@ _KINDS_BY_SOURCE = {
     "claims": {"key": Kind.PUBLIC},
     "ended_waiters": {"result": Kind.PUBLIC},
     "events": {"milestones": Kind.EVENTS, "others": Kind.EVENTS, "key": Kind.PUBLIC},
-    "group_cancellations": {"owner": Kind.PUBLIC},
+    "group_cancellations": {"owner": Kind.PUBLIC, "reached_through": Kind.PUBLIC},
     "groups": {"outcome": Kind.PUBLIC, "cancel_with_owner": Kind.PUBLIC},
     "histories": _HISTORY_KINDS,
     "history_messages": _HISTORY_KINDS,
@@ -94,7 +94,8 @@ _KINDS_BY_SOURCE = {
     "key_uses": {"key": Kind.PUBLIC},
     "keys": {"keys": Kind.PUBLIC},
     "memory_ceiling": {"used_permille": Kind.PUBLIC},
-    "messages": _HISTORY_KINDS | dict.fromkeys(("keep_only", "label_derived", "long_reason", "parked"), Kind.PUBLIC),
+    "messages": _HISTORY_KINDS
+    | dict.fromkeys(("followed_task_ids", "keep_only", "label_derived", "long_reason", "parked"), Kind.PUBLIC),
     "once": {"key": Kind.PUBLIC},
     "paces": {"by_format": Kind.PUBLIC},
     "permits": {"key": Kind.PUBLIC},
