@@ -66,6 +66,7 @@ SILENT = {
     "holds.take": "a client fetches its token; the resources emitted events when the hold took them",
     "holds.probe": BOOKKEEPING,
     "holds.wake": BOOKKEEPING,
+    "job-waits.wake": "the progress of a target wakes no task; a wake emits its own event",
     "holds.withdraw": BOOKKEEPING,
     "allowances.idle-key": IN_USE,
     "permits.idle-key": IN_USE,
