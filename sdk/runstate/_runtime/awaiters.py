@@ -163,7 +163,7 @@ def _woken_by(callback: Any, future: Any) -> Link:
 
 
 def _stack_frames(stack: _Stack) -> list[FrameType]:
-    frames = frame_leases.stack(None if stack.thread is None else sys._current_frames().get(stack.thread))
+    frames = frame_leases.stack(None if stack.thread is None else frame_leases.thread_frames().get(stack.thread))
     if stack.runs_loop:
         return list(dropwhile(lambda frame: not is_in(frame, "asyncio.base_events", "run_until_complete"), frames))
     return list(frames)
@@ -183,7 +183,7 @@ def _completed_by(frame: FrameType) -> Iterator[Any]:
 def _blocked_threads(period: int) -> weakref.WeakKeyDictionary[Any, list[Link]]:
     """Return the stacks that wait for each future or thread. All calls in one `period` share a scan."""
     waiting: weakref.WeakKeyDictionary[Any, list[Link]] = weakref.WeakKeyDictionary()
-    for thread, top in sys._current_frames().items():
+    for thread, top in frame_leases.thread_frames().items():
         for frame in islice(frame_leases.stack(top), BLOCKING_CALL_DEPTH):
             with suppress(LookupError, RuntimeError):  # the thread is entering or leaving the call
                 for awaited, needed in _awaited_by(frame):

@@ -56,7 +56,7 @@ def find_plain_work(task: asyncio.Task[Any]) -> FrameType | None:
 
 def takes_results_as_they_come(thread: threading.Thread) -> bool:
     """Return whether a thread is blocked until the first of several others has a result."""
-    top = sys._current_frames().get(thread.ident or 0)
+    top = frame_leases.thread_frames().get(thread.ident or 0)
     return any(
         is_in(frame, "queue", "get")
         or is_in(frame, "concurrent.futures._base", "as_completed")

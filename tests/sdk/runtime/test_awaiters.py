@@ -2,6 +2,7 @@
 
 import asyncio
 import concurrent.futures as futures
+import subprocess
 import sys
 import threading
 import time
@@ -269,3 +270,24 @@ def test_holding_a_lease_for_each_step_of_a_stream_does_not_accumulate():
     for _ in range(3):
         with frame_leases.FrameLease(LEASE):
             assert frame_leases.inherited_leases() == [LEASE]
+
+
+COLLECTS_DURING_THE_SCAN = """
+import gc, threading
+from runstate._runtime import awaiters
+
+for allocations in range(1, 30):
+    for _ in range(8):  # the scan allocates a frame object for each new thread
+        threading.Thread(target=threading.Event().wait, daemon=True).start()
+    gc.collect()
+    garbage = [threading.local()]
+    garbage.append(garbage)
+    del garbage
+    gc.set_threshold(gc.get_count()[0] + allocations)
+    awaiters._blocked_threads(allocations)
+assert gc.isenabled()
+"""
+
+
+def test_a_garbage_collection_during_the_scan_of_threads_does_not_freeze_the_process():
+    subprocess.run([sys.executable, "-c", COLLECTS_DURING_THE_SCAN], check=True, timeout=HANG_SECONDS)
