@@ -104,16 +104,24 @@ def coroutines(awaitable: Any) -> Iterator[tuple[Any, FrameType]]:
             return
 
 
-def _blocks_inside_timeout(coroutine: Any, frame: FrameType) -> int | None:
-    """Return how many of the SDK's `with` blocks a frame has opened inside its innermost timeout, or None without one.
+def frame_values(coroutine: Any, frame: FrameType) -> Iterator[tuple[Any, Any]]:
+    """Iterate over the values of a suspended frame, each with the timeout that it belongs to, or None.
 
-    The value stack of a suspended frame has the exit method of each open block, outermost first. From Python 3.14, it
-    has the function and the object separately.
+    The value stack has the exit method of each open `with` block, outermost first. From Python 3.14, it has the
+    function and the object separately.
     """
-    count = None
     for value in gc.get_referents(coroutine if sys.version_info >= (3, 11) else frame):
-        manager = type(value.__self__ if inspect.ismethod(value) else value)
-        if manager.__name__ in _TIMEOUT_TYPES and (hasattr(manager, "__aexit__") or hasattr(manager, "__exit__")):
+        manager = value.__self__ if inspect.ismethod(value) else value
+        kind = type(manager)
+        is_timeout = kind.__name__ in _TIMEOUT_TYPES and (hasattr(kind, "__aexit__") or hasattr(kind, "__exit__"))
+        yield value, manager if is_timeout else None
+
+
+def _blocks_inside_timeout(coroutine: Any, frame: FrameType) -> int | None:
+    """Return how many of the SDK's `with` blocks a frame has opened inside its innermost timeout, or None."""
+    count = None
+    for value, timeout in frame_values(coroutine, frame):
+        if timeout is not None:
             count = 0
         elif count is not None and (inspect.ismethod(value) or inspect.isfunction(value)):
             count += value.__name__ in ("__exit__", "__aexit__") and str(value.__module__).startswith("runstate.")

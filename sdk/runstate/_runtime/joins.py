@@ -6,10 +6,7 @@ Like `awaiters`, this reads private attributes of `asyncio`. A wait that it does
 from __future__ import annotations
 
 import asyncio
-import gc
-import inspect
 import math
-import sys
 import threading
 from collections.abc import Iterable, Iterator
 from concurrent.futures import FIRST_COMPLETED
@@ -18,7 +15,7 @@ from types import FrameType
 from typing import Any
 
 from runstate._runtime import frame_leases
-from runstate._runtime.awaiters import BLOCKING_CALL_DEPTH, coroutines, is_in, module_of
+from runstate._runtime.awaiters import BLOCKING_CALL_DEPTH, coroutines, frame_values, is_in, module_of
 
 UNKNOWN_INTERNALS = (AttributeError, LookupError, RuntimeError, TypeError, ValueError)
 
@@ -102,12 +99,10 @@ def _tasks_in(futures: Iterable[Any]) -> Iterator[asyncio.Task[Any]]:
 def _has_timer(coroutine: Any, frame: FrameType) -> bool:
     if is_in(frame, "asyncio.tasks", "wait_for", "_wait"):
         return frame.f_locals["timeout"] is not None
-    # The value stack of a suspended frame has the exit method or the object of each open `with` block.
-    for value in gc.get_referents(coroutine if sys.version_info >= (3, 11) else frame):
-        manager: Any = value.__self__ if inspect.ismethod(value) else value
-        if type(manager).__name__ == "Timeout" and type(manager).__module__ == "asyncio.timeouts":
-            if manager.when() is not None:
-                return True
-        elif type(manager).__name__ == "CancelScope" and getattr(manager, "deadline", math.inf) < math.inf:
-            return True
-    return False
+    timeouts = (timeout for _, timeout in frame_values(coroutine, frame) if timeout is not None)
+    return any(map(_has_deadline, timeouts))
+
+
+def _has_deadline(timeout: Any) -> bool:
+    deadline = timeout.when() if hasattr(timeout, "when") else getattr(timeout, "deadline", None)
+    return deadline is not None and deadline < math.inf

@@ -21,7 +21,7 @@ from runstate._operations.durable import cut_off
 from runstate._operations.durable.branches import IDLE_SECONDS, let_siblings_continue
 from runstate._operations.durable.content import failure_text, shorten
 from runstate._operations.durable.exceptions import REDACTED
-from runstate._operations.durable.restarts import Restart
+from runstate._operations.durable.restarts import LEFT_BEHIND, UNFIT_RESULT, Restart
 from runstate._operations.durable.routines import OTHER_JOBS, Phase, Routine, RoutineState, current_runner
 from runstate._operations.durable.rules import STARTS, Kind, Match, Record
 from runstate._operations.durable.warnings.divergence import (
@@ -195,7 +195,7 @@ class DurableCall:
 
     def _end_stuck_replay(self, awaited: Record, *, is_certain: bool) -> Exception:
         if any(each.children.restore() for each in self.routine.lineage()):
-            return Restart("a late result did not fit its history")
+            return Restart(UNFIT_RESULT)
         replay, job_id = self.routine.replay, self.execution.job_id
         cause = explain(awaited, self.routine.unmatched, self._made)
         if self.blocking and in_a_loop() and not is_certain:
@@ -281,7 +281,7 @@ class DurableCall:
         else:
             is_late = self.routine.is_unwinding or clock.monotonic() >= execution.closes_at
         if is_late and execution.restarts_for_late_calls:
-            execution.restart = Restart("a pause had left one of its branches behind")
+            execution.restart = Restart(LEFT_BEHIND)
         elif is_late and any(each.topics for each in self.routine.lineage()):  # a pause for jobs wakes by itself
             report(
                 f"job {execution.job_id} pauses for a message, so its parallel call of "

@@ -19,7 +19,7 @@ from runstate._operations.consuming.delays import DELAY_SECONDS_MAX, RetryLater
 from runstate._operations.deadlocks.waits import Wait
 from runstate._operations.durable.embeddings import Embeddings
 from runstate._operations.durable.other_jobs.child_notes import ChildNotes
-from runstate._operations.durable.restarts import Restart
+from runstate._operations.durable.restarts import LEFT_BEHIND, Restart
 from runstate._operations.durable.rules import HANDLER, Record, Replay
 from runstate._operations.durable.store import Store
 from runstate._operations.durable.warnings.dates import DateWatch
@@ -224,7 +224,7 @@ class Execution:
     def stop_for_waits(self) -> None:
         """Postpone the job until the earliest deadline, if a wait has found no message."""
         if self.restarts_for_late_calls and clock.monotonic() >= self.closes_at:
-            self.stop(Restart("a pause had left one of its branches behind"))
+            self.stop(Restart(LEFT_BEHIND))
         elif self.restart is not None:
             self.stop(self.restart)
         elif self.resumes_at <= clock.monotonic() and not self.store.has_written:

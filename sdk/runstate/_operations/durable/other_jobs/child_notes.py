@@ -59,7 +59,7 @@ class ChildNotes:
         self._notes: defaultdict[tuple[bool, str], list[Record]] = defaultdict(list)  # by (is imported, job ID)
         self._has_unrecorded_ending = False
         self._trial = next((each for each in self._with("forgetsAfter") if each.number > self._last_start()), None)
-        self.on_trial = set() if self._trial is None else set(self._facts_after(self._trial.body["forgetsAfter"]))
+        self.on_trial = set(self._facts_of_trial())
         for note in self._facts_after(0):
             self._index(note)
 
@@ -72,6 +72,9 @@ class ChildNotes:
 
     def _facts_after(self, number: int) -> list[Record]:
         return [note for note in self._with("timeouts") if note.number > number]
+
+    def _facts_of_trial(self) -> list[Record]:
+        return [] if self._trial is None else self._facts_after(self._trial.body["forgetsAfter"])
 
     def _last_start(self) -> int:
         """Return the number of the routine's last step, wait or received message."""
@@ -92,9 +95,10 @@ class ChildNotes:
         self._calls[job_id] += 1
         return self._calls[job_id]
 
-    def find_timeout(self, job_id: str, call: int) -> Record | None:
+    def find_timeout(self, job_id: str, call: int, *, on_trial: bool = False) -> Record | None:
         """Return the note that says that a wait has timed out."""
-        return next((note for note, (first, last) in self._find("timeouts", job_id) if first <= call <= last), None)
+        timeouts = self._find("timeouts", job_id, on_trial=on_trial)
+        return next((note for note, (first, last) in timeouts if first <= call <= last), None)
 
     def find_open(self, job_id: str, after: int = 0) -> float | None:
         """If the routine went on beside a wait for the job, return the seconds after which its caller gave up, or 0.
@@ -110,8 +114,7 @@ class ChildNotes:
     def limit_timeout(self, job_id: str, call: int, seconds: float) -> float:
         """Return how long a wait may take. A step that is only busy must not wait for the whole timeout again."""
         is_brief = self._trial is not None and self._trial.body["isBrief"]
-        calls = (calls for _, calls in self._find("timeouts", job_id, on_trial=True))
-        has_timed_out = any(first <= call <= last for first, last in calls)
+        has_timed_out = self.find_timeout(job_id, call, on_trial=True) is not None
         return min(seconds, BRIEF_WAIT_SECONDS) if is_brief and has_timed_out else seconds
 
     # ------------------------------------------------------------------ what the routine sees
@@ -171,16 +174,21 @@ class ChildNotes:
         may_poll = self.has_withheld and not is_early and cause != "failed job"
         stale = [] if cause == "busy step" else self._facts_after(self._last_start())
         self._store.discard(stale)
-        kept_until = self._kept_until(cause)
-        starts_trial = may_poll and self._trial is None and bool(self._facts_after(kept_until))
-        if starts_trial:
-            body = {"forgetsAfter": kept_until, "isBrief": cause == "busy step"}
-            self._trial, _ = self._store.append("note", self._routine, body)
+        starts_trial = may_poll and self._trial is None and self._start_trial(cause)
         # An early error restarts the job in the same attempt, and a timeout must count through that.
         starts_over = cause == "postponement" or (cause != "busy step" and not is_early)
         if starts_over or self._trial is not None:
             self._store.discard(self._with("deadline"))
         return "forget" if starts_trial or (may_poll and stale) else "keep"
+
+    def _start_trial(self, cause: Cause) -> bool:
+        """Put the notes that may be forgotten on trial, and return whether there are any."""
+        kept_until = self._kept_until(cause)
+        if not self._facts_after(kept_until):
+            return False
+        body = {"forgetsAfter": kept_until, "isBrief": cause == "busy step"}
+        self._trial, _ = self._store.append("note", self._routine, body)
+        return True
 
     def _kept_until(self, cause: Cause) -> int:
         """Return the number of the record before which nothing may be forgotten."""
@@ -192,7 +200,7 @@ class ChildNotes:
     @property
     def forgets_past_message(self) -> bool:
         """Whether a received message, which may be an approval, has followed a note of the trial."""
-        notes = [] if self._trial is None else self._facts_after(self._trial.body["forgetsAfter"])
+        notes = self._facts_of_trial()
         return bool(notes) and notes[0].number < self._store.history.last_receipt()
 
     def end_trial(self) -> bool:

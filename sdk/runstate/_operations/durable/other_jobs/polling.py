@@ -6,7 +6,7 @@ from runstate._operations.consuming.delays import RetryLater
 from runstate._operations.consuming.verdicts import follows_failed_job
 from runstate._operations.durable.early_errors import find_unread
 from runstate._operations.durable.other_jobs.child_notes import Cause
-from runstate._operations.durable.restarts import Restart
+from runstate._operations.durable.restarts import UNFIT_RESULT, Restart
 from runstate._operations.durable.routines import Routine
 from runstate._runtime.reporting import report
 from runstate.errors import RunstateError
@@ -47,4 +47,4 @@ def _decide(routine: Routine, cause: Cause, error: BaseException) -> Restart | N
         )
     if decision == "keep":
         return None
-    return Restart("it raised after a timeout" if decision == "forget" else "a late result did not fit its history")
+    return Restart("it raised after a timeout" if decision == "forget" else UNFIT_RESULT)

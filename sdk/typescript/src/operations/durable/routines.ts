@@ -16,7 +16,7 @@ import { DateWatch } from './warnings/dates.js';
 import { describe, digest, explain, type Made, NO_MODEL_CALL, type Unmatched } from './warnings/divergence.js';
 import { Embeddings } from './embeddings.js';
 import { type Interrupted, type Region, regions } from './regions.js';
-import { Restart } from './restarts.js';
+import { LEFT_BEHIND, Restart, UNFIT_RESULT } from './restarts.js';
 import { type Body, HANDLER, type HistoryRecord, isStart, Replay } from './rules.js';
 import type { Companion, Fields, Store } from './store.js';
 import { ToolWatch } from './warnings/tools.js';
@@ -26,7 +26,6 @@ const POLL_MS = 10;
 const TRIAL_STALL_MS = 3000; // replaces `stallMs` for a new call after a late result, which the history may not fit
 // The estimate of the cluster's time varies by a second, so a deadline that has just passed can seem to be ahead again.
 const DUE_RESTART_MS = 500;
-const LEFT_BEHIND = 'a pause had left one of its branches behind';
 /** Of `stallMs`, so that a note gives way before any other call finds the replay stuck. */
 export const NOTE_STALL_SHARE = 0.5;
 /** The name of a wait for jobs in `Region.wait`. */
@@ -426,7 +425,7 @@ export class Routine {
 
   #endStuckReplay(call: NotedCall | undefined): Error {
     if (this.lineage.some(({ children }) => children.restore())) {
-      return new Restart('a late result did not fit its history');
+      return new Restart(UNFIT_RESULT);
     }
     const { store, job, check, settings } = this.execution;
     const tail = check === 'result' ? [] : this.replay.toDiscardIfStuck();

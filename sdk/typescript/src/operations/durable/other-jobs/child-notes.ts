@@ -193,15 +193,19 @@ export class ChildNotes {
     const mayPoll = this.hasWithheld && !isEarly && cause !== 'failed job';
     const stale = cause === 'busy step' ? [] : this.#factsAfter(this.#lastStart());
     this.store.discard(stale);
-    const keptUntil = this.#keptUntil(cause);
-    const startsTrial = mayPoll && !this.#trial && this.#factsAfter(keptUntil).length > 0;
-    if (startsTrial) {
-      this.#trial = this.store.appendNote(this.routine, { forgetsAfter: keptUntil, isBrief: cause === 'busy step' });
-    }
+    const startsTrial = mayPoll && !this.#trial && this.#startTrial(cause);
     // An early error restarts the job in the same attempt, and a timeout must count through that.
     const startsOver = cause === 'postponement' || (cause !== 'busy step' && !isEarly);
     if (startsOver || this.#trial) this.store.discard(this.#with('deadline'));
     return startsTrial || (mayPoll && stale.length > 0) ? 'forget' : 'keep';
+  }
+
+  /** Puts the notes that may be forgotten on trial, and returns whether there are any. */
+  #startTrial(cause: Cause): boolean {
+    const keptUntil = this.#keptUntil(cause);
+    if (this.#factsAfter(keptUntil).length === 0) return false;
+    this.#trial = this.store.appendNote(this.routine, { forgetsAfter: keptUntil, isBrief: cause === 'busy step' });
+    return true;
   }
 
   /** Returns the number of the record before which nothing may be forgotten. */

@@ -3,7 +3,7 @@
 import { RetryLater } from '../../consuming/delays.js';
 import { followsFailedJob } from '../../consuming/verdicts.js';
 import { findUnread } from '../early-errors.js';
-import { Restart } from '../restarts.js';
+import { Restart, UNFIT_RESULT } from '../restarts.js';
 import type { Routine } from '../routines.js';
 import type { Cause } from './child-notes.js';
 
@@ -29,7 +29,7 @@ function decide(routine: Routine, cause: Cause, error: unknown): Restart | undef
   const { job, store } = routine.execution;
   const decision = routine.children.decide(cause, findUnread(routine) !== undefined);
   if (decision === 'keep') return undefined;
-  if (decision === 'restore') return new Restart('a late result did not fit its history');
+  if (decision === 'restore') return new Restart(UNFIT_RESULT);
   // A step that has failed must run again.
   if (!(error instanceof RetryLater)) store.discard(store.history.toDiscard(routine.number));
   if (routine.children.forgetsPastMessage) {
