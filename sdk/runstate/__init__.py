@@ -105,6 +105,7 @@ atake = _default.atake
 slots = _default.slots
 budget = _default.budget
 queue = _default.queue
+agent = _default.agent
 serve = _default.serve
 aserve = _default.aserve
 check_replay = _default.check_replay
@@ -252,6 +253,7 @@ __all__ = [
     "aemit",
     "aevents",
     "afinish",
+    "agent",
     "apurge",
     "areceive",
     "areceive_any",

@@ -12,6 +12,7 @@ import math
 import os
 import shlex
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
@@ -57,6 +58,17 @@ class Declaration:
 async def declare(space: Space, kind: str, name: str, settings: Mapping[str, Any]) -> Resource:
     """Like `declare_now`, but send only a client's first declaration of these settings."""
     return await Declaration(kind, name, settings).resolve(space)
+
+
+async def declare_default(space: Space, kind: str, name: str, settings: Mapping[str, Any]) -> None:
+    """Like `declare`, but quietly keep any other values that the resource has been given."""
+
+    async def send() -> bool:
+        with suppress(ConflictError):
+            await put_by_name(space, kind, name, settings)
+        return True
+
+    await space.session.cache.get((space.id, kind, name, "default"), send)
 
 
 async def declare_now(space: Space, kind: str, name: str, settings: Mapping[str, Any]) -> Resource:

@@ -23,7 +23,7 @@ from runstate._operations.durable.content import failure_text, shorten
 from runstate._operations.durable.exceptions import REDACTED
 from runstate._operations.durable.restarts import LEFT_BEHIND, UNFIT_RESULT, Restart
 from runstate._operations.durable.routines import OTHER_JOBS, Phase, Routine, RoutineState, current_runner
-from runstate._operations.durable.rules import STARTS, Kind, Match, Record
+from runstate._operations.durable.rules import HANDLER, STARTS, Kind, Match, Record
 from runstate._operations.durable.warnings.divergence import (
     BLOCKED_LOOP,
     NO_MODEL_CALL,
@@ -35,7 +35,7 @@ from runstate._operations.durable.warnings.divergence import (
 )
 from runstate._runtime import clock, worker_loop
 from runstate._runtime.loop import run_async, run_sync
-from runstate._runtime.reporting import report
+from runstate._runtime.reporting import report, report_once
 from runstate._runtime.sync_bridge import in_a_loop
 from runstate.errors import DivergedError, RunstateError
 from runstate.signals import AnyOf, Flag, Signal, call_in, wait_async, wait_blocking
@@ -46,6 +46,7 @@ TIMEOUT_MARGIN_SECONDS = 1.0  # by which a caller's timeout may fire later than 
 CERTAIN_STALL_SECONDS = 1.0  # replaces `stall_seconds` if the task or thread that made the awaited call is waiting
 TRIAL_STALL_SECONDS = 3.0  # replaces it for a new call after a late result, which the history may not fit
 NOTE_STALL_SHARE = 0.5  # of `stall_seconds`, so that a note gives way before any other call finds the replay stuck
+UNREAD_SECONDS = 3.0  # for which a stream that nobody reads may hold up a step without a warning
 LOGGED_CHARACTERS = 500  # of an error
 
 logger = logging.getLogger("runstate")
@@ -235,7 +236,7 @@ class DurableCall:
         if self.execution.check is not None and not (start and self.store.history.has_calls(start.number)):
             await self.stop_checking()
         if after_responses:
-            await self._wait_for(list(self.routine.responses))
+            await self._wait_for_responses()
         if self.routine.is_closed:
             self._warn_if_left_behind()
             raise self.interrupt()
@@ -247,6 +248,17 @@ class DurableCall:
                 self.store.require_room()
         except RunstateError as error:
             raise self.interrupt(error) from None
+
+    async def _wait_for_responses(self) -> None:
+        for ended, is_unread in self.routine.responses.copy().items():
+            while await self._wait_for([ended], UNREAD_SECONDS) and not ended.is_set():
+                if is_unread():
+                    report_once(
+                        f"job {self.execution.job_id} cannot start a step or a wait until a model's stream has ended, "
+                        "and nothing reads that stream meanwhile. Read it to its end or close it first, and call no "
+                        "step or `receive` inside its loop.",
+                        ("unread stream", self.execution.job.delivery.queue_id),
+                    )
 
     def raise_if_cut_short_by_cap(self) -> None:
         """With `fail_at_cap`, record nothing more of a routine that has caught the refusal of a spent budget.
@@ -382,7 +394,26 @@ class DurableCall:
             )
         self.routine.skip_notes(is_stalled=False)
         await self._wait_for_turn(None)
+        if self.routine.state is RoutineState.RUNNING and not self.routine.is_unwinding:
+            self._raise_if_model_has_failed()
         return value
+
+    def _raise_if_model_has_failed(self) -> None:
+        """Some clients end a stream without raising its error, so that the routine returns an empty answer."""
+        with self.store.lock:
+            failure = self.store.history.unhandled_failure(self.routine.number)
+        if failure is None:
+            return
+        who = "its handler" if self.routine.number == HANDLER else "a step"
+        text = shorten(failure_text(failure.body), LOGGED_CHARACTERS)
+        problem = f"{who} returned although its last call of model {failure.name!r} had failed ({text})"
+        if self.store.is_agent:
+            raise RuntimeError(f"{problem}. To go on without that answer, call another model or a step after it.")
+        self.store.warn_of_plain_rule(
+            "hidden model error",
+            f"may get an incomplete result, because {problem}. To fail such attempts, define its queue with "
+            "`runstate.agent`.",
+        )
 
     # ------------------------------------------------------------------ ending
 

@@ -22,11 +22,11 @@ from runstate._operations.durable.identity import next_try, report_try
 from runstate._operations.durable.other_jobs import job_waits, polling
 from runstate._operations.durable.restarts import Restart
 from runstate._operations.durable.routines import RUNNING, Execution, Phase, Routine, RoutineState
-from runstate._operations.durable.rules import HANDLER, Record
+from runstate._operations.durable.rules import HANDLER, STARTS, Record
 from runstate._operations.durable.step_keys import key_fields, step_key
 from runstate._operations.durable.warnings.divergence import Made, describe
 from runstate._runtime.reporting import report, report_once
-from runstate.errors import DivergedError, NonRetryableError
+from runstate.errors import DivergedError, NonRetryableError, RunstateError
 from runstate.keys import canonical_json, hash_args
 
 T = TypeVar("T")
@@ -92,10 +92,14 @@ async def _conclude(call: DurableCall, work: Awaitable[T]) -> T:
             raise
     else:
         interrupted = execution.phase is not Phase.OPEN
-        with call.store.lock:
-            if not (interrupted or execution.check):
-                call.routine.note_progress()
-                call.routine.write_child_notes()  # its result depends on them
+        try:
+            with call.store.lock:
+                if not (interrupted or execution.check):
+                    call.routine.note_progress()
+                    call.routine.write_child_notes()  # its result depends on them
+        except RunstateError as full:
+            execution.stop(full)
+            interrupted = True
         execution.advance(Phase.CLOSED)
         await call.drain()
         if not interrupted:
@@ -146,8 +150,13 @@ async def _note_failure(call: DurableCall, error: BaseException) -> None:
         return
     awaited = call.routine.replay.awaited
     replayed = (each for each in records if awaited is None or each.number < awaited.number)
+    has_final_child = call.store.is_agent and _has_handled_failed_job(records)
     is_typo = type(error) is NameError
-    if is_failure and not is_typo and any(each.kind == "model" or each.failed for each in replayed):
+    if (
+        is_failure
+        and not is_typo
+        and (has_final_child or any(each.kind == "model" or each.failed for each in replayed))
+    ):
         report(
             f"job {job_id} failed after it had only replayed its history. A response or an error that a step follows "
             f"is final. If one is the cause, find it with `runstate explain {job_id} --content`, and retry with "
@@ -160,6 +169,12 @@ async def _note_failure(call: DurableCall, error: BaseException) -> None:
             "`runstate.receive(topic, timeout=...)`.",
             ("replayed wait", delivery.queue_id),
         )
+
+
+def _has_handled_failed_job(records: Sequence[Record]) -> bool:
+    last_start = max(each.number for each in records if each.kind in STARTS)
+    endings = (each.body["task"] for each in records if "child" in each.body and each.number < last_start)
+    return any(task["state"] != "SUCCEEDED" for task in endings)
 
 
 # ---------------------------------------------------------------------- steps

@@ -86,6 +86,7 @@ class ExecutionSettings:
         non_retryable: The queue's further final errors.
         repeatable_tools: The patterns of the tools that need not be steps.
         pause_seconds: After how long a job that only waits for other jobs pauses, or None.
+        is_agent: Whether new jobs follow the rules of `agent`.
     """
 
     stall_seconds: float
@@ -94,6 +95,7 @@ class ExecutionSettings:
     non_retryable: tuple[type[Exception], ...]
     repeatable_tools: tuple[str, ...]
     pause_seconds: float | None = None
+    is_agent: bool = False
 
 
 @dataclass(eq=False)
@@ -256,7 +258,8 @@ class Routine:
         is_inspected: Whether `cut_off` has looked at its tasks.
         has_branches: Whether a task or thread other than its runner has made a call in it.
         running: The unfinished steps and model calls in it at any depth, by the flag of their end, with their tasks.
-        responses: The flags of its own responses that are still being read.
+        responses: The flags of its own responses that are still being read, each with what says whether its caller has
+            stopped reading it.
         waiting: The flags that wake its calls: by the record that each waits to return, or None for live ones.
         returning: For each event loop, the flag that is set once its newest live record has been returned.
     """
@@ -289,7 +292,7 @@ class Routine:
         self.busy: dict[object, str] = {}
         self.active_at = 0.0
         self.running: dict[Flag, asyncio.Task[Any] | None] = {}
-        self.responses: set[Flag] = set()
+        self.responses: dict[Flag, Callable[[], bool]] = {}
         self.waiting: dict[Record | None, Flag] = {}
         self.returning: dict[asyncio.AbstractEventLoop, Flag] = {}
         self._parent = parent
@@ -413,19 +416,22 @@ class Routine:
         with self.execution.store.lock:
             self.tools.note_work(name)
 
-    def track(self, task: asyncio.Task[Any] | None = None, *, is_response: bool = False) -> Flag:
-        """Count work as running until its task ends or, without one, until the returned flag is set."""
+    def track(self, task: asyncio.Task[Any] | None = None, *, is_unread: Callable[[], bool] | None = None) -> Flag:
+        """Count work as running until its task ends or, without one, until the returned flag is set.
+
+        Pass `is_unread` if the work reads a response.
+        """
         ended = Flag()
 
         def forget() -> None:
-            self.responses.discard(ended)
+            self.responses.pop(ended, None)
             for routine in self.lineage():
                 del routine.running[ended]
 
         for routine in self.lineage():
             routine.running[ended] = task
-        if is_response:
-            self.responses.add(ended)
+        if is_unread is not None:
+            self.responses[ended] = is_unread
         ended.add_callback(forget)
         if task is not None:  # this also retrieves the exception of a task whose caller is gone
             task.add_done_callback(lambda done: ended.set(None if done.cancelled() else done.exception()))

@@ -19,6 +19,7 @@ STARTS = ("step", "wait")
 # The fields of a conversation's hashes, and of their notes. A new hash gets new fields, so that older SDKs keep theirs.
 CONVERSATIONS = {"conversation": "ambiguous", "conversation2": "ambiguous2"}
 _BAD_REQUEST = (400, 413, 422)  # an earlier reply may be the cause, so a retry must discard it
+_TEMPORARY = (408, 409, 429)  # which the providers' own clients retry, like any status from 500
 
 
 @dataclass(frozen=True, eq=False)
@@ -94,10 +95,14 @@ class History:
                 yield record.number
                 yield from self.open_steps(record.number)
 
+    def first_call(self) -> Record | None:
+        """Return the handler's first start or model call."""
+        return next((each for each in self.records_in(HANDLER) if "key" in each.body), None)
+
     def first_format(self) -> int | None:
         """Return the format in which it began, or None if it has no call. Workers of format 1 recorded no `job`."""
-        first = next((each.body for each in self.records_in(HANDLER) if "key" in each.body), None)
-        return None if first is None else int(first.get("firstFormat", 2 if "job" in first else 1))
+        first = self.first_call()
+        return None if first is None else int(first.body.get("firstFormat", 2 if "job" in first.body else 1))
 
     def newest_call(self) -> Record | None:
         """Return the newest start or model call of any routine."""
@@ -148,6 +153,14 @@ class History:
             elif record.kind == "model" or record.failed:
                 tail.append(record)
         return tail
+
+    def unhandled_failure(self, routine: int) -> Record | None:
+        """Return a routine's last model call if a retry can cure its failure, and no step or wait has followed it."""
+        last = next((each for each in reversed(self.tail(routine)) if each.kind == "model"), None)
+        if last is None or not last.failed or last.body.get("aborted"):
+            return None
+        status = last.body.get("status", 0)  # a success with a broken stream, or no response, is temporary too
+        return last if not 300 <= status < 500 or status in _TEMPORARY else None
 
     def to_discard(self, routine: int, *, unanswered: bool = False) -> list[Record]:
         """Return what a failure of a routine discards: its tail, and those of its steps that will run again.

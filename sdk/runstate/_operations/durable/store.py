@@ -32,7 +32,8 @@ from runstate.errors import InternalError, LeaseLostError, NonRetryableError, Ru
 from runstate.keys import NAME_CHARACTERS
 from runstate.signals import Flag
 
-FORMAT = 3  # the newest that this SDK reads, in which each new history begins
+FORMAT = 4  # the newest that this SDK reads, in which the history of an agent begins
+PLAIN_FORMAT = 3  # in which any other begins, so that SDK 0.4.0 can resume it
 # A worker of an earlier format would ignore these fields, and misread the job.
 FORMATS_BY_FIELD = {
     "suffix": 2,
@@ -42,6 +43,7 @@ FORMATS_BY_FIELD = {
     "ordered": 3,
     "deadline": 3,
     "isReference": 3,
+    "agent": 4,
 }
 RECORDS_MAX = 10_000  # these five are the cluster's limits
 BYTES_MAX = 16 << 20
@@ -83,6 +85,7 @@ class Store:
         id: The history's ID, which retries of the job share.
         history: The records, including those that are still being written.
         first_format: The format in which it began.
+        is_agent: Whether the job follows the rules of `agent`. Its first call decides that, or else the worker.
         imported: The numbers of the records that were appended before an import.
         children: The notes on other jobs, by their IDs.
         imported_children: Those from before an import, whose IDs may now belong to unrelated jobs.
@@ -97,11 +100,20 @@ class Store:
         dropped_writes: The number of writes that a read-only store has applied only to `history`.
     """
 
-    def __init__(self, job: JobContext, worker_version: int, keep_ms: int | None, *, read_only: bool = False) -> None:
+    def __init__(
+        self,
+        job: JobContext,
+        worker_version: int,
+        keep_ms: int | None,
+        *,
+        is_agent: bool = False,
+        read_only: bool = False,
+    ) -> None:
         self.lock = _native.Lock()
         self.id = ""
         self.history = History()
-        self.first_format = FORMAT
+        self.first_format = FORMAT if is_agent else PLAIN_FORMAT
+        self.is_agent = is_agent
         self.imported: set[int] = set()
         self.children: dict[str, list[Record]] = {}
         self.imported_children: dict[str, list[Record]] = {}
@@ -147,7 +159,9 @@ class Store:
                     self._discard(range(row["number"], row["number"] + len(parts)))
                     continue
                 self._add(_record(row, body, parts))
-            self.first_format = self.history.first_format() or FORMAT
+            self.first_format = self.history.first_format() or self.first_format
+            if (first_call := self.history.first_call()) is not None:
+                self.is_agent = "agent" in first_call.body
             if start_notes := self.history.notes_in(HANDLER, "startedAt"):
                 self.has_start_note = True
                 self._started_at_ms = start_notes[0].body["startedAt"]
@@ -226,7 +240,8 @@ class Store:
 
     def require_room(self, records: int = 2, characters: int = 1_000) -> None:
         """Raise NonRetryableError unless the history can take more. The defaults are what any call needs."""
-        if not self._fits(records, characters):  # a job must not fail because of the notes on its open waits
+        # Unless it is an agent, a job must not fail because of the notes on its open waits.
+        if not (self.is_agent or self._fits(records, characters)):
             self._discard_open_notes()
         if not self._fits(records, characters):
             raise _full_error(f"it has {self._count} records of {self._bytes} bytes, and needs {characters} more")
@@ -240,10 +255,16 @@ class Store:
         """Report, once for each job, that a replay will not learn how its waits for other jobs have ended."""
         report_once(
             f"the history of job {self._job.delivery.message['taskId']} is more than half full, so it no longer keeps "
-            "the timeouts, failures and order of the jobs that it waits for. A replay may see other ones. Make each "
-            "decision that depends on them inside a step, or return references to large data from steps.",
+            "the timeouts, failures and order of the jobs that it waits for. A replay may see other ones. Define its "
+            "queue with `runstate.agent`, which always records them, or make each decision that depends on them inside "
+            "a step.",
             ("half full", self._job.delivery.space.session.id, self.id),
         )
+
+    def warn_of_plain_rule(self, topic: str, problem: str) -> None:
+        """Report, once for each queue, an outcome that `agent` would prevent. `problem` follows the job's name."""
+        delivery = self._job.delivery
+        report_once(f"job {delivery.message['taskId']} {problem}", (topic, delivery.queue_id))
 
     def has_room_for(self, body: Fields) -> bool:
         characters = len(_encode(body))
@@ -262,6 +283,11 @@ class Store:
         """Whether the rest of the history is reserved for the records that a job cannot do without."""
         return 2 * self._count > RECORDS_MAX or 2 * self._bytes > BYTES_MAX
 
+    @property
+    def omits_child_notes(self) -> bool:
+        """Whether a replay will not learn how the waits for other jobs end from now on."""
+        return self.is_half_full and not self.is_agent
+
     def append(
         self, kind: Kind, parent: int, body: Fields, name: str = "", companion: Companion | None = None, **fields: Any
     ) -> tuple[Record, Flag]:
@@ -272,6 +298,7 @@ class Store:
                 version=self.version if self.version > 1 else None,
                 worker=None if self._worker_version == self.version else self._worker_version,
                 firstFormat=self.first_format if self.first_format >= 3 else None,
+                agent=self.is_agent or None,
             )
             body = {**body, **facts}
         text = _encode(body)

@@ -6,17 +6,19 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from typing import Any
 
-from runstate._operations.durable.calls import DurableCall, run_blocking
+from runstate._operations.durable.calls import UNREAD_SECONDS, DurableCall, run_blocking
+from runstate._runtime import clock
 from runstate.llm.adapters.bodies import derive
 
 Item = bytes | Callable[[], Awaitable[None]] | BaseException | None  # a chunk, a wait, or the end of the body
+OnClose = Callable[[], None]
 
 
-def queued_body(http: Any, call: DurableCall, items: Any) -> Any:
+def queued_body(http: Any, call: DurableCall, items: Any, on_close: OnClose | None = None) -> Any:
     """Return a stream of the library `http` that reads a queue of items."""
     if call.blocking:
-        return derive(_SyncStream, http.SyncByteStream)(call, items)
-    return derive(_AsyncStream, http.AsyncByteStream)(call, items)
+        return derive(_SyncStream, http.SyncByteStream)(call, items, on_close)
+    return derive(_AsyncStream, http.AsyncByteStream)(call, items, on_close)
 
 
 class Items:
@@ -29,11 +31,26 @@ class Items:
 class _Stream:
     """A body that comes from a queue."""
 
-    def __init__(self, call: DurableCall, items: Any) -> None:
-        self._call, self._items = call, items
+    def __init__(self, call: DurableCall, items: Any, on_close: OnClose | None) -> None:
+        self._call = call
+        self._items = items
+        self._on_close = on_close
+        self._read_at = clock.monotonic()
+
+    def is_unread(self) -> bool:
+        """Return whether its caller has left items in the queue for a while, without closing it."""
+        is_stale = clock.monotonic() >= self._read_at + UNREAD_SECONDS
+        return is_stale and self._on_close is not None and not self._items.empty()
+
+    def close(self) -> None:
+        on_close = self._on_close
+        self._on_close = None
+        if on_close is not None:
+            on_close()
 
     async def _next(self) -> bytes | None:
         item: Item = await self._items.get() if isinstance(self._items, asyncio.Queue) else self._items.get()
+        self._read_at = clock.monotonic()
         if isinstance(item, BaseException):
             raise item
         if callable(item):
@@ -52,3 +69,6 @@ class _AsyncStream(_Stream):
     async def __aiter__(self) -> AsyncIterator[bytes]:
         while (chunk := await self._call.guard(self._next())) is not None:
             yield chunk
+
+    async def aclose(self) -> None:
+        self.close()

@@ -1,7 +1,7 @@
 """Record the responses to the model calls of a durable job, and replay them.
 
 Requests are stored only as hashes. A response is recorded before its caller sees its end. A stream is therefore read
-to its end in the background, even if its caller has closed it.
+to its end in the background, even if its caller has closed it. Only an agent cuts it off then.
 
 A caller may pass the first pieces of a stream to another model, whose reply is then recorded before the stream. So the
 stream's record says how much of it could be `readEarly`, and a replay returns that part without waiting for its turn.
@@ -10,6 +10,7 @@ stream's record says how much of it could be `readEarly`, and a replay returns t
 from __future__ import annotations
 
 import asyncio
+import logging
 import queue
 import threading
 from collections.abc import Callable
@@ -40,6 +41,11 @@ from runstate.llm.refusals import before_sending, was_not_sent
 Prepare = Callable[[Any, Json], Exchange]  # takes a request and its parsed body
 Send = Callable[[Exchange], Any]  # sends it through the meter
 
+_CLOSED = (
+    "the job closed this stream before its end, so a replay cannot read any further. If it closes streams for a reason "
+    "that can change, such as a Stop button, read them inside a step"
+)
+
 
 class RecordedCall:
     """One model call of a durable job, through httpx2 or httpx."""
@@ -65,6 +71,8 @@ class RecordedCall:
         self._content = bytearray()
         self._summary = Summary(identity.api)
         self._passed = 0
+        self._cut_after: float | None = None  # the seconds after which an agent closed its stream
+        self._closing: asyncio.Future[None] | None = None
         self._calls_seen = 0  # the routine's model calls when its stream last passed something on
         tools = identity.conversation.tools
         self._secrets = secrets_of(request)
@@ -128,10 +136,12 @@ class RecordedCall:
                     raise error
             raise error
         content = record.body["content"].encode("latin-1")
-        items = [content, error]
+        items: list[Item] = [content, error]
         if is_early:
             size = record.body["readEarly"]
             items = [content[:size], partial(self._play_end, record), content[size:], error]
+        if "abandonedAfter" in record.body:  # a timeout may have closed it, and must fire again
+            items.insert(-1, partial(self._call.outlast, record.body["abandonedAfter"]))
         headers = replayed_headers(record.body["status"], record.body["headers"])
         return self._http.Response(record.body["status"], headers=headers, stream=self._stream(Items(items)))
 
@@ -191,22 +201,40 @@ class RecordedCall:
         """Return the body of a stream, which a thread or a task reads and records."""
         routine = self._call.routine
         self._calls_seen = routine.model_calls
+        items: queue.Queue[Item] | asyncio.Queue[Item] = queue.Queue() if self._call.blocking else asyncio.Queue()
+        body = queued_body(self._http, self._call, items, partial(self._on_close, response, reader))
+        reading = self._read_stream(response, reader, items.put_nowait)
         if not self._call.blocking:
-            ahead: asyncio.Queue[Item] = asyncio.Queue()
-            task = asyncio.ensure_future(self._read_stream(response, reader, ahead.put_nowait))
-            routine.track(task, is_response=True)
-            return self._stream(ahead)
-        items: queue.Queue[Item] = queue.Queue()
-        ended = routine.track(is_response=True)
+            routine.track(asyncio.ensure_future(reading), is_unread=body.is_unread)
+            return body
+        ended = routine.track(is_unread=body.is_unread)
 
         def read() -> None:
             try:
-                run_blocking(self._read_stream(response, reader, items.put))
+                run_blocking(reading)
             finally:
                 ended.set()
 
         threading.Thread(target=copy_context().run, args=[read], name="runstate-stream", daemon=True).start()
-        return self._stream(items)
+        return body
+
+    def _on_close(self, response: Any, reader: BodyReader) -> None:
+        """Stop the provider if an agent has closed its stream early. A thread notices that at the next chunk."""
+        call = self._call
+        # If an interrupt may be the cause, the call finishes, because the next attempt would pay for it again.
+        has_ended = response.is_closed or reader.finished or reader.failed
+        if has_ended or call.routine.is_unwinding or call.execution.job.has_ended:
+            return
+        if not call.store.is_agent:
+            call.store.warn_of_plain_rule(
+                "closed stream",
+                "has closed a model's stream, but the worker reads it to its end, and it is charged in full. To stop "
+                "the provider instead, define the job's queue with `runstate.agent`.",
+            )
+            return
+        self._cut_after = clock.monotonic() - self._began_at
+        if not call.blocking:
+            self._closing = asyncio.ensure_future(response.aclose())
 
     async def _read_stream(self, response: Any, reader: BodyReader, put: Callable[[Item], None]) -> None:
         end: BaseException | None = None
@@ -215,6 +243,11 @@ class RecordedCall:
                 await self._read(response, reader, put)
             except Exception as error:
                 end = error
+            if self._closing is not None:
+                await self._closing  # which settles the call, so that the record has its cost
+            if self._cut_after is not None and not reader.finished:
+                end = RuntimeError(_CLOSED)
+                self._fields |= {"aborted": True, "abandonedAfter": self._cut_after}
             self._note_other_calls()
             end = await self._record(response, end, failed=reader.failed or not reader.finished) or end
             put(bytes(self._content[self._passed :]))
@@ -236,6 +269,8 @@ class RecordedCall:
             if reader is not None:
                 if self._call.execution.job.has_ended:  # any other body is complete, and has the call's exact cost
                     raise self._call.interrupt()
+                if self._cut_after is not None and not reader.finished:
+                    raise RuntimeError(_CLOSED)
                 if not (reader.finished or reader.failed):
                     self._note_other_calls()
                     self._passed = len(self._content)
@@ -279,6 +314,7 @@ class RecordedCall:
         await call.append(
             "model",
             body,
+            logging.INFO if "aborted" in body else logging.WARNING,
             companion=None if ticket is None else ticket.send_postponed,
             name=self._model if ticket is None else ticket.demand.model,
             failed=failed or None,

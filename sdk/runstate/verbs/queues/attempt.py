@@ -107,7 +107,7 @@ class Attempt(CallHooks):
         self.tracker = call_tracking.CallTracker()
         self._durable: Execution | None = None
         if (durable := queue.settings.durable) is not None:
-            store = Store(job, durable.version, durable.keep_ms)
+            store = Store(job, durable.version, durable.keep_ms, is_agent=durable.is_agent)
             seconds = (self._policy.backoff or DEFAULT_BACKOFF).delay(task["attempt"])
             self._durable = Execution(job, store, durable, stopping, backoff_seconds=seconds)
         self._checks_replay = check_replay and durable is not None

@@ -1,15 +1,17 @@
-"""The `queue` decorator, which defines a job queue, and `serve` and `check_replay`, which run its handler."""
+"""The decorators `queue` and `agent`, which define a job queue, and `serve` and `check_replay`, which run it."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping
 from contextlib import ExitStack, nullcontext
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
 
 from runstate._operations.consuming.delays import parse_delay
 from runstate._operations.durable.routines import ExecutionSettings
 from runstate._operations.lookup import Key
+from runstate._runtime.reporting import report_once
 from runstate._runtime.shutdown import Event, forward_event, handle_shutdown_signals
 from runstate._runtime.sync_bridge import run_coroutine
 from runstate._values import payloads
@@ -31,11 +33,13 @@ I = TypeVar("I")  # noqa: E741
 R = TypeVar("R")
 
 REPLAY_SECONDS = 30
+AGENT_CONCURRENCY = 10
+KEPT_AFTER_TTL_MS = 15 * 60_000  # for which the cluster keeps a job whose TTL has passed
 
 if TYPE_CHECKING:
     from typing_extensions import TypedDict, Unpack
 
-    class _Options(TypedDict, Generic[I], total=False):
+    class _AgentOptions(TypedDict, Generic[I], total=False):
         slots: Resource | None
         limit: Resource | None
         budget: Mapping[str, Any] | None
@@ -51,16 +55,18 @@ if TYPE_CHECKING:
         partition: Callable[[I], Key] | None
         per_partition: int | None
         fail_at_cap: bool | None
-        durable: bool
         replay_timeout: Duration | None
         pause_after: Duration | None
         version: int
         keep_history: Duration | None
         repeatable_tools: Collection[str]
 
+    class _Options(_AgentOptions[I], total=False):
+        durable: bool
+
 
 class QueueVerbs(Verbs):
-    """Mixin that adds `queue`, `serve` and `check_replay` to `Runstate`."""
+    """Mixin that adds `queue`, `agent`, `serve` and `check_replay` to `Runstate`."""
 
     @overload
     def queue(  # type: ignore[overload-overlap]
@@ -175,6 +181,66 @@ class QueueVerbs(Verbs):
             fail_at_cap,
         )
         queue = OpenQueue(self._run, name, settings)
+        _warn_if_history_expires(queue)
+        return queue if handler is None else with_handler(queue, handler)
+
+    @overload
+    def agent(  # type: ignore[overload-overlap]
+        self, name: str, handler: Callable[[I], Coroutine[Any, Any, R]], **options: Unpack[_AgentOptions[I]]
+    ) -> AsyncQueue[I, R]: ...
+
+    @overload
+    def agent(
+        self, name: str, handler: Callable[[I], R], **options: Unpack[_AgentOptions[I]]
+    ) -> BlockingQueue[I, R]: ...
+
+    @overload
+    def agent(self, name: str, handler: None = None, **options: Unpack[_AgentOptions[Any]]) -> OpenQueue: ...
+
+    def agent(
+        self,
+        name: str,
+        handler: Callable[[Any], Any] | None = None,
+        *,
+        concurrency: int | None = None,
+        fail_at_cap: bool | None = None,
+        pause_after: Duration | None = "10s",
+        **options: Any,
+    ) -> Any:
+        """Define a durable queue with the defaults and rules that an agent needs. Requires feature level 4.
+
+        Its jobs resume after any restart. Unlike those of `queue(durable=True)`, they keep every outcome that they have
+        acted on, fail an attempt whose last model call has failed, and stop a model whose stream they close. Its
+        `gather` raises if an input fails. A job keeps the rules with which it began.
+
+        Args:
+            name: The queue's name.
+            handler: As for `queue`.
+            concurrency: As for `queue`. Defaults to 10.
+            fail_at_cap: As for `queue`. Defaults to True.
+            pause_after: As for `queue`. With None, a job keeps its worker while it waits for other jobs.
+            **options: The other options of `queue`, except `durable`. Without `attempts`, a worker declares 10, unless
+                the cluster already has a number for the queue.
+
+        Raises:
+            ConfigError: As for `queue`.
+
+        Example:
+            @runstate.agent("researchers")
+            async def research(topic: str) -> str: ...
+        """
+        if "durable" in options:
+            raise ConfigError("durable: an agent is always durable; omit this option, or use `runstate.queue`")
+        settings = self.queue(
+            name,
+            concurrency=AGENT_CONCURRENCY if concurrency is None else concurrency,
+            fail_at_cap=True if fail_at_cap is None else fail_at_cap,
+            pause_after=pause_after,
+            durable=True,
+            **options,
+        ).settings
+        assert settings.durable is not None
+        queue = OpenQueue(self._run, name, replace(settings, durable=replace(settings.durable, is_agent=True)))
         return queue if handler is None else with_handler(queue, handler)
 
     def serve(
@@ -307,7 +373,7 @@ class QueueVerbs(Verbs):
         check_count(concurrency, "concurrency")
         chosen = [queue for queue in await self._choose("check_replay", queues) if queue.settings.durable is not None]
         if not chosen:
-            raise ConfigError("check_replay: no queue has durable=True; import the module that defines the handler")
+            raise ConfigError("check_replay: no queue is an agent or has durable=True; import the handler's module")
         if own_loop:
             install_executor(chosen, concurrency)
         return await DeployCheck(chosen, progress=progress).run(concurrency)
@@ -325,6 +391,16 @@ class QueueVerbs(Verbs):
             queue.codecs.check()
             await payloads.acheck_store(queue.run.space.session.config.payload_store)
         return chosen
+
+
+def _warn_if_history_expires(queue: Queue[Any, Any]) -> None:
+    durable = queue.settings.durable
+    ttl_ms = queue.settings.options.ttl
+    if durable is not None and ttl_ms is not None and ttl_ms + KEPT_AFTER_TTL_MS < (durable.keep_ms or 0):
+        report_once(
+            f"queue {queue.name!r}: ttl= deletes each job with its history before keep_history= has passed. Omit ttl= "
+            "or make it at least as long, and give each request an input or a key= of its own, such as its ID."
+        )
 
 
 def _durable_settings(

@@ -48,7 +48,7 @@ from runstate.verbs.queues.gather_group import Group
 from runstate.verbs.queues.gather_step import GatherStep
 from runstate.verbs.queues.options import JobOptions
 from runstate.verbs.queues.retries import RetryPolicy, delay_fields
-from runstate.verbs.queues.tally import Need, Progress, Tally
+from runstate.verbs.queues.tally import Need, OnFailure, Progress, Tally
 from runstate.verbs.queues.waiting_jobs import WaitingJob, list_waiting
 from runstate.verbs.requirements import JobRequirements
 from runstate.verbs.runs import Run
@@ -65,7 +65,7 @@ if TYPE_CHECKING:
     from typing_extensions import TypedDict, Unpack
 
     class _GatherOptions(TypedDict, Generic[I, R], total=False):
-        need: Need
+        need: Need | Omitted
         accept: Callable[[R, I], object] | None
         timeout: Duration | None
         progress: Progress
@@ -89,9 +89,13 @@ class Settings:
     durable: ExecutionSettings | None
     fail_at_cap: bool | None
 
+    @property
+    def is_agent(self) -> bool:
+        return self.durable is not None and self.durable.is_agent
+
 
 class Queue(Generic[I, R]):
-    """A job queue, returned by `runstate.queue`.
+    """A job queue, returned by `runstate.queue` and `runstate.agent`.
 
     Calling the queue with an input sends a job and waits for its result. The call blocks if the handler is synchronous,
     and returns an awaitable if the handler is async. Without a handler, it returns an awaitable only inside a running
@@ -289,7 +293,7 @@ class Queue(Generic[I, R]):
         self,
         inputs: Iterable[I],
         *,
-        need: Need = "all",
+        need: Need | Omitted = OMITTED,
         accept: Callable[[R, I], object] | None = None,
         timeout: Duration | None = None,
         progress: Progress = None,
@@ -305,7 +309,7 @@ class Queue(Generic[I, R]):
 
         Args:
             inputs: The inputs of the jobs.
-            need: The number of accepted results to return. With `"all"`, wait until every job has ended.
+            need: The number of accepted results to return. By default or with `"all"`, wait until all jobs have ended.
             accept: Called as `accept(result, input)` to decide whether a result counts. May be async. By default, every
                 result counts.
             timeout: The maximum wait, in seconds or as a string such as `"5m"`. By default, there is no limit.
@@ -321,11 +325,12 @@ class Queue(Generic[I, R]):
 
         Returns:
             The accepted results in input order. Without `return_exceptions`, failed jobs and rejected results are
-                omitted, so the list can be shorter than `inputs`.
+                omitted, so the list can be shorter than `inputs`. An agent omits them only with `need` or `accept`.
 
         Raises:
-            TaskFailedError: Too many jobs failed or were rejected to reach a numeric `need`. In a job with
-                `fail_at_cap=True`, also instead of omitting a job that a budget has refused.
+            TaskFailedError: Too many jobs failed or were rejected to reach a numeric `need`, or this queue is an agent
+                and a job has failed. In a job with `fail_at_cap=True`, also instead of omitting a job that a budget has
+                refused.
             TimeoutError: There were not enough results within `timeout`.
             StoppedError: The run ended first.
             ConfigError: `need` is neither `"all"` nor an integer from 1 to the number of inputs.
@@ -358,7 +363,7 @@ class Queue(Generic[I, R]):
         self,
         inputs: Iterable[I],
         *,
-        need: Need = "all",
+        need: Need | Omitted = OMITTED,
         accept: Callable[[R, I], object] | None = None,
         timeout: Duration | None = None,
         progress: Progress = None,
@@ -374,7 +379,11 @@ class Queue(Generic[I, R]):
         seconds = parse_timeout(timeout)
         tasks = [await self._atask(input) | order for input in given]
         has_callbacks = accept is not None or bool(progress)
-        tally = Tally(len(given), need, progress, aligned=return_exceptions)
+        on_failure: OnFailure = "omit"
+        if need is OMITTED and accept is None:
+            on_failure = "raise" if self.settings.is_agent else "omit by default"
+        need = "all" if need is OMITTED else need
+        tally = Tally(len(given), need, progress, aligned=return_exceptions, on_failure=on_failure)
         run = self._sender()
         name = None if name is None else check_name(name, "name")
 
@@ -576,7 +585,7 @@ def with_handler(queue: Queue[Any, Any], handler: Callable[[Any], Any]) -> Queue
     check_function(handler, "queue")
     if queue.settings.durable is not None and hasattr(handler, "aforget"):
         raise ConfigError(
-            f"queue {queue.name!r}: durable=True has no effect on a handler under `once`, whose work is not recorded; "
+            f"queue {queue.name!r}: a durable job records nothing of a handler under `once`; "
             "remove `once`, since the queue already shares the result of an input"
         )
     kind: type[Queue[Any, Any]] = AsyncQueue if is_async(handler) else BlockingQueue

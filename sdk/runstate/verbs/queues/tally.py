@@ -13,6 +13,8 @@ from runstate.errors import ConfigError, TaskFailedError
 
 Need = Union[int, Literal["all"]]  # noqa: UP007  evaluated on Python 3.10 by tools that read annotations
 Progress = Union[Callable[[int, int], object], bool, None]  # noqa: UP007
+# What a call that waits for all jobs does about a failed one. Only an agent's raises by default.
+OnFailure = Literal["raise", "omit by default", "omit"]
 
 _BAR_WIDTH = 30  # characters
 
@@ -25,7 +27,7 @@ class Tally:
         aligned: The caller's `return_exceptions`.
     """
 
-    def __init__(self, total: int, need: Need, progress: Progress, *, aligned: bool) -> None:
+    def __init__(self, total: int, need: Need, progress: Progress, *, aligned: bool, on_failure: OnFailure) -> None:
         """Validate the arguments of `gather`. Raises ConfigError."""
         whole = isinstance(need, int) and not isinstance(need, bool)
         if need != "all" and not (whole and 1 <= need <= total):
@@ -34,6 +36,7 @@ class Tally:
             raise ConfigError("gather: return_exceptions=True waits for every job, so omit need=")
         self.need = None if need == "all" else need
         self.aligned = aligned
+        self._on_failure = on_failure
         self._total = total
         self._progress = _draw_progress_bar if progress is True else progress or None
         self._unreported: deque[int] = deque()  # the values of `done` that `progress` has yet to get
@@ -89,7 +92,7 @@ class Tally:
     def outcome(self, *, fails_at_cap: bool) -> list[Any]:
         """Return the value of a decided call.
 
-        Raises TaskFailedError if it has missed `need` or, with `fails_at_cap`, would omit a job that a budget refused.
+        Raises TaskFailedError if it has missed `need`, or would omit a job that it must not.
         """
         if self.aligned:
             outcomes = self._results | self._errors | self._rejections
@@ -109,10 +112,19 @@ class Tally:
                 f"fail_at_cap=True. After a top-up, retry that job. The first error: {why}"
             )
             raise TaskFailedError(text, reason=why.reason, details=why.details) from why
+        if first is not None and self._on_failure == "raise":
+            text = (
+                f"gather: {len(errors)} of {self._total} inputs failed. To go on without them, pass need= or "
+                f"return_exceptions=True. The first error: {first}"
+            )
+            raise TaskFailedError(text, reason=first.reason, details=first.details) from first
         if errors and self.need is None:
+            remedy = "Pass return_exceptions=True to get one item for each input"
+            if self._on_failure == "omit by default":
+                remedy += ", or define the queue with `runstate.agent` to raise instead"
             report(
-                f"gather: {len(errors)} of {self._total} inputs failed and have no item in the result. "
-                f"Pass return_exceptions=True to get one item for each input. The first error: {errors[0]}"
+                f"gather: {len(errors)} of {self._total} inputs failed and have no item in the result. {remedy}. "
+                f"The first error: {errors[0]}"
             )
         return [self._results[index] for index in self.positions]
 

@@ -15,6 +15,10 @@ from runstate._operations.durable.store import Store
 
 REPEATED_DELAY_SECONDS_MAX = 2.0  # of a polling loop's own delays, which a replay repeats
 BRIEF_WAIT_SECONDS = 1.0
+_FORGOTTEN = (
+    "goes on with the late result of a job that it had gone on without, because it raised afterwards, as if it were "
+    "polling. To keep the first outcome, define its queue with `runstate.agent`. To poll, wait again in a loop."
+)
 
 # What has ended a routine: its own error or RetryLater, the RetryLater of a step in it, or another job's failure.
 Cause = Literal["error", "postponement", "busy step", "failed job"]
@@ -150,11 +154,11 @@ class ChildNotes:
     @property
     def lacks_room(self) -> bool:
         """Whether a replay will not learn all that the routine has seen."""
-        return self._store.is_half_full and bool(self._timeouts or self._open or self._has_unrecorded_ending)
+        return self._store.omits_child_notes and bool(self._timeouts or self._open or self._has_unrecorded_ending)
 
     def write(self, *, ordered: bool) -> None:
         """Append what has not been written. The next record is written after it, so the caller need not wait."""
-        if not (self._timeouts or self._open) or self._trial is not None or self._store.is_half_full:
+        if not (self._timeouts or self._open) or self._trial is not None or self._store.omits_child_notes:
             return
         timeouts = {job_id: [each.first, each.last] for job_id, each in self._timeouts.items()}
         body = {"timeouts": timeouts, "open": self._open, "ordered": ordered and bool(timeouts)}
@@ -171,7 +175,7 @@ class ChildNotes:
         """
         if is_early and self.restore():
             return "restore"
-        may_poll = self.has_withheld and not is_early and cause != "failed job"
+        may_poll = self.has_withheld and not is_early and cause != "failed job" and not self._store.is_agent
         stale = [] if cause == "busy step" else self._facts_after(self._last_start())
         self._store.discard(stale)
         starts_trial = may_poll and self._trial is None and self._start_trial(cause)
@@ -207,6 +211,8 @@ class ChildNotes:
         """Keep the notes or the new answers, before a record that depends on them. Return whether a trial has ended."""
         if self._trial is None:
             return False
+        if self.has_deviated:
+            self._store.warn_of_plain_rule("forgotten timeout", _FORGOTTEN)
         self._close_trial(self.on_trial if self.has_deviated else ())
         # A second note on the same timeout would take a turn in the replay, but no call would ask for it.
         for job_id, timeouts in list(self._timeouts.items()):

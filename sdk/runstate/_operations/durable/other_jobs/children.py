@@ -1,11 +1,13 @@
 """Record how the jobs that a handler waits for have ended and in which order, and replay that.
 
-Each ending is a note. A history that lacks one still resumes, because SDK 0.2.0 and a half-full history keep none.
+Each ending is a note. A history that lacks one still resumes, because SDK 0.2.0 keeps none, and neither does a
+half-full history unless it is an agent's.
 """
 
 from __future__ import annotations
 
 import asyncio
+import json
 import math
 import threading
 from collections.abc import Callable, Coroutine, Mapping
@@ -21,12 +23,14 @@ from runstate._operations.durable.rules import Record
 from runstate._runtime import clock, joins
 from runstate._runtime.reporting import report_once
 from runstate._session.session import Space
-from runstate.errors import NotFoundError
+from runstate._transport.encoding import drop_none
+from runstate.errors import NonRetryableError, NotFoundError, RunstateError
 from runstate.signals import AnyOf, Flag
 
 Task = Mapping[str, Any]  # as the HTTP API returns it
 
 POLL_SECONDS = 0.1  # between the checks of whether an ending must still be withheld
+SMALL_RESULT_CHARACTERS = 1_000  # which a half-full history still keeps by value
 
 _OF_SUCCESS = ("id", "state", "outcome")
 _OF_FAILURE = (
@@ -111,10 +115,12 @@ class _ResultCall:
                 task = await self._wait(number, note)
                 if task is None or note is None or self._body(task) != _without_order(note):
                     return await self._keep(task, number, note)
+            task = await self._task_of(note)
         except NotFoundError:
             if note is None:
                 self._note_ended()
                 raise
+            task = await self._task_of(note)
         except asyncio.CancelledError:
             if note is not None:  # or the later calls would wait for its turn
                 self._routine.note_returned(note)
@@ -124,7 +130,7 @@ class _ResultCall:
             raise
         await self._play(note)
         self._note_ended()
-        return dict(deepcopy(note.body["task"]))
+        return task
 
     def _note_ended(self) -> None:
         with self._store.lock:
@@ -136,7 +142,8 @@ class _ResultCall:
         """Return the note of the job's ending, and whether it is final. Otherwise the job may have been retried.
 
         A failure is final once a step has followed it, or a replay that saw a later success would skip that step. It is
-        not final for a retry of the caller, or after the replay has passed those steps, which may have retried the job.
+        not final after the replay has passed those steps, which may have retried the job. Neither is it for a retry of
+        the caller, unless that is an agent.
         """
         replay = self._routine.replay
         with self._store.lock:
@@ -144,11 +151,29 @@ class _ResultCall:
                 return None, False
             notes = [each for each in notes if each.parent == self._routine.number] or notes
             position = math.inf if (start := replay.next_start(0)) is None else start.number
-            own = [each for each in notes if each.body.get("seenBy") == self._task_id and each.number < position]
+            own = [each for each in notes if self._is_own(each) and each.number < position]
             note = (own or notes)[-1]
             self._skip_endings_before(note)
-            is_followed = note.body.get("seenBy") == self._task_id and replay.next_start(note.number) is not None
+            is_followed = self._is_own(note) and replay.next_start(note.number) is not None
         return note, is_followed or note.body["task"]["state"] == "SUCCEEDED"
+
+    def _is_own(self, note: Record) -> bool:
+        return self._store.is_agent or note.body.get("seenBy") == self._task_id
+
+    async def _task_of(self, note: Record) -> Task:
+        """Return the task that a note has or refers to."""
+        if "isReference" not in note.body:
+            return dict(deepcopy(note.body["task"]))
+        try:
+            with self._routine.busy_with():
+                return await self._call.run(self._child.read(math.inf))
+        except NotFoundError:
+            problem = NonRetryableError(
+                f"failed to replay the result of job {self._child.id}: this job's history was more than half full, so "
+                "it only refers to that job, which has been deleted since. Raise the ttl= of that job's queue. To send "
+                "it again, retry this job with --from-step."
+            )
+            raise self._call.interrupt(problem) from None
 
     def _skip_endings_before(self, note: Record) -> None:
         with self._store.lock:
@@ -237,7 +262,7 @@ class _ResultCall:
                 await self._replace(outdated)
             was_open = self._notes.find_open(job_id) is not None
             is_late = self._notes.find_open(job_id, _number(outdated)) is not None
-            if is_late and not self._store.is_half_full:
+            if is_late and not self._store.omits_child_notes:
                 await self._wait_for_turn(None)
             if task is None:
                 with self._store.lock:
@@ -262,27 +287,38 @@ class _ResultCall:
             await self._wait_for_turn(following)
 
     async def _append(self, task: Task, *, ordered: bool) -> None:
+        try:
+            with self._store.lock:
+                written = self._write(task, ordered=ordered)
+        except RunstateError as full:
+            raise self._call.interrupt(full) from None
+        # Without an order, the caller need not wait, because the next record is written after this one.
+        if ordered and written is not None:
+            await (self._call.wait(written) if self._call.blocking else self._call.wait_in_order(written))
+
+    def _write(self, task: Task, *, ordered: bool) -> Flag | None:
         routine = self._routine
         body = self._body(task)
-        with self._store.lock:
-            self._notes.note_ended(self._child.id)
-            notes = self._store.children.get(self._child.id, [])
-            is_known = any(each.parent == routine.number and _without_order(each) == body for each in notes)
-            if is_known or routine.execution.phase >= Phase.CLOSED:
-                return
-            if self._store.is_half_full:
-                if ordered or task["state"] != "SUCCEEDED":  # a lone result is the same when it is read again
-                    self._notes.note_unrecorded_ending()
-                return
-            routine.write_child_notes()
-            _, written = self._store.append("note", routine.number, body | {"ordered": True} if ordered else body)
-        if ordered:  # otherwise the caller need not wait, because the next record is written after this one
-            await (self._call.wait(written) if self._call.blocking else self._call.wait_in_order(written))
+        self._notes.note_ended(self._child.id)
+        notes = self._store.children.get(self._child.id, [])
+        is_known = any(each.parent == routine.number and _without_order(each) == body for each in notes)
+        if is_known or routine.execution.phase >= Phase.CLOSED:
+            return None
+        if self._store.omits_child_notes:
+            if ordered or task["state"] != "SUCCEEDED":  # a lone result is the same when it is read again
+                self._notes.note_unrecorded_ending()
+            return None
+        routine.write_child_notes()
+        return self._store.append("note", routine.number, body | {"ordered": True} if ordered else body)[1]
 
     def _body(self, task: Task) -> dict[str, Any]:
         names = _OF_SUCCESS if task["state"] == "SUCCEEDED" else _OF_FAILURE
         kept = deepcopy({name: task[name] for name in names if name in task})  # the handler may change its result
-        return {"child": self._child.id, "task": kept, "seenBy": self._task_id}
+        body: dict[str, Any] = {"child": self._child.id, "task": kept, "seenBy": self._task_id}
+        if self._store.is_half_full and len(json.dumps(kept.get("outcome"))) > SMALL_RESULT_CHARACTERS:
+            del kept["outcome"]
+            body["isReference"] = True
+        return body
 
 
 def _without_order(note: Record) -> dict[str, Any]:
@@ -308,4 +344,5 @@ def rename(routine: Routine, old_id: str, new_id: str, queue_id: str) -> None:
         store.former_ids[new_id] = old_id
         if notes := store.imported_children.get(old_id):
             task = {**notes[-1].body["task"], "id": new_id, "mailboxId": queue_id}
-            store.children.setdefault(new_id, [replace(note, body={"task": task}) for note in notes])
+            body = {"task": task, **drop_none(isReference=notes[-1].body.get("isReference"))}
+            store.children.setdefault(new_id, [replace(note, body=body) for note in notes])

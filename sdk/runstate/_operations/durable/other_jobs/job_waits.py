@@ -16,6 +16,7 @@ from runstate._runtime import clock
 from runstate._runtime.reporting import report_once
 from runstate._runtime.timestamps import from_rfc3339
 from runstate._session.session import Space
+from runstate.errors import RunstateError
 from runstate.signals import call_in
 
 T = TypeVar("T")
@@ -110,7 +111,10 @@ def prepare_postponement(execution: Execution) -> None:
     targets: list[Mapping[str, Any]] = []
     for wait in list(execution.job_waits):
         if is_pausing:
-            _note_deadline(wait)
+            try:
+                _note_deadline(wait)
+            except RunstateError as full:
+                execution.stop(full)
             wait.released.set()
         if wait.is_local:  # the end of a job must not shorten a RetryLater
             targets += [
@@ -130,7 +134,7 @@ def prepare_postponement(execution: Execution) -> None:
 
 def can_note_deadline(wait: JobWait) -> bool:
     """Return whether the wait's timeout, if it has one, would survive a pause."""
-    return wait.until == math.inf or wait.is_resumed or not wait.routine.execution.store.is_half_full
+    return wait.until == math.inf or wait.is_resumed or not wait.routine.execution.store.omits_child_notes
 
 
 def _note_deadline(wait: JobWait) -> None:

@@ -43,7 +43,7 @@ def _decide(routine: Routine, cause: Cause, error: BaseException) -> Restart | N
         report(
             f"job {routine.execution.job_id} raised after it had only replayed its history, so it waits again for the "
             "jobs that it had gone on without. A message that it has received, such as an approval, may not cover "
-            "their results. To keep the first outcome, put that wait into a step."
+            "their results. To keep the first outcome, define its queue with `runstate.agent`."
         )
     if decision == "keep":
         return None
