@@ -18,6 +18,13 @@ PATIENT = {"lease": "10m", "replay_timeout": "10m"}
 STUCK = {"replay_timeout": 0.5}  # for programs whose replay gets stuck
 
 
+def define(client, name, handler, *, agent=False, **options):
+    options = {"backoff": 0, **PATIENT, **options}
+    if agent:
+        return client.agent(name, handler, **options)
+    return client.queue(name, handler, **{"durable": True, **options})
+
+
 def wait_for(condition):
     return eventually(condition, what="the job to get there")
 
@@ -173,12 +180,14 @@ class Scene:
                 summary = await self.ask(f"summary {date}", json.dumps(messages[1:]))
                 compact, messages = False, opening(f"{user} {date}", summary)
 
-    def start(self, program, **options):
+    def deploy(self, program, *, agent=False, **options):
         async def handle(_):
             return await program()
 
-        options = {"durable": True, "attempts": 4, "backoff": 0, **PATIENT, **options}
-        queue = self.client.queue(self.name, handle, **options)
+        return define(self.client, self.name, handle, agent=agent, **{"attempts": 4, **options})
+
+    def start(self, program, **options):
+        queue = self.deploy(program, **options)
         self.job = queue.send("ticket")
         return queue
 

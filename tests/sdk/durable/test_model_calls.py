@@ -19,7 +19,7 @@ from runstate._operations.billing import holds
 from runstate._operations.durable import store
 from runstate._transport.http import HttpClient
 from runstate.llm import Meter
-from tests.sdk.durable.scene import PATIENT
+from tests.sdk.durable.scene import define
 from tests.sdk.llm.test_formats import response_of
 from tests.sdk.support.fixtures import cases
 from tests.sdk.support.settings import options
@@ -101,7 +101,7 @@ class World:
             return await program()
 
         handler = (lambda _: asyncio.run(program())) if self.blocking else handle
-        self.job = self.client.queue(self.name, handler, durable=True, backoff=0, **PATIENT | options).send(1)
+        self.job = define(self.client, self.name, handler, **options).send(1)
         with serving(self.client):
             return self.job.result(HANG_SECONDS)
 

@@ -176,7 +176,14 @@ async def summary(documents: list[str]) -> str:
     return documents[0]
 
 
+@runstate.agent("research", pause_after=None)
+async def research(topic: str) -> list[str]:
+    return [topic]
+
+
 async def work() -> None:
+    assert_type(await research.agather(["a"]), list[list[str]])
+    assert_type(runstate.agent("render", render, attempts=3)("a"), bytes)
     assert_type(review("a"), dict[str, int])
     assert_type(await summary(["a"]), str)
     assert_type(review.send("a"), runstate.Job[dict[str, int]])

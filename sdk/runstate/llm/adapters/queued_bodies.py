@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from typing import Any
 
@@ -49,6 +50,7 @@ class _Stream:
             on_close()
 
     async def _next(self) -> bytes | None:
+        self._read_at = math.inf
         item: Item = await self._items.get() if isinstance(self._items, asyncio.Queue) else self._items.get()
         self._read_at = clock.monotonic()
         if isinstance(item, BaseException):

@@ -1,0 +1,210 @@
+"""The defaults of `agent`, its rules for other jobs, and which jobs follow them."""
+
+import asyncio
+import secrets
+
+import pytest
+
+import runstate
+import runstate.testing
+from chaos.harness.waiting import HANG_SECONDS
+from runstate import ConfigError, NonRetryableError, TaskFailedError
+from runstate._operations.durable import store
+from runstate._runtime.loop import run_sync
+from tests.sdk.durable.scene import wait_for
+from tests.sdk.durable.test_child_replay import cancelled_caller, own_timeout, race
+from tests.sdk.support.workers import serving
+
+
+def invert(number: int) -> int:
+    if number == 0:
+        raise NonRetryableError("no such topic")
+    return 12 // number
+
+
+def history_format(scene):
+    return run_sync(scene.job._space.request("GET", f"/tasks/{scene.job.id}/steps")).body["format"]
+
+
+# ---------------------------------------------------------------------- defaults
+
+
+@pytest.mark.parametrize(
+    ("options", "expected"),
+    [
+        ({}, (10, True, 10)),
+        ({"concurrency": None, "fail_at_cap": None}, (10, True, 10)),
+        ({"concurrency": 2, "fail_at_cap": False, "pause_after": None}, (2, False, None)),
+    ],
+)
+def test_options_replace_the_defaults(client, name, options, expected):
+    settings = client.agent(name, **options)(invert).settings
+    assert (settings.concurrency, settings.fail_at_cap, settings.durable.pause_seconds) == expected
+
+
+def test_an_agent_takes_no_durable_option(client, name):
+    with pytest.raises(ConfigError, match="an agent is always durable"):
+        client.agent(name, durable=True)
+
+
+@pytest.mark.parametrize(("stored", "declared", "attempts"), [(None, None, 10), (2, None, 2), (None, 3, 3)])
+def test_the_default_attempts_give_way_to_any_other_number(client, name, caplog, stored, declared, attempts):
+    if stored:
+        client.setup(queues={name: {"attempts": stored}})
+    job = client.agent(name).send(0)  # a producer, which must not store the default
+    client.agent(name, lambda number: 1 // number, attempts=declared, backoff=0)
+    with serving(client), pytest.raises(TaskFailedError) as failure:
+        job.result(HANG_SECONDS)
+    assert failure.value.attempts == attempts
+    assert "declares" not in caplog.text
+
+
+def test_a_worker_names_the_level_that_an_agent_needs():
+    with runstate.testing.server(feature_level=3) as server:
+        client = server.client()
+        client.agent("leads", invert)
+        with pytest.raises(ConfigError, match=r"agent 'leads'.*level 4"):
+            client.serve()
+
+
+@pytest.mark.parametrize(("ttl", "keep", "warns"), [(0, "7d", True), ("1d", "7d", True), (0, "10m", False)])
+def test_warns_if_the_ttl_deletes_a_kept_history(client, name, caplog, ttl, keep, warns):
+    client.agent(name, ttl=ttl, keep_history=keep)
+    assert ("before keep_history= has passed" in caplog.text) == warns
+
+
+# ---------------------------------------------------------------------- gather
+
+
+def test_a_failed_input_fails_the_gather_of_an_agent(client, name):
+    client.agent(name, invert)
+    with serving(client), pytest.raises(TaskFailedError, match=r"1 of 3 inputs failed.*no such topic") as failure:
+        client.agent(name).gather([3, 0, 4])
+    assert failure.value.__cause__.input == 0
+
+
+@pytest.mark.parametrize(
+    ("options", "length"),
+    [({"need": "all"}, 1), ({"need": 1}, 1), ({"accept": lambda *_: True}, 1), ({"return_exceptions": True}, 2)],
+)
+def test_a_caller_can_go_on_without_a_failed_input(client, name, caplog, options, length):
+    queue = client.agent(name, invert)
+    with serving(client):
+        results = queue.gather([3, 0], **options)
+    assert (results[0], len(results)) == (4, length)
+    assert "runstate.agent" not in caplog.text
+
+
+def test_a_recorded_gather_keeps_its_result_when_its_queue_becomes_an_agent(scene, caplog):
+    queues = [scene.client.queue(f"{scene.name} readers", invert, durable=True)]
+
+    async def lead():
+        return [await queues[-1].agather([3, 0]), await runstate.areceive("ok")]
+
+    scene.start(lead)
+    scene.pause()
+    assert "define the queue with `runstate.agent`" in caplog.text
+    queues.append(scene.client.agent(f"{scene.name} readers", invert))
+    scene.job.send("ok", True)
+    assert scene.finish() == [[4], True]
+
+
+# ---------------------------------------------------------------------- what a lead has acted on
+
+
+def failing_after_approval(scene, agents, choose):
+    async def lead():
+        draft = await choose(agents)
+        await runstate.areceive("ok")
+        scene.effects.append(draft)
+        if runstate.context().attempt < 3:
+            raise ConnectionError("the database is down")
+        return draft
+
+    return lead
+
+
+def approve_late(scene, agents):
+    with serving(scene.client):
+        agents.finish("slow")
+        scene.job.send("ok", True)
+        return scene.job.result(HANG_SECONDS)
+
+
+@pytest.mark.parametrize("deploys_agent", [False, True])
+@pytest.mark.parametrize(("began_as_agent", "draft", "stored_format"), [(True, "fast", 4), (False, "slow", 3)])
+def test_a_job_keeps_the_rules_with_which_it_began(
+    scene, agents, caplog, began_as_agent, draft, stored_format, deploys_agent
+):
+    lead = failing_after_approval(scene, agents, own_timeout)
+    scene.start(lead, agent=began_as_agent)
+    with serving(scene.client, shutdown_timeout=0):
+        wait_for(lambda: scene.job.status().state == "delayed")
+    assert history_format(scene) == stored_format
+    scene.deploy(lead, agent=deploys_agent)
+    assert approve_late(scene, agents) == draft
+    assert ("goes on with the late result" in caplog.text) != began_as_agent
+
+
+@pytest.mark.parametrize("choose", [own_timeout, cancelled_caller, race])
+def test_a_half_full_history_keeps_timeouts_and_order(scene, agents, caplog, monkeypatch, choose):
+    monkeypatch.setattr(store.Store, "is_half_full", True)
+    scene.start(failing_after_approval(scene, agents, choose), agent=True)
+    with serving(scene.client, shutdown_timeout=0):
+        wait_for(lambda: scene.job.status().state == "delayed")
+    approve_late(scene, agents)
+    assert scene.effects == ["fast"] * 3
+    assert "half full" not in caplog.text
+
+
+def test_a_note_that_does_not_fit_fails_the_job_although_its_handler_catches_everything(scene, agents, monkeypatch):
+    async def lead():
+        job = await agents.queue.asend("fast")
+        monkeypatch.setattr(store, "RECORDS_MAX", 2)
+        try:
+            return await job.aresult()
+        except Exception:
+            return "own draft"
+
+    assert "history is full" in scene.run(lead, agent=True)
+
+
+@pytest.mark.parametrize("is_deleted", [False, True])
+def test_a_half_full_history_refers_to_a_large_result(scene, memory_server, monkeypatch, is_deleted):
+    async def lead():
+        scene.effects.append(await writers.acall("tides"))
+        return await runstate.areceive("ok")
+
+    monkeypatch.setattr(store.Store, "is_half_full", True)
+    monkeypatch.setattr(store, "BYTES_MAX", 20_000)
+    writers = scene.client.queue(f"{scene.name} writers", lambda _: secrets.token_urlsafe(37_500), ttl="1h")
+    scene.start(lead, agent=True)
+    scene.pause()
+    if is_deleted:
+        memory_server.advance("2d")
+    scene.job.send("ok", True)
+    if is_deleted:
+        assert "has been deleted since" in scene.finish()
+    else:
+        assert scene.finish() is True
+        assert scene.effects[0] == scene.effects[1]
+
+
+@pytest.mark.parametrize("is_handled", [False, True])
+def test_a_retry_reopens_only_the_failures_that_no_step_or_wait_has_followed(scene, agents, caplog, is_handled):
+    async def lead():
+        [draft] = await asyncio.gather(agents.queue("buggy"), return_exceptions=is_handled)
+        await runstate.areceive("ok")
+        if not scene.again:
+            raise ConnectionError("the database is down")
+        return draft if isinstance(draft, str) else "own draft"
+
+    agents.failing.add("buggy")
+    scene.start(lead, agent=True)
+    scene.job.send("ok", True)
+    assert scene.finish().startswith("failed")
+    assert ("retry with --from-step" in caplog.text) == is_handled
+    agents.failing.clear()
+    scene.again = True
+    scene.job.retry()
+    assert scene.finish() == ("own draft" if is_handled else "buggy")
