@@ -55,6 +55,7 @@ SECTIONS = {
         "DeadlockError NonRetryableError DivergedError is_runstate_error map_error"
     ),
     "Test server": "Server server",
+    "Fake job": "job FakeJob EmittedEvent",
 }
 # Members that only the SDK itself uses, although their names have no underscore.
 INTERNAL_MEMBERS = {"Options.changed", "Queue.address", "Queue.task"}

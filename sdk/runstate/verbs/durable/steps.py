@@ -25,6 +25,7 @@ from runstate.verbs import stray_threads
 from runstate.verbs.context import context, use_context
 from runstate.verbs.declarations import check_attempts
 from runstate.verbs.durable.context_changes import warning_of_changes
+from runstate.verbs.durable.fake_job import FakeRoutine, fake_routine
 from runstate.verbs.once import frameworks
 from runstate.verbs.once.call_keys import KeyMaker
 from runstate.verbs.queues.retries import DEFAULT_BACKOFF, Backoff, parse_backoff
@@ -128,12 +129,12 @@ class _Steps:
         self._backoff = backoff
         tools.declare(keys.name, getattr(function, "__name__", ""))
 
-    def routine(self) -> Routine | None:
+    def routine(self) -> Routine | FakeRoutine | None:
         """Return the routine that records a call. Warn if a handler's thread seems to have lost it."""
         stray_threads.warn_if_unrecorded(f"step {self._keys.name!r}")
-        return ROUTINE.get()
+        return ROUTINE.get() or fake_routine()
 
-    async def call(self, routine: Routine, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    async def call(self, routine: Routine | FakeRoutine, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         outer = context()
         tracker = call_tracking.CallTracker()  # so that an outer budget charges no replay
         assert outer is not None
@@ -165,20 +166,26 @@ class _Steps:
             key=identity.removeprefix(f"{name}:") if self._keys.is_custom else None,
             is_pause=frameworks.is_pause,
         )
-        data = await run_step(routine, one, blocking=self.blocking)
+        if isinstance(routine, FakeRoutine):
+            data = await routine.run_step(one)
+        else:
+            data = await run_step(routine, one, blocking=self.blocking)
         try:
             return self._codec.decode(data)
         except ValidationError as error:
             await self._refuse(routine, error)
 
-    async def _refuse(self, routine: Routine, error: Exception) -> Any:
+    async def _refuse(self, routine: Routine | FakeRoutine, error: Exception) -> Any:
         """End the attempt, because a framework would pass the error of a tool only to the model."""
+        refusal = NonRetryableError(f"step {self._keys.name!r}: {error}")
+        if isinstance(routine, FakeRoutine):
+            raise refusal from error
         call = DurableCall(routine, blocking=self.blocking)
 
         async def interrupt() -> None:
             if isinstance(error, ValidationError):  # the code of another version may have recorded the result
                 await try_other_version(call)
-            raise call.interrupt(NonRetryableError(f"step {self._keys.name!r}: {error}"))
+            raise call.interrupt(refusal)
 
         await call.guard(interrupt())
 
@@ -205,10 +212,12 @@ def job_version() -> int:
         prompt = f"Ticket: {ticket}" if runstate.job_version() >= 2 else f"Ticket {ticket}"
     """
     if (routine := ROUTINE.get()) is None:
+        if (fake := fake_routine()) is not None:
+            return fake.execution.version
         raise ConfigError(
             "job_version: only a durable job has a version. Call it while a worker runs the handler of a queue with "
             "durable=True, and not in a `once` function or in a thread that lacks the handler's context. In a test, "
-            "send the job to `runstate.testing.server()`."
+            "use `runstate.testing.job()`, or send the job to `runstate.testing.server()`."
         )
     routine.execution.has_read_version = True
     return routine.execution.store.version
@@ -224,6 +233,8 @@ def job_started_at() -> datetime:
         prompt = f"Today is {runstate.job_started_at():%B %d, %Y}. Research {topic}."
     """
     if (routine := ROUTINE.get()) is None:
+        if (fake := fake_routine()) is not None:
+            return fake.execution.started_at
         stray_threads.warn_if_unrecorded("job_started_at()")
         return datetime.now(timezone.utc)
     with routine.execution.store.lock:
@@ -284,7 +295,7 @@ async def areceive_any(topics: Collection[str], *, timeout: Duration | None = No
 async def _receive(
     verb: str, topics: Collection[str], timeout: Duration | None, *, blocking: bool
 ) -> tuple[str, Any] | None:
-    if (routine := ROUTINE.get()) is None:
+    if (routine := ROUTINE.get() or fake_routine()) is None:
         raise ConfigError(
             f"{verb}: only the handler of a durable job can wait for a message. Define its queue with `runstate.agent` "
             "or durable=True. Do not call this in a `once` function, or in a thread that lacks the handler's context."
@@ -292,4 +303,7 @@ async def _receive(
     if isinstance(topics, str) or not isinstance(topics, Collection) or not 1 <= len(topics) <= TOPICS_MAX:
         raise ConfigError(f"topics: must be a list of 1 to {TOPICS_MAX} names, not {topics!r:.80}")
     seconds = None if timeout is None else parse_delay(timeout, "timeout")
-    return await run_wait(routine, [check_name(topic, "topic") for topic in topics], seconds, blocking=blocking)
+    names = [check_name(topic, "topic") for topic in topics]
+    if isinstance(routine, FakeRoutine):
+        return routine.receive(verb, names, seconds)
+    return await run_wait(routine, names, seconds, blocking=blocking)
