@@ -25,6 +25,7 @@ import { budget, type BudgetOptions } from './verbs/budget.js';
 import { limit, type LimitOptions, slots, type SlotsOptions, take, type TakeOptions } from './verbs/capacity.js';
 import { context, type RunContext } from './verbs/context.js';
 import { currentRun } from './verbs/current-run.js';
+import { type Testing, testing } from './verbs/durable/fake-job.js';
 import {
   jobStartedAt,
   jobVersion,
@@ -432,6 +433,11 @@ export class Runstate implements AsyncDisposable {
   /** Call `events()` to follow the run's events. `events.watch()` and `events.list()` cover the whole space. */
   get events(): RunEvents {
     return runEvents(this.#run);
+  }
+
+  /** Helpers for unit tests, which need no server. */
+  get testing(): Testing {
+    return testing;
   }
 
   get scopes(): ScopesAPI {

@@ -36,6 +36,7 @@ export const status: Runstate['status'] = runstate.status.bind(runstate);
 export const configure: Runstate['configure'] = runstate.configure.bind(runstate);
 export const emit: Runstate['emit'] = runstate.emit.bind(runstate);
 export const events: Runstate['events'] = runstate.events;
+export const testing: Runstate['testing'] = runstate.testing;
 export { reportCost, reportUnits } from './operations/billing/charges.js';
 export { context, type RunContext, type RunInfo } from './verbs/context.js';
 
@@ -57,6 +58,7 @@ export type { LimitDeclaration, SlotsDeclaration } from './verbs/declarations.js
 export type { JobStep } from './verbs/job-steps.js';
 export type { StepContent, ToolCall } from './operations/durable/content.js';
 export type { JobMessage } from './operations/durable/store.js';
+export type { FakeJob, FakeJobOptions, Testing } from './verbs/durable/fake-job.js';
 export type { ReceiveMessageOptions, StepOptions, StepResult } from './verbs/durable/steps.js';
 export type { FailedOptions } from './verbs/queues/failed-jobs.js';
 export type { GatherOptions } from './verbs/queues/gather.js';

@@ -8,6 +8,7 @@ import { callingJob } from '../operations/job-context.js';
 import { copyPayload } from '../operations/payloads.js';
 import { isChecking } from '../runtime/checking.js';
 import { currentRun } from './current-run.js';
+import { fakeRoutine } from './durable/fake-job.js';
 import type { Run } from './runs.js';
 
 const APPLICATION_TYPE = /^[A-Za-z][\w:-]{0,63}$/;
@@ -98,6 +99,8 @@ export async function emit(run: Run, type: string, data: object | undefined, opt
     throw new ConfigError(`emit: the data must be a plain object, such as { done: 3 }, not ${show(data)}`);
   }
   if (isChecking()) return '';
+  const fake = fakeRoutine();
+  if (fake !== undefined) return fake.emit(type, payload);
   const space = run.space.pin();
   return run.monitor(async () => {
     await space.requireLevel(3, 'emit', signal);

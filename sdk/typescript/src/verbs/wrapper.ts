@@ -163,7 +163,7 @@ async function inContext(
       signal,
       attempt: hooks.attempt ?? outer?.attempt ?? 1,
       key: hooks.key ?? outer?.key,
-      jobId: job?.jobId,
+      jobId: job?.jobId ?? outer?.jobId,
       throwIfLost() {
         job?.throwIfLost();
         hooks.lease?.throwIfLost();

@@ -19,6 +19,7 @@ import { TaskFailedError } from '../jobs.js';
 import { type Backoff, type ErrorClass, isErrorClass, parseBackoff } from '../queues/retries.js';
 import { checkFunction } from '../wrapper.js';
 import { identifyCall, warningOfChanges } from './context-changes.js';
+import { fakeRoutine } from './fake-job.js';
 
 const NAMED_PARTS_MAX = 16;
 const TOPICS_MAX = 64; // the cluster's limit
@@ -67,24 +68,28 @@ export function step(fn: AnyFunction, options: StepOptions<never, never>): AnyFu
   const entry = async (call: CallTracker, receiver: unknown, args: unknown[]): Promise<unknown> => {
     const routine = routines.getStore();
     const outer = contexts.getStore()!;
-    if (routine === undefined) return call.invoke(fn, receiver, args);
+    const fake = fakeRoutine();
+    if (routine === undefined && fake === undefined) return call.invoke(fn, receiver, args);
     let id: string, given: readonly unknown[];
     try {
       if (key) {
         id = checkKey(Reflect.apply(key, receiver, args));
         given = [];
-      } else ({ id, given } = identifyCall(args, (each) => hasStep(routine, `${name}:${each}`)));
+      } else
+        ({ id, given } = identifyCall(args, (each) => routine !== undefined && hasStep(routine, `${name}:${each}`)));
     } catch (cause) {
       // A framework would pass the error of a tool only to the model.
       const problem = cause instanceof ConfigError ? cause.message : `its key function threw ${describeError(cause)}`;
-      throw routine.interrupt(new NonRetryableError(`step '${name}': ${problem}`, { cause }));
+      const refusal = new NonRetryableError(`step '${name}': ${problem}`, { cause });
+      throw routine ? routine.interrupt(refusal) : refusal;
     }
-    const invoke = (): Promise<unknown> =>
-      warningOfChanges(routine.execution.job.space.session, name, args, () => call.invoke(fn, receiver, args));
+    const work = (): Promise<unknown> => call.invoke(fn, receiver, args);
+    const invoke = routine ? () => warningOfChanges(routine.execution.job.space.session, name, args, work) : work;
     const run = (key: string): Promise<unknown> =>
       contexts.run({ context: { ...outer.context, key }, call, outer }, invoke);
     const parts = key ? undefined : () => partsOf(given);
-    return runStep(routine, { name, identity: `${name}:${id}`, parts, key: key && id, run, errors, retryDelayMs });
+    const one = { name, identity: `${name}:${id}`, parts, key: key && id, run, errors, retryDelayMs };
+    return routine ? runStep(routine, one) : fake!.runStep(one);
   };
   function wrapper(this: unknown, ...args: unknown[]): Promise<unknown> {
     return interruptible(() => entry(new CallTracker(), this, args));
@@ -112,6 +117,8 @@ function checkErrors(given: readonly ErrorClass[]): readonly ErrorClass[] {
 export function jobVersion(): number {
   const execution = routines.getStore()?.execution;
   if (execution === undefined) {
+    const fake = fakeRoutine();
+    if (fake !== undefined) return fake.execution.version;
     throw new ConfigError(
       'jobVersion: only a durable job has a version. Call it while a worker runs the handler of a queue with ' +
         'durable: true, and not in a `once` function.',
@@ -122,7 +129,8 @@ export function jobVersion(): number {
 }
 
 export function jobStartedAt(): Date {
-  return new Date(routines.getStore()?.execution.store.startedAtMs() ?? Date.now());
+  const startedAtMs = routines.getStore()?.execution.store.startedAtMs() ?? fakeRoutine()?.execution.startedAtMs;
+  return new Date(startedAtMs ?? Date.now());
 }
 
 export function receive(topic: string, options: ReceiveMessageOptions): Promise<unknown> {
@@ -136,7 +144,8 @@ export function receiveAny(topics: readonly string[], options: ReceiveMessageOpt
 function waitFor(verb: string, topics: readonly string[], options: ReceiveMessageOptions): Promise<JobMessage | null> {
   const routine = routines.getStore();
   const { timeout = Infinity } = checkOptions(options, ['timeout'], verb);
-  if (routine === undefined) {
+  const fake = fakeRoutine();
+  if (routine === undefined && fake === undefined) {
     throw new ConfigError(
       `${verb}: only the handler of a durable job can wait for a message. Pass durable: true to its queue, and do ` +
         'not call this in a `once` function.',
@@ -146,5 +155,6 @@ function waitFor(verb: string, topics: readonly string[], options: ReceiveMessag
     throw new ConfigError(`topics: must be an array of 1 to ${TOPICS_MAX} names, not ${show(topics)}`);
   }
   const names = topics.map((topic: string) => checkName(topic, 'topic'));
-  return runWait(routine, names, timeout === Infinity ? Infinity : delayMs(timeout, 'timeout'));
+  const ms = timeout === Infinity ? Infinity : delayMs(timeout, 'timeout');
+  return routine ? runWait(routine, names, ms) : Promise.resolve(fake!.receive(verb, names, ms));
 }

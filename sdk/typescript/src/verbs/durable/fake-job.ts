@@ -1,0 +1,181 @@
+/** A stand-in for a durable job, in which a unit test calls a tool without a cluster. */
+
+import { checkCount, checkName, checkOptions, checkWork, show } from '../../arguments.js';
+import { ConfigError, NonRetryableError, ValidationError } from '../../errors.js';
+import { isPlainObject, NotJson, parse } from '../../json.js';
+import { hashArguments } from '../../keys.js';
+import { CallTracker } from '../../operations/call-tracking.js';
+import { toJson } from '../../operations/durable/exceptions.js';
+import { endsAttempt, type Step } from '../../operations/durable/flows.js';
+import type { JobMessage } from '../../operations/durable/store.js';
+import { copyPayload } from '../../operations/payloads.js';
+import { callStorage } from '../../runtime/call-state.js';
+import { describeError } from '../../runtime/log.js';
+import { context, contexts, type RunContext } from '../context.js';
+
+const EVENT_BYTES_MAX = 4096; // the cluster's limit
+const KEY_CHARACTERS = 32;
+
+export interface FakeJobOptions {
+  /**
+   * For each topic, the array of its messages. They count as sent in the order of the object's properties. With none
+   * left, a wait returns `null` at once if it has a timeout, and otherwise throws `ConfigError`.
+   */
+  messages?: Readonly<Record<string, readonly unknown[]>> | undefined;
+  /** What `jobVersion` returns. Defaults to 1. */
+  version?: number | undefined;
+}
+
+/** What the function of `testing.job` has done. */
+export interface FakeJob {
+  /** One for each call of `emit`, oldest first. */
+  readonly events: { type: string; data: Record<string, unknown> }[];
+}
+
+/** Helpers for unit tests. */
+export interface Testing {
+  /**
+   * Calls a function as if it were the handler of a durable job, and returns its result. It needs no server.
+   *
+   * `context`, `step`, `receive`, `receiveAny`, `emit`, `jobVersion` and `jobStartedAt` work in the function. Calls
+   * that need a cluster, such as those of `once`, `budget` or a queue, behave as they do outside it.
+   *
+   * @example
+   * const result = await runstate.testing.job({ messages: { 'approval:17': [true] } }, () => refund('17'));
+   */
+  job<R>(options: FakeJobOptions, fn: (job: FakeJob) => R): Promise<Awaited<R>>;
+}
+
+/** What the routines of a fake job share. */
+interface Execution {
+  job: FakeJob;
+  pending: JobMessage[];
+  version: number;
+  startedAtMs: number;
+  /** The JSON text of each finished step and wait, by its key. A result of `undefined` has no text. */
+  outcomes: Map<string, string | undefined>;
+}
+
+const fakeRoutines = callStorage<FakeRoutine>();
+
+export const testing: Testing = {
+  async job<R>(options: FakeJobOptions, fn: (job: FakeJob) => R): Promise<Awaited<R>> {
+    const { messages = {}, version = 1 } = checkOptions(options, ['messages', 'version'], 'testing.job');
+    checkWork(fn, 'testing.job');
+    const execution: Execution = {
+      job: { events: [] },
+      pending: parseMessages(messages),
+      version: checkCount(version, 'version'),
+      startedAtMs: Date.now(),
+      outcomes: new Map(),
+    };
+    const handler: RunContext = {
+      run: { id: 'test-run', name: 'test', key: undefined, tags: {} },
+      signal: new AbortController().signal,
+      attempt: 1,
+      key: 'test-key',
+      jobId: 'test-job',
+      throwIfLost() {},
+    };
+    const frame = { context: handler, call: new CallTracker(), outer: undefined };
+    return await contexts.run(frame, () => fakeRoutines.run(new FakeRoutine(execution, 'test-key'), fn, execution.job));
+  },
+};
+
+function parseMessages(messages: unknown): JobMessage[] {
+  if (!isPlainObject(messages)) {
+    throw new ConfigError(`messages: must map topics to arrays, such as { approval: [true] }, not ${show(messages)}`);
+  }
+  return Object.entries(messages).flatMap(([topic, values]) => {
+    checkName(topic, 'topic');
+    if (!Array.isArray(values)) {
+      throw new ConfigError(`messages: topic '${topic}' needs an array of messages; pass [${show(values)}]`);
+    }
+    return Array.from(values, (value: unknown) => {
+      if (value !== undefined && value !== null) return { topic, data: copyPayload(value, 'message') };
+      throw new ConfigError(
+        `messages: topic '${topic}' has ${value}, but receive returns null at a timeout; to test one, omit it`,
+      );
+    });
+  });
+}
+
+/** Returns the caller's routine under `testing.job`. A `once` function or a real job has its own key, and none. */
+export function fakeRoutine(): FakeRoutine | undefined {
+  const routine = fakeRoutines.getStore();
+  return routine?.key === context()?.key ? routine : undefined;
+}
+
+/** The test's function, or one try of a step. As in a real job, a later try gets the outcomes of the nested calls. */
+class FakeRoutine {
+  readonly #calls = new Map<string, number>();
+
+  constructor(
+    readonly execution: Execution,
+    readonly key: string,
+  ) {}
+
+  /** Returns the key of a call. It does not depend on the order of different calls, which may be parallel. */
+  #nextKey(...identity: string[]): string {
+    const call = hashArguments([this.key, ...identity]);
+    const count = (this.#calls.get(call) ?? 0) + 1;
+    this.#calls.set(call, count);
+    return hashArguments([call, count]).slice(0, KEY_CHARACTERS);
+  }
+
+  /** Returns a step's result in its recorded form, or throws the error of its last try. */
+  async runStep(step: Step): Promise<unknown> {
+    const key = this.#nextKey('step', step.identity);
+    const { outcomes } = this.execution;
+    if (!outcomes.has(key)) {
+      const value = await this.#tryStep(step, key);
+      try {
+        outcomes.set(key, value === undefined ? undefined : toJson(value));
+      } catch (cause) {
+        const problem = cause instanceof NotJson ? cause.message : `reading it threw ${describeError(cause)}`;
+        throw new NonRetryableError(
+          `step '${step.name}' has run, but its result cannot be recorded: ${problem}. ` +
+            'Return only plain objects, arrays, strings, finite numbers, bigints, booleans and null.',
+        );
+      }
+    }
+    const text = outcomes.get(key);
+    return text === undefined ? undefined : parse(text);
+  }
+
+  async #tryStep(step: Step, key: string): Promise<unknown> {
+    for (let tries = 1; ; tries++) {
+      try {
+        return await fakeRoutines.run(new FakeRoutine(this.execution, key), () => step.run(key));
+      } catch (error) {
+        if (endsAttempt(error) || step.retryDelayMs?.(error, tries) === undefined) throw error;
+      }
+    }
+  }
+
+  /** Returns the earliest message. Without one, it times out at once or throws `ConfigError`. */
+  receive(verb: string, topics: readonly string[], ms: number): JobMessage | null {
+    const key = this.#nextKey('wait', ...[...new Set(topics)].sort());
+    const { outcomes, pending } = this.execution;
+    if (!outcomes.has(key)) {
+      const at = pending.findIndex(({ topic }) => topics.includes(topic));
+      if (at < 0 && ms === Infinity) {
+        throw new ConfigError(
+          `${verb}: no message is left on '${topics.join("' or '")}', so the job would wait forever. ` +
+            `Add one with testing.job({ messages: { '${topics[0]}': [...] } }, fn).`,
+        );
+      }
+      outcomes.set(key, toJson(at < 0 ? null : pending.splice(at, 1)[0]));
+    }
+    return parse(outcomes.get(key)!) as JobMessage | null;
+  }
+
+  /** Collects an event, and returns its cursor. */
+  emit(type: string, data: Record<string, unknown>): string {
+    const bytes = Buffer.byteLength(toJson(data));
+    if (bytes > EVENT_BYTES_MAX) {
+      throw new ValidationError(`emit: the data has ${bytes} bytes, over ${EVENT_BYTES_MAX}; pass a reference to it`);
+    }
+    return String(this.execution.job.events.push({ type, data }));
+  }
+}
