@@ -18,7 +18,7 @@ from tests.sdk.support.pythons import SDK
 
 README = SDK / "README.md"
 SECTIONS = {title: blocks for title, blocks in sections(README.read_text()) if blocks}
-TESTING = ("Testing your code", "Testing a job")
+TESTING = ("Testing your code", "Testing a job", "Testing a tool")
 
 
 def programs(title: str) -> list[Block]:
@@ -38,7 +38,7 @@ def test_guide_tests_pass(tmp_path: Path) -> None:
     environ = {name: value for name, value in os.environ.items() if not name.startswith(("RUNSTATE", "PYTEST"))}
     command = [sys.executable, "-m", "pytest", "-q", "-W", "error", "-p", "no:cacheprovider"]
     done = subprocess.run(command, env=environ, cwd=tmp_path, capture_output=True, text=True, check=False)
-    assert "3 passed" in done.stdout, done.stdout + done.stderr
+    assert "4 passed" in done.stdout, done.stdout + done.stderr
 
 
 def test_the_reference_has_every_name() -> None:
