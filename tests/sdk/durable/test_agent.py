@@ -95,6 +95,18 @@ def test_a_caller_can_go_on_without_a_failed_input(client, name, caplog, options
     assert "runstate.agent" not in caplog.text
 
 
+@pytest.mark.parametrize(("agent", "attempts"), [(True, 1), (False, 4)])
+def test_a_failed_sub_agent_fails_an_agent_at_once_and_a_retry_reopens_it(scene, agents, agent, attempts):
+    readers = scene.client.agent(agents.queue.name)
+    agents.failing.add("buggy")
+    assert "a bug" in scene.run(lambda: readers.agather(["good", "buggy"]), agent=agent)
+    assert scene.job.status().attempt == attempts
+    agents.failing.clear()
+    scene.job.retry()
+    assert scene.finish() == ["good", "buggy"]
+    assert sorted(agents.started) == ["buggy", "buggy", "good"]
+
+
 def test_a_recorded_gather_keeps_its_result_when_its_queue_becomes_an_agent(scene, caplog):
     queues = [scene.client.queue(f"{scene.name} readers", invert, durable=True)]
 

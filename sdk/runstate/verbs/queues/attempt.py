@@ -26,7 +26,7 @@ from runstate._operations.consuming.delays import RetryLater
 from runstate._operations.consuming.deliveries import LeasedMessage, format_error
 from runstate._operations.consuming.django import call_and_close
 from runstate._operations.consuming.handlers import await_handler, call_handler
-from runstate._operations.consuming.verdicts import Verdict, classify
+from runstate._operations.consuming.verdicts import Verdict, classify, follows_failed_job
 from runstate._operations.durable.calls import run_blocking
 from runstate._operations.durable.flows import end_without, run_handler
 from runstate._operations.durable.held_up import HoldUpWatch
@@ -145,7 +145,10 @@ class Attempt(CallHooks):
         return lost_to_cancellation or self._received.task_state == "CANCELLED"
 
     def _classify(self, error: BaseException) -> Verdict:
-        return classify(error, non_retryable=self._policy.non_retryable, unstorable=self._unstorable)
+        verdict = classify(error, non_retryable=self._policy.non_retryable, unstorable=self._unstorable)
+        # Each further attempt would meet the same failure, for minutes at every level of a tree.
+        is_futile = self._durable is not None and self._durable.store.is_agent and follows_failed_job(error)
+        return replace(verdict, job="fail") if is_futile and verdict.job == "retry" else verdict
 
     async def _run_in_thread(self, ending: Signal, threads: ReusedThreads | None) -> None:
         """Wait for the handler's thread, unless the worker is `ending` and the lease is lost. It may never return."""
