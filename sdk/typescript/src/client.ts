@@ -38,7 +38,7 @@ import {
 } from './verbs/durable/steps.js';
 import { emit, runEvents, type RunEvents } from './verbs/events.js';
 import { once, type OnceFunction, type OnceOptions } from './verbs/once.js';
-import { queue, type Queue, type QueueOptions } from './verbs/queues/queue.js';
+import { type AgentOptions, queue, type Queue, type QueueOptions, type QueueVerb } from './verbs/queues/queue.js';
 import { register } from './verbs/queues/redefinitions.js';
 import { checkReplay, type CheckReplayOptions, type ReplayReport } from './verbs/queues/replay-check.js';
 import { serve, type ServeOptions } from './verbs/queues/worker.js';
@@ -183,12 +183,38 @@ export class Runstate implements AsyncDisposable {
   /** Defines a queue that only sends jobs, for example to Python workers. */
   queue<I = unknown, R = unknown>(name: string, options?: QueueOptions<I, R>): Queue<I, Stored<R>>;
   queue(name: string, handler?: AnyFunction | QueueOptions<never, never>, options?: QueueOptions<never, never>): Queue {
+    return this.#define('queue', name, handler, options);
+  }
+
+  /**
+   * Defines a durable queue with the defaults and rules that an agent needs. Needs feature level 4.
+   *
+   * Its jobs resume after any restart. Unlike those of a queue with `durable: true`, they keep every outcome that they
+   * have acted on, fail an attempt whose last model call has failed, and stop a model whose stream they close. Its
+   * `gather` throws if an input fails. A job keeps the rules with which it began.
+   *
+   * @example
+   * const research = runstate.agent('researchers', async (topic: string) => takeNotes(topic));
+   */
+  agent<I, R>(
+    name: string,
+    handler: (input: I) => R,
+    options?: NoInfer<AgentOptions<I, Awaited<R>>>,
+  ): Queue<I, Stored<Awaited<R>>>;
+  /** Defines an agent that only sends jobs, for example to Python workers. */
+  agent<I = unknown, R = unknown>(name: string, options?: AgentOptions<I, R>): Queue<I, Stored<R>>;
+  agent(name: string, handler?: AnyFunction | AgentOptions<never, never>, options?: AgentOptions<never, never>): Queue {
+    return this.#define('agent', name, handler, options);
+  }
+
+  #define(verb: QueueVerb, name: string, handler: object | undefined, options: object | undefined): Queue {
     if (!isPlainObject(handler)) {
-      return register(queue(this.#run, name, handler as AnyFunction | undefined, options ?? {}));
+      return register(queue(verb, this.#run, name, handler as AnyFunction | undefined, options ?? {}));
     }
-    if (options !== undefined)
-      throw new ConfigError('queue: the options must come last: queue(name, handler, options)');
-    return queue(this.#run, name, undefined, handler);
+    if (options !== undefined) {
+      throw new ConfigError(`${verb}: the options must come last: ${verb}(name, handler, options)`);
+    }
+    return queue(verb, this.#run, name, undefined, handler);
   }
 
   /**
@@ -222,7 +248,7 @@ export class Runstate implements AsyncDisposable {
    *
    * The paused call never settles, so no `catch` or `finally` around it runs. `context().signal` aborts instead.
    *
-   * @throws ConfigError The caller is not in the handler of a queue with `durable: true`.
+   * @throws ConfigError The caller is not in the handler of an `agent` or of a queue with `durable: true`.
    *
    * @example
    * if (await runstate.receive('approval', { timeout: '3d' })) await publish(draft);
@@ -236,7 +262,7 @@ export class Runstate implements AsyncDisposable {
    *
    * It is one wait, and pauses like `receive`. Other messages stay pending. Requires feature level 5.
    *
-   * @throws ConfigError The caller is not in the handler of a queue with `durable: true`.
+   * @throws ConfigError The caller is not in the handler of an `agent` or of a queue with `durable: true`.
    *
    * @example
    * const answer = await runstate.receiveAny(['confirmed', 'cancelled'], { timeout: '1d' });
@@ -255,7 +281,7 @@ export class Runstate implements AsyncDisposable {
    * It records nothing, so any branch or step can call it. Do not cache it, because jobs of several versions share a
    * worker.
    *
-   * @throws ConfigError The caller is not in the handler of a queue with `durable: true`.
+   * @throws ConfigError The caller is not in the handler of an `agent` or of a queue with `durable: true`.
    *
    * @example
    * const prompt = runstate.jobVersion() >= 2 ? `Ticket: ${ticket}` : `Ticket ${ticket}`;

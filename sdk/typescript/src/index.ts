@@ -15,6 +15,7 @@ export const take: Runstate['take'] = runstate.take.bind(runstate);
 export const slots: Runstate['slots'] = runstate.slots.bind(runstate);
 export const budget: Runstate['budget'] = runstate.budget.bind(runstate);
 export const queue: Runstate['queue'] = runstate.queue.bind(runstate);
+export const agent: Runstate['agent'] = runstate.agent.bind(runstate);
 export const step: Runstate['step'] = runstate.step.bind(runstate);
 export const receive: Runstate['receive'] = runstate.receive.bind(runstate);
 export const receiveAny: Runstate['receiveAny'] = runstate.receiveAny.bind(runstate);
@@ -74,7 +75,7 @@ export {
 export type { JobStatus, WaitsFor } from './verbs/job-status.js';
 export type { WaitingJob, WaitingOptions } from './verbs/queues/waiting-jobs.js';
 export type { OnceFunction, OnceOptions } from './verbs/once.js';
-export type { Queue, QueueOptions, SendOptions } from './verbs/queues/queue.js';
+export type { AgentOptions, Queue, QueueOptions, SendOptions } from './verbs/queues/queue.js';
 export type { UnitsOption } from './verbs/requirements.js';
 export type { Backoff, ErrorClass } from './verbs/queues/retries.js';
 export type { ChildOptions, RunOptions } from './verbs/run-origins.js';

@@ -2,7 +2,7 @@
  * Records the responses to the model calls of a durable job, and replays them.
  *
  * Requests are stored only as hashes. A response is recorded before its caller sees its end. A stream is therefore read
- * to its end, unless its request is aborted.
+ * to its end, unless its request is aborted or an agent closes it.
  *
  * A caller may pass the first pieces of a stream to another model, whose reply is then recorded before the stream. So the
  * stream's record says how much of it could be `readEarly`, and a replay returns that part without waiting for its turn.
@@ -16,7 +16,7 @@ import type { StoredSummary } from '../operations/durable/content.js';
 import { describe, type Description, rebuild } from '../operations/durable/exceptions.js';
 import { endsAttempt } from '../operations/durable/flows.js';
 import { regions } from '../operations/durable/regions.js';
-import { type NotedCall, outsideHistory, type Routine } from '../operations/durable/routines.js';
+import { type NotedCall, type OpenStream, outsideHistory, type Routine } from '../operations/durable/routines.js';
 import { type Body, type RequestMatch } from '../operations/durable/rules.js';
 import { now } from '../runtime/clock.js';
 import { redact } from '../runtime/log.js';
@@ -31,6 +31,13 @@ import type { Identity } from './request-identity.js';
 import { type Changes, withoutStaleThinking } from './thinking.js';
 import type { Ticket } from './ticket.js';
 import type { Api } from './usage.js';
+
+const CLOSED =
+  'the handler closed this stream before its end, so a replay cannot read any further. If it closes streams for a ' +
+  'reason that can change, such as a Stop button, read them inside a step';
+const STILL_READ =
+  "has closed a model's stream, but the worker reads it to its end, and it is charged in full. To stop the provider " +
+  "instead, define the job's queue with `runstate.agent`.";
 
 /** Gets what the meter has for a call, so that its response is parsed once. */
 export interface Recorder {
@@ -89,7 +96,7 @@ function inTwoParts(content: Buffer, size: number, turn: Promise<void>): Readabl
 }
 
 /** One model call of a durable job. */
-export class RecordedCall implements Recorder {
+export class RecordedCall implements Recorder, OpenStream {
   readonly #routine: Routine;
   readonly #request: ModelRequest;
   readonly #match: RequestMatch;
@@ -102,6 +109,12 @@ export class RecordedCall implements Recorder {
   /** The meter's reader, if the response is a stream. */
   #reader: Reader | undefined;
   #beganAt = 0;
+  /** The number of chunks that have been passed on, and of those that the caller has taken. */
+  #passed = 0;
+  #taken = 0;
+  #takenAt = 0;
+  /** Whether the caller has closed the stream before the reply was finished. */
+  #isClosedEarly = false;
 
   constructor(routine: Routine, request: ModelRequest) {
     const { body, identity } = request;
@@ -161,6 +174,14 @@ export class RecordedCall implements Recorder {
     reader.onEvent = (event) => this.#summary.add(event);
   }
 
+  isAborted(): boolean {
+    return this.#request.signal?.aborted === true || (this.#isClosedEarly && this.#routine.execution.store.isAgent);
+  }
+
+  isUnreadFor(ms: number): boolean {
+    return !this.#isClosedEarly && this.#taken < this.#passed && now() >= this.#takenAt + ms;
+  }
+
   #noteEnd({ summary }: Body, failed: boolean | undefined): void {
     if (failed) this.#routine.replay.noteFailed(this.#match);
     else this.#routine.tools.noteResponse(this.#mark, summary as StoredSummary | undefined);
@@ -177,15 +198,21 @@ export class RecordedCall implements Recorder {
   }
 
   /** Returns a body that ends with the recorded error, if there is one, after its caller has read all of `source`. */
-  #stream(source: ReadableStream<Uint8Array>, recorded: () => Body): ReadableStream<Uint8Array> {
+  #stream(
+    source: ReadableStream<Uint8Array>,
+    recorded: () => Body,
+    cancel = async (): Promise<void> => {},
+  ): ReadableStream<Uint8Array> {
     const reader = source.getReader();
     const pull = async (controller: ReadableStreamDefaultController<Uint8Array>): Promise<void> => {
       const { done, value } = await reader.read();
+      this.#taken++;
+      this.#takenAt = now();
       if (!done) controller.enqueue(value);
       else if (recorded().error === undefined) controller.close();
       else controller.error(this.#errorOf(recorded()));
     };
-    return new ReadableStream({ pull }, { highWaterMark: 0 });
+    return new ReadableStream({ pull, cancel }, { highWaterMark: 0 });
   }
 
   async #send(): Promise<Response> {
@@ -193,16 +220,17 @@ export class RecordedCall implements Recorder {
     const controller = new LinkedController([execution.job.signal]);
     const region = regions.getStore()!;
     // If an interrupt may have caused the abort, the call finishes, because the next attempt would pay for it again.
-    const remove = onAbort(request.signal, (reason) => {
+    const abort = (reason: unknown): void => {
       if (!execution.isUnwinding(region)) controller.abort(reason);
-    });
+    };
+    const remove = onAbort(request.signal, abort);
     const release = (): void => (remove(), controller.unlink());
     this.#beganAt = now();
     let response: Response, refusal: RunstateError | undefined;
     try {
       response = await this.#respond(controller.signal);
       refusal = refusalOf(response);
-      if (this.#reader) return this.#readAhead(response, this.#reader, release);
+      if (this.#reader) return this.#readAhead(response, this.#reader, abort, release);
       this.#chunks.push(new Uint8Array(await response.arrayBuffer()));
       if (response.ok) this.#summary.addBody(new TextDecoder().decode(this.#chunks[0]));
     } catch (error) {
@@ -239,13 +267,16 @@ export class RecordedCall implements Recorder {
   }
 
   /** Passes a stream on up to the event that finishes the reply, and the rest once it is recorded. */
-  #readAhead(response: Response, reader: Reader, release: () => void): Response {
-    let [passed, recorded] = [0, {} as Body];
+  #readAhead(response: Response, reader: Reader, abort: (reason: unknown) => void, release: () => void): Response {
+    const { execution, responses } = this.#routine;
+    const region = regions.getStore()!;
+    let recorded: Body = {};
+    let reading: Promise<void>;
     let callsSeen = this.#routine.modelCalls;
     let earlyChunks: number | undefined;
     // A model call that has begun since the last chunk was passed on may depend on those so far.
     const noteOtherCalls = (): void => {
-      if (this.#routine.modelCalls > callsSeen) earlyChunks = passed;
+      if (this.#routine.modelCalls > callsSeen) earlyChunks = this.#passed;
       callsSeen = this.#routine.modelCalls;
     };
     const read = async (ahead: ReadableStreamDefaultController<Uint8Array>): Promise<void> => {
@@ -254,29 +285,39 @@ export class RecordedCall implements Recorder {
         for await (const chunk of response.body as AsyncIterable<Uint8Array>) {
           noteOtherCalls();
           this.#chunks.push(chunk);
-          if (!(reader.finished || reader.failed)) ahead.enqueue(this.#chunks[passed++]!);
+          if (!(reader.finished || reader.failed)) ahead.enqueue(this.#chunks[this.#passed++]!);
         }
       } catch (error) {
         thrown = { error };
       }
       release();
+      // This waits for the end, because OpenAI's and Anthropic's clients abort a request just after they close its body.
+      if (this.#isClosedEarly && !this.isAborted()) execution.store.warnOfPlainRule('closed stream', STILL_READ);
       const body = this.#bodyOf(response);
       noteOtherCalls();
       if (earlyChunks !== undefined) body.readEarly = Buffer.concat(this.#chunks.slice(0, earlyChunks)).length;
       recorded = await this.#record(body, thrown, reader.failed || !reader.finished);
-      this.#chunks.slice(passed).forEach((chunk) => ahead.enqueue(chunk));
+      this.#chunks.slice(this.#passed).forEach((chunk) => ahead.enqueue(chunk));
       ahead.close();
     };
     const start = (ahead: ReadableStreamDefaultController<Uint8Array>): void => {
-      const { responses } = this.#routine;
-      const reading = regions.getStore()!.track(read(ahead));
-      responses.add(reading);
+      reading = region.track(read(ahead));
+      responses.set(reading, this);
       const forget = (): unknown => responses.delete(reading);
       reading.then(forget, forget); // after an interrupt, the stream never ends
     };
+    const cancel = async (): Promise<void> => {
+      if (reader.finished || reader.failed || !responses.has(reading) || execution.isUnwinding(region)) return;
+      this.#isClosedEarly = true;
+      if (!execution.store.isAgent) return;
+      abort(new Error(CLOSED));
+      // Otherwise the caller's next model call could be recorded first, and its failure would not be the last record.
+      await reading.catch(() => {});
+    };
+    this.#takenAt = now();
     return withBody(
       response,
-      this.#stream(new ReadableStream({ start }), () => recorded),
+      this.#stream(new ReadableStream({ start }), () => recorded, cancel),
       recordedHeaders(response.headers, this.#request.secrets),
     );
   }
@@ -296,12 +337,16 @@ export class RecordedCall implements Recorder {
   async #record(known: Body, thrown?: { error: unknown }, failed = false): Promise<Body> {
     const [routine, body] = [this.#routine, { ...this.#match.body, parts: this.#call.digests, ...known }];
     if (thrown !== undefined) {
-      const [{ error }, { signal }, { job }] = [thrown, this.#request, routine.execution];
+      const { error } = thrown;
+      const { job } = routine.execution;
       if (job.signal.aborted) throw routine.interrupt();
       if (endsAttempt(error) || error instanceof StoppedError || error instanceof LeaseLostError)
         throw routine.interrupt(error);
       if (routine.execution.isUnwinding()) throw routine.interrupt();
-      Object.assign(body, { error: describe(error, [], this.#request.secrets), aborted: signal?.aborted || undefined });
+      Object.assign(body, {
+        error: describe(error, [], this.#request.secrets),
+        aborted: this.isAborted() || undefined,
+      });
     }
     failed ||= thrown !== undefined;
     this.#noteEnd(body, failed);

@@ -80,6 +80,24 @@ export function declare<K extends Kind>(
   return space.cached([kind, name, settings], () => declareNow(space.pin(), kind, name, settings), signal);
 }
 
+/** Like `declare` for a resource that exists, but quietly keeps any other values that it has been given. */
+export async function declareDefault<K extends Kind>(
+  space: Space,
+  kind: K,
+  { id, name }: { id: string; name: string },
+  settings: SettingsOf<K>,
+  signal?: AbortSignal,
+): Promise<void> {
+  const send = async (): Promise<void> => {
+    try {
+      await putByName(space.pin(), kind, name, settings);
+    } catch (error) {
+      if (!(error instanceof ConflictError)) throw error;
+    }
+  };
+  await space.cached(['default', id, settings], send, signal);
+}
+
 /** Returns the result of an earlier `declare` with these settings, if there was one. Sends no request. */
 export function alreadyDeclared<K extends Kind>(
   space: Space,

@@ -56,10 +56,10 @@ async function observe(store, notes, line) {
 }
 
 describe('the notes on other jobs', () => {
-  for (const { name, script, isHalfFull = false } of cases('other-jobs', 'scripts')) {
+  for (const { name, script, isHalfFull = false, isAgent = false } of cases('other-jobs', 'scripts')) {
     it(name, async () => {
-      const delivery = { message: {}, space: { session: { warn() {} } } };
-      const store = new Store(delivery, 1, undefined, { readOnly: true });
+      const delivery = { message: {}, space: { session: { warn() {}, warnOnce() {} } } };
+      const store = new Store(delivery, 1, undefined, { readOnly: true, isAgent });
       Object.defineProperty(store, 'isHalfFull', { value: isHalfFull });
       let notes = new ChildNotes(store, 0, 'job');
       for (const line of script) {

@@ -48,6 +48,7 @@ export async function runHandler(execution: Execution, handler: () => Promise<un
   const pauser = new Pauser(routine, region);
   job.resources = []; // a pause releases those of the queue
   const [outcome] = await Promise.allSettled([regions.run(region, () => routine.run(handler))]);
+  if (outcome.status === 'fulfilled' && execution.phase === Phase.OPEN && !execution.check) writeLastNotes(routine);
   const succeeded = outcome.status === 'fulfilled' && execution.phase === Phase.OPEN;
   // A failure takes precedence over a wait in another branch, or it would stay unreported until the wait ends.
   const hasFailed =
@@ -56,10 +57,6 @@ export async function runHandler(execution: Execution, handler: () => Promise<un
   if (hasFailed) execution.forgetWaits();
   else if (region.wait) forgetRestart(routine);
   const unread = hasFailed && findUnread(routine);
-  if (succeeded && !execution.check) {
-    routine.noteProgress();
-    routine.writeChildNotes(); // its result depends on them
-  }
   routine.hasThrown = outcome.status === 'rejected' && !(region.isLeft || outcome.reason instanceof Interrupted);
   execution.advance(Phase.CLOSED);
   await region.drain();
@@ -84,6 +81,16 @@ export async function runHandler(execution: Execution, handler: () => Promise<un
   const error: unknown = (outcome as PromiseRejectedResult).reason;
   await noteFailure(routine, error);
   throw error;
+}
+
+/** Writes the notes on which a handler's result depends, or else interrupts the attempt. */
+function writeLastNotes(routine: Routine): void {
+  try {
+    routine.noteProgress();
+    routine.writeChildNotes();
+  } catch (full) {
+    routine.execution.stop(full);
+  }
 }
 
 /** Returns what an interrupted attempt ends with. */

@@ -7,10 +7,12 @@ import { callStorage } from '../../runtime/call-state.js';
 import { clamp, now, sleep, startTimer } from '../../runtime/clock.js';
 import { detach } from '../../runtime/detached.js';
 import { abortable, LinkedController, onAbort, withController } from '../../runtime/signals.js';
+import { timings } from '../../runtime/timings.js';
 import type { Wire } from '../../transport/routes.js';
 import { Refusals, routineRefusals } from '../billing/refusals.js';
 import { RetryLater } from '../consuming/delays.js';
 import type { JobContext } from '../job-context.js';
+import { failureText, shorten } from './content.js';
 import { ChildNotes } from './other-jobs/child-notes.js';
 import { DateWatch } from './warnings/dates.js';
 import { describe, digest, explain, type Made, NO_MODEL_CALL, type Unmatched } from './warnings/divergence.js';
@@ -18,7 +20,7 @@ import { Embeddings } from './embeddings.js';
 import { type Interrupted, type Region, regions } from './regions.js';
 import { LEFT_BEHIND, Restart, UNFIT_RESULT } from './restarts.js';
 import { type Body, HANDLER, type HistoryRecord, isStart, Replay } from './rules.js';
-import type { Companion, Fields, Store } from './store.js';
+import { type Companion, type Fields, LOGGED_CHARACTERS, type Store } from './store.js';
 import { ToolWatch } from './warnings/tools.js';
 
 const SIBLING_STALL_MS = 1000; // for which a wait lets the replay of another step stand still
@@ -71,6 +73,8 @@ export interface ExecutionSettings {
   repeatableTools: readonly RegExp[];
   /** After how long a job that only waits for other jobs pauses. */
   pauseMs: number | undefined;
+  /** Whether new jobs follow the rules of `agent`. */
+  isAgent: boolean;
   /** Returns whether the worker is shutting down. */
   isStopping?(): boolean;
   /** Returns the queue's delay after a failure of this attempt. */
@@ -109,6 +113,14 @@ export interface JobWait {
   isCleared: boolean;
   /** Ends it with an interrupt. */
   released: LinkedController;
+}
+
+/** A model's stream that has yet to be recorded. */
+export interface OpenStream {
+  /** Returns whether its caller has aborted it, so that it is about to be recorded. */
+  isAborted(): boolean;
+  /** Returns whether its caller has taken none of the waiting chunks for so long, without closing it. */
+  isUnreadFor(ms: number): boolean;
 }
 
 /** A call in a routine. Only one without a record has `digests`. */
@@ -261,8 +273,8 @@ export class Routine {
   #openCalls = 0;
   /** The number of its own model calls so far. */
   modelCalls = 0;
-  /** Its own responses that are still being read. */
-  readonly responses = new Set<Promise<unknown>>();
+  /** Its own responses that are still being read, by the promise of their end. */
+  readonly responses = new Map<Promise<unknown>, OpenStream>();
   /** Wakes its calls: by the record that each waits to return, or `undefined` for live ones. */
   readonly #waiting = new Map<HistoryRecord | undefined, LinkedController>();
   /** Its calls that had no record although records were left. */
@@ -314,7 +326,28 @@ export class Routine {
     const value = await region.waitFor(result).finally(() => this.#forgetJobWaits(region));
     this.skipNotes(false);
     await this.#waitForTurn(undefined);
+    if (this.execution.store.isAgent) {
+      // A client may end a stream at its timeout without reading the error, which is then not recorded yet.
+      await Promise.allSettled([...this.responses].flatMap(([ended, stream]) => (stream.isAborted() ? [ended] : [])));
+    }
+    if (region.state === 'running' && !this.execution.isUnwinding(region)) this.#throwIfModelHasFailed();
     return value;
+  }
+
+  /** Some clients end a stream without throwing its error, so that the routine returns an empty answer. */
+  #throwIfModelHasFailed(): void {
+    const { store } = this.execution;
+    const failure = store.history.unhandledFailure(this.number);
+    if (failure === undefined) return;
+    const who = this.number === HANDLER ? 'its handler' : 'a step';
+    const text = shorten(failureText(failure.body), LOGGED_CHARACTERS);
+    const problem = `${who} returned although its last call of model '${failure.name ?? ''}' had failed (${text})`;
+    if (store.isAgent)
+      throw new Error(`${problem}. To go on without that answer, call another model or a step after it.`);
+    store.warnOfPlainRule(
+      'hidden model error',
+      `may get an incomplete result, because ${problem}. To fail such attempts, define its queue with \`runstate.agent\`.`,
+    );
   }
 
   /** If its function has ended by itself, nobody awaits the waits for jobs that it leaves open. */
@@ -468,7 +501,11 @@ export class Routine {
     const { settings, store, check } = this.execution;
     await this.#waitForTurn(undefined, call);
     if (check && !resumes) throw this.stopChecking(call!);
-    if (afterResponses) await Promise.allSettled(this.responses);
+    if (afterResponses) {
+      const ended = Promise.allSettled(this.responses.keys());
+      if (this.responses.size > 0) this.#warnOfUnreadStreams(ended);
+      await ended;
+    }
     if (this.isClosed) {
       if (call && this.execution.isPausing) this.#warnLeftBehind(call);
       throw this.interrupt();
@@ -481,6 +518,23 @@ export class Routine {
       throw this.interrupt(error);
     }
     return isRetry ? work() : this.during(regions.getStore()!.track(work())); // its first try still counts as running
+  }
+
+  /** Until `ended`, watches for a stream that holds up a step or a wait although nobody reads it. */
+  #warnOfUnreadStreams(ended: Promise<unknown>): void {
+    const { job } = this.execution;
+    const ms = timings.unreadStreamMs;
+    const awaited = [...this.responses.keys()];
+    const check = (): void => {
+      if (!awaited.some((each) => this.responses.get(each)?.isUnreadFor(ms))) return;
+      job.space.session.warnOnce(
+        `job ${job.taskId} cannot start a step or a wait until a model's stream has ended, and nothing reads that ` +
+          'stream meanwhile. Read it to its end or close it first, and call no step or `receive` inside its loop.',
+        `unread stream ${job.delivery.mailboxId}`,
+      );
+    };
+    const timer = setInterval(check, ms).unref();
+    void ended.then(() => clearInterval(timer));
   }
 
   /**

@@ -6,6 +6,10 @@
  * A routine is the handler or one step call. It is named by the number of the step's start, or 0 for the handler.
  */
 
+import { isTransient } from '../../codes.js';
+import { TimeoutError } from '../../errors.js';
+import { type Description, rebuild } from './exceptions.js';
+
 export const HANDLER = 0;
 // The fields of a conversation's hashes, and of their notes. A new hash gets new fields, so that older SDKs keep theirs.
 const CONVERSATIONS = [
@@ -13,6 +17,7 @@ const CONVERSATIONS = [
   ['conversation2', 'ambiguous2'],
 ] as const;
 const BAD_REQUEST: unknown[] = [400, 413, 422]; // an earlier reply may be the cause, so a retry must discard it
+const TEMPORARY = [408, 409, 429]; // which the providers' own clients retry, like any status from 500
 
 /** What only workers read of a record. */
 export interface Body {
@@ -28,6 +33,8 @@ export interface Body {
   parts?: Record<string, string> | undefined;
   /** The format in which the history began, from format 3 on. */
   firstFormat?: number;
+  /** Whether the job follows the rules of `agent`. */
+  agent?: boolean;
   /** The end of a step's idempotency key. */
   suffix?: string;
   conversation?: string;
@@ -36,6 +43,8 @@ export interface Body {
   tools?: readonly string[];
   /** The status of its response, if there was one. */
   status?: number;
+  /** Whether its caller aborted it, or closed its stream. */
+  aborted?: boolean;
   /** In a note, a conversation that different requests share. */
   ambiguous?: string;
   ambiguous2?: string;
@@ -66,6 +75,23 @@ export interface HistoryRecord {
 
 export function isStart({ kind }: { kind: string }): boolean {
   return kind === 'step' || kind === 'wait';
+}
+
+/** Returns whether the caller of a model has ended the call because it wanted no more, and not because of a timeout. */
+export function isAbortedOnPurpose({ aborted, error }: Body): boolean {
+  return aborted === true && (error as { name?: string } | undefined)?.name !== 'TimeoutError';
+}
+
+/** Returns whether a failed model call may succeed if it is sent again. */
+function isCurable(body: Body): boolean {
+  if (isAbortedOnPurpose(body)) return false;
+  if (body.refused) {
+    const refusal = rebuild(body.error as Description);
+    return refusal instanceof TimeoutError || isTransient(refusal);
+  }
+  // A status of success belongs to a stream that broke, reported an error or ended early.
+  const { status } = body;
+  return status === undefined || status < 300 || status >= 500 || TEMPORARY.includes(status);
 }
 
 /** Returns whether a replay returns a record in the order of the history. */
@@ -116,9 +142,14 @@ export class History {
       .flatMap(({ number }) => [number, ...this.openSteps(number)]);
   }
 
+  /** Returns the handler's first start or model call. */
+  firstCall(): HistoryRecord | undefined {
+    return this.recordsIn(HANDLER).find(({ body }) => 'key' in body);
+  }
+
   /** Returns the format in which it began, if it has a call. Workers of format 1 recorded no `job`. */
   firstFormat(): number | undefined {
-    const first = this.recordsIn(HANDLER).find(({ body }) => 'key' in body)?.body;
+    const first = this.firstCall()?.body;
     return first && (first.firstFormat ?? ('job' in first ? 2 : 1));
   }
 
@@ -174,6 +205,12 @@ export class History {
   tail(routine: number): HistoryRecord[] {
     const records = this.recordsIn(routine);
     return records.slice(records.findLastIndex(isStart) + 1).filter(({ kind, failed }) => kind === 'model' || failed);
+  }
+
+  /** Returns a routine's last model call if a retry can cure its failure, and no step or wait has followed it. */
+  unhandledFailure(routine: number): HistoryRecord | undefined {
+    const last = this.tail(routine).findLast(({ kind }) => kind === 'model');
+    return last?.failed && isCurable(last.body) ? last : undefined;
   }
 
   /**

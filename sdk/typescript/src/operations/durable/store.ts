@@ -18,10 +18,12 @@ import type { RequestParts, Wire } from '../../transport/routes.js';
 import type { LeasedMessage } from '../consuming/deliveries.js';
 import { failureText, shorten } from './content.js';
 import { toJson } from './exceptions.js';
-import { type Body, HANDLER, History, type HistoryRecord, isStart } from './rules.js';
+import { type Body, HANDLER, History, type HistoryRecord, isAbortedOnPurpose, isStart } from './rules.js';
 
-/** The newest format that this SDK reads, in which each new history begins. */
-export const FORMAT = 3;
+/** The newest format that this SDK reads, in which the history of an agent begins. */
+export const FORMAT = 4;
+/** The format in which any other history begins, so that workers of SDK 0.4.0 can resume it. */
+const PLAIN_FORMAT = 3;
 /** A worker of an earlier format would ignore these fields, and misread the job. */
 const FORMATS_BY_FIELD: Record<string, number> = {
   suffix: 2,
@@ -31,6 +33,7 @@ const FORMATS_BY_FIELD: Record<string, number> = {
   ordered: 3,
   deadline: 3,
   isReference: 3,
+  agent: 4,
 };
 // These six are the cluster's limits.
 const RECORDS_MAX = 10_000;
@@ -86,7 +89,9 @@ export class Store {
   /** The records, including those that are still being written. */
   readonly history = new History();
   /** The format in which it began. */
-  firstFormat = FORMAT;
+  firstFormat: number;
+  /** Whether the job follows the rules of `agent`. Its first call decides, or else the worker. */
+  isAgent: boolean;
   /** The numbers of the records that were appended before an import. */
   readonly imported = new Set<number>();
   /** The notes on other jobs, by their IDs. */
@@ -130,7 +135,14 @@ export class Store {
   #storedKeepMs: number | undefined;
   #failure: unknown;
 
-  constructor(delivery: LeasedMessage, workerVersion: number, keepMs: number | undefined, { readOnly = false } = {}) {
+  constructor(
+    delivery: LeasedMessage,
+    workerVersion: number,
+    keepMs: number | undefined,
+    { readOnly = false, isAgent = false } = {},
+  ) {
+    this.isAgent = isAgent;
+    this.firstFormat = isAgent ? FORMAT : PLAIN_FORMAT;
     this.#readOnly = readOnly;
     this.keepMs = keepMs;
     this.#workerVersion = workerVersion;
@@ -156,7 +168,9 @@ export class Store {
       if (body === undefined) this.#discard(parts.map((_, at) => row.number + at));
       else this.#add({ ...recordOf(row, body, parts), generation: row.generation });
     }
-    this.firstFormat = this.history.firstFormat() ?? FORMAT;
+    this.firstFormat = this.history.firstFormat() ?? this.firstFormat;
+    const firstCall = this.history.firstCall();
+    if (firstCall) this.isAgent = firstCall.body.agent === true;
     const [startNote] = this.history.notesIn(HANDLER, 'startedAt');
     this.hasStartNote = startNote !== undefined;
     if (startNote) this.#startedAtMs = startNote.body.startedAt as number;
@@ -234,12 +248,16 @@ export class Store {
   /** Throws `NonRetryableError` unless the history can take more. The defaults are what any call needs. */
   requireRoom(records = 2, characters = 1000): void {
     if (this.#fits(records, characters)) return;
-    // A job must not fail because of the notes on its open waits.
+    // Unless it is an agent, a job must not fail because of the notes on its open waits.
+    if (!this.isAgent) this.#discardOpenNotes();
+    if (this.#fits(records, characters)) return;
+    throw fullError(`it has ${this.#count} records of ${this.#bytes} bytes, and needs ${characters} more`);
+  }
+
+  #discardOpenNotes(): void {
     const notes = this.history.recordsWith('timeouts').filter(({ body }) => Object.keys(body.timeouts!).length === 0);
     this.discard(notes);
     if (notes.length > 0) this.warnOfLostNotes();
-    if (this.#fits(records, characters)) return;
-    throw fullError(`it has ${this.#count} records of ${this.#bytes} bytes, and needs ${characters} more`);
   }
 
   /** Reports, once for each job, that a replay will not learn how its waits for other jobs have ended. */
@@ -247,10 +265,16 @@ export class Store {
     const { space, message } = this.#delivery;
     space.session.warnOnce(
       `the history of job ${message.taskId} is more than half full, so it no longer keeps the timeouts, failures and ` +
-        'order of the jobs that it waits for. A replay may see other ones. Make each decision that depends on them ' +
-        'inside a step, or return references to large data from steps.',
+        'order of the jobs that it waits for. A replay may see other ones. Define its queue with `runstate.agent`, ' +
+        'which always records them, or make each decision that depends on them inside a step.',
       `half full ${this.id}`,
     );
+  }
+
+  /** Reports, once for each queue, an outcome that `agent` would prevent. `problem` follows the job's name. */
+  warnOfPlainRule(topic: string, problem: string): void {
+    const { space, message, mailboxId } = this.#delivery;
+    space.session.warnOnce(`job ${message.taskId} ${problem}`, `${topic} ${mailboxId}`);
   }
 
   hasRoomFor(body: Body): boolean {
@@ -272,6 +296,11 @@ export class Store {
     return 2 * this.#count > RECORDS_MAX || 2 * this.#bytes > BYTES_MAX;
   }
 
+  /** Whether a replay will not learn how the waits for other jobs end from now on. */
+  get omitsChildNotes(): boolean {
+    return this.isHalfFull && !this.isAgent;
+  }
+
   /** Adds a record now, logs it if it is a failure, and resolves with it once it and its companion are written. */
   async append(fields: Fields, body: Body, companion?: Companion): Promise<HistoryRecord> {
     const { record, written } = this.#append(fields, body, companion);
@@ -291,6 +320,7 @@ export class Store {
       const [{ version }, worker] = [this, this.#workerVersion];
       body = { ...body, job: this.jobId, ...(version > 1 && { version }), ...(worker > version && { worker }) };
       if (this.firstFormat >= 3) body.firstFormat = this.firstFormat;
+      if (this.isAgent) body.agent = true;
     }
     const text = encode(body);
     const number = this.#lastRecord + 1;
@@ -318,6 +348,8 @@ export class Store {
     const { space, message } = this.#delivery;
     const what = `${kind === 'model' ? 'the call of model' : 'step'} '${name}' (record ${ends})`;
     const text = `job ${message.taskId}: ${what} failed: ${shorten(failureText(body), LOGGED_CHARACTERS)}`;
+    // Without a status, the abort may be the timeout of a provider's client, which gives no reason.
+    if (this.isAgent && body.status !== undefined && isAbortedOnPurpose(body)) return space.session.info(text, true);
     // A header's name cannot prove that its value is no data.
     const isRedacted = kind === 'outcome' && JSON.stringify(body).includes(REDACTED);
     const remark = ` (the handler gets ${REDACTED} in place of a credential from a model request's headers or URL)`;

@@ -120,8 +120,8 @@ export function jobVersion(): number {
     const fake = fakeRoutine();
     if (fake !== undefined) return fake.execution.version;
     throw new ConfigError(
-      'jobVersion: only a durable job has a version. Call it while a worker runs the handler of a queue with ' +
-        'durable: true, and not in a `once` function.',
+      'jobVersion: only a durable job has a version. Call it while a worker runs the handler of an agent or of ' +
+        'a queue with durable: true, and not in a `once` function.',
     );
   }
   execution.hasReadVersion = true;
@@ -147,8 +147,8 @@ function waitFor(verb: string, topics: readonly string[], options: ReceiveMessag
   const fake = fakeRoutine();
   if (routine === undefined && fake === undefined) {
     throw new ConfigError(
-      `${verb}: only the handler of a durable job can wait for a message. Pass durable: true to its queue, and do ` +
-        'not call this in a `once` function.',
+      `${verb}: only the handler of a durable job can wait for a message. Pass durable: true to its queue or ` +
+        'define it with `runstate.agent`, and do not call this in a `once` function.',
     );
   }
   if (!Array.isArray(topics) || topics.length < 1 || topics.length > TOPICS_MAX) {

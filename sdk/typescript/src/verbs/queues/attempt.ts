@@ -78,7 +78,8 @@ export class Attempt {
     const [{ handler, retries, durable: settings }, { message }, call] = [this.#queue, this.#received, this.#call];
     const isListed = (error: unknown): boolean => this.#isListed(error);
     const backoffMs = (): number => retries.delayMs(message.attempt, false)!;
-    const store = settings && new Store(this.#received, settings.version, settings.keepMs);
+    const store =
+      settings && new Store(this.#received, settings.version, settings.keepMs, { isAgent: settings.isAgent });
     const durable = store && new Execution(this.#job, store, { ...settings, isStopping, isListed, backoffMs });
     const check = durable && checkReplay ? resultCheck(this.#queue, this.#received, this.#run) : undefined;
     const timeout = retries.timeoutMs === Infinity ? undefined : new LinkedController();

@@ -30,7 +30,7 @@ export interface GatherOptions<I = unknown, R = unknown> extends Abortable {
    * also resends the jobs that an earlier call cancelled and, in a job that was retried, those that had failed.
    */
   name?: string | undefined;
-  /** The number of accepted results to return. With `'all'`, the default, the call waits until every job has ended. */
+  /** The number of accepted results to return. By default, and with `'all'`, the call waits until every job has ended. */
   need?: number | 'all' | undefined;
   /** Decides whether a result counts. It may be async. By default, every result counts. */
   accept?: ((result: R, input: I) => unknown) | undefined;
@@ -48,6 +48,7 @@ export interface GatherOptions<I = unknown, R = unknown> extends Abortable {
 interface Source {
   run: Run;
   name: string;
+  isAgent: boolean;
   jobs: JobSettings;
   submitting<T>(signal: AbortSignal, submit: (address: Address) => Promise<T>): Promise<T>;
 }
@@ -97,7 +98,7 @@ export async function gather(queue: Source, given: Iterable<unknown>, options: G
     const until = now() + ms;
     const cancelTimer = startTimer(plan.wait?.isResumed ? Infinity : ms, plan.timeOut);
     const group = new GatherGroup(space, plan, signal);
-    const tally = new Tally(space, group, plan, inputs, need, options, signal);
+    const tally = new Tally(queue, space, group, plan, inputs, need, options, signal);
     const target = (): WaitTarget => group.waitTarget();
     const wait = { target, until, signal, abortable: isOwnSignal(options.signal), observer: plan.wait };
     try {
@@ -184,6 +185,7 @@ class Tally {
   #counting = true;
 
   constructor(
+    private readonly queue: Source,
     private readonly space: Space,
     private readonly group: GatherGroup,
     private readonly plan: GroupPlan,
@@ -314,10 +316,20 @@ class Tally {
         `failAtCap: true. After a top-up, retry that job. The first error: ${cause.message}`;
       throw new TaskFailedError(message, { reason: cause.reason, details: cause.details, cause });
     }
+    const expectsAll = this.options.need === undefined && !this.options.accept;
+    if (first !== undefined && expectsAll && this.queue.isAgent) {
+      const cause = await error(first);
+      const message =
+        `gather: ${failures.length} of ${inputs.length} inputs of agent '${this.queue.name}' failed. To go on without ` +
+        `them, pass need or returnExceptions. The first error: ${cause.message}`;
+      throw new TaskFailedError(message, { reason: cause.reason, details: cause.details, cause });
+    }
     if (need === undefined && first !== undefined) {
+      const alternative = expectsAll ? ', or define the queue with `runstate.agent` to throw instead' : '';
       space.session.warn(
         `gather: ${failures.length} of ${inputs.length} inputs failed and have no item in the result. ` +
-          `Pass returnExceptions: true to get one item for each input. The first error: ${taskFailed(space, first[1]).message}`,
+          `Pass returnExceptions: true to get one item for each input${alternative}. ` +
+          `The first error: ${taskFailed(space, first[1]).message}`,
       );
     }
     return this.positions.map((index) => this.#accepted.get(index));

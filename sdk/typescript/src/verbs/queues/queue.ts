@@ -18,8 +18,9 @@ import type { ExecutionSettings } from '../../operations/durable/routines.js';
 import { toolPattern } from '../../operations/durable/warnings/tools.js';
 import { callingJob, duringAttempt } from '../../operations/job-context.js';
 import { retryWhileBusy } from '../../session/batch.js';
+import type { Space } from '../../session/space.js';
 import { currentRun, followsUse } from '../current-run.js';
-import { checkAttempts, declare, leaseSeconds } from '../declarations.js';
+import { checkAttempts, declare, declareDefault, leaseSeconds } from '../declarations.js';
 import { sendAsStep } from '../implicit-steps.js';
 import { type Address, Job, jobFields, type ResultOptions, type TaskFailedError } from '../jobs.js';
 import { type RequirementOptions, Requirements } from '../requirements.js';
@@ -33,6 +34,30 @@ import { schedule, type ScheduleOptions, unschedule } from './schedules.js';
 import { listWaiting, type WaitingJob, type WaitingOptions } from './waiting-jobs.js';
 
 const REPLAY_SECONDS = 30;
+const AGENT_ATTEMPTS = 10; // with the default backoff, they outlast an outage of minutes
+const AGENT_CONCURRENCY = 10;
+const AGENT_PAUSE_AFTER = '10s';
+const SHARED_OPTIONS = [
+  'attempts',
+  'concurrency',
+  'lease',
+  ...JOB_OPTIONS,
+  'backoff',
+  'timeout',
+  'nonRetryable',
+  'slots',
+  'limit',
+  'budget',
+  'failAtCap',
+  'replayTimeout',
+  'pauseAfter',
+  'version',
+  'keepHistory',
+  'repeatableTools',
+] as const;
+
+/** The verb that has defined a queue. */
+export type QueueVerb = 'queue' | 'agent';
 
 export interface QueueOptions<I = unknown, R = unknown> extends RequirementOptions<R>, RetryOptions, JobOptions<I> {
   /** The number of failed attempts after which a job fails, from 1 to 100. A new queue gets 5 by default. */
@@ -79,6 +104,24 @@ export interface QueueOptions<I = unknown, R = unknown> extends RequirementOptio
   repeatableTools?: readonly string[] | undefined;
 }
 
+/** The options of `queue` without `durable`. Those that are listed here have other defaults. */
+export interface AgentOptions<I = unknown, R = unknown> extends Omit<QueueOptions<I, R>, 'durable' | 'pauseAfter'> {
+  /**
+   * The number of failed attempts after which a job fails, from 1 to 100. By default, a worker declares 10, unless the
+   * cluster already has a number for the queue.
+   */
+  attempts?: number | undefined;
+  /** The number of jobs that each worker process runs at once. Defaults to 10. */
+  concurrency?: number | undefined;
+  /** Whether an attempt fails if its handler returns after it has caught a spent budget's refusal. Defaults to true. */
+  failAtCap?: boolean | undefined;
+  /**
+   * How long a job may only wait for other jobs before it frees its worker. When they end, its handler and its unfinished
+   * steps start again. Defaults to 10 seconds. With `null`, it keeps its worker. Pausing needs feature level 6.
+   */
+  pauseAfter?: Duration | null | undefined;
+}
+
 /** These options have no effect on a job that already exists. */
 export interface SendOptions extends Abortable {
   /** From -1,000,000 to 1,000,000. Jobs with a higher priority start first. Defaults to 0. */
@@ -109,9 +152,10 @@ export interface Queue<I = unknown, R = unknown> {
    * Each call uses its own child run, so it does not reuse the results of earlier calls, unless it has their `name`.
    * In a handler, the call ends with the attempt. In a durable job, it is a step, and has a name by default.
    *
-   * @returns The accepted results in input order. Failed jobs and rejected results are omitted.
-   * @throws TaskFailedError Too many jobs failed or were rejected to reach a numeric `need`. In a job with
-   *   `failAtCap: true`, also instead of omitting a job that a budget has refused.
+   * @returns The accepted results in input order. Failed jobs and rejected results are omitted. An agent omits them only
+   *   with `need` or `accept`.
+   * @throws TaskFailedError Too many jobs failed or were rejected to reach a numeric `need`, or this queue is an agent
+   *   and a job has failed. In a job with `failAtCap: true`, also instead of omitting a job that a budget has refused.
    * @throws TimeoutError There were not enough results within `timeout`.
    * @throws ConflictError An earlier call with this `name` had another queue, other inputs or another `need`.
    */
@@ -152,39 +196,20 @@ export class QueueDefinition {
   readonly failAtCap: boolean | undefined;
   /** `undefined` unless the queue is durable. */
   readonly durable: ExecutionSettings | undefined;
+  readonly isAgent: boolean;
   readonly #attempts: number | undefined;
 
   constructor(
+    verb: QueueVerb,
     readonly run: Run,
     readonly name: string,
     readonly handler: AnyFunction | undefined,
-    options: QueueOptions<never, never>,
+    given: QueueOptions<never, never>,
   ) {
-    checkName(name, 'queue');
-    if (handler !== undefined) checkFunction(handler, 'queue');
-    checkOptions(
-      options,
-      [
-        'attempts',
-        'concurrency',
-        'lease',
-        ...JOB_OPTIONS,
-        'backoff',
-        'timeout',
-        'nonRetryable',
-        'slots',
-        'limit',
-        'budget',
-        'failAtCap',
-        'durable',
-        'replayTimeout',
-        'pauseAfter',
-        'version',
-        'keepHistory',
-        'repeatableTools',
-      ],
-      'queue',
-    );
+    checkName(name, verb);
+    if (handler !== undefined) checkFunction(handler, verb);
+    this.isAgent = verb === 'agent';
+    const options = this.isAgent ? withAgentDefaults(given) : checkOptions(given, [...SHARED_OPTIONS, 'durable'], verb);
     this.#attempts = options.attempts == null ? undefined : checkAttempts(options.attempts);
     this.requirements = new Requirements(options);
     this.retries = new RetryPolicy(options);
@@ -195,11 +220,17 @@ export class QueueDefinition {
     if (this.failAtCap !== undefined && typeof this.failAtCap !== 'boolean') {
       throw new ConfigError(`failAtCap: must be true or false, not ${show(this.failAtCap)}`);
     }
-    this.durable = durableSettings(options);
+    this.durable = durableSettings(options, this.isAgent);
     if (options.durable && handler && 'forget' in handler) {
       throw new ConfigError(
-        `queue '${name}': durable has no effect on a handler under once, whose work is not recorded; ` +
-          'remove once, since the queue already shares the result of an input',
+        `queue '${name}': ${this.isAgent ? 'agent' : 'durable'} has no effect on a handler under once, whose work is ` +
+          'not recorded; remove once, since the queue already shares the result of an input',
+      );
+    }
+    if ((this.jobs.ttlMs ?? Infinity) < (this.durable?.keepMs ?? 0)) {
+      run.space.session.warnOnce(
+        `queue '${name}': ttl deletes each job with its history before keepHistory has passed. Omit ttl or make it at ` +
+          'least as long, and give each request an input or a key of its own, such as its ID.',
       );
     }
   }
@@ -226,6 +257,18 @@ export class QueueDefinition {
       hasRetryDelay: Boolean(queue.retryDelaySeconds),
       useRun: undefined,
     };
+  }
+
+  /** Declares an agent's default attempts. Only a worker does, because a producer cannot know the worker's options. */
+  async declareDefaults(space: Space, { mailboxId }: Address, signal: AbortSignal | undefined): Promise<void> {
+    if (!this.isAgent || this.#attempts !== undefined) return;
+    await declareDefault(
+      space,
+      'mailboxes',
+      { id: mailboxId, name: this.name },
+      { maxAttempts: AGENT_ATTEMPTS },
+      signal,
+    );
   }
 
   /** Calls `submit` with the address for the jobs that the caller sends now. */
@@ -293,7 +336,22 @@ export class QueueDefinition {
   }
 }
 
-function durableSettings(options: QueueOptions<never, never>): ExecutionSettings | undefined {
+/** Returns the options of the durable queue that an agent is. */
+function withAgentDefaults(given: AgentOptions<never, never> & { durable?: unknown }): QueueOptions<never, never> {
+  if (given.durable !== undefined) {
+    throw new ConfigError('durable: an agent is always durable; omit this option, or use `runstate.queue`');
+  }
+  const { concurrency, failAtCap, pauseAfter = AGENT_PAUSE_AFTER } = checkOptions(given, SHARED_OPTIONS, 'agent');
+  return {
+    ...given,
+    durable: true,
+    concurrency: concurrency ?? AGENT_CONCURRENCY,
+    failAtCap: failAtCap ?? true,
+    pauseAfter: pauseAfter ?? undefined,
+  };
+}
+
+function durableSettings(options: QueueOptions<never, never>, isAgent: boolean): ExecutionSettings | undefined {
   const { durable = false, replayTimeout, pauseAfter, keepHistory, repeatableTools = [] } = options;
   if (typeof durable !== 'boolean') throw new ConfigError(`durable: must be true or false, not ${show(durable)}`);
   if (!Array.isArray(repeatableTools) || repeatableTools.some((name) => typeof name !== 'string')) {
@@ -312,7 +370,9 @@ function durableSettings(options: QueueOptions<never, never>): ExecutionSettings
     };
     const [name] = Object.entries(given).find(([, value]) => value !== undefined) ?? [];
     if (name === undefined) return undefined;
-    throw new ConfigError(`${name}: has no effect without durable: true; pass both, or neither`);
+    throw new ConfigError(
+      `${name}: has no effect without durable: true; pass both or neither, or use \`runstate.agent\``,
+    );
   }
   const stallMs = durationMs(replayTimeout ?? REPLAY_SECONDS, 'replayTimeout');
   if (stallMs === 0) throw new ConfigError('replayTimeout: must be more than 0');
@@ -323,6 +383,7 @@ function durableSettings(options: QueueOptions<never, never>): ExecutionSettings
     keepMs,
     pauseMs: pauseAfter === undefined ? undefined : durationMs(pauseAfter, 'pauseAfter'),
     repeatableTools: repeatableTools.map(toolPattern),
+    isAgent,
   };
 }
 
@@ -334,12 +395,13 @@ export function definitionOf(queue: object): QueueDefinition | undefined {
 }
 
 export function queue(
+  verb: QueueVerb,
   run: Run,
   name: string,
   handler: AnyFunction | undefined,
   options: QueueOptions<never, never>,
 ): Queue {
-  const definition = new QueueDefinition(run, name, handler, options);
+  const definition = new QueueDefinition(verb, run, name, handler, options);
   // `inputs.map(queue)` passes an index in place of the options.
   const orNone = <T extends object>(given: T | undefined): Partial<T> =>
     typeof given === 'number' ? {} : (given ?? {});

@@ -126,7 +126,9 @@ export async function checkReplay(session: Session, options: CheckReplayOptions)
   );
   const queues = chooseQueues(session, options.queues, 'checkReplay').filter(({ durable }) => durable);
   if (queues.length === 0) {
-    throw new ConfigError('checkReplay: no queue has durable: true; import the module that defines the handler');
+    throw new ConfigError(
+      'checkReplay: no queue has durable: true or is an agent; import the module that defines the handler',
+    );
   }
   return new DeployCheck(progress).run(queues, checkCount(concurrency, 'concurrency'));
 }

@@ -105,6 +105,7 @@ function serveQueue(
   const queue = worker.first;
   const { leaseSeconds } = queue;
   const historyFormat = queue.durable && FORMAT;
+  const feature = queue.isAgent ? `agent '${queue.name}'` : `queue '${queue.name}' with durable`;
   const isStopping = (): boolean => settings.stop.some((signal) => signal?.aborted);
   let address: Address; // as of the last poll
   settings.served?.set(worker, undefined);
@@ -114,10 +115,11 @@ function serveQueue(
     endRequested: () => run.endRequested,
     async receive(max, signal) {
       try {
-        if (historyFormat) await run.space.requireLevel(4, `queue '${queue.name}' with durable`, signal);
+        if (historyFormat) await run.space.requireLevel(4, feature, signal);
         if (queue.durable?.keepMs) await run.space.requireLevel(5, `queue '${queue.name}' with keepHistory`, signal);
         await loadTracing();
         address = await queue.address(run, signal);
+        await queue.declareDefaults(run.space, address, signal);
         worker.notePoll(address);
         const { scopeId, mailboxId } = address;
         settings.served?.set(worker, mailboxId);

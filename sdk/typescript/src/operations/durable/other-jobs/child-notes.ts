@@ -9,6 +9,9 @@ import type { Store } from '../store.js';
 
 const REPEATED_DELAY_MS_MAX = 2000; // of a polling loop's own delays, which a replay repeats
 const BRIEF_WAIT_MS = 1000;
+const FORGOTTEN =
+  'goes on with the late result of a job that it had gone on without, because it threw afterwards, as if it were ' +
+  'polling. To keep the first outcome, define its queue with `runstate.agent`. To poll, wait again in a loop.';
 
 /** What has ended a routine: its own error or RetryLater, the RetryLater of a step in it, or another job's failure. */
 export type Cause = 'error' | 'postponement' | 'busy step' | 'failed job';
@@ -165,12 +168,12 @@ export class ChildNotes {
 
   /** Whether a replay will not learn all that the routine has seen. */
   get lacksRoom(): boolean {
-    return this.store.isHalfFull && (this.#timeouts.size + this.#open.size > 0 || this.#hasUnrecordedEnding);
+    return this.store.omitsChildNotes && (this.#timeouts.size + this.#open.size > 0 || this.#hasUnrecordedEnding);
   }
 
   /** Appends what has not been written. */
   write(ordered: boolean): void {
-    if (this.#timeouts.size + this.#open.size === 0 || this.#trial || this.store.isHalfFull) return;
+    if (this.#timeouts.size + this.#open.size === 0 || this.#trial || this.store.omitsChildNotes) return;
     const body = {
       timeouts: Object.fromEntries([...this.#timeouts].map(([jobId, { first, last }]) => [jobId, [first, last]])),
       open: Object.fromEntries(this.#open),
@@ -190,7 +193,7 @@ export class ChildNotes {
    */
   decide(cause: Cause, isEarly: boolean): Decision {
     if (isEarly && this.restore()) return 'restore';
-    const mayPoll = this.hasWithheld && !isEarly && cause !== 'failed job';
+    const mayPoll = this.hasWithheld && !isEarly && cause !== 'failed job' && !this.store.isAgent;
     const stale = cause === 'busy step' ? [] : this.#factsAfter(this.#lastStart());
     this.store.discard(stale);
     const startsTrial = mayPoll && !this.#trial && this.#startTrial(cause);
@@ -224,6 +227,7 @@ export class ChildNotes {
   /** Keeps the notes or the new answers, before a record that depends on them. Returns whether a trial has ended. */
   endTrial(): boolean {
     if (!this.#trial) return false;
+    if (this.hasDeviated) this.store.warnOfPlainRule('forgotten timeout', FORGOTTEN);
     this.#closeTrial(this.hasDeviated ? [...this.onTrial] : []);
     // A second note on the same timeout would take a turn in the replay, but no call would ask for it.
     for (const [jobId, { last }] of this.#timeouts) if (this.findTimeout(jobId, last)) this.#timeouts.delete(jobId);

@@ -1,24 +1,28 @@
 /**
  * Records how the jobs that a handler waits for have ended and in which order, and replays that.
  *
- * Each ending is a note. A history that lacks one still resumes, because SDK 0.2.0 and a half-full history keep none.
+ * Each ending is a note. A history that lacks one still resumes, because SDK 0.2.0 keeps none, and neither does a
+ * half-full history unless it is an agent's.
  */
 
 import { setImmediate } from 'node:timers/promises';
 import { isDeepStrictEqual } from 'node:util';
-import { NotFoundError } from '../../../errors.js';
+import { NonRetryableError, NotFoundError } from '../../../errors.js';
 import { now } from '../../../runtime/clock.js';
 import { abortable, withController } from '../../../runtime/signals.js';
 import type { Space } from '../../../session/space.js';
 import { isUnfinished, type Task } from '../../tasks.js';
 import { block, isLate, withJobWait } from './job-waits.js';
+import { toJson } from '../exceptions.js';
 import { regions } from '../regions.js';
 import { type JobWait, NOTE_STALL_SHARE, OTHER_JOBS, type Routine } from '../routines.js';
 import type { Body, HistoryRecord } from '../rules.js';
 
 const POLL_MS = 100; // between the checks of whether an ending must still be withheld
 const TIMEOUT_MARGIN_MS = 1000; // by which a caller's timeout may fire later than it did the first time
-const OF_SUCCESS = ['id', 'state', 'outcome'];
+const SMALL_RESULT_CHARACTERS = 1000; // which a half-full history still keeps by value
+const OF_REFERENCE = ['id', 'state'];
+const OF_SUCCESS = [...OF_REFERENCE, 'outcome'];
 const OF_FAILURE = 'id state mailboxId outcomeReason lastError cause label attempt traceback input'.split(' ');
 
 /** A job that a routine waits for. Both functions return its latest generation. */
@@ -71,15 +75,37 @@ class ResultCall {
       if (!note && error instanceof NotFoundError) children.noteEnded(this.child.id);
       if (!(note && error instanceof NotFoundError)) throw error;
     }
+    const noted = note.body.task as Task;
+    const task = note.body.isReference ? await this.#region.track(this.#readAgain(noted)) : structuredClone(noted);
     await this.#region.track(this.#play(note));
     children.noteEnded(this.child.id);
-    return structuredClone(note.body.task as Task);
+    return task;
+  }
+
+  /** Returns the job that a note refers to. The first run met no error here, so the handler must not get one. */
+  async #readAgain({ id }: Task): Promise<Task> {
+    const { routine, child } = this;
+    const read = (taskId: string): Promise<Task> =>
+      routine.execution.store.retry(() => child.space.call('GET /tasks/{taskId}', { params: { taskId } }));
+    try {
+      let task = await read(id);
+      while (task.retriedAs !== undefined) task = await read(task.retriedAs); // an import may give an earlier generation
+      if (task.state === 'SUCCEEDED') return task;
+    } catch (error) {
+      if (!(error instanceof NotFoundError)) throw routine.interrupt(error);
+    }
+    const message =
+      `failed to replay the result of job ${child.id}: this job's history was more than half full, so it only refers ` +
+      "to that job, which has been deleted since. Raise the ttl of that job's queue. To send it again, retry this job " +
+      'with --from-step.';
+    throw routine.interrupt(new NonRetryableError(message));
   }
 
   /**
    * A failure is final once a step has followed it, or a replay that saw a later success would skip that step.
    *
-   * It is not final for a retry of the caller, or after the replay has passed those steps, which may have retried the job.
+   * It is not final after the replay has passed those steps, which may have retried the job. Neither is it for a retry of
+   * the caller, unless that is an agent.
    */
   #recall(): { note?: HistoryRecord; isFinal?: boolean } {
     const { routine } = this;
@@ -88,10 +114,11 @@ class ResultCall {
     const own = all.filter(({ parent }) => parent === routine.number);
     const notes = own.length > 0 ? own : all;
     const next = routine.replay.nextStart(0)?.number ?? Infinity;
-    const note = notes.findLast(({ number, body }) => number < next && body.seenBy === job.taskId) ?? notes.at(-1);
+    const isSeen = ({ body }: HistoryRecord): boolean => store.isAgent || body.seenBy === job.taskId;
+    const note = notes.findLast((each) => each.number < next && isSeen(each)) ?? notes.at(-1);
     if (note === undefined) return {};
     this.#skipEndingsBefore(note);
-    const isFollowed = note.body.seenBy === job.taskId && routine.replay.nextStart(note.number) !== undefined;
+    const isFollowed = isSeen(note) && routine.replay.nextStart(note.number) !== undefined;
     return { note, isFinal: (note.body.task as Task).state === 'SUCCEEDED' || isFollowed };
   }
 
@@ -175,7 +202,7 @@ class ResultCall {
     const wasOpen = routine.children.findOpen(child.id) !== undefined;
     if (outdated) await this.#replace(outdated);
     const mustWait = routine.children.findOpen(child.id, outdated?.number) !== undefined;
-    if (mustWait && !routine.execution.store.isHalfFull) await this.#waitForTurn(undefined);
+    if (mustWait && !routine.execution.store.omitsChildNotes) await this.#waitForTurn(undefined);
     if (task) await this.#append(task, wasOpen ? !routine.replay.awaited : routine.hasBranches);
     else routine.children.noteTimeout(child.id, number, this.#beganAt, now());
     return task;
@@ -203,24 +230,37 @@ class ResultCall {
       .get(child.id)
       ?.some((note) => note.parent === routine.number && this.#describes(note, task));
     if (isKnown || closed.signal.aborted) return;
-    if (store.isHalfFull) {
+    if (store.omitsChildNotes) {
       // A lone result is the same when it is read again.
       if (ordered || task.state !== 'SUCCEEDED') routine.children.noteUnrecordedEnding();
       return;
     }
-    routine.writeChildNotes();
-    if (ordered) await routine.append({ kind: 'note' }, { ...this.#body(task), ordered });
-    else store.appendNote(routine.number, this.#body(task));
+    const isLarge = (): boolean => toJson(task.outcome ?? null).length > SMALL_RESULT_CHARACTERS;
+    const body = this.#body(task, store.isHalfFull && task.state === 'SUCCEEDED' && isLarge());
+    try {
+      routine.writeChildNotes();
+      if (!ordered) store.appendNote(routine.number, body);
+    } catch (full) {
+      throw routine.interrupt(full);
+    }
+    if (ordered) await routine.append({ kind: 'note' }, { ...body, ordered });
   }
 
-  #body(ended: Task): Body {
-    const names = ended.state === 'SUCCEEDED' ? OF_SUCCESS : OF_FAILURE;
+  #body(ended: Task, isReference: boolean): Body {
+    const ofSuccess = isReference ? OF_REFERENCE : OF_SUCCESS;
+    const names = ended.state === 'SUCCEEDED' ? ofSuccess : OF_FAILURE;
     const task = structuredClone(Object.fromEntries(Object.entries(ended).filter(([name]) => names.includes(name))));
-    return { child: this.child.id, task, seenBy: this.routine.execution.job.taskId };
+    return {
+      child: this.child.id,
+      task,
+      seenBy: this.routine.execution.job.taskId,
+      ...(isReference && { isReference }),
+    };
   }
 
   #describes({ body }: HistoryRecord, task: Task): boolean {
-    return isDeepStrictEqual({ child: body.child, task: body.task, seenBy: body.seenBy }, this.#body(task));
+    const expected = this.#body(task, body.isReference === true);
+    return Object.entries(expected).every(([field, value]) => isDeepStrictEqual(body[field], value));
   }
 }
 
@@ -229,9 +269,10 @@ export function rename({ execution: { store } }: Routine, oldId: string, id: str
   const notes = store.importedChildren.get(oldId);
   store.formerIds.set(id, oldId);
   if (notes === undefined || store.children.has(id)) return;
-  const task = { ...(notes.at(-1)!.body.task as Task), id, mailboxId };
+  const { task: noted, isReference } = notes.at(-1)!.body;
+  const task = { ...(noted as Task), id, mailboxId };
   store.children.set(
     id,
-    notes.map((note) => ({ ...note, body: { task } })),
+    notes.map((note) => ({ ...note, body: { task, isReference } })),
   );
 }

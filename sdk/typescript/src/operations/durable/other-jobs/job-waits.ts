@@ -90,7 +90,11 @@ export async function block<T>(wait: JobWait, targets: readonly Target[], poll: 
 /** Notes what the open waits need in order to resume, and chooses the delay and the targets of the postponement. */
 export function preparePostponement(execution: Execution): void {
   const { job, jobWaits, keptGroups, isPausing } = execution;
-  if (isPausing) jobWaits.forEach(noteDeadline);
+  try {
+    if (isPausing) jobWaits.forEach(noteDeadline);
+  } catch (full) {
+    execution.stop(full);
+  }
   // No trace leads from a wait to a durable handler, so each is suspected. The end of a job must not shorten a RetryLater.
   const flags = { suspected: true, ...(!isPausing && { keepOnly: true }) };
   const awaited = [...jobWaits].flatMap(({ isLocal, targets }) => (isLocal ? targets : []));
@@ -111,7 +115,7 @@ export function preparePostponement(execution: Execution): void {
 
 /** Returns whether the wait's timeout, if it has one, would survive a pause. */
 export function canNoteDeadline({ until, isResumed, routine }: JobWait): boolean {
-  return until === Infinity || isResumed || !routine.execution.store.isHalfFull;
+  return until === Infinity || isResumed || !routine.execution.store.omitsChildNotes;
 }
 
 function noteDeadline(wait: JobWait): void {

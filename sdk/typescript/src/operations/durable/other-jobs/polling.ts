@@ -36,7 +36,7 @@ function decide(routine: Routine, cause: Cause, error: unknown): Restart | undef
     job.space.session.warn(
       `job ${job.taskId} threw after it had only replayed its history, so it waits again for the jobs that it had gone ` +
         'on without. A message that it has received, such as an approval, may not cover their results. To keep the ' +
-        'first outcome, put that wait into a step.',
+        'first outcome, define its queue with `runstate.agent`.',
     );
   }
   return new Restart('it threw after a timeout');
