@@ -13,41 +13,8 @@ import { cases } from '../support/fixtures.js';
 import { frame } from '../support/providers.js';
 import { aborted, deferred, HANG_MS } from '../support/server.js';
 import { FREQUENT_CHECKS, useTimings } from '../support/timings.js';
+import { connect, EVENTS, REPLY, REQUEST, sse, states, STREAMED, streamOf, URL } from './models.js';
 import { test } from './scene.js';
-
-const URL = 'http://provider.test/v1/chat/completions';
-const REQUEST = { model: 'gpt-4o', max_tokens: 100, messages: [{ role: 'user', content: 'Hello' }] };
-const STREAMED = { ...REQUEST, stream: true, stream_options: { include_usage: true } };
-const USAGE = { prompt_tokens: 1000, completion_tokens: 10 };
-const REPLY = { choices: [{ message: { role: 'assistant', content: 'Hi' }, finish_reason: 'stop' }], usage: USAGE };
-const sse = (event) => `data: ${event === '[DONE]' ? event : JSON.stringify(event)}\n\n`;
-const EVENTS = [
-  { choices: [{ delta: { content: 'Hi' } }] },
-  { choices: [{ delta: {}, finish_reason: 'stop' }] },
-  { choices: [], usage: USAGE },
-].map(sse);
-
-/** Returns a response whose items are texts, errors to throw, or promises to wait for. */
-function streamOf(...items) {
-  async function* chunks() {
-    for (const item of items) {
-      if (item instanceof Error) throw item;
-      if (typeof item === 'string') yield Buffer.from(item);
-      else await item;
-    }
-  }
-  return new Response(ReadableStream.from(chunks()), { headers: { 'content-type': 'text/event-stream' } });
-}
-
-/** Returns a function that posts through a meter to a provider, which counts its calls in `scene.paid`. */
-function connect(scene, respond, options = { rpm: 100 }) {
-  const provider = async (_, init) => (scene.paid[0]++, respond(init));
-  scene.meter = new Meter('openai', { ...options, fetch: provider, runstate: scene.rs });
-  return (body, { url = URL, ...init } = {}) =>
-    scene.meter.fetch(url, { method: 'POST', body: JSON.stringify(body), ...init });
-}
-
-const states = async ({ job }) => (await job.steps()).map(({ kind, state }) => `${kind} ${state}`);
 
 const spent = async (rs) => {
   const budget = rs.scope(await rs.runId()).budget('openai');

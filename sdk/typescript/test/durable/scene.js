@@ -120,8 +120,15 @@ class Scene {
     }
   }
 
+  /** Defines the program's queue, or replaces its definition. With `isAgent`, it is an agent. */
+  define(program, { isAgent = false, ...given } = {}) {
+    const options = { attempts: 4, backoff: 0, ...given };
+    if (isAgent) return this.rs.agent('tickets', program, options);
+    return this.rs.queue('tickets', program, { durable: true, ...options });
+  }
+
   async start(program, options) {
-    const queue = this.rs.queue('tickets', program, { durable: true, attempts: 4, backoff: 0, ...options });
+    const queue = this.define(program, options);
     this.job = await queue.send('x');
     return queue;
   }
@@ -129,7 +136,7 @@ class Scene {
   /** Returns the text of each record's body. */
   async bodies() {
     const { records } = await this.server.http('GET', `/tasks/${this.job.id}/steps?bodies=true`);
-    return records.map(({ body }) => JSON.stringify(decode(body)));
+    return records.filter(({ body }) => body).map(({ body }) => JSON.stringify(decode(body)));
   }
 
   async #isDelayed() {

@@ -1,4 +1,5 @@
 import runstate, {
+  agent,
   type Job,
   limit,
   once,
@@ -96,6 +97,25 @@ queue('reviews', check, { key: (id: number) => String(id) });
 serve({ queues: ['reviews'] });
 // @ts-expect-error: nor their handlers
 serve({ queues: [check] });
+
+// An agent has the types of a queue.
+export const reviewer = agent('reviewers', check, {
+  key: (path) => (typeOf(path).is<string>(), path),
+  budget: { name: 'llm', reserve: 0.4, cost: (verdict) => (typeOf(verdict).is<Verdict>(), verdict.usd) },
+  pauseAfter: null,
+});
+typeOf(reviewer).is<Queue<string, Verdict>>();
+typeOf(runstate.agent('find', async (id: number) => (id > 0 ? 'found' : undefined))).is<
+  Queue<number, 'found' | null>
+>();
+typeOf(agent<{ id: bigint }, string[]>('python', { key: ({ id }) => String(id) })).is<
+  Queue<{ id: bigint }, string[]>
+>();
+typeOf(agent('python')).is<Queue<unknown, unknown>>();
+// @ts-expect-error: an agent is always durable
+agent('reviewers', check, { durable: true });
+// @ts-expect-error: only an agent pauses by default
+queue('reviews', check, { durable: true, pauseAfter: null });
 
 // Unlike a job's result, that of a step keeps `undefined`.
 const find = step(async (id: number) => (id > 0 ? 'found' : undefined), { name: 'find', key: (id) => id.toFixed() });

@@ -1,0 +1,183 @@
+// What `agent` presets, how its gather treats a failure, and which rules a job follows after a deploy.
+
+import assert from 'node:assert/strict';
+import { describe, it } from 'node:test';
+import { inspect } from 'node:util';
+import { agent, ConfigError, context, receive, step, TaskFailedError } from 'runstate-cluster-sdk';
+import { definitionOf } from '../../dist/verbs/queues/queue.js';
+import { connect, REPLY, REQUEST } from '../durable/models.js';
+import { test } from '../durable/scene.js';
+import { start } from '../queues/helpers.js';
+
+describe('an agent', { concurrency: true }, () => {
+  it('has defaults that its options replace', () => {
+    const settings = (options) => {
+      const { concurrency, failAtCap, durable } = definitionOf(agent('leads', options));
+      return [concurrency, failAtCap, durable.pauseMs];
+    };
+    assert.deepEqual(settings({ concurrency: undefined, pauseAfter: undefined }), [10, true, 10_000]);
+    assert.deepEqual(settings({ concurrency: 2, failAtCap: false, pauseAfter: 0 }), [2, false, 0]);
+    assert.deepEqual(settings({ pauseAfter: null }), [10, true, undefined]);
+  });
+
+  it('rejects durable, and is named in the errors of its definition', () => {
+    for (const [define, message] of [
+      [() => agent('leads', String, { durable: true }), /^durable: an agent is always durable/],
+      [() => agent('leads', { retries: 3 }), /^agent: unknown option 'retries'/],
+      [() => agent('leads', {}, String), /^agent: the options must come last/],
+    ]) {
+      assert.throws(define, (error) => error instanceof ConfigError && message.test(error.message));
+    }
+  });
+
+  for (const [what, stored, given, expected] of [
+    ['10 attempts, also for a job that was sent before its worker started', undefined, undefined, 10],
+    ['the attempts of its definition', undefined, 2, 2],
+    ['the attempts that the cluster already has', 3, undefined, 3],
+  ]) {
+    it(`gets ${what}`, async (t) => {
+      const { rs, server, serve } = await start(t);
+      if (stored) await rs.setup({ queues: { leads: { attempts: stored } } });
+      const leads = rs.agent('leads', () => assert.fail('a bug'), { attempts: given, backoff: 0 });
+      const job = await leads.send('tides');
+      serve();
+      await assert.rejects(job.result(), { attempts: expected });
+      assert.deepEqual(
+        server.warnings.filter((each) => !each.includes('a bug')),
+        [],
+      );
+    });
+  }
+
+  it("leaves the attempts to its worker's definition if it only sends jobs", async (t) => {
+    const { rs, server, serve } = await start(t);
+    const job = await server.client().agent('leads', String).send('tides');
+    rs.agent('leads', () => assert.fail('a bug'), { attempts: 2, backoff: 0 });
+    serve();
+    await assert.rejects(job.result(), { attempts: 2 });
+  });
+
+  it('is named if the cluster cannot store its history', async (t) => {
+    const { rs, serve } = await start(t, { featureLevel: 3 });
+    rs.agent('leads', String);
+    await assert.rejects(serve().ended, /agent 'leads' needs feature level 4/);
+  });
+
+  it('runs at feature level 4', async (t) => {
+    const { rs, serve } = await start(t, { featureLevel: 4 });
+    const leads = rs.agent('leads', step(String, { name: 'plan' }));
+    serve();
+    assert.equal(await leads('tides'), 'tides');
+  });
+});
+
+it('a durable queue warns once if its ttl deletes the history that it keeps', async (t) => {
+  const { rs, server } = await start(t);
+  for (const [name, ttl] of Object.entries({ none: 0, short: '1d', equal: '7d', unset: undefined })) {
+    rs.queue(name, { durable: true, keepHistory: '7d', ttl });
+    rs.agent(name, { keepHistory: '7d', ttl });
+  }
+  rs.agent('unkept', { ttl: 0 });
+  const named = server.warnings.map((each) => /queue '(\w+)': ttl deletes each job with its history/.exec(each)[1]);
+  assert.deepEqual(named, ['none', 'short']);
+});
+
+describe('a gather with a failed input', { concurrency: true }, () => {
+  const TOPICS = ['tides', 'buggy', 'waves'];
+  const research = (topic) => (topic === 'buggy' ? assert.fail('a bug') : topic);
+
+  it('throws if the called queue is an agent, even one without a handler', async (t) => {
+    const { rs, serve } = await start(t);
+    rs.queue('researchers', research, { attempts: 1 });
+    serve();
+    const ended = [];
+    const progress = (done) => ended.push(done);
+    const error = await rs
+      .agent('researchers')
+      .gather(TOPICS, { progress, returnExceptions: false })
+      .catch((thrown) => thrown);
+    assert.ok(error instanceof TaskFailedError);
+    assert.match(error.message, /^gather: 1 of 3 inputs of agent 'researchers' failed\. To go on .* a bug$/);
+    assert.deepEqual([error.cause.input, error.reason, ended], ['buggy', error.cause.reason, [1, 2, 3]]);
+  });
+
+  for (const [options, items] of [
+    [{ need: 'all' }, 2],
+    [{ need: 2 }, 2],
+    [{ accept: () => true }, 2],
+    [{ returnExceptions: true }, 3],
+  ]) {
+    it(`of an agent returns with ${inspect(options)}`, async (t) => {
+      const { rs, serve, warned } = await start(t);
+      const researchers = rs.agent('researchers', research, { attempts: 1 });
+      serve();
+      assert.deepEqual([(await researchers.gather(TOPICS, options)).length, warned('runstate.agent')], [items, 0]);
+    });
+  }
+
+  test('of a plain queue omits it and names agent, although an agent is the caller', async (scene) => {
+    const researchers = scene.rs.queue('researchers', research, { attempts: 1 });
+    assert.deepEqual(await scene.run(() => researchers.gather(TOPICS), { isAgent: true }), ['tides', 'waves']);
+    assert.equal(scene.warned('or define the queue with `runstate.agent`'), 1);
+  });
+
+  test('fails its lead, whose retry runs only that input again', async (scene) => {
+    const handler = (topic) => (scene.effects.push(topic), scene.again ? topic : research(topic));
+    const researchers = scene.rs.agent('researchers', handler, { attempts: 1 });
+    assert.match(await scene.run(() => researchers.gather(TOPICS), { isAgent: true }), /1 of 3 inputs of agent/);
+    scene.again = true;
+    await scene.server.advance(1);
+    await scene.job.retry();
+    assert.deepEqual([await scene.finish(), scene.effects.slice(3)], [TOPICS, ['buggy']]);
+  });
+
+  test('keeps its recorded outcome after the called queue has become an agent', async (scene) => {
+    const plain = scene.rs.queue('researchers', research, { attempts: 1 });
+    const lead = async () => {
+      const researchers = scene.again ? scene.rs.agent('researchers') : plain;
+      return [await researchers.gather(TOPICS), await receive('ok')];
+    };
+    assert.deepEqual(await scene.restart(lead, { approve: true }), [['tides', 'waves'], true]);
+  });
+});
+
+describe('a job', { concurrency: true }, () => {
+  for (const beganAsAgent of [false, true]) {
+    const title = beganAsAgent ? "an agent's rules through a rollback" : 'its plain rules under agent';
+    test(`keeps its step keys and ${title}`, async (scene) => {
+      const post = connect(scene, () =>
+        scene.firstTime('call') ? new Response('', { status: 503 }) : Response.json(REPLY),
+      );
+      const keys = new Set();
+      const publish = step(() => keys.add(context().key) && receive('ok'), { name: 'publish' });
+      const program = async () => {
+        await scene.act('draft');
+        await publish();
+        return (await post(REQUEST)).status;
+      };
+      await scene.start(program, { isAgent: beganAsAgent });
+      await scene.pause();
+      scene.define(program, { isAgent: !beganAsAgent, keepHistory: '1d' });
+      assert.equal((await scene.rs.checkReplay({ progress: false })).passed, 1);
+      await scene.job.send('ok', true);
+      assert.deepEqual([await scene.finish(), keys.size, scene.effects], [beganAsAgent ? 200 : 503, 1, ['draft']]);
+      const calls = (await scene.bodies()).map((body) => JSON.parse(body)).filter(({ key }) => key);
+      const marks = calls.map(({ agent, firstFormat }) => [agent, firstFormat]);
+      assert.deepEqual(marks, Array(4).fill(beganAsAgent ? [true, 4] : [undefined, 3]));
+    });
+  }
+
+  for (const [isAgent, format] of [
+    [false, 3],
+    [true, 4],
+  ]) {
+    test(`of ${isAgent ? 'an agent' : 'a plain queue'} needs workers of format ${format}`, async (scene) => {
+      const { proxy, client } = await scene.proxied();
+      scene.rs = client;
+      await scene.run(() => scene.act('draft'), { isAgent });
+      const sent = proxy.requests.map(({ body }) => body).join();
+      const fields = new Set(sent.match(/"(format|historyFormat)":\d+/g));
+      assert.deepEqual(fields, new Set(['"historyFormat":4', `"format":${format}`]));
+    });
+  }
+});

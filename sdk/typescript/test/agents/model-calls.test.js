@@ -1,0 +1,207 @@
+// An agent's model calls whose error its client hides, and streams that are closed or left unread.
+
+import assert from 'node:assert/strict';
+import { describe, it } from 'node:test';
+import { setTimeout as sleep } from 'node:timers/promises';
+import { createOpenAI } from '@ai-sdk/openai';
+import { streamText } from 'ai';
+import OpenAI from 'openai';
+import { ConfigError, context, RetryLater, step, TimeoutError, UnavailableError } from 'runstate-cluster-sdk';
+import { describe as describeError } from '../../dist/operations/durable/exceptions.js';
+import { routines } from '../../dist/operations/durable/routines.js';
+import { History } from '../../dist/operations/durable/rules.js';
+import { warned } from '../durable/agents.js';
+import { connect, EVENTS, REPLY, REQUEST, sse, states, STREAMED, streamOf } from '../durable/models.js';
+import { test } from '../durable/scene.js';
+import { forever } from '../queues/helpers.js';
+import { aborted, deferred } from '../support/server.js';
+import { useTimings } from '../support/timings.js';
+
+const AGENT = { isAgent: true };
+const BASE_URL = 'http://provider.test/v1';
+const overloaded = () => Response.json({ error: { message: 'overloaded' } }, { status: 503 });
+
+describe('a hidden failure of a model', { concurrency: true }, () => {
+  it('counts if a retry can cure it', () => {
+    const counts = (body) => {
+      const history = new History();
+      history.add({ number: 1, kind: 'model', parent: 0, failed: true, body });
+      return history.unhandledFailure(0) !== undefined;
+    };
+    const abortedBy = (name) => ({ status: 200, aborted: true, error: describeError(new DOMException('', name)) });
+    const refusedBy = (error) => ({ refused: true, error: describeError(error) });
+    const curable = [
+      ...[200, 408, 409, 429, 500, 529].map((status) => ({ status })),
+      { error: describeError(new TypeError('fetch failed')) },
+      abortedBy('TimeoutError'),
+      refusedBy(new TimeoutError('no quota')),
+      refusedBy(new UnavailableError('no leader', { status: 503 })),
+    ];
+    const final = [
+      ...[400, 401, 404, 422].map((status) => ({ status })),
+      abortedBy('AbortError'),
+      refusedBy(new ConfigError('no price')),
+    ];
+    assert.deepEqual([...curable, ...final].filter(counts), curable);
+  });
+
+  const DELTA = sse({ choices: [{ index: 0, delta: { content: 'Notes.' } }] });
+  const NOTES = [DELTA, sse({ choices: [{ index: 0, delta: {}, finish_reason: 'stop' }] }), EVENTS[2]];
+  for (const [what, fail] of [
+    ['an error status', overloaded],
+    ['a failed connection', () => Promise.reject(new TypeError('fetch failed'))],
+    ['an error event', () => streamOf(DELTA, sse({ error: { message: 'overloaded' } }))],
+    ['a stream that ends early', () => streamOf(DELTA)],
+  ]) {
+    test(`fails an agent's attempt if streamText hides ${what}`, async (scene) => {
+      connect(scene, () => (scene.firstTime('call') ? fail() : streamOf(...NOTES)));
+      const model = createOpenAI({ apiKey: 'test', baseURL: BASE_URL, fetch: scene.meter.fetch }).chat('gpt-4o');
+      const program = async () => {
+        let notes = '';
+        for await (const text of streamText({ model, prompt: 'tides', maxRetries: 0, onError() {} }).textStream) {
+          notes += text;
+        }
+        return [notes, context().attempt];
+      };
+      assert.deepEqual(await scene.run(program, AGENT), ['Notes.', 2]);
+      assert.equal(scene.warned("its handler returned although its last call of model 'gpt-4o' had failed"), 1);
+    });
+  }
+
+  test("fails an agent's attempt if the caller leaves a stream at its timeout", async (scene) => {
+    const post = connect(scene, ({ signal }) => streamOf(EVENTS[0], aborted(signal)));
+    const program = async () => {
+      const controller = new AbortController();
+      await post(STREAMED, { signal: controller.signal });
+      controller.abort(new DOMException('too slow', 'TimeoutError'));
+    };
+    assert.match(await scene.run(program, { ...AGENT, attempts: 1 }), /had failed \(TimeoutError: too slow\)/);
+  });
+
+  for (const [attempts, expected] of [
+    [2, /^200$/],
+    [1, /^a step returned although/],
+  ]) {
+    test(`is the error of an agent's step with ${attempts} attempts`, async (scene) => {
+      const post = connect(scene, () => (scene.firstTime('call') ? overloaded() : Response.json(REPLY)));
+      const ask = step(async () => String((await post(REQUEST)).status), { name: 'ask', attempts, backoff: 0 });
+      assert.match(await scene.runTwice(() => ask().catch(({ message }) => message), AGENT), expected);
+      assert.equal(scene.paid[0], attempts);
+    });
+  }
+
+  for (const [what, handle] of [
+    ['a fallback that answers', (scene) => scene.ask('spare')],
+    ['a step', (scene) => scene.act('apologize')],
+  ]) {
+    test(`is handled by ${what}`, async (scene) => {
+      const program = () => scene.ask('draft', 'ticket', { down: true }).catch(() => handle(scene));
+      assert.doesNotMatch(await scene.run(program, { ...AGENT, attempts: 1 }), /^failed/);
+    });
+  }
+
+  test('only warns once in a plain queue', async (scene) => {
+    const queue = scene.define(() => scene.ask('draft', 'ticket', { down: true }).catch(() => ''));
+    scene.serve();
+    assert.deepEqual([await queue.gather(['a', 'b']), scene.warned('`runstate.agent`')], [['', ''], 1]);
+  });
+});
+
+describe('a stream that is closed early', { concurrency: true }, () => {
+  /** Returns a provider whose stream continues only after `resumed`, and notes in the effects if it is stopped. */
+  const slowProvider = (scene, resumed = forever()) =>
+    connect(scene, ({ signal }) => {
+      void aborted(signal).then(() => scene.effects.push('stopped'));
+      return streamOf(EVENTS[0], Promise.race([aborted(signal), resumed]), ...EVENTS.slice(1));
+    });
+  const readOne = async (stream) => {
+    for await (const item of stream) return item;
+  };
+
+  test('stops the provider of an agent quietly, and a replay cannot read on', async (scene) => {
+    const logged = [];
+    const info = (text) => logged.push(text);
+    scene.rs = scene.server.client({ logger: { info, warn: (text) => scene.server.warnings.push(text) } });
+    const post = slowProvider(scene);
+    const program = async () => {
+      const response = await post(STREAMED);
+      if (!scene.firstTime('read')) return response.text().catch(({ message }) => message);
+      await readOne(response.body);
+      throw new RetryLater(0);
+    };
+    assert.match(await scene.run(program, { ...AGENT, attempts: 1, keepHistory: '1d' }), /^the handler closed this/);
+    assert.deepEqual([scene.effects, await states(scene), scene.server.warnings], [['stopped'], ['model failed'], []]);
+    assert.match(logged.join(), /the handler closed this stream/);
+    assert.match((await scene.bodies()).join(), /"aborted":true/);
+  });
+
+  test('by its signal is no warning in an agent', async (scene) => {
+    const post = slowProvider(scene);
+    const program = async () => {
+      const controller = new AbortController();
+      await post(STREAMED, { signal: controller.signal });
+      controller.abort();
+    };
+    assert.deepEqual([await scene.run(program, AGENT), scene.server.warnings], [null, []]);
+  });
+
+  test('by an interrupt of an agent is read to its end', async (scene) => {
+    const closed = deferred();
+    const post = slowProvider(scene, closed.promise);
+    const program = async () => {
+      const { body } = await post(STREAMED);
+      routines.getStore().execution.stop(new RetryLater('1h'));
+      closed.resolve(await body.cancel());
+    };
+    await scene.start(program, AGENT);
+    await scene.pause();
+    assert.deepEqual([scene.effects, await states(scene)], [[], ['model succeeded']]);
+  });
+
+  test('is read to its end with a warning in a plain job', async (scene) => {
+    const closed = deferred();
+    const post = slowProvider(scene, closed.promise);
+    await scene.run(async () => closed.resolve(await readOne((await post(STREAMED)).body)));
+    assert.deepEqual([scene.effects, await states(scene)], [[], ['model succeeded']]);
+    assert.equal(scene.warned('charged in full. To stop the provider instead'), 1);
+  });
+
+  for (const isAgent of [true, false]) {
+    test(`by OpenAI's client stops the provider of ${isAgent ? 'an agent' : 'a plain job'}`, async (scene) => {
+      slowProvider(scene);
+      const client = new OpenAI({ apiKey: 'test', baseURL: BASE_URL, fetch: scene.meter.fetch });
+      const program = async () => (await readOne(await client.chat.completions.create(STREAMED))).choices[0].delta;
+      assert.deepEqual(await scene.run(program, { isAgent, attempts: 1 }), { content: 'Hi' });
+      assert.deepEqual([scene.effects, scene.warned('runstate.agent')], [['stopped'], 0]);
+    });
+  }
+});
+
+describe('a stream that holds up a step', { concurrency: true }, () => {
+  const UNREAD = 'nothing reads that stream';
+
+  test('is reported if nobody reads it', async (scene) => {
+    useTimings({ unreadStreamMs: 20 });
+    const post = connect(scene, () => streamOf(EVENTS[0], EVENTS[0], warned(scene, UNREAD), ...EVENTS.slice(1)));
+    await scene.run(async () => {
+      for await (const { length } of (await post(STREAMED)).body) await scene.act(length);
+    });
+    assert.equal(scene.warned(UNREAD), 1);
+  });
+
+  for (const [what, use] of [
+    ['another branch reads it', (response) => response.text()],
+    ['it was closed', (response) => response.body.cancel()],
+  ]) {
+    test(`is not reported if ${what}`, async (scene) => {
+      useTimings({ unreadStreamMs: 20 });
+      const resumed = deferred();
+      const post = connect(scene, () => streamOf(EVENTS[0], resumed.promise, ...EVENTS.slice(1)));
+      const program = async () => {
+        const response = await post(STREAMED);
+        await Promise.all([use(response), scene.act('publish'), sleep(200).then(resumed.resolve)]);
+      };
+      assert.deepEqual([await scene.run(program), scene.warned(UNREAD)], [null, 0]);
+    });
+  }
+});

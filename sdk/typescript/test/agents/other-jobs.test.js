@@ -1,0 +1,161 @@
+// An agent keeps what it has learned about other jobs, also through a failure and in a half-full history.
+
+import assert from 'node:assert/strict';
+import { describe } from 'node:test';
+import { context, NonRetryableError, receive, RetryLater } from 'runstate-cluster-sdk';
+import { routines } from '../../dist/operations/durable/routines.js';
+import { paused, result, serve, subAgents } from '../durable/agents.js';
+import { test } from '../durable/scene.js';
+import { json } from '../support/proxy.js';
+
+const AGENT = { isAgent: true };
+const LONG = 'x'.repeat(1000);
+
+const lookAt = (queue) => queue('slow', { timeout: 0.05 }).catch(() => 'fallback');
+const currentStore = () => routines.getStore().execution.store;
+const fillHalf = () => Object.defineProperty(currentStore(), 'isHalfFull', { value: true });
+const notesOf = async (scene) => (await scene.bodies()).map((body) => JSON.parse(body)).filter(({ child }) => child);
+
+describe('a timeout before two failed attempts', { concurrency: true }, () => {
+  for (const [title, isAgent, isFollowed, expected, warnings] of [
+    ['stays in an agent if a step has followed it', true, true, 'fallback', 0],
+    ['is forgotten in an agent if nothing has followed it', true, false, 'slow', 0],
+    ['is forgotten with a warning in a plain job', false, true, 'slow', 1],
+  ]) {
+    test(title, async (scene) => {
+      const { queue, released } = subAgents(scene);
+      const lead = async () => {
+        const draft = await lookAt(queue);
+        if (isFollowed) await scene.act('acknowledge');
+        released.add('slow');
+        await scene.rs.once(() => queue('slow'), { name: 'ended' })(); // which the history does not note
+        assert.equal(context().attempt, 3);
+        return draft;
+      };
+      assert.deepEqual([await scene.run(lead, { isAgent }), scene.warned('runstate.agent')], [expected, warnings]);
+    });
+  }
+});
+
+describe("a retry of an agent after a child's failure", { concurrency: true }, () => {
+  for (const isFollowed of [true, false]) {
+    test(isFollowed ? 'keeps it if a step has followed it' : 'reopens it if nothing has followed it', async (scene) => {
+      const { queue, failing } = subAgents(scene);
+      const lead = async () => {
+        const draft = await queue('buggy').catch(() => 'fallback');
+        if (isFollowed) await scene.act(draft);
+        assert.ok(scene.again, 'an outage');
+        return draft;
+      };
+      failing.add('buggy');
+      assert.match(await scene.run(lead, { ...AGENT, attempts: 1 }), /an outage/);
+      failing.clear();
+      scene.again = true;
+      await scene.server.advance(1);
+      await scene.job.retry();
+      assert.equal(await scene.finish(), isFollowed ? 'fallback' : 'buggy');
+    });
+  }
+});
+
+describe("an agent's half-full history", { concurrency: true }, () => {
+  for (const [what, choose, expected] of [
+    ['a timeout', lookAt, 'fallback'],
+    ['the order of large results', (queue) => Promise.race([queue(`slow${LONG}`), queue(LONG)]), LONG],
+  ]) {
+    test(`keeps ${what}`, async (scene) => {
+      const { queue, released } = subAgents(scene);
+      const lead = async () => {
+        fillHalf();
+        const draft = await choose(queue);
+        await scene.act(draft);
+        released.add('slow').add(`slow${LONG}`);
+        await Promise.all([queue('slow'), queue(`slow${LONG}`)]);
+        return draft;
+      };
+      assert.deepEqual([await scene.runTwice(lead, AGENT), scene.server.warnings], [expected, []]);
+    });
+  }
+
+  test('keeps a deadline through a pause', async (scene) => {
+    const { queue } = subAgents(scene);
+    const lead = () => fillHalf() && queue('slow', { timeout: '1h' }).catch(({ name }) => name);
+    await serve(scene, lead, { ...AGENT, pauseAfter: 0 });
+    await paused(scene);
+    await scene.server.advance(3700);
+    assert.equal(await result(scene), 'TimeoutError');
+  });
+
+  for (const isPurged of [false, true]) {
+    test(`refers to a large result, ${isPurged ? 'and fails without its job' : 'which a replay reads'}`, async (scene) => {
+      const { rs } = scene;
+      const { queue } = subAgents(scene);
+      const lead = async () => {
+        fillHalf();
+        const part = rs.child('research', { key: 'tides' });
+        const drafts = await rs.use(part, async () => [await queue('short'), await queue(LONG)]).catch(() => 'caught');
+        await part.finish();
+        await receive('ok');
+        return drafts;
+      };
+      await scene.start(lead, AGENT);
+      await scene.pause();
+      const kept = (await notesOf(scene)).map(({ task, isReference }) => ['outcome' in task, isReference]);
+      assert.deepEqual(kept, [
+        [true, undefined],
+        [false, true],
+      ]);
+      if (isPurged) await rs.scopes.purge();
+      await scene.job.send('ok', true);
+      const outcome = await scene.finish();
+      if (isPurged) assert.match(outcome, /NonRetryableError: failed to replay .* deleted since.* --from-step/);
+      else assert.deepEqual(outcome, ['short', LONG]);
+    });
+  }
+
+  test('gives the handler no error of reading a large result again', async (scene) => {
+    const { proxy, client } = await scene.proxied();
+    scene.rs = client;
+    const { queue, ids } = subAgents(scene);
+    const refuse = () => json(403, { error: { code: 'FORBIDDEN', message: 'no access' } });
+    const lead = async () => {
+      fillHalf();
+      const draft = await queue(LONG).catch(() => 'caught');
+      proxy.fault = ({ path }) =>
+        path.endsWith(`/tasks/${ids[LONG]}`) && scene.firstTime('read') ? refuse() : undefined;
+      if (scene.effects.push(draft) === 1) throw new RetryLater(0);
+      return context().attempt;
+    };
+    assert.deepEqual([await scene.run(lead, AGENT), scene.effects], [2, [LONG, LONG]]);
+  });
+});
+
+describe("an agent's full history", { concurrency: true }, () => {
+  for (const [what, child, timeout] of [
+    ['an ending', 'fast', undefined],
+    ['a timeout', 'slow', 0.05],
+    ['a deadline', 'slow', '1h'],
+  ]) {
+    test(`fails the job if it has no room for ${what}, whatever the handler catches`, async (scene) => {
+      const { queue } = subAgents(scene);
+      const lead = async () => {
+        const job = await queue.send(child);
+        currentStore().requireRoom = () => assert.fail(new NonRetryableError('the history is full'));
+        return job.result({ timeout }).catch(({ name }) => scene.effects.push(name));
+      };
+      await serve(scene, lead, { ...AGENT, pauseAfter: timeout === '1h' ? 0 : null });
+      await assert.rejects(result(scene), { message: /history is full/, attempts: 1 });
+      assert.deepEqual(scene.effects, timeout === 0.05 ? ['TimeoutError'] : []);
+    });
+  }
+
+  test('does not discard the notes on open waits to make room', async (scene) => {
+    const lead = () => {
+      const store = currentStore();
+      store.appendNote(0, { timeouts: {}, open: { job: 0 } });
+      assert.throws(() => store.requireRoom(10_000), /history is full/);
+      return store.history.recordsWith('open').length;
+    };
+    assert.equal(await scene.run(lead, AGENT), 1);
+  });
+});
