@@ -12,21 +12,21 @@ import math
 import os
 import shlex
 from collections.abc import Awaitable, Callable, Mapping
-from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
 from runstate._operations.lookup import Resource, get_by_name, put_by_name, with_current
 from runstate._operations.resource_settings import NOUNS, is_below_soft_limit, patch, reworded
 from runstate._runtime import money
-from runstate._runtime.reporting import report_once
+from runstate._runtime.reporting import report, report_once
 from runstate._session.session import Space
 from runstate._transport.encoding import drop_none
-from runstate.errors import ConfigError, ConflictError
+from runstate.errors import AuthError, ConfigError, ConflictError
 from runstate.units import Duration, check_count, parse_duration
 
 T = TypeVar("T")
 
+AGENT_ATTEMPTS = 10  # with the default backoff, they outlast an outage of at least four minutes
 LEASE_SECONDS = (5, 600)
 TTL_SECONDS_MAX = 365 * 86_400
 _SETUP_ARGUMENTS = {"allowances": "limits", "permits": "slots", "budgets": "budgets", "mailboxes": "queues"}
@@ -60,15 +60,21 @@ async def declare(space: Space, kind: str, name: str, settings: Mapping[str, Any
     return await Declaration(kind, name, settings).resolve(space)
 
 
-async def declare_default(space: Space, kind: str, name: str, settings: Mapping[str, Any]) -> None:
-    """Like `declare`, but quietly keep any other values that the resource has been given."""
+async def declare_agent_attempts(space: Space, name: str) -> None:
+    """Give an agent's queue `AGENT_ATTEMPTS`, unless it has been given another number."""
 
-    async def send() -> bool:
-        with suppress(ConflictError):
-            await put_by_name(space, kind, name, settings)
-        return True
+    async def send() -> None:
+        try:
+            await put_by_name(space, "mailboxes", name, {"maxAttempts": AGENT_ATTEMPTS})
+        except ConflictError:
+            pass
+        except AuthError:  # a conflict takes precedence, so the queue has no number
+            report(
+                f"agent {name!r} has fewer than its {AGENT_ATTEMPTS} attempts, because this API key may not configure "
+                f"queues. Call `runstate.setup(queues={ {name: {'attempts': AGENT_ATTEMPTS}}!r})` with a key that may."
+            )
 
-    await space.session.cache.get((space.id, kind, name, "default"), send)
+    await space.session.cache.get((space.id, "mailboxes", name, "agent"), send)
 
 
 async def declare_now(space: Space, kind: str, name: str, settings: Mapping[str, Any]) -> Resource:

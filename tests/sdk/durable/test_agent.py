@@ -59,6 +59,18 @@ def test_the_default_attempts_give_way_to_any_other_number(client, name, caplog,
     assert "declares" not in caplog.text
 
 
+def test_a_worker_whose_key_may_not_configure_serves_an_agent_and_warns(name, caplog):
+    with runstate.testing.server() as server:
+        client = server.client()
+        job = client.queue(name).send(3)
+        key = run_sync(client._space.request("POST", "/keys", {"permissions": ["work", "read"]})).body["key"]
+        worker = server.client(api_key=key)
+        worker.agent(name, invert)
+        with serving(worker):
+            assert job.result(HANG_SECONDS) == 4
+    assert caplog.text.count("has fewer than its 10 attempts") == 1
+
+
 def test_a_worker_names_the_level_that_an_agent_needs():
     with runstate.testing.server(feature_level=3) as server:
         client = server.client()

@@ -120,7 +120,22 @@ def test_closing_a_stream_stops_the_provider_only_in_an_agent(world, caplog, age
     assert (world.sent, call.state) == (1, "failed" if agent else "succeeded")
     assert call.content.text.count("Hi") <= 2 if agent else call.content.text == "Hi" * 101
     assert float(call.cost) == float(world.spent()) > 0
-    assert ["charged in full" in each for each in job_warnings(caplog) if "replayed" not in each] == [True] * (not agent)
+    assert ["charged in full" in each for each in job_warnings(caplog) if "replayed" not in each] == [True] * (
+        not agent
+    )
+
+
+def test_a_stream_that_is_closed_handles_the_error_before_it(world):
+    async def program():
+        await reading_quietly(world)()
+        async with aclosing(world.chunks(URL, STREAMED)) as chunks:
+            await anext(chunks)
+        threading.Timer(0.1, resumed.set).start()
+
+    resumed = threading.Event()
+    world.connect(in_turn(status(503), lambda _: stream_of(EVENTS[0], resumed, *EVENTS)), rpm=100)
+    world.run(program, agent=True, attempts=1)
+    assert world.sent == 2
 
 
 def test_a_replay_that_reads_beyond_a_closed_stream_fails(world, monkeypatch):

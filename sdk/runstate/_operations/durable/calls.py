@@ -401,8 +401,9 @@ class DurableCall:
     def _raise_if_model_has_failed(self) -> None:
         """Some clients end a stream without raising its error, so that the routine returns an empty answer."""
         with self.store.lock:
+            has_open_stream = bool(self.routine.responses)
             failure = self.store.history.unhandled_failure(self.routine.number)
-        if failure is None:
+        if failure is None or has_open_stream:  # which is a later call, although it has no record yet
             return
         who = "its handler" if self.routine.number == HANDLER else "a step"
         text = shorten(failure_text(failure.body), LOGGED_CHARACTERS)

@@ -37,6 +37,7 @@ from runstate.llm.formats.fields import Json, object_at, parse, text_at
 from runstate.llm.formats.summaries import Summary
 from runstate.llm.readers import BodyReader
 from runstate.llm.refusals import before_sending, was_not_sent
+from runstate.signals import Flag
 
 Prepare = Callable[[Any, Json], Exchange]  # takes a request and its parsed body
 Send = Callable[[Exchange], Any]  # sends it through the meter
@@ -72,6 +73,7 @@ class RecordedCall:
         self._summary = Summary(identity.api)
         self._passed = 0
         self._cut_after: float | None = None  # the seconds after which an agent closed its stream
+        self._reading = Flag()  # set when its stream has been read
         self._closing: asyncio.Future[None] | None = None
         self._calls_seen = 0  # the routine's model calls when its stream last passed something on
         tools = identity.conversation.tools
@@ -205,15 +207,15 @@ class RecordedCall:
         body = queued_body(self._http, self._call, items, partial(self._on_close, response, reader))
         reading = self._read_stream(response, reader, items.put_nowait)
         if not self._call.blocking:
-            routine.track(asyncio.ensure_future(reading), is_unread=body.is_unread)
+            self._reading = routine.track(asyncio.ensure_future(reading), is_unread=body.is_unread)
             return body
-        ended = routine.track(is_unread=body.is_unread)
+        self._reading = routine.track(is_unread=body.is_unread)
 
         def read() -> None:
             try:
                 run_blocking(reading)
             finally:
-                ended.set()
+                self._reading.set()
 
         threading.Thread(target=copy_context().run, args=[read], name="runstate-stream", daemon=True).start()
         return body
@@ -250,6 +252,7 @@ class RecordedCall:
                 self._fields |= {"aborted": True, "abandonedAfter": self._cut_after}
             self._note_other_calls()
             end = await self._record(response, end, failed=reader.failed or not reader.finished) or end
+            self._call.routine.responses.pop(self._reading, None)  # before its caller can see the end
             put(bytes(self._content[self._passed :]))
         except BaseException as error:
             end = error

@@ -19,7 +19,7 @@ from runstate._session.session import Space
 from runstate.errors import RunstateError, StoppedError
 from runstate.signals import AnyOf, Flag, Signal
 from runstate.units import Duration
-from runstate.verbs.declarations import declare_default
+from runstate.verbs.declarations import declare_agent_attempts
 from runstate.verbs.jobs import Address
 from runstate.verbs.queues.attempt import Attempt
 from runstate.verbs.queues.queue import Queue
@@ -27,7 +27,6 @@ from runstate.verbs.queues.redefinitions import ServedQueue
 from runstate.verbs.runs import USE, Run, Use, run_info
 
 WAIT_MS = 25_000  # duration of each long poll for a job
-AGENT_ATTEMPTS = 10  # with the default backoff, they outlast an outage of at least four minutes
 
 # The runs of the jobs in progress, by space and ID. Jobs of one run share its signal and its polling.
 Entered = WeakValueDictionary[tuple[Space, str], Run]
@@ -111,7 +110,7 @@ class _QueueConsumer(Consumer):
         feature = "agent" if durable.is_agent else "durable=True of queue"
         await space.require_feature_level(4, f"{feature} {self._queue.name!r}")
         if durable.is_agent and self._queue.settings.attempts is None:
-            await declare_default(space, "mailboxes", self._queue.name, {"maxAttempts": AGENT_ATTEMPTS})
+            await declare_agent_attempts(space, self._queue.name)
         if durable.keep_ms:
             await space.require_feature_level(5, f"keep_history= of queue {self._queue.name!r}")
         return replace(source, history_format=store.FORMAT)

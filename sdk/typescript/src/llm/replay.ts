@@ -297,6 +297,7 @@ export class RecordedCall implements Recorder, OpenStream {
       noteOtherCalls();
       if (earlyChunks !== undefined) body.readEarly = Buffer.concat(this.#chunks.slice(0, earlyChunks)).length;
       recorded = await this.#record(body, thrown, reader.failed || !reader.finished);
+      responses.delete(reading); // before its caller can see the end
       this.#chunks.slice(this.#passed).forEach((chunk) => ahead.enqueue(chunk));
       ahead.close();
     };

@@ -7,13 +7,15 @@
 
 import { checkCount, show } from '../arguments.js';
 import { delayMs, type Duration, durationMs, type Per, windowSeconds } from '../durations.js';
-import { ConfigError, ConflictError } from '../errors.js';
+import { AuthError, ConfigError, ConflictError } from '../errors.js';
 import type { QuotaMode } from '../handles/quotas.js';
 import { LEASE_SECONDS } from '../operations/acquire.js';
 import { type Kind, putByName, type ResourceOf, type SettingsOf, withCurrent } from '../operations/lookup.js';
 import { update } from '../operations/resource-settings.js';
 import type { Space } from '../session/space.js';
 import { compareSettings, IMMUTABLE } from './differences.js';
+
+const AGENT_ATTEMPTS = 10; // with the default backoff, they outlast an outage of at least four minutes
 
 /** With `max` and `per`, the quota is created if it does not exist. Without them, it must exist. */
 export interface LimitDeclaration {
@@ -80,22 +82,22 @@ export function declare<K extends Kind>(
   return space.cached([kind, name, settings], () => declareNow(space.pin(), kind, name, settings), signal);
 }
 
-/** Like `declare` for a resource that exists, but quietly keeps any other values that it has been given. */
-export async function declareDefault<K extends Kind>(
-  space: Space,
-  kind: K,
-  { id, name }: { id: string; name: string },
-  settings: SettingsOf<K>,
-  signal?: AbortSignal,
-): Promise<void> {
+/** Gives an agent's queue `AGENT_ATTEMPTS`, unless it has been given another number. */
+export async function declareAgentAttempts(space: Space, name: string, signal?: AbortSignal): Promise<void> {
   const send = async (): Promise<void> => {
     try {
-      await putByName(space.pin(), kind, name, settings);
+      await putByName(space.pin(), 'mailboxes', name, { maxAttempts: AGENT_ATTEMPTS });
     } catch (error) {
-      if (!(error instanceof ConflictError)) throw error;
+      if (error instanceof ConflictError) return;
+      if (!(error instanceof AuthError)) throw error;
+      // A conflict takes precedence, so the queue has no number.
+      space.session.warn(
+        `agent '${name}' has fewer than its ${AGENT_ATTEMPTS} attempts, because this API key may not configure queues. ` +
+          `Call \`runstate.setup({ queues: { '${name}': { attempts: ${AGENT_ATTEMPTS} } } })\` with a key that may.`,
+      );
     }
   };
-  await space.cached(['default', id, settings], send, signal);
+  await space.cached(['mailboxes', name, 'agent'], send, signal);
 }
 
 /** Returns the result of an earlier `declare` with these settings, if there was one. Sends no request. */

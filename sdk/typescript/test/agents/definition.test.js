@@ -57,6 +57,20 @@ describe('an agent', { concurrency: true }, () => {
     await assert.rejects(job.result(), { attempts: 2 });
   });
 
+  it('is served with a warning by a worker whose key may not configure', async (t) => {
+    const { rs, server } = await start(t);
+    const job = await rs.queue('leads').send('tides');
+    const { key } = await server.http('POST', '/keys', { permissions: ['work', 'read'] });
+    const worker = server.client({ apiKey: key });
+    const stop = new AbortController();
+    worker.agent('leads', String);
+    const serving = worker.serve({ signal: stop.signal, handleSignals: false });
+    assert.equal(await job.result(), 'tides');
+    stop.abort();
+    await serving;
+    assert.match(server.warnings.join(), /has fewer than its 10 attempts/);
+  });
+
   it('is named if the cluster cannot store its history', async (t) => {
     const { rs, serve } = await start(t, { featureLevel: 3 });
     rs.agent('leads', String);
@@ -78,6 +92,7 @@ it('a durable queue warns once if its ttl deletes the history that it keeps', as
     rs.agent(name, { keepHistory: '7d', ttl });
   }
   rs.agent('unkept', { ttl: 0 });
+  rs.agent('brief', { ttl: 0, keepHistory: '10m' });
   const named = server.warnings.map((each) => /queue '(\w+)': ttl deletes each job with its history/.exec(each)[1]);
   assert.deepEqual(named, ['none', 'short']);
 });
@@ -121,10 +136,11 @@ describe('a gather with a failed input', { concurrency: true }, () => {
     assert.equal(scene.warned('or define the queue with `runstate.agent`'), 1);
   });
 
-  test('fails its lead, whose retry runs only that input again', async (scene) => {
+  test('fails its lead at once, whose retry runs only that input again', async (scene) => {
     const handler = (topic) => (scene.effects.push(topic), scene.again ? topic : research(topic));
     const researchers = scene.rs.agent('researchers', handler, { attempts: 1 });
     assert.match(await scene.run(() => researchers.gather(TOPICS), { isAgent: true }), /1 of 3 inputs of agent/);
+    assert.equal((await scene.job.status()).attempt, 1);
     scene.again = true;
     await scene.server.advance(1);
     await scene.job.retry();

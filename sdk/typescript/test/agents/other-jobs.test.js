@@ -48,7 +48,8 @@ describe("a retry of an agent after a child's failure", { concurrency: true }, (
         return draft;
       };
       failing.add('buggy');
-      assert.match(await scene.run(lead, { ...AGENT, attempts: 1 }), /an outage/);
+      assert.match(await scene.run(lead, { ...AGENT, attempts: 2 }), /an outage/);
+      assert.equal(scene.warned('retry with --from-step'), Number(isFollowed));
       failing.clear();
       scene.again = true;
       await scene.server.advance(1);

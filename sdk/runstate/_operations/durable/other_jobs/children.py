@@ -174,6 +174,8 @@ class _ResultCall:
                 "it again, retry this job with --from-step."
             )
             raise self._call.interrupt(problem) from None
+        except RunstateError as error:  # the first run met none here, so the handler must not get it
+            raise self._call.interrupt(error) from None
 
     def _skip_endings_before(self, note: Record) -> None:
         with self._store.lock:

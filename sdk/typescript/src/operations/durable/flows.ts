@@ -10,6 +10,7 @@ import { describeError, redact } from '../../runtime/log.js';
 import { onAbort } from '../../runtime/signals.js';
 import { RetryLater } from '../consuming/delays.js';
 import { classify } from '../consuming/verdicts.js';
+import type { Task } from '../tasks.js';
 import { shorten } from './content.js';
 import { describe as describeCall, type Made } from './warnings/divergence.js';
 import { findUnread, forgetRestart, reportUnread, restartAfter } from './early-errors.js';
@@ -21,7 +22,7 @@ import { afterError } from './other-jobs/polling.js';
 import { Interrupted, Region, regions } from './regions.js';
 import { limitRestart, Restart } from './restarts.js';
 import { type Execution, type NotedCall, Phase, Routine } from './routines.js';
-import { type CallMatch, HANDLER, type HistoryRecord } from './rules.js';
+import { type CallMatch, HANDLER, type HistoryRecord, isStart } from './rules.js';
 import { keyFields, stepKey } from './step-keys.js';
 import type { JobMessage } from './store.js';
 
@@ -124,7 +125,8 @@ async function noteFailure(routine: Routine, error: unknown): Promise<void> {
   if (changed || store.hasAppended || !records.some(({ kind }) => kind === 'step')) return;
   const replayed = records.filter(({ number }) => number < (routine.replay.awaited?.number ?? Infinity));
   const isTypo = error instanceof ReferenceError;
-  if (isFailure && !isTypo && replayed.some(({ kind, failed }) => kind === 'model' || failed)) {
+  const hasFinalChild = store.isAgent && hasHandledFailedJob(records);
+  if (isFailure && !isTypo && (hasFinalChild || replayed.some(({ kind, failed }) => kind === 'model' || failed))) {
     job.space.session.warn(
       `job ${job.taskId} failed after it had only replayed its history. A response or an error that a step follows is ` +
         `final. If one is the cause, find it with \`runstate explain ${job.taskId} --content\`, and retry with ` +
@@ -138,6 +140,11 @@ async function noteFailure(routine: Routine, error: unknown): Promise<void> {
       `only replayed ${job.delivery.mailboxId}`,
     );
   }
+}
+
+function hasHandledFailedJob(records: readonly HistoryRecord[]): boolean {
+  const followed = records.slice(0, records.findLastIndex(isStart));
+  return followed.some(({ body }) => 'child' in body && (body.task as Task).state !== 'SUCCEEDED');
 }
 
 /** Warns of a step that may await an interrupted call forever. Ending it could repeat a step that is only slow. */

@@ -338,7 +338,8 @@ export class Routine {
   #throwIfModelHasFailed(): void {
     const { store } = this.execution;
     const failure = store.history.unhandledFailure(this.number);
-    if (failure === undefined) return;
+    // An open stream is a later call, although it has no record yet.
+    if (failure === undefined || this.responses.size > 0) return;
     const who = this.number === HANDLER ? 'its handler' : 'a step';
     const text = shorten(failureText(failure.body), LOGGED_CHARACTERS);
     const problem = `${who} returned although its last call of model '${failure.name ?? ''}' had failed (${text})`;

@@ -14,7 +14,7 @@ import { type CallTracker, abortsWork } from '../../operations/call-tracking.js'
 import { handlerError, RetryLater } from '../../operations/consuming/delays.js';
 import type { LeasedMessage } from '../../operations/consuming/deliveries.js';
 import { type JobSpan, traceAttempt } from '../../operations/consuming/tracing.js';
-import { classify } from '../../operations/consuming/verdicts.js';
+import { classify, followsFailedJob } from '../../operations/consuming/verdicts.js';
 import { listedErrors } from '../../operations/durable/exceptions.js';
 import { runHandler } from '../../operations/durable/flows.js';
 import { openHistory } from '../../operations/durable/identity.js';
@@ -43,6 +43,7 @@ export class Attempt {
   readonly #run: Run;
   readonly #address: Address;
   readonly #job: JobContext;
+  #store: Store | undefined;
   readonly #received: LeasedMessage;
   readonly #call: CallTracker;
   #bills: Bill[] = [];
@@ -80,6 +81,7 @@ export class Attempt {
     const backoffMs = (): number => retries.delayMs(message.attempt, false)!;
     const store =
       settings && new Store(this.#received, settings.version, settings.keepMs, { isAgent: settings.isAgent });
+    this.#store = store;
     const durable = store && new Execution(this.#job, store, { ...settings, isStopping, isListed, backoffMs });
     const check = durable && checkReplay ? resultCheck(this.#queue, this.#received, this.#run) : undefined;
     const timeout = retries.timeoutMs === Infinity ? undefined : new LinkedController();
@@ -186,7 +188,9 @@ export class Attempt {
     const wasLost = lease.isLost; // the lease has reported that itself
     // Charge first, because returning a job frees its reservation for other workers.
     if (timedOut) await Promise.all(this.#bills.map((bill) => bill.payUnknown()));
-    const retry = verdict === 'retry';
+    // Each further attempt of an agent would meet the same failure, for minutes at every level of a tree.
+    const isFutile = this.#store?.isAgent === true && followsFailedJob(error);
+    const retry = verdict === 'retry' && !isFutile;
     const ms = retry ? this.#queue.retries.delayMs(message.attempt, this.#address.hasRetryDelay) : undefined;
     const failing = this.#job.fail(error, { retry, ...(ms !== undefined && (await delayField(space, ms))) });
     if (timedOut) {

@@ -20,7 +20,7 @@ import { callingJob, duringAttempt } from '../../operations/job-context.js';
 import { retryWhileBusy } from '../../session/batch.js';
 import type { Space } from '../../session/space.js';
 import { currentRun, followsUse } from '../current-run.js';
-import { checkAttempts, declare, declareDefault, leaseSeconds } from '../declarations.js';
+import { checkAttempts, declare, declareAgentAttempts, leaseSeconds } from '../declarations.js';
 import { sendAsStep } from '../implicit-steps.js';
 import { type Address, Job, jobFields, type ResultOptions, type TaskFailedError } from '../jobs.js';
 import { type RequirementOptions, Requirements } from '../requirements.js';
@@ -34,7 +34,7 @@ import { schedule, type ScheduleOptions, unschedule } from './schedules.js';
 import { listWaiting, type WaitingJob, type WaitingOptions } from './waiting-jobs.js';
 
 const REPLAY_SECONDS = 30;
-const AGENT_ATTEMPTS = 10; // with the default backoff, they outlast an outage of minutes
+const KEPT_AFTER_TTL_MS = 15 * 60_000; // for which the cluster keeps a job whose TTL has passed
 const AGENT_CONCURRENCY = 10;
 const AGENT_PAUSE_AFTER = '10s';
 const SHARED_OPTIONS = [
@@ -227,7 +227,7 @@ export class QueueDefinition {
           'not recorded; remove once, since the queue already shares the result of an input',
       );
     }
-    if ((this.jobs.ttlMs ?? Infinity) < (this.durable?.keepMs ?? 0)) {
+    if ((this.jobs.ttlMs ?? Infinity) + KEPT_AFTER_TTL_MS < (this.durable?.keepMs ?? 0)) {
       run.space.session.warnOnce(
         `queue '${name}': ttl deletes each job with its history before keepHistory has passed. Omit ttl or make it at ` +
           'least as long, and give each request an input or a key of its own, such as its ID.',
@@ -260,15 +260,8 @@ export class QueueDefinition {
   }
 
   /** Declares an agent's default attempts. Only a worker does, because a producer cannot know the worker's options. */
-  async declareDefaults(space: Space, { mailboxId }: Address, signal: AbortSignal | undefined): Promise<void> {
-    if (!this.isAgent || this.#attempts !== undefined) return;
-    await declareDefault(
-      space,
-      'mailboxes',
-      { id: mailboxId, name: this.name },
-      { maxAttempts: AGENT_ATTEMPTS },
-      signal,
-    );
+  async declareDefaults(space: Space, signal: AbortSignal | undefined): Promise<void> {
+    if (this.isAgent && this.#attempts === undefined) await declareAgentAttempts(space, this.name, signal);
   }
 
   /** Calls `submit` with the address for the jobs that the caller sends now. */

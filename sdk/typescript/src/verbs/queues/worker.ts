@@ -119,7 +119,7 @@ function serveQueue(
         if (queue.durable?.keepMs) await run.space.requireLevel(5, `queue '${queue.name}' with keepHistory`, signal);
         await loadTracing();
         address = await queue.address(run, signal);
-        await queue.declareDefaults(run.space, address, signal);
+        await queue.declareDefaults(run.space, signal);
         worker.notePoll(address);
         const { scopeId, mailboxId } = address;
         settings.served?.set(worker, mailboxId);
