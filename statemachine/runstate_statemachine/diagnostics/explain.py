@@ -104,7 +104,7 @@ class Reason(Response, frozen=True):
     SLOT: the task's work limit is full.
     PAUSED: the task's queue is paused.
     DELAYED: the task is not ready yet.
-    POSTPONED: its worker postponed the task, which waits for a wake-up or the end of the delay.
+    POSTPONED: the task itself is paused, and waits for a wake-up or the end of the delay.
     PARTITION: the task's partition `name` is at its limit, or `ahead` of its tasks must start first.
     ENDED: the task has ended.
 
@@ -138,9 +138,9 @@ def message_reasons(view: View, message: Message) -> tuple[int, list[Reason]]:
         until = view.lease_text(message.due_ms)
         reason = Reason("DELAYED", f"it is delayed and becomes ready at {until}", until)
         if message.postponed and message.task:
-            text = f"its handler postponed it; it becomes ready at {until}, or earlier with `runstate wake`"
+            text = f"it is paused and becomes ready at {until}, or earlier with `runstate wake`"
             if (waits := WaitReader(view).waits_for(message)) is not UNSET:
-                text = f"its handler waits for {'a message' if waits.messages else 'other jobs'}"
+                text = f"it is paused and waits for {'a message' if waits.messages else 'other jobs'}"
             reason = Reason("POSTPONED", text, until)
         return 0, [reason, *_pause_reasons(queue)]
     if status.state == LEASED:
@@ -174,7 +174,7 @@ def _partition_reasons(view: View, queue: Queue, task: Message, ahead: int) -> I
         text += f"; the first is {first.task_id}"
         until = view.lease_text(first.due_ms) if first.state == DELAYED else UNSET
         if until is not UNSET:
-            text += f", which is {'postponed' if first.postponed else 'delayed'} until {until}"
+            text += f", which is {'paused' if first.postponed else 'delayed'} until {until}"
         yield Reason("PARTITION", text, until, ahead=ahead, name=name)
     if first.head:
         for shortage in queue_resources.shortages(view, *dispatch.bucket_requirements(queue, bucket_key(first))):

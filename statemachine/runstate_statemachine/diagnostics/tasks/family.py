@@ -56,7 +56,7 @@ class Family(Response, frozen=True, kw_only=True):
     """The relatives of a task, each as its newest generation.
 
     `ancestors` ends with the parent. `moreAncestors` is true if the first has a parent that is purged or too far up.
-    `counts` has the number of children in each state that occurs, with POSTPONED apart from PENDING.
+    `counts` has the number of children in each state that occurs, with POSTPONED (paused) apart from PENDING.
     `waiting` counts those that wait for a message.
     """
 
@@ -72,7 +72,7 @@ class Family(Response, frozen=True, kw_only=True):
 def get(view: View, request: GetFamily) -> Family:
     """Get the ancestors of a task, and up to 200 of the tasks that its generations have sent.
 
-    Failed and expired children come first, then postponed, running and pending ones, and then the others. A child whose
+    Failed and expired children come first, then paused, running and pending ones, and then the others. A child whose
     state changes between two pages can be on both or neither, unlike in `GET /tasks?parentId=`.
 
     A task that was sent below feature level 6, or was imported, is not listed as a child. It has ancestors only if it
