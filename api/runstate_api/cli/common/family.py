@@ -6,7 +6,7 @@ from datetime import datetime
 from runstate_api.cli.client.http import ApiResponseError
 from runstate_api.cli.client.space_reader import SpaceReader
 from runstate_api.cli.common.listing import SHOWN_NAMES_MAX, Row
-from runstate_api.cli.common.task_status import count_text, status_details
+from runstate_api.cli.common.task_status import count_text, state_text, status_details
 from runstate_api.cli.core.table import table, terminal_width
 from runstate_statemachine.schema.plurals import pluralize
 
@@ -52,7 +52,9 @@ def _awaited_lines(waits: Row) -> Iterator[str]:
 
 def _children_lines(family: Row, task: Row, now: datetime) -> Iterator[str]:
     total = sum(family["counts"].values())
-    counts = ", ".join(f"{count} {state.lower()}" for state, count in family["counts"].items())
+    counts = ", ".join(
+        f"{count} {'paused' if state == 'POSTPONED' else state.lower()}" for state, count in family["counts"].items()
+    )
     yield f"It has sent {pluralize(total, 'job')}: {counts}"
     rows = [_cells(child["task"], child["children"], now) for child in family["children"]]
     yield table(("ID", "STATE", "LABEL", "CHILDREN", "DETAILS"), rows, width=terminal_width(), cut=("LABEL", "DETAILS"))
@@ -64,5 +66,4 @@ def _children_lines(family: Row, task: Row, now: datetime) -> Iterator[str]:
 
 
 def _cells(task: Row, children: int, now: datetime) -> tuple[object, ...]:
-    state = "POSTPONED" if task.get("postponed") else task["state"]
-    return task["id"], state, task["label"], children or None, status_details(task, now)
+    return task["id"], state_text(task), task["label"], children or None, status_details(task, now)

@@ -123,7 +123,7 @@ def _attempt_cells(attempt: Row, history: Row | None, now: datetime) -> tuple[ob
         length = f"for {'' if history is None else 'up to '}{format_duration(attempt['delayMs'] / 1000)}"
         if history is not None and attempt["delayMs"] and was_waiting(history, attempt["endedAt"]):
             length = "until a message"
-        number, outcome = None, f"postponed{times} {length}; no attempt used"
+        number, outcome = None, f"paused{times} {length}; no attempt used"
     return number, attempt["holder"], f"{age(attempt['startedAt'], now)} ago", took, outcome
 
 

@@ -10,8 +10,13 @@ WAITS_SHOWN = 3
 
 
 def is_paused(task: Row) -> bool:
-    """Return whether a task's delay stands for its waits, and is no backoff. An imported one has had no attempt."""
-    return "waitsFor" in task and "delayedUntil" in task and bool(task.get("postponed") or not task["attempt"])
+    """Return whether a task has freed its worker to wait. An import drops `postponed`, but leaves no attempt used."""
+    return bool(task.get("postponed")) or ("waitsFor" in task and "delayedUntil" in task and not task["attempt"])
+
+
+def state_text(task: Row) -> str:
+    """Return a task's state for people. The API counts a paused task as PENDING."""
+    return "PAUSED" if is_paused(task) else str(task["state"])
 
 
 def topics_text(wait: Row) -> str:
@@ -35,12 +40,12 @@ def status_details(task: Row, now: datetime) -> str:
     details = [_waits_text(task["waitsFor"], now)] if "waitsFor" in task else []
     if "partition" in task:
         details.append(f"partition {task['partition']!r}")
-    if is_paused(task):
+    if is_paused(task) and "waitsFor" in task:
         return "; ".join(details)
     if "leaseExpiresAt" in task:
         details.append(f"lease expires {relative(task['leaseExpiresAt'], now)}")
-    elif task.get("postponed"):
-        details.append(f"postponed, wakes {relative(task['delayedUntil'], now)}")
+    elif is_paused(task):
+        details.append(f"wakes {relative(task['delayedUntil'], now)}")
     else:
         if "delayedUntil" in task:
             details.append(f"ready {relative(task['delayedUntil'], now)}")

@@ -28,9 +28,9 @@ def register(commands: "Commands") -> None:
     )
     wake = commands.add_parser(
         "wake",
-        help="end a job's delay",
-        description="End a job's delay, whether it was postponed with RetryLater, is waiting to be retried or was "
-        "sent with a delay. If the job is running, skip the delay with which that attempt ends. Requires feature "
+        help="end a job's pause or delay",
+        description="Make a job ready at once, whether it is paused, is waiting to be retried or was sent with a "
+        "delay. If the job is running, skip the delay with which that attempt ends. Requires feature "
         "level 3.",
     )
     for parser, run in ((cancel, _cancel), (wake, _wake)):

@@ -70,9 +70,9 @@ def explain_one(
             response["latestRetry"] = latest
             summary = _summary(space.get(f"/ops/explain/{latest['id']}"), now)
             lines += ["", f"Its latest retry, {latest['id']} (generation {latest['generation']}):", summary]
-        if is_paused(current):  # later lines name its waits
+        if is_paused(current) and "waitsFor" in current:  # later lines name its waits
             awaited = "a message" if current["waitsFor"]["messages"] else "other jobs"
-            lines[0 if latest is None else -1] = f"{_subject(response)} is waiting for {awaited}"
+            lines[0 if latest is None else -1] = f"{_subject(response)} is paused and waits for {awaited}"
         if (family := fetch_family(space, current)) is not None:
             response["family"] = family
             lines += family_lines(family, current, now)
@@ -121,7 +121,8 @@ def _summary(response: Row, now: datetime) -> str:
     if code == "OWNED":
         return f"{what} is running: {why}"
     if code == "POSTPONED":
-        return f"{what} is waiting: {why}"
+        ready = relative(response["reasons"][0]["until"], now)
+        return f"{what} is paused and becomes ready {ready}, or earlier with `runstate wake`"
     if code == "ENDED":
         return f"{what} has ended: {why}"
     within = "partition" if any(reason["code"] == "PARTITION" for reason in response["reasons"]) else "queue"
@@ -204,7 +205,7 @@ def explain_queue(space: SpaceReader, queue_id: str) -> tuple[Row, list[str]]:
     if "oldestReadyAt" in queue:
         lines.append(f"The oldest message has been ready for {age(queue['oldestReadyAt'], now)}")
     if queue["delayed"]:
-        lines.append(f"Delayed messages: {queue['delayed']}")
+        lines.append(f"Delayed messages, including paused jobs: {queue['delayed']}")
     if "waiting" in queue:
         lines.append(f"Jobs that await a message: {count_text(queue['waiting'])}; see `runstate jobs --waiting`")
     if queue.get("failed"):

@@ -11,7 +11,7 @@ from runstate_api.cli.client.space_reader import SpaceReader
 from runstate_api.cli.common.listing import Row, add_list_options, add_run_option, find_queue, show
 from runstate_api.cli.common.run_lookup import find_run
 from runstate_api.cli.common.task_lookup import UNFINISHED, find_task
-from runstate_api.cli.common.task_status import status_details, topics_text
+from runstate_api.cli.common.task_status import state_text, status_details, topics_text
 from runstate_api.cli.core.durations import age, relative
 
 if TYPE_CHECKING:
@@ -35,7 +35,7 @@ def register(commands: "Commands") -> None:
         type=str.upper,
         choices=STATES,
         default=STATES[0],
-        help="show only jobs in this state (default: %(default)s)",
+        help="show only jobs in this state; PENDING includes paused jobs (default: %(default)s)",
     )
     jobs.add_argument("--queue", metavar="QUEUE", help="show only jobs in this queue (name or ID)")
     add_run_option(jobs, "show only jobs in this run")
@@ -69,7 +69,7 @@ def _run(arguments: argparse.Namespace) -> int:
     cells = (
         (
             task["id"],
-            task["state"],
+            state_text(task),
             names.get(task["mailboxId"]),
             task.get("label") or task["taskKey"],
             age(task["createdAt"], space.now),

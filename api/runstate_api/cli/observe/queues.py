@@ -24,8 +24,9 @@ def register(commands: "Commands") -> None:
         "queues",
         help="list queues with their backlog and what blocks them",
         description="List queues with their backlog and what blocks them. OLDEST is how long the oldest ready message "
-        "has waited. LONGEST is the age of the longest running attempt, and TYPICAL is the usual duration of an "
-        "attempt. FAILED is the number of jobs that `runstate failed` lists, and DEAD is the number of dead letters.",
+        "has waited. DELAYED includes paused jobs. LONGEST is the age of the longest running attempt, and TYPICAL is "
+        "the usual duration of an attempt. FAILED is the number of jobs that `runstate failed` lists, and DEAD is the "
+        "number of dead letters.",
     )
     queues.add_argument(
         "queue",
@@ -81,7 +82,7 @@ def queue_cells(queue: Row, now: datetime) -> tuple[object, ...]:
 def blocked_by(queue: Row, now: datetime) -> str:
     """Describe why a queue's ready messages are not being delivered, or return "" if nothing blocks them."""
     if queue.get("paused"):
-        return "paused"
+        return "the queue is paused"
     reasons = [
         f"{need['count']} waiting: {with_relative_times(shortage['message'], now)}"
         for need in queue["needs"]

@@ -65,7 +65,8 @@ def _rows(space: SpaceReader, type_: str | None) -> Iterator[Row]:
 def _cells(row: Row, now: datetime) -> tuple[object, ...]:
     match row["type"]:
         case "queue":
-            counts = ", ".join(f"{row[state]} {state}" for state in ("ready", "delayed") if row[state])
+            words = {"ready": "ready", "delayed": "delayed or paused"}
+            counts = ", ".join(f"{row[state]} {word}" for state, word in words.items() if row[state])
             oldest = age(row["oldestReadyAt"], now) if "oldestReadyAt" in row else None
             return f"queue {row['name']}", None, counts, oldest, blocked_by(row, now) or None, row["mailboxId"]
         case "barrier":

@@ -99,7 +99,7 @@ def test_a_delay_of_a_year_is_a_wait_only_if_one_is_open(space, job, has_wait):
     job.append("wait" if has_wait else "step", name="approval")
     job.settle("postpone", delayMs=365 * 86_400_000 - 40)
     out = space.run("tasks").out + space.run("explain", job.id).out
-    for text in ("waiting for a message on 'approval'", "is waiting for a message", "postponed until a message"):
+    for text in ("waiting for a message on 'approval'", "paused and waits for a message", "paused until a message"):
         assert (text in out) == has_wait
     assert (re.search(r" 36\dd", out) is None) == has_wait
     assert ("'approval'" in space.run("jobs", "--waiting").out) == has_wait
@@ -122,9 +122,9 @@ def test_explain_leads_from_a_parent_to_its_children_and_back(space, job):
     failed.fail()
     job.settle("postpone", delayMs=86_400_000, waits=[{"taskId": waiting.id}])
     out = space.run("explain", job.id).out
-    assert out.startswith("The job 'ticket-17' is waiting for other jobs")
+    assert out.startswith("The job 'ticket-17' is paused and waits for other jobs")
     assert f"It waits for the job 'acme' ({waiting.id})" in out
-    assert re.search(rf"2 jobs: 1 failed, 1 postponed\n.*\n{failed.id}.*\n{waiting.id}.*'sign-off", out)
+    assert re.search(rf"2 jobs: 1 failed, 1 paused\n.*\n{failed.id}.*\n{waiting.id} +PAUSED .*'sign-off", out)
     assert "\x1b" not in out
     assert f"Sent by: 'ticket-17' ({job.id})" in space.run("explain", waiting.id).out
     command = re.search("`runstate (jobs --parent .*)`", out)[1]

@@ -21,7 +21,29 @@ def test_an_ambiguous_or_unknown_name_cancels_nothing(space):
     assert [task["state"] for task in space.do("GET", "/tasks")["tasks"]] == ["PENDING"] * 2
 
 
-def test_wakes_a_postponed_task_whose_deliveries_use_no_attempt(space):
+def test_only_a_job_that_has_freed_its_worker_is_shown_as_paused(space):
+    run, queue = space.scope(), space.queue(retryDelaySeconds=3600)
+
+    def settle_new(key, how, **body):
+        task = space.submit(run, queue, key)
+        work = space.admit(run, queue, "ann")
+        space.do("POST", f"/messages/{work['messageId']}/{how}", {"token": work["token"], **body})
+        return task
+
+    paused = settle_new("polls", "postpone", delayMs=9_000_000)
+    others = [
+        settle_new("backs-off", "nack", retry=True),
+        space.submit(run, queue, "later", delaySeconds=9_000),
+        space.submit(run, queue, "ready"),
+    ]
+    space.run("pause", queue)
+    states = dict(line.split()[:2] for line in space.run("jobs").out.splitlines()[1:])
+    assert states == {paused: "PAUSED"} | dict.fromkeys(others, "PENDING")
+    assert {task["state"] for task in json.loads(space.run("jobs", "--json").out)} == {"PENDING"}
+    assert all("has not started" in space.run("explain", task).out for task in others)
+
+
+def test_wakes_a_paused_task_whose_deliveries_use_no_attempt(space):
     run, queue = space.scope(), space.queue()
     task = space.submit(run, queue, partition="acme", perPartition=1)
 
@@ -32,11 +54,11 @@ def test_wakes_a_postponed_task_whose_deliveries_use_no_attempt(space):
     assert "is running; if this attempt ends with a delay" in space.run("wake", task).out
     postpone(work)
     postpone(space.admit(run, queue, "bob"))
-    assert "partition 'acme'; postponed, wakes in 2h" in space.run("tasks").out
+    assert "partition 'acme'; wakes in 2h" in space.run("tasks").out
     explained = space.run("explain", task).out
-    assert "is waiting: " in explained
+    assert "is paused and becomes ready in 2h" in explained
     assert "It is in partition 'acme', which runs at most 1 at a time" in explained
-    assert explained.endswith("postponed 2 times, last for 2h; no attempt used\n")
+    assert explained.endswith("paused 2 times, last for 2h; no attempt used\n")
     assert space.run("wake", task).out.endswith("starts in its turn\n")
     space.fail_next(run, queue, "cy")
     assert [line.split()[:2] for line in space.run("explain", task).out.splitlines()[-2:]] == [

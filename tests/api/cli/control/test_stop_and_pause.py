@@ -45,7 +45,7 @@ def test_a_paused_queue_is_shown_and_delivers_after_resume(space):
     run, queue = space.scope(), space.queue("crawl")
     task = space.submit(run, queue)
     assert space.run("pause", "crawl").out.startswith("queue 'crawl' is paused")
-    assert space.run("queues").out.splitlines()[1].endswith("  paused")
+    assert space.run("queues").out.splitlines()[1].endswith("  the queue is paused")
     assert not space.admit(run, queue)
     assert json.loads(space.run("resume", queue, "--json").out)["paused"] is False
     assert space.admit(run, queue)["taskId"] == task

@@ -39,7 +39,7 @@ def test_queued_tasks_count_as_waiting(space: Space) -> None:
     for key, delay in (("a", 0), ("b", 0), ("c", 600)):
         space.submit(run, queue, key, delaySeconds=delay)
     (line,) = space.run("waits").out.splitlines()[1:]
-    assert line.split()[:7] == ["queue", "crawl", "-", "2", "ready,", "1", "delayed"]
+    assert line.split()[:9] == ["queue", "crawl", "-", "2", "ready,", "1", "delayed", "or", "paused"]
     assert [row["mailboxId"] for row in json.loads(space.run("waits", "--type", "queue", "--json").out)] == [queue]
 
 
