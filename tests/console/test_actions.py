@@ -178,7 +178,7 @@ def test_a_queue_is_paused_and_resumed(console: Screen, swarm: Swarm) -> None:
     row = console.main.locator(f"[data-key={mailbox}]")
     row.get_by_role("button", name="Pause…").click()
     console.button("Pause queue").click()
-    expect(row).to_contain_text("paused")
+    expect(row).to_contain_text("queue paused")
     assert swarm.do("GET", f"/ops/queues/{mailbox}")["paused"]
     row.get_by_role("link").click()
     expect(console.heading).to_have_text("thumbnails paused")

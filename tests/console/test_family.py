@@ -49,9 +49,7 @@ def test_a_child_opens_to_its_own_children_and_leads_back_up(lead, console):
     expect(console.main.locator(".banner")).to_have_text("Waits for other jobs: europe.")
     expect(console.main.locator(".child a")).to_have_text(["america", "europe", "asia"])
     console.button("1 child").first.click()
-    expect(console.main.locator(".counts")).to_have_text(
-        ["1 failed, 2 running.", "1 postponed. 1 waiting for a message."]
-    )
+    expect(console.main.locator(".counts")).to_have_text(["1 failed, 2 running.", "1 paused. 1 waiting for a message."])
     expect(console.main.locator(".nested")).to_contain_text(f"waits for a message on {HOSTILE}")
     assert loaded == {lead.id, europe.id}
     console.page.set_viewport_size(PHONE)

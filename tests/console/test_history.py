@@ -265,9 +265,9 @@ def test_a_delay_of_a_year_is_a_wait_only_if_one_is_open(console, job, has_wait)
     job.append("wait" if has_wait else "step", name="approval")
     job.settle("postpone", delayMs=365 * 86_400_000 - 40)
     console.open("tasks", job.id)
-    expect(console.main.locator(".banner").last).to_contain_text("without a deadline" if has_wait else "postponed it")
-    found = re.findall("postponed it until|Wakes|Postponed for|until a message", console.main.inner_text())
-    assert found == (["until a message"] if has_wait else ["postponed it until", "Postponed for", "Wakes"])
+    expect(console.main.locator(".banner").last).to_contain_text("without a deadline" if has_wait else "paused it")
+    found = re.findall("paused it until|Wakes|Paused for|until a message", console.main.inner_text())
+    assert found == (["until a message"] if has_wait else ["paused it until", "Paused for", "Wakes"])
     console.open("queues", job.do("GET", f"/tasks/{job.id}")["mailboxId"])
     expect(console.main).to_contain_text(re.compile("a message on approval" if has_wait else r"until \d+/\d+"))
 
@@ -307,7 +307,7 @@ def test_attempts_and_totals_are_those_of_the_cli(console, job, capsys):
     console.open("tasks", job.id)
     entries = console.main.locator(".history .entry")
     expect(entries.locator("b.id")).to_have_text([holder for holder, _ in reversed(attempts)])
-    expect(entries).to_contain_text(["succeeded", "Postponed 2 times", "TimeoutError: no answer"])
+    expect(entries).to_contain_text(["succeeded", "Paused 2 times", "TimeoutError: no answer"])
     note = (
         "{modelCalls} model calls, {steps} step and {restarts} restarts. 3 600 input and {outputTokens} output tokens. "
         "Cost: {cost} USD, including {estimatedCost} estimated (~) and {discardedCost} for discarded calls."

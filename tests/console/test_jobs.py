@@ -1,4 +1,4 @@
-"""Partitions, schedules, postponed and cancelled jobs, named groups and application events."""
+"""Partitions, schedules, paused and cancelled jobs, named groups and application events."""
 
 from collections.abc import Iterator
 
@@ -57,21 +57,22 @@ def test_a_queue_shows_its_partitions_and_schedules(console: Screen, server: Ser
     expect(console.main).to_contain_text("timer.delayed crowded the backlog is full")
 
 
-def test_a_postponed_job_is_woken_cancelled_and_retried(console: Screen, swarm: Swarm) -> None:
+def test_a_paused_job_is_woken_cancelled_and_retried(console: Screen, swarm: Swarm) -> None:
     task = swarm.submit("approval", "reports", "service", partition="acme")
     for delay_ms in (0, 3 * DAY_MS):
         swarm.settle(swarm.admit("worker-1", "reports", "service"), "postpone", delayMs=delay_ms)
     console.open("runs", swarm.runs["service"])
     expect(console.main.locator(".lane .postponed")).to_have_count(2)
     console.open("tasks", task)
-    expect(console.heading).to_have_text("Job approval postponed")
+    expect(console.heading).to_have_text("Job approval paused")
     expect(console.main.locator(".facts")).to_contain_text("Partitionacme")
     console.button("Wake…").click()
     console.dialog_button("Wake job").click()
     console.expect_toast("Job approval is ready.")
+    console.heading.hover()  # a list under the pointer would keep its order
     swarm.admit("worker-2", "reports", "service")
     expect(console.main.locator(".entry")).to_contain_text(
-        ["Attempt 1worker-2 running", "then wokenPostponed 2 times, last for 3 days. This used no attempt."]
+        ["Attempt 1worker-2 running", "then wokenPaused 2 times, last for 3 days. This used no attempt."]
     )
     console.button("Cancel job…").click()
     console.dialog_button("Cancel job").click()

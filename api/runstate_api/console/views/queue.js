@@ -92,7 +92,7 @@ function show({ queue, causes, all, failures, waiting, tasks, schedules }, _, qu
     queue.mode === 'INBOX' ? 'Strict FIFO' : queue.partitionCount ? 'Partitions take turns' : 'Oldest first';
   const why = blockedReason(queue);
   const sub = h`${num(queue.ready)} ready, ${num(queue.leased)} in flight${queue.delayed > 0 && `, ${
-    num(queue.delayed)} delayed`}.${
+    num(queue.delayed)} delayed or paused`}.${
     queue.oldestReadyAt && h` Oldest ready message: ${ago(queue.oldestReadyAt)}.`
   } ${order}, up to ${pluralize(queue.maxAttempts, 'attempt')}.`;
   const needs = (queue.needs ?? []).map(
@@ -104,7 +104,7 @@ function show({ queue, causes, all, failures, waiting, tasks, schedules }, _, qu
   const trend = depthHistory(queue.mailboxId);
   return h`${crumbs(link(to('queues'), 'Queues'))}
 ${head(h`${queue.name} ${queue.paused && state('PAUSED')}`, sub, pauseButton(queue))}
-${queue.paused && banner(h`<b>Paused:</b> the queue accepts jobs, but delivers none until it is resumed.`)}
+${queue.paused && banner(h`<b>Queue paused:</b> it accepts jobs, but delivers none until it is resumed.`)}
 ${why && banner(h`<b>Delivery stalled:</b> ${why}.`)}
 ${failedJobs(failures)}
 ${waitingJobs(waiting)}

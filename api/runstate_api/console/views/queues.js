@@ -48,7 +48,7 @@ const row = (queue) => {
     [
       h`${link(to('queues', queue.mailboxId), queue.name, 'key')}${
         queue.mode === 'INBOX' && h`<small>inbox (strict FIFO)</small>`}`,
-      queue.paused ? state('PAUSED') : why ? state('STUCK', why) : mut('–'),
+      queue.paused ? state('PAUSED', 'queue paused') : why ? state('STUCK', why) : mut('–'),
       spark(depthHistory(queue.mailboxId), 'Ready'),
       num(queue.ready),
       num(queue.leased),

@@ -12,7 +12,7 @@ import { ancestorPath, childrenSection, loadFamily } from '../components/jobs/fa
 import { historySection } from '../components/jobs/history.js';
 import { loadOpenRows } from '../components/jobs/step_content.js';
 import { taskButtons } from '../components/jobs/task_actions.js';
-import { isPaused, waitBanners } from '../components/jobs/waits.js';
+import { isPaused, taskState, waitBanners } from '../components/jobs/waits.js';
 import {
   banner, button, crumbs, detailList, emptyState, head, historyList, icon, id, link, mut, section, state, to,
 } from '../components/common/widgets.js';
@@ -81,7 +81,7 @@ function postpone(found, to, delayMs, history) {
   const count = found.at(-1)?.state === 'POSTPONED' ? found.pop().count + 1 : 1;
   const isWait = history && delayMs > 0 && wasWaiting(history, to);
   const length = isWait ? 'until a message' : `for ${history ? 'up to ' : ''}${span(delayMs)}`;
-  const why = `Postponed ${count > 1 ? `${count} times, last ` : ''}${length}. This used no attempt.`;
+  const why = `Paused ${count > 1 ? `${count} times, last ` : ''}${length}. This used no attempt.`;
   found.push({ key: `before-${number}`, who, from, to, state: 'POSTPONED', why, count });
 }
 
@@ -103,7 +103,7 @@ function attempts(events, work, alert, history) {
     } else if (payload.undelivered) {
       found.pop(); // the worker never got it, so it used no attempt
     } else if (verb === 'woken' && found.at(-1)?.state === 'POSTPONED') {
-      found.at(-1).word = 'postponed, then woken';
+      found.at(-1).word = 'paused, then woken';
     } else if (ENDS[verb] && found.length && !found.at(-1).to) {
       const [state, word, why] = ENDS[verb];
       Object.assign(found.at(-1), { to: createdAt, state, word, why: why(payload) });
@@ -147,10 +147,10 @@ function statusBanner({ work, why, alert, queue }, onlyWaits) {
   const shown = why?.reasons.filter(({ code }) => !(onlyWaits && ['POSTPONED', 'DELAYED'].includes(code)));
   const reasons = shown?.map(({ code, message, until }) =>
     code === 'POSTPONED'
-      ? h`Its handler postponed it until ${time(until)}, or until it is woken. `
+      ? h`Its handler paused it until ${time(until)}, or until it is woken. `
       : h`${capitalize(message)}. `);
   if (onlyWaits && !reasons?.length) return null; // each wait has its own banner
-  const title = work.postponed ? 'Waiting' : 'Not started';
+  const title = isPaused(work) ? 'Job paused' : 'Not started';
   return banner(
     h`<b>${title}:</b> ${reasons?.length ? reasons : 'Ready for the next worker that polls the queue.'}`,
     'wait',
@@ -189,7 +189,7 @@ const latestEvent = ({ type, data, createdAt }) =>
 
 function show(data, _, query) {
   const { kind, work, events, message, alert, queue, history, contents, family } = data;
-  const onlyWaits = isPaused(work);
+  const onlyWaits = isPaused(work) && Boolean(work.waitsFor);
   const open = OPEN.includes(work.state);
   const key = work.taskKey ?? work.workKey;
   const sub = work.holder
@@ -201,7 +201,7 @@ function show(data, _, query) {
   return h`${crumbs(...[...ancestors(work.scopeId), { id: work.scopeId }].map((run) => link(to('runs', run.id),
     runName(run.id))))}
 ${head(h`<span class="kind">${kind === 'task' ? 'Job' : 'Message'}</span> ${taskName(work)} ${
-  state(alert ? 'STUCK' : work.postponed ? 'POSTPONED' : work.state)}`,
+  alert ? state('STUCK') : taskState(work)}`,
   h`${sub}${family && ancestorPath(family)}`, actions(data))}
 ${open && statusBanner(data, onlyWaits)}
 ${waitBanners(work)}

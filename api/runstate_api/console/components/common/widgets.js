@@ -11,7 +11,9 @@ const STATES = {
   CANCELLED: 'off', EXPIRED: 'off', REVOKED: 'off bad',
   STUCK: 'warn warn', LATE: 'warn warn', PAUSED: 'pause warn', DECIDED: 'mark', FIRED: 'mark',
 };
-export const state = (name, word = name.toLowerCase()) => {
+/** The word for a state. The API calls a paused job POSTPONED, and its PAUSED is the state of a queue. */
+export const stateWord = (name) => (name === 'POSTPONED' ? 'paused' : name.toLowerCase());
+export const state = (name, word = stateWord(name)) => {
   const [shape, colour] = (STATES[name] ?? 'wait').split(' ');
   return h`<span class="st ${colour}">${icon(shape)}${word}</span>`;
 };

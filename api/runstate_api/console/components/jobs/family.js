@@ -3,10 +3,10 @@ import { at, find } from '../../lib/api.js';
 import { num, pluralize, shorten } from '../../lib/format.js';
 import { h } from '../../lib/html.js';
 import { taskName } from '../../lib/names.js';
-import { button, link, mut, section, state, to } from '../common/widgets.js';
+import { button, link, mut, section, stateWord, to } from '../common/widgets.js';
 import { canRetry } from './task_actions.js';
 import { retryButton } from './failed_jobs.js';
-import { answerButton, messageWaits, waitingCount, waitSummary } from './waits.js';
+import { answerButton, messageWaits, taskState, waitingCount, waitSummary } from './waits.js';
 
 const PAGE = 30;
 const NESTED_PAGE = 10; // the child's own page has the others
@@ -47,12 +47,12 @@ function item(child, query) {
   const action = messageWaits(task).length ? answerButton(task) : canRetry(task) && retryButton(task.id);
   const rest = family?.nextCursor && h`<p class="note">${link(to('tasks', task.id), `Show all ${num(children)}`)}</p>`;
   return h`<li data-key="${task.id}"><div class="child"><div>${link(to('tasks', task.id), taskName(task), 'key')} ${
-    children > 0 && toggle(child, query)}</div>${state(task.postponed ? 'POSTPONED' : task.state)}${mut(detail)}${
+    children > 0 && toggle(child, query)}</div>${taskState(task)}${mut(detail)}${
     action}</div>${family && h`<div class="nested">${tree(family, query)}${rest}</div>`}</li>`;
 }
 
 function tree({ counts, waiting, children }, query) {
-  const states = Object.entries(counts).map(([name, count]) => `${num(count)} ${name.toLowerCase()}`);
+  const states = Object.entries(counts).map(([name, count]) => `${num(count)} ${stateWord(name)}`);
   return h`<p class="counts">${states.join(', ')}.${
     waiting.count > 0 && ` ${waitingCount(waiting)} waiting for a message.`}</p><ul>${
     children.map((child) => item(child, query))}</ul>`;

@@ -52,7 +52,7 @@ async function wakeTask(taskId) {
     title: `Wake job ${taskName(task)}?`,
     what: [
       task.delayedUntil ? h`It becomes ready now instead of in ${left(task.delayedUntil)}.` : 'Its delay is over.',
-      task.postponed && 'Its handler runs again from the start, and can postpone it again.',
+      task.postponed && 'Its handler runs again from the start, and can pause it again.',
     ],
     verb: 'Wake job',
     keep: 'Keep waiting',

@@ -5,8 +5,8 @@ import { h } from '../../lib/html.js';
 import { loadQueues, loadRuns, nearestRunName, queueName, taskName } from '../../lib/names.js';
 import { scan } from '../../lib/scan.js';
 import { choiceFilter, filters, orRejected, scanned } from '../common/lists.js';
-import { id, link, state, table, to } from '../common/widgets.js';
-import { waitSummary } from './waits.js';
+import { id, link, table, to } from '../common/widgets.js';
+import { taskState, waitSummary } from './waits.js';
 
 const PAGE = 25;
 const PARTITION_LENGTH = 60; // characters; the task page shows the whole name
@@ -31,7 +31,7 @@ function row(task, { scopeId }) {
       h`${link(to('tasks', task.id), taskName(task), 'key')}${
         elsewhere && h`<small>in ${link(to('runs', task.scopeId), run)}</small>`}${
         task.partition && h`<small>partition ${shorten(task.partition, PARTITION_LENGTH)}</small>`}`,
-      h`${state(task.postponed ? 'POSTPONED' : task.state)}${task.retriedAs && h`<small>retried</small>`}${
+      h`${taskState(task)}${task.retriedAs && h`<small>retried</small>`}${
         waits && h`<small class="waits">${waits}</small>`}`,
       task.attempt || '–',
       worker ? id(worker) : '–',

@@ -4,14 +4,16 @@ import { time } from '../../lib/clock.js';
 import { num, pluralize } from '../../lib/format.js';
 import { h } from '../../lib/html.js';
 import { taskName } from '../../lib/names.js';
-import { banner, button, id, link, to } from '../common/widgets.js';
+import { banner, button, id, link, state, to } from '../common/widgets.js';
 
 const NAMED_MAX = 5; // waits and jobs
 
 export const messageWaits = (task) => task.waitsFor?.messages ?? [];
 
-/** Whether a task's delay stands for its waits, and is no backoff. An imported task has had no attempt. */
-export const isPaused = (task) => Boolean(task.waitsFor && task.delayedUntil && (task.postponed || !task.attempt));
+/** Whether a task has freed its worker to wait. An import drops `postponed`, but leaves no attempt used. */
+export const isPaused = (task) => Boolean(task.postponed || (task.waitsFor && task.delayedUntil && !task.attempt));
+
+export const taskState = (task) => state(isPaused(task) ? 'POSTPONED' : task.state);
 
 /** A count of waiting tasks, which may have stopped early. */
 export const waitingCount = ({ count, partial }) => `${num(count)}${partial ? '+' : ''}`;

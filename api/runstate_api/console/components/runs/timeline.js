@@ -20,7 +20,7 @@ const ENDS = {
   held: 'active',
   lost: 'lease expired or revoked',
   aborted: 'failed or cancelled',
-  postponed: 'postponed',
+  postponed: 'paused',
   stuck: 'possibly stuck',
 };
 const STEPS_S = [1, 5, 10, 30, 60, 120, 300, 600, 1800, 3600, 7200, 21600, 86400];
