@@ -121,7 +121,7 @@ class LeasedMessage:
             try:
                 await self.space.require_feature_level(3, "RetryLater")
             except RunstateError as unsupported:
-                report(f"failed to postpone {self.lease.label}, so it uses an attempt: {unsupported}")
+                report(f"failed to pause {self.lease.label}, so it uses an attempt: {unsupported}")
                 error = unsupported.with_traceback(error.__traceback__)
         if isinstance(error, RetryLater):
             returning = self._return("postpone", delayMs=math.ceil(error.seconds * 1000), waits=waits)

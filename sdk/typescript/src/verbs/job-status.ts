@@ -25,7 +25,7 @@ export interface WaitsFor {
 /** The state of a job's latest generation. */
 export interface JobStatus {
   id: string;
-  /** A job is `delayed` by the `delay` of `send`, by its backoff or by `RetryLater`. */
+  /** `delayed` covers a paused job, a backoff and the `delay` of `send`. A `waiting` job is ready for a worker. */
   state: 'waiting' | 'delayed' | 'running' | 'succeeded' | 'failed' | 'cancelled' | 'expired';
   /** The number of attempts that it has used, including a running one. */
   attempt: number;

@@ -1,10 +1,10 @@
-/** The error with which a handler postpones its job. */
+/** The error with which a handler pauses its job. */
 
 import { delayMs, type Duration } from '../../durations.js';
 import type { Space } from '../../session/space.js';
 
 /**
- * Throw this in a handler to return its job to the queue for a while, without using an attempt. Needs feature level 3.
+ * Throw this in a handler to pause its job for a while, without using an attempt. Needs feature level 3.
  *
  * The handler runs again from its start after the delay, or after `job.wake()`.
  */
@@ -15,7 +15,7 @@ export class RetryLater extends Error {
   /** @param delay How long to wait, up to 365 days. */
   constructor(delay: Duration) {
     const ms = Math.ceil(delayMs(delay, 'RetryLater'));
-    super(`retry in ${ms / 1000} s; only a queue handler can be postponed this way`);
+    super(`retry in ${ms / 1000} s; only a queue handler can pause its job this way`);
     this.delayMs = ms;
   }
 }
