@@ -232,7 +232,7 @@ class MailboxRef(_Mailbox):
 
         The client renews each lease while its handler runs, and completes the delivery when the handler returns. The
         return value is ignored: to record a result, call `delivery.complete` in the handler. If the handler raises, the
-        delivery is retried, or postponed by `RetryLater`. If the lease is lost, an async handler is cancelled.
+        delivery is retried, or paused by `RetryLater`. If the lease is lost, an async handler is cancelled.
 
         Args:
             handler: An async function, or a synchronous function, which runs in a thread.

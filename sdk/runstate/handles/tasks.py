@@ -68,7 +68,7 @@ class TaskStatus(_TaskFields, total=False):
         retriedAs, retryOf: The IDs of the next and the previous generation.
         input, traceback: The input of a failed or cancelled task, and the worker's traceback of the last error.
         partition, perPartition: The task's partition, and how many tasks of it may run at once.
-        postponed: Present while the delay comes from `RetryLater`.
+        postponed: Present while the task is paused.
         lastEvent: The latest event that its handler has emitted, with `eventId`, `type`, `createdAt` and `data`.
         parentId: The first generation of the task whose handler sent this one.
         waitsFor: The `messages`, `tasks` and `groups` that it waits for.

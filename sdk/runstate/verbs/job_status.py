@@ -35,7 +35,7 @@ class JobStatus:
 
     Attributes:
         id: The job's ID.
-        state: `"delayed"` covers `send(delay=)`, backoff and `RetryLater`. The last four states are final.
+        state: `"delayed"` covers a paused job, a backoff and `send(delay=)`. The last four states are final.
         attempt: The number of attempts that the job has used, including a running one.
         partition: The job's partition, or `None`.
         delayed_until: When the delay ends, or `None` in other states.
