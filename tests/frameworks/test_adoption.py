@@ -33,9 +33,9 @@ OFFLINE = {"LITELLM_LOCAL_MODEL_COST_MAP": "True", "AGNO_TELEMETRY": "false", "C
 
 WORKER = """
 handle = getattr(ask, "handler", ask)
-clerks = runstate.queue("clerks", handle, durable=True, concurrency=2, attempts=2, backoff=0, lease="10m")
+clerks = runstate.agent("clerks", handle, attempts=2, backoff=0, lease="10m")
 plain = runstate.queue("plain", handle, fail_at_cap=True, attempts=1, lease="10m")
-leads = runstate.queue("leads", lambda tickets: clerks.gather(tickets), durable=True, pause_after=0, lease="10m")
+leads = runstate.agent("leads", lambda tickets: clerks.gather(tickets), pause_after=0, lease="10m")
 runstate.serve(queues=[clerks, plain, leads], check_replay=True)
 """
 

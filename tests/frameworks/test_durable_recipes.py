@@ -23,7 +23,7 @@ def resume(loop, monkeypatch):
             await runstate.areceive("approval")
             return result
 
-        queue, stop, results = runstate.queue("recipe", handle, durable=True), asyncio.Event(), []
+        queue, stop, results = runstate.agent("recipe", handle), asyncio.Event(), []
         worker = asyncio.ensure_future(runstate.aserve(queues=[queue], signal=stop, check_replay=True))
         try:
             for input in inputs:

@@ -65,7 +65,7 @@ def test_step_continues_its_session_in_the_next_attempt(scene):
     work = scene.load("work")
     scene.provider.enqueue(status=500)
 
-    @runstate.queue("coders", durable=True, backoff=0, lease="10m")
+    @runstate.agent("coders", backoff=0, lease="10m")
     async def coders(task):
         return await work(task, "workspace")
 

@@ -48,11 +48,9 @@ class Question(BaseModel):
     text: str
 
 
-@runstate.queue(
+@runstate.agent(
     "research",
-    durable=True,
     keep_history="7d",  # to investigate a wrong report
-    attempts=10,  # outlasts an outage of four minutes
     concurrency=50,
     key=lambda question: "report",  # one job per request, whatever a browser resends
     partition=lambda question: question.customer,
