@@ -114,14 +114,13 @@ def test_every_block_of_the_pages_is_run() -> None:
     counts = {title: len(blocks) for title, blocks in BLOCKS.items()}
     agents = (*CALLS, f"{PYDANTIC} with Anthropic", f"{LANGGRAPH} with Anthropic")
     clients = ("Gemini", "Claude on Bedrock and Vertex", "boto3", "LiteLLM")  # in test_clients.py
-    # The first runs in test_tools.py, and the others in tests/typescript/test_provider_examples.py.
-    others = ("Tenants", "AI SDK", "Current prices in TypeScript")
+    # The first runs in test_tools.py. The second and the AI SDK run in tests/typescript/test_provider_examples.py.
+    others = ("Tenants", "Current prices in TypeScript")
     # Their Python blocks run in test_durable_recipes.py.
     mcp = ("MCP in the Agents SDK", "MCP in pydantic-ai", "MCP in the AI SDK")
-    in_both_languages = {"A tool that writes to the context": 2, "Sessions": 2}
-    assert (
-        counts == dict.fromkeys((*agents, *clients, *others, *mcp, "More frameworks", *PACKAGES), 1) | in_both_languages
-    )
+    in_both_languages = ("A tool that writes to the context", "Sessions")
+    single = dict.fromkeys((*agents, *clients, *others, *mcp, "More frameworks", *PACKAGES), 1)
+    assert counts == single | dict.fromkeys((*in_both_languages, "AI SDK"), 2)
 
 
 @pytest.mark.parametrize(("framework", "api"), MODELS)

@@ -35,11 +35,16 @@ const meter = new Meter('openai', { budget: 50, provider: 'openai' });
 await meter.call('new-model', (call) => call.reportUsage(usage), { inputTokens: 1 });
 """
 TOOL_ERRORS = {
-    "postponed": ("attempts: 1", "RetryLater(0)"),
-    "failed": ("durable: true, backoff: 0", "TypeError('bug')"),
+    "postponed": ("runstate.queue('tickets', ask, { attempts: 1 })", "RetryLater(0)"),
+    "failed": ("runstate.agent('tickets', ask, { backoff: 0 })", "TypeError('bug')"),
 }
 # The program that serves each extension of the AI SDK's recipe, and what it prints.
 EXTENSIONS = {
+    "stream": (
+        """const handle = stream;
+        const use = async () => `\\nresult: ${await solve('How large is acme?')}`;""",
+        "…\nresult: acme has 120 employees",
+    ),
     "mcp": (
         """const handle = async (prompt: string) =>
           (await generateText({ model, tools: mcpTools, prompt, stopWhen })).text;
@@ -70,9 +75,9 @@ def examples_in(*pages: str) -> list[Block]:
     return [block for page in pages for block in blocks(DOCS / page) if block.note == NOTE]
 
 
-def with_failing_tool(recipe: Block, options: str, error: str) -> Block:
+def with_failing_tool(recipe: Block, queue: str, error: str) -> Block:
     text = (
-        recipe.text.replace("durable: true", options)
+        recipe.text.replace("runstate.agent('tickets', ask)", queue)
         .replace("{ Meter }", "{ Meter, RetryLater }")
         .replace("async function research", "let calls = 0;\nasync function research")
         .replace("  return `${name} has", f"  if (++calls === 1) throw new {error};\n  return `${{name}} has")
@@ -82,7 +87,7 @@ def with_failing_tool(recipe: Block, options: str, error: str) -> Block:
 
 def extended(recipe: Block, extension: Block, program: str, printed: str) -> Block:
     definitions, serving, rest = recipe.text.partition("const solve =")
-    rest = rest.replace(*CHECKED).replace(", ask,", ", handle,").replace("solve('How large is acme?')", "use()")
+    rest = rest.replace(*CHECKED).replace(", ask)", ", handle)").replace("solve('How large is acme?')", "use()")
     return replace(recipe, text="\n".join([definitions, extension.text, program, serving + rest]), printed=printed)
 
 
@@ -131,6 +136,23 @@ def test_ai_sdk_recipe_passes_the_error_of_a_tool_on_to_its_job(programs, projec
         mock = {"OPENAI_BASE_URL": f"{provider.url}/v1", "OPENAI_API_KEY": "test"}
         run(programs[name], reader({**server.environ(), **mock}, "default"), project / name, warns=[MOCK_HOST, "bug"])
         assert len(provider.requests) == 3
+
+
+@pytest.mark.parametrize(
+    ("statuses", "requests"),
+    [([503] * 3, 5), ([400], 4)],  # the client tries a 503 three times, and a 400 discards the reply before it
+    ids=["outage", "rejection"],
+)
+def test_streaming_agent_tries_again_after_an_error_in_a_later_turn(programs, project, statuses, requests):
+    with runstate.testing.server() as server, Provider() as provider:
+        provider.configure(tool_arguments={"name": "acme"})
+        provider.enqueue()
+        for status in statuses:
+            provider.enqueue(status=status, retry_after="0")
+        mock = {"OPENAI_BASE_URL": f"{provider.url}/v1", "OPENAI_API_KEY": "test"}
+        environ = reader({**server.environ(), **mock}, "default")
+        run(programs["stream"], environ, project / "stream", warns=[MOCK_HOST, "failed"])
+        assert len(provider.requests) == requests
 
 
 def test_an_mcp_tool_of_the_ai_sdk_acts_once_although_its_job_is_replayed(programs, project, tmp_path):
