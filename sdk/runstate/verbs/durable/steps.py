@@ -206,7 +206,7 @@ def job_version() -> int:
     worker.
 
     Raises:
-        ConfigError: The caller is not in the handler of a queue with `durable=True`.
+        ConfigError: The caller is not in the handler of a durable job.
 
     Example:
         prompt = f"Ticket: {ticket}" if runstate.job_version() >= 2 else f"Ticket {ticket}"
@@ -253,7 +253,7 @@ def receive(topic: str, *, timeout: Duration | None = None) -> Any:
             there is no limit.
 
     Raises:
-        ConfigError: An argument is invalid, or the caller is not in the handler of a queue with `durable=True`.
+        ConfigError: An argument is invalid, or the caller is not in the handler of a durable job.
 
     Example:
         if decision := runstate.receive("approval", timeout="3d"):
@@ -279,7 +279,7 @@ def receive_any(topics: Collection[str], *, timeout: Duration | None = None) -> 
         timeout: The maximum wait, as for `receive`.
 
     Raises:
-        ConfigError: An argument is invalid, or the caller is not in the handler of a queue with `durable=True`.
+        ConfigError: An argument is invalid, or the caller is not in the handler of a durable job.
 
     Example:
         topic, data = runstate.receive_any(["confirmed", "cancelled"], timeout="1d") or ("expired", None)
