@@ -9,6 +9,9 @@ handler interprets it with tasks or threads (`worker`, `leads`, `modes`), or in 
 `sdk/typescript/test/programs`). Each node maps a string to a string, so a lost or swapped result changes all that
 follows. The `oracle` computes the result and the effects without an SDK.
 
+Every second program runs under `runstate.agent`, and the others on plain durable queues. Only the former may raise
+after a timeout outside a step, or return after a model's outage. Only the latter may get a warning that names `agent`.
+
 Nothing forces the outcome of a race, a timeout or a gather. The handler notes each such *choice*, and the oracle
 accepts any legal one. But no replay may change a choice once a step or a wait has followed it.
 

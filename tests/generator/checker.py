@@ -7,22 +7,24 @@ from functools import cached_property
 
 from tests.generator.oracle import Oracle
 from tests.generator.programs import Style, mix, walk, walk_own
-from tests.generator.trees import members_of
+from tests.generator.trees import members_of, raises_by_default
 
 REPEATABLE = {"plain"}  # the kinds of effect that any replay may run again
-DISCARDABLE = {"model", "stream", "failing-effect"}  # those that a failed attempt discards from its tail
+STEPS = {"effect", "failing-effect", "ask", "ask-any", "paid", "guarded-paid"}  # those that are steps
+# Those that a failed attempt discards from its tail.
+DISCARDABLE = {"model", "down-model", "flaky-model", "stream", "cut-stream", "failing-effect"}
 STARTS_PER_GENERATION = 20  # allows for all attempts, and for the interruptions
 STARTS_PER_NODE = 3
 
-# The errors of a tree: an outage, a cap, or a cancelled sub-agent.
-TREE_ERRORS = r"the service is down|budget 'requests\[|is CANCELLED|results were not accepted"
+# The errors of a tree: an outage, a cap, a cancelled sub-agent, or a model's error that an agent has swallowed.
+TREE_ERRORS = r"the service is down|budget 'requests\[|is CANCELLED|results were not accepted|returned although its"
 # A worker may log only these. Any other warning is a fault, such as one of a limit, or of restarts without progress.
 EXPECTED_WARNINGS = [
     rf"failed [io]n attempt \d+( and will (not )?be retried)?: .*({TREE_ERRORS})",  # neither, if it was cancelled
     rf"(\(record \d+\) failed|The first error): .*({TREE_ERRORS})",
     r"(be retried|\(record \d+\) failed): .*(must stop|was lost|run (has )?ended)",
     r"step 'failing-effect' \(record \d+\) failed",
-    r"\(record \d+\) failed: (status 400|TimeoutError: gather)",
+    r"\(record \d+\) failed: (status (400|503)|TimeoutError: gather)",
     r"was lost: the (token is no longer valid: the task was cancelled|task is no longer needed)",
     r"failed after it had only replayed its history",  # a hint, if an outage follows a model call or a caught error
     r"keeps its worker while it waits for other jobs",  # a hint after a minute
@@ -83,6 +85,10 @@ class Trace:
     @cached_property
     def members(self):
         return members_of(self.program)
+
+    @property
+    def is_agent(self):
+        return self.program["is_agent"]
 
     @property
     def version(self):
@@ -187,11 +193,34 @@ def check_abandoned(trace, agents, last_worker):
 def check_log(log, traces=()):
     """Yield the unexpected warnings in a worker's log, such as those of a limit or of restarts without progress."""
     for line in log.splitlines():
-        if not line.startswith("runstate:") or any(re.search(each, line) for each in EXPECTED_WARNINGS):
+        if not line.startswith("runstate:"):
             continue
-        jobs = [(trace, task) for trace in traces for task in trace.tasks.values() if task["id"] in line]
-        if not any(_is_harmless(line, trace, trace.members[task["label"]].agent) for trace, task in jobs):
+        jobs = [(trace, task["label"]) for trace in traces for task in trace.tasks.values() if _is_about(line, task)]
+        if "`runstate.agent`" in line:
+            is_expected = any(not trace.is_agent and _is_due(line, trace.members[agent]) for trace, agent in jobs)
+        else:
+            is_expected = any(re.search(each, line) for each in EXPECTED_WARNINGS)
+            is_expected |= any(_is_harmless(line, trace, trace.members[agent].agent) for trace, agent in jobs)
+        if not is_expected:
             yield f"the worker warned: {line}"
+
+
+def _is_about(warning, task):
+    if "have no item in the result" in warning:  # it names no job, so it may be about any that has failed
+        return task["state"] in ("FAILED", "CANCELLED")
+    return task["id"] in warning
+
+
+def _is_due(warning, member):
+    """Return whether a job of a plain queue does what a warning recommends `runstate.agent` for."""
+    kinds = {node["kind"] for node in walk_own(member.agent)}
+    if "has closed a model's stream" in warning:
+        return not kinds.isdisjoint({"closed-stream", "cut-stream"})
+    if "may get an incomplete result" in warning:
+        return "down-model" in kinds
+    if "have no item in the result" in warning:
+        return "need" in member.caller and raises_by_default(member.caller)
+    return False  # no program may lose a timeout that it has acted on
 
 
 def _is_harmless(warning, trace, agent):
@@ -205,6 +234,8 @@ def _is_harmless(warning, trace, agent):
     if "has met an error, but cannot start again" in warning:  # these sub-agents need no answer either
         nodes = [node for branch in branches for node in walk_own(branch)]
         return is_keeping and any(node["kind"] == "tool" or node.get("accept") for node in nodes)
+    if "nothing reads that stream meanwhile" in warning:  # its check is slow, and another branch starts a step
+        return any(node["kind"] in ("checked-stream", "closed-stream") for each in branches for node in walk_own(each))
     if "sleeps until its wait for 'other jobs' ends" in warning:  # the winner has ended just as the pause began
         return not is_keeping and any(node["kind"] == "race" for node in walk_own(agent))
     return False
@@ -244,17 +275,21 @@ def _check_repeats(trace, oracle):
     """An effect may run again only if its worker lost the job, and no other effect has used its result."""
     last_calls = {}
     used = set()
+    final = set()  # an agent's failure discards nothing that a step has used
     for call in trace.calls:
         last = last_calls.get(call.tag)
         if last is not None and _start_of(call) < _start_of(last):
             continue  # a cancelled handler was overtaken by its successor
-        if last is not None and call.kind not in REPEATABLE and not trace.may_have_discarded(last):
+        is_discardable = last is not None and call.tag not in final and trace.may_have_discarded(last)
+        if last is not None and call.kind not in REPEATABLE and not is_discardable:
             if _start_of(call) == _start_of(last) or not trace.may_have_lost(last):
                 yield f"{call.tag} ran again, although worker {last.worker} could record it"
             elif call.tag in used:
                 yield f"{call.tag} ran again after its result was used"
         last_calls[call.tag] = call
         used.update(oracle.effects.get(call.tag, ()))
+        if trace.is_agent and call.kind in STEPS:
+            final.update(oracle.effects.get(call.tag, ()))
 
 
 def _check_keys(trace):

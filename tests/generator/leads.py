@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import runstate
-from tests.generator.programs import mix
+from tests.generator.programs import mix, queue_of
 
 JOB = ContextVar("generated_job")
 
@@ -62,7 +62,7 @@ class Lead:
             case "race":
                 return await self.race()
             case "tool":
-                return await self.commit(*await self.step("tool", self.tool))
+                return await self.commit(*await self.decide(self.tool))
             case "raise":
                 self.raise_in_outage(self.node["outage"])
                 return self.value
@@ -100,7 +100,7 @@ class Lead:
         return {"request": self.job.request, "agent": agent, "value": "shared" if agent["is_shared"] else self.value}
 
     def queue(self, agent):
-        return self.interpreter.queues[agent["queue"]]
+        return self.interpreter.queues[queue_of(agent)]
 
     async def send(self, agent):
         return await self.mode.verb(self.queue(agent), "send", self.task(agent))
@@ -187,12 +187,13 @@ class Lead:
         node = self.node
         tasks = [self.task(agent) | fields for agent in self.children]
         options = {
-            "need": node["need"] or "all",
             "accept": {None: None, "plain": self.accept, "step": self.judge}[node["accept"]],
             "timeout": node["seconds"],
             "return_exceptions": node["returns_errors"],
             "name": f"{self.job.request}-{self.tag}" if node["is_named"] else None,
         }
+        if node["need"] or node["needs_all"]:
+            options["need"] = node["need"] or "all"
         try:
             items = await self.mode.verb(self.queue(self.children[0]), "gather", tasks, **options)
         except runstate.TimeoutError:
@@ -218,7 +219,7 @@ class Lead:
     # ------------------------------------------------------------------ questions, as in the guide to sub-agents
 
     async def delegate(self):
-        lead = {"queue": self.job.agent["queue"], "job_id": runstate.context().job_id, "topic": f"ask-{self.tag}"}
+        lead = {"queue": queue_of(self.job.agent), "job_id": runstate.context().job_id, "topic": f"ask-{self.tag}"}
         decision = await self.gather(lead=lead)
         await self.tell(lead["queue"], lead["job_id"], f"done-{self.tag}", True)
         return decision
@@ -230,7 +231,7 @@ class Lead:
                 return
             if self.node["outage"]:
                 self.raise_in_outage(self.node["outage"])
-            await self.tell(self.children[0]["queue"], asker["job_id"], "answer", mix(self.tag, asker["agent"]))
+            await self.tell(queue_of(self.children[0]), asker["job_id"], "answer", mix(self.tag, asker["agent"]))
 
     async def ask_lead(self, queue, job_id, topic):
         await self.tell(queue, job_id, topic, {"job_id": runstate.context().job_id, "agent": self.node["id"]})

@@ -6,7 +6,7 @@ import runstate
 from chaos.harness import http
 from chaos.harness.waiting import HANG_SECONDS
 from tests.generator.checker import check_abandoned, check_finished, check_running, check_sleeping
-from tests.generator.programs import label_of, mix, walk
+from tests.generator.programs import label_of, mix, queue_of, walk
 
 # What the operator of a tree does, with the weights.
 PLANS = {
@@ -71,7 +71,7 @@ class Operator:
         trace = self.trace
         task = {"request": trace.name, "agent": trace.program} | ({"value": trace.name} if trace.style.is_tree else {})
         with runstate.use(self._run):
-            self._client.queue(trace.program["queue"], label=label_of).send(task)
+            self._client.queue(queue_of(trace.program), label=label_of).send(task)
         self._run_id = self._run.run_id()
 
     def describe_jobs(self):

@@ -1,7 +1,7 @@
 """Compute what a program does if nothing interrupts it, given the choices that it has made."""
 
 from tests.generator.programs import mix, walk
-from tests.generator.trees import NEVER_SECONDS
+from tests.generator.trees import NEVER_SECONDS, raises_by_default
 
 
 class Oracle:
@@ -57,14 +57,15 @@ class Oracle:
                 results = [self._run(child, value, own) for child, own in zip(children, branches, strict=True)]
                 finished.update(*branches)
                 value = _mix(*results)
-            case "effect" | "paid" | "guarded-paid" | "model" | "stream" | "plain" | "child" | "once":
+            case "effect" | "paid" | "guarded-paid" | "model" | "flaky-model" | "stream" | "plain" | "child" | "once":
                 self._expect([tag], finished)
                 value = mix(tag)
-            case "failing-effect" | "failing-model":
+            case "failing-effect" | "failing-model" | "down-model":
                 self._expect([tag], finished)
                 value = mix(tag, "error")
-            case "checked-stream" | "closed-stream" | "embedding":
-                self._expect([tag] if node["kind"] == "embedding" else [tag, f"{tag}.check"], finished)
+            case "checked-stream" | "closed-stream" | "cut-stream" | "embedding":
+                is_checked = node["kind"] in ("checked-stream", "closed-stream")
+                self._expect([tag, f"{tag}.check"] if is_checked else [tag], finished)
                 self._expect([f"{tag}.end"], finished)
                 value = mix(mix(tag) if node["kind"] == "checked-stream" else "", mix(f"{tag}.end"))
             case "gather":
@@ -163,6 +164,8 @@ class Oracle:
         certain = [each for each in good if each not in self._failed]
         if choice == "late":
             return node["seconds"] not in (None, NEVER_SECONDS)
+        if node["children"][0]["is_agent"] and raises_by_default(node):
+            return certain != agent_ids if choice == "failed" else items == agent_ids == good
         if choice == "failed":
             return len(certain) < node["need"] if node["need"] else not self._capped.isdisjoint(agent_ids)
         returned = [each for each in good if each in items]  # in the order of the inputs, and each once

@@ -1,6 +1,7 @@
 """Generate correct durable programs of one agent. `trees` generates those of several.
 
 A node is a JSON object with a `kind`, a unique `id`, `children`, and the options of its kind. The root is an `agent`.
+An `agent` node is a job. With `is_agent` its queue is a `runstate.agent`, and otherwise a plain durable queue.
 """
 
 import hashlib
@@ -43,6 +44,8 @@ TREE_LEAVES = {
     "failing-effect": 1,
     "model": 1,
     "stream": 1,
+    "cut-stream": 1,  # a stream that its caller closes after the first piece, and a step
+    "down-model": 1,  # a model call that always gets status 503, which its caller swallows
     "ask": 3,
     "ask-any": 1,
     "timer": 1,
@@ -85,7 +88,12 @@ def label_of(task):
     return f"{task['request']}/{task['agent']['id']}"
 
 
-def generate(style, seed):
+def queue_of(agent):
+    """Return the name of an agent's queue."""
+    return f"agent-{agent['queue']}" if agent["is_agent"] else agent["queue"]
+
+
+def generate(style, seed, *, is_agent):
     """Return a program. It begins with an effect, which reveals the job's version."""
     rng = random.Random(seed)
     ids = count()
@@ -116,7 +124,7 @@ def generate(style, seed):
         return node(kind)
 
     body = [node("effect"), *(draw(DEPTH, style.leaves) for _ in range(3))]
-    return node("agent", body) | {"queue": "keeping"}
+    return node("agent", body) | {"queue": "keeping", "is_agent": is_agent}
 
 
 def walk(node):

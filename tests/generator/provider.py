@@ -21,6 +21,7 @@ class Call:
     start: int = 0  # the number of the handler's start in that worker, or 0 outside a durable job
     agent: str = ""  # the ID of the `agent` node to which the effect belongs
     owner: str | None = None  # the ID of that agent's job
+    status: int | None = None  # of the provider's error
     released: Future = field(default_factory=Future, repr=False)
 
 
@@ -38,11 +39,16 @@ class GatedProvider(Provider):
     def behavior_for(self, body, behavior):
         call = Call(**json.loads(self.requests[-1]["headers"]["x-call"]))
         number = str(len(self.calls))  # as the payer, it tells `generate` which call it has
+        call.status = self._error_status(call)
         self._on_call(call)
         self.calls.append(call)
-        status = 400 if call.kind == "failing-model" else None
         delay = 0.1 if call.kind.endswith("-stream") else 0  # so that its check often overtakes it
-        return replace(behavior, text=mix(call.tag), status=status, chunk_delay_seconds=delay, payers=[number])
+        return replace(behavior, text=mix(call.tag), status=call.status, chunk_delay_seconds=delay, payers=[number])
+
+    def _error_status(self, call):
+        if call.kind == "flaky-model":
+            return None if any((each.request, each.tag) == (call.request, call.tag) for each in self.calls) else 503
+        return {"failing-model": 400, "down-model": 503}.get(call.kind)
 
     async def generate(self, body, behavior):
         await asyncio.shield(asyncio.wrap_future(self.calls[int(behavior.payers[0])].released))

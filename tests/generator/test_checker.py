@@ -24,8 +24,8 @@ def node(kind, node_id, *children, **options):
     return {"kind": kind, "id": node_id, "children": list(children), **options}
 
 
-def agent(agent_id, *children):
-    return node("agent", agent_id, *children, queue="pausing", is_doomed=False, is_shared=False)
+def agent(agent_id, *children, is_agent=False):
+    return node("agent", agent_id, *children, queue="pausing", is_agent=is_agent, is_doomed=False, is_shared=False)
 
 
 def trace_of(runs):
@@ -69,10 +69,11 @@ def test_a_job_may_sleep_only_until_it_is_answered():
 RACE = node("race", "pick", agent("a"), agent("b"), then="leave", follow="wait")
 
 
-def tree_of(choice_node, notes=(), tasks=()):
+def tree_of(choice_node, notes=(), tasks=(), *, is_agent=False):
     """Return the trace of a lead with one node. A note has a kind, the number of its start, and a choice."""
     notes = [Note("q4", kind, "pick.q4", 1, start, choice, "lead") for kind, start, choice in notes]
-    return Trace("q4", STYLES["trees"], agent("lead", choice_node), notes=notes, tasks=dict(enumerate(tasks)))
+    lead = agent("lead", choice_node, is_agent=is_agent)
+    return Trace("q4", STYLES["trees"], lead, notes=notes, tasks=dict(enumerate(tasks)))
 
 
 def published(winner):
@@ -126,6 +127,34 @@ def test_a_gather_may_return_only_what_its_options_and_failures_allow(options, t
         assert bool(oracle.problems) == (choice in illegal), choice
 
 
+@pytest.mark.parametrize(
+    ("options", "tasks", "legal", "illegal"),
+    [
+        ({}, [], ["a+b"], ["a", "failed"]),
+        ({}, [FAILED], ["a+b", "failed"], ["a"]),
+        ({"needs_all": True}, [FAILED], ["a+b", "a"], ["failed"]),
+        ({"accept": "plain"}, [FAILED], ["a+b", "a"], ["failed"]),
+    ],
+)
+def test_a_gather_of_agents_may_omit_a_failure_only_with_an_option(options, tasks, legal, illegal):
+    agents = [agent(name, is_agent=True) for name in "ab"]
+    gather = node("sub-agents", "pick", *agents, follow="wait", **PLAIN_GATHER | options)
+    for choice in legal + illegal:
+        oracle = tree_of(gather, [("followed", 1, choice)], tasks, is_agent=True).oracle()
+        assert bool(oracle.problems) == (choice in illegal), choice
+
+
+def test_a_failed_agent_may_not_repeat_a_model_call_that_a_step_has_used():
+    trace = tree_of(node("sequence", "both", node("model", "draft"), node("paid", "pay")), is_agent=True)
+    trace.notes.append(Note("q4", "raised", "lead", 1, 1, agent="lead"))
+    pay = f"pay.{mix('draft.q4')}"
+    draft, again = (Call("q4", "model", "draft.q4", None, 1, start, "lead") for start in (1, 2))
+    trace.calls = [draft, again, Call("q4", "paid", pay, "a", 1, 2, "lead")]
+    assert list(check_finished(trace, f"lead-{mix(pay)}")) == []
+    trace.calls = [draft, Call("q4", "paid", pay, "a", 1, 1, "lead"), again]
+    assert list(check_finished(trace, f"lead-{mix(pay)}")) == ["draft.q4 ran again, although worker 1 could record it"]
+
+
 def test_a_job_may_not_restart_without_bound():
     trace = tree_of(RACE, [("started", start, None) for start in range(50)])
     assert list(check_running(trace)) == ["pick.q4 has started 50 times"]
@@ -153,6 +182,17 @@ def test_only_a_lead_with_a_race_may_seem_to_have_left_a_wait():
     log = "runstate: job tsk_1 sleeps until its wait for 'other jobs' ends"
     assert list(check_log(log, [tree_of(RACE, tasks=[{"id": "tsk_1", "label": "lead"}])])) == []
     assert list(check_log(log, [tree_of(RACE, tasks=[{"id": "tsk_1", "label": "a"}])])) == [f"the worker warned: {log}"]
+
+
+@pytest.mark.parametrize(
+    ("kind", "warning"), [("cut-stream", "has closed a model's stream"), ("down-model", "may get an incomplete result")]
+)
+def test_a_worker_may_recommend_agent_only_to_a_plain_job_that_needs_it(kind, warning):
+    log = f"runstate: job tsk_1 {warning}. Define its queue with `runstate.agent`."
+    tasks = [{"id": "tsk_1", "label": "lead"}]
+    assert not list(check_log(log, [tree_of(node(kind, "ask"), tasks=tasks)]))
+    assert list(check_log(log, [tree_of(node("stream", "ask"), tasks=tasks)]))
+    assert list(check_log(log, [tree_of(node(kind, "ask"), tasks=tasks, is_agent=True)]))
 
 
 def test_a_worker_may_warn_only_of_the_failures_of_its_programs():

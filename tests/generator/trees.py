@@ -12,6 +12,12 @@ Any job may fail or be cancelled. A program must therefore keep to these rules o
   forgets none that a message has followed.
 - A race between threads is decided in a step.
 - Without `pause_after`, no step, `accept` or timeout waits for jobs beside a `receive`.
+
+Under `runstate.agent`, the second and third rules do not apply, but these do:
+
+- A sub-agent's failure is final once any step has followed it, so a lead catches one that it waits for beside a step.
+- A gather raises by default, so its lead catches that or passes `need="all"` if a member is doomed.
+- A routine that has swallowed a model's outage calls a step or another model next, unless the outage ends.
 """
 
 import random
@@ -38,7 +44,7 @@ DELEGATING = {
 COMPOUND = {
     "parallel": 6,
     "step": 3,
-    "tool": 2,  # a step that catches the failure of its sub-agents
+    "tool": 2,  # catches the failure of its sub-agents, in a step unless the queue is a `runstate.agent`
     "run": 2,  # runs its children in a child run
     "loop": 1,
 }
@@ -49,6 +55,7 @@ AFTER_RACE = ["leave", "cancel", "collect", "collect-in-step", "collect-first"] 
 AFTER_TIMEOUT = ["leave", "collect", "wait-on"]
 PLAIN_GATHER = {
     "need": None,
+    "needs_all": False,  # whether it passes need="all", instead of no `need`
     "accept": None,  # or "plain" or "step"
     "rejected": [],  # the IDs of the agents whose results `accept` rejects
     "seconds": None,
@@ -56,6 +63,7 @@ PLAIN_GATHER = {
     "is_named": False,
     "catches": True,  # whether the lead goes on if the gather fails
 }
+FLAGS = ["in_step", "need", "needs_all", "returns_errors", "is_named", "catches", "is_agent", "is_doomed", "is_shared"]
 
 
 @dataclass(frozen=True)
@@ -83,19 +91,25 @@ class Place:
         return replace(self, excluded=self.excluded | set(kinds))
 
 
-def generate_tree(style, seed, *, has_threads):
+def raises_by_default(gather):
+    """Return whether a gather has none of the options that let it go on without a failed agent."""
+    return not any(gather[option] for option in ("need", "needs_all", "accept", "returns_errors"))
+
+
+def generate_tree(style, seed, *, has_threads, is_agent):
     """Return a root agent. It ends with an approval and a step, so it replays each of its choices."""
-    return _Generator(style, seed, has_threads).root()
+    return _Generator(style, seed, has_threads, is_agent).root()
 
 
 class _Generator:
-    def __init__(self, style, seed, has_threads):
+    def __init__(self, style, seed, has_threads, is_agent):
         self._leaves = style.leaves
         self._has_threads = has_threads
+        self._is_agent = is_agent
         self._rng = random.Random(seed)
         self._ids = count()
         self._agents_left = self._rng.randint(3, 9)
-        self._shared = self._node("agent", [self._node("paid")], queue="pausing", is_doomed=False, is_shared=True)
+        self._shared = self._job([self._node("paid")], "pausing", is_shared=True)
 
     def root(self):
         root = self._agent(Place(DEPTH + 1), self._pick({"pausing": 2, "keeping": 1}), is_root=True)
@@ -104,6 +118,9 @@ class _Generator:
 
     def _node(self, kind, children=(), **options):
         return {"kind": kind, "id": f"n{next(self._ids)}", "children": list(children), **options}
+
+    def _job(self, body, queue, *, is_doomed=False, is_shared=False):
+        return self._node("agent", body, queue=queue, is_agent=self._is_agent, is_doomed=is_doomed, is_shared=is_shared)
 
     def _pick(self, weights):
         return self._rng.choices(list(weights), list(weights.values()))[0]
@@ -118,7 +135,7 @@ class _Generator:
         self._agents_left -= 1
         # A lead would hold back its own sub-agents in their partition.
         is_leaf = not is_root and (queue == "partitioned" or self._chance(0.5))
-        raises = is_doomed or self._chance(0.3)
+        raises = is_doomed or self._chance(0.5 if self._is_agent else 0.3)
         place = Place(0 if is_leaf else lead.depth - 1, pauses=queue in ("pausing", "expiring"), raises=raises)
         place = place.without(*lead.excluded & {"shared"}, *(() if raises else ("raise", "review")))
         body = self._block(place, 3 if is_root else 2)
@@ -130,13 +147,17 @@ class _Generator:
         if not is_doomed and self._chance(0.1):
             body.append(self._node("job-version", [self._node("paid"), self._node("paid")], follow="step"))
             body.insert(0, self._node("paid"))  # the first record fixes the version
-        return self._node("agent", body, queue=queue, is_doomed=is_doomed, is_shared=False)
+        elif self._is_agent and not (is_doomed or is_root) and self._chance(0.15):
+            body.append(self._node("flaky-model"))  # only its first call gets status 503, which it swallows
+        return self._job(body, queue, is_doomed=is_doomed)
 
     def _block(self, place, longest=2):
         return [self._draw(place) for _ in range(self._rng.randint(1, longest))]
 
     def _draw(self, place):
         weights = self._leaves | {"start-time": 1, "raise": 6}
+        if self._is_agent and place.excluded.isdisjoint({"raise", "step"}):
+            weights["flaky-step"] = 3
         if place.depth and self._agents_left > 0:
             weights |= DELEGATING | (COMPOUND if place.nesting else {})
         kind = self._pick({kind: weight for kind, weight in weights.items() if kind not in place.excluded})
@@ -144,9 +165,10 @@ class _Generator:
             return self._compound(kind, replace(place, nesting=place.nesting - 1))
         match kind:
             case "call":
-                return self._node(kind, [self._agent(place, is_doomed=self._chance(0.3))])
+                call = self._node(kind, [self._agent(place, is_doomed=self._chance(0.3))])
+                return self._guard(call, place, place.is_parallel)
             case "shared":
-                return self._node("call", [self._shared])
+                return self._guard(self._node("call", [self._shared]), place, place.is_parallel)
             case "sub-agents":
                 return self._gather(place)
             case "question":
@@ -155,9 +177,15 @@ class _Generator:
                 return self._contest(kind, place)
             case "review":
                 calls = [self._node("call", [self._agent(place)]) for _ in range(2)]
+                # A slow thread may send its job after the other one has failed.
+                calls = [self._guard(call, place, place.is_parallel or self._has_threads) for call in calls]
                 return self._node("sequence", [self._node("parallel", calls), self._node("paid"), self._raise()])
             case "raise":
                 return self._raise()
+            case "flaky-step":
+                return self._node("step", [self._node("flaky-model")])
+            case "down-model" if self._is_agent:
+                return self._node("sequence", [self._node(kind), self._node(self._rng.choice(["paid", "model"]))])
             case "start-time":
                 return self._node(kind, follow=self._follow(place))
         return self._node(kind)
@@ -189,14 +217,23 @@ class _Generator:
 
     def _tool(self, place, block):
         """It has no parallel branches, because it would return without their waits after a failure."""
-        inner = replace(place, is_parallel=False, is_in_step=True).without("parallel", "raise", "review")
-        return self._node("tool", block(inner), follow=self._follow(place))
+        in_step = not self._is_agent or self._chance(0.5)
+        inner = replace(place, is_parallel=False, is_in_step=in_step or place.is_in_step)
+        inner = inner.without("parallel", "raise", "review")
+        return self._node("tool", block(inner), in_step=in_step, follow=self._follow(place))
+
+    def _guard(self, node, place, is_beside_step):
+        """Catch a failure that no retry of a `runstate.agent` would reopen."""
+        if not (self._is_agent and is_beside_step):
+            return node
+        return self._node("tool", [node], in_step=False, follow=self._follow(place))
 
     # ------------------------------------------------------------------ choices
 
     def _contest(self, kind, place):
         """Return a race or a timeout."""
-        in_step = place.raises or (kind == "race" and self._has_threads) or self._chance(0.15)
+        may_forget = place.raises and not self._is_agent
+        in_step = may_forget or (kind == "race" and self._has_threads) or self._chance(0.15)
         options = {"in_step": in_step, "follow": self._follow(place)}
         if kind == "race":
             agents = [self._agent(place), self._agent(place)]
@@ -206,7 +243,10 @@ class _Generator:
             then = self._rng.choice(AFTER_TIMEOUT)
             node = self._node(kind, [self._agent(place)], then=then, seconds=seconds, **options)
         can_fail_in_step = in_step or node["then"] == "collect-in-step"
-        return self._tool(place, lambda _: [node]) if place.is_parallel and can_fail_in_step else node
+        if place.is_parallel and can_fail_in_step:
+            return self._tool(place, lambda _: [node])
+        waits_beside_follow = kind == "race" and node["then"] == "collect" and not in_step
+        return self._guard(node, place, place.is_parallel or waits_beside_follow)
 
     def _gather(self, place):
         may_block = "race" not in place.excluded
@@ -218,8 +258,10 @@ class _Generator:
         catches = place.is_parallel or self._chance(0.3)
         most = len(agents) if catches else len(good)
         need = self._rng.randint(1, most) if most and self._chance(0.55) else None
+        must_omit = self._is_agent and not catches and any(agent["is_doomed"] for agent in agents)
         options = {
             "need": need,
+            "needs_all": need is None and (must_omit or self._chance(0.2)),
             "accept": accept,
             "rejected": rejected,
             "seconds": self._rng.choice([None, None, NEVER_SECONDS, NEVER_SECONDS, 2]) if may_block else None,
@@ -290,9 +332,11 @@ def shapes_of(root):
         for option in ("queue", "then", "follow", "accept", "outage"):
             if node.get(option):
                 yield f"{kind} with {option}={node[option]}"
-        for option in ("in_step", "need", "returns_errors", "is_named", "catches", "is_doomed", "is_shared"):
+        for option in FLAGS:
             if node.get(option):
                 yield f"{kind} with {option}"
+        if kind == "sub-agents" and raises_by_default(node) and root["is_agent"]:
+            yield "sub-agents that raises by default"
         if kind == "sub-agents" and node["seconds"]:
             is_judged = node["need"] and node["accept"] == "step"
             yield "sub-agents with need, timeout and accept=step" if is_judged else "sub-agents with timeout"

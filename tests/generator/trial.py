@@ -17,7 +17,7 @@ from chaos.harness import node_sdk
 from chaos.harness.builds import ROOT, tree_environ
 from chaos.harness.processes import Program
 from chaos.harness.waiting import HANG_SECONDS, eventually
-from tests.generator.checker import Note, Trace, check_log
+from tests.generator.checker import STEPS, Note, Trace, check_log
 from tests.generator.operators import Operator, call_api
 from tests.generator.programs import STYLES, generate, outline, walk
 from tests.generator.provider import GatedProvider
@@ -26,7 +26,6 @@ from tests.generator.trees import generate_tree, shapes_of
 MODES = ("async", "threads", "typescript")
 NODE_WORKER = node_sdk.PACKAGE / "test" / "programs" / "generated-worker.js"
 PROGRAMS_PER_STYLE = 4
-STEPS = {"effect", "failing-effect", "ask", "ask-any", "paid", "guarded-paid"}  # the kinds of effect that are steps
 LEASE_SECONDS = 600
 QUEUE_OPTIONS = {"lease": f"{LEASE_SECONDS}s", "concurrency": 200, "attempts": 5}
 
@@ -66,10 +65,11 @@ class Trial(ExitStack):
         for style_name, style in STYLES.items():
             for number in range(trees if style.is_tree else PROGRAMS_PER_STYLE):
                 name = f"{style_name}-{seed}-{number}"
+                is_agent = (seed + number) % 2 == 1
                 if style.is_tree:
-                    program = generate_tree(style, f"{name}-{mode}", has_threads=mode == "threads")
+                    program = generate_tree(style, f"{name}-{mode}", has_threads=mode == "threads", is_agent=is_agent)
                 else:
-                    program = generate(style, name)
+                    program = generate(style, name, is_agent=is_agent)
                 self._traces[name] = Trace(name, style, program)
         self._provider = GatedProvider(lambda call: self._traces[call.request].calls.append(call))
         self._operators = deque()  # of the programs that have been sent
@@ -106,6 +106,7 @@ class Trial(ExitStack):
     def outcome(self, error=""):
         trees = [trace for trace in self._traces.values() if trace.style.is_tree]
         totals = Counter({"programs of one agent": len(self._traces) - len(trees), "trees": len(trees)})
+        totals["programs and trees under agent"] = sum(trace.is_agent for trace in self._traces.values())
         totals["jobs of trees"] = sum("retryOf" not in task for trace in trees for task in trace.tasks.values())
         totals["starts of those jobs"] = sum(note.kind == "started" for trace in trees for note in trace.notes)
         report = self._report(error)

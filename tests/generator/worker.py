@@ -44,21 +44,27 @@ class Interpreter:
         self.pay = runstate.budget("requests", reserve="0.01", limit="100", by="request")(self.mode.adapt(self.act))
         self.children = runstate.queue("children", self.mode.adapt(self.act), **options)
         options = options | {
-            "durable": True,
             "version": settings["version"],
             "replay_timeout": hang_seconds,
-            "fail_at_cap": True,
             "backoff": 0.05,
             "label": label_of,
         }
         variants = {
-            "keeping": {},
+            "keeping": {"pause_after": None},
             "pausing": {"pause_after": 0.5},
             "expiring": {"pause_after": 0.5, "ttl": 1},
-            "partitioned": {"partition": lambda task: task["request"], "per_partition": 1, "slots": "agents"},
+            "partitioned": {
+                "pause_after": None,
+                "partition": lambda task: task["request"],
+                "per_partition": 1,
+                "slots": "agents",
+            },
         }
         handler = self.mode.adapt(self.handle)
-        self.queues = {name: runstate.queue(name, handler, **options, **own) for name, own in variants.items()}
+        self.queues = {}
+        for name, own in variants.items():
+            self.queues[name] = runstate.queue(name, handler, durable=True, fail_at_cap=True, **options, **own)
+            self.queues[f"agent-{name}"] = runstate.agent(f"agent-{name}", handler, **options, **own)
         self.starts = count(1)
 
     async def serve(self):
@@ -109,9 +115,13 @@ class Interpreter:
                 return await self.step(node, mode.call, self.pay, call)
             case "guarded-paid":
                 return await self.step(node, self.pay_or_fall_back, call)
-            case "model" | "failing-model" | "stream":
+            case "model" | "failing-model" | "down-model" | "stream":
                 return await self.post(mode.metered, call)
-            case "checked-stream" | "closed-stream" | "embedding":
+            case "flaky-model":
+                if (text := await self.post(mode.metered, call)) != mix(tag):
+                    JOB.get().note("raised", tag)  # the SDK must raise once the routine returns
+                return text
+            case "checked-stream" | "closed-stream" | "cut-stream" | "embedding":
                 text = await (self.post(mode.metered, call) if node["kind"] == "embedding" else self.check_stream(call))
                 return mix(text, await self.step(node, self.act, call | {"kind": "effect", "tag": f"{tag}.end"}))
             case "ask":
@@ -167,8 +177,9 @@ class Interpreter:
         try:
             chunks = mode.chunks(response)
             content = await mode.next(chunks)
-            await self.post(mode.metered, call | {"kind": "model", "tag": f"{call['tag']}.check"})
-            if call["kind"] == "closed-stream":
+            if call["kind"] != "cut-stream":
+                await self.post(mode.metered, call | {"kind": "model", "tag": f"{call['tag']}.check"})
+            if call["kind"] != "checked-stream":
                 return ""
             while (chunk := await mode.next(chunks)) is not None:
                 content += chunk
@@ -178,7 +189,7 @@ class Interpreter:
 
     async def post(self, client, call, key=None):
         response = await self.send(client, call, key)
-        return mix(call["tag"], "error") if response.status_code == 400 else text_of(response.text)
+        return mix(call["tag"], "error") if response.status_code in (400, 503) else text_of(response.text)
 
     async def send(self, client, call, key=None, *, stream=False):
         node_id = call["tag"].partition(".")[0]

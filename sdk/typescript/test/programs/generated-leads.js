@@ -17,6 +17,10 @@ export function mix(...parts) {
   return createHash('sha256').update(parts.join('|')).digest('hex').slice(0, 8);
 }
 
+function queueOf(agent) {
+  return agent.is_agent ? `agent-${agent.queue}` : agent.queue;
+}
+
 function agentOf(result) {
   return result.split('-')[0];
 }
@@ -63,7 +67,7 @@ export class Lead {
       case 'race':
         return this.race();
       case 'tool':
-        return this.commit(...(await this.step('tool', () => this.tool())));
+        return this.commit(...(await this.decide(() => this.tool())));
       case 'raise':
         this.raiseInOutage(this.node.outage);
         return this.value;
@@ -108,7 +112,7 @@ export class Lead {
   }
 
   queue(agent) {
-    return this.interpreter.queues[agent.queue];
+    return this.interpreter.queues[queueOf(agent)];
   }
 
   send(agent) {
@@ -193,7 +197,7 @@ export class Lead {
     const { node } = this;
     const tasks = this.children.map((agent) => ({ ...this.task(agent), ...fields }));
     const options = {
-      need: node.need ?? 'all',
+      need: node.needs_all ? 'all' : (node.need ?? undefined),
       accept: { plain: (_, task) => this.accept(task), step: (_, task) => this.judge(task) }[node.accept],
       timeout: node.seconds ?? undefined,
       returnExceptions: node.returns_errors,
@@ -223,7 +227,7 @@ export class Lead {
   // ------------------------------------------------------------------ questions, as in the guide to sub-agents
 
   async delegate() {
-    const lead = { queue: this.job.agent.queue, jobId: runstate.context().jobId, topic: `ask-${this.tag}` };
+    const lead = { queue: queueOf(this.job.agent), jobId: runstate.context().jobId, topic: `ask-${this.tag}` };
     const decision = await this.gather({ lead });
     await this.tell(lead.queue, lead.jobId, `done-${this.tag}`, true);
     return decision;
@@ -234,7 +238,7 @@ export class Lead {
       const { topic, data: asker } = await runstate.receiveAny([`ask-${this.tag}`, `done-${this.tag}`]);
       if (topic.startsWith('done')) return;
       if (this.node.outage) this.raiseInOutage(this.node.outage);
-      await this.tell(this.children[0].queue, asker.jobId, 'answer', mix(this.tag, asker.agent));
+      await this.tell(queueOf(this.children[0]), asker.jobId, 'answer', mix(this.tag, asker.agent));
     }
   }
 

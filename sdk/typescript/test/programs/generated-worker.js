@@ -16,10 +16,8 @@ const pay = runstate.budget('requests', act, { reserve: '0.01', limit: '100', by
 const childQueue = runstate.queue('children', (call) => act(call), queueOptions);
 const options = {
   ...queueOptions,
-  durable: true,
   version,
   replayTimeout: hangTimeout,
-  failAtCap: true,
   backoff: 0.05,
   label: (task) => `${task.request}/${task.agent.id}`,
 };
@@ -29,9 +27,11 @@ const variants = {
   expiring: { pauseAfter: 0.5, ttl: 1 },
   partitioned: { partition: (task) => task.request, perPartition: 1, slots: 'agents' },
 };
-const queues = Object.fromEntries(
-  Object.entries(variants).map(([name, own]) => [name, runstate.queue(name, handle, { ...options, ...own })]),
-);
+const queues = {};
+for (const [name, own] of Object.entries(variants)) {
+  queues[name] = runstate.queue(name, handle, { durable: true, failAtCap: true, ...options, ...own });
+  queues[`agent-${name}`] = runstate.agent(`agent-${name}`, handle, { pauseAfter: null, ...options, ...own });
+}
 const interpreter = { queues, run, runEach, step, act, pay };
 let starts = 0;
 
@@ -83,10 +83,17 @@ async function run(node, value) {
       return step(node, () => payOrFallBack(call));
     case 'model':
     case 'failing-model':
+    case 'down-model':
     case 'stream':
       return post(meter.fetch, call);
+    case 'flaky-model': {
+      const text = await post(meter.fetch, call);
+      if (text !== mix(tag)) jobs.getStore().note('raised', tag); // the SDK must throw once the routine returns
+      return text;
+    }
     case 'checked-stream':
     case 'closed-stream':
+    case 'cut-stream':
     case 'embedding': {
       const text = await (kind === 'embedding' ? post(meter.fetch, call) : checkStream(call));
       return mix(text, await step(node, () => act({ ...call, kind: 'effect', tag: `${tag}.end` })));
@@ -148,6 +155,7 @@ function textOf(content) {
 async function checkStream(call) {
   let content = '';
   for await (const chunk of (await request(meter.fetch, call)).body) {
+    if (call.kind === 'cut-stream') return '';
     if (content === '') await post(meter.fetch, { ...call, kind: 'model', tag: `${call.tag}.check` });
     if (call.kind === 'closed-stream') return '';
     content += Buffer.from(chunk).toString();
@@ -158,7 +166,7 @@ async function checkStream(call) {
 async function post(send, call, key) {
   const response = await request(send, call, key);
   const content = await response.text();
-  return response.status === 400 ? mix(call.tag, 'error') : textOf(content);
+  return [400, 503].includes(response.status) ? mix(call.tag, 'error') : textOf(content);
 }
 
 function request(send, call, key = null) {
