@@ -10,6 +10,8 @@ side effect, which then asks the model, or calls the function that it is given.
 So is that of `waiting`, whose parallel steps each send an approver a link with `app.email`, and wait for the answer.
 Version 2 edits its prompt, and version 3 undoes that. `app.version` is the worker's version, and the code of version 1
 has no branch.
+
+Both also run under `runstate.agent`. In `team`, the request and the jobs that it gathers are agents with the defaults.
 """
 
 import asyncio
@@ -130,6 +132,16 @@ class Sync:
 
         return request
 
+    @staticmethod
+    def team(app):
+        researchers = app.agent("steps", lambda job: app.step(job[0])(job[1]))
+
+        def request(question):
+            plan = app.ask("plan", question)
+            return app.stream("write", *researchers.gather([[topic, plan] for topic in "ab"]))
+
+        return request
+
 
 class Async:
     @staticmethod
@@ -240,5 +252,15 @@ class Async:
             facts = await look_up.acall(await app.ask("draft", prompt(app, question)))
             await asyncio.gather(*(consult(approver, started_at()) for approver in APPROVERS))
             return await app.step("publish")(facts)
+
+        return request
+
+    @staticmethod
+    def team(app):
+        researchers = app.agent("steps", lambda job: app.step(job[0])(job[1]))
+
+        async def request(question):
+            plan = await app.ask("plan", question)
+            return await app.stream("write", *await researchers.agather([[topic, plan] for topic in "ab"]))
 
         return request

@@ -22,10 +22,13 @@ PROGRESS_POLL_SECONDS = 3
 NEED_APPROVAL = ("approval", "durable", "waiting")  # only these programs are polled often
 FEE = Decimal("0.25")  # what a finished request of `waiting` costs, besides its model calls
 # The options of a program's queue of requests. With one attempt, a job fails if anything uses that up.
+# A request that paused for a slow child job would seem to wait for its approval.
 REQUEST_OPTIONS = {
-    "durable": {"durable": True, "keep_history": "30d"},
-    "waiting": {"durable": True, "attempts": 1, "budget": {"name": "per-customer", "reserve": str(FEE)}},
+    "durable": {"pause_after": None, "keep_history": "30d"},
+    "waiting": {"pause_after": None, "attempts": 1, "budget": {"name": "per-customer", "reserve": str(FEE)}},
+    "team": {"pause_after": "200ms"},
 }
+DURABLE_QUEUES = {"durable": ["requests"], "waiting": ["requests"], "team": ["requests", "steps"]}
 # Test servers change the environment and visit all clients of the process, so rows take turns to use either.
 _shared = threading.Lock()
 
@@ -113,7 +116,9 @@ class Scene(ExitStack):
         self.ended, self.job_ids, self._worker = {}, {}, ExitStack()
         self.edited, self._approved = set(), set()
         self._request_options = REQUEST_OPTIONS.get(row.program, {})
-        self.is_durable = "durable" in self._request_options
+        self.durable_queues = DURABLE_QUEUES.get(row.program, [])
+        if self.durable_queues and not row.is_agent:
+            self._request_options = self._request_options | {"durable": True}
         self._poll_seconds = POLL_SECONDS if row.program in NEED_APPROVAL else PROGRESS_POLL_SECONDS
         self.provider = HoldingProvider(row.step.holds, mid_step=row.mid_step)
         (folder / "journal").touch()
@@ -135,7 +140,7 @@ class Scene(ExitStack):
         self.stop_worker()
         server = {"api_key": self.server.api_key, "space_id": self.server.space_id, "endpoints": url or self.server.url}
         settings = {"server": server, "provider": f"{self.provider.url}/v1", "folder": str(self.folder), "bug": bug}
-        settings |= {"program": self.row.program, "options": {"backoff": 0, **options}}
+        settings |= {"program": self.row.program, "options": {"backoff": 0, **options}, "is_agent": self.row.is_agent}
         settings |= {"request_options": self._request_options | ({"version": version} if version else {})}
         settings |= {"shutdown_timeout": shutdown_timeout, "check_replay": check_replay}
         with _shared:
@@ -182,7 +187,7 @@ class Scene(ExitStack):
         return True
 
     def park(self, customer):
-        """Let a request run until it waits for its approval or for another worker, and return its status."""
+        """Let a request run until it pauses for an approval, sub-agents or another worker, and return its status."""
 
         def poll():
             status = self.job(customer).status()
@@ -224,6 +229,8 @@ class Scene(ExitStack):
             return self.provider.holding.wait(self._poll_seconds)
 
         self.wait(is_held, "the calls to hold")
+        if self.row.program == "team" and self.row.step.queue == "steps":
+            self.park("acme")
 
     def journal(self):
         """Return the workers' entries: an attempt, `started`, `signal` or `exited`, and the reason or error."""
@@ -258,7 +265,7 @@ class Scene(ExitStack):
         for call in self.provider.held.values():
             if call.attempt in attempts and not call.released.done():
                 # Any other call waits for its reply, but does not read a stream.
-                is_durable = self.is_durable and " requests " in call.attempt
+                is_durable = call.attempt.split()[1] in self.durable_queues
                 is_cancelled = self.row.kind == "async" or (self.row.kind == "typescript" and is_durable)
                 call.unusable, call.cut_off = True, is_cancelled or call.streams
                 blocked |= set() if is_cancelled else {call.attempt}

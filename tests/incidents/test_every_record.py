@@ -115,7 +115,8 @@ def attempts(scene, customer):
 @pytest.mark.parametrize("moment", ["before", "after"])
 @pytest.mark.parametrize("kind", KINDS)
 def test_job_that_is_interrupted_at_any_record_repeats_only_the_calls_in_progress(kind, moment, tmp_path):
-    row = Row("durable", Step("none"), None, kind)
+    is_agent = (moment == "after") != (kind == "async")  # each kind and each moment has both
+    row = Row("durable", Step("none"), None, kind, is_agent=is_agent)
     with worker_starters([kind], tmp_path) as workers:
         if kind not in workers:
             pytest.skip(f"the TypeScript SDK is not tested: {node_sdk.node_problem()}")

@@ -2,7 +2,7 @@
 
 A row is a step of a program, an incident and a kind of handler. The incident strikes acme's request while the provider
 holds the call of that step, or while it waits for its approval. A second customer, globex, uses the same worker before
-the remedy.
+the remedy. About half of the rows of a durable program define its queue with `runstate.agent`.
 
 To add a program, write it in programs.py and incident-worker.js, and list it in PROGRAMS. To add an incident, write a
 function like those below, and list it in INCIDENTS.
@@ -23,7 +23,7 @@ import pytest
 
 import runstate.testing
 from chaos.harness import node_sdk
-from tests.incidents.scene import FEE, Scene
+from tests.incidents.scene import DURABLE_QUEUES, FEE, Scene
 from tests.incidents.workers import unique_timeout, worker_starters
 
 CONCURRENT_ROWS = 8  # enough to overlap the waits
@@ -61,6 +61,7 @@ PROGRAMS = {
         [Step("plan"), Step("a", beside="b"), Step("lookup", "steps"), Step("x", "steps", beside="y"), Step("write")],
     ),
     "waiting": ("publish(lookup(draft(@)))", [WAIT]),
+    "team": ("write(a(plan(@)) b(plan(@)))", [Step("a", "steps", beside="b"), Step("write")]),
 }
 KINDS = ["sync", "async", "typescript"]
 
@@ -153,7 +154,9 @@ def stopped_worker(scene):
 def cancelled_request(scene):
     scene.start()
     attempts = scene.running("acme requests")
+    members = scene.running("acme steps") if scene.row.program == "team" else set()  # their lead has paused
     scene.job("acme").cancel("wrong question")
+    scene.expect_end(members, "its gather no longer needs it")
     scene.expect_end(attempts, "the job was cancelled: wrong question")
     scene.job("globex")
     scene.provider.release()
@@ -236,7 +239,7 @@ def purge(scene):
 def expect_failure(scene, cause):
     """Release the struck call, and return the error with which the request fails, once all its handlers have exited."""
     step = scene.row.step
-    is_awaited = scene.is_durable and step.queue == "requests"  # the job lets its other steps finish
+    is_awaited = step.queue in scene.durable_queues  # a job lets its other steps finish, and a team its other members
     scene.provider.release(*(step.holds if is_awaited else [step.name]))
     error = scene.outcome("acme")
     assert isinstance(error, runstate.TaskFailedError), f"the request did not fail: {error}"
@@ -286,12 +289,14 @@ class Row:
     kind: str
     remedy: str | int | None = None
     mid_step: bool = True
+    is_agent: bool = False
 
     def __str__(self):
         variant = self.remedy or ("mid_step" if self.mid_step else "last_call")
         if self.step is WAIT:
             variant = f"version_{self.remedy}" if self.remedy else "approved"
-        return f"{self.program}-{self.step.name}-{self.incident.__name__}-{self.kind}-{variant}"
+        suffix = "-under_agent" if self.is_agent else ""
+        return f"{self.program}-{self.step.name}-{self.incident.__name__}-{self.kind}-{variant}{suffix}"
 
     def result(self, customer):
         return PROGRAMS[self.program][0].replace("@", customer)
@@ -309,6 +314,7 @@ SAMPLE = (
     "durable-a-bad_deploy-typescript",
     "durable-write-stopped_worker-async",
     "waiting-approval-purge-async",
+    "team-a-long_outage-sync",
 )
 
 
@@ -316,7 +322,7 @@ def applies(incident, program, step):
     if incident in DURING_WAIT or step is WAIT:
         return incident in DURING_WAIT and step is WAIT
     if incident is stopped_worker:  # other handlers run to their end
-        return program == "durable" and step.queue == "requests"
+        return step.queue in DURABLE_QUEUES.get(program, [])
     return incident is not cancelled_step or step.queue != "requests"
 
 
@@ -324,17 +330,19 @@ def rows():
     steps = [(program, step) for program, (_, steps) in PROGRAMS.items() for step in steps]
     for (s, (program, step)), (i, incident), (k, kind) in product(*map(enumerate, (steps, INCIDENTS, KINDS))):
         # Durable rows are slow, so the kinds take turns, unless the incident applies to only a few steps.
-        takes_turns = program == "durable" and incident not in (cancelled_step, stopped_worker)
+        takes_turns = program in ("durable", "team") and incident not in (cancelled_step, stopped_worker)
         if applies(incident, program, step) and not (takes_turns and (s + i) % len(KINDS) != k):
             variants = INCIDENTS[incident]
-            row = Row(program, step, incident, kind, **variants[(s + i + k) % len(variants)])
+            # Unlike the variant, this does not change with every kind, so that the two vary independently.
+            is_agent = program == "team" or (program in DURABLE_QUEUES and (s + i + k // 2) % 2 == 0)
+            row = Row(program, step, incident, kind, is_agent=is_agent, **variants[(s + i + k) % len(variants)])
             yield pytest.param(row, id=str(row), marks=() if str(row).startswith(SAMPLE) else pytest.mark.slow)
 
 
 def check_other_customer(scene):
     assert scene.outcome("globex") == scene.expected_result("globex")
     seen = [text for attempt, _, text in scene.journal() if attempt.startswith("globex")]
-    waits = ("RetryLater", "Interrupted", "CancelledError") if scene.is_durable else ("RetryLater",)
+    waits = ("RetryLater", "Interrupted", "CancelledError") if scene.durable_queues else ("RetryLater",)
     errors = [text for text in seen if text and not any(wait in text for wait in waits)]
     assert errors == [], "globex saw an error or a signal"
 

@@ -1,8 +1,8 @@
 """Workers that serve one program for the duration of a `with` block. Each logs its attempts to a journal file.
 
 Their `settings` are `server` (the client's options), `provider` (a URL), `folder`, `program`, `options` (of every
-queue), `request_options` (of the queue of requests), `shutdown_timeout`, `check_replay` and `bug`, a step that fails
-for acme after it has paid. The block gets a `Worker`.
+queue), `request_options` (of the queue of requests), `is_agent` (whether that queue is an agent), `shutdown_timeout`,
+`check_replay` and `bug`, a step that fails for acme after it has paid. The block gets a `Worker`.
 """
 
 import asyncio
@@ -67,7 +67,14 @@ class App:
 
     def define(self, kind):
         request = getattr(kind, self.settings["program"])(self)
-        self.queue("requests", request, non_retryable=runstate.TaskFailedError, **self.settings["request_options"])
+        options = self.settings["request_options"]
+        if self.settings["is_agent"]:
+            self.agent("requests", request, **options)
+        else:
+            self.queue("requests", request, non_retryable=runstate.TaskFailedError, **options)
+
+    def agent(self, name, handler, **options):
+        return self.rs.agent(name, self.logged(name, handler), **self.settings["options"], **options)
 
     def queue(self, name, handler, **options):
         return self.rs.queue(name, self.logged(name, handler), concurrency=8, **self.settings["options"], **options)

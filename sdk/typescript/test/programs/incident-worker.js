@@ -103,6 +103,14 @@ const PROGRAMS = {
       return app.step('publish')(facts);
     };
   },
+
+  team(app) {
+    const researchers = app.agent('steps', ([topic, plan]) => app.step(topic)(plan));
+    return async (question) => {
+      const plan = await app.ask('plan', question);
+      return app.stream('write', ...(await researchers.gather([...'ab'].map((topic) => [topic, plan]))));
+    };
+  },
 };
 
 // With this option, the meter leaves the request as it is, so the provider can compute its reservation.
@@ -111,9 +119,9 @@ const STREAM = { stream: true, stream_options: { include_usage: true } };
 const attempt = new AsyncLocalStorage();
 
 /** Starts a worker, and returns the functions that begin and finish its shutdown. */
-function start({ server, provider, folder, program, options, bug, ...settings }) {
+function start({ server, provider, folder, program, options, bug, is_agent: isAgent, ...settings }) {
   const { request_options: given, shutdown_timeout: shutdownTimeout, check_replay: checkReplay } = settings;
-  const { keep_history: keepHistory, ...requestOptions } = given;
+  const { keep_history: keepHistory, pause_after: pauseAfter, ...requestOptions } = given;
   const { api_key: apiKey, space_id: spaceId, endpoints } = server;
   const rs = new Runstate({ apiKey, spaceId, endpoints, proxy: 'none', run: 'service', logger: { warn() {} } });
   const prices = { 'gpt-4o': { input: '2.50', output: '10' } };
@@ -150,8 +158,7 @@ function start({ server, provider, folder, program, options, bug, ...settings })
     return step(run, { name });
   }
 
-  const isDurable = (queue) => requestOptions.durable && queue === 'requests';
-  const logged = (queue, handler) => async (job) => {
+  const logged = (queue, handler, isDurable) => async (job) => {
     const { run, attempt: number, signal } = context();
     const name = `${run.tags.customer} ${queue} ${currentJob().taskId} ${number}`;
     const isCheck = isChecking();
@@ -160,7 +167,7 @@ function start({ server, provider, folder, program, options, bug, ...settings })
     const onSignal = () => {
       const { message } = signal.reason;
       if (!message.includes('resumes from the history')) log('signal', message);
-      if (isDurable(queue)) log('exited', 'Interrupted'); // its next call never settles
+      if (isDurable) log('exited', 'Interrupted'); // its next call never settles
     };
     let outcome;
     log('started');
@@ -187,11 +194,15 @@ function start({ server, provider, folder, program, options, bug, ...settings })
     once: rs.once(ask, { name: 'step' }),
     onceLimited: rs.once(ask, { name: 'limited', attempts: 4 }),
     onceAgent: rs.once(runAgent, { name: 'agent' }),
-    queue: (name, handler, more) => rs.queue(name, logged(name, handler), { concurrency: 8, ...options, ...more }),
+    queue: (name, handler, more) =>
+      rs.queue(name, logged(name, handler, more?.durable), { concurrency: 8, ...options, ...more }),
+    agent: (name, handler, more) => rs.agent(name, logged(name, handler, true), { ...options, ...more }),
     isApproved: (customer) => existsSync(`${folder}/approved-${customer}`),
     email: (to) => writeFileSync(`${folder}/link-${attempt.getStore().split(' ')[0]}-${to}`, context().jobId),
   };
-  app.queue('requests', PROGRAMS[program](app), { nonRetryable: [TaskFailedError], keepHistory, ...requestOptions });
+  const request = PROGRAMS[program](app);
+  if (isAgent) app.agent('requests', request, { keepHistory, pauseAfter, ...requestOptions });
+  else app.queue('requests', request, { nonRetryable: [TaskFailedError], keepHistory, ...requestOptions });
 
   const stopping = new AbortController();
   const serving = rs.serve({ signal: stopping.signal, shutdownTimeout, checkReplay, handleSignals: false });
