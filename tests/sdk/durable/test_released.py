@@ -22,6 +22,17 @@ SUPERSEDED = {"0.3.0"}  # a further archive of the same release has all their sc
 ARCHIVES = [pytest.param(name, marks=pytest.mark.slow if name in SUPERSEDED else ()) for name in archives.releases()]
 
 
+# By file of 0.4.0: the call that defines every queue, and what defines the durable ones with `agent` instead.
+TO_AGENT = {
+    "scenario.py": ("client.queue(", '(client.agent if options.pop("durable", False) else client.queue)('),
+    "scenario.mjs": (
+        "return client.queue(",
+        "const verb = options.durable ? 'agent' : 'queue'; delete options.durable; return client[verb](",
+    ),
+}
+ONE_FAST_WORKER = [pytest.param(name, marks=() if "async" in name else pytest.mark.slow) for name in archives.WORKERS]
+
+
 @pytest.fixture(params=archives.WORKERS)
 def worker(request):
     if request.param == "typescript" and (problem := node_sdk.node_problem()):
@@ -33,6 +44,17 @@ def worker(request):
 def test_resumes_the_jobs_of_a_release(version, worker, tmp_path):
     with zipfile.ZipFile(archives.releases()[version]) as archive:
         archive.extractall(tmp_path)
+    stored = json.loads((tmp_path / f"{worker}.json").read_text())
+    archives.check(stored, archives.resume(tmp_path, worker, stored))
+
+
+@pytest.mark.parametrize("worker", ONE_FAST_WORKER, indirect=True)
+def test_resumes_the_jobs_of_a_release_after_their_queues_become_agents(worker, tmp_path):
+    with zipfile.ZipFile(archives.releases()["0.4.0"]) as archive:
+        archive.extractall(tmp_path)
+    for name, (plain, agent) in TO_AGENT.items():
+        before, after = (tmp_path / name).read_text().split(plain)
+        (tmp_path / name).write_text(before + agent + after)
     stored = json.loads((tmp_path / f"{worker}.json").read_text())
     archives.check(stored, archives.resume(tmp_path, worker, stored))
 
