@@ -3,12 +3,13 @@
 import asyncio
 import json
 import threading
+import time
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 
 import httpx2
 from modes import BLOCKING, call
-from scenario import PHASE, Scenario, act, approval, approved, client, effect
+from scenario import PHASE, POLL_SECONDS, Scenario, act, approval, approved, client, effect
 
 import runstate
 
@@ -43,6 +44,18 @@ class TwoPieces(httpx2.SyncByteStream, httpx2.AsyncByteStream):
         yield self.SECOND
 
 
+class Endless(httpx2.SyncByteStream, httpx2.AsyncByteStream):
+    def __iter__(self):
+        while True:
+            yield TwoPieces.FIRST
+            time.sleep(POLL_SECONDS)
+
+    async def __aiter__(self):
+        while True:
+            yield TwoPieces.FIRST
+            await asyncio.sleep(POLL_SECONDS)
+
+
 class InstrumentedProvider(BaseHTTPRequestHandler):
     """`instrument` sees only real connections."""
 
@@ -67,6 +80,8 @@ def provide(request):
         return httpx2.Response(200, headers={"content-type": "text/event-stream"}, stream=Broken())
     if label == "two pieces":
         return httpx2.Response(200, headers={"content-type": "text/event-stream"}, stream=TwoPieces())
+    if label == "endless stream":
+        return httpx2.Response(200, headers={"content-type": "text/event-stream"}, stream=Endless())
     if label.startswith("status"):
         return httpx2.Response(int(label[-3:]), headers={"x-should-retry": "false"}, json={"error": {"message": text}})
     if label == "embed":
@@ -117,11 +132,16 @@ async def instrumented_call():
     return (await call(plain.post, plain.post, f"{INSTRUMENTED_URL}/chat/completions", **options)).text
 
 
-async def call_during_stream():
-    options = {"json": chat("two pieces", stream=True), "headers": {"label": "two pieces"}}
+async def open_stream(label):
+    """Return a response and an iterator of its text."""
+    options = {"json": chat(label, stream=True), "headers": {"label": label}}
     request = http.build_request("POST", "http://provider.test/v1/chat/completions", **options)
     response = await call(http.send, http.send, request, stream=True)
-    pieces = response.iter_text() if BLOCKING else response.aiter_text()
+    return response, response.iter_text() if BLOCKING else response.aiter_text()
+
+
+async def call_during_stream():
+    _, pieces = await open_stream("two pieces")
     text = await call(next, anext, pieces)
     verdict = await ask("check the first piece")
     TwoPieces.checked.set()

@@ -9,6 +9,7 @@ import os
 import sys
 import threading
 
+import agents
 import children
 import identity
 import models
@@ -21,9 +22,8 @@ from scenario import PHASE, REPORT, act, client, queue
 
 import runstate
 
-SCENARIOS = (
-    models.SCENARIOS | steps.SCENARIOS | waits.SCENARIOS | children.SCENARIOS | subagents.SCENARIOS | identity.SCENARIOS
-)
+MODULES = (models, steps, waits, children, subagents, identity, agents)
+SCENARIOS = {name: scenario for module in MODULES for name, scenario in module.SCENARIOS.items()}
 
 
 @step()
@@ -41,10 +41,14 @@ async def handle(name):
     return [await in_progress(name), await ask(f"{name}: sum up")]
 
 
+# Under the second worker, only their histories say that these jobs follow the rules of an agent.
+ROLLED_BACK = {"define": client.agent} if PHASE == "park" else {"durable": True}
 QUEUES = {
     "jobs": queue("jobs", durable=True, non_retryable=[steps.FINAL_ERROR])(handle),
     "leads": queue("leads", durable=True, pause_after="100ms")(handle),
     "versioned": queue("versioned", durable=True, version=2 if PHASE == "park" else 3, keep_history="7d")(handle),
+    "agents": queue("agents", client.agent, pause_after="100ms")(handle),
+    "former agents": queue("former-agents", **ROLLED_BACK)(handle),
 }
 
 

@@ -24,12 +24,12 @@ STOPPED = set()  # job IDs
 client = runstate.Runstate(run="released", timeout=HANG_SECONDS)
 
 
-def queue(name, **options):
+def queue(name, define=client.queue, **options):
     # With 2 attempts, the resumed jobs would run one at a time.
     options = {"attempts": 3, "concurrency": 60, "backoff": 0, "lease": "10m", **options}
-    if options.get("durable"):
+    if options.get("durable") or define == client.agent:
         options["replay_timeout"] = HANG_SECONDS / 4  # so that a divergence is reported as one
-    return lambda function: client.queue(name, native(function), **options)
+    return lambda function: define(name, native(function), **options)
 
 
 def effect(label):

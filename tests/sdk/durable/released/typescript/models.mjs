@@ -1,6 +1,7 @@
 // Scenarios of model calls, and the provider that answers them.
 
 import { readFileSync } from 'node:fs';
+import { setTimeout as sleep } from 'node:timers/promises';
 import { Meter, refusalOf } from 'runstate-cluster-sdk';
 import { act, approval, approved, client, describe, effect, PHASE, scenario, waitUntil } from './scenario.mjs';
 
@@ -20,6 +21,13 @@ async function* twoPieces() {
   yield Buffer.from('data: {"choices": [{"delta": {}, "finish_reason": "stop"}]}\n\ndata: [DONE]\n\n');
 }
 
+async function* endless(signal) {
+  for (;;) {
+    yield Buffer.from('data: {"choices": [{"delta": {"content": "Hi"}}]}\n\n');
+    await sleep(20, null, { signal });
+  }
+}
+
 const caller = new AbortController();
 
 async function provide(_, { headers, signal }) {
@@ -33,6 +41,9 @@ async function provide(_, { headers, signal }) {
   }
   if (label === 'two pieces') {
     return new Response(ReadableStream.from(twoPieces()), { headers: { 'content-type': 'text/event-stream' } });
+  }
+  if (label === 'endless stream') {
+    return new Response(ReadableStream.from(endless(signal)), { headers: { 'content-type': 'text/event-stream' } });
   }
   if (label === 'aborted') {
     caller.abort();
@@ -75,10 +86,14 @@ export function ask(label, { stream, ...options } = {}) {
   return post(label, '/v1/chat/completions', JSON.stringify(body), options);
 }
 
+export function openStream(label) {
+  const body = JSON.stringify({ model: 'gpt-4o', messages: [{ role: 'user', content: label }], stream: true });
+  const headers = { label, 'content-type': 'application/json' };
+  return llm.fetch('http://provider.test/v1/chat/completions', { method: 'POST', body, headers });
+}
+
 async function callDuringStream() {
-  const body = JSON.stringify({ model: 'gpt-4o', messages: [{ role: 'user', content: 'two pieces' }], stream: true });
-  const headers = { label: 'two pieces', 'content-type': 'application/json' };
-  const response = await llm.fetch('http://provider.test/v1/chat/completions', { method: 'POST', body, headers });
+  const response = await openStream('two pieces');
   let text = '';
   let verdict;
   for await (const piece of response.body) {

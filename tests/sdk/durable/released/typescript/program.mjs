@@ -4,6 +4,7 @@
 
 import { json } from 'node:stream/consumers';
 import { context, step, TaskFailedError } from 'runstate-cluster-sdk';
+import agents from './agents.mjs';
 import children from './children.mjs';
 import identity from './identity.mjs';
 import models, { ask } from './models.mjs';
@@ -12,7 +13,7 @@ import steps, { Blocked } from './steps.mjs';
 import subagents from './subagents.mjs';
 import waits from './waits.mjs';
 
-const SCENARIOS = { ...models, ...steps, ...waits, ...children, ...subagents, ...identity };
+const SCENARIOS = { ...models, ...steps, ...waits, ...children, ...subagents, ...identity, ...agents };
 
 const inProgress = step(
   async (name) => {
@@ -34,6 +35,9 @@ const QUEUES = {
   jobs: queue('jobs', handle, { durable: true, nonRetryable: [Blocked] }),
   leads: queue('leads', handle, { durable: true, pauseAfter: '100ms' }),
   versioned: queue('versioned', handle, { durable: true, version: PHASE === 'park' ? 2 : 3, keepHistory: '7d' }),
+  agents: queue('agents', handle, { verb: 'agent', pauseAfter: '100ms' }),
+  // Under the second worker, only their histories say that these jobs follow the rules of an agent.
+  'former agents': queue('former-agents', handle, PHASE === 'park' ? { verb: 'agent' } : { durable: true }),
 };
 
 const findJob = (name) => QUEUES[SCENARIOS[name].queue].job(REPORT.jobs[name]);

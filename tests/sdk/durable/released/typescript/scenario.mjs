@@ -10,10 +10,11 @@ export const REPORT = { jobs: {}, saw: {}, keys: {}, effects: [], results: {} };
 export const stopped = new Set(); // job IDs
 export const client = new Runstate({ run: 'released', timeout: HANG_SECONDS });
 
-export function queue(name, handler, options = {}) {
-  const replay = options.durable ? { replayTimeout: HANG_SECONDS / 4 } : {}; // so that a divergence is reported as one
+export function queue(name, handler, { verb = 'queue', ...options } = {}) {
+  const isDurable = options.durable || verb === 'agent';
+  const replay = isDurable ? { replayTimeout: HANG_SECONDS / 4 } : {}; // so that a divergence is reported as one
   // With 2 attempts, the resumed jobs would run one at a time.
-  return client.queue(name, handler, { attempts: 3, concurrency: 60, backoff: 0, lease: '10m', ...replay, ...options });
+  return client[verb](name, handler, { attempts: 3, concurrency: 60, backoff: 0, lease: '10m', ...replay, ...options });
 }
 
 /** Notes that something ran. The result shows which worker ran it. */

@@ -17,7 +17,8 @@ import {
 
 const COPIES = 300; // of a 60 KB result, which together exceed a history
 
-const analysts = queue('analysts', async (name) => [await act(`${name}: draft`), await approval()], { durable: true });
+const analyze = async (name) => [await act(`${name}: draft`), await approval()];
+export const analysts = queue('analysts', analyze, { durable: true });
 const downloads = queue('downloads', (name) => {
   effect(name);
   return randomBytes(45_000).toString('base64');
@@ -59,7 +60,7 @@ function paused(pause, children, fields) {
 
 const delegate = (name, options) => analysts.gather([`${name} 1`, `${name} 2`], options);
 
-async function resultOrTimeout(job, timeout) {
+export async function resultOrTimeout(job, timeout) {
   try {
     return await job.result({ timeout });
   } catch (error) {
