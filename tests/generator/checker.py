@@ -220,7 +220,10 @@ def _is_due(warning, member):
         return "down-model" in kinds
     if "have no item in the result" in warning:
         return "need" in member.caller and raises_by_default(member.caller)
-    return False  # no program may lose a timeout that it has acted on
+    # To the worker, a wait beside another branch looks like a lost race. A choice that really changes fails elsewhere.
+    if "that it had gone on without" in warning:
+        return {"parallel", "raise"} <= kinds and not kinds.isdisjoint({"call", "sub-agents"})
+    return False
 
 
 def _is_harmless(warning, trace, agent):

@@ -232,3 +232,23 @@ def test_a_retry_reopens_only_the_failures_that_no_step_or_wait_has_followed(sce
     scene.again = True
     scene.job.retry()
     assert scene.finish() == ("own draft" if is_handled else "buggy")
+
+
+def test_a_step_beside_a_reopened_job_does_not_make_its_old_failure_final(scene, agents):
+    async def lead():
+        calls = [asyncio.create_task((await agents.queue.asend(name)).aresult()) for name in ("slow", "slow too")]
+        return [await next(asyncio.as_completed(calls)), await runstate.areceive("ok")]
+
+    agents.failing.add("slow")
+    scene.start(lead, agent=True)
+    with serving(scene.client):
+        with pytest.raises(TaskFailedError, match="a bug"):
+            scene.job.result(HANG_SECONDS)
+        agents.failing.clear()
+        scene.job.retry()
+        wait_for(lambda: agents.started.count("slow") == 2)
+        agents.finish("slow too")
+        wait_for(lambda: scene.job.status().state == "delayed")
+        agents.released.add("slow")
+        scene.job.send("ok", True)
+        assert scene.job.result(HANG_SECONDS) == ["slow too", True]

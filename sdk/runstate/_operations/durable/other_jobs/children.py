@@ -154,8 +154,13 @@ class _ResultCall:
             own = [each for each in notes if self._is_own(each) and each.number < position]
             note = (own or notes)[-1]
             self._skip_endings_before(note)
-            is_followed = self._is_own(note) and replay.next_start(note.number) is not None
+            is_followed = self._is_own(note) and self._is_followed(note)
         return note, is_followed or note.body["task"]["state"] == "SUCCEEDED"
+
+    def _is_followed(self, note: Record) -> bool:
+        """Return whether a start has followed an ending. It has not if the routine first waited for a retry."""
+        start = self._routine.replay.next_start(note.number)
+        return start is not None and (self._notes.last_open(self._child.id, start.number) or 0) < note.number
 
     def _is_own(self, note: Record) -> bool:
         return self._store.is_agent or note.body.get("seenBy") == self._task_id

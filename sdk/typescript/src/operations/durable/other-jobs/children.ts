@@ -118,8 +118,14 @@ class ResultCall {
     const note = notes.findLast((each) => each.number < next && isSeen(each)) ?? notes.at(-1);
     if (note === undefined) return {};
     this.#skipEndingsBefore(note);
-    const isFollowed = isSeen(note) && routine.replay.nextStart(note.number) !== undefined;
+    const isFollowed = isSeen(note) && this.#isFollowed(note);
     return { note, isFinal: (note.body.task as Task).state === 'SUCCEEDED' || isFollowed };
+  }
+
+  /** Returns whether a start has followed an ending. It has not if the routine first waited for a retry. */
+  #isFollowed({ number }: HistoryRecord): boolean {
+    const start = this.routine.replay.nextStart(number);
+    return start !== undefined && (this.routine.children.lastOpen(this.child.id, start.number) ?? 0) < number;
   }
 
   #skipEndingsBefore({ number }: HistoryRecord): void {
