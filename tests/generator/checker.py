@@ -16,8 +16,11 @@ DISCARDABLE = {"model", "down-model", "flaky-model", "stream", "cut-stream", "fa
 STARTS_PER_GENERATION = 20  # allows for all attempts, and for the interruptions
 STARTS_PER_NODE = 3
 
-# The errors of a tree: an outage, a cap, a cancelled sub-agent, or a model's error that an agent has swallowed.
-TREE_ERRORS = r"the service is down|budget 'requests\[|is CANCELLED|results were not accepted|returned although its"
+# The errors of a tree: an outage, a cap, a cancelled sub-agent, a swallowed model error, or a kill in the last attempt.
+TREE_ERRORS = (
+    r"the service is down|budget 'requests\[|is CANCELLED|results were not accepted|returned although its"
+    r"|no attempts are left; last error: the worker died"
+)
 # A worker may log only these. Any other warning is a fault, such as one of a limit, or of restarts without progress.
 EXPECTED_WARNINGS = [
     rf"failed [io]n attempt \d+( and will (not )?be retried)?: .*({TREE_ERRORS})",  # neither, if it was cancelled
