@@ -247,7 +247,7 @@ class RecordedCall:
                 end = error
             if self._closing is not None:
                 await self._closing  # which settles the call, so that the record has its cost
-            if self._cut_after is not None and not reader.finished:
+            if self._cut_after is not None and (end is not None or not reader.finished):
                 end = RuntimeError(_CLOSED)
                 self._fields |= {"aborted": True, "abandonedAfter": self._cut_after}
             self._note_other_calls()
