@@ -25,7 +25,7 @@ TREE_ERRORS = (
 EXPECTED_WARNINGS = [
     rf"failed [io]n attempt \d+( and will (not )?be retried)?: .*({TREE_ERRORS})",  # neither, if it was cancelled
     rf"(\(record \d+\) failed|The first error): .*({TREE_ERRORS})",
-    r"(be retried|\(record \d+\) failed): .*(must stop|was lost|run (has )?ended)",
+    r"(be retried|\(record \d+\) failed): .*(must stop|was lost|no longer valid|run (has )?ended)",
     r"step 'failing-effect' \(record \d+\) failed",
     r"\(record \d+\) failed: (status (400|503)|TimeoutError: gather)",
     r"was lost: the (token is no longer valid: the task was cancelled|task is no longer needed)",

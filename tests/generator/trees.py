@@ -15,7 +15,6 @@ Any job may fail or be cancelled. A program must therefore keep to these rules o
 
 Under `runstate.agent`, the second and third rules do not apply, but these do:
 
-- A sub-agent's failure is final once any step has followed it, so a lead catches one that it waits for beside a step.
 - A gather raises by default, so its lead catches that or passes `need="all"` if a member is doomed.
 - A routine that has swallowed a model's outage calls a step or another model next, unless the outage ends.
 """
@@ -165,10 +164,9 @@ class _Generator:
             return self._compound(kind, replace(place, nesting=place.nesting - 1))
         match kind:
             case "call":
-                call = self._node(kind, [self._agent(place, is_doomed=self._chance(0.3))])
-                return self._guard(call, place, place.is_parallel)
+                return self._node(kind, [self._agent(place, is_doomed=self._chance(0.3))])
             case "shared":
-                return self._guard(self._node("call", [self._shared]), place, place.is_parallel)
+                return self._node("call", [self._shared])
             case "sub-agents":
                 return self._gather(place)
             case "question":
@@ -177,8 +175,6 @@ class _Generator:
                 return self._contest(kind, place)
             case "review":
                 calls = [self._node("call", [self._agent(place)]) for _ in range(2)]
-                # A slow thread may send its job after the other one has failed.
-                calls = [self._guard(call, place, place.is_parallel or self._has_threads) for call in calls]
                 return self._node("sequence", [self._node("parallel", calls), self._node("paid"), self._raise()])
             case "raise":
                 return self._raise()
@@ -222,12 +218,6 @@ class _Generator:
         inner = inner.without("parallel", "raise", "review")
         return self._node("tool", block(inner), in_step=in_step, follow=self._follow(place))
 
-    def _guard(self, node, place, is_beside_step):
-        """Catch a failure that no retry of a `runstate.agent` would reopen."""
-        if not (self._is_agent and is_beside_step):
-            return node
-        return self._node("tool", [node], in_step=False, follow=self._follow(place))
-
     # ------------------------------------------------------------------ choices
 
     def _contest(self, kind, place):
@@ -243,10 +233,7 @@ class _Generator:
             then = self._rng.choice(AFTER_TIMEOUT)
             node = self._node(kind, [self._agent(place)], then=then, seconds=seconds, **options)
         can_fail_in_step = in_step or node["then"] == "collect-in-step"
-        if place.is_parallel and can_fail_in_step:
-            return self._tool(place, lambda _: [node])
-        waits_beside_follow = kind == "race" and node["then"] == "collect" and not in_step
-        return self._guard(node, place, place.is_parallel or waits_beside_follow)
+        return self._tool(place, lambda _: [node]) if place.is_parallel and can_fail_in_step else node
 
     def _gather(self, place):
         may_block = "race" not in place.excluded

@@ -234,6 +234,22 @@ def test_a_retry_reopens_only_the_failures_that_no_step_or_wait_has_followed(sce
     assert scene.finish() == ("own draft" if is_handled else "buggy")
 
 
+def test_a_retry_reopens_a_failure_that_was_raised_after_a_step_of_another_branch(scene, agents):
+    async def lead():
+        draft = asyncio.ensure_future(agents.queue("buggy"))
+        await asyncio.wait([draft])
+        await scene.act("other work")
+        return [await draft, await runstate.areceive("ok")]
+
+    agents.failing.add("buggy")
+    assert "a bug" in scene.run(lead, agent=True)
+    agents.failing.clear()
+    scene.job.retry()
+    scene.pause()
+    scene.job.send("ok", True)
+    assert (scene.finish(), scene.effects) == (["buggy", True], ["other work"])
+
+
 def test_a_step_beside_a_reopened_job_does_not_make_its_old_failure_final(scene, agents):
     async def lead():
         calls = [asyncio.create_task((await agents.queue.asend(name)).aresult()) for name in ("slow", "slow too")]

@@ -63,6 +63,7 @@ def observe(store, notes, line):
 @pytest.mark.parametrize("case", cases("other-jobs", "scripts"), ids=lambda case: case["name"])
 def test_notes_on_other_jobs(case, monkeypatch):
     monkeypatch.setattr(Store, "is_half_full", case.get("isHalfFull", False))
+    monkeypatch.setattr(Store, "warn_of_plain_rule", lambda *_: None)  # which needs a job
     store = Store(None, 1, None, read_only=True)
     notes = ChildNotes(store, 0, "job")
     for line in case["script"]:

@@ -10,8 +10,9 @@ import runstate
 from chaos.harness.waiting import HANG_SECONDS
 from runstate import NonRetryableError, RetryLater, TaskFailedError, step
 from runstate._operations.durable import store
+from runstate._operations.durable.routines import ROUTINE
 from runstate._runtime.loop import run_sync
-from tests.sdk.durable.scene import STUCK, wait_for
+from tests.sdk.durable.scene import STUCK, until, wait_for
 from tests.sdk.support.workers import serving
 
 
@@ -318,3 +319,28 @@ def test_a_gather_that_does_not_fit_in_the_history_is_read_from_its_group(scene,
         assert scene.finish() is True
         assert seen[0] == seen[1] == [seen[0][0], 1, seen[0][2], seen[0][0]]
     assert scene.effects == [0, 1, 2]
+
+
+def test_a_replay_gets_the_result_of_a_job_that_was_retried_between_two_attempts(scene, agents, caplog):
+    async def lead():
+        draft = asyncio.ensure_future((await agents.queue.asend("slow")).aresult())
+        if runstate.context().attempt == 1:
+            await draft
+        await asyncio.sleep(0)
+        if scene.first_time("retry"):
+            await until(lambda: any(wait.blocked for wait in ROUTINE.get().execution.job_waits))
+        await scene.act("other work")
+        agents.released.add("slow")
+        return [await draft, await runstate.areceive("ok")]
+
+    agents.failing.add("slow")
+    scene.start(lead, backoff="1h", **STUCK)
+    with serving(scene.client):
+        wait_for(lambda: scene.job.status().state == "delayed")
+        agents.failing.clear()
+        agents.queue.job(agents.ids["slow"]).retry()
+        scene.job.wake()
+        wait_for(lambda: scene.job.steps()[-1].name == "ok")
+        scene.job.send("ok", True)
+        assert scene.job.result(HANG_SECONDS) == ["slow", True]
+    assert "recorded order" not in caplog.text

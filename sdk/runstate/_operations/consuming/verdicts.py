@@ -97,7 +97,12 @@ def mark_final(error: Exception) -> Exception:
 
 def follows_failed_job(error: BaseException) -> bool:
     """Return whether an error is, or wraps, the failure of another job."""
-    return any(isinstance(each, errors.TaskFailedError) for each in _unwrap(error, implicit=False))
+    return bool(failed_job_ids(error))
+
+
+def failed_job_ids(error: BaseException) -> set[str | None]:
+    """Return the IDs of the jobs whose failures an error is or wraps. The failure of a gather has None."""
+    return {each.job_id for each in _unwrap(error, implicit=False) if isinstance(each, errors.TaskFailedError)}
 
 
 def is_temporary(refusal: errors.RunstateError) -> bool:

@@ -14,7 +14,7 @@ from datetime import datetime, timezone
 from typing import Any, TypeVar
 
 from runstate._operations.consuming.delays import DELAY_SECONDS_MAX, RetryLater
-from runstate._operations.consuming.verdicts import classify, mark_final
+from runstate._operations.consuming.verdicts import classify, follows_failed_job, mark_final
 from runstate._operations.durable import early_errors, exceptions, restarts
 from runstate._operations.durable.calls import DurableCall, Interrupted
 from runstate._operations.durable.content import shorten
@@ -133,7 +133,7 @@ async def _final_interrupt(call: DurableCall) -> BaseException:
 def _restart_to_poll(call: DurableCall, error: BaseException) -> bool:
     """Interrupt the attempt if a routine that has raised must wait for its jobs again. Return whether it must."""
     is_refusal = ends_attempt(error) and not isinstance(error, RetryLater)
-    if is_refusal or (restart := polling.after_error(call.routine, error)) is None:
+    if (restart := polling.after_error(call.routine, error, is_refusal=is_refusal)) is None:
         return False
     call.execution.stop(restart)
     return True
@@ -150,7 +150,7 @@ async def _note_failure(call: DurableCall, error: BaseException) -> None:
         return
     awaited = call.routine.replay.awaited
     replayed = (each for each in records if awaited is None or each.number < awaited.number)
-    has_final_child = call.store.is_agent and _has_handled_failed_job(records)
+    has_final_child = call.store.is_agent and not follows_failed_job(error) and _has_handled_failed_job(records)
     is_typo = type(error) is NameError
     if (
         is_failure

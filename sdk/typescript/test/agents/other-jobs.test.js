@@ -57,6 +57,17 @@ describe("a retry of an agent after a child's failure", { concurrency: true }, (
       assert.equal(await scene.finish(), isFollowed ? 'fallback' : 'buggy');
     });
   }
+
+  test('reopens it if the lead has thrown it after a step', async (scene) => {
+    const { queue, failing } = subAgents(scene);
+    failing.add('buggy');
+    const lead = () => queue('buggy').finally(() => scene.act('cleanup'));
+    assert.match(await scene.run(lead, AGENT), /a bug/);
+    failing.clear();
+    await scene.server.advance(1);
+    await scene.job.retry();
+    assert.deepEqual([await scene.finish(), scene.effects], ['buggy', ['cleanup']]);
+  });
 });
 
 describe("an agent's half-full history", { concurrency: true }, () => {

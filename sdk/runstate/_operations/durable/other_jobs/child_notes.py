@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from typing import Any, Literal
 
@@ -49,6 +49,7 @@ class ChildNotes:
         has_withheld: Whether a note has kept an ending from the routine, and the routine has made no progress since.
         on_trial: The notes that this pass ignores, to find out whether the routine polls their jobs.
         has_deviated: Whether one of those jobs has given this pass another answer than its note.
+        raised: In an agent, the IDs of the tasks whose failures the routine has raised instead of handling them.
     """
 
     def __init__(self, store: Store, routine: int, task_id: str) -> None:
@@ -56,6 +57,7 @@ class ChildNotes:
         self.has_deviated = False
         self._store = store
         self._routine = routine
+        self.raised: set[str] = {task_id for note in self._with("raised") for task_id in note.body["raised"]}
         self._task_id = task_id
         self._calls: Counter[str] = Counter()
         self._timeouts: dict[str, _Timeouts] = {}  # unwritten
@@ -143,6 +145,12 @@ class ChildNotes:
         if (timeouts := self._timeouts.get(job_id)) is not None:
             timeouts.last = timeouts.last_quick  # or each replay of a loop that sleeps would take as long as the job
         self.has_deviated |= any(self._find(field, job_id, on_trial=True) for field in ("timeouts", "open"))
+
+    def note_raised(self, task_ids: Collection[str | None]) -> None:
+        """Let a retry of an agent reopen these failures, even if another branch has started a step since."""
+        ended = {note.body["task"]["id"] for note in self._with("child")}
+        if new := sorted(ended.intersection(task_ids) - self.raised):
+            self._store.append("note", self._routine, {"raised": new})
 
     def note_unrecorded_ending(self) -> None:
         self._has_unrecorded_ending = True

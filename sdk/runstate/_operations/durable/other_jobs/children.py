@@ -143,7 +143,7 @@ class _ResultCall:
 
         A failure is final once a step has followed it, or a replay that saw a later success would skip that step. It is
         not final after the replay has passed those steps, which may have retried the job. Neither is it for a retry of
-        the caller, unless that is an agent.
+        the caller, unless that is an agent and has not raised it.
         """
         replay = self._routine.replay
         with self._store.lock:
@@ -152,10 +152,15 @@ class _ResultCall:
             notes = [each for each in notes if each.parent == self._routine.number] or notes
             position = math.inf if (start := replay.next_start(0)) is None else start.number
             own = [each for each in notes if self._is_own(each) and each.number < position]
-            note = (own or notes)[-1]
+            # A failure that is not final gives way to the endings of its retries, which may have turns of their own.
+            candidates = notes[notes.index((own or notes)[-1]) :]
+            final = next(filter(self._is_final, candidates), None)
+            note = final or notes[-1]
             self._skip_endings_before(note)
-            is_followed = self._is_own(note) and self._is_followed(note)
-        return note, is_followed or note.body["task"]["state"] == "SUCCEEDED"
+        return note, final is not None
+
+    def _is_final(self, note: Record) -> bool:
+        return note.body["task"]["state"] == "SUCCEEDED" or (self._is_own(note) and self._is_followed(note))
 
     def _is_followed(self, note: Record) -> bool:
         """Return whether a start has followed an ending. It has not if the routine first waited for a retry."""
@@ -163,7 +168,11 @@ class _ResultCall:
         return start is not None and (self._notes.last_open(self._child.id, start.number) or 0) < note.number
 
     def _is_own(self, note: Record) -> bool:
-        return self._store.is_agent or note.body.get("seenBy") == self._task_id
+        """Return whether this generation has seen an ending, or this routine of an agent may have handled it."""
+        if note.body.get("seenBy") == self._task_id:
+            return True
+        is_raised = note.body["task"]["id"] in self._notes.raised
+        return self._store.is_agent and note.parent == self._routine.number and not is_raised
 
     async def _task_of(self, note: Record) -> Task:
         """Return the task that a note has or refers to."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from runstate._operations.consuming.delays import RetryLater
-from runstate._operations.consuming.verdicts import follows_failed_job
+from runstate._operations.consuming.verdicts import failed_job_ids, follows_failed_job
 from runstate._operations.durable.early_errors import find_unread
 from runstate._operations.durable.other_jobs.child_notes import Cause
 from runstate._operations.durable.restarts import UNFIT_RESULT, Restart
@@ -12,11 +12,16 @@ from runstate._runtime.reporting import report
 from runstate.errors import RunstateError
 
 
-def after_error(routine: Routine, error: BaseException) -> Exception | None:
+def after_error(routine: Routine, error: BaseException, *, is_refusal: bool) -> Exception | None:
     """Apply the rules of forgetting to a routine that has raised. Return what must replace its error, if anything."""
     if routine.execution.check is not None:
         return None
     try:
+        if routine.execution.store.is_agent:
+            with routine.execution.store.lock:
+                routine.children.note_raised(failed_job_ids(error))
+        if is_refusal:
+            return None
         restart = _decide(routine, _cause_of(error), error)
         if isinstance(error, RetryLater):  # the routines around a step never see this error
             for outer in list(routine.lineage())[1:]:

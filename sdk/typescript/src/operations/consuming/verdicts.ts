@@ -62,10 +62,16 @@ function isFinal(error: unknown, listed: Circumstances['listed']): boolean {
 
 /** Returns whether an error is, or wraps, the failure of another job. */
 export function followsFailedJob(error: unknown): boolean {
+  return failedJobIds(error).length > 0;
+}
+
+/** Returns the IDs of the jobs whose failures an error is or wraps. The failure of a gather has `undefined`. */
+export function failedJobIds(error: unknown): (string | undefined)[] {
   try {
-    return unwrap(error).some((each) => errors.isRunstateError(each) && each.code === 'TASK_FAILED');
+    const failures = unwrap(error).filter((each) => errors.isRunstateError(each) && each.code === 'TASK_FAILED');
+    return failures.map((each) => (each as { jobId?: string }).jobId);
   } catch {
-    return false; // the getters of a thrown value can throw
+    return []; // the getters of a thrown value can throw
   }
 }
 

@@ -9,7 +9,7 @@ import { detach } from '../../runtime/detached.js';
 import { describeError, redact } from '../../runtime/log.js';
 import { onAbort } from '../../runtime/signals.js';
 import { RetryLater } from '../consuming/delays.js';
-import { classify } from '../consuming/verdicts.js';
+import { classify, followsFailedJob } from '../consuming/verdicts.js';
 import type { Task } from '../tasks.js';
 import { shorten } from './content.js';
 import { describe as describeCall, type Made } from './warnings/divergence.js';
@@ -111,7 +111,7 @@ async function finalInterrupt(execution: Execution): Promise<Error> {
 /** Interrupts the attempt if a routine that has thrown must wait for its jobs again. Returns whether it must. */
 function restartToPoll(routine: Routine, error: unknown): boolean {
   const isRefusal = endsAttempt(error) && !(error instanceof RetryLater);
-  const restart = isRefusal ? undefined : afterError(routine, error);
+  const restart = afterError(routine, error, isRefusal);
   if (restart) routine.execution.stop(restart);
   return restart !== undefined;
 }
@@ -125,7 +125,7 @@ async function noteFailure(routine: Routine, error: unknown): Promise<void> {
   if (changed || store.hasAppended || !records.some(({ kind }) => kind === 'step')) return;
   const replayed = records.filter(({ number }) => number < (routine.replay.awaited?.number ?? Infinity));
   const isTypo = error instanceof ReferenceError;
-  const hasFinalChild = store.isAgent && hasHandledFailedJob(records);
+  const hasFinalChild = store.isAgent && !followsFailedJob(error) && hasHandledFailedJob(records);
   if (isFailure && !isTypo && (hasFinalChild || replayed.some(({ kind, failed }) => kind === 'model' || failed))) {
     job.space.session.warn(
       `job ${job.taskId} failed after it had only replayed its history. A response or an error that a step follows is ` +

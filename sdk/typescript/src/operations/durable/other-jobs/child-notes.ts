@@ -44,6 +44,8 @@ export class ChildNotes {
   readonly onTrial: Set<HistoryRecord>;
   /** Whether one of those jobs has given this pass another answer than its note. */
   hasDeviated = false;
+  /** In an agent, the IDs of the tasks whose failures the routine has thrown instead of handling them. */
+  readonly raised: Set<string>;
   readonly #calls = new Map<string, number>();
   // These two are unwritten.
   readonly #timeouts = new Map<string, Timeouts>();
@@ -60,6 +62,7 @@ export class ChildNotes {
   ) {
     this.#trial = this.#with('forgetsAfter').find(({ number }) => number > this.#lastStart());
     this.onTrial = new Set(this.#factsOfTrial());
+    this.raised = new Set(this.#with('raised').flatMap(({ body }) => body.raised as string[]));
     this.#factsAfter(0).forEach((note) => this.#index(note));
   }
 
@@ -156,6 +159,13 @@ export class ChildNotes {
     // Otherwise each replay of a loop that sleeps would take as long as the job.
     if (timeouts) timeouts.last = timeouts.lastQuick;
     this.hasDeviated ||= this.#find('timeouts', jobId, true).length + this.#find('open', jobId, true).length > 0;
+  }
+
+  /** Lets a retry of an agent reopen these failures, even if another branch has started a step since. */
+  noteRaised(taskIds: readonly (string | undefined)[]): void {
+    const ended = new Set(this.#with('child').map(({ body }) => (body.task as { id: string }).id));
+    const raised = [...ended].filter((id) => taskIds.includes(id) && !this.raised.has(id));
+    if (raised.length > 0) this.store.appendNote(this.routine, { raised });
   }
 
   noteUnrecordedEnding(): void {

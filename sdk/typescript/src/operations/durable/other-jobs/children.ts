@@ -105,21 +105,33 @@ class ResultCall {
    * A failure is final once a step has followed it, or a replay that saw a later success would skip that step.
    *
    * It is not final after the replay has passed those steps, which may have retried the job. Neither is it for a retry of
-   * the caller, unless that is an agent.
+   * the caller, unless that is an agent and has not thrown it.
    */
   #recall(): { note?: HistoryRecord; isFinal?: boolean } {
     const { routine } = this;
-    const { store, job } = routine.execution;
+    const { store } = routine.execution;
     const all = store.children.get(this.child.id) ?? [];
     const own = all.filter(({ parent }) => parent === routine.number);
     const notes = own.length > 0 ? own : all;
     const next = routine.replay.nextStart(0)?.number ?? Infinity;
-    const isSeen = ({ body }: HistoryRecord): boolean => store.isAgent || body.seenBy === job.taskId;
-    const note = notes.findLast((each) => each.number < next && isSeen(each)) ?? notes.at(-1);
+    // A failure that is not final gives way to the endings of its retries, which may have turns of their own.
+    const candidates = notes.slice(notes.findLastIndex((each) => each.number < next && this.#isOwn(each)));
+    const final = candidates.find((each) => this.#isFinal(each));
+    const note = final ?? notes.at(-1);
     if (note === undefined) return {};
     this.#skipEndingsBefore(note);
-    const isFollowed = isSeen(note) && this.#isFollowed(note);
-    return { note, isFinal: (note.body.task as Task).state === 'SUCCEEDED' || isFollowed };
+    return { note, isFinal: final !== undefined };
+  }
+
+  #isFinal(note: HistoryRecord): boolean {
+    return (note.body.task as Task).state === 'SUCCEEDED' || (this.#isOwn(note) && this.#isFollowed(note));
+  }
+
+  /** Returns whether this generation has seen an ending, or this routine of an agent may have handled it. */
+  #isOwn({ parent, body }: HistoryRecord): boolean {
+    const { execution, children, number } = this.routine;
+    if (body.seenBy === execution.job.taskId) return true;
+    return execution.store.isAgent && parent === number && !children.raised.has((body.task as Task).id);
   }
 
   /** Returns whether a start has followed an ending. It has not if the routine first waited for a retry. */

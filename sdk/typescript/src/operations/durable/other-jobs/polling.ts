@@ -1,16 +1,18 @@
 /** Lets a routine that has thrown wait for its jobs again, because it may be polling them. */
 
 import { RetryLater } from '../../consuming/delays.js';
-import { followsFailedJob } from '../../consuming/verdicts.js';
+import { failedJobIds, followsFailedJob } from '../../consuming/verdicts.js';
 import { findUnread } from '../early-errors.js';
 import { Restart, UNFIT_RESULT } from '../restarts.js';
 import type { Routine } from '../routines.js';
 import type { Cause } from './child-notes.js';
 
 /** Applies the rules of forgetting to a routine that has thrown. Returns what must replace its error, if anything. */
-export function afterError(routine: Routine, error: unknown): Error | undefined {
+export function afterError(routine: Routine, error: unknown, isRefusal: boolean): Error | undefined {
   if (routine.execution.check) return undefined;
   try {
+    if (routine.execution.store.isAgent) routine.children.noteRaised(failedJobIds(error));
+    if (isRefusal) return undefined;
     const restart = decide(routine, causeOf(error), error);
     // The routines around a step never see this error.
     if (error instanceof RetryLater) routine.lineage.slice(1).forEach((outer) => decide(outer, 'busy step', error));
