@@ -297,8 +297,8 @@ async def _receive(
 ) -> tuple[str, Any] | None:
     if (routine := ROUTINE.get() or fake_routine()) is None:
         raise ConfigError(
-            f"{verb}: only the handler of a durable job can wait for a message. Define its queue with `runstate.agent` "
-            "or durable=True. Do not call this in a `once` function, or in a thread that lacks the handler's context."
+            f"{verb}: only the handler of a durable job can wait for a message. Pass durable=True to its queue or use "
+            "`runstate.agent`. Do not call this in a `once` function, or in a thread that lacks the handler's context."
         )
     if isinstance(topics, str) or not isinstance(topics, Collection) or not 1 <= len(topics) <= TOPICS_MAX:
         raise ConfigError(f"topics: must be a list of 1 to {TOPICS_MAX} names, not {topics!r:.80}")

@@ -373,7 +373,7 @@ class QueueVerbs(Verbs):
         check_count(concurrency, "concurrency")
         chosen = [queue for queue in await self._choose("check_replay", queues) if queue.settings.durable is not None]
         if not chosen:
-            raise ConfigError("check_replay: no queue is an agent or has durable=True; import the handler's module")
+            raise ConfigError("check_replay: no queue has durable=True or is an agent; import the handler's module")
         if own_loop:
             install_executor(chosen, concurrency)
         return await DeployCheck(chosen, progress=progress).run(concurrency)

@@ -584,8 +584,9 @@ def with_handler(queue: Queue[Any, Any], handler: Callable[[Any], Any]) -> Queue
     """Return a copy of the queue with a handler, and register it for `serve`."""
     check_function(handler, "queue")
     if queue.settings.durable is not None and hasattr(handler, "aforget"):
+        feature = "agent" if queue.settings.is_agent else "durable=True"
         raise ConfigError(
-            f"queue {queue.name!r}: a durable job records nothing of a handler under `once`; "
+            f"queue {queue.name!r}: {feature} has no effect on a handler under `once`, whose work is not recorded; "
             "remove `once`, since the queue already shares the result of an input"
         )
     kind: type[Queue[Any, Any]] = AsyncQueue if is_async(handler) else BlockingQueue
