@@ -3,8 +3,8 @@
 The first line of an export gives the number of lines. Exports of earlier builds have no such count. For those, a cut is
 detected only inside a line, or between a queue and its settings.
 
-Format 2 adds lines that an earlier importer would turn into new work. Formats 3 to 5 add the fields of those
-feature levels, which it would drop. An export has the lowest format that its lines need.
+Format 2 adds lines that an earlier importer would turn into new work. Formats 3, 4, 5 and 7 add the fields of
+those feature levels, which it would drop. An export has the lowest format that its lines need.
 """
 
 import codecs
@@ -20,7 +20,7 @@ from runstate_statemachine.primitives.tasks import options
 from runstate_statemachine.primitives.tasks.submission import JSON_NAMES
 from runstate_statemachine.schema.plurals import pluralize
 
-FORMATS = (1, 2, 3, 4, 5)
+FORMATS = (1, 2, 3, 4, 5, 7)
 LINE_CHARACTERS_MAX = 1 << 20
 HEAD = {"id", "name", "settings", "takenAt"}
 NAMES = ("type", "id", "name")  # fields that must be strings
@@ -47,9 +47,10 @@ Line = dict[str, Any]
 def format_of(line: Line) -> int:
     """Return the lowest format that has this line."""
     records = line.get("records")
-    if isinstance(records, list) and any(isinstance(record, dict) and "topics" in record for record in records):
-        return 5
-    if "keptUntil" in line:
+    rows = [row for row in records if isinstance(row, dict)] if isinstance(records, list) else []
+    if any("isQuestion" in row or "answer" in row for row in rows):
+        return 7
+    if "keptUntil" in line or any("topics" in row for row in rows):
         return 5
     if line.keys() & LEVEL_4_FIELDS:
         return 4

@@ -75,7 +75,7 @@ def _records(view: View, history: History) -> Iterator[Line]:
     for number in range(1, history.last_record + 1):
         if (record := histories.find_record(view, history, number)) is not None:
             shown = {name: value for name, value in plain(step_view(record, bodies=True)).items() if name != "state"}
-            received_bytes = record.size - len(record.body) if record.body is not msgspec.UNSET else 0
+            received_bytes = record.size - record.content_bytes if record.body is not msgspec.UNSET else 0
             added = {"endedBy": record.ended_by, "ending": record.ending, "receivedBytes": received_bytes}
             yield {"body": ""} | shown | {name: value for name, value in added.items() if value}
 
@@ -91,6 +91,7 @@ def _messages(view: View, history: History) -> Iterator[Line]:
                 key=message.key or None,
                 data=Raw(message.data) if message.data else None,
                 receivedBy=message.received_by or None,
+                step=(message.step or None) if message.state == "pending" else None,  # its wait then has `answer`
             )
 
 

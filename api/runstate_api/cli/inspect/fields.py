@@ -62,15 +62,24 @@ _KINDS = {
 _HISTORY_NAMES = """
 appender cost cuts delivery delivery_floor discard discarded ended_by ending ends failed format from_step history_format
 key last_message last_record messages_cut parent received_by received_bytes receives rewound sizes swept topic until
-first_arrival keep kept_until topics worker_format
+first_arrival keep kept_until topics worker_format answer is_question step
 """
-_HISTORY_KINDS = {**dict.fromkeys(_HISTORY_NAMES.split(), Kind.PUBLIC), "body": Kind.PAYLOAD}
+_HISTORY_KINDS = {
+    **dict.fromkeys(_HISTORY_NAMES.split(), Kind.PUBLIC),
+    **dict.fromkeys(("body", "by", "answered_by"), Kind.PAYLOAD),
+}
 
 # Names whose meaning depends on the source. For example, `key` is a secret in the idempotency table.
 # "claims" covers both the table and the operations `claims.*`.
 _KINDS_BY_SOURCE = {
     "allowances": {"key": Kind.PUBLIC},
-    "audit": {"request": Kind.JSON, "answer": Kind.JSON, "from_step": Kind.PUBLIC},
+    "audit": {
+        "request": Kind.JSON,
+        "answer": Kind.JSON,
+        "from_step": Kind.PUBLIC,
+        "step": Kind.PUBLIC,
+        "by": Kind.PAYLOAD,
+    },
     "barrier_arrivals": {"key": Kind.PUBLIC},
     "budget_keys": {"key": Kind.PUBLIC, "of_run": Kind.PUBLIC, "cap": Kind.PUBLIC},
     "budgets": dict.fromkeys(

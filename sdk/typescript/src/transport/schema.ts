@@ -124,6 +124,7 @@ export interface components {
             topics: string[];
             since: string;
             until: string | null;
+            questionId?: string;
         };
         AwaitedTarget: {
             taskId?: string | null;
@@ -1135,6 +1136,7 @@ export interface components {
             cost?: string | null;
             estimated?: boolean;
             topics?: string[] | null;
+            question?: unknown;
         };
         NewRunTask: {
             taskKey: string;
@@ -1382,6 +1384,24 @@ export interface components {
             olderThanSeconds?: number | null;
             resultsOlderThanSeconds?: number | null;
         };
+        QuestionView: {
+            id: string;
+            state: "answered" | "ended" | "expired" | "open" | "withdrawn";
+            data?: unknown;
+            since: string;
+            until: string | null;
+            answeredBy?: string;
+            step: number;
+            taskId: string;
+            taskState: "CANCELLED" | "EXPIRED" | "FAILED" | "PENDING" | "RUNNING" | "SUCCEEDED";
+            label: string;
+            mailboxId: string;
+            scopeId: string;
+        };
+        Questions: {
+            questions: components["schemas"]["QuestionView"][];
+            nextCursor: string | null;
+        };
         QueueList: {
             now: string;
             queues: components["schemas"]["QueueView"][];
@@ -1536,6 +1556,7 @@ export interface components {
             key?: string | null;
             data?: unknown;
             receivedBy?: number;
+            step?: number | null;
         };
         RestoredPeriod: {
             spent: string;
@@ -1557,6 +1578,7 @@ export interface components {
             cost?: string | null;
             estimated?: boolean;
             topics?: string[] | null;
+            question?: unknown;
             at: string;
             attempt: number;
             generation: number;
@@ -1566,6 +1588,9 @@ export interface components {
             endedBy?: number | null;
             ending?: ("failed" | "succeeded" | "timed_out") | null;
             receivedBytes?: number;
+            isQuestion?: boolean;
+            answer?: number | null;
+            answeredBy?: string | null;
         };
         RestoredRow: {
             tag?: string | null;
@@ -1697,6 +1722,7 @@ export interface components {
             at: string;
             state: "discarded" | "pending" | "received";
             data?: unknown;
+            step?: number;
         };
         Settle: {
             budgetId: string;
@@ -1799,6 +1825,10 @@ export interface components {
             cost?: string;
             estimated?: boolean;
             discarded?: boolean;
+            isQuestion?: boolean;
+            question?: unknown;
+            answer?: number;
+            answeredBy?: string;
         };
         Steps: {
             historyId: string;
@@ -2001,6 +2031,8 @@ export interface components {
             topic: string;
             data?: unknown;
             key?: string | null;
+            step?: number | null;
+            by?: string | null;
         };
         TasksSubmitManyRequest: {
             scopeId: string;
@@ -2705,6 +2737,22 @@ export interface components {
                     waitMs?: number;
                 };
                 response: components["schemas"]["PurgeView"];
+            };
+            "GET /questions": {
+                query: {
+                    scopeId?: string;
+                    mailboxId?: string;
+                    taskId?: string;
+                    limit?: number;
+                    cursor?: string;
+                };
+                response: components["schemas"]["Questions"];
+            };
+            "GET /questions/{questionId}": {
+                query: {
+                    scopeId?: string;
+                };
+                response: components["schemas"]["QuestionView"];
             };
             "PUT /runs/{name}": {
                 body: components["schemas"]["RunsJoinRequest"];

@@ -13,14 +13,8 @@ from runstate_statemachine.primitives.deadlocks import state as reports
 from runstate_statemachine.primitives.groups import members
 from runstate_statemachine.primitives.groups.state import GROUPS
 from runstate_statemachine.primitives.histories import state as histories
-from runstate_statemachine.primitives.histories.records import (
-    OPEN_WAITS,
-    PENDING_ON_TOPIC,
-    RECORDS,
-    SENT,
-    History,
-    HistoryRecord,
-)
+from runstate_statemachine.primitives.histories.records import OPEN_WAITS, RECORDS, History, HistoryRecord
+from runstate_statemachine.primitives.histories.waits import WaitStates, topics_of
 from runstate_statemachine.primitives.job_waits.state import JOB_WAITS, OF_PAUSE
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
 from runstate_statemachine.primitives.queues.records import DELAYED, LEASED, UNSETTLED, Message, effective_status
@@ -80,53 +74,28 @@ class WaitReader:
         history = histories.find(view, task.history_id)
         if history is None or effective_status(view, task).state not in UNSETTLED:
             return
-        for wait in islice(self._open_waits(history), WAITS_MAX):
-            topics = wait.topics or (() if wait.name is UNSET else (wait.name,))
+        states = WaitStates(view, history, STEPS_MAX)
+        for wait in islice(self._open_waits(history, states), WAITS_MAX):
+            topics = topics_of(wait)
             self.reads += max(len(topics), 1) + wait.size // BYTES_PER_RECORD
-            is_overdue = wait.until_ms is not UNSET and wait.until_ms <= view.read_now_ms
-            if not (wait.discarded or is_overdue or self._is_answered(history, topics)):
+            if states.state_of(wait) == "open":
                 until = None if wait.until_ms is UNSET else time_text(wait.until_ms)
-                yield AwaitedMessage(wait.number, topics, time_text(wait.at_ms), until)
+                question_id = UNSET if wait.question is UNSET else wait.name
+                yield AwaitedMessage(wait.number, topics, time_text(wait.at_ms), until, question_id)
 
-    def _open_waits(self, history: History) -> Iterator[HistoryRecord]:
+    def _open_waits(self, history: History, states: WaitStates) -> Iterator[HistoryRecord]:
         """Yield the waits without an outcome, unless they are abandoned."""
-        steps: dict[int, bool] = {}
         keys = self._view.rows(RECORDS).ordered_keys(OPEN_WAITS, history.id)
         for _, number in islice(keys, WAITS_MAX + ABANDONED_MAX):
             wait = histories.find_record(self._view, history, number)
             assert wait is not None, (history, number)
-            if self._is_abandoned(history, wait, steps):
+            reads_before = states.reads
+            is_abandoned = states.is_abandoned(wait)
+            self.reads += states.reads - reads_before
+            if is_abandoned:
                 self.reads += 1 + wait.size // BYTES_PER_RECORD
             else:
                 yield wait
-
-    def _is_abandoned(self, history: History, wait: HistoryRecord, steps: dict[int, bool]) -> bool:
-        """Return whether a step around a wait has ended or was discarded, so that no replay reaches the wait.
-
-        `steps` has the answers for the steps of this history that were read before, and gets the new ones.
-        """
-        visited = []
-        number = wait.parent
-        is_abandoned = False
-        while number is not UNSET and not is_abandoned:
-            if number in steps:
-                is_abandoned = steps[number]
-                break
-            step = histories.find_record(self._view, history, number) if len(steps) < STEPS_MAX else None
-            if step is None:
-                break
-            self.reads += 1 + step.size // BYTES_PER_RECORD
-            steps[number] = False  # a worker can name any parent, so this also ends a cycle
-            visited.append(number)
-            is_abandoned = step.ending is not UNSET or step.discarded is True
-            number = step.parent
-        steps.update(dict.fromkeys(visited, is_abandoned))
-        return is_abandoned
-
-    def _is_answered(self, history: History, topics: tuple[str, ...]) -> bool:
-        if not history.pending:
-            return False
-        return not topics or any(self._view.rows(SENT).total(PENDING_ON_TOPIC, (history.id, one)) for one in topics)
 
     def _target_ids(self, task: Message) -> list[str]:
         view = self._view

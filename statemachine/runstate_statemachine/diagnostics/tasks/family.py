@@ -96,7 +96,7 @@ def _ancestors(view: View, task: Message) -> tuple[list[TaskLink], bool]:
     """Return the ancestors from the parent upwards, and whether there are more."""
     rows = view.rows(MESSAGES)
     found: list[TaskLink] = []
-    next_id = _parent_id(view, task)
+    next_id = parent_id(view, task)
     for _ in range(ANCESTORS_MAX):
         ancestor = rows.get(next_id)
         if ancestor is None or not runs.is_visible(view, ancestor):
@@ -105,11 +105,12 @@ def _ancestors(view: View, task: Message) -> tuple[list[TaskLink], bool]:
             next_id = ancestor.retried_as
         else:
             found.append(task_link(ancestor))
-            next_id = _parent_id(view, ancestor)
+            next_id = parent_id(view, ancestor)
     return found, next_id is not None
 
 
-def _parent_id(view: View, task: Message) -> str | None:
+def parent_id(view: View, task: Message) -> str | None:
+    """Return the message ID of a generation of the task's parent."""
     if task.parent_id is not UNSET:
         return task.parent_id
     group = view.rows(groups.GROUPS).find(groups.BY_GATE, task.scope_id)

@@ -182,7 +182,7 @@ def _source(
     elif request.search is not None:
         sources.append((UNSETTLED_TASKS, [view.space]))
     if root is not None:
-        below = _descendants(view, root) if request.include_descendants else []
+        below = descendant_runs(view, root) if request.include_descendants else []
         if below is not None:
             sources.append((TASKS_IN_RUN, [root, *below]))
     if not sources:
@@ -204,7 +204,7 @@ def _matches(view: View, task: Message, request: ListTasks, root: str | None, pa
     return runs.is_visible(view, task) and (request.state is None or state_of(view, task) == request.state)
 
 
-def _descendants(view: View, scope_id: str) -> list[str] | None:
+def descendant_runs(view: View, scope_id: str) -> list[str] | None:
     """Return the IDs of a run's descendants, or None if there are so many that a scan of all tasks is cheaper."""
     found, path = list[str](), [scope_id]
     while len(found) <= MERGED_RUNS_MAX:

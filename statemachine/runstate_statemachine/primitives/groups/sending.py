@@ -2,35 +2,30 @@
 
 from __future__ import annotations
 
+from typing import Literal, TypeAlias
+
 from msgspec import UNSET
 from msgspec.structs import replace
 
 from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.core.declarations import Audit, operation
-from runstate_statemachine.primitives.groups import state as groups
-from runstate_statemachine.primitives.groups.state import ALL_ENDED, BY_GATE, FINALIZED, GROUPS, UNREACHABLE
+from runstate_statemachine.primitives.groups import resumption
 from runstate_statemachine.primitives.histories import state as histories
 from runstate_statemachine.primitives.histories import waits
+from runstate_statemachine.primitives.histories.records import QUESTION_BY_ID, RECORDS, History, HistoryRecord
+from runstate_statemachine.primitives.histories.waits import WaitState, WaitStates
 from runstate_statemachine.primitives.queues import lifecycle
-from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
-from runstate_statemachine.primitives.queues.records import (
-    CANCELLED,
-    DELAYED,
-    GROUP_FINALIZED,
-    LEASED,
-    UNSETTLED,
-    Message,
-    cancellation_reason,
-    effective_status,
-)
-from runstate_statemachine.primitives.tasks import retries, task_histories
-from runstate_statemachine.primitives.tasks.history_handlers import stored_message
+from runstate_statemachine.primitives.queues.records import DELAYED, LEASED, UNSETTLED, Message
+from runstate_statemachine.primitives.tasks import task_histories
+from runstate_statemachine.primitives.tasks.history_handlers import Number, emit_about_question, stored_message
 from runstate_statemachine.primitives.tasks.submission import ENDED_EVENTS
 from runstate_statemachine.primitives.tasks.views import state_of
-from runstate_statemachine.schema.errors import CONFLICT, NOT_FOUND, RESOURCE_EXHAUSTED, ApiError
-from runstate_statemachine.schema.types import Id, Key, Name, Payload, Request, Response
+from runstate_statemachine.schema.errors import CONFLICT, NOT_FOUND, RESOURCE_EXHAUSTED, VALIDATION_FAILED, ApiError
+from runstate_statemachine.schema.types import NULL, Id, Key, Name, Payload, Request, Response, time_text
 
-OWNERS_MAX = 128  # generations of the tasks above a cancelled member that one request reads
+AnswerState: TypeAlias = Literal[WaitState, "ended"]
+
+ENCLOSING_STEPS_MAX = 64  # that are read to learn whether a wait is abandoned
 
 
 class SendToTask(Request, frozen=True):
@@ -38,6 +33,8 @@ class SendToTask(Request, frozen=True):
     topic: Name
     data: Payload
     key: Key | None = None
+    step: Number | None = None
+    by: Name | None = None
 
 
 class SentToTask(Response, frozen=True):
@@ -53,8 +50,9 @@ class SentToTask(Response, frozen=True):
     drains=False,
     audit=Audit.JOB,
     errors=(NOT_FOUND, CONFLICT, RESOURCE_EXHAUSTED),
-    events=("task.woken", *ENDED_EVENTS),
+    events=("task.woken", "question.answered", *ENDED_EVENTS),
     since=4,
+    later_fields={"step": 7, "by": 7},
 )
 def send(context: Context, request: SendToTask) -> SentToTask:
     """Add a message to the history of a task's newest generation.
@@ -66,18 +64,28 @@ def send(context: Context, request: SendToTask) -> SentToTask:
     that can be retried keeps the message for its retry. From feature level 7, so does a member that its group has
     cancelled, if a retry of the group's owner or of a task further up can resume it. Fails with CONFLICT for any other
     task that has ended, and with RESOURCE_EXHAUSTED if 1,000 messages are pending.
+
+    From feature level 7, a message is an *answer* if `step` names a wait on its topic, or if its topic is the ID of one
+    of the task's questions. That wait then receives it, and no other does. `by` says who has answered. Unless the wait
+    is open, the error is CONFLICT, and its `reason` is the `state` that `GET /questions/{questionId}` describes.
     """
     *_, task = task_histories.generations(context, lifecycle.find_task(context, request.task_id))
     known = histories.find(context, task.history_id)
     if known is not None and (number := task_histories.find_key(context, known, request.topic, request.key)):
         return SentToTask(number, duplicate=True)
     task = lifecycle.catch_up(context, task)
-    if task.state not in UNSETTLED and not _can_run_again(context, task):
+    wait = _find_answered_wait(context, task, known, request)
+    if task.state not in UNSETTLED and not resumption.can_run_again(context, task):
         state = state_of(context, task)
         text = f"failed to send to job {task.task_id}: it is {state} and will not run again; submit a new job"
         raise ApiError(CONFLICT, text, state=state)
     history = task_histories.find_or_new(context, task)
     message = stored_message(history, request.topic, request.key, context.wall_now_ms, bytes(request.data))
+    if wait is not None:
+        message = replace(message, step=wait.number)
+        wait = context.rows(RECORDS).put(replace(wait, answer=message.number, answered_by=request.by or UNSET))
+        if wait.question is not UNSET:
+            emit_about_question(context, "question.answered", task, wait)
     history = histories.add_message(context, history, message)
     task = task_histories.store(context, task, history)
     if context.feature_level < 5 or (_is_paused(task) and waits.is_awaited(context, history, {message.topic})):
@@ -92,55 +100,45 @@ def _is_paused(task: Message) -> bool:
     return task.state == DELAYED and bool(task.postponed or not task.attempt)
 
 
-def _can_run_again(view: View, task: Message) -> bool:
-    """Return whether a task that has ended can get a successor."""
-    if task.retried_as is not UNSET:
-        return False
-    if view.feature_level >= 7 and _is_cancelled_by_group(view, task):
-        return _is_resumed_by_owner(view, task)
-    return retries.obstacle(view, task) is None
+def answer_state(view: View, task: Message, history: History, wait: HistoryRecord) -> AnswerState:
+    """Return "open" if a wait takes an answer now, and otherwise why it does not."""
+    state = WaitStates(view, history, ENCLOSING_STEPS_MAX).state_of(wait)
+    return "ended" if state == "open" and not resumption.takes_answers(view, task) else state
 
 
-def _is_resumed_by_owner(view: View, member: Message) -> bool:
-    """Return whether a retry of the member's owner, or of a task further up, can resume it.
-
-    Where the answer would take too many reads, it is yes. An unread message does no harm, but a job can wait forever
-    for one that was refused.
-    """
-    owner = _find_reopener(view, member)
-    for _ in range(OWNERS_MAX):
-        if owner is None:
-            return False
-        view.search()
-        if owner.retried_as is not UNSET:
-            owner = view.rows(MESSAGES).get(owner.retried_as)
-        elif _is_cancelled_by_group(view, owner):
-            owner = _find_reopener(view, owner)
-        elif effective_status(view, owner).state in UNSETTLED:
-            return True  # it has yet to reopen the member, or may be about to fail because it has missed a threshold
-        else:
-            return retries.obstacle(view, owner) is None
-    return True
-
-
-def _is_cancelled_by_group(view: View, task: Message) -> bool:
-    """A running task counts once it has been told to stop, because its handler cancels its own members at once."""
-    status = effective_status(view, task)
-    if status.state in UNSETTLED:
-        return cancellation_reason(view, task) == GROUP_FINALIZED
-    return (status.state, status.reason) == (CANCELLED, GROUP_FINALIZED)
-
-
-def _find_reopener(view: View, member: Message) -> Message | None:
-    """Return a generation of the owner of a member's group, unless that owner could not reopen the member."""
-    view.search(3)
-    first = view.rows(MESSAGES).get(member.family_id)  # a resent member is no longer in its group's run
-    group = None if first is None else view.rows(GROUPS).find(BY_GATE, first.scope_id)
-    if group is None or group.owner_id is UNSET or group.purged:
+def _find_answered_wait(
+    context: Context, task: Message, history: History | None, request: SendToTask
+) -> HistoryRecord | None:
+    """Return the wait that a message names, or None for a plain message. Raises CONFLICT or VALIDATION_FAILED."""
+    number = request.step or _find_question(context, history, request.topic)
+    if number is None:
+        if request.by is not None:
+            raise ApiError(VALIDATION_FAILED, "by: only an answer has one; pass the `step` of its wait too")
         return None
-    status = groups.effective_status(view, group)
-    if status.state == FINALIZED and status.reason not in (ALL_ENDED, UNREACHABLE):  # it has enough, or was stopped
-        return None
-    if not retries.can_retry_in(view, member.scope_id) or retries.is_past_deadline(view, member):
-        return None
-    return groups.find_creator(view, group)
+    if request.data == NULL:
+        raise ApiError(VALIDATION_FAILED, "data: an answer must not be null, which means a timeout; send true or false")
+    wait = None if history is None else histories.find_record(context, history, number)
+    if history is None or wait is None or not waits.has_topic(wait, {request.topic}):
+        text = f"failed to answer job {task.task_id}: step {number} is no wait on this topic; list its waits again"
+        raise ApiError(CONFLICT, text, reason="withdrawn")
+    if (state := answer_state(context, task, history, wait)) != "open":
+        what = f"step {number}" if wait.question is UNSET else "the question"
+        text = f"failed to answer {what} of job {task.task_id}: {_closing_text(context, task, wait, state)}"
+        raise ApiError(CONFLICT, f"{text}; nothing was sent", reason=state, state=state_of(context, task))
+    return wait
+
+
+def _find_question(view: View, history: History | None, topic: str) -> int | None:
+    """Return the number of the history's question that has the topic as its ID."""
+    key = view.rows(RECORDS).find_key(QUESTION_BY_ID, (view.space, topic))
+    return int(key[1]) if key is not None and history is not None and key[0] == history.id else None
+
+
+def _closing_text(view: View, task: Message, wait: HistoryRecord, state: AnswerState) -> str:
+    if state == "answered":
+        return "it already has an answer" + ("" if wait.answered_by is UNSET else f", by {wait.answered_by}")
+    if state == "expired":
+        return "it has expired" + ("" if wait.until_ms is UNSET else f" at {time_text(wait.until_ms)}")
+    if state == "withdrawn":
+        return "the job no longer waits for it, because its step has ended or a retry has discarded it"
+    return f"the job has ended ({state_of(view, task)})"

@@ -7,13 +7,14 @@ Stored records and messages can lag behind their head, because a sweep changes t
 from __future__ import annotations
 
 from bisect import bisect_right
+from collections.abc import Callable
 from typing import Literal, TypeAlias
 
 from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
 from runstate_statemachine.schema.types import Record
-from runstate_statemachine.store.tables import Breakdown, Ordered, Sum, Table, Unique, group_and_order
+from runstate_statemachine.store.tables import Breakdown, Ordered, Sum, Table, Unique, group_and_order, order_is_key
 
 Kind: TypeAlias = Literal["model", "step", "wait", "outcome", "part", "note"]
 Ending: TypeAlias = Literal["succeeded", "failed", "timed_out"]
@@ -85,8 +86,12 @@ class HistoryRecord(Record, frozen=True):
     Attributes:
         at_ms: The wall time of the append.
         delivery: The lease generation of the append, plus `History.delivery_floor`.
-        size: What it counts against the history's limit: its body, and the data of the message that it receives.
+        size: What it counts against the history's limit: its body, its question, and the data of the message that it
+            receives.
         ended_by: For a start, the number of its outcome. `ending` and `duration_ms` then come from that.
+        question: From feature level 7, what a wait asks, as JSON, or empty once dropped. Its `name` is then its ID.
+        answer: From feature level 7, the number of the message that names this wait, which must receive it.
+        answered_by: Who has sent that message, if the sender said so.
     """
 
     history_id: str
@@ -117,10 +122,23 @@ class HistoryRecord(Record, frozen=True):
     ended_by: int | UnsetType = UNSET
     ending: Ending | UnsetType = UNSET
     topics: tuple[str, ...] | UnsetType = UNSET
+    question: bytes | UnsetType = UNSET
+    answer: int | UnsetType = UNSET
+    answered_by: str | UnsetType = UNSET
+
+    @property
+    def content_bytes(self) -> int:
+        return len(self.body or "") + len(self.question or b"")
 
 
 class HistoryMessage(Record, frozen=True):
-    """A message for a task's handler. `data` is JSON, or empty once dropped. `received_by` is an outcome's number."""
+    """A message for a task's handler.
+
+    Attributes:
+        data: JSON, or empty once dropped.
+        received_by: The number of an outcome.
+        step: From feature level 7, the number of the only wait that may receive it. Such a message is an *answer*.
+    """
 
     history_id: str
     number: int
@@ -133,10 +151,15 @@ class HistoryMessage(Record, frozen=True):
     data: bytes
     state: MessageState = "pending"
     received_by: int = 0
+    step: int | UnsetType = UNSET
+
+
+def _without_content(record: HistoryRecord) -> HistoryRecord:
+    return replace(record, body=UNSET, question=UNSET if record.question is UNSET else b"")
 
 
 def discarded_record(record: HistoryRecord) -> HistoryRecord:
-    return replace(record, discarded=True, body=UNSET)
+    return replace(_without_content(record), discarded=True)
 
 
 def discarded_message(message: HistoryMessage) -> HistoryMessage:
@@ -144,7 +167,8 @@ def discarded_message(message: HistoryMessage) -> HistoryMessage:
 
 
 def without_outcome(start: HistoryRecord) -> HistoryRecord:
-    return replace(start, ended_by=UNSET, ending=UNSET, duration_ms=UNSET)
+    """Return a start that is in progress again. The message that a wait had received is discarded."""
+    return replace(start, ended_by=UNSET, ending=UNSET, duration_ms=UNSET, answer=UNSET, answered_by=UNSET)
 
 
 def effective_record(history: History, record: HistoryRecord) -> HistoryRecord | None:
@@ -155,7 +179,9 @@ def effective_record(history: History, record: HistoryRecord) -> HistoryRecord |
         record = discarded_record(record)
     if record.ended_by is not UNSET and history.is_cut(record.ended_by):
         record = without_outcome(record)
-    return replace(record, body=UNSET) if history.state == SUCCEEDED else record
+    if record.ended_by is UNSET and record.answer is not UNSET and record.answer <= history.messages_cut:
+        record = without_outcome(record)  # its answer was discarded while it was pending
+    return _without_content(record) if history.state == SUCCEEDED else record
 
 
 def effective_message(history: History, message: HistoryMessage) -> HistoryMessage | None:
@@ -172,11 +198,19 @@ def effective_message(history: History, message: HistoryMessage) -> HistoryMessa
 
 def _record_weight(record: HistoryRecord) -> int:
     names = len(record.name or "") + sum(map(len, record.topics or ()))
-    return 256 + len(record.body or "") + names + len(record.holder)
+    return 256 + record.content_bytes + names + len(record.holder) + len(record.answered_by or "")
 
 
 def _message_weight(message: HistoryMessage) -> int:
     return 256 + len(message.data) + len(message.topic) + len(message.key)
+
+
+def _unanswered_questions(group: Callable[[HistoryRecord], str]) -> Ordered[HistoryRecord]:
+    return Ordered(
+        group=lambda r: group(r) if r.question and r.ending is UNSET and r.answer is UNSET else None,
+        order=lambda r: (r.history_id, r.number),
+        key=order_is_key,
+    )
 
 
 RECORD_USAGE: Breakdown[HistoryRecord] = Breakdown(
@@ -186,12 +220,22 @@ MESSAGE_USAGE: Breakdown[HistoryMessage] = Breakdown(
     group=lambda m: m.space, part=lambda m: (m.root_id, m.mailbox_id), weight=_message_weight
 )
 BY_KEY: Unique[HistoryMessage] = Unique(by=lambda m: (m.history_id, m.topic, m.key) if m.key else None, fixed=True)
-PENDING_ON_TOPIC: Sum[HistoryMessage] = Sum(group=lambda m: (m.history_id, m.topic) if m.state == "pending" else None)
+# The pending messages that any wait on their topic can receive.
+PENDING_ON_TOPIC: Sum[HistoryMessage] = Sum(
+    group=lambda m: (m.history_id, m.topic) if m.state == "pending" and m.step is UNSET else None
+)
 OPEN_WAITS: Ordered[HistoryRecord] = Ordered(
     group=lambda r: r.history_id if r.kind == "wait" and r.ending is UNSET and not r.discarded else None,
     order=lambda r: r.number,
     key=group_and_order,
 )
+QUESTION_BY_ID: Unique[HistoryRecord] = Unique(
+    by=lambda r: None if r.question is UNSET else (r.space, r.name), fixed=True, many=True
+)
+# The questions without an answer or an outcome, by space, by queue and by history. All have the same order.
+QUESTIONS_IN_SPACE = _unanswered_questions(lambda r: r.space)
+QUESTIONS_IN_QUEUE = _unanswered_questions(lambda r: r.mailbox_id)
+QUESTIONS_IN_HISTORY = _unanswered_questions(lambda r: r.history_id)
 
 # Numbers are consecutive, so neither table needs an ordered index of all rows, which would cost memory for each.
 RECORDS = Table(
@@ -200,9 +244,9 @@ RECORDS = Table(
     key=lambda r: (r.history_id, r.number),
     space=lambda r: r.space,
     weight=_record_weight,
-    size=lambda r: len(r.body or ""),
+    size=lambda r: r.content_bytes,
     watchable=False,
-    indexes=(RECORD_USAGE, OPEN_WAITS),
+    indexes=(RECORD_USAGE, OPEN_WAITS, QUESTION_BY_ID, QUESTIONS_IN_SPACE, QUESTIONS_IN_QUEUE, QUESTIONS_IN_HISTORY),
     settled=lambda _: True,
     segments_since=4,
 )

@@ -4,6 +4,7 @@ Invariants:
 
 - Numbers are never used twice, because `last_record` and `last_message` only grow.
 - A start has at most one outcome that is not discarded. A message is received at most once.
+- A wait that has an answer can end only by receiving it, and no other wait can receive it.
 - The totals in the head are exact at all times, also while a sweep is in progress.
 
 A change to all of a history writes only its head, and starts a sweep. Functions that take a head and return one leave
@@ -13,7 +14,7 @@ it to the caller to store it, so that a request with many records writes it once
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
@@ -24,6 +25,7 @@ from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.primitives.histories.records import (
     DELETED,
     KEPT,
+    QUESTION_BY_ID,
     RECORDS,
     SENT,
     STARTS,
@@ -82,11 +84,17 @@ def append(context: Context, history: History, record: HistoryRecord) -> History
         start = find_record(context, history, record.ends)
         if start is None or start.kind not in STARTS or start.discarded or start.ended_by is not UNSET:
             raise _conflict(record, f"record {record.ends} is not a step or wait in progress")
+        if start.answer is not UNSET and record.receives != start.answer:
+            cause = f"wait {start.number} must receive message {start.answer}, which has answered it"
+            raise _conflict(record, cause, missedAnswer=record.number)
         ending: Ending = "succeeded"
         if record.receives is not UNSET:
             message = find_message(context, history, record.receives)
             if start.kind != "wait" or message is None or message.state != "pending":
                 raise _conflict(record, f"message {record.receives} is not pending, or record {record.ends} is no wait")
+            if message.step not in (UNSET, start.number):
+                cause = f"message {message.number} answers only wait {message.step}, which SDK 0.4.0 and earlier ignore"
+                raise _conflict(record, cause)
             context.rows(SENT).put(replace(message, state="received", received_by=record.number))
             history = replace(history, pending=history.pending - 1)
             record = replace(record, size=record.size + len(message.data))
@@ -97,13 +105,17 @@ def append(context: Context, history: History, record: HistoryRecord) -> History
     return add_record(context, history, record)
 
 
-def _conflict(record: HistoryRecord, cause: str) -> ApiError:
-    return ApiError(CONFLICT, f"failed to append record {record.number}: {cause}; read the history again")
+def _conflict(record: HistoryRecord, cause: str, **details: Any) -> ApiError:
+    return ApiError(CONFLICT, f"failed to append record {record.number}: {cause}; read the history again", **details)
 
 
 def add_record(context: Context, history: History, record: HistoryRecord) -> History:
-    """Store a record as it is. Raises RESOURCE_EXHAUSTED."""
+    """Store a record as it is. Raises RESOURCE_EXHAUSTED or CONFLICT."""
     assert record.number > history.last_record, record
+    if record.question is not UNSET and context.rows(RECORDS).find_key(QUESTION_BY_ID, (record.space, record.name)):
+        raise ApiError(
+            CONFLICT, f"failed to append record {record.number}: another question has its name; use a new one"
+        )
     if record.number > NUMBER_MAX:
         raise _full(f"{NUMBER_MAX:,} records, including discarded ones")
     history = _count(replace(history, last_record=record.number), record, 0 if record.discarded else 1)

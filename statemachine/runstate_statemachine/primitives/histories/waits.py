@@ -1,20 +1,96 @@
-"""Decide whether a message is one that a history waits for. From feature level 5.
+"""Decide whether a history waits for a message, and whether one of its waits is still open. From feature level 5.
 
-Where the answer would take too many reads, it is yes. A needless wake costs a replay, but a missed one stalls the job.
+Where that would take too many reads, it does. A needless wake costs a replay, but a missed one stalls the job.
 """
 
 from __future__ import annotations
 
 from collections.abc import Set
+from typing import Literal, TypeAlias
 
 from msgspec import UNSET
 
+from runstate_statemachine.core.cleanup_hooks import BYTES_PER_RECORD
 from runstate_statemachine.core.context import View
 from runstate_statemachine.primitives.histories import state as histories
-from runstate_statemachine.primitives.histories.records import OPEN_WAITS, RECORDS, History
+from runstate_statemachine.primitives.histories.records import (
+    OPEN_WAITS,
+    PENDING_ON_TOPIC,
+    RECORDS,
+    SENT,
+    History,
+    HistoryRecord,
+)
+
+# A wait is "withdrawn" if no replay reaches it. A retry that runs its step again reopens it.
+WaitState: TypeAlias = Literal["open", "answered", "expired", "withdrawn"]
 
 WAITS_READ_MAX = 64
 MESSAGES_READ_MAX = 16
+
+
+def topics_of(wait: HistoryRecord) -> tuple[str, ...]:
+    """Return the topics of a wait. One that has none takes any."""
+    return wait.topics or (() if wait.name is UNSET else (wait.name,))
+
+
+def has_topic(record: HistoryRecord, topics: Set[str]) -> bool:
+    """Return whether a record is a wait on one of the topics."""
+    return record.kind == "wait" and (record.name is UNSET or not topics.isdisjoint(topics_of(record)))
+
+
+class WaitStates:
+    """Derives the states of one history's waits, for one request.
+
+    Attributes:
+        reads: The steps that it has read. A large one counts as several.
+    """
+
+    def __init__(self, view: View, history: History, steps_max: int) -> None:
+        """After `steps_max` steps have been read, the remaining waits count as not abandoned."""
+        self._view = view
+        self._history = history
+        self._steps_max = steps_max
+        self._steps: dict[int, bool] = {}  # whether the waits in each are abandoned
+        self.reads = 0
+
+    def state_of(self, wait: HistoryRecord) -> WaitState:
+        if wait.discarded:
+            return "withdrawn"
+        if wait.ending is not UNSET:
+            return "answered" if wait.ending == "succeeded" else "expired"
+        if wait.answer is not UNSET or self._has_message(topics_of(wait)):
+            return "answered"
+        if wait.until_ms is not UNSET and wait.until_ms <= self._view.read_now_ms:
+            return "expired"
+        return "withdrawn" if self.is_abandoned(wait) else "open"
+
+    def is_abandoned(self, wait: HistoryRecord) -> bool:
+        """Return whether a step around a wait has ended or was discarded, so that no replay reaches the wait."""
+        steps = self._steps
+        visited = []
+        number = wait.parent
+        is_abandoned = False
+        while number is not UNSET and not is_abandoned:
+            if number in steps:
+                is_abandoned = steps[number]
+                break
+            step = histories.find_record(self._view, self._history, number) if len(steps) < self._steps_max else None
+            if step is None:
+                break
+            self.reads += 1 + step.size // BYTES_PER_RECORD
+            steps[number] = False  # a worker can name any parent, so this also ends a cycle
+            visited.append(number)
+            is_abandoned = step.ending is not UNSET or step.discarded is True
+            number = step.parent
+        steps.update(dict.fromkeys(visited, is_abandoned))
+        return is_abandoned
+
+    def _has_message(self, topics: tuple[str, ...]) -> bool:
+        history = self._history
+        if not history.pending:
+            return False
+        return not topics or any(self._view.rows(SENT).total(PENDING_ON_TOPIC, (history.id, one)) for one in topics)
 
 
 def is_awaited(view: View, history: History, topics: Set[str]) -> bool:
@@ -25,7 +101,7 @@ def is_awaited(view: View, history: History, topics: Set[str]) -> bool:
         return True
     for _, number in view.rows(RECORDS).ordered_keys(OPEN_WAITS, history.id):
         wait = histories.find_record(view, history, number)
-        if wait is not None and (wait.name is UNSET or not topics.isdisjoint(wait.topics or (wait.name,))):
+        if wait is not None and has_topic(wait, topics):
             return True
     return False
 

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import re
 from typing import Annotated, Any, TypeAlias
 
-from msgspec import UNSET, Meta
+from msgspec import UNSET, Meta, UnsetType
 from msgspec.structs import replace
 
 from runstate_statemachine.core.context import Context
-from runstate_statemachine.core.declarations import Audit, operation
+from runstate_statemachine.core.declarations import Audit, event_types, operation
 from runstate_statemachine.core.steps import ITEMS_MAX
 from runstate_statemachine.primitives.histories import state as histories
 from runstate_statemachine.primitives.histories.records import (
@@ -20,6 +21,7 @@ from runstate_statemachine.primitives.histories.records import (
     Kind,
 )
 from runstate_statemachine.primitives.queues.message_handlers import find_leased
+from runstate_statemachine.primitives.queues.records import Message, event_subject
 from runstate_statemachine.primitives.tasks import task_histories
 from runstate_statemachine.schema.errors import (
     CONFLICT,
@@ -33,6 +35,7 @@ from runstate_statemachine.schema.types import (
     Exact,
     Id,
     Name,
+    Payload,
     Request,
     Response,
     Time,
@@ -45,7 +48,15 @@ APPENDED_MAX = 64
 BODY_LENGTH_MAX = 60_000
 TOPICS_MAX = 64
 KEEP_MS_MAX = 365 * 86_400_000
-LATER_FIELDS = {"records.topics": 5}
+QUESTION_BYTES_MAX = 32_768
+LATER_FIELDS = {"records.topics": 5, "records.question": 7}
+
+_QUESTION_ID = re.compile(r"[A-Za-z0-9_-]{1,64}")
+
+event_types(
+    question_asked="a durable job has asked a question; `GET /questions/{questionId}` has its content",
+    question_answered="a question was answered; `by` is present if the sender named itself",
+)
 
 Number: TypeAlias = Annotated[int, Meta(ge=1, le=COUNT_MAX)]
 Count: TypeAlias = Annotated[int, Meta(ge=0, le=COUNT_MAX)]
@@ -59,6 +70,9 @@ class NewRecord(Request, frozen=True, kw_only=True):
     `ends` a step or wait. That of a wait `receives` a pending message, or else the wait timed out. `failed` marks an
     error. `until` is the deadline of a wait. A wait for several topics lists them in `topics`, and its `name` is only
     shown. `durationMs`, the tokens and the `cost` in USD describe a model call.
+
+    A wait can have a `question`, which is any JSON value of up to 32 KiB. Its `name` is then the question's ID: a
+    random string of up to 64 letters, digits, `_` and `-`.
     """
 
     number: Number
@@ -76,6 +90,7 @@ class NewRecord(Request, frozen=True, kw_only=True):
     cost: Exact | None = None
     estimated: bool = False
     topics: Annotated[tuple[Name, ...], Meta(min_length=2, max_length=TOPICS_MAX)] | None = None
+    question: Payload | UnsetType = UNSET
 
 
 class AppendSteps(Request, frozen=True):
@@ -98,6 +113,7 @@ class StepsAppended(Response, frozen=True):
     urgent=True,
     audit=Audit.NONE,
     errors=(STALE_CLAIM, CONFLICT, RESOURCE_EXHAUSTED),
+    events=("question.asked",),
     since=4,
     later_fields=LATER_FIELDS | {"keep_ms": 5},
 )
@@ -107,6 +123,9 @@ def append(context: Context, request: AppendSteps) -> StepsAppended:
     Numbers are consecutive, from the history's `lastRecord` + 1. A record that this delivery has already appended is
     skipped, and any other number is a CONFLICT. From then on, the task is delivered only to workers whose
     `historyFormat` is at least `format`.
+
+    If a message has named a wait, the wait's outcome must receive it. Otherwise the error is CONFLICT, with the number
+    of that outcome in `missedAnswer`.
 
     Success deletes the history's content, after the `keepMs` of the last append if that has one.
 
@@ -136,11 +155,21 @@ def append(context: Context, request: AppendSteps) -> StepsAppended:
             )
         stored = stored_record(history, record, at_ms=context.wall_now_ms, delivery=delivery, **added)
         history = histories.append(context, history, stored)
+        if stored.question is not UNSET:
+            emit_about_question(context, "question.asked", task, stored)
     if new:
         history = replace(history, format=max(history.format, request.format), appender=(delivery, first_own))
     if history.last_record:
         task_histories.store(context, task, replace(history, keep_ms=request.keep_ms or UNSET))
     return StepsAppended(history.last_record)
+
+
+def emit_about_question(context: Context, type_: str, task: Message, wait: HistoryRecord) -> None:
+    """Emit an event that has neither the question nor the answer."""
+    facts = event_subject(task) | {"questionId": wait.name}
+    if wait.answered_by is not UNSET:
+        facts["by"] = wait.answered_by
+    context.emit_payload(type_, ("task", task.task_id), task.scope_id, facts)
 
 
 def stored_record(history: History, new: NewRecord, **added: Any) -> HistoryRecord:
@@ -152,6 +181,9 @@ def stored_record(history: History, new: NewRecord, **added: Any) -> HistoryReco
         raise ApiError(VALIDATION_FAILED, text)
     if new.topics is not None and new.kind != "wait":
         raise ApiError(VALIDATION_FAILED, f"records: only a wait has `topics`; correct {new.number}")
+    question = UNSET if new.question is UNSET else bytes(new.question)
+    if question is not UNSET:
+        check_question(new, question)
     optional = ("name", "parent", "ends", "receives", "topics", "duration_ms", "input_tokens", "output_tokens", "cost")
     return HistoryRecord(
         history.id,
@@ -160,14 +192,31 @@ def stored_record(history: History, new: NewRecord, **added: Any) -> HistoryReco
         history.root_id,
         history.mailbox_id,
         new.kind,
-        size=len(new.body),
+        size=len(new.body) + len(question or b""),
         body=new.body,
+        question=question,
         failed=new.failed or UNSET,
         estimated=new.estimated or UNSET,
         until_ms=UNSET if new.until is None else time_ms(new.until),
         **{name: value for name in optional if (value := getattr(new, name)) is not None},
         **added,
     )
+
+
+def check_question(new: NewRecord, question: bytes) -> None:
+    """Raise VALIDATION_FAILED unless a record can have the question."""
+    if new.kind != "wait" or new.topics is not None or not _QUESTION_ID.fullmatch(new.name or ""):
+        raise ApiError(
+            VALIDATION_FAILED,
+            "records: only a wait without `topics` has a `question`, and its `name` must have 1 to 64 letters, digits, "
+            f"'_' or '-'; correct {new.number}",
+        )
+    if len(question) > QUESTION_BYTES_MAX:
+        raise ApiError(
+            VALIDATION_FAILED,
+            f"records: the question of record {new.number} has {len(question)} bytes, and the limit is "
+            f"{QUESTION_BYTES_MAX}; store the rest elsewhere, and ask with a link to it",
+        )
 
 
 def stored_message(history: History, topic: str, key: str | None, at_ms: int, data: bytes) -> HistoryMessage:

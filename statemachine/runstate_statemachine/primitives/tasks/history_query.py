@@ -51,6 +51,9 @@ class StepView(Response, frozen=True, kw_only=True):
     `at`, `attempt`, `generation` and `holder` describe the append. `delivery` is its lease generation, so a change
     between two records marks a restart. A `discarded` record has no body. A model call, step or wait has a `state`. A
     step or wait gets it from its outcome, and `durationMs` is the time until that.
+
+    A wait that `isQuestion` has the question's ID as its `name`, and with `bodies` its `question`. `answer` is the
+    number of the message that has named a wait, and `answeredBy` is that message's `by`.
     """
 
     number: int
@@ -75,16 +78,24 @@ class StepView(Response, frozen=True, kw_only=True):
     cost: str | UnsetType = UNSET
     estimated: bool | UnsetType = UNSET
     discarded: bool | UnsetType = UNSET
+    is_question: bool | UnsetType = UNSET
+    question: Raw | UnsetType = UNSET
+    answer: int | UnsetType = UNSET
+    answered_by: str | UnsetType = UNSET
 
 
 class SentView(Response, frozen=True):
-    """A message in a history. It is `discarded` if its receipt was, or if it can no longer be received."""
+    """A message in a history. It is `discarded` if its receipt was, or if it can no longer be received.
+
+    If it has a `step`, only the wait with that number may receive it.
+    """
 
     number: int
     topic: str
     at: str
     state: MessageState
     data: Raw | UnsetType = UNSET
+    step: int | UnsetType = UNSET
 
 
 class Steps(Response, frozen=True, kw_only=True):
@@ -245,9 +256,13 @@ def step_view(record: HistoryRecord, *, bodies: bool) -> StepView:
         cost=record.cost,
         estimated=record.estimated,
         discarded=record.discarded,
+        is_question=record.question is not UNSET or UNSET,
+        question=Raw(record.question) if bodies and record.question else UNSET,
+        answer=record.answer,
+        answered_by=record.answered_by,
     )
 
 
 def _sent_view(message: HistoryMessage, *, bodies: bool) -> SentView:
     data = Raw(message.data) if bodies and message.data else UNSET
-    return SentView(message.number, message.topic, time_text(message.at_ms), message.state, data)
+    return SentView(message.number, message.topic, time_text(message.at_ms), message.state, data, message.step)

@@ -23,17 +23,21 @@ from runstate_statemachine.primitives.tasks.history_handlers import (
     NewRecord,
     Number,
     StepsAppended,
+    check_question,
     stored_message,
     stored_record,
 )
 from runstate_statemachine.schema.errors import CONFLICT, NOT_FOUND, RESOURCE_EXHAUSTED, ApiError
 from runstate_statemachine.schema.types import PAYLOAD_BYTES_MAX, Id, Key, Name, Payload, Request, Time, time_ms
 
+ANSWER_FIELDS = ("records.isQuestion", "records.answer", "records.answeredBy", "messages.step")
+
 
 class RestoredRecord(NewRecord, frozen=True, kw_only=True):
     """A record, with what the cluster added to it.
 
     A step or wait that has ended names its outcome in `endedBy`. `receivedBytes` is the size of a received message.
+    `isQuestion` marks a question even if its content has been deleted.
     """
 
     at: Time
@@ -45,6 +49,9 @@ class RestoredRecord(NewRecord, frozen=True, kw_only=True):
     ended_by: Number | None = None
     ending: Ending | None = None
     received_bytes: Annotated[int, Meta(ge=0, le=PAYLOAD_BYTES_MAX)] = 0
+    is_question: bool = False
+    answer: Number | None = None
+    answered_by: Name | None = None
 
 
 class RestoredMessage(Request, frozen=True, kw_only=True):
@@ -57,6 +64,7 @@ class RestoredMessage(Request, frozen=True, kw_only=True):
     key: Key | None = None
     data: Payload | UnsetType = UNSET
     received_by: Count = 0
+    step: Number | None = None
 
 
 class RestoreSteps(Request, frozen=True):
@@ -77,7 +85,7 @@ class RestoreSteps(Request, frozen=True):
     audit=Audit.NONE,
     errors=(NOT_FOUND, CONFLICT, RESOURCE_EXHAUSTED),
     since=4,
-    later_fields=LATER_FIELDS | {"kept_until": 5},
+    later_fields=LATER_FIELDS | {"kept_until": 5} | dict.fromkeys(ANSWER_FIELDS, 7),
 )
 def restore(context: Context, request: RestoreSteps) -> StepsAppended:
     """Give a task the history that it had in another space, as an import does.
@@ -104,7 +112,7 @@ def restore(context: Context, request: RestoreSteps) -> StepsAppended:
                 raise _conflict(request, f"message {sent.number} follows a gap or repeats a key")
             data = b"" if sent.data is UNSET else bytes(sent.data)
             message = stored_message(history, sent.topic, sent.key, time_ms(sent.at), data)
-            message = replace(message, state=sent.state, received_by=sent.received_by)
+            message = replace(message, state=sent.state, received_by=sent.received_by, step=sent.step or UNSET)
             history = histories.add_message(context, history, message)
     history = replace(
         history,
@@ -128,6 +136,9 @@ def _conflict(request: RestoreSteps, cause: str) -> ApiError:
 def _stored(history: History, given: RestoredRecord) -> HistoryRecord:
     added = {name: getattr(given, name) for name in ("attempt", "generation", "delivery", "holder")}
     record = stored_record(history, given, at_ms=time_ms(given.at), **added)
+    if given.is_question and record.question is UNSET:
+        check_question(given, b"")
+        record = replace(record, question=b"")
     return replace(
         record,
         size=record.size + given.received_bytes,
@@ -135,4 +146,6 @@ def _stored(history: History, given: RestoredRecord) -> HistoryRecord:
         discarded=given.discarded or UNSET,
         ended_by=given.ended_by or UNSET,
         ending=given.ending or UNSET,
+        answer=given.answer or UNSET,
+        answered_by=given.answered_by or UNSET,
     )

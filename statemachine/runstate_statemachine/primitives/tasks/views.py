@@ -43,12 +43,16 @@ class TaskEvent(Response, frozen=True):
 
 
 class AwaitedMessage(Response, frozen=True):
-    """An open wait of a history. `step` is its record, and `until` its deadline. Without `topics`, it takes any."""
+    """An open wait of a history. `step` is its record, and `until` its deadline. Without `topics`, it takes any.
+
+    `questionId` is present if the wait has a question.
+    """
 
     step: int
     topics: tuple[str, ...]
     since: str
     until: str | None
+    question_id: str | UnsetType = UNSET
 
 
 class TaskLink(Response, frozen=True):
