@@ -83,12 +83,14 @@ from runstate.units import to_minor as decimal_to_minor
 from runstate.verbs.budget import BudgetContext
 from runstate.verbs.capacity.limit import LimitContext
 from runstate.verbs.context import RunContext, RunInfo, context
+from runstate.verbs.durable.asking import aask, ask
 from runstate.verbs.durable.steps import areceive, areceive_any, job_started_at, job_version, receive, receive_any, step
 from runstate.verbs.events import RunEvent
 from runstate.verbs.job_status import JobStatus, WaitsFor
 from runstate.verbs.job_steps import JobStep, StepContent, ToolCall
 from runstate.verbs.jobs import Job
 from runstate.verbs.once import OnceFunction
+from runstate.verbs.questions import Question
 from runstate.verbs.queues.queue import Queue
 from runstate.verbs.queues.replay_check import ReplayProblem, ReplayReport
 from runstate.verbs.queues.retries import Backoff
@@ -128,6 +130,10 @@ events = _default.events
 aevents = _default.aevents
 emit = _default.emit
 aemit = _default.aemit
+question = _default.question
+aquestion = _default.aquestion
+questions = _default.questions
+aquestions = _default.aquestions
 status = _default.status
 astatus = _default.astatus
 setup = _default.setup
@@ -213,6 +219,7 @@ __all__ = [
     "Per",
     "PoolLease",
     "PoolRef",
+    "Question",
     "Queue",
     "RateLimitError",
     "ReplayProblem",
@@ -249,17 +256,21 @@ __all__ = [
     "WaitsFor",
     "WorkerStatus",
     "__version__",
+    "aask",
     "acheck_replay",
     "aemit",
     "aevents",
     "afinish",
     "agent",
     "apurge",
+    "aquestion",
+    "aquestions",
     "areceive",
     "areceive_any",
     "arun_id",
     "aserve",
     "asetup",
+    "ask",
     "asleep",
     "astatus",
     "astop",
@@ -282,6 +293,8 @@ __all__ = [
     "minor_to_decimal",
     "once",
     "purge",
+    "question",
+    "questions",
     "queue",
     "receive",
     "receive_any",

@@ -25,6 +25,7 @@ from runstate.verbs import context as contexts
 from runstate.verbs.budget import BudgetVerbs
 from runstate.verbs.capacity import CapacityVerbs
 from runstate.verbs.context import RunContext
+from runstate.verbs.durable.asking import QuestionVerbs
 from runstate.verbs.once.decorator import OnceFunction, once
 from runstate.verbs.queues.decorators import QueueVerbs
 from runstate.verbs.runs import Run, Use
@@ -47,7 +48,9 @@ if TYPE_CHECKING:
         ttl: Duration | None
 
 
-class Runstate(WatchVerbs, QueueVerbs, CapacityVerbs, BudgetVerbs, TimingVerbs, SetupVerbs, BlockingHandles):
+class Runstate(
+    WatchVerbs, QuestionVerbs, QueueVerbs, CapacityVerbs, BudgetVerbs, TimingVerbs, SetupVerbs, BlockingHandles
+):
     """A client with the decorators and the synchronous handles.
 
     Creating it sends no request. Settings are read and validated on first use, which raises `ConfigError` if one is

@@ -209,3 +209,4 @@ PLAIN = Codec("input", None, MISSING)
 
 EVENT_DATA = Codec("input", None, MISSING, "data of the event")
 MESSAGE_DATA = Codec("input", None, MISSING, "data of the message")
+QUESTION_DATA = Codec("input", None, MISSING, "question")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any, Literal
 
@@ -15,6 +15,7 @@ from runstate._runtime.reporting import report_once
 from runstate._runtime.timestamps import from_rfc3339
 from runstate._session.session import Space
 from runstate.errors import AuthError, RunstateError
+from runstate.keys import OMIT_NONE
 
 
 @dataclass(frozen=True)
@@ -43,6 +44,7 @@ class StepContent:
         topic: The topic of that message.
         error: Why a step or a model call failed.
         omitted: Why the content could not be read, such as its size.
+        question: What `ask` has asked, as JSON data.
     """
 
     text: str | None = None
@@ -53,6 +55,7 @@ class StepContent:
     topic: str | None = None
     error: str | None = None
     omitted: str | None = None
+    question: Any = field(default=None, metadata={OMIT_NONE: True})
 
 
 @dataclass(frozen=True)
@@ -62,7 +65,7 @@ class JobStep:
     Attributes:
         number: Its number in the history, for `Job.retry`. Numbers have gaps.
         kind: What it is.
-        name: The model, the step's name or the topic.
+        name: The model, the step's name, the topic or the question's ID.
         state: `"started"` means that it is running or waiting, or that it will run again.
         parent: The number of the step that called it, or `None`.
         at: When a step or a wait started, or when a model call ended.
@@ -71,6 +74,7 @@ class JobStep:
         output_tokens: Its output tokens, or `None`.
         cost: What a model call was charged in dollars, such as `"0.0004"`. `None` unless its meter has a budget.
         content: What it has recorded. `None` without `content=True`, or if the job's success has deleted it.
+        answered_by: The `by` of a wait's answer, or `None`.
     """
 
     number: int
@@ -84,6 +88,7 @@ class JobStep:
     output_tokens: int | None
     cost: str | None
     content: StepContent | None = None
+    answered_by: str | None = field(default=None, metadata={OMIT_NONE: True})
 
 
 @contextmanager
@@ -136,4 +141,5 @@ def _job_step(row: Mapping[str, Any], content: Mapping[str, Any] | None) -> JobS
         output_tokens=row.get("outputTokens"),
         cost=row.get("cost"),
         content=None if content is None else _content(content),
+        answered_by=row.get("answeredBy"),
     )

@@ -319,6 +319,8 @@ class DurableCall:
         if record.failed:  # before the write ends, or a crash could leave a record that no log has
             self._report_failure(record, level)
         await (self.wait(written) if self.blocking or kind in STARTS else self.wait_in_order(written))
+        if isinstance(written.reason, RunstateError) and "missedAnswer" in written.reason.details:
+            raise self.interrupt(Restart("one of its waits was answered just as it ended"))
         if written.reason is not None or not written.is_set():
             raise self.interrupt(written.reason)
         return record

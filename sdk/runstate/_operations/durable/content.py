@@ -46,6 +46,8 @@ def read_contents(records: Sequence[Fields], messages: Sequence[Fields]) -> dict
             elif row["kind"] == "wait":
                 message = sent.get(outcomes.get(number, {}).get("receives"))
                 contents[number] = {"topic": message["topic"], "result": message.get("data")} if message else {}
+                if "question" in row:
+                    contents[number]["question"] = row["question"]
         except _TooLargeError as error:
             contents[number] = {"omitted": str(error)}
         except (ValueError, TypeError, LookupError, AttributeError, RecursionError, zlib.error):

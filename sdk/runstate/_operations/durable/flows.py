@@ -194,6 +194,8 @@ class Step:
         key: What identifies it in their place.
         is_pause: Returns whether an error only asks a framework to pause or to hand over.
         refer: Returns the JSON data to record in place of a result that does not fit in the history.
+        fails_attempt: Whether its error fails the attempt, so that the caller cannot catch it and go on.
+        is_obsolete: Returns whether its result is no longer needed. It then succeeds with None instead of running.
     """
 
     name: str
@@ -206,13 +208,15 @@ class Step:
     key: str | None = None
     is_pause: Callable[[Exception], bool] = lambda error: False
     refer: Callable[[Any], Any] | None = None
+    fails_attempt: bool = False
+    is_obsolete: Callable[[], Awaitable[bool]] | None = None
 
 
 async def run_step(routine: Routine, step: Step, *, blocking: bool) -> Any:
     """Return the JSON data of a step's result, or raise its error: the recorded one, or else after running it."""
     call = DurableCall(routine, blocking=blocking)
     routine.note_work(step.name)
-    outcome, cause = await call.guard(_replay_or_run(call, step))
+    outcome, cause = await call.guard(replay_or_run(call, step))
     if outcome.failed:
         error = exceptions.rebuild(outcome.body["error"])
         raise mark_final(error) if outcome.body.get("listed") else error from cause
@@ -225,17 +229,28 @@ async def _replay(call: DurableCall, made: Made, *identity: str) -> tuple[dict[s
 
     Return the body of a new start, and the recorded start and outcome.
     """
-    with call.store.lock:
-        key, start, outcome = call.routine.replay.match_call(hash_args([made.kind, *identity]))
-    body = {"key": key, **call.note_match(made, start)}
+    body, start, outcome = match(call, made, *identity)
     await call.play(start, outcome)
     if outcome is None:
-        await call.go_live(start, after_responses=True)
-        call.routine.prepare_start()
+        await prepare_to_run(call, start)
     return body, start, outcome
 
 
-async def _replay_or_run(call: DurableCall, step: Step) -> tuple[Record, Exception | None]:
+def match(call: DurableCall, made: Made, *identity: Any) -> tuple[dict[str, Any], Record | None, Record | None]:
+    """Count a step or a wait. Return the body of a new start, and the recorded start and outcome."""
+    with call.store.lock:
+        key, start, outcome = call.routine.replay.match_call(hash_args([made.kind, *identity]))
+    return {"key": key, **call.note_match(made, start)}, start, outcome
+
+
+async def prepare_to_run(call: DurableCall, start: Record | None) -> None:
+    """Wait until a step or a wait without an outcome may run."""
+    await call.go_live(start, after_responses=True)
+    call.routine.prepare_start()
+
+
+async def replay_or_run(call: DurableCall, step: Step) -> tuple[Record, Exception | None]:
+    """Return the outcome of a step, and the error that it has just raised."""
     body, start, outcome = await _replay(call, Made("step", step.name, lambda: step.arguments), step.identity)
     if outcome is not None:
         if "abandonedAfter" in outcome.body:
@@ -246,6 +261,8 @@ async def _replay_or_run(call: DurableCall, step: Step) -> tuple[Record, Excepti
         if call.store.keep_ms and (preview := _preview(step, call.execution.secrets)):
             body["arguments"] = preview
         start = await call.append("step", body, name=step.name)
+    if step.is_obsolete is not None and await step.is_obsolete():
+        return await _end(call, start, {"value": "null"}), None
     return await call.start(_run(call, step, start))
 
 
@@ -283,6 +300,10 @@ async def _run(call: DurableCall, step: Step, start: Record) -> tuple[Record, Ex
             if execution.check is not None:
                 problem = f"{describe(start)} raises {type(error).__name__} before its last record: {error}"
                 raise call.interrupt(DivergedError(problem)) from None
+            if step.fails_attempt:
+                await inner.drain()
+                await inner.discard_tails()
+                raise call.interrupt(error) from None
             if (seconds := step.retry_delay(error, tries)) is None:
                 return await _fail(call, inner, step, start, error), error
         await inner.drain()
@@ -345,18 +366,34 @@ async def _replay_or_wait(call: DurableCall, topics: Sequence[str], seconds: flo
     if several:
         await call.request(call.execution.job.delivery.space.require_feature_level(5, "receive_any"))
     await call.let_replays_finish()
+    if start is not None:
+        return await resume_wait(call, start, topics)
     now, polled_at = await call.request(call.store.poll(topics))
-    sent_by = math.inf
-    if start is None:
-        until = None if seconds is None else now - CLOCK_ERROR_SECONDS + seconds
-        shown = None if until is None else datetime.fromtimestamp(until, timezone.utc).isoformat()
-        start = await call.append("wait", {**body, "until": until}, name=name, until=shown, topics=several)
-    elif (until := start.body["until"]) is None:
-        seconds = None
-    else:
-        seconds, sent_by = until - now, until + CLOCK_ERROR_SECONDS
+    until = None if seconds is None else now - CLOCK_ERROR_SECONDS + seconds
+    start = await start_wait(call, body, until, name=name, topics=several)
+    return await _receive_or_pause(call, start, topics, polled_at, seconds, math.inf)
+
+
+async def start_wait(call: DurableCall, body: Mapping[str, Any], until: float | None, **fields: Any) -> Record:
+    """Record the start of a wait. `until` is its deadline in the cluster's time, in seconds."""
+    shown = None if until is None else datetime.fromtimestamp(until, timezone.utc).isoformat()
+    return await call.append("wait", {**body, "until": until}, until=shown, **fields)
+
+
+async def resume_wait(call: DurableCall, start: Record, topics: Sequence[str]) -> Record:
+    """Return the outcome of a wait that has started, or pause until its recorded deadline."""
+    now, polled_at = await call.request(call.store.poll(topics))
+    if (until := start.body["until"]) is None:
+        return await _receive_or_pause(call, start, topics, polled_at, None, math.inf)
+    return await _receive_or_pause(call, start, topics, polled_at, until - now, until + CLOCK_ERROR_SECONDS)
+
+
+async def _receive_or_pause(
+    call: DurableCall, start: Record, topics: Sequence[str], polled_at: float, seconds: float | None, sent_by: float
+) -> Record:
+    name = ", ".join(topics)
     with call.store.lock:
-        message = call.store.take_message(topics, sent_by)
+        message = call.store.take_message(start, topics, sent_by)
     if message is None and (seconds is None or seconds > 0):
         call.routine.pause(name, polled_at + (seconds or DELAY_SECONDS_MAX), topics)
         raise call.interrupt()

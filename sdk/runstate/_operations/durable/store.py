@@ -28,6 +28,7 @@ from runstate._session.lease_renewer import FINISH_PAUSES
 from runstate._session.retry import retry
 from runstate._session.session import Space
 from runstate._transport.encoding import drop_none, quote_segment
+from runstate._values.encoding import serialize
 from runstate.errors import InternalError, LeaseLostError, NonRetryableError, RunstateError, is_transient
 from runstate.keys import NAME_CHARACTERS
 from runstate.signals import Flag
@@ -44,12 +45,14 @@ FORMATS_BY_FIELD = {
     "deadline": 3,
     "isReference": 3,
     "agent": 4,
+    "askedAt": 4,
 }
-RECORDS_MAX = 10_000  # these five are the cluster's limits
+RECORDS_MAX = 10_000  # these six are the cluster's limits
 BYTES_MAX = 16 << 20
 PART_CHARACTERS = 60_000
 RECORDS_PER_REQUEST = 64
 DISCARDS_PER_REQUEST = 256
+QUESTION_BYTES_MAX = 32_768
 CHARACTERS_PER_REQUEST = 4 * PART_CHARACTERS
 
 Fields = Mapping[str, Any]
@@ -130,6 +133,7 @@ class Store:
         self._last_record = self._last_message = self._count = self._bytes = 0
         self._messages: dict[int, Fields] = {}  # those that are pending, or whose receipts may be replayed
         self._pending: dict[str, deque[int]] = {}  # by topic
+        self._answers: dict[int, int] = {}  # the pending messages that name a wait, by its number
         self._writes: deque[_Write] = deque()
         self._stored_keep_ms: int | None = None
         self._failure: Exception | None = None
@@ -207,7 +211,9 @@ class Store:
                 if message["number"] > self._last_message:  # two waits may have read at once
                     self._last_message = message["number"]
                     self._messages[message["number"]] = message
-                    if message["state"] == "pending":
+                    if message["state"] == "pending" and "step" in message:
+                        self._answers[message["step"]] = message["number"]
+                    elif message["state"] == "pending":
                         self._pending.setdefault(message["topic"], deque()).append(message["number"])
         return pages
 
@@ -215,8 +221,17 @@ class Store:
         """Return whether the last read has found a pending message on one of the topics."""
         return any(map(self._pending.get, topics))
 
-    def take_message(self, topics: Sequence[str], sent_by: float) -> int | None:
-        """Return the number of the topics' earliest message, if it was sent in time. The caller appends its receipt."""
+    def has_answer(self, wait: Record) -> bool:
+        """Return whether the last read has found a message that names the wait."""
+        return wait.number in self._answers
+
+    def take_message(self, wait: Record, topics: Sequence[str], sent_by: float) -> int | None:
+        """Return the number of the wait's answer, or else of the topics' earliest message if that was sent in time.
+
+        The caller appends its receipt.
+        """
+        if self.has_answer(wait):
+            return self._answers.pop(wait.number)
         earliest = min(filter(None, map(self._pending.get, topics)), key=lambda numbers: numbers[0], default=None)
         if earliest is None or from_rfc3339(self._messages[earliest[0]]["at"]).timestamp() > sent_by:
             return None
@@ -303,7 +318,8 @@ class Store:
             body = {**body, **facts}
         text = _encode(body)
         parts = [text[at : at + PART_CHARACTERS] for at in range(0, len(text), PART_CHARACTERS)]
-        self.require_room(len(parts), len(text))
+        size = len(text) + (len(serialize(fields["question"])) if "question" in fields else 0)
+        self.require_room(len(parts), size)
         fields["name"] = name[:NAME_CHARACTERS] or None
         head = drop_none(number=self._last_record + 1, kind=kind, parent=parent or None, body=parts[0], **fields)
         rest = [{"number": head["number"] + at, "kind": "part", "body": part} for at, part in enumerate(parts) if at]
@@ -311,7 +327,7 @@ class Store:
         self.has_appended |= kind != "note"
         self._format = max([self._format, *(FORMATS_BY_FIELD.get(each, 1) for each in body)])
         self._count = self._count + len(parts)
-        self._bytes = self._bytes + len(text)
+        self._bytes = self._bytes + size
         self._add(record := _record(head, body, parts))
         return record, self._enqueue([_Write(head, companion=companion), *map(_Write, rest)])
 
@@ -370,6 +386,7 @@ class Store:
         size = 0
         for write in self._writes:
             size += CHARACTERS_PER_REQUEST if write.record is None else len(write.record["body"])
+            size += QUESTION_BYTES_MAX if write.record and "question" in write.record else 0
             if len(batch) == RECORDS_PER_REQUEST or size > CHARACTERS_PER_REQUEST:
                 break
             batch.append(write)
@@ -383,11 +400,11 @@ class Store:
         try:
             await self.retry(lambda: delivery.space.request("POST", path, body))
         except RunstateError as error:
-            starts = [each for each in batch if each.record and each.record["kind"] in STARTS]
-            if not (starts and error.details.get("spaceFull")):
+            refused = [each for each in batch if each.record and _is_refused(each.record, error)]
+            if not refused:
                 raise
-            # A full space takes no new work, but it must still get the results that follow. Empty notes fill the gaps.
-            for each in starts:
+            # The history must still get the results that follow. Empty notes fill the gaps.
+            for each in refused:
                 each.record = {"number": (each.record or {})["number"], "kind": "note", "body": _encode({})}
                 each.done.set(error)
             await self._write(batch)
@@ -413,6 +430,13 @@ class Store:
         except LeaseLostError as error:
             lease.lose(error)
             raise
+
+
+def _is_refused(record: Fields, error: RunstateError) -> bool:
+    """A full space takes no new work, and a wait that has just been answered cannot end in any other way."""
+    if error.details.get("spaceFull"):
+        return record["kind"] in STARTS
+    return bool(record["number"] == error.details.get("missedAnswer"))
 
 
 def _record(row: Fields, body: Fields, parts: Sequence[str]) -> Record:

@@ -5,10 +5,10 @@ from __future__ import annotations
 import json
 import threading
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
-from datetime import datetime, timezone
+from datetime import datetime, timedelta, timezone
 from typing import Any, NamedTuple
 
 from runstate._operations.call_tracking import call_variable, setting
@@ -20,9 +20,12 @@ from runstate.keys import check_name, hash_args
 from runstate.signals import Flag
 from runstate.units import check_count
 from runstate.verbs.context import RunContext, RunInfo, context, use_context
+from runstate.verbs.questions import Question
 
 EVENT_BYTES_MAX = 4_096  # the cluster's limit
 KEY_CHARACTERS = 32
+
+Answers = Sequence[Any] | Callable[[Any], Any]
 
 _ROUTINE: ContextVar[FakeRoutine | None] = call_variable("runstate_fake_routine", None)
 
@@ -44,20 +47,26 @@ class FakeJob:
 
     Attributes:
         events: An `EmittedEvent` for each call of `emit`, oldest first.
+        questions: The JSON data of each call of `ask`, oldest first.
     """
 
     def __init__(self) -> None:
         self.events: list[EmittedEvent] = []
+        self.questions: list[Any] = []
 
 
 @contextmanager
-def job(*, messages: Mapping[str, Sequence[Any]] | None = None, version: int = 1) -> Iterator[FakeJob]:
+def job(
+    *, answers: Answers = (), messages: Mapping[str, Sequence[Any]] | None = None, version: int = 1
+) -> Iterator[FakeJob]:
     """Run a `with` block as if it were the handler of a durable job. It needs no server and no settings.
 
-    `context`, `step`, `receive`, `receive_any`, `emit`, `job_version` and `job_started_at` work in the block. Calls
-    that need a cluster, such as those of `once`, `budget` or a queue, behave as they do outside it.
+    `context`, `step`, `ask`, `receive`, `receive_any`, `emit`, `job_version` and `job_started_at` work in the block.
+    Calls that need a cluster, such as those of `once`, `budget` or a queue, behave as they do outside it.
 
     Args:
+        answers: The list of what `ask` returns, in the order of its calls, or a function from a question's data to
+            its answer. `None` stands for a timeout. With no answer left, `ask` raises `ConfigError`.
         messages: For each topic, the list of its messages. They count as sent in the order in which they are written.
             With none left, a wait returns None at once if it has a timeout, and otherwise raises `ConfigError`.
         version: What `job_version` returns.
@@ -69,13 +78,33 @@ def job(*, messages: Mapping[str, Sequence[Any]] | None = None, version: int = 1
         ConfigError: An argument is invalid.
 
     Example:
-        with runstate.testing.job(messages={"approval:17": [True]}):
+        with runstate.testing.job(answers=[True]) as job:
             assert refund("17") == "refunded"
+        assert job.questions == ["Refund order 17?"]
     """
-    execution = _Execution(_parse_messages({} if messages is None else messages), check_count(version, "version"))
+    pending = _parse_messages({} if messages is None else messages)
+    execution = _Execution(pending, _parse_answers(answers), check_count(version, "version"))
     handler = RunContext(RunInfo("test-run", "test"), Flag(), key="test-key", job_id="test-job")
     with use_context(handler, None), setting(_ROUTINE, FakeRoutine(execution, "test-key")):
         yield execution.job
+
+
+def _parse_answers(answers: Answers) -> Callable[[Any], Any]:
+    if callable(answers):
+        return answers
+    if not isinstance(answers, (list, tuple)):
+        raise ConfigError(f"answers: must be a list, such as [True], or a function, not {answers!r:.80}")
+    left = list(answers)
+
+    def next_answer(question: Any) -> Any:
+        if not left:
+            raise ConfigError(
+                f"ask: no answer is left for {question!r:.80}. Add one with runstate.testing.job(answers=[...]), or "
+                "None for a timeout."
+            )
+        return left.pop(0)
+
+    return next_answer
 
 
 def _parse_messages(messages: Mapping[str, Sequence[Any]]) -> list[tuple[str, Any]]:
@@ -102,9 +131,10 @@ def fake_routine() -> FakeRoutine | None:
 class _Execution:
     """What the routines of a block share. `outcomes` has the JSON text of each finished step and wait, by its key."""
 
-    def __init__(self, pending: list[tuple[str, Any]], version: int) -> None:
+    def __init__(self, pending: list[tuple[str, Any]], answer: Callable[[Any], Any], version: int) -> None:
         self.job = FakeJob()
         self.pending = pending
+        self.answer = answer
         self.version = version
         self.started_at = datetime.now(timezone.utc)
         self.outcomes: dict[str, str] = {}
@@ -165,6 +195,27 @@ class FakeRoutine:
                 execution.outcomes[key] = json.dumps(None if at is None else execution.pending.pop(at))
         message = json.loads(execution.outcomes[key])
         return None if message is None else (message[0], message[1])
+
+    async def ask(
+        self, data: Any, seconds: float | None, notify: Callable[[Question, str], Awaitable[None]] | None
+    ) -> Any:
+        """Collect a question, announce it, and return its answer."""
+        key = self._next_key("question", hash_args([data]))
+        execution = self.execution
+        if key not in execution.outcomes:
+            execution.job.questions.append(data)
+            if notify is not None:
+                now = datetime.now(timezone.utc)
+                until = None if seconds is None else now + timedelta(seconds=seconds)
+                number = len(execution.job.questions)
+                question = Question(f"qst_{key}", data, "open", "test-job", "test", number, now, until)
+                with setting(_ROUTINE, FakeRoutine(execution, key)):
+                    await notify(question, key)
+            answer = execution.answer(data)
+            if answer is None and seconds is None:
+                raise ConfigError(f"ask: the answer to {data!r:.80} is None, but that question has no timeout")
+            execution.outcomes[key] = json.dumps(MESSAGE_DATA.encode(answer))
+        return json.loads(execution.outcomes[key])
 
     def emit(self, fields: Mapping[str, Any]) -> str:
         """Collect an event, and return its cursor."""

@@ -41,7 +41,8 @@ from runstate.keys import check_name
 from runstate.units import Duration, check_count
 from runstate.verbs.declarations import declare
 from runstate.verbs.implicit_steps import Sending
-from runstate.verbs.jobs import Address, Job, JobCodecs, Locate, ajob_error, parse_timeout, sender_fields
+from runstate.verbs.jobs import Address, Job, JobCodecs, Locate, ajob_error, asking_job, parse_timeout, sender_fields
+from runstate.verbs.questions import Question, list_questions
 from runstate.verbs.queues import failed_jobs, schedules
 from runstate.verbs.queues.gather import GatherCall
 from runstate.verbs.queues.gather_group import Group
@@ -244,6 +245,21 @@ class Queue(Generic[I, R]):
     async def awaiting(self, *, limit: int | None = None) -> list[WaitingJob[R]]:
         """Async version of `waiting`."""
         return await run_async(list_waiting(self.run.space, self._locator(), self.codecs, limit))
+
+    def questions(self, *, limit: int | None = None) -> list[Question]:
+        """Return the open questions of this queue's jobs in the run and its child runs, oldest job first.
+
+        Args:
+            limit: The maximum number of questions. By default, all are returned.
+
+        Raises:
+            AuthError: The API key lacks the permission `read`.
+        """
+        return run_sync(self._questions(self._locator(), limit))
+
+    async def aquestions(self, *, limit: int | None = None) -> list[Question]:
+        """Async version of `questions`."""
+        return await run_async(self._questions(self._locator(), limit))
 
     def failed(self, *, tag: str | None = None) -> list[TaskFailedError]:
         """Return an error for each failed job of this queue in the run and its child runs, unless it was retried.
@@ -474,6 +490,11 @@ class Queue(Generic[I, R]):
         replaced = "requirements" in queue.get("replaced", ())
         has_delay = bool(queue.get("retryDelaySeconds"))
         return Address(info, queue["id"], {} if replaced else needs, has_delay, replaced, self.run.is_replaced)
+
+    async def _questions(self, locate: Locate, limit: int | None) -> list[Question]:
+        address = await locate()
+        job_of = functools.partial(asking_job, self.run.space, codecs=self.codecs)
+        return await list_questions(self.run.space, limit, job_of, scopeId=address.run.id, mailboxId=address.mailbox_id)
 
     def _locator(self) -> Locate:
         return functools.partial(self.address, self.run.current(), may_have_ended=True)

@@ -8,9 +8,10 @@ from typing import Any, Generic, TypeVar
 
 from runstate._runtime.timestamps import from_rfc3339
 from runstate._session.session import Space
-from runstate.errors import ValidationError
+from runstate.errors import ConfigError, ValidationError
 from runstate.units import check_count
 from runstate.verbs.events import RunEvent, last_event
+from runstate.verbs.implicit_steps import Sending
 from runstate.verbs.job_status import parse_waits
 from runstate.verbs.jobs import Job, JobCodecs, Locate, Task
 
@@ -24,12 +25,12 @@ class WaitingJob(Generic[R]):
     """A job that waits for a message, as `Queue.waiting` lists it.
 
     Attributes:
-        job: The handle, whose `send` answers.
+        job: The handle.
         label: The job's label, or a short form of its input.
         topics: The topics of all its open waits.
         since: When the oldest of those waits began.
         until: Their earliest deadline, or `None`.
-        event: The latest event that its handler has emitted, such as the question, or `None`.
+        event: The latest event that its handler has emitted, or `None`.
     """
 
     job: Job[R]
@@ -38,6 +39,39 @@ class WaitingJob(Generic[R]):
     since: datetime
     until: datetime | None
     event: RunEvent | None
+
+    def answer(self, data: Any, *, topic: str | None = None, by: str | None = None) -> None:
+        """Send a message that only the listed wait can receive. Requires feature level 7.
+
+        Unlike with `job.send`, a late or repeated answer cannot reach the job's next wait on the same topic.
+
+        Args:
+            data: Any JSON value of up to 64 KiB except `None`.
+            topic: Selects the wait and its topic, if there are several.
+            by: Who has answered, as for `Question.answer`.
+
+        Raises:
+            ConfigError: The job has several waits or topics, and `topic` does not select one.
+            ConflictError: The wait is no longer open.
+        """
+        self._answering(data, topic, by).send()
+
+    async def aanswer(self, data: Any, *, topic: str | None = None, by: str | None = None) -> None:
+        """Async version of `answer`."""
+        await self._answering(data, topic, by).asend()
+
+    def _answering(self, data: Any, topic: str | None, by: str | None) -> Sending[None]:
+        waits = vars(self).get("_waits", ())
+        choices = [(wait["step"], each) for wait in waits for each in wait["topics"] if topic in (None, each)]
+        if len(choices) != 1:
+            on_topic = "" if topic is None else f" on topic {topic!r}"
+            raise ConfigError(
+                f"answer: job {self.job.id} was listed with {len(choices)} waits or topics{on_topic}, and an answer "
+                f"needs exactly one. Pass topic= with one of {list(self.topics)}, or use `runstate.ask` in its handler "
+                "and `questions()` here."
+            )
+        step, chosen = choices[0]
+        return self.job._sending(chosen, data, step=step, by=by)
 
 
 async def list_waiting(space: Space, locate: Locate, codecs: JobCodecs, limit: int | None) -> list[WaitingJob[Any]]:
@@ -67,7 +101,7 @@ async def list_waiting(space: Space, locate: Locate, codecs: JobCodecs, limit: i
 
 def _waiting_job(space: Space, codecs: JobCodecs, task: Task) -> WaitingJob[Any]:
     waits = parse_waits(task["waitsFor"])
-    return WaitingJob(
+    item: WaitingJob[Any] = WaitingJob(
         job=Job(space, task["id"], task["mailboxId"], codecs),
         label=task["label"],
         topics=waits.topics,
@@ -75,3 +109,5 @@ def _waiting_job(space: Space, codecs: JobCodecs, task: Task) -> WaitingJob[Any]
         until=waits.until,
         event=last_event(task),
     )
+    vars(item)["_waits"] = task["waitsFor"]["messages"]  # a new field would change what `asdict` returns
+    return item

@@ -19,6 +19,10 @@ NO_MODEL_CALL = (
     "The history has no model call. If the handler calls a model, no meter recorded that: `meter.instrument()` sees "
     "httpx and httpx2, but not aiohttp, requests, urllib, boto3, gRPC, WebSockets or other processes."
 )
+CHANGED_QUESTION = (
+    "The question has changed, and an answer applies only to the question that was asked. Load what it mentions in a "
+    "step, so that a replay asks the same."
+)
 BLOCKED_LOOP = (
     "The waiting call is synchronous, so it blocks the event loop. If another task of that loop should make the "
     "recorded call, make the waiting one async, or run it in `asyncio.to_thread`."
@@ -49,12 +53,21 @@ def digest(call: Made) -> dict[str, str]:
 
 
 def describe(call: Made | Record) -> str:
+    number = f" (record {call.number})" if isinstance(call, Record) else ""
+    if _is_question(call):
+        return f"a question{number}"
     kind = {"model": "the call of model", "wait": "the wait for"}.get(call.kind, "step")
-    return f"{kind} {call.name!r}" + (f" (record {call.number})" if isinstance(call, Record) else "")
+    return f"{kind} {call.name!r}{number}"
+
+
+def _is_question(call: Made | Record) -> bool:
+    return "askedAt" in call.body if isinstance(call, Record) else call.kind == "question"
 
 
 def explain(awaited: Record, unmatched: Sequence[Unmatched], waiting: Made | None) -> str:
     """Return a sentence on what came instead of the awaited record. `waiting` is None if the routine has returned."""
+    if _is_question(awaited) and any(_is_question(each.call) for each in unmatched):
+        return CHANGED_QUESTION
     for each in unmatched:
         if each.call.kind == awaited.kind != "wait" and (awaited.kind == "model" or each.call.name == awaited.name):
             return _difference(awaited, each)

@@ -1,0 +1,82 @@
+"""Run one question of a durable job. It is a wait on a random topic, with a step between its start and its outcome."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+from runstate._operations.durable import flows
+from runstate._operations.durable.calls import DurableCall
+from runstate._operations.durable.flows import Step
+from runstate._operations.durable.routines import Routine
+from runstate._operations.durable.rules import Record
+from runstate._operations.durable.warnings.divergence import Made
+from runstate._runtime.timestamps import from_rfc3339
+
+Notify = Callable[[Record, str], Awaitable[None]]  # given the start of the wait and an idempotency key
+
+
+async def run_question(
+    routine: Routine, data: Any, seconds: float | None, notify: Notify | None, *, blocking: bool
+) -> Any:
+    """Return the answer to a question, or None after `seconds`. Until then, the attempt ends."""
+    call = DurableCall(routine, blocking=blocking)
+    message = call.store.message_of(await call.guard(_replay_or_ask(call, data, seconds, notify)))
+    return None if message is None else message[1]
+
+
+async def _replay_or_ask(call: DurableCall, data: Any, seconds: float | None, notify: Notify | None) -> Record:
+    body, start, outcome = flows.match(call, Made("question", "question"), data)
+    is_new = start is None
+    try:
+        await call.play(start)
+        if start is None:
+            start = await _start(call, body, data, seconds, notifies=notify is not None)
+        if start.body["notifies"]:  # a deploy that adds or removes `notify` must not change the calls of a replay
+            step = _notification(call, start, notify, is_new=is_new)
+            await flows.replay_or_run(DurableCall(call.routine, blocking=call.blocking), step)
+    except BaseException:
+        if outcome is not None:  # as `play` does for a cancelled caller
+            call.routine.note_returned(outcome)
+        raise
+    if outcome is not None:
+        await call.play(outcome)
+        return outcome
+    if not is_new:
+        await flows.prepare_to_run(call, start)
+    await call.let_replays_finish()
+    return await flows.resume_wait(call, start, [start.name])
+
+
+async def _start(
+    call: DurableCall, body: dict[str, Any], data: Any, seconds: float | None, *, notifies: bool
+) -> Record:
+    space = call.execution.job.delivery.space
+    await flows.prepare_to_run(call, None)
+    await call.request(space.require_feature_level(7, "`runstate.ask`"))
+    now = from_rfc3339(await call.request(space.timestamp_after(0))).timestamp()
+    body = {**body, "askedAt": now, "notifies": notifies}
+    until = None if seconds is None else now + seconds
+    # The ID is random, so a link cannot answer another question that gets this record's number after a restore.
+    return await flows.start_wait(call, body, until, name=f"qst_{secrets.token_hex(16)}", question=data)
+
+
+def _notification(call: DurableCall, start: Record, notify: Notify | None, *, is_new: bool) -> Step:
+    """Return the step that announces a question.
+
+    If the handler could catch its error and go on, the question would still take an answer that the job never gets.
+    """
+
+    async def send(key: str) -> None:
+        assert notify is not None
+        await notify(start, key)
+
+    async def is_obsolete() -> bool:
+        if is_new or notify is None:
+            return notify is None
+        now, _ = await call.request(call.store.poll([start.name]))
+        until = start.body["until"]
+        return call.store.has_answer(start) or (until is not None and until <= now)
+
+    return Step("notify", start.name, send, fails_attempt=True, is_obsolete=is_obsolete)
