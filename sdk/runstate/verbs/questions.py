@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from datetime import datetime
@@ -9,15 +10,16 @@ from typing import TYPE_CHECKING, Any, Literal
 
 from runstate._runtime.timestamps import from_rfc3339
 from runstate._session.session import Space
-from runstate._transport.encoding import drop_none, quote_segment
-from runstate.errors import ConfigError
-from runstate.keys import check_name
+from runstate._transport.encoding import drop_none
+from runstate.errors import ConfigError, NotFoundError
 from runstate.units import check_count
 
 if TYPE_CHECKING:
     from runstate.verbs.jobs import Job
 
 PAGE_SIZE = 500
+
+_ID = re.compile(r"[A-Za-z0-9_-]{1,64}")
 
 Row = Mapping[str, Any]  # a question as the HTTP API returns it
 
@@ -88,9 +90,10 @@ def with_job(question: Question, job: Job[Any]) -> Question:
 
 async def read_question(space: Space, id: str, run_id: str, job_of: Callable[[Row], Job[Any]]) -> Question:
     """Return a question of a run or its descendants. For the private loop only."""
-    path = f"/questions/{quote_segment(check_name(id, 'question'))}"
     await space.require_feature_level(7, "`runstate.question`")
-    row = (await space.request("GET", path, query={"scopeId": run_id})).body
+    if not _ID.fullmatch(id):  # it often comes from a URL, whose handler should need to catch only one error
+        raise NotFoundError(f"question {id!r:.80} not found, because it is not a question's ID", status=404)
+    row = (await space.request("GET", f"/questions/{id}", query={"scopeId": run_id})).body
     return _question(row, job_of(row))
 
 

@@ -214,3 +214,32 @@ def test_other_verbs_use_the_cluster_and_a_once_function_is_outside_the_job(clie
         shared()
         assert limited() == [runstate.context().job_id, True]
     assert job.events == []
+
+
+@pytest.mark.parametrize(
+    "answers", [[True, False, None], lambda question: {5: True, 900: False}.get(question["amount"])]
+)
+def test_questions_are_collected_announced_and_answered_once(answers):
+    mails = {}
+    tries = []
+
+    def mail(question):
+        mails[runstate.context().key] = question.data
+
+    @runstate.step(attempts=2, backoff=0)
+    def refund(amount: int) -> bool | None:
+        answer = runstate.ask({"amount": amount}, timeout="3d", notify=mail)
+        tries.append(amount)
+        if len(tries) == 1:
+            raise ConnectionError
+        return answer
+
+    with testing.job(answers=answers) as job:
+        assert [refund(amount) for amount in (5, 900, 7)] == [True, False, None]
+    assert job.questions == list(mails.values()) == [{"amount": 5}, {"amount": 900}, {"amount": 7}]
+
+
+@pytest.mark.parametrize(("answers", "text"), [([], "no answer is left"), ([None], "no timeout"), (True, "a list")])
+def test_a_question_without_a_usable_answer_is_an_error(answers, text):
+    with pytest.raises(ConfigError, match=text), testing.job(answers=answers):
+        runstate.ask("Pay 5?")

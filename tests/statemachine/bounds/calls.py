@@ -99,6 +99,7 @@ def _variants(service, made, key):
     hold = {"holdId": made["hold"]["holdId"], "token": made["hold"]["token"]}
     durable = made["durable"]
     leased = {"message_id": durable["messageId"], "token": durable["token"]}
+    question_id = read(service, "tasks.steps", {"task_id": made["approvals"]["taskId"]})().records[0].name
     fired = {"timer_id": made["fired"]["id"]}
     waiting = [made[kind]["taskId"] for kind in ("jobs", "blocked", "full", "member")]
     waiting += [made[kind]["waiterId"] for kind in ("quota waiter", "pool waiter", "claim waiter")]
@@ -118,7 +119,21 @@ def _variants(service, made, key):
             {"task_id": made["failed"]["taskId"]},
             {"task_id": made["failed durable"]["taskId"], "from_step": 2},
         ],
-        "tasks.send": [{"topic": "chat", "data": 1}, {"task_id": durable["taskId"], "topic": "chat", "data": 1}],
+        "tasks.send": [
+            {"topic": "chat", "data": 1},
+            {"task_id": durable["taskId"], "topic": "chat", "data": 1},
+            {"topic": question_id, "step": 1, "data": True},
+        ],
+        "questions.get": [{"question_id": question_id}],
+        "questions.list": [
+            {},
+            root,
+            run,
+            root | queue["approvals"],
+            root | queue["durable"],
+            {"task_id": service.shared_task},
+            {"task_id": made["approvals"]["taskId"]},
+        ],
         "tasks.steps": [
             {},
             {"task_id": durable["taskId"], "bodies": True},

@@ -26,7 +26,7 @@ class Service(Driver):
 
     Args:
         size: The number of customers at their cap. Each has a run, a budget key, a partition with a waiting job, a
-            job that awaits a message, and a job in a full queue.
+            job that has asked a question, and a job in a full queue.
         others: The number of requests that also use every other primitive.
 
     Attributes:
@@ -140,7 +140,7 @@ class Service(Driver):
         assert self.do("tasks.admit", **self.poll("jobs")).status == 204
         self.send("approvals", run, parent_id=self.shared_task)
         delivery = self.take("approvals")
-        wait = {"number": 1, "kind": "wait", "name": "approval", "body": ""}
+        wait = {"number": 1, "kind": "wait", "name": f"qst_{key}", "body": "", "question": "Approve?"}
         self.make("", "messages.append-steps", format=1, records=[wait], **delivery)
         self.make("", "messages.postpone", delay_ms=HOUR_MS, **delivery)
         self.send("full", run)

@@ -31,6 +31,7 @@ BOUNDS = {
     "diagnostics.storage": "COMPARED_MAX",
     "diagnostics.tasks.awaited": "EXAMINED_MAX READS_MAX",
     "diagnostics.tasks.queries": "MERGED_RUNS_MAX",
+    "diagnostics.tasks.questions": "EXAMINED_MAX MERGED_HISTORIES_MAX READS_MAX",
     "diagnostics.watch": "EXAMINED_MAX",
     "idempotency.state": "PURGED_AT_ONCE",
     "leasing.keyed": "CHANGES_MAX",

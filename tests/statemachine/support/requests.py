@@ -96,6 +96,7 @@ SMALL: dict[str, list[Any]] = {
         {"code": "TIMEOUT"},
     ],
     "topic": ["chat", "approval:17"],
+    "questionId": ["chat"],
     "historyFormat": [1, 2, 2],
     "fromStep": [0, 1, 2, 3],
     "afterRecord": [0, 1],
@@ -139,6 +140,7 @@ RECORDS = [
     {"number": 2, "kind": "outcome", "ends": 1, "body": "x" * 5_000},
     {"number": 3, "kind": "model", "name": "gpt-5", "cost": "0.0004", "body": "reply"},
 ]
+QUESTION = {**RECORDS[0], "question": {"text": "Pay 5?"}}
 RESTORED = {"at": "2026-01-01T00:00:00Z", "attempt": 1, "generation": 1, "delivery": 2, "holder": "ann"}
 # Values for one operation, where a field of the same name means something else in the others.
 OWN: dict[str, dict[str, list[Any]]] = {
@@ -158,8 +160,9 @@ OWN: dict[str, dict[str, list[Any]]] = {
         "format": [1, 1, 2],
         "keepMs": [1, 60_000, 86_400_000],
         "discard": [[], [], [1], [2, 1]],
-        "records": [RECORDS[:1], RECORDS[:2], RECORDS, RECORDS[2:], [{**RECORDS[1], "receives": 1}]],
+        "records": [RECORDS[:1], RECORDS[:2], RECORDS, RECORDS[2:], [{**RECORDS[1], "receives": 1}], [QUESTION]],
     },
+    "tasks.send": {"step": [None, None, 1], "by": [None, None, None, "ann"]},
     "tasks.restore-steps": {
         "historyId": ["tsk_one-1a"],
         "lastRecord": [0, 3, 70],

@@ -41,6 +41,7 @@ from runstate_statemachine.store.pagination import PAGE_BYTES_MAX, page
 from runstate_statemachine.store.tables import Ordered
 
 MERGED_HISTORIES_MAX = 500  # of a tree of tasks or of runs; beyond that, a list examines the questions of all
+ENDED_TASK_READS = 5  # because the tasks above it may decide whether it can resume
 
 
 class GetQuestion(Request, frozen=True):
@@ -197,7 +198,7 @@ class _Listing:
         task = rows.get(message_id)
         self._examined += 1
         if task is not None and rows.is_settled(message_id):
-            self._reads += 1 + MESSAGES.size(task) // BYTES_PER_RECORD
+            self._reads += ENDED_TASK_READS + MESSAGES.size(task) // BYTES_PER_RECORD
         return task
 
     def _is_in_tree(self, task: Message) -> bool:

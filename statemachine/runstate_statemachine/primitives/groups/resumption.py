@@ -33,7 +33,9 @@ def can_run_again(view: View, task: Message, after: tuple[str, ...] = (FAILED, C
 
 def takes_answers(view: View, task: Message) -> bool:
     """Return whether the waits of a task stay open. A failure leaves them open, but a cancellation is a decision."""
-    return effective_status(view, task).state in UNSETTLED or can_run_again(view, task, after=(FAILED,))
+    if effective_status(view, task).state in UNSETTLED and cancellation_reason(view, task) is None:
+        return True
+    return can_run_again(view, task, after=(FAILED,))
 
 
 def _is_resumed_by_owner(view: View, member: Message, after: tuple[str, ...]) -> bool:

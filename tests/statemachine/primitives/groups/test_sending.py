@@ -2,7 +2,7 @@
 
 import pytest
 
-from runstate_statemachine.primitives.groups import sending
+from runstate_statemachine.primitives.groups import resumption
 from runstate_statemachine.schema.types import time_text
 from tests.statemachine.support.driver import Driver
 from tests.statemachine.support.family import DAY_MS, Family
@@ -148,5 +148,5 @@ def test_it_keeps_a_message_if_the_lead_is_too_far_up_to_read(family, monkeypatc
     lead, *_, leaf = paused_chain(family, 4)
     cancel(family, lead, discard_input=True)
     assert send(family, leaf) == "CONFLICT"
-    monkeypatch.setattr(sending, "OWNERS_MAX", 2)
+    monkeypatch.setattr(resumption, "OWNERS_MAX", 2)
     assert send(family, leaf) == ""
