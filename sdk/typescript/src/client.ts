@@ -25,6 +25,7 @@ import { budget, type BudgetOptions } from './verbs/budget.js';
 import { limit, type LimitOptions, slots, type SlotsOptions, take, type TakeOptions } from './verbs/capacity.js';
 import { context, type RunContext } from './verbs/context.js';
 import { currentRun } from './verbs/current-run.js';
+import { ask, type AskOptions, findQuestion, questionsInRun } from './verbs/durable/asking.js';
 import { type Testing, testing } from './verbs/durable/fake-job.js';
 import {
   jobStartedAt,
@@ -37,7 +38,9 @@ import {
   type StepResult,
 } from './verbs/durable/steps.js';
 import { emit, runEvents, type RunEvents } from './verbs/events.js';
+import type { Question } from './verbs/jobs.js';
 import { once, type OnceFunction, type OnceOptions } from './verbs/once.js';
+import type { QuestionsOptions } from './verbs/questions.js';
 import { type AgentOptions, queue, type Queue, type QueueOptions, type QueueVerb } from './verbs/queues/queue.js';
 import { register } from './verbs/queues/redefinitions.js';
 import { checkReplay, type CheckReplayOptions, type ReplayReport } from './verbs/queues/replay-check.js';
@@ -150,7 +153,7 @@ export class Runstate implements AsyncDisposable {
    * With `per: 'run'` or `by`, the current run selects the total, and the error's `details` have its `key`.
    *
    * @example
-   * const ask = runstate.budget('llm', askModel, { reserve: 0.4, cost: (response) => response.usd, limit: 50 });
+   * const callModel = runstate.budget('llm', askModel, { reserve: 0.4, cost: (response) => response.usd, limit: 50 });
    */
   budget<This, Args extends unknown[] = never[], R = unknown>(
     name: string,
@@ -241,6 +244,48 @@ export class Runstate implements AsyncDisposable {
   }
 
   /**
+   * Asks a person a question from a durable job. Returns the answer, or `null` after the timeout.
+   *
+   * The job pauses and frees its worker, as in `receive`. The question takes one answer, from `Question.answer`, the
+   * console or `runstate answer`. A replay that asks something else never gets that answer, and diverges instead. Needs
+   * feature level 7.
+   *
+   * @param question JSON of at most 32 KiB, except `null`. The console shows an object's `text` first.
+   * @throws ConfigError The caller is not in the handler of an `agent` or of a queue with `durable: true`.
+   * @throws ValidationError The question is too large.
+   *
+   * @example
+   * if (await runstate.ask(`Refund ${amount} for order ${order}?`, { timeout: '3d' })) await pay(order, amount);
+   */
+  ask<T = unknown>(question: unknown, options: AskOptions = {}): Promise<T | null> {
+    return ask(question, options) as Promise<T | null>;
+  }
+
+  /**
+   * Returns a question of the run or its child runs, even if it is no longer open. Needs feature level 7.
+   *
+   * @param id The `id` of a question, or the `questionId` of an event.
+   * @throws NotFoundError The ID is wrong or belongs to another run, or the question's job has been deleted.
+   * @throws AuthError The API key lacks the permission `read`.
+   *
+   * @example
+   * const question = await runstate.question(id);
+   * await question.answer(true, { by: user.email });
+   */
+  async question<Data = unknown>(id: string, options: Abortable = {}): Promise<Question<Data>> {
+    return findQuestion(this.#current, id, options) as Promise<Question<Data>>;
+  }
+
+  /**
+   * Returns the open questions of all queues in the run and its child runs, oldest job first.
+   *
+   * Needs feature level 7 and the permission `read`.
+   */
+  async questions<Data = unknown>(options: QuestionsOptions = {}): Promise<Question<Data>[]> {
+    return questionsInRun(this.#current, options) as Promise<Question<Data>[]>;
+  }
+
+  /**
    * Returns the next message that `Job.send` has sent to this durable job on a topic, or `null` after the timeout.
    *
    * If there is none yet, the job pauses and frees its worker, once its parallel branches are idle. It resumes from its
@@ -251,7 +296,7 @@ export class Runstate implements AsyncDisposable {
    * @throws ConfigError The caller is not in the handler of an `agent` or of a queue with `durable: true`.
    *
    * @example
-   * if (await runstate.receive('approval', { timeout: '3d' })) await publish(draft);
+   * const reply = await runstate.receive<string>('chat', { timeout: '1h' });
    */
   receive<T = unknown>(topic: string, options: ReceiveMessageOptions = {}): Promise<T | null> {
     return receive(topic, options) as Promise<T | null>;

@@ -17,6 +17,9 @@ export const budget: Runstate['budget'] = runstate.budget.bind(runstate);
 export const queue: Runstate['queue'] = runstate.queue.bind(runstate);
 export const agent: Runstate['agent'] = runstate.agent.bind(runstate);
 export const step: Runstate['step'] = runstate.step.bind(runstate);
+export const ask: Runstate['ask'] = runstate.ask.bind(runstate);
+export const question: Runstate['question'] = runstate.question.bind(runstate);
+export const questions: Runstate['questions'] = runstate.questions.bind(runstate);
 export const receive: Runstate['receive'] = runstate.receive.bind(runstate);
 export const receiveAny: Runstate['receiveAny'] = runstate.receiveAny.bind(runstate);
 export const jobStartedAt: Runstate['jobStartedAt'] = runstate.jobStartedAt.bind(runstate);
@@ -59,12 +62,15 @@ export type { LimitDeclaration, SlotsDeclaration } from './verbs/declarations.js
 export type { JobStep } from './verbs/job-steps.js';
 export type { StepContent, ToolCall } from './operations/durable/content.js';
 export type { JobMessage } from './operations/durable/store.js';
+export type { AskOptions } from './verbs/durable/asking.js';
+export type { AnswerOptions, QuestionsOptions } from './verbs/questions.js';
 export type { FakeJob, FakeJobOptions, Testing } from './verbs/durable/fake-job.js';
 export type { ReceiveMessageOptions, StepOptions, StepResult } from './verbs/durable/steps.js';
 export type { FailedOptions } from './verbs/queues/failed-jobs.js';
 export type { GatherOptions } from './verbs/queues/gather.js';
 export {
   Job,
+  type Question,
   type ResultOptions,
   type RetryJobOptions,
   type SendMessageOptions,
@@ -73,7 +79,7 @@ export {
   type TaskFailedFields,
 } from './verbs/jobs.js';
 export type { JobStatus, WaitsFor } from './verbs/job-status.js';
-export type { WaitingJob, WaitingOptions } from './verbs/queues/waiting-jobs.js';
+export type { AnswerWaitOptions, WaitingJob, WaitingOptions } from './verbs/queues/waiting-jobs.js';
 export type { OnceFunction, OnceOptions } from './verbs/once.js';
 export type { AgentOptions, Queue, QueueOptions, SendOptions } from './verbs/queues/queue.js';
 export type { UnitsOption } from './verbs/requirements.js';

@@ -46,11 +46,10 @@ type Parsed<T> = 0 extends 1 & T
 /** The type of a result after it was stored. `undefined` becomes `null`, and a small `bigint` becomes a number. */
 export type Stored<T> = T extends undefined ? null : [Parsed<T>] extends [T] ? T : Parsed<T>;
 
-/** Returns a copy of the value as other processes will read it. Throws if it is not JSON, or is too large. */
-export function copyPayload(value: unknown, what: 'input' | 'result' | 'event data' | 'message'): unknown {
-  let text: string;
+/** Serializes a value. Throws `ConfigError` if it is not JSON. */
+export function payloadText(value: unknown, what: string): string {
   try {
-    text = stringify(value ?? null, what);
+    return stringify(value ?? null, what);
   } catch (error) {
     const problem = error instanceof NotJson ? error.message : `reading it threw ${describeError(error)}`;
     throw new ConfigError(
@@ -59,6 +58,11 @@ export function copyPayload(value: unknown, what: 'input' | 'result' | 'event da
       { cause: error instanceof NotJson ? undefined : error },
     );
   }
+}
+
+/** Returns a copy of the value as other processes will read it. Throws if it is not JSON, or is too large. */
+export function copyPayload(value: unknown, what: 'input' | 'result' | 'event data' | 'message'): unknown {
+  const text = payloadText(value, what);
   const bytes = Buffer.byteLength(text);
   if (bytes > PAYLOAD_BYTES) {
     throw new ResultTooLargeError(

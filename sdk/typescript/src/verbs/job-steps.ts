@@ -11,7 +11,7 @@ export interface JobStep {
   /** Its number in the history, for `Job.retry`. Numbers have gaps. */
   number: number;
   kind: 'model' | 'step' | 'wait';
-  /** The model, the step's name or the topic. */
+  /** The model, the step's name, the topic or the question's ID. */
   name: string;
   /** `started` means that it is running or waiting, or that it will run again. */
   state: 'started' | 'succeeded' | 'failed' | 'timed_out';
@@ -28,6 +28,8 @@ export interface JobStep {
   cost: string | null;
   /** What it has recorded. Only with `content: true`, and unless the job's success has deleted it. */
   content?: StepContent;
+  /** The `by` of a wait's answer, if it has one. */
+  answeredBy?: string;
 }
 
 /** Turns the refusal of a request for bodies into advice. A key with `work` is asked for a lease's token. */
@@ -71,5 +73,6 @@ export async function readSteps(
     outputTokens: row.outputTokens ?? null,
     cost: row.cost ?? null,
     ...(contents.has(row.number) && { content: contents.get(row.number)! }),
+    ...(row.answeredBy !== undefined && { answeredBy: row.answeredBy }),
   }));
 }

@@ -1,5 +1,5 @@
 /**
- * Handles for jobs that were sent to a queue, and the errors of jobs that end without a result.
+ * Handles for jobs that were sent to a queue and for their questions, and the errors of jobs that end without a result.
  *
  * A retry creates a new task, the job's next generation, and links the failed one to it. A handle follows those links.
  */
@@ -21,7 +21,7 @@ import { isOldFailure, reopen } from '../operations/reopening.js';
 import { isUnfinished, type Task, waitForTask } from '../operations/tasks.js';
 import { now } from '../runtime/clock.js';
 import { retryWhileBusy } from '../session/batch.js';
-import type { Space } from '../session/space.js';
+import { isSameSpace, type Space } from '../session/space.js';
 import type { BodyOf, Wire } from '../transport/routes.js';
 import { isOwnSignal } from './context.js';
 import { checkAfter, type EventsOptions, type RunEvent } from './events.js';
@@ -29,7 +29,15 @@ import { sendAsStep } from './implicit-steps.js';
 import { nextJobPage, positionAfter } from './job-events.js';
 import { failureText, jobStatus, type JobStatus } from './job-status.js';
 import { type JobStep, readSteps } from './job-steps.js';
+import {
+  type AnswerOptions,
+  listQuestions,
+  type QuestionFields,
+  type QuestionRow,
+  type QuestionsOptions,
+} from './questions.js';
 import type { JobRequest } from './queues/options.js';
+import { usedRun } from './runs.js';
 
 /** The destination of a queue's jobs, and the resources that each requires. */
 export interface Address {
@@ -86,6 +94,24 @@ export interface RetryJobOptions extends Abortable {
 export interface SendMessageOptions extends Abortable {
   /** Deduplicates messages: a later one with the same topic and key is ignored. */
   key?: string | undefined;
+}
+
+/**
+ * A question from `ask`, as it was when it was read.
+ *
+ * `job` and `answer` are not enumerable, so a question can be a step's argument or a web server's response. A copy lacks
+ * them.
+ */
+export interface Question<Data = unknown> extends QuestionFields<Data> {
+  /** The handle of the job that has asked it. */
+  readonly job: Job;
+  /**
+   * Answers the question. If this resolves, `ask` returns `data`. A job that has failed keeps the answer for its retry.
+   *
+   * @param data JSON of at most 64 KiB, except `null`, which `ask` returns at a timeout.
+   * @throws ConflictError The question is no longer open. `details.reason` has its state.
+   */
+  answer(data: unknown, options?: AnswerOptions): Promise<void>;
 }
 
 /** A job that was sent to a queue. Producers that send the same input in the same run get the same job. */
@@ -222,21 +248,60 @@ export class Job<R = unknown> {
    * @throws ResourceExhaustedError The job has 1,000 pending messages.
    */
   async send(topic: string, data: unknown, options: SendMessageOptions = {}): Promise<void> {
-    const space = this.#space;
     const { key, signal } = checkOptions(options, ['key', 'signal'], 'send');
+    if (key !== undefined) checkName(key, 'key');
+    return this.#send(topic, data, { key }, signal);
+  }
+
+  /**
+   * Sends a message that only the wait with the number `step` can receive.
+   *
+   * @internal
+   */
+  static async answer(job: Job, topic: string, step: number, data: unknown, options: AnswerOptions): Promise<void> {
+    const { by, signal } = checkOptions(options, ['by', 'signal'], 'answer');
+    if (by !== undefined) checkName(by, 'by');
+    return job.#send(topic, data, { step, by }, signal);
+  }
+
+  async #send(
+    topic: string,
+    data: unknown,
+    fields: { key?: string; step?: number; by?: string },
+    signal: AbortSignal | undefined,
+  ): Promise<void> {
+    const space = this.#space;
+    const isAnswer = fields.step !== undefined;
     if (data === undefined || data === null) {
+      const verb = isAnswer ? 'a wait' : 'receive';
       throw new ConfigError(
-        `data: must not be ${data}, because receive returns null at a timeout; send true or an object`,
+        `data: must not be ${data}, because ${verb} returns null at a timeout; send true or an object`,
       );
     }
-    if (key !== undefined) checkName(key, 'key');
-    const message = { topic: checkName(topic, 'topic'), data: copyPayload(data, 'message'), key };
+    const message = { topic: checkName(topic, 'topic'), data: copyPayload(data, 'message'), ...fields };
     await sendAsStep(`message:${topic}`, message, async (defaultKey) => {
-      await space.requireLevel(4, 'job.send()', signal);
+      await (isAnswer ? space.requireLevel(7, 'answer()', signal) : space.requireLevel(4, 'job.send()', signal));
       await this.#mailboxId(signal);
-      const body = { ...message, key: key ?? defaultKey };
+      const body = { ...message, key: fields.key ?? defaultKey };
       await space.call('POST /tasks/{taskId}/send', { params: { taskId: this.id }, body, signal });
     });
+  }
+
+  /**
+   * Returns the open questions of the job and of the jobs below it, oldest job first. Needs feature level 7.
+   *
+   * @throws NotFoundError The call is under `use`, and the job is not in that run or its child runs.
+   * @throws AuthError The API key lacks the permission `read`.
+   */
+  async questions<Data = unknown>(options: QuestionsOptions = {}): Promise<Question<Data>[]> {
+    const space = this.#space;
+    const run = usedRun.getStore();
+    const rows = await listQuestions(space, options, async (signal) => {
+      await this.#mailboxId(signal);
+      const scopeId = run && isSameSpace(run.space, space) ? (await run.info(signal)).id : undefined;
+      return { taskId: this.id, scopeId };
+    });
+    return rows.map((row) => questionOf(space, row) as Question<Data>);
   }
 
   /**
@@ -357,6 +422,24 @@ export class Job<R = unknown> {
       this.id = task.retriedAs;
     }
   }
+}
+
+/** Returns the public form of a question. */
+export function questionOf(
+  space: Space,
+  row: Omit<QuestionRow, 'taskState' | 'scopeId'>,
+  jobId = row.taskId,
+): Question {
+  const { id, data = null, state, label, step, since, until, answeredBy = null } = row;
+  const job = new Job(space, row.taskId, { id: row.mailboxId });
+  return withJob({ id, data, state, jobId, label, step, since, until, answeredBy }, () => job);
+}
+
+/** Adds the members of a question that are not JSON. */
+export function withJob(fields: QuestionFields, job: () => Job): Question {
+  const answer: Question['answer'] = async (data, options = {}) =>
+    Job.answer(job(), fields.id, fields.step, data, options);
+  return Object.defineProperties(fields, { job: { get: job }, answer: { value: answer } }) as Question;
 }
 
 /** The optional fields of a `TaskFailedError`. */

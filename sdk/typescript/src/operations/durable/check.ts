@@ -84,7 +84,9 @@ export class Check {
     const unstarted = [HANDLER, ...history.openSteps()].map((number) => [number, new Replay(history, number)] as const);
     const work = refusals.run(refuse, () => execution.job.enter(() => handler(execution)));
     const outcome = await whileInProgress(work, execution);
+    const open = [HANDLER, ...history.openSteps()]; // an obsolete step ends without its replay
     const awaited = unstarted
+      .filter(([number]) => open.includes(number))
       .map(([number, replay]) => (execution.replays.get(number) ?? replay).awaited)
       .find(Boolean);
     if (outcome?.status === 'rejected') {

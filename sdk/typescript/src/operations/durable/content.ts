@@ -50,6 +50,8 @@ export interface StepContent {
   result?: unknown;
   /** The topic of that message. */
   topic?: string;
+  /** What `ask` has asked. */
+  question?: unknown;
   /** Why a step or a model call failed. */
   error?: string;
   /** Why the content could not be read, such as its size. */
@@ -79,7 +81,10 @@ export function readContents(records: readonly Row[], messages: readonly Wire<'S
     if (row.kind === 'model') return ofResponse(reader.body(row), Boolean(row.failed));
     if (row.kind === 'step') return ofStep(reader.body(row), outcome ? reader.body(outcome) : {});
     const message = sent.get(outcome?.receives ?? 0);
-    return message ? { topic: message.topic, result: message.data } : {};
+    return {
+      ...(message && { topic: message.topic, result: message.data }),
+      ...('question' in row && { question: row.question }),
+    };
   };
   const contents = new Map<number, StepContent>();
   for (const row of live.filter(({ state }) => state !== undefined).reverse()) {

@@ -22,9 +22,9 @@ import { afterError } from './other-jobs/polling.js';
 import { Interrupted, Region, regions } from './regions.js';
 import { limitRestart, Restart } from './restarts.js';
 import { type Execution, type NotedCall, Phase, Routine } from './routines.js';
-import { type CallMatch, HANDLER, type HistoryRecord, isStart } from './rules.js';
+import { type Body, type CallMatch, HANDLER, type HistoryRecord, isStart } from './rules.js';
 import { keyFields, stepKey } from './step-keys.js';
-import type { JobMessage } from './store.js';
+import type { Fields, JobMessage } from './store.js';
 
 const ENDED = 'the attempt has ended, and the next one resumes from the history';
 const CLOCK_ERROR_SECONDS = 1; // the estimate of the cluster's time can be this far ahead
@@ -180,19 +180,19 @@ export interface Step {
   afterImport?: ((result: unknown) => unknown) | undefined;
   /** Returns what to record in place of a result that does not fit in the history. */
   refer?(): unknown;
+  /** Whether its error fails the attempt, so that the caller cannot catch it and go on. */
+  failsAttempt?: boolean;
+  /** Whether its result is no longer needed. It then succeeds with `null` instead of running. */
+  isObsolete?: boolean;
 }
 
 /** Returns a step's result, or throws its error: the recorded one, or else after running it. */
 export async function runStep(routine: Routine, step: Step): Promise<unknown> {
   const made = { kind: 'step', name: step.name, parts: step.parts } as const;
   routine.tools.noteWork(step.name);
-  const { number, failed, body } = await replayOr(routine, made, [step.identity], async ({ key, start }, call) => {
-    start ??= await routine.append(
-      { kind: 'step', name: step.name },
-      { key, parts: call.digests, ...keyFields(routine, key), arguments: preview(step, routine.execution) },
-    );
-    return tryStep(routine, step, start, 1);
-  });
+  const { number, failed, body } = await replayOr(routine, made, [step.identity], (match, call) =>
+    finishStep(routine, step, match, call),
+  );
   if (!failed) {
     const result = body.isUndefined ? undefined : parse(body.value as string);
     return step.afterImport && routine.execution.store.imported.has(number) ? step.afterImport(result) : result;
@@ -200,6 +200,22 @@ export async function runStep(routine: Routine, step: Step): Promise<unknown> {
   const error = rebuild(body.error as Description, step.errors);
   if (body.listed && error instanceof Error) listedErrors.add(error);
   throw error;
+}
+
+/** Runs a step that has no outcome, and returns that. */
+export async function finishStep(
+  routine: Routine,
+  step: Step,
+  { key, start }: CallMatch,
+  call: NotedCall,
+): Promise<HistoryRecord> {
+  start ??= await routine.append(
+    { kind: 'step', name: step.name },
+    { key, parts: call.digests, ...keyFields(routine, key), arguments: preview(step, routine.execution) },
+  );
+  if (step.isObsolete)
+    return routine.append({ kind: 'outcome', name: step.name, ends: start.number }, { value: 'null' });
+  return tryStep(routine, step, start, 1);
 }
 
 /** Returns the start of each argument that identifies a step. It redacts first, or a cut secret would not be found. */
@@ -212,7 +228,7 @@ function preview({ key, parts }: Step, { store, secrets }: Execution): string | 
 }
 
 /** Replays what the history has of a step or a wait. If that is no outcome, `finish` records one. */
-async function replayOr(
+export async function replayOr(
   routine: Routine,
   made: Made,
   identity: readonly string[],
@@ -224,11 +240,16 @@ async function replayOr(
   if (match.outcome) await routine.play(match.outcome, call);
   if (match.outcome) return match.outcome;
   const resumes = match.start !== undefined && routine.execution.store.history.hasCalls(match.start.number);
-  const work = (): Promise<HistoryRecord> => {
+  return runLive(routine, call, () => finish(match, call), resumes);
+}
+
+/** Runs the work of a step or a wait that has no outcome, once the replay has ended. */
+export function runLive<T>(routine: Routine, call: NotedCall, work: () => Promise<T>, resumes = false): Promise<T> {
+  const prepared = (): Promise<T> => {
     routine.prepareStart();
-    return finish(match, call);
+    return work();
   };
-  return routine.live(work, call, { afterResponses: true, resumes });
+  return routine.live(prepared, call, { afterResponses: true, resumes });
 }
 
 async function tryStep(routine: Routine, step: Step, start: HistoryRecord, tries: number): Promise<HistoryRecord> {
@@ -258,6 +279,11 @@ async function tryStep(routine: Routine, step: Step, start: HistoryRecord, tries
   if (execution.check) {
     const problem = `${describeCall(start)} throws before its last record: ${describeError(error)}`;
     throw routine.interrupt(new DivergedError(problem));
+  }
+  if (step.failsAttempt) {
+    await region.drain();
+    await inner.discardTails();
+    throw routine.interrupt(error ?? new Error(`step '${step.name}' threw ${describeError(error)}`));
   }
   const ms = step.retryDelayMs?.(error, tries);
   if (ms === undefined) {
@@ -293,30 +319,62 @@ export async function runWait(routine: Routine, given: readonly string[], ms: nu
   const topics = [...new Set(given)].sort();
   const name = topics.join(', ');
   const several = topics.length > 1 ? topics : undefined;
-  const fail = (error: unknown): Promise<never> => Promise.reject(routine.interrupt(error));
   const receipt = await replayOr(routine, { kind: 'wait', name }, topics, async ({ key, start }, call) => {
-    if (several) await job.space.requireLevel(5, 'receiveAny').catch(fail);
+    if (several) await routine.guard(job.space.requireLevel(5, 'receiveAny'));
     await routine.execution.letReplaysFinish();
-    const [now, polledAt] = await store.poll(topics).catch(fail);
-    let [seconds, sentBy] = [ms / 1000, Infinity];
-    if (start === undefined) {
-      const until = ms === Infinity ? null : now - CLOCK_ERROR_SECONDS + seconds;
-      const shown = until === null ? undefined : new Date(1000 * until).toISOString();
-      const fields = { kind: 'wait', name, until: shown, topics: several } as const;
-      start = await routine.append(fields, { key, parts: call.digests, until });
-    } else {
-      const until = (start.body.until as number | null) ?? Infinity;
-      [seconds, sentBy] = [until - now, until + CLOCK_ERROR_SECONDS];
-    }
-    const receives = store.takeMessage(topics, sentBy);
-    if (receives === undefined && seconds > 0) {
-      routine.execution.pause(polledAt + Math.min(1000 * seconds, DELAY_MS_MAX));
-      for (const each of routine.lineage) each.topics.push(...topics);
-      throw regions.getStore()!.cut(name);
-    }
-    return routine.append({ kind: 'outcome', name, ends: start.number, receives }, {});
+    if (start !== undefined) return resumeWait(routine, start, topics);
+    const [now, polledAt] = await routine.guard(store.poll(topics));
+    const seconds = ms / 1000;
+    const until = ms === Infinity ? null : now - CLOCK_ERROR_SECONDS + seconds;
+    start = await startWait(routine, { name, topics: several }, { key, parts: call.digests }, until);
+    return receiveOrPause(routine, start, topics, { polledAt, seconds, sentBy: Infinity });
   });
   return store.messageOf(receipt);
+}
+
+/** Records the start of a wait. `until` is its deadline in the cluster's time, in seconds. */
+export function startWait(
+  routine: Routine,
+  fields: Omit<Fields, 'kind'>,
+  body: Body,
+  until: number | null,
+): Promise<HistoryRecord> {
+  const shown = until === null ? undefined : new Date(1000 * until).toISOString();
+  return routine.append({ ...fields, kind: 'wait', until: shown }, { ...body, until });
+}
+
+/** Returns the outcome of a wait that has started, or pauses until its recorded deadline. */
+export async function resumeWait(
+  routine: Routine,
+  start: HistoryRecord,
+  topics: readonly string[],
+): Promise<HistoryRecord> {
+  const [now, polledAt] = await routine.guard(routine.execution.store.poll(topics));
+  const until = (start.body.until as number | null) ?? Infinity;
+  return receiveOrPause(routine, start, topics, {
+    polledAt,
+    seconds: until - now,
+    sentBy: until + CLOCK_ERROR_SECONDS,
+  });
+}
+
+async function receiveOrPause(
+  routine: Routine,
+  start: HistoryRecord,
+  topics: readonly string[],
+  { polledAt, seconds, sentBy }: { polledAt: number; seconds: number; sentBy: number },
+): Promise<HistoryRecord> {
+  const name = topics.join(', ');
+  const receives = routine.execution.store.takeMessage(start, topics, sentBy);
+  if (receives === undefined && seconds > 0) {
+    routine.execution.pause(polledAt + Math.min(1000 * seconds, DELAY_MS_MAX));
+    for (const each of routine.lineage) {
+      each.topics.push(...topics);
+      each.waits.push(start.number);
+    }
+    throw regions.getStore()!.cut(name);
+  }
+  return routine.append({ kind: 'outcome', name, ends: start.number, receives }, {});
 }
 
 /** Returns whether a step with this identity would match a record if it started now. */

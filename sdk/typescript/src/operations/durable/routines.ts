@@ -2,7 +2,7 @@
 
 import { setImmediate } from 'node:timers/promises';
 import { DELAY_MS_MAX } from '../../durations.js';
-import { DivergedError } from '../../errors.js';
+import { DivergedError, isRunstateError } from '../../errors.js';
 import { callStorage } from '../../runtime/call-state.js';
 import { clamp, now, sleep, startTimer } from '../../runtime/clock.js';
 import { detach } from '../../runtime/detached.js';
@@ -264,6 +264,8 @@ export class Routine {
   readonly children: ChildNotes;
   /** The topics of the waits in it, at any depth, that found no message. */
   readonly topics: string[] = [];
+  /** The numbers of those waits. */
+  readonly waits: number[] = [];
   /** Those of budgets, for its own unrecorded calls. */
   readonly refusals = new Refusals();
   /** Whether its function has thrown an error of its own, and only its running steps are left. */
@@ -593,8 +595,14 @@ export class Routine {
       this.writeChildNotes();
       return await this.execution.store.append({ ...fields, parent: this.number || undefined }, body, companion);
     } catch (error) {
-      throw this.interrupt(error);
+      const hasMissedAnswer = isRunstateError(error) && 'missedAnswer' in error.details;
+      throw this.interrupt(hasMissedAnswer ? new Restart('one of its waits was answered just as it ended') : error);
     }
+  }
+
+  /** Passes on a request of the SDK. Its error ends the attempt, because a replay would not repeat it. */
+  guard<T>(request: Promise<T>): Promise<T> {
+    return request.catch((error: unknown) => Promise.reject(this.interrupt(error)));
   }
 
   /** Discards the records that may have caused the routine's failure, and returns whether there were any. */

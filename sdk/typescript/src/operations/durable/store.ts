@@ -8,7 +8,7 @@
 import { deflateSync, inflateSync } from 'node:zlib';
 import { isTransient } from '../../codes.js';
 import { InternalError, isRunstateError, LeaseLostError, NonRetryableError } from '../../errors.js';
-import { parse, wellFormed } from '../../json.js';
+import { parse, stringify, wellFormed } from '../../json.js';
 import { now } from '../../runtime/clock.js';
 import { REDACTED } from '../../runtime/log.js';
 import { backoff, retry } from '../../runtime/retry.js';
@@ -34,14 +34,16 @@ const FORMATS_BY_FIELD: Record<string, number> = {
   deadline: 3,
   isReference: 3,
   agent: 4,
+  askedAt: 4,
 };
-// These six are the cluster's limits.
+// These seven are the cluster's limits.
 const RECORDS_MAX = 10_000;
 const BYTES_MAX = 16 << 20;
 const NAME_CHARACTERS = 256;
 const PART_CHARACTERS = 60_000;
 const RECORDS_PER_REQUEST = 64;
 const DISCARDS_PER_REQUEST = 256;
+export const QUESTION_BYTES_MAX = 32_768;
 const CHARACTERS_PER_REQUEST = 4 * PART_CHARACTERS;
 export const LOGGED_CHARACTERS = 500; // of an error
 
@@ -64,6 +66,8 @@ interface Write {
   record?: Wire<'NewRecord'>;
   discard?: number[];
   companion?: Companion | undefined;
+  /** Why the cluster has refused its record, which an empty note then replaces. */
+  refusal?: unknown;
   settle(error: unknown): void;
 }
 
@@ -125,6 +129,8 @@ export class Store {
   readonly #messages = new Map<number, Wire<'SentView'>>();
   /** The numbers of pending messages, by topic. */
   readonly #pending = new Map<string, number[]>();
+  /** The numbers of the pending messages that name a wait, by its number. */
+  readonly #answers = new Map<number, number>();
   readonly #writes: Write[] = [];
   #startedAtMs = Date.now();
   #format = 1;
@@ -198,7 +204,7 @@ export class Store {
    */
   async poll(topics: readonly string[]): Promise<[number, number]> {
     const times: [number, number] = [(await this.#delivery.space.connection.transport.clusterTime()) / 1000, now()];
-    if (!this.hasMessage(topics)) {
+    if (!this.hasMessage({ topics, waits: [] })) {
       await this.#read({ afterRecord: this.#lastRecord, afterMessage: this.#lastMessage });
     }
     return times;
@@ -209,21 +215,30 @@ export class Store {
     const query = { ...after, bodies: true, token: lease.proof.token };
     const pages = await this.retry(() => readPages(space, message.taskId!, query));
     for (const sent of pages.flatMap(({ messages }) => messages)) {
-      const { number, topic, state } = sent;
+      const { number, topic, state, step } = sent;
       if (number <= this.#lastMessage) continue; // two waits may have read at once
       this.#messages.set((this.#lastMessage = number), sent);
-      if (state === 'pending') this.#pending.set(topic, [...(this.#pending.get(topic) ?? []), number]);
+      if (state !== 'pending') continue;
+      if (step !== undefined) this.#answers.set(step, number);
+      else this.#pending.set(topic, [...(this.#pending.get(topic) ?? []), number]);
     }
     return pages;
   }
 
-  /** Returns whether the last read has found a pending message on one of the topics. */
-  hasMessage(topics: readonly string[]): boolean {
-    return topics.some((topic) => this.#pending.get(topic)?.length);
+  /** Returns whether the last read has found a pending message on one of the topics, or one that names one of the waits. */
+  hasMessage({ topics, waits }: { topics: readonly string[]; waits: readonly number[] }): boolean {
+    return topics.some((topic) => this.#pending.get(topic)?.length) || waits.some((wait) => this.#answers.has(wait));
   }
 
-  /** Returns the number of the topics' earliest message, if it was sent in time. The caller appends its receipt. */
-  takeMessage(topics: readonly string[], sentBy: number): number | undefined {
+  /**
+   * Returns the number of the wait's answer, or else of the topics' earliest message if that was sent in time.
+   *
+   * The caller appends its receipt.
+   */
+  takeMessage(wait: HistoryRecord, topics: readonly string[], sentBy: number): number | undefined {
+    const answer = this.#answers.get(wait.number);
+    this.#answers.delete(wait.number);
+    if (answer !== undefined) return answer;
     const earliest = this.#messages.get(Math.min(...topics.map((topic) => this.#pending.get(topic)?.[0] ?? Infinity)));
     if (earliest === undefined || Date.parse(earliest.at) / 1000 > sentBy) return undefined;
     return this.#pending.get(earliest.topic)!.shift();
@@ -325,7 +340,8 @@ export class Store {
     const text = encode(body);
     const number = this.#lastRecord + 1;
     const [first, ...rest] = text.match(new RegExp(`.{1,${PART_CHARACTERS}}`, 'g'))!;
-    this.requireRoom(1 + rest.length, text.length);
+    const bytes = text.length + ('question' in fields ? Buffer.byteLength(stringify(fields.question, 'question')) : 0);
+    this.requireRoom(1 + rest.length, bytes);
     const name = wellFormed([...(fields.name ?? '')].slice(0, NAME_CHARACTERS).join('')) || undefined;
     const head = { ...fields, name, number, body: first };
     const parts = rest.map((body, at) => ({ number: number + 1 + at, kind: 'part' as const, body }));
@@ -335,7 +351,7 @@ export class Store {
     this.#format = Math.max(this.#format, ...Object.keys(body).map((field) => FORMATS_BY_FIELD[field] ?? 1));
     this.#lastRecord += 1 + parts.length;
     this.#count += 1 + parts.length;
-    this.#bytes += text.length;
+    this.#bytes += bytes;
     const errors = [{ record: head, companion }, ...parts.map((record) => ({ record }))].map((each) =>
       this.#enqueue(each),
     );
@@ -389,7 +405,7 @@ export class Store {
       let size = 0;
       const batch = this.#writes
         .slice(0, RECORDS_PER_REQUEST)
-        .filter(({ record }) => (size += record?.body.length ?? CHARACTERS_PER_REQUEST) <= CHARACTERS_PER_REQUEST);
+        .filter(({ record }) => (size += sizeInRequest(record)) <= CHARACTERS_PER_REQUEST);
       const companions = batch.flatMap(({ companion }) => companion?.() ?? []);
       try {
         if (this.#failure === undefined) await this.#write(batch); // otherwise the numbers have a gap
@@ -397,7 +413,7 @@ export class Store {
         this.#failure = isRunstateError(error) && error.details.historyFull ? fullError(error.message) : error;
       }
       await Promise.all(companions);
-      this.#writes.splice(0, batch.length).forEach((write) => write.settle(this.#failure));
+      this.#writes.splice(0, batch.length).forEach((write) => write.settle(write.refusal ?? this.#failure));
     }
   }
 
@@ -411,12 +427,12 @@ export class Store {
         space.call('POST /messages/{messageId}/steps', { params: { messageId: message.id }, body }),
       );
     } catch (error) {
-      const starts = batch.filter(({ record }) => record && isStart(record));
-      if (!(starts.length > 0 && isRunstateError(error) && error.details.spaceFull)) throw error;
-      // A full space takes no new work, but it must still get the results that follow. Empty notes fill the gaps.
-      for (const write of starts) {
+      const refused = batch.filter(({ record }) => record && isRefused(record, error));
+      if (refused.length === 0) throw error;
+      // The history must still get the results that follow. Empty notes fill the gaps.
+      for (const write of refused) {
         write.record = { number: write.record!.number, kind: 'note', body: encode({}) };
-        write.settle(error);
+        write.refusal = error;
       }
       await this.#write(batch);
     }
@@ -443,6 +459,18 @@ export class Store {
       throw error;
     }
   }
+}
+
+/** A discard has no record, and takes a request of its own. */
+function sizeInRequest(record: Wire<'NewRecord'> | undefined): number {
+  if (record === undefined) return CHARACTERS_PER_REQUEST;
+  return record.body.length + ('question' in record ? QUESTION_BYTES_MAX : 0);
+}
+
+/** A full space takes no new work, and a wait that has just been answered cannot end in any other way. */
+function isRefused(record: Wire<'NewRecord'>, error: unknown): boolean {
+  if (!isRunstateError(error)) return false;
+  return error.details.spaceFull ? isStart(record) : record.number === error.details.missedAnswer;
 }
 
 function recordOf(row: Omit<Wire<'NewRecord'>, 'body'>, body: Body, texts: readonly string[]): HistoryRecord {

@@ -12,11 +12,18 @@ import { copyPayload } from '../../operations/payloads.js';
 import { callStorage } from '../../runtime/call-state.js';
 import { describeError } from '../../runtime/log.js';
 import { context, contexts, type RunContext } from '../context.js';
+import type { QuestionFields } from '../questions.js';
 
 const EVENT_BYTES_MAX = 4096; // the cluster's limit
 const KEY_CHARACTERS = 32;
 
 export interface FakeJobOptions {
+  /**
+   * The array of what `ask` returns, in the order of its calls, or a function from a question's data to its answer.
+   * `null` stands for a timeout. With no answer left, `ask` throws `ConfigError`.
+   */
+  // eslint-disable-next-line @typescript-eslint/no-explicit-any -- the test knows what its tool asks
+  answers?: readonly unknown[] | ((question: any) => unknown) | undefined;
   /**
    * For each topic, the array of its messages. They count as sent in the order of the object's properties. With none
    * left, a wait returns `null` at once if it has a timeout, and otherwise throws `ConfigError`.
@@ -30,6 +37,8 @@ export interface FakeJobOptions {
 export interface FakeJob {
   /** One for each call of `emit`, oldest first. */
   readonly events: { type: string; data: Record<string, unknown> }[];
+  /** The data of each call of `ask`, oldest first. */
+  readonly questions: unknown[];
 }
 
 /** Helpers for unit tests. */
@@ -37,11 +46,11 @@ export interface Testing {
   /**
    * Calls a function as if it were the handler of a durable job, and returns its result. It needs no server.
    *
-   * `context`, `step`, `receive`, `receiveAny`, `emit`, `jobVersion` and `jobStartedAt` work in the function. Calls
-   * that need a cluster, such as those of `once`, `budget` or a queue, behave as they do outside it.
+   * `context`, `step`, `ask`, `receive`, `receiveAny`, `emit`, `jobVersion` and `jobStartedAt` work in the function.
+   * Calls that need a cluster, such as those of `once`, `budget` or a queue, behave as they do outside it.
    *
    * @example
-   * const result = await runstate.testing.job({ messages: { 'approval:17': [true] } }, () => refund('17'));
+   * const result = await runstate.testing.job({ answers: [true] }, () => refund('17'));
    */
   job<R>(options: FakeJobOptions, fn: (job: FakeJob) => R): Promise<Awaited<R>>;
 }
@@ -50,6 +59,8 @@ export interface Testing {
 interface Execution {
   job: FakeJob;
   pending: JobMessage[];
+  /** Returns the answer to a question, given its number from 1. */
+  answer: (question: unknown, number: number) => unknown;
   version: number;
   startedAtMs: number;
   /** The JSON text of each finished step and wait, by its key. A result of `undefined` has no text. */
@@ -60,11 +71,16 @@ const fakeRoutines = callStorage<FakeRoutine>();
 
 export const testing: Testing = {
   async job<R>(options: FakeJobOptions, fn: (job: FakeJob) => R): Promise<Awaited<R>> {
-    const { messages = {}, version = 1 } = checkOptions(options, ['messages', 'version'], 'testing.job');
+    const {
+      answers = [],
+      messages = {},
+      version = 1,
+    } = checkOptions(options, ['answers', 'messages', 'version'], 'testing.job');
     checkWork(fn, 'testing.job');
     const execution: Execution = {
-      job: { events: [] },
+      job: { events: [], questions: [] },
       pending: parseMessages(messages),
+      answer: parseAnswers(answers),
       version: checkCount(version, 'version'),
       startedAtMs: Date.now(),
       outcomes: new Map(),
@@ -82,6 +98,19 @@ export const testing: Testing = {
   },
 };
 
+function parseAnswers(answers: unknown): Execution['answer'] {
+  if (typeof answers === 'function') return (question) => (answers as (question: unknown) => unknown)(question);
+  if (!Array.isArray(answers)) {
+    throw new ConfigError(`answers: must be an array, such as [true], or a function, not ${show(answers)}`);
+  }
+  return (question, number) => {
+    if (number <= answers.length) return answers[number - 1] as unknown;
+    throw new ConfigError(
+      `ask: no answer is left for ${show(question)}. Add one with testing.job({ answers: [...] }, fn), or null for a timeout.`,
+    );
+  };
+}
+
 function parseMessages(messages: unknown): JobMessage[] {
   if (!isPlainObject(messages)) {
     throw new ConfigError(`messages: must map topics to arrays, such as { approval: [true] }, not ${show(messages)}`);
@@ -98,6 +127,13 @@ function parseMessages(messages: unknown): JobMessage[] {
       );
     });
   });
+}
+
+function fakeQuestion(key: string, data: unknown, step: number, ms: number): QuestionFields {
+  const id = `qst_${key}`;
+  const since = new Date().toISOString();
+  const until = ms === Infinity ? null : new Date(Date.parse(since) + ms).toISOString();
+  return { id, data, state: 'open', jobId: 'test-job', label: 'test', step, since, until, answeredBy: null };
 }
 
 /** Returns the caller's routine under `testing.job`. A `once` function or a real job has its own key, and none. */
@@ -168,6 +204,34 @@ class FakeRoutine {
       outcomes.set(key, toJson(at < 0 ? null : pending.splice(at, 1)[0]));
     }
     return parse(outcomes.get(key)!) as JobMessage | null;
+  }
+
+  /** Collects a question, which is given as JSON text. Announces it, and returns its answer. */
+  async ask(
+    text: string,
+    ms: number,
+    notify?: (question: QuestionFields, key: string) => Promise<unknown>,
+  ): Promise<unknown> {
+    const data = parse(text);
+    const key = this.#nextKey('question', hashArguments([data]));
+    const { outcomes, job } = this.execution;
+    if (!outcomes.has(key)) {
+      const step = job.questions.push(data);
+      if (notify) {
+        await fakeRoutines.run(
+          new FakeRoutine(this.execution, key),
+          notify,
+          fakeQuestion(key, parse(text), step, ms),
+          key,
+        );
+      }
+      const answer = (await this.execution.answer(parse(text), step)) ?? null;
+      if (answer === null && ms === Infinity) {
+        throw new ConfigError(`ask: the answer to ${show(data)} is null, but that question has no timeout`);
+      }
+      outcomes.set(key, toJson(copyPayload(answer, 'message')));
+    }
+    return parse(outcomes.get(key)!);
   }
 
   /** Collects an event, and returns its cursor. */

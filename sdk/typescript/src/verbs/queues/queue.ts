@@ -22,7 +22,16 @@ import type { Space } from '../../session/space.js';
 import { currentRun, followsUse } from '../current-run.js';
 import { checkAttempts, declare, declareAgentAttempts, leaseSeconds } from '../declarations.js';
 import { sendAsStep } from '../implicit-steps.js';
-import { type Address, Job, jobFields, type ResultOptions, type TaskFailedError } from '../jobs.js';
+import {
+  type Address,
+  Job,
+  jobFields,
+  type Question,
+  questionOf,
+  type ResultOptions,
+  type TaskFailedError,
+} from '../jobs.js';
+import { listQuestions, type QuestionsOptions } from '../questions.js';
 import { type RequirementOptions, Requirements } from '../requirements.js';
 import type { Run } from '../runs.js';
 import { checkFunction } from '../wrapper.js';
@@ -178,6 +187,13 @@ export interface Queue<I = unknown, R = unknown> {
 
   /** Returns this queue's jobs in the current run and its child runs that wait for a message, oldest job first. */
   waiting(options?: WaitingOptions): Promise<WaitingJob<R>[]>;
+
+  /**
+   * Returns the open questions of this queue's jobs in the current run and its child runs, oldest job first.
+   *
+   * Needs feature level 7 and the permission `read`.
+   */
+  questions<Data = unknown>(options?: QuestionsOptions): Promise<Question<Data>[]>;
 
   /** Returns an error for each failed job of this queue in the current run and its child runs, unless it was retried. */
   failed(options?: FailedOptions): Promise<TaskFailedError<I, R>[]>;
@@ -417,6 +433,14 @@ export function queue(
     schedule: (scheduleName: string, given: ScheduleOptions) => schedule(definition, scheduleName, given),
     unschedule: (scheduleName: string, given: Abortable = {}) => unschedule(definition, scheduleName, given),
     waiting: (given: WaitingOptions = {}) => listWaiting(definition, given),
+    async questions<Data>(given: QuestionsOptions = {}) {
+      const space = run.space.pin();
+      const rows = await listQuestions(space, given, async (signal) => {
+        const { scopeId, mailboxId } = await definition.address(currentRun(run), signal);
+        return { scopeId, mailboxId };
+      });
+      return rows.map((row) => questionOf(space, row) as Question<Data>);
+    },
     failed: (given: FailedOptions = {}) => listFailed(definition, given),
     retryFailed: (given: FailedOptions = {}) => retryFailed(definition, given),
   });

@@ -174,6 +174,7 @@ class DeployCheck {
       taskKey,
       scopeId,
       attempt,
+      label: task.label,
       ...(retryOf && { retryOf }),
       ...(originId && { originId }),
     };

@@ -1,13 +1,14 @@
 /** Lists the jobs of a queue that wait for a message, in a run and its descendants. */
 
-import { type Abortable, checkCount, checkOptions } from '../../arguments.js';
-import { ValidationError } from '../../errors.js';
+import { type Abortable, checkCount, checkOptions, show } from '../../arguments.js';
+import { ConfigError, ValidationError } from '../../errors.js';
 import type { Task } from '../../operations/tasks.js';
 import type { Space } from '../../session/space.js';
 import { currentRun } from '../current-run.js';
 import type { RunEvent } from '../events.js';
 import { jobStatus } from '../job-status.js';
 import { Job } from '../jobs.js';
+import type { AnswerOptions } from '../questions.js';
 import type { Source } from './failed-jobs.js';
 
 const PAGE_SIZE = 500;
@@ -17,9 +18,14 @@ export interface WaitingOptions extends Abortable {
   limit?: number | undefined;
 }
 
+export interface AnswerWaitOptions extends AnswerOptions {
+  /** Selects the wait and its topic, if there are several. */
+  topic?: string | undefined;
+}
+
 /** A job that waits for a message. */
 export interface WaitingJob<R = unknown> {
-  /** The handle, whose `send` answers. */
+  /** The handle. */
   job: Job<R>;
   /** The job's label, or a short form of its input. */
   label: string;
@@ -29,8 +35,18 @@ export interface WaitingJob<R = unknown> {
   since: Date;
   /** Their earliest deadline. */
   until: Date | null;
-  /** The latest event that its handler passed to `emit`, such as the question. */
+  /** The latest event that its handler passed to `emit`. */
   event: RunEvent | null;
+  /**
+   * Sends a message that only the listed wait can receive. Needs feature level 7.
+   *
+   * Unlike with `job.send`, a late or repeated answer cannot reach the job's next wait on the same topic.
+   *
+   * @param data JSON of at most 64 KiB, except `null`.
+   * @throws ConfigError The job has several waits or topics, and `topic` does not select one.
+   * @throws ConflictError The wait is no longer open.
+   */
+  answer(data: unknown, options?: AnswerWaitOptions): Promise<void>;
 }
 
 export async function listWaiting(queue: Source, options: WaitingOptions): Promise<WaitingJob[]> {
@@ -58,5 +74,20 @@ function waitingJob(space: Space, task: Task): WaitingJob {
   const { waitsFor, event } = jobStatus(task);
   const { topics, until } = waitsFor!;
   const job = new Job(space, task.id, { id: task.mailboxId });
-  return { job, label: task.label!, topics, since: new Date(task.waitsFor!.messages[0]!.since), until, event };
+  const waits = task.waitsFor!.messages;
+  const answer: WaitingJob['answer'] = async (data, options = {}) => {
+    const { topic, ...others } = checkOptions(options, ['topic', 'by', 'signal'], 'answer');
+    const choices = waits
+      .flatMap((wait) => wait.topics.map((each) => ({ topic: each, step: wait.step })))
+      .filter((choice) => topic === undefined || choice.topic === topic);
+    if (choices.length === 1) return Job.answer(job, choices[0]!.topic, choices[0]!.step, data, others);
+    const onTopic = topic === undefined ? '' : ` on topic ${show(topic)}`;
+    throw new ConfigError(
+      `answer: job ${job.id} was listed with ${choices.length} waits or topics${onTopic}, and an answer needs exactly ` +
+        `one. Pass topic with one of '${topics.join("', '")}', or use \`runstate.ask\` in its handler and \`questions()\` here.`,
+    );
+  };
+  const item = { job, label: task.label!, topics, since: new Date(waits[0]!.since), until, event };
+  // The method is not enumerable, because programs copy and compare these objects.
+  return Object.defineProperty(item, 'answer', { value: answer }) as WaitingJob;
 }

@@ -131,10 +131,10 @@ export class Pauser {
     const { execution, topics } = this.handler;
     const { job, store, settings } = execution;
     if (topics.length > 0) await store.poll(topics);
-    for (const wait of store.hasMessage(topics) ? this.#blocked : []) {
+    for (const wait of store.hasMessage(this.handler) ? this.#blocked : []) {
       const caller = wait.routine.parent;
       if (caller === undefined) continue; // a `receive` cuts it off anyway
-      if (wait.canYield && canNoteDeadline(wait) && !job.holdsResources && store.hasMessage(caller.topics)) {
+      if (wait.canYield && canNoteDeadline(wait) && !job.holdsResources && store.hasMessage(caller)) {
         execution.pause(now());
         execution.restart = new Restart('it has a message to receive');
         wait.released.abort();

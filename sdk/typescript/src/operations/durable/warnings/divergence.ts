@@ -16,9 +16,13 @@ export const NO_MODEL_CALL =
   'The history has no model call. If the handler calls a model, no meter recorded that: `meter.instrument()` sees the ' +
   'global fetch, but not a client that was created earlier, node:http, gRPC, WebSockets or other processes.';
 
+const CHANGED_QUESTION =
+  'The question has changed, and an answer applies only to the question that was asked. Load what it mentions in a ' +
+  'step, so that a replay asks the same.';
+
 /** A call that the handler has made. */
 export interface Made {
-  kind: 'model' | 'step' | 'wait';
+  kind: 'model' | 'step' | 'wait' | 'question';
   name: string;
   /** Returns its parts by name. It is called only if the call has no record. */
   parts?: (() => Record<string, unknown>) | undefined;
@@ -37,8 +41,14 @@ export function digest(call: Made): Record<string, string> {
 }
 
 export function describe(call: Made | HistoryRecord): string {
+  const number = 'number' in call ? ` (record ${call.number})` : '';
+  if (isQuestion(call)) return `a question${number}`;
   const kind = call.kind === 'model' ? 'the call of model' : call.kind === 'wait' ? 'the wait for' : 'step';
-  return `${kind} '${call.name ?? ''}'${'number' in call ? ` (record ${call.number})` : ''}`;
+  return `${kind} '${call.name ?? ''}'${number}`;
+}
+
+function isQuestion(call: Made | HistoryRecord): boolean {
+  return 'body' in call ? 'askedAt' in call.body : call.kind === 'question';
 }
 
 /** Returns whether a call may be a changed form of a recorded one. */
@@ -48,6 +58,7 @@ function resembles(call: Made, { kind, name }: HistoryRecord): boolean {
 
 /** Returns a sentence on what came instead of the awaited record. There is no `waiting` if the routine has returned. */
 export function explain(awaited: HistoryRecord, unmatched: readonly Unmatched[], waiting: Made | undefined): string {
+  if (isQuestion(awaited) && unmatched.some(isQuestion)) return CHANGED_QUESTION;
   const similar = unmatched.find((each) => resembles(each, awaited));
   const instead = unmatched[0] ?? waiting;
   if (similar) return difference(awaited, similar);

@@ -1,0 +1,78 @@
+/** Runs one question of a durable job. It is a wait on a random topic, with a step between its start and its outcome. */
+
+import { randomBytes } from 'node:crypto';
+import { hashArguments } from '../../keys.js';
+import { finishStep, replayOr, resumeWait, runLive, startWait, type Step } from './flows.js';
+import type { Routine } from './routines.js';
+import type { Body, HistoryRecord } from './rules.js';
+import type { JobMessage } from './store.js';
+
+/** Announces a question, given the start of its wait and an idempotency key. */
+export type Notify = (start: HistoryRecord, key: string) => Promise<unknown>;
+
+/** Returns the answer to a question, or `null` after `ms`. Until then, the attempt ends. */
+export async function runQuestion(
+  routine: Routine,
+  data: unknown,
+  ms: number,
+  notify: Notify | undefined,
+): Promise<JobMessage | null> {
+  const { store, check } = routine.execution;
+  const match = routine.replay.matchCall(hashArguments(['question', data]));
+  const call = routine.noteCall({ kind: 'question', name: 'question' }, match.start);
+  const body = { key: match.key, parts: call.digests, notifies: notify !== undefined };
+  // The wait is part of the work before it. A pause in between could otherwise make the job sleep past its deadline.
+  let receipt: HistoryRecord | undefined;
+  const ask = async (): Promise<HistoryRecord> => {
+    const start = await startQuestion(routine, body, data, ms);
+    if (notify === undefined) receipt = await receiveAnswer(routine, start);
+    return start;
+  };
+  if (match.start) await routine.play(match.start, call);
+  const start = match.start ?? (await runLive(routine, call, ask));
+  // The record decides, because a deploy that adds or removes `notify` must not change the calls of a replay.
+  if (start.body.notifies) {
+    const step = notification(start, notify);
+    await replayOr(routine, { kind: 'step', name: step.name }, [step.identity], async (stepMatch, stepCall) => {
+      const isObsolete = notify === undefined || (match.start !== undefined && (await isClosed(routine, start)));
+      const outcome = await finishStep(routine, { ...step, isObsolete }, stepMatch, stepCall);
+      if (!check) receipt = await receiveAnswer(routine, start);
+      return outcome;
+    });
+  }
+  if (match.outcome) await routine.play(match.outcome, call);
+  receipt ??= match.outcome ?? (await runLive(routine, call, () => receiveAnswer(routine, start)));
+  return store.messageOf(receipt);
+}
+
+async function startQuestion(routine: Routine, body: Body, question: unknown, ms: number): Promise<HistoryRecord> {
+  const { space } = routine.execution.job;
+  await routine.guard(space.requireLevel(7, '`runstate.ask`'));
+  const askedAt = (await routine.guard(space.connection.transport.clusterTime())) / 1000;
+  const until = ms === Infinity ? null : askedAt + ms / 1000;
+  // The ID is random, so a link cannot answer another question that gets this record's number after a restore.
+  const name = `qst_${randomBytes(16).toString('hex')}`;
+  return startWait(routine, { name, question }, { ...body, askedAt }, until);
+}
+
+async function receiveAnswer(routine: Routine, start: HistoryRecord): Promise<HistoryRecord> {
+  await routine.execution.letReplaysFinish();
+  return resumeWait(routine, start, [start.name!]);
+}
+
+/**
+ * Returns the step that announces a question.
+ *
+ * If the handler could catch its error and go on, the question would still take an answer that the job never gets.
+ */
+function notification(start: HistoryRecord, notify: Notify | undefined): Step {
+  const run = (key: string): Promise<null> => notify!(start, key).then(() => null);
+  return { name: 'notify', identity: start.name!, run, failsAttempt: true };
+}
+
+/** Returns whether a question has been answered or has expired. */
+async function isClosed(routine: Routine, { name, number, body }: HistoryRecord): Promise<boolean> {
+  const { store } = routine.execution;
+  const [now] = await routine.guard(store.poll([name!]));
+  return store.hasMessage({ topics: [name!], waits: [number] }) || ((body.until as number | null) ?? Infinity) <= now;
+}
