@@ -131,6 +131,17 @@ def test_an_answer_just_before_the_timeout_is_recorded_wins_and_loses_nothing(sc
     assert scene.effects == ["beside"]
 
 
+@pytest.mark.usefixtures("short_timers")
+def test_an_answer_reaches_a_lead_whose_sub_agents_wait_for_what_it_does_next(scene, agents):
+    async def release():
+        agents.released.add(await aask("Which one?"))
+
+    scene.start(lambda: asyncio.gather(agents.queue.agather(["slow"]), release()))
+    with serving(scene.client):
+        wait_for(lambda: agents.started and scene.job.questions())[0].answer("slow")
+        assert scene.job.result(HANG_SECONDS) == [["slow"], None]
+
+
 def test_a_job_answers_once_although_it_replays(client, name):
     workers = define(client, f"{name}-workers", lambda _: runstate.ask("May I?"))
 

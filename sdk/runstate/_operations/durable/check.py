@@ -110,7 +110,8 @@ class Check:
         task = asyncio.ensure_future(handler(execution))
         has_ended = await _wait_while_in_progress(task, execution)
         error = task.exception() if has_ended else None
-        left = (execution.replays.get(number, unstarted).awaited for number, unstarted in replays.items())
+        still_open = {HANDLER, *history.open_steps()}  # an obsolete step ends without its replay
+        left = (execution.replays.get(number, replays[number]).awaited for number in replays if number in still_open)
         awaited = next(filter(None, left), None)
         if isinstance(error, RetryLater) and error.seconds == 0 and self.store.dropped_writes > changes:
             return None

@@ -395,6 +395,6 @@ async def _receive_or_pause(
     with call.store.lock:
         message = call.store.take_message(start, topics, sent_by)
     if message is None and (seconds is None or seconds > 0):
-        call.routine.pause(name, polled_at + (seconds or DELAY_SECONDS_MAX), topics)
+        call.routine.pause(name, polled_at + (seconds or DELAY_SECONDS_MAX), {start.number: topics})
         raise call.interrupt()
     return await call.append("outcome", {}, name=name, ends=start.number, receives=message)

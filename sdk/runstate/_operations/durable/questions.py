@@ -77,6 +77,6 @@ def _notification(call: DurableCall, start: Record, notify: Notify | None, *, is
             return notify is None
         now, _ = await call.request(call.store.poll([start.name]))
         until = start.body["until"]
-        return call.store.has_answer(start) or (until is not None and until <= now)
+        return call.store.has_message({start.number: [start.name]}) or (until is not None and until <= now)
 
     return Step("notify", start.name, send, fails_attempt=True, is_obsolete=is_obsolete)

@@ -248,7 +248,7 @@ class Routine:
         model_calls: The number of its own model calls so far.
         state: How far an interrupt has come in it.
         waits: The names of the waits in it, at any depth, that found no message.
-        topics: Their topics.
+        topics: The topics of those that wait for a message, by the numbers of their starts.
         children: The notes on its waits for other jobs.
         busy: Its own calls that have neither ended nor been interrupted. Those without a record have their names.
         active_at: When one of them last did either.
@@ -288,7 +288,7 @@ class Routine:
         self.is_inspected = False
         self.has_branches = False
         self.waits: list[str] = []
-        self.topics: list[str] = []
+        self.topics: dict[int, Sequence[str]] = {}
         self.busy: dict[object, str] = {}
         self.active_at = 0.0
         self.running: dict[Flag, asyncio.Task[Any] | None] = {}
@@ -320,7 +320,7 @@ class Routine:
         """Whether no further call may start in it."""
         return self.execution.phase >= Phase.CLOSED or self.execution.job.has_ended or self.is_unwinding
 
-    def pause(self, name: str, resumes_at: float, topics: Sequence[str] = ()) -> None:
+    def pause(self, name: str, resumes_at: float, topics: Mapping[int, Sequence[str]] | None = None) -> None:
         """Note a wait that found no message. The attempt will end with a postponement, but is not closed yet."""
         execution = self.execution
         with execution.store.lock:
@@ -330,7 +330,7 @@ class Routine:
         execution.advance(Phase.PAUSING)
         for routine in self.lineage():
             routine.waits.append(name)
-            routine.topics.extend(topics)
+            routine.topics.update(topics or {})
 
     def note_returned(self, *records: Record) -> None:
         """Pass the turn in the replay to the next record."""

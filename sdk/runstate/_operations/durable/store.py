@@ -194,7 +194,7 @@ class Store:
         Both are from before the read. Otherwise a slow read could time out a wait whose message came in time.
         """
         times = from_rfc3339(await self._job.delivery.space.timestamp_after(0)).timestamp(), clock.monotonic()
-        if not self.has_message(topics):
+        if not any(map(self._pending.get, topics)):
             await self._read(afterRecord=self._last_record, afterMessage=self._last_message)
         return times
 
@@ -217,20 +217,16 @@ class Store:
                         self._pending.setdefault(message["topic"], deque()).append(message["number"])
         return pages
 
-    def has_message(self, topics: Sequence[str]) -> bool:
-        """Return whether the last read has found a pending message on one of the topics."""
-        return any(map(self._pending.get, topics))
-
-    def has_answer(self, wait: Record) -> bool:
-        """Return whether the last read has found a message that names the wait."""
-        return wait.number in self._answers
+    def has_message(self, waits: Mapping[int, Sequence[str]]) -> bool:
+        """Return whether the last read has found a message for one of the waits, given their numbers and topics."""
+        return any(number in self._answers or any(map(self._pending.get, topics)) for number, topics in waits.items())
 
     def take_message(self, wait: Record, topics: Sequence[str], sent_by: float) -> int | None:
         """Return the number of the wait's answer, or else of the topics' earliest message if that was sent in time.
 
         The caller appends its receipt.
         """
-        if self.has_answer(wait):
+        if wait.number in self._answers:
             return self._answers.pop(wait.number)
         earliest = min(filter(None, map(self._pending.get, topics)), key=lambda numbers: numbers[0], default=None)
         if earliest is None or from_rfc3339(self._messages[earliest[0]]["at"]).timestamp() > sent_by:

@@ -125,15 +125,15 @@ class Pauser:
         if not (waits := self._blocked()):
             return
         *_, handler = waits[0].routine.lineage()
-        if not (topics := list(handler.topics)):
+        if not (topics := handler.topics.copy()):
             return
-        await execution.store.poll(topics)
+        await execution.store.poll([topic for each in topics.values() for topic in each])
         for wait in self._blocked() if execution.store.has_message(topics) else ():
             if wait.routine is handler:
                 continue  # a `receive` cuts it off anyway
             _, caller, *_ = wait.routine.lineage()
             can_yield = wait.can_yield and can_note_deadline(wait) and not execution.job.holds_resources
-            if can_yield and execution.store.has_message(caller.topics):
+            if can_yield and execution.store.has_message(caller.topics.copy()):
                 wait.routine.pause(OTHER_JOBS, clock.monotonic())
                 execution.restart = Restart("it has a message to receive")
                 wait.released.set()
