@@ -49,7 +49,9 @@ def test_a_child_opens_to_its_own_children_and_leads_back_up(lead, console):
     expect(console.main.locator(".banner")).to_have_text("Waits for other jobs: europe.")
     expect(console.main.locator(".child a")).to_have_text(["america", "europe", "asia"])
     console.button("1 child").first.click()
-    expect(console.main.locator(".counts")).to_have_text(["1 failed, 2 running.", "1 paused. 1 waiting for a message."])
+    expect(console.main.locator(".counts")).to_have_text(
+        ["1 failed, 2 running.", "1 paused. 1 waiting for a message or an answer."]
+    )
     expect(console.main.locator(".nested")).to_contain_text(f"waits for a message on {HOSTILE}")
     assert loaded == {lead.id, europe.id}
     console.page.set_viewport_size(PHONE)
@@ -68,7 +70,7 @@ def test_children_and_waiting_jobs_are_paged_counted_and_found(lead, console):
     console.button("Next").click()
     expect(console.main.locator(".waiting")).to_contain_text("11 to 20 of 31")
     console.open("queues")
-    expect(console.main.locator(".sub")).to_contain_text("31 waiting for a message.")
+    expect(console.main.locator(".sub")).to_contain_text("31 waiting for a message or an answer.")
     console.page.keyboard.press("/")
     console.dialog.get_by_role("searchbox").fill("PANY-30")
     console.dialog.get_by_role("link").filter(has_text="job").click()
@@ -82,6 +84,6 @@ def test_the_overview_answers_a_waiting_job(lead, console):
     assert console.overflow() <= 0
     console.button("Answer…").click()
     console.dialog.get_by_label("Data").fill("true")
-    console.dialog_button("Send message").click()
+    console.dialog_button("Send answer").click()
     expect(console.main.locator(".waiting")).to_have_count(0)
     assert [(message["topic"], message["data"]) for message in job.messages()] == [(HOSTILE, True)]

@@ -14,6 +14,8 @@ export const hasLevel2 = () => session.featureLevel >= 2;
 export const hasLevel3 = () => session.featureLevel >= 3;
 /** Whether a retried job reopens the failed and cancelled work that it waits for. */
 export const hasLevel4 = () => session.featureLevel >= 4;
+/** Whether jobs can ask questions, and a message can name the wait that it answers. */
+export const hasLevel7 = () => session.featureLevel >= 7;
 
 export class ApiError extends Error {
   constructor(status, { code, message, requestId, details }) {

@@ -44,8 +44,10 @@ function ofResponse({ summary, content, error, status }, failed) {
 }
 
 async function contentOf(records, [message]) {
-  const [{ kind, failed }, outcome] = [records[0], records.findIndex((record) => record.kind === 'outcome')];
+  const { kind, failed, isQuestion, question } = records[0];
+  const outcome = records.findIndex((record) => record.kind === 'outcome');
   if (kind === 'model') return ofResponse(await decode(records, 0), failed);
+  if (isQuestion) return { question, result: message && JSON.stringify(message.data) };
   if (kind === 'wait') return message ? { topic: message.topic, result: JSON.stringify(message.data) } : {};
   const [start, { value, error }] = [await decode(records, 0), outcome < 0 ? {} : await decode(records, outcome)];
   return { arguments: start.arguments?.toString(), result: value?.toString(), error: error && errorText(error) };

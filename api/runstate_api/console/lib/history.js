@@ -55,9 +55,9 @@ export async function loadHistory(task) {
 
 export const messagesIn = ({ messages }, state) => messages.filter((message) => message.state === state);
 
-/** Whether a wait for a message was open at a time. */
-export const wasWaiting = ({ records }, when) =>
-  records.some(({ kind, discarded, at, abandonedAfterMs = Infinity, durationMs = abandonedAfterMs }) => {
+/** The first wait that was open at a time, if any. */
+export const waitAt = ({ records }, when) =>
+  records.find(({ kind, discarded, at, abandonedAfterMs = Infinity, durationMs = abandonedAfterMs }) => {
     const elapsedMs = Date.parse(when) - Date.parse(at);
     return kind === 'wait' && !discarded && elapsedMs >= 0 && elapsedMs < durationMs;
   });

@@ -16,9 +16,16 @@ const put = (value) => {
 /** Template tag that escapes its values, except nested `h` results. null and false render as nothing. */
 export const h = (parts, ...values) => new Safe(parts.reduce((all, part, i) => all + put(values[i - 1]) + part));
 
+const spellOut = (text) => text.replace(/[^]/g, (unit) => `\\u${unit.charCodeAt().toString(16).padStart(4, '0')}`);
+
 /** Spell out the characters that set the direction of text, with which an agent could make "004$" read as "$400". */
-export const undirected = (text) =>
-  text.replace(/[\u202a-\u202e\u2066-\u2069]/g, (c) => `\\u${c.charCodeAt().toString(16)}`);
+export const undirected = (text) => text.replace(/[\u202a-\u202e\u2066-\u2069]/g, spellOut);
+
+// Control and invisible characters. Emoji and some scripts need a joiner or a variation selector after a character.
+const HIDDEN = /(?![\n\t]|\r\n|(?<=[^\p{ASCII}\p{Cf}])(?:\u200c|\u200d|\ufe0f))[\p{Cc}\p{Cf}\p{DI}\p{Zl}\p{Zp}]/gu;
+
+/** Spell out every character that a reader would not see, for a text that a person approves. */
+export const visible = (text) => text.replace(HIDDEN, spellOut);
 
 const policy = globalThis.trustedTypes?.createPolicy('console', { createHTML: (html) => html });
 

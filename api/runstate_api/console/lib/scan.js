@@ -4,6 +4,7 @@ import { get } from './api.js';
 import { now } from './clock.js';
 
 const REQUESTS_MAX = 30; // per search
+const SKIPPING_REQUESTS_MAX = 5; // per search that downloads rows only to skip them
 const KEPT_MS = 60000; // for which the result of a search that took several requests is reused
 
 let kept = new Map(); // request → result
@@ -18,13 +19,18 @@ export function expireScans(keep = false) {
  *  cursor: where to continue, or null at the end. sent: the number of requests, which the option `requests` bounds.
  *  incomplete: for events, whether older ones are no longer retained. periods: for spending, those of all pages.
  *  The options `text` and `textOf(row)` filter the rows here, for a list that the node cannot filter.
+ *  The option `skips(row)` omits rows too, but shortens the search. The option `reviver` is for parsing the pages.
  *  The option `stopped()` ends a search whose result is no longer needed. */
-async function follow(path, name, query, wanted, { requests = REQUESTS_MAX, text, textOf, stopped } = {}) {
+async function follow(path, name, query, wanted, options = {}) {
+  const { text, textOf, skips = () => false, reviver, stopped } = options;
+  let { requests = REQUESTS_MAX } = options;
   const [began, rows, periods] = [kept, [], []];
   let [cursor, sent, incomplete] = [query.cursor, 0, false];
   do {
-    const page = await get(path, { ...query, cursor, limit: text ? 1000 : Math.min(1000, wanted - rows.length) });
-    rows.push(...page[name].filter((row) => !text || contains(textOf(row), text)));
+    const limit = text ? 1000 : Math.min(1000, wanted - rows.length);
+    const page = await get(path, { ...query, cursor, limit }, reviver);
+    rows.push(...page[name].filter((row) => !skips(row) && (!text || contains(textOf(row), text))));
+    if (page[name].some(skips)) requests = SKIPPING_REQUESTS_MAX;
     cursor = name === 'events' && !page.more ? null : page.nextCursor;
     incomplete ||= page.incomplete === true;
     periods.push(...(page.periods ?? []));

@@ -15,7 +15,7 @@ const KINDS = {
   take: ['Takeovers', 'TAKEOVER'],
   dec: ['State changes', 'DECISION'],
   bad: ['Failures', 'LOSS'],
-  task: ['Jobs', 'task.*,message.*,group.*'],
+  task: ['Jobs', 'task.*,message.*,group.*,question.*'],
   claim: ['Claims', 'claim.*,once.*'],
   cap: ['Capacity', 'permit.*,grant.*,allowance.*,budget.*,hold.*,work-limit.*'],
   timer: ['Timers', 'timer.*'],

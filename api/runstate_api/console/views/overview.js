@@ -1,4 +1,4 @@
-// Overview page: alerts, failed and waiting jobs, active runs, notable events and capacity.
+// Overview page: alerts, open questions, failed and waiting jobs, active runs, notable events and capacity.
 // An empty space shows the getting-started page.
 import { at, find, get } from '../lib/api.js';
 import { ago, left, now } from '../lib/clock.js';
@@ -10,6 +10,7 @@ import { alertRow, countAlerts, fetchAlerts } from '../components/common/alerts.
 import { withLargestKeys } from '../components/limits/budget_keys.js';
 import { eventRow } from '../components/common/event_row.js';
 import { failedJobs, loadFailures } from '../components/jobs/failed_jobs.js';
+import { loadQuestions, openQuestions } from '../components/jobs/questions.js';
 import { loadWaiting, waitingJobs } from '../components/jobs/waiting_jobs.js';
 import { waitingCount } from '../components/jobs/waits.js';
 import { gaugeSummary } from '../components/limits/gauges.js';
@@ -22,12 +23,12 @@ const MINUTES_DRAWN = 5; // minimum number of points for the throughput chart
 async function load(_, query) {
   const [
     alertReport, { roots, partial }, history, holders, rate, { permits }, { allowances }, budgets, first, failures,
-    waiting,
+    waiting, questions,
   ] = await Promise.all([
     fetchAlerts(), activeRoots(), find('ops/history', { limit: 8 }), find('ops/holders', { limit: 10000 }),
     finishedByMinute(),
     get('permits'), get('allowances'), loadBudgets().then(withLargestKeys), get('events', { limit: 1 }),
-    loadFailures({}, query), loadWaiting({}, query),
+    loadFailures({}, query), loadWaiting({}, query), loadQuestions({}, query),
   ]);
   const [shown] = await Promise.all([
     Promise.all(roots.slice(0, RUNS_SHOWN).map((run) => find(at`ops/runs/${run.id}`))),
@@ -37,6 +38,7 @@ async function load(_, query) {
   const runs = shown.filter(Boolean);
   return {
     alertReport, roots, partial, history, holders, rate, permits, allowances, budgets, runs, empty, failures, waiting,
+    questions,
   };
 }
 
@@ -64,12 +66,14 @@ function runRow({ run, workers, tasks, onceKeys }) {
 }
 const RUN_COLUMNS = ['Run', 'State', 'Progress', '#Jobs', '#Workers', '#Started', '#Deadline'];
 
-function sentence({ roots, partial, holders, rate, waiting }) {
+function sentence({ roots, partial, holders, rate, waiting, questions }) {
   const workers = holders?.holders ?? [];
   const late = workers.filter((worker) => worker.holds.some(isLate)).length;
   const parts = [`${partial ? 'At least ' : ''}${pluralize(roots.length, 'active top-level run')}.`];
   if (workers.length)
     parts.push(`${pluralize(workers.length, 'active worker')}${late ? `, ${late} with a lease about to expire` : ''}.`);
+  if (questions.count)
+    parts.push(`${questions.partial ? 'At least ' : ''}${pluralize(questions.count, 'open question')}.`);
   if (waiting.count)
     parts.push(`${waitingCount(waiting)} ${waiting.count > 1 ? 'jobs wait' : 'job waits'} for a message.`);
   if (rate.length) parts.push(`${pluralize(rate.at(-1)[1], 'job')} completed in the last full minute.`);
@@ -78,7 +82,7 @@ function sentence({ roots, partial, holders, rate, waiting }) {
 /** Whether less than a sixth of the lease remains. */
 export const isLate = (hold) => Date.parse(hold.leaseExpiresAt) - now() < (hold.leaseSeconds * 1000) / 6;
 
-function show(data) {
+function show(data, _, query) {
   if (data.empty) return onboardingPage();
   const { alertReport, history, rate, runs } = data;
   const [alerts, count] = [alertReport?.attention ?? [], countAlerts(alertReport)];
@@ -90,6 +94,7 @@ function show(data) {
   return h`${head(title, sentence(data), figure)}
 ${alerts.length > 0 && h`<ol class="rows" aria-label="Alerts, most severe first">${alerts.map(alertRow)}</ol>`}
 ${alertReport?.partial && emptyState('This space is too large to check in full, so some alerts may be missing.')}
+${openQuestions(data.questions, query)}
 ${failedJobs(data.failures)}
 ${waitingJobs(data.waiting)}
 <div class="split"><div>${section(

@@ -6,6 +6,7 @@ import { joinNames, num, pluralize } from '../lib/format.js';
 import { h } from '../lib/html.js';
 import { loadRuns, queueName, runName, taskName } from '../lib/names.js';
 import { failedJobs, loadFailures } from '../components/jobs/failed_jobs.js';
+import { loadQuestions, openQuestions } from '../components/jobs/questions.js';
 import { loadWaiting, waitingJobs } from '../components/jobs/waiting_jobs.js';
 import { loadSchedules, scheduleList } from '../components/jobs/schedules.js';
 import { loadTasks, taskList } from '../components/jobs/task_list.js';
@@ -19,12 +20,13 @@ const MESSAGES_SHOWN = 20;
 const PARTITION_COLUMNS = ['~Partition', '~Run', '#Waiting', '#Running', '#Limit'];
 
 async function load([mailboxId], query) {
-  const [queue, mailbox, causes, failures, waiting, tasks, schedules] = await Promise.all([
+  const [queue, mailbox, causes, failures, waiting, questions, tasks, schedules] = await Promise.all([
     find(at`ops/queues/${mailboxId}`),
     get(at`mailboxes/${mailboxId}`),
     find(at`mailboxes/${mailboxId}/dead/causes`),
     loadFailures({ mailboxId }, query),
     loadWaiting({ mailboxId }, query),
+    loadQuestions({ mailboxId }, query),
     loadTasks({ mailboxId }, query),
     loadSchedules(mailboxId, query),
   ]);
@@ -40,6 +42,7 @@ async function load([mailboxId], query) {
     all: causes,
     failures,
     waiting,
+    questions,
     tasks,
     schedules,
   };
@@ -87,7 +90,7 @@ function partitionList({ partitions, partitionCount }) {
   return section('Partitions', table(PARTITION_COLUMNS, rows, 'partitions'), mut(shown));
 }
 
-function show({ queue, causes, all, failures, waiting, tasks, schedules }, _, query) {
+function show({ queue, causes, all, failures, waiting, questions, tasks, schedules }, _, query) {
   const order =
     queue.mode === 'INBOX' ? 'Strict FIFO' : queue.partitionCount ? 'Partitions take turns' : 'Oldest first';
   const why = blockedReason(queue);
@@ -106,6 +109,7 @@ function show({ queue, causes, all, failures, waiting, tasks, schedules }, _, qu
 ${head(h`${queue.name} ${queue.paused && state('PAUSED')}`, sub, pauseButton(queue))}
 ${queue.paused && banner(h`<b>Queue paused:</b> it accepts jobs, but delivers none until it is resumed.`)}
 ${why && banner(h`<b>Delivery stalled:</b> ${why}.`)}
+${openQuestions(questions, query)}
 ${failedJobs(failures)}
 ${waitingJobs(waiting)}
 <div class="split"><div>${scheduleList(schedules, query)}${partitionList(queue)}${section(

@@ -6,7 +6,7 @@ import { num, pluralize } from '../lib/format.js';
 import { h } from '../lib/html.js';
 import { loadQueues } from '../lib/names.js';
 import { button, emptyState, head, link, mut, spark, state, table, to } from '../components/common/widgets.js';
-import { waitingCount } from '../components/jobs/waits.js';
+import { waitingCount, waitingSentence } from '../components/jobs/waits.js';
 
 const UNTAKEN_MS = 30000; // exceeds the longest long poll, so no worker is polling
 
@@ -71,7 +71,7 @@ function show({ queues }) {
   };
   const sub = h`${num(sum('ready'))} ready, ${num(sum('leased'))} in flight, ${pluralize(sum('dead'), 'dead letter')}.${
     sum('failed') > 0 && ` ${pluralize(sum('failed'), 'failed job')}.`}${
-    waiting.count > 0 && ` ${waitingCount(waiting)} waiting for a message.`}${
+    waitingSentence(waiting)}${
     sum('paused') > 0 && ` ${pluralize(sum('paused'), 'paused queue')}.`}${
     oldest && h` Oldest ready message: ${ago(oldest)}.`}`;
   const severity = (queue) => (queue.paused || blockedReason(queue) ? 2 : 0) + (queue.dead || queue.failed ? 1 : 0);

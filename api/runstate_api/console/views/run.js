@@ -9,6 +9,7 @@ import { scan } from '../lib/scan.js';
 import { alertTitle, fetchAlerts } from '../components/common/alerts.js';
 import { loadRunKeys, runKeys } from '../components/limits/budget_keys.js';
 import { failedJobs, loadFailures } from '../components/jobs/failed_jobs.js';
+import { loadQuestions, openQuestions } from '../components/jobs/questions.js';
 import { loadWaiting, waitingJobs } from '../components/jobs/waiting_jobs.js';
 import { describeHold } from '../components/runs/lease_history.js';
 import { tree, treeOf } from '../components/runs/run_tree.js';
@@ -55,7 +56,7 @@ async function within(runId, things) {
 async function load([runId], query) {
   const lineage = await lineageOf(runId);
   const [scope, owner] = [lineage.at(-1), countedIn(lineage)];
-  const [view, barriers, alerts, activity, family, failures, waiting, spending] = await Promise.all([
+  const [view, barriers, alerts, activity, family, failures, waiting, questions, spending] = await Promise.all([
     get(at`ops/runs/${runId}`),
     find('ops/waits', { limit: 1000 }).then((waits) => within(runId, waits?.waitingBarriers ?? [])),
     fetchAlerts().then((report) => within(runId, report?.attention ?? [])),
@@ -63,6 +64,7 @@ async function load([runId], query) {
     treeOf(lineage),
     loadFailures({ scopeId: runId }, query),
     loadWaiting({ scopeId: runId }, query),
+    loadQuestions({ scopeId: runId }, query),
     owner === scope ? loadSpending({ scopeId: runId, period: 'all' }) : null,
   ]);
   view.waitingBarriers = barriers;
@@ -76,7 +78,8 @@ async function load([runId], query) {
     loadRunKeys(scope, [...(spending?.models.keys() ?? [])]),
   ]);
   return {
-    scope, owner, view, alerts, activity, family, failures, waiting, spending, tab, tasks, meeting, first, keys,
+    scope, owner, view, alerts, activity, family, failures, waiting, questions, spending, tab, tasks, meeting, first,
+    keys,
   };
 }
 
@@ -169,6 +172,7 @@ ${(scope.key || scope.tags) && h`<p class="labels">${scope.key && h`${mut('Key')
     scope.tags && h`${mut('Tags')} ${tagLinks(scope.tags)}`}</p>`}
 ${runKeys(data.keys)}
 ${!over && statusBanner(data)}
+${openQuestions(data.questions, query)}
 ${failedJobs(failures)}
 ${waitingJobs(data.waiting)}
 <div class="split tree"><section class="side"><h2>Run tree</h2>${tree(family, scope.id)}</section>

@@ -1,8 +1,9 @@
-// Task and message pages: status, latest event, input, error, steps, attempts, generations, result and requirements.
+// Task and message pages: status, questions, latest event, input, error, steps, attempts, generations, result
+// and requirements.
 import { at, exactNumbers, find, get, hasLevel4, hasPermission } from '../lib/api.js';
 import { ago, left, ms, span, time } from '../lib/clock.js';
 import { amountOf, capitalize, pluralize } from '../lib/format.js';
-import { loadHistory, wasWaiting } from '../lib/history.js';
+import { loadHistory, waitAt } from '../lib/history.js';
 import { h } from '../lib/html.js';
 import { ancestors, kindName, loadQueues, loadRuns, queueName, runName, taskName } from '../lib/names.js';
 import { eventLog } from '../lib/scan.js';
@@ -10,6 +11,7 @@ import { fetchAlerts } from '../components/common/alerts.js';
 import { applicationType } from '../components/common/event_row.js';
 import { ancestorPath, childrenSection, loadFamily } from '../components/jobs/family.js';
 import { historySection } from '../components/jobs/history.js';
+import { loadQuestions, openQuestions } from '../components/jobs/questions.js';
 import { loadOpenRows } from '../components/jobs/step_content.js';
 import { taskButtons } from '../components/jobs/task_actions.js';
 import { isPaused, taskState, waitBanners } from '../components/jobs/waits.js';
@@ -24,7 +26,7 @@ const load =
   (kind) =>
   async ([workId], query) => {
     const work = await get(kind === 'task' ? at`tasks/${workId}` : at`messages/${workId}`, {}, exactNumbers);
-    const [why, past, message, needed, queue, budgets, successor, history, family] = await Promise.all([
+    const [why, past, message, needed, queue, budgets, successor, history, family, questions] = await Promise.all([
       find(at`ops/explain/${workId}`),
       eventLog({ aggregate: `${kind}:${workId}`, scopeId: work.scopeId, types: `${kind}.*` }, EVENTS_MAX),
       kind === 'task' ? find(at`messages/${work.messageId}`, {}, exactNumbers) : work,
@@ -34,6 +36,7 @@ const load =
       work.retriedAs && find(at`tasks/${work.retriedAs}`),
       loadHistory(work),
       kind === 'task' && loadFamily(workId, query),
+      kind === 'task' && loadQuestions({ taskId: workId }, query),
       loadQueues(),
       loadRuns([work.scopeId]),
     ]);
@@ -52,6 +55,7 @@ const load =
       successor,
       history,
       family,
+      questions,
       contents: history && (await loadOpenRows(history, work, query)),
     };
   };
@@ -79,8 +83,9 @@ const ENDS = {
 function postpone(found, to, delayMs, history) {
   const { number, who, from } = found.pop();
   const count = found.at(-1)?.state === 'POSTPONED' ? found.pop().count + 1 : 1;
-  const isWait = history && delayMs > 0 && wasWaiting(history, to);
-  const length = isWait ? 'until a message' : `for ${history ? 'up to ' : ''}${span(delayMs)}`;
+  const wait = history && delayMs > 0 && waitAt(history, to);
+  const awaited = wait?.isQuestion ? 'the answer to a question' : 'a message';
+  const length = wait ? `until ${awaited}` : `for ${history ? 'up to ' : ''}${span(delayMs)}`;
   const why = `Paused ${count > 1 ? `${count} times, last ` : ''}${length}. This used no attempt.`;
   found.push({ key: `before-${number}`, who, from, to, state: 'POSTPONED', why, count });
 }
@@ -188,7 +193,7 @@ const latestEvent = ({ type, data, createdAt }) =>
   json('Latest event', data, mut(h`${applicationType(type)}, ${ago(createdAt)} ago`));
 
 function show(data, _, query) {
-  const { kind, work, events, message, alert, queue, history, contents, family } = data;
+  const { kind, work, events, message, alert, queue, history, contents, family, questions } = data;
   const onlyWaits = isPaused(work) && Boolean(work.waitsFor);
   const open = OPEN.includes(work.state);
   const key = work.taskKey ?? work.workKey;
@@ -207,6 +212,7 @@ ${open && statusBanner(data, onlyWaits)}
 ${waitBanners(work)}
 ${outcomeBanner(work)}
 ${generations(data)}
+${questions && openQuestions(questions, query)}
 ${family && childrenSection(family, query)}
 ${history && historySection(history, contents, work, query)}
 <div class="split"><div>${work.lastEvent && latestEvent(work.lastEvent)}

@@ -7,6 +7,7 @@ import { confirmAction } from './dialog.js';
 import { retryActions } from '../jobs/failed_jobs.js';
 import { historyActions } from '../jobs/history_actions.js';
 import { limitActions } from '../limits/limit_actions.js';
+import { questionActions } from '../jobs/question_dialog.js';
 import { taskActions } from '../jobs/task_actions.js';
 import { waitersOf } from '../runs/waiters.js';
 
@@ -157,5 +158,5 @@ async function resumeQueue(mailboxId) {
 
 export const confirmations = {
   cancelRun, forceRelease, requeue, discard, requeueOne, discardOne, pauseQueue, resumeQueue,
-  ...taskActions, ...historyActions, ...retryActions, ...limitActions,
+  ...taskActions, ...historyActions, ...questionActions, ...retryActions, ...limitActions,
 };

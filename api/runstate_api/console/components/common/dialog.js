@@ -17,7 +17,7 @@ export function openDialog(content, closed) {
   if (!dialog.open) dialog.showModal();
   dialog.querySelector('[autofocus]')?.focus();
 }
-export const closeDialog = () => dialog.close();
+export const closeDialog = (result) => dialog.close(result); // 'done' refreshes the page
 export const dialogOpen = () => dialog.open;
 
 let clearing = 0;
@@ -27,6 +27,12 @@ export function toast(text) {
   clearTimeout(clearing);
   clearing = setTimeout(() => (line.textContent = ''), 8000);
 }
+
+/** Describe why a write has failed. */
+export const failureText = (failure) =>
+  failure.code
+    ? undirected(`${failure.code}: ${failure.message}`)
+    : 'The node did not respond. The change may have been applied; it is safe to retry.';
 
 /** Ask the user to confirm an action. The dismiss button has the focus.
  *  what: the consequences. verb, keep: labels of the confirm and dismiss buttons. safe: the action is not destructive.
@@ -64,9 +70,7 @@ export function confirmAction({ title, what, type, fields = [], verb, keep, safe
       toast(await run(texts, idempotencyKey));
       dialog.close('done');
     } catch (failure) {
-      error.textContent = failure.code
-        ? undirected(`${failure.code}: ${failure.message}`)
-        : 'The node did not respond. The change may have been applied; it is safe to retry.';
+      error.textContent = failureText(failure);
       if (failure.status < 500) idempotencyKey = newIdempotencyKey(); // rejected, so the next request is a new one
       button.disabled = false;
     }

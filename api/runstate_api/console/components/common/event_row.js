@@ -90,6 +90,8 @@ function summary(event) {
     type.endsWith('.postponed') ? `for ${span(p.delayMs)}, no attempt used` : generation || attempt,
     type === 'timer.skipped' && 'its last job is unfinished',
     type === 'timer.delayed' && scheduleObstacle(p.errorCode),
+    type === 'question.asked' && 'waits for an answer',
+    type === 'question.answered' && p.by && `by ${p.by}`,
     p.model,
     p.units != null && type !== 'permit.created' && units(p),
     amount != null && amountIn(event, amount),

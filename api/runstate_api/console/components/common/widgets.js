@@ -86,7 +86,8 @@ export const crumbs = (...links) =>
   h`<nav class="crumbs" aria-label="Breadcrumb">${links.map((l) => h`${l}<span aria-hidden="true">/</span>`)}</nav>`;
 export const detailList = (rows) =>
   h`<dl class="facts">${rows.map((row) => row && h`<div><dt>${row[0]}</dt><dd>${row[1]}</dd></div>`)}</dl>`;
-export const banner = (text, shape = 'warn') => h`<p class="banner ${shape}">${icon(shape)}<span>${text}</span></p>`;
+export const banner = (text, shape = 'warn', action = null) =>
+  h`<p class="banner ${shape}">${icon(shape)}<span>${text}</span>${action}</p>`;
 export const emptyState = (text) => h`<p class="mut none">${text}</p>`;
 
 /** The attempts of a task or the holders of a claim, newest first.

@@ -6,7 +6,7 @@ import { taskName } from '../../lib/names.js';
 import { button, link, mut, section, stateWord, to } from '../common/widgets.js';
 import { canRetry } from './task_actions.js';
 import { retryButton } from './failed_jobs.js';
-import { answerButton, messageWaits, taskState, waitingCount, waitSummary } from './waits.js';
+import { answerButton, messageWaits, taskState, waitingSentence, waitSummary } from './waits.js';
 
 const PAGE = 30;
 const NESTED_PAGE = 10; // the child's own page has the others
@@ -53,8 +53,7 @@ function item(child, query) {
 
 function tree({ counts, waiting, children }, query) {
   const states = Object.entries(counts).map(([name, count]) => `${num(count)} ${stateWord(name)}`);
-  return h`<p class="counts">${states.join(', ')}.${
-    waiting.count > 0 && ` ${waitingCount(waiting)} waiting for a message.`}</p><ul>${
+  return h`<p class="counts">${states.join(', ')}.${waitingSentence(waiting)}</p><ul>${
     children.map((child) => item(child, query))}</ul>`;
 }
 

@@ -6,7 +6,7 @@ import { messagesIn } from '../../lib/history.js';
 import { h } from '../../lib/html.js';
 import { pageOf } from '../common/lists.js';
 import { add } from '../limits/spending.js';
-import { contentPanel, rowToggle } from './step_content.js';
+import { contentPanel, recordName, rowToggle } from './step_content.js';
 import { canRetry, isUnfinished } from './task_actions.js';
 import { button, id, mut, section, state, table } from '../common/widgets.js';
 
@@ -14,7 +14,7 @@ const PAGE = 100;
 const NAMED_MAX = 5; // topics
 const DEPTH_MAX = 8; // deeper calls are not indented further
 const COLUMNS = ['#Step', '~Name', 'State', '#Took', '#Tokens in', '#Tokens out', '#USD'];
-const KINDS = { model: 'model call', step: 'step', wait: 'wait' };
+const KINDS = { model: 'model call', step: 'step', wait: 'wait', question: 'question' };
 const STATES = { started: 'RUNNING', succeeded: 'SUCCEEDED', failed: 'FAILED', timed_out: 'EXPIRED' };
 
 const workButton = (act, label, cls, args) => button(act, label, cls, args, !hasPermission('work') && 'work');
@@ -43,18 +43,19 @@ const deliveryTitle = ({ attempt, generation, holder, at }, restart) =>
 function recordState(record, task) {
   if (record.discarded) return state('CANCELLED', 'discarded');
   if ('abandonedAfterMs' in record) return state('CANCELLED', 'abandoned');
+  if (record.state === 'started' && record.answer) return state('WAITING', 'answered');
   const idle = record.state === 'started' && (record.kind === 'wait' || task.state !== 'RUNNING');
   return state(idle ? 'WAITING' : STATES[record.state], record.state.replace('_', ' '));
 }
 
 /** oldest: the first number under the same title. A record names its step if that is older. */
 function cells(record, task, oldest, query) {
-  const { number, kind, name, parent, path, discarded, durationMs: ms } = record;
+  const { number, parent, path, discarded, durationMs: ms } = record;
   const retry = !discarded && workButton('retryFromStep', 'Retry from here…', 'quiet', [task.id, number]);
   return [
     number,
     h`<span data-d="${path.length - 1}">${
-      discarded ? h`${mut(kind)} <s>${id(name)}</s>` : rowToggle(record, h`${mut(kind)} ${id(name)}`, query)} ${
+      discarded ? h`<s>${recordName(record)}</s>` : rowToggle(record, recordName(record), query)} ${
       parent < oldest && mut(`in step ${parent}`)}</span>`,
     recordState(record, task),
     ms != null && (ms < 10000 ? `${(ms / 1000).toFixed(2)} s` : span(ms)),
@@ -79,7 +80,8 @@ function recordTable(placed, contents, task, query) {
 
 /** Discarded records count, because their calls were paid for. */
 function totals(placed) {
-  const counts = Object.entries(KINDS).map(([kind, noun]) => [placed.filter((one) => one.kind === kind).length, noun]);
+  const kinds = placed.map((record) => (record.isQuestion ? 'question' : record.kind));
+  const counts = Object.entries(KINDS).map(([kind, noun]) => [kinds.filter((one) => one === kind).length, noun]);
   counts.push([new Set(placed.map((record) => record.first)).size - 1, 'restart']);
   const tokens = (field) => num(placed.reduce((sum, record) => sum + (record[field] ?? 0), 0));
   const priced = placed.filter((record) => record.cost);
@@ -92,24 +94,26 @@ function totals(placed) {
     priced.length > 0 && h`Cost: <b>${cost(priced)} USD</b>${parts[0] && `, including ${joinNames(parts)}`}.`}</p>`;
 }
 
-function messageNote(title, messages, remark) {
-  const topics = [...Map.groupBy(messages, (message) => message.topic)];
-  return topics.length > 0 && h`<p class="note lines">${title} messages: ${
-    joinNames(topics.map(([topic, { length }]) => `${num(length)} on “${topic}”`), NAMED_MAX)}.${remark}</p>`;
+function messageNote(title, history, messageState, remark) {
+  const questionIds = new Set(history.records.filter((record) => record.isQuestion).map((record) => record.name));
+  const groups = Map.groupBy(messagesIn(history, messageState), ({ topic }) => !questionIds.has(topic) && topic);
+  const counts = [...groups].map(([topic, { length }]) =>
+    topic ? `${num(length)} on “${topic}”` : pluralize(length, 'answer to a question', 'answers to questions'));
+  return counts.length > 0 && h`<p class="note lines">${title} messages: ${joinNames(counts, NAMED_MAX)}.${remark}</p>`;
 }
 
 /** An earlier generation shows the history of its successor, which may still receive the messages. */
 const pendingNote = (history, task) =>
-  messageNote(isUnfinished(task) || task.retriedAs ? 'Pending' : 'Unread', messagesIn(history, 'pending'),
+  messageNote(isUnfinished(task) || task.retriedAs ? 'Pending' : 'Unread', history, 'pending',
     canRetry(task) && ' A retry can still receive them.');
 
 /** Success discards the pending messages. A retry from a step also discards those that the later steps had received,
  *  and the API does not tell the two apart. */
 function discardedNote(history, task) {
-  const messages = messagesIn(history, 'discarded');
   return task.state === 'SUCCEEDED' && !(history.discards && task.originId)
-    ? messageNote('Unread', messages, ' The job succeeded without receiving them.')
-    : messageNote('Discarded', messages, ' They were never read, or read only by steps that were discarded.');
+    ? messageNote('Unread', history, 'discarded', ' The job succeeded without receiving them.')
+    : messageNote('Discarded', history, 'discarded',
+      ' They were never read, or read only by steps that were discarded.');
 }
 
 export function historySection(history, contents, task, query) {

@@ -1,17 +1,19 @@
-// The actions that send a message to a durable task, and retry one from a step.
-import { at, change, exactNumbers, get } from '../../lib/api.js';
+// The actions that send a message to a durable task, answer one of its waits, and retry one from a step.
+import { at, change, exactNumbers, get, session } from '../../lib/api.js';
+import { time } from '../../lib/clock.js';
 import { canReadContent, loadContent } from '../../lib/content.js';
-import { pluralize } from '../../lib/format.js';
+import { pluralize, shorten } from '../../lib/format.js';
 import { loadHistory, messagesIn } from '../../lib/history.js';
 import { h } from '../../lib/html.js';
 import { taskName } from '../../lib/names.js';
 import { confirmAction } from '../common/dialog.js';
-import { gist, NEEDS_PERMISSION } from './step_content.js';
+import { gist, NEEDS_PERMISSION, recordName } from './step_content.js';
 import { isUnfinished } from './task_actions.js';
 import { messageWaits, topicList } from './waits.js';
-import { id, mut } from '../common/widgets.js';
+import { mut } from '../common/widgets.js';
 
 const LISTED_MAX = 5; // open waits, or steps that a retry discards
+const KEY_NAME_LENGTH = 100; // in the `by` of an answer
 
 function checkJson(text) {
   try {
@@ -20,6 +22,48 @@ function checkJson(text) {
   } catch {
     return 'The data is not valid JSON. Enter a value such as {"amount": 12}, true or "some text".';
   }
+}
+
+export const checkAnswer = (text) =>
+  text === 'null' ? 'An answer cannot be null, which means a timeout. Enter another value.' : checkJson(text);
+
+/** Who answers, as the job's steps and events name them. */
+export function answerer() {
+  const { name } = session.whoami;
+  return name ? `console (${shorten(name, KEY_NAME_LENGTH).toWellFormed()})` : 'console';
+}
+
+/** Answer one wait with a JSON text. Fails with CONFLICT unless that wait is open. */
+export const sendAnswer = (taskId, step, topic, text, key) =>
+  change('POST', at`tasks/${taskId}/send`, { topic, step, data: JSON.parse(text, exactNumbers), by: answerer() }, key);
+
+/** waits: those that the page has listed. They are not read again, because a later wait can have the same topic. */
+async function answerWait(taskId, waits) {
+  const task = await get(at`tasks/${taskId}`);
+  const choices = waits.flatMap(({ step, topics }) =>
+    (topics.length ? topics : [null]).map((topic) => ({ step, topic })));
+  const options = choices.map(({ step, topic }, i) => [i, `Step ${step}: ${topic ?? 'any topic'}`]);
+  const checkTopic = (text, [i]) => (text || choices[i].topic ? null : 'Enter a topic.');
+  confirmAction({
+    title: `Answer ${taskName(task)}?`,
+    what: [
+      ...waits.map((wait) => h`Step ${wait.step} began to wait on ${topicList(wait)} at ${time(wait.since)}.`),
+      'Only the wait below gets the answer. If it has closed, nothing is sent. An answer cannot be withdrawn.',
+    ],
+    fields: [
+      { label: 'Wait', value: 0, options },
+      { label: 'Data, as JSON', mode: 'text', check: checkAnswer },
+      choices.some(({ topic }) => !topic) && { label: 'Topic, if the wait takes any', mode: 'text', check: checkTopic },
+    ].filter(Boolean),
+    verb: 'Send answer',
+    keep: 'Cancel',
+    safe: true,
+    run: async ([i, text, typedTopic], key) => {
+      const { step, topic } = choices[i];
+      await sendAnswer(taskId, step, topic ?? typedTopic, text, key);
+      return `Answered step ${step} of ${taskName(task)}.`;
+    },
+  });
 }
 
 async function sendMessage(taskId) {
@@ -51,8 +95,8 @@ async function sendMessage(taskId) {
 
 /** The first of the steps that a retry discards, each with a line of its content. */
 async function discardedList(taskId, steps) {
-  const items = steps.slice(0, LISTED_MAX).map(async ({ number, kind, name }) => h`<li>${number}: ${mut(kind)} ${
-    id(name)} ${canReadContent() && mut(gist(await loadContent(taskId, number)))}</li>`);
+  const items = steps.slice(0, LISTED_MAX).map(async (step) => h`<li>${step.number}: ${recordName(step)} ${
+    canReadContent() && mut(gist(await loadContent(taskId, step.number)))}</li>`);
   const more = steps.length > LISTED_MAX && h`<li>and ${steps.length - LISTED_MAX} more</li>`;
   return h`<ul>${await Promise.all(items)}${more}</ul>${!canReadContent() && mut(NEEDS_PERMISSION)}`;
 }
@@ -80,4 +124,4 @@ async function retryFromStep(taskId, fromStep) {
   });
 }
 
-export const historyActions = { sendMessage, retryFromStep };
+export const historyActions = { answerWait, sendMessage, retryFromStep };

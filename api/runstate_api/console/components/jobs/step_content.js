@@ -3,7 +3,8 @@ import { exactNumbers, session } from '../../lib/api.js';
 import { canReadContent, loadContent } from '../../lib/content.js';
 import { num } from '../../lib/format.js';
 import { h } from '../../lib/html.js';
-import { mut } from '../common/widgets.js';
+import { id, mut } from '../common/widgets.js';
+import { questionContent, questionPreview } from './question_content.js';
 
 const OPEN_MAX = 20;
 const SHOWN_CHARACTERS = 20000;
@@ -25,6 +26,11 @@ export async function loadOpenRows(history, task, query) {
   loaded = new Map(contents.map((content, i) => [keys[i], content]));
   return new Map(open.map(({ number }, i) => [number, contents[i]]));
 }
+
+/** A record's kind and name, and who has answered it. The name of a question is only its ID. */
+export const recordName = ({ kind, name, isQuestion, answeredBy }) =>
+  h`${isQuestion ? id('question') : h`${mut(kind)} ${id(name)}`}${
+    answeredBy && h` ${mut(`answered by ${answeredBy}`)}`}`;
 
 /** A button that opens or closes a record's row. */
 export function rowToggle({ number }, label, query) {
@@ -48,13 +54,14 @@ function readable(json) {
 }
 
 /** The labelled texts of a content. */
-function fields({ text, toolCalls = [], response, arguments: given, result, topic, error, omitted }) {
+function fields({ text, toolCalls = [], response, arguments: given, result, topic, question, error, omitted }) {
+  const outcome = question !== undefined ? 'Answer' : topic === undefined ? 'Result' : `Message on ${topic}`;
   return [
     ['Arguments', given],
     ['Error', error],
     ['Reply', text],
     ...toolCalls.map((call) => [`Calls ${call.name}`, readable(call.arguments) || '{}']),
-    [topic === undefined ? 'Result' : `Message on ${topic}`, result && readable(result)],
+    [outcome, result && readable(result)],
     ['Response body', response],
     ['Not shown', omitted && `The content cannot be shown, because ${omitted}.`],
   ].filter(([, value]) => value);
@@ -63,7 +70,8 @@ function fields({ text, toolCalls = [], response, arguments: given, result, topi
 /** One line about a content, which starts with its outcome. */
 export function gist(content) {
   const [label, text] = fields({ ...content, arguments: undefined })[0] ?? [];
-  const line = [content?.arguments, label && `${label}: ${text}`].filter(Boolean).join(' → ');
+  const start = content?.question === undefined ? content?.arguments : questionPreview(content.question).find(Boolean);
+  const line = [start, label && `${label}: ${text}`].filter(Boolean).join(' → ');
   return line.length > GIST_CHARACTERS ? `${line.slice(0, GIST_CHARACTERS)}…` : line;
 }
 
@@ -80,6 +88,8 @@ export function contentPanel(content, record) {
     mut(h`${num(count)} more characters. <code>runstate explain --content --json</code> prints all of them.`);
   const shown = fields(content).map(([label, text]) => h`<dt>${label}</dt><dd><pre class="lines"
     tabindex="0">${text.slice(0, SHOWN_CHARACTERS)}</pre>${rest(text.length - SHOWN_CHARACTERS)}</dd>`);
+  if (content.question !== undefined)
+    return h`<dl class="content"><dt>Question</dt><dd>${questionContent(content.question)}</dd>${shown}</dl>`;
   if ('abandonedAfterMs' in record) return h`<p class="content">Its step ended before a message was received.</p>`;
   const nothing = { started: 'It has not ended yet.', timed_out: 'No message came before its deadline.' }[record.state];
   return shown.length ? h`<dl class="content">${shown}</dl>` : h`<p class="content">${nothing ?? 'It is empty.'}</p>`;

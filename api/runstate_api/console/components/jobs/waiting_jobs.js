@@ -1,10 +1,10 @@
-// The list of the jobs that wait for a message, which several pages show.
+// The list of the jobs that wait for a message, which several pages show. Questions have a list of their own.
 import { ago, clock, left } from '../../lib/clock.js';
 import { h } from '../../lib/html.js';
 import { loadQueues, loadRuns, nearestRunName, queueName, taskName } from '../../lib/names.js';
 import { scan } from '../../lib/scan.js';
 import { orRejected, pageOf } from '../common/lists.js';
-import { link, mut, section, table, to } from '../common/widgets.js';
+import { emptyState, link, mut, section, table, to } from '../common/widgets.js';
 import { answerButton, firstFew, messageWaits, topicList, waitingCount } from './waits.js';
 
 const PAGE = 10;
@@ -15,7 +15,8 @@ const COLUMNS = ['~Job', 'Queue', 'Run', '~Topic', '#Age', '#Deadline', '!Action
 export async function loadWaiting(filter, query) {
   const selection = { ...filter, includeDescendants: filter.scopeId && true, waitsFor: 'message' };
   const skipped = PAGE * Math.max((parseInt(query.waitingPage) || 1) - 1, 0);
-  const found = await orRejected(scan('tasks', 'tasks', selection, skipped + READ_AHEAD));
+  const skips = (task) => !messageWaits(task).length;
+  const found = await orRejected(scan('tasks', 'tasks', selection, skipped + READ_AHEAD, { skips }));
   const partial = Boolean(found.cursor);
   const page = pageOf(found.rows, PAGE, query, 'waitingPage', partial);
   if (page.rows.length) await Promise.all([loadQueues(), loadRuns(page.rows.map((task) => task.scopeId))]);
@@ -45,5 +46,8 @@ export function waitingJobs(waiting) {
   if (!rows.length && !partial) return null;
   const more = partial && h`<p class="note">To list them all, run <code>runstate jobs --waiting</code>.</p>`;
   const count = mut(h`${waitingCount(waiting)}${at && h`, as of ${clock(at)}`}`);
-  return section('Waiting for a message', h`${table(COLUMNS, rows.map(row))}${pager}${more}`, count, 'waiting');
+  const list = rows.length
+    ? table(COLUMNS, rows.map(row))
+    : emptyState('None so far. Later jobs have not been searched.');
+  return section('Waiting for a message', h`${list}${pager}${more}`, count, 'waiting');
 }

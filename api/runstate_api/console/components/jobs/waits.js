@@ -1,5 +1,5 @@
 // What a task waits for, from its `waitsFor`: as a line in a list, and as the banners of its page.
-import { hasPermission } from '../../lib/api.js';
+import { hasLevel7, hasPermission } from '../../lib/api.js';
 import { time } from '../../lib/clock.js';
 import { num, pluralize } from '../../lib/format.js';
 import { h } from '../../lib/html.js';
@@ -8,7 +8,14 @@ import { banner, button, id, link, state, to } from '../common/widgets.js';
 
 const NAMED_MAX = 5; // waits and jobs
 
-export const messageWaits = (task) => task.waitsFor?.messages ?? [];
+/** The open waits, other than those of questions. */
+export const messageWaits = (task) => task.waitsFor?.messages.filter((wait) => !wait.questionId) ?? [];
+
+/** "the answer to a question", or false if the task has no open question. */
+function awaitedAnswers({ waitsFor }) {
+  const { length } = waitsFor.messages.filter((wait) => wait.questionId);
+  return length > 0 && (length > 1 ? `the answers to ${num(length)} questions` : 'the answer to a question');
+}
 
 /** Whether a task has freed its worker to wait. An import drops `postponed`, but leaves no attempt used. */
 export const isPaused = (task) => Boolean(task.postponed || (task.waitsFor && task.delayedUntil && !task.attempt));
@@ -18,34 +25,48 @@ export const taskState = (task) => state(isPaused(task) ? 'POSTPONED' : task.sta
 /** A count of waiting tasks, which may have stopped early. */
 export const waitingCount = ({ count, partial }) => `${num(count)}${partial ? '+' : ''}`;
 
+/** The node's count of waiting tasks as a sentence. It includes those that have asked a question. */
+export const waitingSentence = (waiting) =>
+  waiting.count > 0 && ` ${waitingCount(waiting)} waiting for a message${hasLevel7() ? ' or an answer' : ''}.`;
+
 export const topicList = ({ topics }) =>
   topics.length ? topics.map((topic, i) => h`${i > 0 && ' or '}${id(topic)}`) : 'any topic';
 
 export const firstFew = (items) => h`${items.slice(0, NAMED_MAX).map((item, i) => h`${i > 0 && ', '}${item}`)}${
   items.length > NAMED_MAX && ` and ${num(items.length - NAMED_MAX)} more`}`;
 
-export const answerButton = (task) => button('sendMessage', 'Answer…', '', [task.id], !hasPermission('work') && 'work');
+/** From level 7, the button carries the waits that are listed beside it, and can answer no other. */
+export function answerButton(task, waits = messageWaits(task).slice(0, NAMED_MAX)) {
+  const [act, ...args] = hasLevel7() ? ['answerWait', task.id, waits] : ['sendMessage', task.id];
+  return button(act, 'Answer…', '', args, !hasPermission('work') && 'work');
+}
 
 /** What an unfinished task waits for, or else when its delay ends. */
-export function waitSummary({ waitsFor, delayedUntil }) {
+export function waitSummary(task) {
+  const { waitsFor, delayedUntil } = task;
   if (!waitsFor) return delayedUntil && h`until ${time(delayedUntil)}`;
-  const { messages, tasks, groups } = waitsFor;
-  const parts = messages.map((wait) =>
+  const { tasks, groups } = waitsFor;
+  const parts = messageWaits(task).map((wait) =>
     h`a message on ${topicList(wait)}${wait.until && h` until ${time(wait.until)}`}`);
+  if (awaitedAnswers(task)) parts.unshift(awaitedAnswers(task));
   const jobs = groups.reduce((sum, group) => sum + group.pending, tasks.length);
   if (tasks.length || groups.length) parts.unshift(pluralize(jobs, 'job'));
   return h`waits for ${firstFew(parts)}`;
 }
 
-export function waitBanners({ waitsFor }) {
+export function waitBanners(task) {
+  const { waitsFor } = task;
   if (!waitsFor) return null;
-  const messages = waitsFor.messages.slice(0, NAMED_MAX).map((wait) =>
+  const answers = awaitedAnswers(task) && banner(h`<b>Waits for ${awaitedAnswers(task)}.</b>`, 'pause');
+  const messages = messageWaits(task).slice(0, NAMED_MAX).map((wait) =>
     banner(h`<b>Step ${wait.step} waits for a message</b> on ${topicList(wait)}${
-      wait.until ? h` until ${time(wait.until)}` : ', without a deadline'}.`, 'pause'));
+      wait.until ? h` until ${time(wait.until)}` : ', without a deadline'}.`, 'pause',
+    hasLevel7() && answerButton(task, [wait])));
   const jobs = [
     ...waitsFor.groups.map(({ scopeId, members, pending }) =>
       h`${link(to('runs', scopeId), 'a gather')} with ${num(pending)} of ${pluralize(members, 'job')} unfinished`),
-    ...waitsFor.tasks.map((task) => link(to('tasks', task.id), taskName(task))),
+    ...waitsFor.tasks.map((other) => link(to('tasks', other.id), taskName(other))),
   ];
-  return h`${messages}${jobs.length > 0 && banner(h`<b>Waits for other jobs:</b> ${firstFew(jobs)}.`, 'pause')}`;
+  return h`${answers}${messages}${
+    jobs.length > 0 && banner(h`<b>Waits for other jobs:</b> ${firstFew(jobs)}.`, 'pause')}`;
 }
