@@ -64,7 +64,7 @@ from runstate_statemachine.primitives.queues.state import QUEUES, Queue
 from runstate_statemachine.primitives.quotas import algorithms
 from runstate_statemachine.primitives.quotas import state as quotas
 from runstate_statemachine.primitives.quotas.state import Quota
-from runstate_statemachine.primitives.tasks.views import public_state
+from runstate_statemachine.primitives.tasks.views import WaitsFor, public_state
 from runstate_statemachine.runs import state as runs
 from runstate_statemachine.schema.errors import NOT_FOUND, ApiError
 from runstate_statemachine.schema.plurals import pluralize
@@ -140,7 +140,7 @@ def message_reasons(view: View, message: Message) -> tuple[int, list[Reason]]:
         if message.postponed and message.task:
             text = f"it is paused and becomes ready at {until}, or earlier with `runstate wake`"
             if (waits := WaitReader(view).waits_for(message)) is not UNSET:
-                text = f"it is paused and waits for {'a message' if waits.messages else 'other jobs'}"
+                text = f"it is paused and waits for {_awaited_text(waits)}"
             reason = Reason("POSTPONED", text, until)
         return 0, [reason, *_pause_reasons(queue)]
     if status.state == LEASED:
@@ -151,6 +151,12 @@ def message_reasons(view: View, message: Message) -> tuple[int, list[Reason]]:
     if message.retried_as is not UNSET:
         text += f"; it was retried as {task_id_of(message.retried_as)}"
     return 0, [Reason("ENDED", text)]
+
+
+def _awaited_text(waits: WaitsFor) -> str:
+    if any(wait.question_id for wait in waits.messages):
+        return "the answer to a question"
+    return "a message" if waits.messages else "other jobs"
 
 
 def _pause_reasons(queue: Queue) -> Iterator[Reason]:

@@ -3,7 +3,7 @@
 import asyncio
 import dataclasses
 import json
-import pickle
+import pickle  # noqa: TID251
 from contextlib import suppress
 
 import pytest

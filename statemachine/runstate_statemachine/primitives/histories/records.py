@@ -14,7 +14,7 @@ from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
 from runstate_statemachine.schema.types import Record
-from runstate_statemachine.store.tables import Breakdown, Ordered, Sum, Table, Unique, group_and_order, order_is_key
+from runstate_statemachine.store.tables import Breakdown, Counts, Ordered, Table, Unique, group_and_order, order_is_key
 
 Kind: TypeAlias = Literal["model", "step", "wait", "outcome", "part", "note"]
 Ending: TypeAlias = Literal["succeeded", "failed", "timed_out"]
@@ -220,9 +220,9 @@ MESSAGE_USAGE: Breakdown[HistoryMessage] = Breakdown(
     group=lambda m: m.space, part=lambda m: (m.root_id, m.mailbox_id), weight=_message_weight
 )
 BY_KEY: Unique[HistoryMessage] = Unique(by=lambda m: (m.history_id, m.topic, m.key) if m.key else None, fixed=True)
-# The pending messages that any wait on their topic can receive.
-PENDING_ON_TOPIC: Sum[HistoryMessage] = Sum(
-    group=lambda m: (m.history_id, m.topic) if m.state == "pending" and m.step is UNSET else None
+# The pending messages that any wait on their topic can receive. The topic "" counts all of a history.
+PENDING_ON_TOPIC: Counts[HistoryMessage] = Counts(
+    groups=lambda m: ((m.history_id, m.topic), (m.history_id, "")) if m.state == "pending" and m.step is UNSET else ()
 )
 OPEN_WAITS: Ordered[HistoryRecord] = Ordered(
     group=lambda r: r.history_id if r.kind == "wait" and r.ending is UNSET and not r.discarded else None,

@@ -90,7 +90,7 @@ class WaitStates:
         history = self._history
         if not history.pending:
             return False
-        return not topics or any(self._view.rows(SENT).total(PENDING_ON_TOPIC, (history.id, one)) for one in topics)
+        return any(self._view.rows(SENT).total(PENDING_ON_TOPIC, (history.id, one)) for one in topics or ("",))
 
 
 def is_awaited(view: View, history: History, topics: Set[str]) -> bool:

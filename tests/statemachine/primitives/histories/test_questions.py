@@ -67,6 +67,7 @@ def test_question_takes_one_answer_and_its_events_have_no_content(askers):
     askers.pause(task)
     assert (askers.question()["data"], askers.question()["state"]) == (DRAFT, "open")
     assert askers.read(task)["waitsFor"]["messages"][0]["questionId"] == "q"
+    assert "the answer to a question" in askers.driver.ask("ops.explain", id=task)["reasons"][0]["message"]
     assert not askers.answer(task, data="secret", by="ann").code
     events += askers.emitted()
     assert [type_ for type_, _ in events] == ["question.asked", "question.answered"]
@@ -113,10 +114,11 @@ def test_answer_and_timeout_exclude_each_other(askers):
     assert refusal(askers.answer(second, "r")) == "expired"
 
 
-def test_answer_reaches_only_the_wait_that_it_names(askers):
+@pytest.mark.parametrize("first_topic", ["approval", None])
+def test_answer_reaches_only_the_wait_that_it_names(askers, first_topic):
     task = askers.start("lead")
-    for number in (1, 2):
-        askers.ask_for(task, "approval", number)
+    askers.ask_for(task, first_topic, 1)
+    askers.ask_for(task, "approval", 2)
     askers.answer(task, "approval", step=2)
     assert [wait["step"] for wait in askers.read(task)["waitsFor"]["messages"]] == [1]
     assert askers.append(task, 3, "outcome", ends=1, receives=1).code == "CONFLICT"
