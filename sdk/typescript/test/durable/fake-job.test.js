@@ -4,6 +4,7 @@ import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
 import { setTimeout as sleep } from 'node:timers/promises';
 import runstate, {
+  ask as askPerson,
   context,
   emit,
   jobStartedAt,
@@ -37,6 +38,47 @@ describe('a fake job', () => {
       assert.deepEqual([...mail.values()], ['17']);
     });
   }
+
+  it('answers questions in the order of the calls, and collects them', async () => {
+    const mails = [];
+    const mail = async (question) => {
+      if (question.data.amount === 9000) await sleep(5);
+      mails.push([JSON.parse(JSON.stringify(question)), context().key]);
+      await assert.rejects(question.answer(true), /Pass answers/);
+    };
+    const notify = step(mail, { name: 'mail' });
+    await testing.job({ answers: [false, { amount: 4 }, null] }, async (job) => {
+      const answers = [9000, 5, 7].map((amount) => askPerson({ amount }, { timeout: '3d', notify }));
+      assert.deepEqual(await Promise.all(answers), [false, { amount: 4 }, null]);
+      assert.deepEqual(job.questions, [{ amount: 9000 }, { amount: 5 }, { amount: 7 }]);
+      await assert.rejects(askPerson('Pay 8?'), /no answer is left for 'Pay 8\?'/);
+    });
+    assert.equal(new Set(mails.map(([, key]) => key)).size, 3);
+    assert.equal(Date.parse(mails[0][0].until) - Date.parse(mails[0][0].since), 3 * 86_400_000);
+  });
+
+  it('takes its answers from a function, and asks once through the tries of a step', async () => {
+    const seen = [];
+    const tool = async () => {
+      if (seen.push(await askPerson({ amount: 5 })) === 1) throw new Error('the bank is down');
+    };
+    await testing.job({ answers: ({ amount }) => amount < 100 }, async (job) => {
+      await step(tool, { name: 'pay', attempts: 2 })();
+      assert.deepEqual([seen, job.questions.length], [[true, true], 1]);
+    });
+  });
+
+  it('rejects invalid questions and answers', async () => {
+    await assert.rejects(askPerson('Pay?'), /only the handler of a durable job/);
+    await assert.rejects(testing.job({ answers: true }, askPerson), /answers: must be an array/);
+    await testing.job({ answers: [null] }, async () => {
+      await assert.rejects(askPerson(null), /question: must not be null/);
+      await assert.rejects(askPerson({ due: new Date() }), /question.due is an instance of Date/);
+      await assert.rejects(askPerson('é'.repeat(16_384)), { name: 'ValidationError', message: /has 32770 bytes/ });
+      await assert.rejects(askPerson('Pay?', { notify: 'ops@example.com' }), /notify: must be a function/);
+      await assert.rejects(askPerson('Pay?'), /that question has no timeout/);
+    });
+  });
 
   it('has a context, a version and one start time', async () => {
     await testing.job({ version: 3 }, async () => {

@@ -1,9 +1,9 @@
-// `ask`: its answers, its notification, and the lists of questions.
+// `ask` and its answers. slow/durable-questions.test.js has the failures, the deploys and the races.
 
 import assert from 'node:assert/strict';
 import { describe } from 'node:test';
-import { ask, step } from 'runstate-cluster-sdk';
-import { test } from './scene.js';
+import { ask, receive, step } from 'runstate-cluster-sdk';
+import { STUCK, test } from './scene.js';
 
 const closed = (reason) => (error) => error.name === 'ConflictError' && error.details.reason === reason;
 const dataOf = (questions) => questions.map(({ data }) => data);
@@ -29,4 +29,28 @@ describe('a question', () => {
     assert.deepEqual(mails.sort(), [large.id, small.id].sort());
     assert.deepEqual(scene.server.warnings, []);
   });
+
+  test('that has changed in a replay does not get the old answer', async (scene) => {
+    let amount = 5;
+    await scene.start(async () => (await ask(`Pay ${amount}?`)) && scene.act(amount), STUCK);
+    await scene.pause();
+    amount = 900;
+    await (await scene.rs.questions())[0].answer(true);
+    assert.match(await scene.finish(), /did not repeat a question \(record 1\).* The question has changed/);
+    assert.deepEqual(scene.effects, []);
+  });
+});
+
+test("a late answer to a listed wait does not reach the job's next wait", async (scene) => {
+  const refund = async (amount) =>
+    (await receive('approval:17', { timeout: '1h' })) ? `refunded ${amount}` : `${amount} not approved`;
+  const queue = await scene.start(async () => [await refund(5), await refund(900)]);
+  await scene.pause();
+  const [first] = await queue.waiting();
+  assert.deepEqual(Object.keys(first), ['job', 'label', 'topics', 'since', 'until', 'event']);
+  await scene.server.advance(3601);
+  await scene.pause();
+  await assert.rejects(first.answer(true), closed('expired'));
+  await (await queue.waiting())[0].answer(false);
+  assert.deepEqual(await scene.finish(), ['5 not approved', '900 not approved']);
 });

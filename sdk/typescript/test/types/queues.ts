@@ -1,8 +1,10 @@
 import runstate, {
   agent,
+  ask,
   type Job,
   limit,
   once,
+  type Question,
   type Queue,
   queue,
   receive,
@@ -121,3 +123,8 @@ queue('reviews', check, { durable: true, pauseAfter: null });
 const find = step(async (id: number) => (id > 0 ? 'found' : undefined), { name: 'find', key: (id) => id.toFixed() });
 typeOf(find).is<(this: unknown, id: number) => Promise<'found' | undefined>>();
 typeOf(receive<Verdict>('approval', { timeout: '3d' })).is<Promise<Verdict | null>>();
+
+const mail = step((question: Question) => question.id, { name: 'mail' });
+typeOf(ask<Verdict>({ text: 'Merge?' }, { timeout: '3d', notify: mail })).is<Promise<Verdict | null>>();
+typeOf(reviewer.questions<{ text: string }>({ limit: 50 })).is<Promise<Question<{ text: string }>[]>>();
+runstate.testing.job({ answers: (question: { text: string }) => question.text === 'Merge?' }, () => ask('Merge?'));
