@@ -1,10 +1,12 @@
 /** The data of a question that a durable job has asked, and the requests that read questions. */
 
-import { type Abortable, checkCount, checkName, checkOptions } from '../arguments.js';
+import { type Abortable, checkCount, checkOptions, show } from '../arguments.js';
+import { NotFoundError } from '../errors.js';
 import type { Space } from '../session/space.js';
 import type { Wire } from '../transport/routes.js';
 
 const PAGE_SIZE = 500;
+const ID = /^[\w-]{1,64}$/;
 
 /** A question as the HTTP API returns it. */
 export type QuestionRow = Wire<'QuestionView'>;
@@ -48,9 +50,12 @@ export async function readQuestion(
   scopeId: string,
   signal: AbortSignal | undefined,
 ): Promise<QuestionRow> {
-  const params = { questionId: checkName(id, 'question') };
   await space.requireLevel(7, '`runstate.question`', signal);
-  return space.call('GET /questions/{questionId}', { params, query: { scopeId }, signal });
+  // The ID often comes from a URL, whose handler should need to catch only one error.
+  if (typeof id !== 'string' || !ID.test(id)) {
+    throw new NotFoundError(`question ${show(id)} not found, because it is not a question's ID`, { status: 404 });
+  }
+  return space.call('GET /questions/{questionId}', { params: { questionId: id }, query: { scopeId }, signal });
 }
 
 /** Returns the first open questions that match the filters of the HTTP API, which `select` returns. */

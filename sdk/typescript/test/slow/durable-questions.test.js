@@ -7,6 +7,7 @@ import { Store } from '../../dist/operations/durable/store.js';
 import { STUCK, test } from '../durable/scene.js';
 import { start } from '../queues/helpers.js';
 import { deferred, eventually, HANG_SECONDS, range } from '../support/server.js';
+import { useTimings } from '../support/timings.js';
 
 const dataOf = (questions) => questions.map(({ data }) => data);
 const firstQuestion = async ({ rs }) => (await rs.questions())[0];
@@ -132,6 +133,7 @@ describe('an answer', () => {
   });
 
   test('interrupts a gather whose job waits for the reply', async (scene) => {
+    useTimings({ pauseCheckMs: 20, messagePollMs: 50 });
     const replied = deferred();
     const helpers = scene.rs.queue('helpers', () => replied.promise);
     const reply = async () => replied.resolve(await ask('Which region?'));
@@ -159,6 +161,12 @@ describe('the lists of questions', () => {
       await assert.rejects(rs.question(own[0].id), { name: 'NotFoundError' });
       await assert.rejects(job.questions(), { name: 'NotFoundError' });
     });
+  });
+
+  test('do not have any wrong ID that a link may carry', async ({ rs }) => {
+    for (const id of ['qst_1', '', '..', 'a/b', 'é', 'q'.repeat(300), null]) {
+      await assert.rejects(rs.question(id), { name: 'NotFoundError' });
+    }
   });
 
   test('have all of many large drafts that were asked at once', async (scene) => {
