@@ -2,6 +2,7 @@
 
 import base64
 import json
+import secrets
 import zlib
 
 BATCH = 64
@@ -15,14 +16,13 @@ def encode_body(body):
 class DurableJob:
     """A task in its own queue. `do(method, path, body)` makes an API call that must succeed."""
 
-    def __init__(self, do, label="ticket-17", **fields):
+    def __init__(self, do, label="ticket-17", shown_as=None, **fields):
         self.do = do
         self.last = 0
         run, queue = do("PUT", "/runs/support", {}), do("PUT", f"/mailboxes/by-name/{label}", {})
         self._where = {"scopeId": run["id"], "mailboxId": queue["id"]}
-        self.id = do("POST", "/tasks", self._where | fields | {"taskKey": label, "label": label, "input": "Refund?"})[
-            "taskId"
-        ]
+        task = {"taskKey": label, "label": shown_as or label, "input": "Refund?"}
+        self.id = do("POST", "/tasks", self._where | fields | task)["taskId"]
 
     def start(self, holder="worker-1"):
         who = {"holder": holder, "holderSession": holder, "leaseSeconds": 3600, "historyFormat": 1}
@@ -70,3 +70,9 @@ class DurableJob:
     def messages(self):
         """The messages with their data, which needs the admin permission."""
         return self.do("GET", f"/tasks/{self.id}/steps?bodies=true")["messages"]
+
+    def ask(self, question, **fields):
+        """Append a question, and return its ID."""
+        id_ = f"qst_{secrets.token_hex(16)}"
+        self.record("wait", {}, name=id_, question=question, **fields)
+        return id_

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -22,6 +23,7 @@ from runstate_cluster.backup.format import Reader
 from runstate_statemachine.machine import Machine
 from runstate_statemachine.schema.log_entry import decode_entry
 from runstate_statemachine.store.snapshot import content_of
+from tests.api.support.durable_job import DurableJob
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -63,6 +65,7 @@ class Lost:
             cluster.start()
             self.space = space = cluster.space()
             self.held = claim(space, "held")
+            self.question_id = DurableJob(partial(space.do, cluster.nodes[0])).start().ask("Refund 5?")
             self.early = space.do(cluster.nodes[0], "GET", "/events")["nextCursor"]
             with Load(space, directory / "load", idle_ms=0) as load:
                 load.wait_for_more(100)
@@ -132,6 +135,15 @@ def test_restore_keeps_idempotency_records(lost: Lost, alone: Space) -> None:
     for one in kept[-5:]:
         again = alone.call(node, one.method, one.path, one.body, idempotency_key=one.key)
         assert (again.status, again.body, again.replayed) == (one.status, one.reply, True)
+
+
+def test_restore_keeps_an_open_question_with_its_id(lost: Lost, alone: Space) -> None:
+    (node,) = alone.cluster.nodes
+    (question,) = alone.do(node, "GET", "/questions")["questions"]
+    assert (question["id"], question["data"]) == (lost.question_id, "Refund 5?")
+    answer = {"topic": question["id"], "step": question["step"], "data": True}
+    alone.do(node, "POST", f"/tasks/{question['taskId']}/send", answer)
+    assert alone.do(node, "GET", f"/questions/{lost.question_id}")["state"] == "answered"
 
 
 def test_single_node_backup_restores_to_three_nodes(alone: Space, tmp_path: Path) -> None:

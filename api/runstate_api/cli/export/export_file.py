@@ -29,7 +29,7 @@ REMEMBERED = ("run", "mailbox", "timer", "schedule", "group")
 LIMIT_FIELDS = {"quota": "unitsLimit", "pool": "units", "mailboxSettings": "backlogLimit"}  # by line type
 OWN_RUN = "import-of-a-space"
 # These are passed through as raw JSON, because parsing numbers can lose digits.
-PAYLOADS = ("payload", "result", "outcome", "messages")
+PAYLOADS = ("payload", "result", "outcome", "messages", "question")
 OPTION_LEVELS = {JSON_NAMES[name]: level for name, level in options.LEVELS.items()}  # of tasks and schedules
 LEVEL_2_FIELDS = {"spent", "fingerprint", "label", "traceback", "paused", "earlier"}
 LEVEL_3_FIELDS = {  # by type
@@ -46,8 +46,7 @@ Line = dict[str, Any]
 
 def format_of(line: Line) -> int:
     """Return the lowest format that has this line."""
-    records = line.get("records")
-    rows = [row for row in records if isinstance(row, dict)] if isinstance(records, list) else []
+    rows = line.get("records", ())
     if any("isQuestion" in row or "answer" in row for row in rows):
         return 7
     if "keptUntil" in line or any("topics" in row for row in rows):
@@ -192,8 +191,17 @@ def _is_cut_off(text: str, error: Exception) -> bool:
 
 
 def _parse(text: str) -> Line:
-    fields = msgspec.json.decode(text, type=dict[str, msgspec.Raw])
-    line = {name: value if name in PAYLOADS else json.loads(bytes(value)) for name, value in fields.items()}
+    line = _parse_fields(msgspec.json.decode(text, type=dict[str, msgspec.Raw]))
     if not all(isinstance(line.get(name, ""), str) for name in NAMES):
         raise ValueError("`type`, `id` and `name` must be strings")
+    return line
+
+
+def _parse_fields(fields: dict[str, msgspec.Raw]) -> Line:
+    line: Line = dict(fields)
+    for name, value in fields.items():
+        if name == "records":
+            line[name] = list(map(_parse_fields, msgspec.json.decode(value, type=list[dict[str, msgspec.Raw]])))
+        elif name not in PAYLOADS:
+            line[name] = json.loads(bytes(value))
     return line

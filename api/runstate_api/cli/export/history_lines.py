@@ -9,6 +9,7 @@ from collections.abc import Iterable, Iterator
 
 import msgspec
 from msgspec import Raw
+from msgspec.structs import replace
 
 from runstate_api.cli.core.errors import CommandError
 from runstate_api.cli.export.export_file import Line
@@ -74,9 +75,11 @@ def _refuse_omitted(view: View, exported: set[str]) -> None:
 def _records(view: View, history: History) -> Iterator[Line]:
     for number in range(1, history.last_record + 1):
         if (record := histories.find_record(view, history, number)) is not None:
-            shown = {name: value for name, value in plain(step_view(record, bodies=True)).items() if name != "state"}
+            step = step_view(record, bodies=True)
+            shown = plain(replace(step, state=msgspec.UNSET, question=msgspec.UNSET))
             received_bytes = record.size - record.content_bytes if record.body is not msgspec.UNSET else 0
-            added = {"endedBy": record.ended_by, "ending": record.ending, "receivedBytes": received_bytes}
+            added: Line = {"endedBy": record.ended_by, "ending": record.ending, "receivedBytes": received_bytes}
+            added["question"] = step.question  # it stays raw JSON, because parsing numbers can lose digits
             yield {"body": ""} | shown | {name: value for name, value in added.items() if value}
 
 
