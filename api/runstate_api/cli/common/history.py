@@ -14,7 +14,7 @@ from runstate_api.cli.common.history_content import add_contents, content_lines,
 from runstate_api.cli.common.listing import SHOWN_NAMES_MAX, Row
 from runstate_api.cli.common.spending_report import add
 from runstate_api.cli.common.task_lookup import UNFINISHED
-from runstate_api.cli.common.task_status import topics_text
+from runstate_api.cli.common.task_status import awaited_text
 from runstate_api.cli.core.durations import format_duration, relative
 from runstate_api.cli.core.table import sanitize, table, terminal_width
 from runstate_statemachine.schema.plurals import pluralize
@@ -118,6 +118,8 @@ def _table_lines(records: list[Row], limit: int) -> Iterator[str]:
             restart = "restart: " if "restart" in first else ""
             yield sanitize(f"-- {restart}attempt {first['attempt']}{generation} on {first['holder']}")
         yield line
+        if "answeredBy" in record:
+            yield sanitize(f"    | answered by {record['answeredBy']!r}")
         yield from content_lines(record.get("content", {}))
 
 
@@ -135,7 +137,8 @@ def _cells(record: Row, depth: int, oldest: int) -> tuple[object, ...]:
         took = f"{seconds:.2f}s" if seconds < 10 else format_duration(seconds)
     cost = f"~{record['cost']}" if "cost" in record and record.get("estimated") else record.get("cost")
     tokens = record.get("inputTokens"), record.get("outputTokens")
-    return record["number"], record["kind"], name, state, took, *tokens, cost
+    kind = "question" if record.get("isQuestion") else record["kind"]
+    return record["number"], kind, name, state, took, *tokens, cost
 
 
 def _total_lines(totals: Row) -> Iterator[str]:
@@ -181,7 +184,11 @@ def _message_lines(history: Row, task: Row) -> Iterator[str]:
 
 def _count_by_topic(history: Row, state: str) -> str:
     counts = Counter(message["topic"] for message in history["messages"] if message["state"] == state)
-    topics = ", ".join(f"{number} on {topic!r}" for topic, number in counts.most_common(SHOWN_NAMES_MAX))
+    questions = {record["name"] for record in history["records"] if record.get("isQuestion")}
+    topics = ", ".join(
+        f"{pluralize(number, 'answer')} to question {topic}" if topic in questions else f"{number} on {topic!r}"
+        for topic, number in counts.most_common(SHOWN_NAMES_MAX)
+    )
     more = len(counts) - SHOWN_NAMES_MAX
     return f"{topics}, and {pluralize(more, 'more topic')}" if more > 0 else topics
 
@@ -191,23 +198,30 @@ def _advice(history: Row, task: Row, now: datetime) -> Iterator[str]:
     if task["state"] in UNFINISHED:
         for wait in task.get("waitsFor", {}).get("messages", [])[:SHOWN_NAMES_MAX]:
             deadline = f"its deadline is {relative(wait['until'], now)}" if wait["until"] else "it has no deadline"
-            yield f"Step {wait['step']} waits for a message on {topics_text(wait)}; {deadline}. To send one:"
-            for topic in wait["topics"][:SHOWN_NAMES_MAX]:
-                yield f"  runstate send {task['id']} {shlex.quote(topic)} JSON"
+            summary = f"Step {wait['step']} waits for {awaited_text(wait)}; {deadline}"
+            if "questionId" in wait:
+                yield f"{summary}. To read and answer it:"
+                yield f"  runstate questions {wait['questionId']}"
+                yield f"  runstate answer {wait['questionId']} VALUE"
+            else:
+                yield f"{summary}. To send one:"
+                for topic in wait["topics"][:SHOWN_NAMES_MAX]:
+                    yield f"  runstate send {task['id']} {shlex.quote(topic)} JSON"
     elif live and _can_retry(task):
         yield "A plain retry replays the recorded steps. To run a step and all later ones again:"
         yield f"  runstate retry {task['id']} --from-step STEP"
 
 
-def was_waiting(history: Row, at: str) -> bool:
-    """Return whether a wait for a message was open at a time."""
-    for record in history["records"]:
+def find_open_wait(history: Row, at: str) -> Row | None:
+    """Return the first wait for a message or an answer that was open at a time."""
+    records: list[Row] = history["records"]
+    for record in records:
         if record["kind"] == "wait" and not record.get("discarded"):
             elapsed = datetime.fromisoformat(at) - datetime.fromisoformat(record["at"])
-            open_ms = record.get("durationMs", record.get("abandonedAfterMs", math.inf))
+            open_ms = record["durationMs"] if "durationMs" in record else record.get("abandonedAfterMs", math.inf)
             if 0 <= elapsed / timedelta(milliseconds=1) < open_ms:
-                return True
-    return False
+                return record
+    return None
 
 
 def _can_retry(task: Row) -> bool:

@@ -1,4 +1,4 @@
-"""The replies, results, errors and messages of a durable job, for `runstate explain --content`."""
+"""The replies, results, errors, messages and questions of a durable job, for `runstate explain --content`."""
 
 import json
 from collections.abc import Iterator
@@ -53,9 +53,11 @@ def _fields(content: Row) -> Iterator[tuple[str, str]]:
         if content.get(name):
             yield label, content[name]
     yield from ((f"calls {call['name']}", call["arguments"]) for call in content.get("toolCalls", ()))
+    if "question" in content:
+        yield "question", json.dumps(content["question"], ensure_ascii=False)
     if "result" in content:
         label = f"message on {content['topic']!r}" if "topic" in content else "result"
-        yield label, json.dumps(content["result"], ensure_ascii=False)
+        yield "answer" if "question" in content else label, json.dumps(content["result"], ensure_ascii=False)
     for name, label in (("response", "response body"), ("omitted", "not shown")):
         if name in content:
             yield label, content[name]

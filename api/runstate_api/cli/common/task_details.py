@@ -9,7 +9,7 @@ from datetime import datetime
 from operator import itemgetter
 
 from runstate_api.cli.client.space_reader import PAGE_ROWS, SpaceReader
-from runstate_api.cli.common.history import was_waiting
+from runstate_api.cli.common.history import find_open_wait
 from runstate_api.cli.common.listing import Row, first_line
 from runstate_api.cli.core.durations import age, format_duration, relative
 from runstate_api.cli.core.table import table, terminal_width
@@ -121,8 +121,8 @@ def _attempt_cells(attempt: Row, history: Row | None, now: datetime) -> tuple[ob
     if count := attempt.get("postponements"):
         times = f" {count} times, last" if count > 1 else ""
         length = f"for {'' if history is None else 'up to '}{format_duration(attempt['delayMs'] / 1000)}"
-        if history is not None and attempt["delayMs"] and was_waiting(history, attempt["endedAt"]):
-            length = "until a message"
+        if history is not None and attempt["delayMs"] and (wait := find_open_wait(history, attempt["endedAt"])):
+            length = "until an answer" if wait.get("isQuestion") else "until a message"
         number, outcome = None, f"paused{times} {length}; no attempt used"
     return number, attempt["holder"], f"{age(attempt['startedAt'], now)} ago", took, outcome
 

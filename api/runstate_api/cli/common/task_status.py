@@ -7,6 +7,7 @@ from runstate_api.cli.core.durations import age, relative
 from runstate_statemachine.schema.plurals import pluralize
 
 WAITS_SHOWN = 3
+QUESTION_HINT = "`runstate questions ID` shows all of a question, and `runstate answer ID VALUE` answers it"
 
 
 def is_paused(task: Row) -> bool:
@@ -20,7 +21,13 @@ def state_text(task: Row) -> str:
 
 
 def topics_text(wait: Row) -> str:
+    if "questionId" in wait:
+        return f"question {wait['questionId']}"
     return " or ".join(map(repr, wait["topics"])) or "any topic"
+
+
+def awaited_text(wait: Row) -> str:
+    return f"{'an answer to' if 'questionId' in wait else 'a message on'} {topics_text(wait)}"
 
 
 def count_text(waiting: Row) -> str:
@@ -56,7 +63,7 @@ def status_details(task: Row, now: datetime) -> str:
 
 def _waits_text(waits: Row, now: datetime) -> str:
     parts = [
-        f"a message on {topics_text(wait)}" + (f" (deadline {relative(wait['until'], now)})" if wait["until"] else "")
+        awaited_text(wait) + (f" (deadline {relative(wait['until'], now)})" if wait["until"] else "")
         for wait in waits["messages"][:WAITS_SHOWN]
     ]
     if len(waits["messages"]) > WAITS_SHOWN:

@@ -1,4 +1,4 @@
-"""`runstate send`: send a message to a durable job."""
+"""`runstate send` and `runstate answer`: send a message to a durable job, or answer one of its questions."""
 
 import argparse
 import sys
@@ -6,10 +6,13 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from runstate_api.cli.client.http import ApiResponseError
+from runstate_api.cli.client.space_reader import segment
 from runstate_api.cli.client.space_writer import SpaceWriter
 from runstate_api.cli.common.task_lookup import TASK_HELP, UNFINISHED, describe_task, find_task
 from runstate_api.cli.control.changes import configure_command, report
 from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
+from runstate_api.cli.core.table import sanitize
 
 if TYPE_CHECKING:
     from runstate_api.cli.core.types import Commands
@@ -28,11 +31,27 @@ def register(commands: "Commands") -> None:
     send.add_argument("topic", metavar="TOPIC", help="topic that the handler passes to `receive` or `receive_any`")
     send.add_argument("message", metavar="JSON", help="the message's data, or - to read it from standard input")
     send.add_argument("--key", metavar="KEY", help="send nothing if the topic already had a message with this key")
-    configure_command(send, _run)
+    configure_command(send, _send)
+    answer = commands.add_parser(
+        "answer",
+        help="answer a job's question",
+        description="Answer a question from `runstate questions`. The job's `ask` returns the value. A question takes "
+        "one answer, so the command fails if it is no longer open. A failed job keeps the answer for its retry. "
+        "Requires feature level 7.",
+    )
+    answer.add_argument("question", metavar="ID", help="ID of the question")
+    answer.add_argument(
+        "value",
+        metavar="VALUE",
+        help="any JSON except null, such as true or false, or - to read it from standard input",
+    )
+    answer.add_argument("--by", metavar="NAME", help="who has answered; the job's steps and the console show it")
+    configure_command(answer, _answer)
 
 
-def _run(arguments: argparse.Namespace) -> int:
-    body = {"topic": arguments.topic, "data": _read_data(arguments.message)}
+def _send(arguments: argparse.Namespace) -> int:
+    data = _read_data(arguments.message, "message", """'{"amount": 12}' or '"some text"'""")
+    body = {"topic": arguments.topic, "data": data}
     if arguments.key is not None:
         body["key"] = arguments.key
     space = SpaceWriter.from_arguments(arguments)
@@ -46,11 +65,27 @@ def _run(arguments: argparse.Namespace) -> int:
     return report(arguments, sent, f"sent {message} to {describe_task(task)}{kept}")
 
 
-def _read_data(argument: str) -> object:
+def _answer(arguments: argparse.Namespace) -> int:
+    body = {"data": _read_data(arguments.value, "answer", """true, false or '"some text"'""")}
+    if body["data"] is None:
+        raise CommandError("the answer must not be null, which means a timeout; to decline, pass false", EXIT_USAGE)
+    if arguments.by is not None:
+        body["by"] = arguments.by
+    space = SpaceWriter.from_arguments(arguments)
+    space.require_feature_level(7, "`runstate answer`")
+    question = space.get(f"/questions/{segment(arguments.question)}")
+    body |= {"topic": question["id"], "step": question["step"]}
+    try:
+        sent = space.change("POST", f"/tasks/{question['taskId']}/send", body)
+    except ApiResponseError as error:  # it can quote the `by` of an earlier answer, which may have line breaks
+        raise CommandError(sanitize(str(error))) from None
+    job = f"job {question['label']!r} ({question['taskId']})"
+    kept = "" if question["taskState"] in UNFINISHED else "; it has ended, and keeps the answer for `runstate retry`"
+    return report(arguments, sent, f"answered question {question['id']} of {job}{kept}")
+
+
+def _read_data(argument: str, what: str, examples: str) -> object:
     try:
         return msgspec.json.decode(sys.stdin.buffer.read() if argument == "-" else argument)
     except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
-        raise CommandError(
-            f"failed to read the message: {error}. Pass JSON, such as '{{\"amount\": 12}}' or '\"some text\"'",
-            EXIT_USAGE,
-        ) from None
+        raise CommandError(f"failed to read the {what}: {error}. Pass JSON, such as {examples}", EXIT_USAGE) from None

@@ -14,6 +14,8 @@ GROUPS = {
         "cancel",
         "wake",
         "send",
+        "questions",
+        "answer",
         "stop",
         "purge",
         "pause",

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 from runstate_api.cli.client.space_reader import PAGE_ROWS, SpaceReader
 from runstate_api.cli.common.listing import Row, add_list_options, add_run_option, notify, show
 from runstate_api.cli.common.run_lookup import find_run
+from runstate_api.cli.common.task_status import QUESTION_HINT
 from runstate_api.cli.core.durations import age
 
 if TYPE_CHECKING:
@@ -139,6 +140,8 @@ def _run(arguments: argparse.Namespace) -> int:
     status = show(arguments, rows, headings, cells, cut=("OBJECT", "DETAILS"), empty=empty, which="latest")
     if incomplete:
         notify("this history is incomplete: older events are no longer retained")
+    if not arguments.json and any(event["type"] == "question.asked" for event in rows[-arguments.limit :]):
+        notify(QUESTION_HINT)
     return status
 
 

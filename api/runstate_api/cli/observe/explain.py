@@ -71,7 +71,9 @@ def explain_one(
             summary = _summary(space.get(f"/ops/explain/{latest['id']}"), now)
             lines += ["", f"Its latest retry, {latest['id']} (generation {latest['generation']}):", summary]
         if is_paused(current) and "waitsFor" in current:  # later lines name its waits
-            awaited = "a message" if current["waitsFor"]["messages"] else "other jobs"
+            waits = current["waitsFor"]["messages"]
+            kinds = dict.fromkeys("an answer" if "questionId" in wait else "a message" for wait in waits)
+            awaited = " and ".join(kinds) or "other jobs"
             lines[0 if latest is None else -1] = f"{_subject(response)} is paused and waits for {awaited}"
         if (family := fetch_family(space, current)) is not None:
             response["family"] = family
@@ -258,7 +260,7 @@ def register(commands: "Commands") -> None:
     explain.add_argument(
         "--content",
         action="store_true",
-        help="also show a durable job's replies, results, errors and messages; needs the permission content",
+        help="also show a durable job's replies, results, errors, messages and questions; needs the permission content",
     )
     explain.add_argument("--json", action="store_true", help="print the result as JSON, with absolute timestamps")
     add_connection_options(explain, of_space=True)

@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING
 
 from runstate_api.cli.client.http import ApiResponseError
 from runstate_api.cli.client.space_reader import SpaceReader
-from runstate_api.cli.common.listing import Row, add_list_options, add_run_option, find_queue, show
+from runstate_api.cli.common.listing import Row, add_list_options, add_run_option, find_queue, notify, show
 from runstate_api.cli.common.run_lookup import find_run
 from runstate_api.cli.common.task_lookup import UNFINISHED, find_task
-from runstate_api.cli.common.task_status import state_text, status_details, topics_text
+from runstate_api.cli.common.task_status import QUESTION_HINT, state_text, status_details, topics_text
 from runstate_api.cli.core.durations import age, relative
 
 if TYPE_CHECKING:
@@ -45,7 +45,9 @@ def register(commands: "Commands") -> None:
         help="with --run, include the jobs of its child runs and groups (requires feature level 3)",
     )
     jobs.add_argument(
-        "--waiting", action="store_true", help="show only jobs that wait for a message; implies --descendants"
+        "--waiting",
+        action="store_true",
+        help="show only jobs that wait for a message or for the answer to a question; implies --descendants",
     )
     jobs.add_argument(
         "--parent", metavar="JOB", help="show only jobs that this job has sent (ID or label; requires feature level 6)"
@@ -63,9 +65,12 @@ def _run(arguments: argparse.Namespace) -> int:
     names = {queue["id"]: queue["name"] for queue in queues}
     if arguments.waiting:
         waits = (_waiting_cells(task, names.get(task["mailboxId"]), space.now) for task in rows)
-        return show(
+        status = show(
             arguments, rows, WAITING_HEADINGS, waits, cut=("QUEUE", "LABEL", "TOPIC"), empty="no waiting jobs found"
         )
+        if not arguments.json and any("questionId" in wait for task in rows for wait in task["waitsFor"]["messages"]):
+            notify(QUESTION_HINT)
+        return status
     cells = (
         (
             task["id"],
