@@ -30,9 +30,11 @@ from runstate_statemachine.machine import Outcome
 from runstate_statemachine.primitives.budgets import reservations
 from runstate_statemachine.primitives.budgets.reservation_handlers import Settle
 from runstate_statemachine.primitives.calls import end_handlers
-from runstate_statemachine.primitives.groups import postponement
+from runstate_statemachine.primitives.groups import postponement, sending
 from runstate_statemachine.primitives.groups import state as groups
+from runstate_statemachine.primitives.histories import state as histories
 from runstate_statemachine.primitives.histories import waits
+from runstate_statemachine.primitives.histories.records import RECORDS, History, HistoryRecord
 from runstate_statemachine.primitives.once import state as once
 from runstate_statemachine.primitives.once.state import ONCE, Once
 from runstate_statemachine.primitives.pools import state as pools
@@ -456,6 +458,27 @@ def ignore_an_ended_child() -> None:
         return overlook
 
     replace(postponement, "_store_waits", make)
+
+
+@bug
+def accept_a_second_answer() -> None:
+    """A question that has an answer takes another."""
+    replace(sending, "answer_state", lambda old: lambda *given: old(*given).replace("answered", "open"))
+
+
+@bug
+def time_out_an_answered_question() -> None:
+    """A worker can record a timeout for a question that has an answer."""
+
+    def make(append: Callable[..., History]) -> Callable[..., History]:
+        def appended(context: Context, history: History, record: HistoryRecord) -> History:
+            if record.ends and not record.receives and (start := histories.find_record(context, history, record.ends)):
+                context.rows(RECORDS).put(msgspec.structs.replace(start, answer=msgspec.UNSET))
+            return append(context, history, record)
+
+        return appended
+
+    replace(histories, "append", make)
 
 
 @bug

@@ -21,6 +21,7 @@ from chaos.workloads import (
     parents,
     partitions,
     pool,
+    questions,
     quota,
     schedules,
     wakes,
@@ -33,6 +34,7 @@ from chaos.workloads.worker import EXPECTED_ERRORS, RUN, Worker
 # Concurrent loops per worker. The default is 2.
 LANES = dict.fromkeys(("forget", "once-ttl", "task-ttl", "children", "gather", "groups", "timers"), 1)
 LANES |= dict.fromkeys(("ledgers", "tenants", "schedules", "wakes", "durable", "late-messages", "parents"), 1)
+LANES["questions"] = 1
 PAUSE_SECONDS = 0.15
 
 
@@ -61,6 +63,8 @@ async def main(name: str, folder: str, resource_address: str, seed: str, feature
             workload.declare_queues(worker)
     if int(feature_level) >= 5:
         parents.declare_queues(worker)
+    if int(feature_level) >= 6:
+        questions.declare_queues(worker)
     await prepare(worker)
     always = [asyncio.create_task(worker.verbs.aserve()), asyncio.create_task(watch.watch(worker))]
     rounds = [
@@ -75,7 +79,8 @@ async def main(name: str, folder: str, resource_address: str, seed: str, feature
         task.cancel()
     await asyncio.gather(*always, return_exceptions=True)
     await worker.client.aclose()
-    worker.verbs.close()
+    for client in (worker.verbs, *worker.node_clients):
+        client.close()
 
 
 if __name__ == "__main__":

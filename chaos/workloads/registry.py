@@ -23,6 +23,7 @@ from chaos.workloads import (
     parents,
     partitions,
     pool,
+    questions,
     queue,
     quota,
     schedules,
@@ -64,6 +65,7 @@ ROUNDS: dict[str, Callable[[Worker], Awaitable[None]]] = {
     "durable": durable.work,
     "late-messages": late_messages.work,
     "parents": parents.work,
+    "questions": questions.work,
 }
 # The feature level of the rounds and workloads that need more than level 2.
 LEVELS = dict.fromkeys(("once-ttl", "task-ttl", "expiry", "children", "caps"), 3)
@@ -71,6 +73,7 @@ LEVELS |= dict.fromkeys(("ledgers", "tenants", "partitions", "schedules", "wakes
 LEVELS |= dict.fromkeys(("durable", "durable-messages", "durable-steps", "late-messages"), 4)
 LEVELS |= dict.fromkeys(("durable in Node", "late-messages in Node"), 4)
 LEVELS["parents"] = 5  # a run that starts there is raised to level 6
+LEVELS["questions"] = questions.LEVEL - 1  # likewise; its rounds wait for the raise
 RECOVERY_SECONDS = 15.0  # how long the clients continue after the last fault
 ROUND_SECONDS = 10.0  # the maximum duration of a round during recovery, on an idle machine
 
@@ -102,6 +105,7 @@ INVARIANTS: dict[str, tuple[str, Callable[[Evidence], Iterator[str]]]] = {
     "durable-steps": ("a step never runs again after its outcome is recorded", durable.check_steps),
     "late-messages": ("a message between a poll and the postponement wakes a durable job", late_messages.check),
     "parents": ("the end of its children wakes a paused job", parents.check),
+    "questions": ("a job gets an answer if and only if the cluster has accepted it", questions.check),
 }
 # What a workload must have exercised. Otherwise its checker would pass without evidence.
 COVERAGE: dict[str, tuple[str, Callable[[Evidence], Iterator[str]]]] = {
@@ -110,6 +114,7 @@ COVERAGE: dict[str, tuple[str, Callable[[Evidence], Iterator[str]]]] = {
     "schedules": ("schedules skip times, are updated and outlive the faults", schedules.check_coverage),
     "wakes": ("workers wake both delayed and running jobs", wakes.check_coverage),
     "parents": ("children end during and just before a pause", parents.check_coverage),
+    "questions": ("answers race with each other, a deadline and a timeout", questions.check_coverage),
     "durable": (
         "durable jobs are replaced and replayed, and try stale tokens",
         partial(node_worker.check_each_sdk, durable.check_coverage),

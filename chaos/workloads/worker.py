@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import os
 import random
 import time
 from collections.abc import Awaitable, Callable, Mapping
@@ -41,9 +42,10 @@ class Worker:
 
     Attributes:
         folder: The directory that all workers share.
-        queues: The queues of the partition, schedule, wake, durable and late message workloads, by name.
+        queues: The queues of the partition, schedule, wake and durable workloads, by name.
         run: The handle of the run that all workers share.
         verbs: A client of the same run, for the decorator API.
+        node_clients: One such client for each node, including the spares. They do not fail over.
         flaky_queue: A queue whose jobs often fail or time out.
         task_tokens: The path and token of this worker's last attempt at each task of that queue.
         expired_tokens: The token with which this worker last completed each `once` key or task key that has a TTL.
@@ -57,6 +59,10 @@ class Worker:
         self.stop = asyncio.Event()
         self.client = AsyncRunstate(holder=name)
         self.verbs = Runstate(run=RUN, holder=name, timeout="40s")
+        self.node_clients = [
+            Runstate(run=RUN, holder=name, endpoints=url, discover_nodes=False)
+            for url in os.environ["RUNSTATE_ENDPOINTS"].split(",")
+        ]
         self.run: ScopeHandle
         self.queue: Queue[int, dict[str, str]]
         self.flaky_queue: Queue[int, dict[str, str]]
