@@ -77,7 +77,10 @@ class Customers(Browser):
     def approve(self, questions):
         for question in questions:
             draft = self.send("GET", question)["draft"]
-            self.send("POST", question, "/approval", json={"text": f"{draft} Checked."})
+            edit = {"text": f"{draft} Checked."}
+            late = self.http.post(f"{self.path(question)}/approval", json={**edit, "draft_id": "qst_earlier"})
+            assert late.status_code == 409
+            self.send("POST", question, "/approval", json=edit)
 
     def wait_for(self, field, questions):
         """Wait until the page of each question has the field, and return its values."""
@@ -218,10 +221,11 @@ def test_every_request_of_three_customers_finishes_through_six_incidents_and_is_
     for question, page in pages.items():
         unanswered = estimated[question.partition("/")[0]] if question in killed else 0
         assert Decimal(page["cost"]) == provider.price_of_answers(question) + unanswered
-        assert Counter(step["name"] for step in page["steps"] if step["state"] == "succeeded") == {
+        succeeded = [step for step in page["steps"] if step["state"] == "succeeded"]
+        assert Counter("wait" if step["kind"] == "wait" else step["name"] for step in succeeded) == {
             "gpt-4o": len(TOPICS) + 2,
             "read": len(TOPICS),
-            "approval": 1,
+            "wait": 1,
             "publish": 1,
         }
 

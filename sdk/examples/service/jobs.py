@@ -58,9 +58,15 @@ class Question(BaseModel):
 )
 async def research(question: Question) -> str:
     draft = await writer.run(question.text)
-    await runstate.aemit("draft", {"text": draft.output})
-    report: str = await runstate.areceive("approval")  # frees the worker
-    await publish(report)
+    match await runstate.aask({"text": draft.output}):  # frees the worker
+        case {"text": str(edited)}:  # from the service's page
+            report = edited
+        case True:  # from the console
+            report = draft.output
+        case _:
+            report = ""  # rejected
+    if report:
+        await publish(report)
     await runstate.afinish()  # ends the request's run
     return report
 

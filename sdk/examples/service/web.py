@@ -50,8 +50,9 @@ Found = Annotated[tuple[str, runstate.Job[str]], Depends(find)]
 @app.get(REQUEST)
 async def show(found: Found) -> dict[str, Any]:
     run, job = found
-    status = await job.astatus()
-    view = {"steps": await job.asteps(), "draft": status.event and status.event.data["text"], "cost": "0"}
+    view: dict[str, Any] = {"steps": await job.asteps(), "draft": None, "cost": "0"}
+    for question in await job.aquestions():
+        view |= {"draft": question.data["text"], "draft_id": question.id}
     with suppress(runstate.NotFoundError):  # the service's first model call creates the budget
         view["cost"] = (await cluster.scope(run).budget("per-request").status(key=run))["spent"]
     try:
@@ -65,8 +66,13 @@ async def show(found: Found) -> dict[str, Any]:
 
 
 @app.post(REQUEST + "/approval", status_code=202)
-async def approve(found: Found, text: Annotated[str, Body(embed=True, max_length=10_000)]) -> None:
-    await found[1].asend("approval", text)
+async def approve(
+    found: Found, text: Annotated[str, Body(max_length=10_000)], draft_id: Annotated[str | None, Body()] = None
+) -> None:
+    for question in await found[1].aquestions():
+        if draft_id in (question.id, None):
+            return await question.aanswer({"text": text})
+    raise HTTPException(409, "this draft is not waiting for an approval")
 
 
 @app.delete(REQUEST, status_code=202)
