@@ -115,6 +115,7 @@ def limits() -> str:
             "Long poll duration (`waitMs`)": f"{types.WAIT_MS_MAX // 1000} s; poll again to wait longer",
             "Length of a name; of a key": "256 characters; 512 characters",
             "Data of an application event": f"{application_events.DATA_BYTES_MAX >> 10} KiB",
+            "Question of `ask`, as JSON": f"{history_handlers.QUESTION_BYTES_MAX >> 10} KiB",
             "Records in one append to a job's history": f"{history_handlers.APPENDED_MAX}, each with a body of "
             f"{history_handlers.BODY_LENGTH_MAX:,} characters",
             "Amount of money": f"{types.MINOR_MAX:,} minor units",
@@ -151,7 +152,7 @@ def limits() -> str:
             "Participants per barrier": f"{barriers.TARGET_MAX:,}",
             "Subscribers per job": f"{subscriptions.SUBSCRIBERS_MAX:,}",
             "Records in a job's history": f"{histories.RECORDS_MAX:,}, or {histories.NUMBER_MAX:,} with discarded ones",
-            "Bodies and received messages in a job's history": f"{histories.BYTES_MAX >> 20} MiB",
+            "Bodies, questions and received messages in a job's history": f"{histories.BYTES_MAX >> 20} MiB",
             "Pending messages per job": f"{histories.PENDING_MAX:,}",
             "Topics of one `receive_any`": f"{history_handlers.TOPICS_MAX}",
             "Distinct sets of job requirements per queue, in one run tree": f"{dispatch.BUCKETS_MAX:,}",

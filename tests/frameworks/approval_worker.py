@@ -92,7 +92,7 @@ def invoke(question: str) -> str:
 
 async def ask(question: str) -> str:
     report("started")
-    return await recipe.ask(question)
+    return await recipe.run_agent(question)
 
 
 recipe.refund = recipe.tool(refund) if FRAMEWORK == "LangGraph" else arefund

@@ -32,7 +32,7 @@ if VENVS := os.environ.get("FRAMEWORK_VENVS"):
 OFFLINE = {"LITELLM_LOCAL_MODEL_COST_MAP": "True", "AGNO_TELEMETRY": "false", "CREWAI_DISABLE_TELEMETRY": "true"}
 
 WORKER = """
-handle = getattr(ask, "handler", ask)
+handle = getattr(run_agent, "handler", run_agent)
 clerks = runstate.agent("clerks", handle, attempts=2, backoff=0, lease="10m")
 plain = runstate.queue("plain", handle, fail_at_cap=True, attempts=1, lease="10m")
 leads = runstate.agent("leads", lambda tickets: clerks.gather(tickets), pause_after=0, lease="10m")
@@ -45,7 +45,7 @@ def shell_turn(command):
 
 
 # The provider's first reply to an agent, and its later ones.
-TOOL_TURNS = ({"tool": "refund", "tool_arguments": {"order": "17"}}, {})
+TOOL_TURNS = ({"tool": "refund", "tool_arguments": {"order": "17", "amount": 12}}, {})
 TURNS = {
     "DSPy": (TOOL_TURNS[0], {"tool": "submit", "tool_arguments": {"answer": "refunded 12"}, "repeat_tool": True}),
     "mini-swe-agent": (
@@ -81,12 +81,12 @@ def test_sub_agents_resume_after_a_wait_and_a_kill_and_stop_at_a_cap(title, star
     lead = runstate.queue("leads").send(["Refund order 17 for Acme.", "Refund order 17 for Globex."])
     victim = start_worker("victim")
     eventually(lambda: provider.stats()["calls"] == 2 and lead.status().state == "delayed", what=victim.log_tail)
-    eventually(lambda: has_shell or len(clerks.waiting()) == 2, what=victim.log_tail)
+    eventually(lambda: has_shell or len(lead.questions()) == 2, what=victim.log_tail)
 
     provider.configure(**later, delay_seconds=3600)
     (tmp_path / "approved").touch()
-    for waiting in clerks.waiting():
-        waiting.job.send("approval:17", {"amount": 12})
+    for question in lead.questions():
+        question.answer(True)
     eventually(lambda: provider.stats()["open"] == 2, what=victim.log_tail)
     victim.kill()
 
@@ -102,7 +102,9 @@ def test_sub_agents_resume_after_a_wait_and_a_kill_and_stop_at_a_cap(title, star
     with runstate.budget("openai", reserve="49"):
         provider.configure(**first, input_tokens=10_000_000)  # $1.50
     capped = clerks.send("Refund order 17 for Hooli.")
-    capped.send("approval:17", {"amount": 12})
+    eventually(lambda: capped.questions() or capped.status().state == "failed", what=heir.log_tail)
+    for question in capped.questions():
+        question.answer(True)
     with pytest.raises(runstate.TaskFailedError, match="budget 'openai' has 0"):
         capped.result(HANG_SECONDS)
     with pytest.raises(runstate.TaskFailedError, match="budget 'openai' has 0"):

@@ -51,7 +51,7 @@ def issues(monkeypatch, tmp_path, provider):
 
 @pytest.mark.parametrize(("framework", "title"), [(AGENTS, "MCP in the Agents SDK"), (PYDANTIC, "MCP in pydantic-ai")])
 def test_an_mcp_tool_acts_once(load, resume, issues, provider, framework, title):
-    (result,) = resume(load(framework, title).ask, "Open an issue.")
+    (result,) = resume(load(framework, title).run_agent, "Open an issue.")
     assert ("opened" in result, issues(), len(provider.requests)) == (True, 1, 2)
 
 
@@ -59,7 +59,7 @@ def test_an_mcp_tool_without_the_recipe_is_reported(load, resume, issues, warns,
     recipe = load(PYDANTIC, "MCP in pydantic-ai")
     recipe.call_tool = None
     warns.append("tool 'create_issue' is not a step")
-    resume(recipe.ask, "Open an issue.")
+    resume(recipe.run_agent, "Open an issue.")
     assert (issues(), caplog.text.count(warns[-1])) == (3, 1)
 
 

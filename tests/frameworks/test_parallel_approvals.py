@@ -1,5 +1,6 @@
-"""A model calls three tools at once, and each waits for its own approver. The workers are real processes."""
+"""A model calls three tools at once, and each waits for its own approver, in `ask` or in `receive`."""
 
+import asyncio
 import json
 import shutil
 import sys
@@ -12,7 +13,7 @@ import pytest
 import runstate.testing
 from chaos.harness import node_sdk
 from chaos.harness.builds import tree_environ
-from chaos.harness.waiting import eventually
+from chaos.harness.waiting import HANG_SECONDS, eventually
 from chaos.testbed.llm_provider.formats import FORMATS, chat_completions, responses
 from tests.frameworks.conftest import BLOCKS
 from tests.quiet import MOCK_HOST, assert_quiet, showing_warnings
@@ -24,6 +25,11 @@ AMOUNTS = {"17": 12, "18": 40, "19": 7}
 ORDERS = list(AMOUNTS)
 
 
+def arguments(tool, order):
+    known = {"order": order, "amount": AMOUNTS[order]}
+    return json.dumps({name: known[name] for name in tool["parameters"]["properties"]})
+
+
 def calling_in_parallel(render, calls_of):
     """Wrap a format of the provider, so that the model calls its last tool for every order and repeats all results."""
 
@@ -33,9 +39,10 @@ def calling_in_parallel(render, calls_of):
             results = [each["content"] for each in items if each.get("role") == "tool"]
             results += [each["output"] for each in items if each.get("type") == "function_call_output"]
             return render(request, replace(reply, chunks=[", ".join(results)]))
-        tool = request["tools"][-1]
-        reply = replace(reply, tool=tool.get("function", tool)["name"])
-        calls = [replace(reply, id=reply.id + order, chunks=[json.dumps({"order": order})]) for order in ORDERS]
+        tool = request["tools"][-1].get("function", request["tools"][-1])
+        calls = [
+            replace(reply, id=reply.id + order, tool=tool["name"], chunks=[arguments(tool, order)]) for order in ORDERS
+        ]
         body, *others = (render(request, call)[0] for call in calls)
         calls_of(body).extend(call for other in others for call in calls_of(other))
         return body, []
@@ -85,6 +92,33 @@ def reported(worker, kind, job, field="order"):
 def wait_until_paused(jobs):
     for job in jobs:
         eventually(lambda job=job: job.status().state == "delayed", within_seconds=60, what="the job waits")
+
+
+@pytest.mark.parametrize("framework", ["OpenAI Agents SDK", "pydantic-ai", "LangGraph"])
+def test_each_tool_of_a_recipe_acts_on_the_answer_to_its_own_question(load, loop, provider, framework):
+    solve = load(framework).solve
+    answers = {"Refund $12 for order 17?": "no", "Refund $40 for order 18?": True, "Refund $7 for order 19?": False}
+
+    def answer_one_by_one():
+        job = solve.send("Refund the orders.")
+        while answers:
+            wait_until_paused([job])
+            questions = job.questions()
+            assert sorted(question.data for question in questions) == sorted(answers)
+            questions[-1].answer(answers.pop(questions[-1].data))
+        return job.result(HANG_SECONDS)
+
+    async def serve():
+        stop = asyncio.Event()
+        worker = asyncio.ensure_future(runstate.aserve(queues=[solve], signal=stop, check_replay=True))
+        try:
+            return await asyncio.to_thread(answer_one_by_one)
+        finally:
+            stop.set()
+            await worker
+
+    assert loop.run_until_complete(serve()) == "not approved, refunded 40, not approved"
+    assert len(provider.requests) == 2
 
 
 @pytest.mark.parametrize("framework", QUEUES)

@@ -20,7 +20,7 @@ PATHS = {"responses": "/v1/responses", "chat": "/v1/chat/completions", "anthropi
 
 
 def ask(recipe):
-    return recipe.ask(QUESTION)
+    return recipe.run_agent(QUESTION)
 
 
 def agents_agent(recipe):
@@ -178,14 +178,16 @@ def test_a_stopped_run_ends_the_agent(run, provider, framework, capsys) -> None:
 
 @pytest.mark.parametrize(("framework", "api"), MODELS)
 def test_a_durable_agent_waits_for_approval_in_a_tool_and_pays_once(recipe, provider, loop) -> None:
-    provider.configure(tool="refund", tool_arguments={"order": "17"})
+    provider.configure(tool="refund", tool_arguments={"order": "17", "amount": 12})
 
     async def approve():
         job = await recipe.solve.asend("Refund order 17.")
         stop = asyncio.Event()
         worker = asyncio.ensure_future(runstate.aserve(queues=[recipe.solve], signal=stop, check_replay=True))
         await asyncio.to_thread(eventually, lambda: job.status().state == "delayed", within_seconds=30, what="the wait")
-        await job.asend("approval:17", {"amount": 12})
+        (question,) = await job.aquestions()
+        assert question.data == "Refund $12 for order 17?"
+        await question.aanswer(True)
         result = await job.aresult(30)
         stop.set()
         await worker

@@ -77,9 +77,10 @@ def test_quickstart_works_as_written(tmp_path: Path) -> None:
     ):
         print(activate, file=shell.stdin)
         for step in steps:
-            print(step.text, file=shell.stdin, flush=True)
+            listed = re.search(r"qst_\w+|$", log.read_text())[0]
+            print(step.text.replace(" ID ", f" {listed} "), file=shell.stdin, flush=True)
             for line in step.printed.splitlines():
-                pattern = re.escape(line).replace("…", ".+")
+                pattern = " +".join(map(re.escape, line.split())).replace("…", ".+")
                 eventually(lambda p=pattern: re.search(p, log.read_text()), within_seconds=120, what=log.read_text)
     assert shell.returncode == 0
     assert [log.read_text().count(text) for text in ("calling the model", "please approve")] == [1, 1]

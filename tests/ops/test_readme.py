@@ -19,7 +19,7 @@ def test_swarm_makes_each_call_once_and_is_charged_its_bill_although_every_job_i
     (tmp_path / swarm.file).write_text(checked)
     with AgentProvider() as provider:
         environ = reader({"OPENAI_BASE_URL": f"{provider.url}/v1", "OPENAI_API_KEY": "mock"}, "app")
-        start = replace(start, printed="A mock report on “What causes tides?”.")
+        start = replace(start, printed="please approve the draft\nA mock report on “What causes tides?”.")
         run([start, Block("sh", SPENDING)], environ, tmp_path, warns=[MOCK_HOST, LOCAL_CLUSTER])
     (spent,) = json.loads((tmp_path / "spending.json").read_text())
     assert spent["calls"] == len(provider.requests) == 2 + len(TOPICS)

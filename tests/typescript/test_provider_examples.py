@@ -35,8 +35,8 @@ const meter = new Meter('openai', { budget: 50, provider: 'openai' });
 await meter.call('new-model', (call) => call.reportUsage(usage), { inputTokens: 1 });
 """
 TOOL_ERRORS = {
-    "postponed": ("runstate.queue('tickets', ask, { attempts: 1 })", "RetryLater(0)"),
-    "failed": ("runstate.agent('tickets', ask, { backoff: 0 })", "TypeError('bug')"),
+    "postponed": ("runstate.queue('tickets', runAgent, { attempts: 1 })", "RetryLater(0)"),
+    "failed": ("runstate.agent('tickets', runAgent, { backoff: 0 })", "TypeError('bug')"),
 }
 # The program that serves each extension of the AI SDK's recipe, and what it prints.
 EXTENSIONS = {
@@ -77,7 +77,7 @@ def examples_in(*pages: str) -> list[Block]:
 
 def with_failing_tool(recipe: Block, queue: str, error: str) -> Block:
     text = (
-        recipe.text.replace("runstate.agent('tickets', ask)", queue)
+        recipe.text.replace("runstate.agent('tickets', runAgent)", queue)
         .replace("{ Meter }", "{ Meter, RetryLater }")
         .replace("async function research", "let calls = 0;\nasync function research")
         .replace("  return `${name} has", f"  if (++calls === 1) throw new {error};\n  return `${{name}} has")
@@ -87,7 +87,7 @@ def with_failing_tool(recipe: Block, queue: str, error: str) -> Block:
 
 def extended(recipe: Block, extension: Block, program: str, printed: str) -> Block:
     definitions, serving, rest = recipe.text.partition("const solve =")
-    rest = rest.replace(*CHECKED).replace(", ask)", ", handle)").replace("solve('How large is acme?')", "use()")
+    rest = rest.replace(*CHECKED).replace(", runAgent)", ", handle)").replace("solve('How large is acme?')", "use()")
     return replace(recipe, text="\n".join([definitions, extension.text, program, serving + rest]), printed=printed)
 
 
