@@ -4,7 +4,7 @@
     make fuzz SEEDS=50 SEED_FROM=100   a sweep
 
 A *program* is a tree of nodes such as steps, model calls, waits and parallel branches (`programs`). A *tree* also has
-sub-agents, with races, timeouts, gathers, questions and outages (`trees`). The program is the input of a job, whose
+sub-agents, with races, timeouts, gathers, consultations and outages (`trees`). The program is the input of a job, whose
 handler interprets it with tasks or threads (`worker`, `leads`, `modes`), or in TypeScript (`generated-*.js` in
 `sdk/typescript/test/programs`). Each node maps a string to a string, so a lost or swapped result changes all that
 follows. The `oracle` computes the result and the effects without an SDK.
@@ -15,10 +15,14 @@ after a timeout outside a step, or return after a model's outage. Only the latte
 Nothing forces the outcome of a race, a timeout or a gather. The handler notes each such *choice*, and the oracle
 accepts any legal one. But no replay may change a choice once a step or a wait has followed it.
 
+An `ask` node calls `runstate.ask`, with or without `notify` and a timeout. Its operator answers it, sometimes twice or
+just as it times out (`answers`). The job must get the one answer that the cluster has accepted, and may time out only
+if there is none. All lists and notifications of a question must have one ID. A `receive` node waits for a message.
+
 A *trial* runs the programs of one seed on an in-memory server, with one worker process at a time (`trial`). Every
 effect is a call to the `provider`, which logs it and holds its reply. The trial releases replies in random order. In
 between, it kills or stops the worker, deploys a version and rolls it back. Each program has an operator, who answers
-its questions, cancels and retries its jobs, caps its budget and tops it up, or ends it for good (`operators`).
+its waits, cancels and retries its jobs, caps its budget and tops it up, or ends it for good (`operators`).
 
 The `checker` requires that each program ends with the oracle's result, repeats no finished step, starts its jobs a
 bounded number of times, and spends nothing after its final cancellation. A worker must log no unexpected warning.

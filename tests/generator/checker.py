@@ -6,11 +6,12 @@ from dataclasses import dataclass, field
 from functools import cached_property
 
 from tests.generator.oracle import Oracle
-from tests.generator.programs import Style, mix, walk, walk_own
+from tests.generator.programs import Style, may_time_out, mix, walk, walk_own
 from tests.generator.trees import members_of, raises_by_default
 
 REPEATABLE = {"plain"}  # the kinds of effect that any replay may run again
-STEPS = {"effect", "failing-effect", "ask", "ask-any", "paid", "guarded-paid"}  # those that are steps
+# Those that are steps.
+STEPS = {"effect", "failing-effect", "receive", "receive-any", "paid", "guarded-paid", "notify", "flaky-notify"}
 # Those that a failed attempt discards from its tail.
 DISCARDABLE = {"model", "down-model", "flaky-model", "stream", "cut-stream", "failing-effect"}
 STARTS_PER_GENERATION = 20  # allows for all attempts, and for the interruptions
@@ -45,7 +46,8 @@ class Note:
     """What a handler has done besides its effects. The other attributes are those of a `provider.Call`.
 
     Attributes:
-        kind: "started", "raised", "chose", or "followed" if a step or a wait is known to have followed the choice.
+        kind: "started", "raised", "chose", or "followed" if a step or a wait is known to have followed the choice. Or
+            "got", if `ask` has returned. Its choice is then the answer, or "late".
     """
 
     request: str
@@ -66,7 +68,9 @@ class Trace:
         calls: The runs of its effects, in the order in which they began.
         notes: The notes of its handlers.
         tasks: Each generation of its agents' jobs by its ID, as last listed. Its `label` is the agent.
-        answered: The tags of the questions that have been answered.
+        answered: The tags of the `receive` nodes that have been sent their message.
+        question_ids: Each ID that was listed for an `ask`, with its tag.
+        answers: The answer that the cluster has accepted, by the tag of its `ask`.
         cancelled: The agents that the operator has cancelled.
         retried: The agents that the operator has retried.
         lost: The agents, each with a worker that could not record its work, because of a kill or a cancellation.
@@ -80,6 +84,8 @@ class Trace:
     notes: list[Note] = field(default_factory=list)
     tasks: dict[str, dict] = field(default_factory=dict)
     answered: set[str] = field(default_factory=set)
+    question_ids: dict[str, str] = field(default_factory=dict)
+    answers: dict[str, str] = field(default_factory=dict)
     cancelled: set[str] = field(default_factory=set)
     retried: set[str] = field(default_factory=set)
     lost: set[tuple[str, int]] = field(default_factory=set)
@@ -88,6 +94,9 @@ class Trace:
     @cached_property
     def members(self):
         return members_of(self.program)
+
+    def node_of(self, tag):
+        return next(node for node in walk(self.program) if node["id"] == tag.partition(".")[0])
 
     @property
     def is_agent(self):
@@ -110,6 +119,7 @@ class Trace:
             self.name if self.style.is_tree else mix(self.name, str(version)),
             version=version,
             answered=answered,
+            answers=self.answers,
             choices={note.tag: note.choice for note in self.choices()},
             failed=failed,
             capped=failed - uncapped,
@@ -117,7 +127,7 @@ class Trace:
 
     def choices(self):
         """Return the notes of choices by the start of their handler, as a cancelled one can outlast its successor."""
-        return sorted((note for note in self.notes if note.choice is not None), key=_start_of)
+        return sorted((note for note in self.notes if note.kind in ("chose", "followed")), key=_start_of)
 
     def keeps_worker(self, agent):
         """Return whether an agent keeps its worker while it waits for sub-agents."""
@@ -143,10 +153,10 @@ class Trace:
         checked = {call.tag for call in self.calls if call.tag.endswith(".check") and call.released.done()}
         return bool(checked - {call.tag.replace(".end", ".check") for call in self.calls if call.kind == "effect"})
 
-    def open_questions(self):
-        """Return a call of each question that has no answer."""
-        calls = (call for call in self.calls if call.kind in ("ask", "ask-any") and call.tag not in self.answered)
-        return list({call.tag: call for call in calls}.values())
+    def open_receives(self):
+        """Return a call of each `receive` node that has no message."""
+        calls = (call for call in self.calls if call.kind in ("receive", "receive-any"))
+        return list({call.tag: call for call in calls if call.tag not in self.answered}.values())
 
 
 def _start_of(event):
@@ -156,13 +166,16 @@ def _start_of(event):
 def check_running(trace):
     """Yield the problems that can show at any time."""
     yield from _check_choices(trace)
+    yield from _check_answers(trace)
+    yield from _check_question_ids(trace)
     yield from _check_starts(trace)
     yield from _check_errors(trace)
 
 
 def check_sleeping(trace):
     """Yield the problems of a job that waits: the effects that it could have run first."""
-    for tag in sorted(trace.oracle(trace.answered).effects.keys() - {call.tag for call in trace.calls}):
+    oracle = trace.oracle(trace.answered)
+    for tag in sorted(oracle.effects.keys() - oracle.notifications - {call.tag for call in trace.calls}):
         yield f"the job sleeps although {tag} could run"
 
 
@@ -232,7 +245,7 @@ def _is_due(warning, member):
 def _is_harmless(warning, trace, agent):
     """Return whether an agent can get a warning although it is correct, because of its timing."""
     is_keeping = agent["queue"] == "keeping"
-    branches = [node for node in walk_own(agent) if node["kind"] in ("parallel", "question")]
+    branches = [node for node in walk_own(agent) if node["kind"] in ("parallel", "consultation")]
     if "has a message that it cannot receive" in warning:
         return not trace.style.is_tree  # its child jobs need no answer, so the message is only late
     if "starts only at its next wake" in warning:
@@ -258,6 +271,23 @@ def _check_choices(trace):
             followed[note.tag] = note.choice
     for tag, choice in changes.items():
         yield f"{tag} changed its choice from {followed[tag]!r} to {choice!r}"
+
+
+def _check_answers(trace):
+    """Each run of an `ask` returns the answer that the cluster has accepted, and times out only without one."""
+    for tag, got in sorted({(note.tag, note.choice) for note in trace.notes if note.kind == "got"}):
+        expected = trace.answers.get(tag, "late" if may_time_out(trace.node_of(tag)) else None)
+        if got != expected:
+            yield f"{tag} got {got!r}, but its accepted answer is {trace.answers.get(tag)!r}"
+
+
+def _check_question_ids(trace):
+    """A question has one ID, in all lists and notifications."""
+    seen = {*trace.question_ids.items()}
+    seen |= {(call.question, call.tag.removesuffix(".notify")) for call in trace.calls if call.question}
+    for name, count in sorted(Counter(name for pair in seen for name in pair).items()):
+        if count > 1:
+            yield f"questions and IDs do not pair up: {sorted(pair for pair in seen if name in pair)}"
 
 
 def _check_starts(trace):
@@ -287,7 +317,8 @@ def _check_repeats(trace, oracle):
         if last is not None and _start_of(call) < _start_of(last):
             continue  # a cancelled handler was overtaken by its successor
         is_discardable = last is not None and call.tag not in final and trace.may_have_discarded(last)
-        if last is not None and call.kind not in REPEATABLE and not is_discardable:
+        is_retry = last is not None and last.kind == "flaky-notify" and last.status is not None
+        if last is not None and call.kind not in REPEATABLE and not (is_discardable or is_retry):
             if _start_of(call) == _start_of(last) or not trace.may_have_lost(last):
                 yield f"{call.tag} ran again, although worker {last.worker} could record it"
             elif call.tag in used:

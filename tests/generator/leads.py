@@ -13,7 +13,7 @@ JOB = ContextVar("generated_job")
 
 
 class OutageError(Exception):
-    """The error of a `raise` node."""
+    """The error of a `raise` node, or of a notification."""
 
 
 @dataclass(frozen=True)
@@ -54,7 +54,7 @@ class Lead:
                 return await self.call()
             case "sub-agents":
                 return await self.commit(*await self.gather())
-            case "question":
+            case "consultation":
                 decision, _ = await self.mode.parallel([self.delegate(), self.answer_questions()])
                 return await self.commit(*decision)
             case "timeout":
@@ -216,7 +216,7 @@ class Lead:
         await runstate.step(pay, name="judge")(f"{self.tag}.{task['agent']['id']}")
         return self.accept(result, task)
 
-    # ------------------------------------------------------------------ questions, as in the guide to sub-agents
+    # ------------------------------------------------------------------ consultations, as in the guide to sub-agents
 
     async def delegate(self):
         lead = {"queue": queue_of(self.job.agent), "job_id": runstate.context().job_id, "topic": f"ask-{self.tag}"}
@@ -231,6 +231,8 @@ class Lead:
                 return
             if self.node["outage"]:
                 self.raise_in_outage(self.node["outage"])
+            if self.node["escalates"]:
+                await self.interpreter.ask(self.node, f"{self.tag}.{asker['agent']}")
             await self.tell(queue_of(self.children[0]), asker["job_id"], "answer", mix(self.tag, asker["agent"]))
 
     async def ask_lead(self, queue, job_id, topic):

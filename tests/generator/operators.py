@@ -5,6 +5,7 @@ from dataclasses import replace
 import runstate
 from chaos.harness import http
 from chaos.harness.waiting import HANG_SECONDS
+from tests.generator.answers import Answerer
 from tests.generator.checker import check_abandoned, check_finished, check_running, check_sleeping
 from tests.generator.programs import label_of, mix, queue_of, walk
 
@@ -71,7 +72,9 @@ class Operator:
         trace = self.trace
         task = {"request": trace.name, "agent": trace.program} | ({"value": trace.name} if trace.style.is_tree else {})
         with runstate.use(self._run):
-            self._client.queue(queue_of(trace.program), label=label_of).send(task)
+            job = self._client.queue(queue_of(trace.program), label=label_of).send(task)
+        self._answerer = Answerer(trace, self._rng, self._client, self._run, job, self.events)
+        self.events.append((f"find questions by {self._answerer.source}", ""))
         self._run_id = self._run.run_id()
 
     def describe_jobs(self):
@@ -127,7 +130,7 @@ class Operator:
         members = self.trace.members
         lineage = {job["label"], *members[job["label"]].leads}
         cancelled = {each["label"] for each in self._jobs if each["state"] == "CANCELLED"}
-        is_asker = any(members[agent].caller.get("kind") == "question" for agent in lineage)
+        is_asker = any(members[agent].caller.get("kind") == "consultation" for agent in lineage)
         is_orphan = is_asker or not cancelled.isdisjoint(lineage)
         return job["state"] in UNFINISHED and not is_orphan
 
@@ -147,6 +150,13 @@ class Operator:
             self._interfere()
         else:
             self._retry_failed()
+
+    def race_timeout(self, question):
+        """Sometimes answer a question whose worker is about to record its timeout."""
+        if question.state == "open" and not (self.will_abandon or self.is_done) and self._rng.random() < 0.7:
+            self.problems += self._answerer.answer(question)
+            if question.data["tag"] in self.trace.answers:
+                self.events.append(("answer that overtakes a timeout", question.data["tag"]))
 
     def cancel(self, job):
         """Cancel a job, to retry it later."""
@@ -181,8 +191,10 @@ class Operator:
 
     def _answer(self):
         trace = self.trace
-        for call in trace.open_questions():
-            if self._rng.random() < (0.8 if self._quiet_visits else 0.3):
+        probability = 0.8 if self._quiet_visits else 0.3
+        self.problems += self._answerer.act(probability)
+        for call in trace.open_receives():
+            if self._rng.random() < probability:
                 self._send(call.owner, call.tag.partition(".")[0], mix(call.tag, "answer"))
                 trace.answered.add(call.tag)
         waits = [wait for job in self._jobs for wait in job.get("waitsFor", {}).get("messages", ())]

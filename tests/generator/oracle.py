@@ -1,7 +1,7 @@
 """Compute what a program does if nothing interrupts it, given the choices that it has made."""
 
-from tests.generator.programs import mix, walk
-from tests.generator.trees import NEVER_SECONDS, raises_by_default
+from tests.generator.programs import may_time_out, mix, walk
+from tests.generator.trees import raises_by_default
 
 
 class Oracle:
@@ -11,29 +11,34 @@ class Oracle:
 
     Attributes:
         effects: The tag of each effect that may run, with the tags of those that must be finished before it begins.
+        notifications: The tags of those that announce a question. An answer or a timeout can make one obsolete.
         required: The tags of the effects on which the result depends.
         result: The root's result, or None if it waits or lacks a choice.
         problems: The choices that are not legal.
     """
 
-    def __init__(self, program, value, *, version=1, answered=None, choices=None, failed=(), capped=()):
+    def __init__(self, program, value, *, version=1, answered=None, answers=None, choices=None, failed=(), capped=()):
         """Run a program.
 
         Args:
             program: The root agent.
             value: Its input.
             version: The version of its job.
-            answered: If given, each branch stops at a timer, or at a question whose tag is not in this set.
+            answered: If given, each branch stops at a timer, at a `receive` whose tag is not in this set, and at an
+                `ask` without an answer.
+            answers: The answer that the cluster has accepted, by the tag of its `ask`.
             choices: The choice of each tag. A branch stops at a node that has none.
             failed: The IDs of the agents that have failed, or that the operator has cancelled.
             capped: Those of them that have failed only at a budget's cap.
         """
         self._version = version
         self._answered = answered
+        self._answers = answers or {}
         self._choices = choices or {}
         self._failed = set(failed)
         self._capped = set(capped)
         self.effects = {}
+        self.notifications = set()
         self.required = set()
         self.problems = []
         self.result = self._run(program, value, self.required)
@@ -71,9 +76,15 @@ class Oracle:
             case "gather":
                 self._expect([f"{tag}.a", f"{tag}.b"], finished)
                 value = mix(mix(f"{tag}.a"), mix(f"{tag}.b"))
-            case "ask" | "ask-any":
+            case "receive" | "receive-any":
                 self._expect([tag], finished)
                 value = mix(tag, "answer") if self._answered is None or tag in self._answered else None
+            case "ask":
+                if node["notify"]:
+                    self._expect([f"{tag}.notify"], set(finished))
+                    self.notifications.add(f"{tag}.notify")
+                is_late = may_time_out(node) and self._answered is None
+                value = _mix(tag, self._answers.get(tag, "late" if is_late else None))
             case "timer":
                 value = mix(tag) if self._answered is None else None
             case "emit" | "raise":
@@ -121,14 +132,14 @@ class Oracle:
             case "call":
                 return mix(tag, "failed") if children[0]["is_doomed"] else _mix(*collect(*results))
             case "timeout":
-                is_legal = choice == "in-time" or (choice == "late" and node["seconds"] != NEVER_SECONDS)
+                is_legal = choice == "in-time" or (choice == "late" and may_time_out(node))
                 value = commit(is_legal, *(results if choice == "in-time" or node["then"] == "wait-on" else ()))
                 return _mix(value, *collect(*results)) if node["then"] == "collect" else value
             case "race":
                 losers = [agent_id for agent_id in results if agent_id != choice]
                 value = commit(choice in results, choice, *(losers if node["then"] == "collect-first" else ()))
                 return _mix(value, *collect(*losers)) if node["then"] in ("collect", "collect-in-step") else value
-            case "sub-agents" | "question":
+            case "sub-agents" | "consultation":
                 items = [] if choice in (None, "", "late", "failed") else choice.split("+")
                 return commit(self._is_legal_gather(node, choice, items), *items)
             case "tool":
@@ -148,7 +159,7 @@ class Oracle:
         tag = f"{node['id']}.{value}"
         if agent["is_shared"]:
             value = "shared"
-        elif node["kind"] == "question":
+        elif node["kind"] == "consultation":
             value = mix(tag, agent["id"])
         effects = set() if agent["is_shared"] else set(finished)
         result = self._run(agent, value, effects)
@@ -163,7 +174,7 @@ class Oracle:
         good = [each for each in agent_ids if each not in doomed and each not in node["rejected"]]
         certain = [each for each in good if each not in self._failed]
         if choice == "late":
-            return node["seconds"] not in (None, NEVER_SECONDS)
+            return may_time_out(node)
         if node["children"][0]["is_agent"] and raises_by_default(node):
             return certain != agent_ids if choice == "failed" else items == agent_ids == good
         if choice == "failed":

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from itertools import count
 
 DEPTH = 2
+NEVER_SECONDS = 30 * 86_400  # a timeout that no trial reaches
 
 # The kinds of node, with their weights.
 RECORDED = {
@@ -20,8 +21,9 @@ RECORDED = {
     "stream": 2,  # a model call whose stream is read to its end
     "checked-stream": 1,  # a stream, a model call after its first piece, and a step after its end
     "closed-stream": 1,  # the same, but its caller closes the stream after that model call
-    "ask": 3,  # a step that asks a question, and then `receive`
-    "ask-any": 2,  # the same with `receive_any`
+    "ask": 4,  # `runstate.ask`
+    "receive": 3,  # a step that requests a message, and then `receive`
+    "receive-any": 2,  # the same with `receive_any`
     "timer": 1,  # a wait that times out
     "gather": 1,  # two child jobs
 }
@@ -46,8 +48,9 @@ TREE_LEAVES = {
     "stream": 1,
     "cut-stream": 1,  # a stream that its caller closes after the first piece, and a step
     "down-model": 1,  # a model call that always gets status 503, which its caller swallows
-    "ask": 3,
-    "ask-any": 1,
+    "ask": 7,
+    "receive": 3,
+    "receive-any": 1,
     "timer": 1,
 }
 
@@ -93,6 +96,18 @@ def queue_of(agent):
     return f"agent-{agent['queue']}" if agent["is_agent"] else agent["queue"]
 
 
+def draw_question(rng, *, may_fail):
+    """Return the options of an `ask` node. The first call of a "flaky-notify" raises."""
+    return {
+        "seconds": rng.choice([None, None, NEVER_SECONDS, 0, 0.5, 2, 2]),
+        "notify": rng.choice([None, "notify", *(["flaky-notify"] * 2 if may_fail else ["notify"])]),
+    }
+
+
+def may_time_out(node):
+    return node["seconds"] not in (None, NEVER_SECONDS)
+
+
 def generate(style, seed, *, is_agent):
     """Return a program. It begins with an effect, which reveals the job's version."""
     rng = random.Random(seed)
@@ -121,6 +136,8 @@ def generate(style, seed, *, is_agent):
                 return block(kind, depth - 1, style.leaves)
             case "loop":
                 return block(kind, depth - 1, leaves)
+            case "ask":
+                return node(kind) | draw_question(rng, may_fail=False)
         return node(kind)
 
     body = [node("effect"), *(draw(DEPTH, style.leaves) for _ in range(3))]
@@ -144,6 +161,7 @@ def walk_own(node):
 
 def outline(node, indent=""):
     """Return a program as indented text."""
-    options = [f"{name}={value}" for name, value in node.items() if value and name not in ("kind", "id", "children")]
+    shown = [name for name, value in node.items() if value or (name == "seconds" and value == 0)]
+    options = [f"{name}={node[name]}" for name in shown if name not in ("kind", "id", "children")]
     children = [outline(child, indent + "  ") for child in node["children"]]
     return "\n".join([indent + " ".join([node["kind"], node["id"], *options]), *children])

@@ -21,6 +21,7 @@ class Call:
     start: int = 0  # the number of the handler's start in that worker, or 0 outside a durable job
     agent: str = ""  # the ID of the `agent` node to which the effect belongs
     owner: str | None = None  # the ID of that agent's job
+    question: str | None = None  # the ID of the question that it announces
     status: int | None = None  # of the provider's error
     released: Future = field(default_factory=Future, repr=False)
 
@@ -46,7 +47,7 @@ class GatedProvider(Provider):
         return replace(behavior, text=mix(call.tag), status=call.status, chunk_delay_seconds=delay, payers=[number])
 
     def _error_status(self, call):
-        if call.kind == "flaky-model":
+        if call.kind in ("flaky-model", "flaky-notify"):
             return None if any((each.request, each.tag) == (call.request, call.tag) for each in self.calls) else 503
         return {"failing-model": 400, "down-model": 503}.get(call.kind)
 

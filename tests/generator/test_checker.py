@@ -30,7 +30,7 @@ def agent(agent_id, *children, is_agent=False):
 
 def trace_of(runs):
     """Return the trace of a job that asks and then pays. A run has a tag, a key and a worker. Worker 1 was killed."""
-    program = agent("lead", node("ask", "ask"), node("effect", "pay"))
+    program = agent("lead", node("receive", "ask"), node("effect", "pay"))
     calls = [Call("refund", "effect", *run, agent="lead") for run in runs]
     return Trace("refund", STYLES["step-branches"], program, calls, lost={("lead", 1)})
 
@@ -62,6 +62,43 @@ def test_a_job_may_sleep_only_until_it_is_answered():
     assert list(check_sleeping(trace)) == []
     trace.answered.add(ASK)
     assert list(check_sleeping(trace)) == [f"the job sleeps although {PAY} could run"]
+
+
+def asking_trace(seconds, accepted=None):
+    program = agent("lead", node("ask", "pay", seconds=seconds, notify="flaky-notify"))
+    return Trace("q4", STYLES["trees"], program, answers={"pay.q4": accepted} if accepted else {})
+
+
+@pytest.mark.parametrize(
+    ("seconds", "accepted", "legal", "illegal"),
+    [(2, "yes", "yes", "late"), (2, None, "late", "refused"), (None, "yes", "yes", "no"), (None, None, None, "late")],
+)
+def test_a_question_must_return_the_accepted_answer_and_may_time_out_only_without_one(
+    seconds, accepted, legal, illegal
+):
+    trace = asking_trace(seconds, accepted)
+    assert trace.oracle().result == (legal and f"lead-{mix('pay.q4', legal)}")
+    trace.notes += [Note("q4", "got", "pay.q4", 1, 1, got, "lead") for got in (legal, illegal) if got]
+    assert list(check_running(trace)) == [f"pay.q4 got {illegal!r}, but its accepted answer is {accepted!r}"]
+
+
+@pytest.mark.parametrize(
+    ("status", "key", "question", "problem"),
+    [
+        (503, "a", "qst_1", None),
+        (None, "a", "qst_1", "pay.q4.notify ran again, although worker 1 could record it"),
+        (503, "b", "qst_1", "pay.q4.notify ran again with another key"),
+        (503, "a", "qst_2", "questions and IDs do not pair up: [('qst_1', 'pay.q4'), ('qst_2', 'pay.q4')]"),
+    ],
+)
+def test_a_failed_notification_may_be_repeated_with_its_key_and_its_id(status, key, question, problem):
+    trace = asking_trace(None, "yes")
+    trace.calls = [
+        Call("q4", "flaky-notify", "pay.q4.notify", "a", 1, 1, "lead", question="qst_1", status=status),
+        Call("q4", "flaky-notify", "pay.q4.notify", key, 1, 2, "lead", question=question),
+    ]
+    problems = [*check_running(trace), *check_finished(trace, f"lead-{mix('pay.q4', 'yes')}")]
+    assert problems == ([problem] if problem else [])
 
 
 # ---------------------------------------------------------------------- trees

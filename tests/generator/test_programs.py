@@ -10,7 +10,7 @@ pytestmark = pytest.mark.slow
 
 
 # The programs of one agent of each of these seeds have every kind of node. Only a sweep has every shape of tree.
-@pytest.mark.parametrize(("mode", "seed"), [("async", 0), ("threads", 5), ("typescript", 2)])
+@pytest.mark.parametrize(("mode", "seed"), [("async", 0), ("threads", 3), ("typescript", 1)])
 @pytest.mark.timeout(10 * HANG_SECONDS)  # a trial has many waits, and reports a hang in any of them itself
 def test_interrupted_programs_match_the_oracle(mode, seed):
     if mode == "typescript" and not node_sdk.has_node():

@@ -11,7 +11,7 @@ Any job may fail or be cancelled. A program must therefore keep to these rules o
 - A routine that raises may forget its timeouts, so such an agent decides races and timeouts in steps. A step's error
   forgets none that a message has followed.
 - A race between threads is decided in a step.
-- Without `pause_after`, no step, `accept` or timeout waits for jobs beside a `receive`.
+- Without `pause_after`, no step, `accept` or timeout waits for jobs beside a `receive` or an `ask`.
 
 Under `runstate.agent`, the second and third rules do not apply, but these do:
 
@@ -23,13 +23,12 @@ import random
 from dataclasses import dataclass, field, replace
 from itertools import count
 
-from tests.generator.programs import walk
+from tests.generator.programs import NEVER_SECONDS, draw_question, may_time_out, walk
 
 DEPTH = 3  # the levels of agents below the root
 NESTING = 2  # the levels of compound nodes in one agent
-NEVER_SECONDS = 30 * 86_400  # a timeout that no trial reaches
 
-RECEIVING = {"ask", "ask-any", "timer", "question"}
+RECEIVING = {"ask", "receive", "receive-any", "timer", "consultation"}
 BLOCKING = {"timeout", "race", "tool"}
 DELEGATING = {
     "call": 4,  # catches the failure only if the sub-agent is doomed
@@ -37,7 +36,7 @@ DELEGATING = {
     "sub-agents": 12,  # a gather
     "timeout": 7,
     "race": 9,
-    "question": 5,  # a gather whose members ask their lead, which answers in a parallel branch
+    "consultation": 5,  # a gather whose members ask their lead, which answers in a parallel branch
     "review": 6,  # two parallel calls, a step and a `raise`
 }
 COMPOUND = {
@@ -112,7 +111,7 @@ class _Generator:
 
     def root(self):
         root = self._agent(Place(DEPTH + 1), self._pick({"pausing": 2, "keeping": 1}), is_root=True)
-        root["children"] += [self._node("ask"), self._node("paid")]
+        root["children"] += [self._node("receive"), self._node("paid")]
         return root
 
     def _node(self, kind, children=(), **options):
@@ -141,7 +140,7 @@ class _Generator:
         if is_doomed:
             body.append(self._node("raise", outage="permanent"))
         elif not raises and self._chance(0.15):
-            body += [self._node("ask"), self._node("step", [self._raise()])]
+            body += [self._node("receive"), self._node("step", [self._raise()])]
         # Last, because an error after it could make the job try another version.
         if not is_doomed and self._chance(0.1):
             body.append(self._node("job-version", [self._node("paid"), self._node("paid")], follow="step"))
@@ -169,8 +168,8 @@ class _Generator:
                 return self._node("call", [self._shared])
             case "sub-agents":
                 return self._gather(place)
-            case "question":
-                return self._question(place)
+            case "consultation":
+                return self._consultation(place)
             case "timeout" | "race":
                 return self._contest(kind, place)
             case "review":
@@ -182,6 +181,8 @@ class _Generator:
                 return self._node("step", [self._node("flaky-model")])
             case "down-model" if self._is_agent:
                 return self._node("sequence", [self._node(kind), self._node(self._rng.choice(["paid", "model"]))])
+            case "ask":
+                return self._node(kind, **draw_question(self._rng, may_fail=place.raises))
             case "start-time":
                 return self._node(kind, follow=self._follow(place))
         return self._node(kind)
@@ -190,7 +191,7 @@ class _Generator:
         return self._node("raise", outage=self._rng.choice(OUTAGES))
 
     def _follow(self, place):
-        return self._pick({"step": 2, "keyed-step": 1, "wait": 0 if "ask" in place.excluded else 2})
+        return self._pick({"step": 2, "keyed-step": 1, "wait": 0 if "receive" in place.excluded else 2})
 
     # ------------------------------------------------------------------ compound nodes
 
@@ -200,7 +201,7 @@ class _Generator:
                 place = replace(place, is_parallel=True).without("step")
                 if place.is_in_step:
                     place = place.without("raise", "review")  # the step would raise before the end of its replay
-                if not place.pauses and place.excluded.isdisjoint({"ask", "race"}):
+                if not place.pauses and place.excluded.isdisjoint({"receive", "race"}):
                     place = place.without(*self._rng.choice([RECEIVING, BLOCKING]))
                 return self._node(kind, [self._node("sequence", self._block(place)) for _ in range(2)])
             case "step":
@@ -264,19 +265,21 @@ class _Generator:
         """Return nodes that go on without a failed or a slow helper, which a later cancellation or retry then meets."""
         helper = self._agent(Place(1), "pausing", is_doomed=self._chance(0.5))
         if helper["is_doomed"]:
-            return [self._node("call", [helper]), self._node("ask")]
-        helper["children"].insert(0, self._node("ask"))
+            return [self._node("call", [helper]), self._node("receive")]
+        helper["children"].insert(0, self._node("receive"))
         return [self._node("sub-agents", [helper], follow="step", **PLAIN_GATHER | {"seconds": 0.3})]
 
-    def _question(self, place):
+    def _consultation(self, place):
         queue = self._pick({"pausing": 2, "keeping": 1})
         agents = [self._agent(place, queue) for _ in range(self._rng.randint(1, 2))]
         may_raise = "raise" not in place.excluded and not place.is_in_step
         options = {
             "need": self._rng.choice([None, len(agents)]),
             "outage": self._rng.choice(OUTAGES) if may_raise and self._chance(0.7) else None,
+            "escalates": self._chance(0.5),  # whether the lead calls `ask` before each of its answers
+            "notify": None,
         }
-        return self._node("question", agents, follow=self._follow(place), **PLAIN_GATHER | options)
+        return self._node("consultation", agents, follow=self._follow(place), **PLAIN_GATHER | options)
 
 
 @dataclass(frozen=True)
@@ -302,7 +305,7 @@ def members_of(root):
     def visit(node, lead):
         for child in node["children"]:
             if child["kind"] == "agent":
-                is_private = lead.is_private and node["kind"] in ("sub-agents", "question") and not node["is_named"]
+                is_private = lead.is_private and node["kind"] in ("sub-agents", "consultation") and not node["is_named"]
                 leads = (*lead.leads, lead.agent["id"])
                 members[child["id"]] = Member(child, leads, is_private, node)
             visit(child, members.get(child["id"], lead))
@@ -316,12 +319,16 @@ def shapes_of(root):
     for node in walk(root):
         kind = node["kind"]
         yield kind
-        for option in ("queue", "then", "follow", "accept", "outage"):
+        for option in ("queue", "then", "follow", "accept", "outage", "notify"):
             if node.get(option):
                 yield f"{kind} with {option}={node[option]}"
         for option in FLAGS:
             if node.get(option):
                 yield f"{kind} with {option}"
+        if node.get("escalates"):
+            yield "consultation with ask"
+        if kind == "ask" and may_time_out(node):
+            yield "ask with a short timeout"
         if kind == "sub-agents" and raises_by_default(node) and root["is_agent"]:
             yield "sub-agents that raises by default"
         if kind == "sub-agents" and node["seconds"]:

@@ -7,7 +7,7 @@ import signal
 import sys
 import traceback
 from collections import Counter, deque
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -178,6 +178,7 @@ class Trial(ExitStack):
     def _make_progress(self):
         """Release some replies and attend to some programs. Return whether a new effect got its reply."""
         assert self._workers[-1].alive, "the worker has exited"
+        self._race_timeouts()
         held = self._provider.held()
         for call in self._rng.sample(held, (len(held) + 1) // 2):
             call.released.set_result(None)
@@ -190,6 +191,15 @@ class Trial(ExitStack):
             self._end_isolation()
         # A job that replays forever repeats calls, and must not pass for progress.
         return any(self._traces[call.request].is_first_run(call) for call in held)
+
+    def _race_timeouts(self):
+        """Pass on the questions whose timeout the worker is holding back. See `worker.delay_timeouts`."""
+        for path in self._folder.glob("qst_*"):
+            path.unlink()
+            with suppress(runstate.NotFoundError):  # its job's TTL has deleted it
+                question = self._client.question(path.name)
+                request = question.label.partition("/")[0]
+                next(each for each in self._operators if each.trace.name == request).race_timeout(question)
 
     def _end_isolation(self):
         """Cancel the suspects that wait behind a lead, to retry them.

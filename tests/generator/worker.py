@@ -2,6 +2,7 @@
 
 A step or a model call is identified by its node alone, so the two rounds of a loop make equal calls with different
 results. For the same reason, a replay that has changed a value does not diverge, but ends with a wrong result.
+Only a question contains its input, by which the operator tells it from the others.
 """
 
 import asyncio
@@ -10,18 +11,38 @@ import os
 import re
 import sys
 from itertools import count
+from pathlib import Path
 
 import runstate
 import runstate.llm
-from tests.generator.leads import JOB, Job, Lead
+from runstate._operations.durable.store import Store
+from tests.generator.leads import JOB, Job, Lead, OutageError
 from tests.generator.modes import Tasks, Threads
 from tests.generator.programs import label_of, mix
 
 TIMER_SECONDS = 2
+TIMEOUT_DELAY_SECONDS = 0.3
 
 
 def text_of(content):
     return "".join(re.findall(r'"content": ?"(\w+)"', content))
+
+
+def delay_timeouts():
+    """Create a file with a question's ID shortly before its timeout is recorded, so that an answer can come between.
+
+    The cluster may still take one, because the worker's estimate of its time is up to a second ahead.
+    """
+    write = Store._write
+
+    async def write_late(store, batch):
+        for record in (each.record for each in batch if each.record):
+            if record["kind"] == "outcome" and record.get("name", "").startswith("qst_") and "receives" not in record:
+                Path(record["name"]).touch()
+                await asyncio.sleep(TIMEOUT_DELAY_SECONDS)
+        await write(store, batch)
+
+    Store._write = write_late
 
 
 class EffectError(Exception):
@@ -125,9 +146,11 @@ class Interpreter:
                 text = await (self.post(mode.metered, call) if node["kind"] == "embedding" else self.check_stream(call))
                 return mix(text, await self.step(node, self.act, call | {"kind": "effect", "tag": f"{tag}.end"}))
             case "ask":
+                return await self.ask(node, tag)
+            case "receive":
                 await self.step(node, self.act, call)
                 return await mode.verb(runstate, "receive", node["id"])
-            case "ask-any":
+            case "receive-any":
                 await self.step(node, self.act, call)
                 topic, data = await mode.verb(runstate, "receive_any", ["idle", node["id"]], timeout="30d")
                 return data if topic == node["id"] else topic
@@ -164,6 +187,17 @@ class Interpreter:
         if call["kind"] == "failing-effect":
             raise EffectError(call["tag"])
         return reply
+
+    async def ask(self, node, tag):
+        async def notify(question):
+            call = JOB.get().call(node["notify"], f"{question.data['tag']}.notify") | {"question": question.id}
+            if await self.act(call) != mix(call["tag"]):
+                raise OutageError("the service is down")
+
+        options = {"timeout": node["seconds"], "notify": self.mode.adapt(notify) if node["notify"] else None}
+        answer = await self.mode.verb(runstate, "ask", {"tag": tag}, **options) or "late"
+        JOB.get().note("got", tag, answer)
+        return mix(tag, answer)
 
     async def pay_or_fall_back(self, call):
         try:
@@ -208,5 +242,6 @@ class Interpreter:
 
 
 if __name__ == "__main__":
+    delay_timeouts()
     asyncio.run(Interpreter(json.loads(sys.argv[1])).serve())
     os._exit(0)  # Python would join the threads that wait for the losers of races

@@ -58,7 +58,7 @@ export class Lead {
         return this.call();
       case 'sub-agents':
         return this.commit(...(await this.gather()));
-      case 'question': {
+      case 'consultation': {
         const [decision] = await Promise.all([this.delegate(), this.answerQuestions()]);
         return this.commit(...decision);
       }
@@ -224,7 +224,7 @@ export class Lead {
     return this.accept(task);
   }
 
-  // ------------------------------------------------------------------ questions, as in the guide to sub-agents
+  // ------------------------------------------------------------------ consultations, as in the guide to sub-agents
 
   async delegate() {
     const lead = { queue: queueOf(this.job.agent), jobId: runstate.context().jobId, topic: `ask-${this.tag}` };
@@ -238,6 +238,7 @@ export class Lead {
       const { topic, data: asker } = await runstate.receiveAny([`ask-${this.tag}`, `done-${this.tag}`]);
       if (topic.startsWith('done')) return;
       if (this.node.outage) this.raiseInOutage(this.node.outage);
+      if (this.node.escalates) await this.interpreter.ask(this.node, `${this.tag}.${asker.agent}`);
       await this.tell(queueOf(this.children[0]), asker.jobId, 'answer', mix(this.tag, asker.agent));
     }
   }

@@ -1,9 +1,23 @@
 // A worker that interprets generated programs. It is the TypeScript version of tests/generator/worker.py.
 
+import { writeFileSync } from 'node:fs';
+import { setTimeout as sleep } from 'node:timers/promises';
 import runstate, { BudgetExceededError, Meter } from 'runstate-cluster-sdk';
+import { Space } from '../../dist/session/space.js';
 import { Job, jobs, Lead, mix } from './generated-leads.js';
 
 const TIMER = '2s';
+const TIMEOUT_DELAY_MS = 300;
+
+// See `delay_timeouts` in worker.py.
+const { call: callSpace } = Space.prototype;
+Space.prototype.call = function (route, options) {
+  const isTimeout = ({ kind, name, receives }) => kind === 'outcome' && name?.startsWith('qst_') && !receives;
+  const timeout = options?.body?.records?.find(isTimeout);
+  if (!timeout) return callSpace.call(this, route, options);
+  writeFileSync(timeout.name, '');
+  return sleep(TIMEOUT_DELAY_MS).then(() => callSpace.call(this, route, options));
+};
 
 const settings = JSON.parse(process.argv[2]);
 const { queueOptions, version } = settings;
@@ -32,7 +46,7 @@ for (const [name, own] of Object.entries(variants)) {
   queues[name] = runstate.queue(name, handle, { durable: true, failAtCap: true, ...options, ...own });
   queues[`agent-${name}`] = runstate.agent(`agent-${name}`, handle, { pauseAfter: null, ...options, ...own });
 }
-const interpreter = { queues, run, runEach, step, act, pay };
+const interpreter = { queues, run, runEach, step, act, pay, ask };
 let starts = 0;
 
 /** The error of a `failing-effect` node. */
@@ -99,9 +113,11 @@ async function run(node, value) {
       return mix(text, await step(node, () => act({ ...call, kind: 'effect', tag: `${tag}.end` })));
     }
     case 'ask':
+      return ask(node, tag);
+    case 'receive':
       await step(node, () => act(call));
       return runstate.receive(id);
-    case 'ask-any': {
+    case 'receive-any': {
       await step(node, () => act(call));
       const { topic, data } = await runstate.receiveAny(['idle', id], { timeout: '30d' });
       return topic === id ? data : topic;
@@ -137,6 +153,17 @@ async function act(call) {
   const reply = await post(fetch, call, runstate.context().key);
   if (call.kind === 'failing-effect') throw new EffectError(call.tag);
   return reply;
+}
+
+async function ask(node, tag) {
+  async function notify(question) {
+    const call = { ...jobs.getStore().call(node.notify, `${question.data.tag}.notify`), question: question.id };
+    if ((await act(call)) !== mix(call.tag)) throw new Error('the service is down');
+  }
+  const options = { timeout: node.seconds ?? undefined, notify: node.notify ? notify : undefined };
+  const answer = (await runstate.ask({ tag }, options)) ?? 'late';
+  jobs.getStore().note('got', tag, answer);
+  return mix(tag, answer);
 }
 
 async function payOrFallBack(call) {
