@@ -9,9 +9,12 @@ side effect, which then asks the model, or calls the function that it is given.
 
 So is that of `waiting`, whose parallel steps each send an approver a link with `app.email`, and wait for the answer.
 Version 2 edits its prompt, and version 3 undoes that. `app.version` is the worker's version, and the code of version 1
-has no branch.
+has no branch. The approver "audit" gets a question from `runstate.ask` instead, whose link `app.link` sends.
 
 Both also run under `runstate.agent`. In `team`, the request and the jobs that it gathers are agents with the defaults.
+
+So they are in `asking`, where a sub-agent asks in its handler, and then its lead in a step. `app.notify(name)` returns
+a `notify` that has the model write a mail about the question's ID, and then sends the link.
 """
 
 import asyncio
@@ -22,7 +25,7 @@ from contextvars import copy_context
 import runstate
 
 # The seconds that it takes to prepare each approver's question. Finance is asked after the wait for legal has begun.
-APPROVERS = {"legal": 0, "finance": 0.3}
+APPROVERS = {"legal": 0, "finance": 0.3, "audit": 0.1}
 
 
 def by_text(job):
@@ -115,8 +118,11 @@ class Sync:
         @runstate.step
         def consult(approver, since):
             time.sleep(APPROVERS[approver])
-            app.step(f"email-{approver}", app.email)(approver)
-            runstate.receive(approver)
+            if approver == "audit":
+                runstate.ask(since, notify=app.link)
+            else:
+                app.step(f"email-{approver}", app.email)(approver)
+                runstate.receive(approver)
 
         look_up = app.queue("steps", lambda draft: app.ask("lookup", draft))
 
@@ -141,6 +147,12 @@ class Sync:
             return app.stream("write", *researchers.gather([[topic, plan] for topic in "ab"]))
 
         return request
+
+    @staticmethod
+    def asking(app):
+        checkers = app.agent("steps", lambda plan: app.ask("check", runstate.ask(plan, notify=app.notify("mail"))))
+        confirm = app.step("confirm", lambda text: runstate.ask(text, timeout="30d", notify=app.notify("remind")))
+        return lambda question: app.ask("write", confirm(*checkers.gather([app.ask("plan", question)])))
 
 
 class Async:
@@ -243,8 +255,11 @@ class Async:
         @runstate.step
         async def consult(approver, since):
             await asyncio.sleep(APPROVERS[approver])
-            await app.step(f"email-{approver}", email)(approver)
-            await runstate.areceive(approver)
+            if approver == "audit":
+                await runstate.aask(since, notify=app.link)
+            else:
+                await app.step(f"email-{approver}", email)(approver)
+                await runstate.areceive(approver)
 
         look_up = app.queue("steps", lambda draft: app.ask("lookup", draft))
 
@@ -262,5 +277,19 @@ class Async:
         async def request(question):
             plan = await app.ask("plan", question)
             return await app.stream("write", *await researchers.agather([[topic, plan] for topic in "ab"]))
+
+        return request
+
+    @staticmethod
+    def asking(app):
+        async def check(plan):
+            return await app.ask("check", await runstate.aask(plan, notify=app.notify("mail")))
+
+        checkers = app.agent("steps", check)
+        confirm = app.step("confirm", lambda text: runstate.aask(text, timeout="30d", notify=app.notify("remind")))
+
+        async def request(question):
+            [checked] = await checkers.agather([await app.ask("plan", question)])
+            return await app.ask("write", await confirm(checked))
 
         return request

@@ -14,12 +14,11 @@ import runstate.testing
 from chaos.harness import http
 from chaos.harness.waiting import HANG_SECONDS, eventually
 from chaos.testbed.llm_provider import Provider
-from tests.incidents.programs import APPROVERS
 
 STALL_SECONDS = 30  # the default lease
 POLL_SECONDS = 0.5
 PROGRESS_POLL_SECONDS = 3
-NEED_APPROVAL = ("approval", "durable", "waiting")  # only these programs are polled often
+NEED_APPROVAL = ("approval", "durable", "waiting", "asking")  # only these programs are polled often
 FEE = Decimal("0.25")  # what a finished request of `waiting` costs, besides its model calls
 # The options of a program's queue of requests. With one attempt, a job fails if anything uses that up.
 # A request that paused for a slow child job would seem to wait for its approval.
@@ -27,8 +26,10 @@ REQUEST_OPTIONS = {
     "durable": {"pause_after": None, "keep_history": "30d"},
     "waiting": {"pause_after": None, "attempts": 1, "budget": {"name": "per-customer", "reserve": str(FEE)}},
     "team": {"pause_after": "200ms"},
+    "asking": {"pause_after": "200ms"},
 }
-DURABLE_QUEUES = {"durable": ["requests"], "waiting": ["requests"], "team": ["requests", "steps"]}
+TEAMS = ("team", "asking")  # their request is an agent that gathers agents
+DURABLE_QUEUES = {"durable": ["requests"], "waiting": ["requests"]} | {name: ["requests", "steps"] for name in TEAMS}
 # Test servers change the environment and visit all clients of the process, so rows take turns to use either.
 _shared = threading.Lock()
 
@@ -175,16 +176,27 @@ class Scene(ExitStack):
             return False
         if self.row.program == "durable":
             job.send("approval", customer)
+        elif self.row.program == "asking":
+            questions = [question for question in job.questions() if question.id in self.links(customer)]
+            for question in questions:
+                question.answer(f"yes({question.data})")
+            return bool(questions)
         elif self.row.program == "waiting":
             if customer not in self._approved:  # a second approval would hide the loss of the first
                 self._approved.add(customer)
-                links = {name: (self.folder / f"link-{customer}-{name}").read_text() for name in APPROVERS}
+                links = {name: (self.folder / f"link-{customer}-{name}").read_text() for name in ("legal", "finance")}
+                [question_id] = self.links(customer)
                 for approver, job_id in links.items():  # all were asked before any has answered
                     self.requests.job(job_id).send(approver, customer)
+                self.rs.question(question_id).answer(customer)
         else:
             (self.folder / f"approved-{customer}").touch()
             job.wake()
         return True
+
+    def links(self, customer):
+        """Return the IDs of the questions whose link a customer has got."""
+        return {path.name.rpartition("-")[2] for path in self.folder.glob(f"link-{customer}-qst_*")}
 
     def park(self, customer):
         """Let a request run until it pauses for an approval, sub-agents or another worker, and return its status."""
@@ -229,7 +241,7 @@ class Scene(ExitStack):
             return self.provider.holding.wait(self._poll_seconds)
 
         self.wait(is_held, "the calls to hold")
-        if self.row.program == "team" and self.row.step.queue == "steps":
+        if self.row.program in TEAMS and self.row.step.queue == "steps":
             self.park("acme")
 
     def journal(self):

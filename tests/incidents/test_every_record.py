@@ -1,7 +1,8 @@
 """A durable job that loses its worker at any record of its history repeats only the calls that were in progress.
 
 One worker runs the `durable` program once for each record, for a customer who is named after that record's number. A
-proxy ends each job's attempt just before or just after the write, so the worker never learns of the write.
+proxy ends each job's attempt just before or just after the write, so the worker never learns of the write. The lead
+of `asking` is interrupted in the same way.
 """
 
 import json
@@ -16,7 +17,7 @@ from aiohttp import web
 from chaos.harness import node_sdk
 from chaos.testbed.background_loop import HOST, BackgroundLoop
 from tests.incidents.scene import Scene
-from tests.incidents.test_incidents import KINDS, Row, Step
+from tests.incidents.test_incidents import KINDS, Row, Step, check_questions_kept_their_ids
 from tests.incidents.workers import worker_starters
 
 pytestmark = pytest.mark.slow
@@ -25,6 +26,8 @@ MODEL_CALLS, CHILD_JOBS = 4, ["lookup", "x", "y"]
 STEPS = ["a", "b", "publish", "research"]
 # The wait, the sending of the child job and the gather have two records too. A note has the child's result.
 RECORDS = MODEL_CALLS + 2 * (len(STEPS) + 3) + 1
+# The lead's three model calls, and two records each for its gather, its step, its question and the notification.
+ASKING_RECORDS = 3 + 2 * 4
 
 
 class Interrupter:
@@ -108,21 +111,30 @@ def check_effects(scene, customer, stored):
     assert sorted(step for step, _ in {*first, *second}) == STEPS, "a step that is repeated keeps its key"
 
 
+def check_notifications(scene, customer, stored):
+    first, second = (
+        [key for name, step, key in scene.effects() if (name, step) == (attempt, "remind")]
+        for attempt in attempts(scene, customer)
+    )
+    state = next((record["state"] for record in stored if record.get("name") == "notify"), None)
+    assert len(first) <= (state is not None), "it notified before its start was recorded"
+    assert len(second) == (state != "succeeded")
+    assert len({*first, *second}) == 1, "a notification that is repeated keeps its key"
+
+
 def attempts(scene, customer):
     return [f"{customer} requests {scene.job_ids[customer]} {number}" for number in (1, 2)]
 
 
-@pytest.mark.parametrize("moment", ["before", "after"])
-@pytest.mark.parametrize("kind", KINDS)
-def test_job_that_is_interrupted_at_any_record_repeats_only_the_calls_in_progress(kind, moment, tmp_path):
-    is_agent = (moment == "after") != (kind == "async")  # each kind and each moment has both
-    row = Row("durable", Step("none"), None, kind, is_agent=is_agent)
-    with worker_starters([kind], tmp_path) as workers:
-        if kind not in workers:
+@contextmanager
+def interrupted_jobs(row, records, moment, folder):
+    """Run a job for each record to its end. Yield the scene, and what each job had stored when it was interrupted."""
+    with worker_starters([row.kind], folder) as workers:
+        if row.kind not in workers:
             pytest.skip(f"the TypeScript SDK is not tested: {node_sdk.node_problem()}")
-        with Scene(row, tmp_path, workers[kind]) as scene:
+        with Scene(row, folder, workers[row.kind]) as scene:
             scene.open()
-            cuts = {scene.job(f"record-{number}").id: number for number in range(1, RECORDS + 1)}
+            cuts = {scene.job(f"record-{number}").id: number for number in records}
             proxy = Interrupter(scene.server, cuts, after=moment == "after")
             url = scene.enter_context(proxy.serve())
             scene.callback(scene.stop_worker)
@@ -132,7 +144,27 @@ def test_job_that_is_interrupted_at_any_record_repeats_only_the_calls_in_progres
             for customer in scene.job_ids:
                 assert scene.outcome(customer) == row.result(customer)
             scene.wait(lambda: not scene.running(""), "all handlers to exit")
-            for customer, task in scene.job_ids.items():
-                assert scene.api("GET", f"/tasks/{task}")["steps"] == RECORDS
-                check_paid_calls(scene, customer, proxy.stored[task])
-                check_effects(scene, customer, proxy.stored[task])
+            yield scene, proxy.stored
+
+
+@pytest.mark.parametrize("moment", ["before", "after"])
+@pytest.mark.parametrize("kind", KINDS)
+def test_job_that_is_interrupted_at_any_record_repeats_only_the_calls_in_progress(kind, moment, tmp_path):
+    is_agent = (moment == "after") != (kind == "async")  # each kind and each moment has both
+    row = Row("durable", Step("none"), None, kind, is_agent=is_agent)
+    with interrupted_jobs(row, range(1, RECORDS + 1), moment, tmp_path) as (scene, stored):
+        for customer, task in scene.job_ids.items():
+            assert scene.api("GET", f"/tasks/{task}")["steps"] == RECORDS
+            check_paid_calls(scene, customer, stored[task])
+            check_effects(scene, customer, stored[task])
+
+
+@pytest.mark.parametrize("moment", ["before", "after"])
+@pytest.mark.parametrize("kind", KINDS)
+def test_question_that_is_interrupted_at_any_record_keeps_its_id_and_its_answer(kind, moment, tmp_path):
+    row = Row("asking", Step("none"), None, kind, is_agent=True)
+    with interrupted_jobs(row, range(1, ASKING_RECORDS + 1), moment, tmp_path) as (scene, stored):
+        for customer, task in scene.job_ids.items():
+            assert scene.api("GET", f"/tasks/{task}")["steps"] == ASKING_RECORDS
+            check_questions_kept_their_ids(scene, customer)
+            check_notifications(scene, customer, stored[task])

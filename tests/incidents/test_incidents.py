@@ -23,7 +23,7 @@ import pytest
 
 import runstate.testing
 from chaos.harness import node_sdk
-from tests.incidents.scene import DURABLE_QUEUES, FEE, Scene
+from tests.incidents.scene import DURABLE_QUEUES, FEE, TEAMS, Scene
 from tests.incidents.workers import unique_timeout, worker_starters
 
 CONCURRENT_ROWS = 8  # enough to overlap the waits
@@ -62,6 +62,10 @@ PROGRAMS = {
     ),
     "waiting": ("publish(lookup(draft(@)))", [WAIT]),
     "team": ("write(a(plan(@)) b(plan(@)))", [Step("a", "steps", beside="b"), Step("write")]),
+    "asking": (
+        "write(yes(check(yes(plan(@)))))",
+        [Step("mail", "steps"), Step("check", "steps"), Step("remind"), Step("write")],
+    ),
 }
 KINDS = ["sync", "async", "typescript"]
 
@@ -154,7 +158,7 @@ def stopped_worker(scene):
 def cancelled_request(scene):
     scene.start()
     attempts = scene.running("acme requests")
-    members = scene.running("acme steps") if scene.row.program == "team" else set()  # their lead has paused
+    members = scene.running("acme steps") if scene.row.program in TEAMS else set()  # their lead has paused
     scene.job("acme").cancel("wrong question")
     scene.expect_end(members, "its gather no longer needs it")
     scene.expect_end(attempts, "the job was cancelled: wrong question")
@@ -314,7 +318,7 @@ SAMPLE = (
     "durable-a-bad_deploy-typescript",
     "durable-write-stopped_worker-async",
     "waiting-approval-purge-async",
-    "team-a-long_outage-sync",
+    "asking-mail-long_outage-typescript",
 )
 
 
@@ -330,11 +334,11 @@ def rows():
     steps = [(program, step) for program, (_, steps) in PROGRAMS.items() for step in steps]
     for (s, (program, step)), (i, incident), (k, kind) in product(*map(enumerate, (steps, INCIDENTS, KINDS))):
         # Durable rows are slow, so the kinds take turns, unless the incident applies to only a few steps.
-        takes_turns = program in ("durable", "team") and incident not in (cancelled_step, stopped_worker)
+        takes_turns = program in ("durable", *TEAMS) and incident not in (cancelled_step, stopped_worker)
         if applies(incident, program, step) and not (takes_turns and (s + i) % len(KINDS) != k):
             variants = INCIDENTS[incident]
             # Unlike the variant, this does not change with every kind, so that the two vary independently.
-            is_agent = program == "team" or (program in DURABLE_QUEUES and (s + i + k // 2) % 2 == 0)
+            is_agent = program in TEAMS or (program in DURABLE_QUEUES and (s + i + k // 2) % 2 == 0)
             row = Row(program, step, incident, kind, is_agent=is_agent, **variants[(s + i + k) % len(variants)])
             yield pytest.param(row, id=str(row), marks=() if str(row).startswith(SAMPLE) else pytest.mark.slow)
 
@@ -363,8 +367,16 @@ def check_no_effect_repeated(scene):
     """Only a struck step and its caller may run again, and with the same key."""
     runs = Counter((attempt.split()[0], step, key) for attempt, step, key in scene.effects())
     assert len(runs) == len({run[:2] for run in runs}) == len({run[2] for run in runs}), "each step needs its own key"
-    struck = {("acme", step) for step in ("research", "a", "b")} if scene.row.step.name == "a" else set()
-    assert {run[:2] for run, count in runs.items() if count > 1} <= struck
+    struck = {"a": ["research", "a", "b"], "mail": ["mail"], "remind": ["remind"]}.get(scene.row.step.name, [])
+    # A step that waits for an answer runs again to receive it.
+    repeated = {run[:2] for run, count in runs.items() if count > 1 and run[1] != "confirm"}
+    assert repeated <= {("acme", step) for step in struck}
+
+
+def check_questions_kept_their_ids(scene, customer):
+    calls = [call for call in scene.provider.calls if call.attempt.startswith(f"{customer} ")]
+    mails = {call.prompt for call in calls if call.step in ("mail", "remind")}
+    assert len(mails) == len(scene.links(customer)) == 2, mails
 
 
 def check_history_explains_the_result(scene):
@@ -406,6 +418,8 @@ def play(row, folder, start_worker):
             check_charges(scene)
             if row.program == "durable":
                 check_history_explains_the_result(scene)
+            if row.program == "asking":
+                check_questions_kept_their_ids(scene, "acme")
         except Exception as error:
             error.add_note("\n".join([*map(" | ".join, scene.journal()), *map(str, scene.provider.calls)]))
             raise

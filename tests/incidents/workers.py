@@ -91,6 +91,9 @@ class App:
     def email(self, approver):
         (self.folder / f"link-{ATTEMPT.get().split()[0]}-{approver}").write_text(runstate.context().job_id)
 
+    def link(self, question):
+        (self.folder / f"link-{ATTEMPT.get().split()[0]}-{question.id}").touch()
+
     def call(self, step, inputs, **fields):
         """Return the arguments of a model call. Its attempt is in a header, so that a replay has the same body."""
         messages = [{"role": "user", "content": f"{step}({' '.join(inputs)})"}]
@@ -158,6 +161,14 @@ class SyncApp(App):
 
         return runstate.step(run, name=name)
 
+    def notify(self, name):
+        def send(question):
+            self.act(name)
+            self.ask(name, question.id)
+            self.link(question)
+
+        return send
+
     def run_agent(self, step, *inputs):
         with self.endpoint() as url, httpx2.Client(**self.connection | {"base_url": url}) as own:
             return self.converse(own, step, inputs)
@@ -199,6 +210,14 @@ class AsyncApp(App):
             return await (function or partial(self.ask, name))(text)
 
         return runstate.step(run, name=name)
+
+    def notify(self, name):
+        async def send(question):
+            self.act(name)
+            await self.ask(name, question.id)
+            self.link(question)
+
+        return send
 
     async def run_agent(self, step, *inputs):
         async with self.endpoint() as url, httpx2.AsyncClient(**self.connection | {"base_url": url}) as own:

@@ -7,6 +7,7 @@ import { json } from 'node:stream/consumers';
 import { setTimeout as sleep } from 'node:timers/promises';
 import OpenAI from 'openai';
 import {
+  ask as askPerson,
   context,
   jobStartedAt,
   jobVersion,
@@ -23,7 +24,7 @@ import { isChecking } from '../../dist/runtime/checking.js';
 import { renewLeases, timeOut } from './incident-clock.js';
 import { report } from './output.js';
 
-const APPROVERS = { legal: 0, finance: 300 }; // milliseconds
+const APPROVERS = { legal: 0, finance: 300, audit: 100 }; // milliseconds
 
 const byText = (job) => job[1];
 const prompt = (app, question) => (app.version >= 2 && jobVersion() === 2 ? `${question} briefly` : question);
@@ -90,10 +91,14 @@ const PROGRAMS = {
   },
 
   waiting(app) {
-    async function askAndWait(approver) {
+    async function askAndWait(approver, since) {
       await sleep(APPROVERS[approver]);
-      await app.step(`email-${approver}`, app.email)(approver);
-      await receive(approver);
+      if (approver === 'audit') {
+        await askPerson(since, { notify: app.link });
+      } else {
+        await app.step(`email-${approver}`, app.email)(approver);
+        await receive(approver);
+      }
     }
     const consult = step(askAndWait, { name: 'consult' });
     const lookUp = app.queue('steps', (draft) => app.ask('lookup', draft));
@@ -109,6 +114,16 @@ const PROGRAMS = {
     return async (question) => {
       const plan = await app.ask('plan', question);
       return app.stream('write', ...(await researchers.gather([...'ab'].map((topic) => [topic, plan]))));
+    };
+  },
+
+  asking(app) {
+    const check = async (plan) => app.ask('check', await askPerson(plan, { notify: app.notify('mail') }));
+    const checkers = app.agent('steps', check);
+    const confirm = app.step('confirm', (text) => askPerson(text, { timeout: '30d', notify: app.notify('remind') }));
+    return async (question) => {
+      const [checked] = await checkers.gather([await app.ask('plan', question)]);
+      return app.ask('write', await confirm(checked));
     };
   },
 };
@@ -150,9 +165,20 @@ function start({ server, provider, folder, program, options, bug, is_agent: isAg
     }
   }
 
+  function act(name) {
+    appendFileSync(`${folder}/effects`, `${JSON.stringify([attempt.getStore(), name, context().key])}\n`);
+  }
+
+  const link = (question) => writeFileSync(`${folder}/link-${attempt.getStore().split(' ')[0]}-${question.id}`, '');
+  const notify = (name) => async (question) => {
+    act(name);
+    await ask(name, question.id);
+    link(question);
+  };
+
   function acting(name, work = (text) => ask(name, text)) {
     const run = async (text) => {
-      appendFileSync(`${folder}/effects`, `${JSON.stringify([attempt.getStore(), name, context().key])}\n`);
+      act(name);
       return work(text);
     };
     return step(run, { name });
@@ -191,6 +217,8 @@ function start({ server, provider, folder, program, options, bug, is_agent: isAg
     ask,
     stream: (name, ...inputs) => converse(llm, name, inputs, STREAM),
     step: acting,
+    link,
+    notify,
     once: rs.once(ask, { name: 'step' }),
     onceLimited: rs.once(ask, { name: 'limited', attempts: 4 }),
     onceAgent: rs.once(runAgent, { name: 'agent' }),
