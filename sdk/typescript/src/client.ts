@@ -255,7 +255,8 @@ export class Runstate implements AsyncDisposable {
    * @throws ValidationError The question is too large.
    *
    * @example
-   * if (await runstate.ask(`Refund ${amount} for order ${order}?`, { timeout: '3d' })) await pay(order, amount);
+   * const answer = await runstate.ask(`Refund ${amount} for order ${order}?`, { timeout: '3d' });
+   * if (answer === true) await pay(order, amount);
    */
   ask<T = unknown>(question: unknown, options: AskOptions = {}): Promise<T | null> {
     return ask(question, options) as Promise<T | null>;

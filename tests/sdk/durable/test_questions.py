@@ -3,7 +3,7 @@
 import asyncio
 import dataclasses
 import json
-import pickle  # noqa: TID251
+import pickle  # noqa: TID251  users hand questions to other processes
 from contextlib import suppress
 
 import pytest

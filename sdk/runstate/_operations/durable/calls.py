@@ -26,6 +26,7 @@ from runstate._operations.durable.routines import OTHER_JOBS, Phase, Routine, Ro
 from runstate._operations.durable.rules import HANDLER, STARTS, Kind, Match, Record
 from runstate._operations.durable.warnings.divergence import (
     BLOCKED_LOOP,
+    CHANGED_QUESTION,
     NO_MODEL_CALL,
     Made,
     Unmatched,
@@ -212,7 +213,8 @@ class DurableCall:
         within = "" if is_certain else f" within {self.execution.stall_seconds:g} s"
         after = "" if then is None else f", and {describe(then)} comes after it"
         problem = f"the handler did not repeat {describe(awaited)}{within}{after}. {cause}"
-        if not any(each.kind == "model" for each in self.store.history.records_with("key")):
+        has_model_call = any(each.kind == "model" for each in self.store.history.records_with("key"))
+        if not (has_model_call or cause == CHANGED_QUESTION):
             problem += f" {NO_MODEL_CALL}"
         if self.execution.check is not None:
             return DivergedError(problem)

@@ -53,7 +53,7 @@ def ask(question: Any, *, timeout: Duration | None = None, notify: Notify | None
         ValidationError: The question is too large.
 
     Example:
-        if runstate.ask(f"Refund ${amount} for order {order}?", timeout="3d"):
+        if runstate.ask(f"Refund ${amount} for order {order}?", timeout="3d") is True:
             pay(order, amount)
     """
     return run_blocking(_ask(question, timeout, notify, blocking=True))

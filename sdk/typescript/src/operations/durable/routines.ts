@@ -15,7 +15,15 @@ import type { JobContext } from '../job-context.js';
 import { failureText, shorten } from './content.js';
 import { ChildNotes } from './other-jobs/child-notes.js';
 import { DateWatch } from './warnings/dates.js';
-import { describe, digest, explain, type Made, NO_MODEL_CALL, type Unmatched } from './warnings/divergence.js';
+import {
+  CHANGED_QUESTION,
+  describe,
+  digest,
+  explain,
+  type Made,
+  NO_MODEL_CALL,
+  type Unmatched,
+} from './warnings/divergence.js';
 import { Embeddings } from './embeddings.js';
 import { type Interrupted, type Region, regions } from './regions.js';
 import { LEFT_BEHIND, Restart, UNFIT_RESULT } from './restarts.js';
@@ -478,7 +486,8 @@ export class Routine {
     }
     const after = then ? `, and ${describe(then)} comes after it` : '';
     let problem = `the handler did not repeat ${describe(awaited)} within ${settings.stallMs / 1000} s${after}. ${cause}`;
-    if (!store.history.recordsWith('key').some(({ kind }) => kind === 'model')) problem += ` ${NO_MODEL_CALL}`;
+    const hasModelCall = store.history.recordsWith('key').some(({ kind }) => kind === 'model');
+    if (!(hasModelCall || cause === CHANGED_QUESTION)) problem += ` ${NO_MODEL_CALL}`;
     if (check) return new DivergedError(problem);
     return new DivergedError(
       `${problem} If its code ` +

@@ -16,7 +16,7 @@ export const NO_MODEL_CALL =
   'The history has no model call. If the handler calls a model, no meter recorded that: `meter.instrument()` sees the ' +
   'global fetch, but not a client that was created earlier, node:http, gRPC, WebSockets or other processes.';
 
-const CHANGED_QUESTION =
+export const CHANGED_QUESTION =
   'The question has changed, and an answer applies only to the question that was asked. Load what it mentions in a ' +
   'step, so that a replay asks the same.';
 
