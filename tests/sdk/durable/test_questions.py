@@ -12,6 +12,7 @@ from pydantic import BaseModel
 import runstate
 from chaos.harness.waiting import HANG_SECONDS
 from runstate import ConfigError, ConflictError, NotFoundError, ValidationError, aask, areceive, step
+from runstate._operations.durable.routines import ROUTINE, Phase
 from runstate._operations.durable.store import Store
 from runstate._runtime.loop import run_sync
 from runstate.testing import server
@@ -107,14 +108,22 @@ def test_an_answer_just_before_the_timeout_is_recorded_wins_and_loses_nothing(sc
 
     async def early_poll(store, topics):
         now, polled_at = await poll(store, topics)
+        if scene.first_time("poll"):
+            await scene.job._space.request(
+                "POST", f"/tasks/{scene.job.id}/send", {"topic": topics[0], "data": "in time"}
+            )
+            with store.lock:
+                store.append("note", 0, {}, name="gate")
+            scene.again = True
+            await until(lambda: len(store._writes) == 2)
         return now + 7_200, polled_at
 
-    async def answer_first(store, batch):
-        for record in (each.record for each in batch if each.record):
-            if record["kind"] == "outcome" and record["name"].startswith("qst_") and "receives" not in record:
-                body = {"topic": record["name"], "data": "in time"}
-                await scene.job._space.request("POST", f"/tasks/{scene.job.id}/send", body)
-                scene.again = True
+    async def slow_write(store, batch):
+        """Put the other branch's result and the timeout into one request, and delay its repetition."""
+        if batch[0].record and batch[0].record.get("name") == "gate":
+            await until(lambda: len(store._writes) == 3)
+        elif len(batch) == 2 and batch[1].record["kind"] == "note":
+            await asyncio.sleep(0.2)
         await write(store, batch)
 
     @step
@@ -126,7 +135,7 @@ def test_an_answer_just_before_the_timeout_is_recorded_wins_and_loses_nothing(sc
         return (await asyncio.gather(beside(), aask("Pay 5?", timeout="1h")))[1]
 
     monkeypatch.setattr(Store, "poll", early_poll)
-    monkeypatch.setattr(Store, "_write", answer_first)
+    monkeypatch.setattr(Store, "_write", slow_write)
     assert scene.run(program, attempts=1) == "in time"
     assert scene.effects == ["beside"]
 
@@ -198,11 +207,29 @@ def test_a_failed_notification_fails_the_attempt_and_is_repeated_unless_answered
     if is_answered:
         question.answer(True)
     scene.job.retry()
+    assert scene.client.check_replay().passed == 1
     if not is_answered:
         scene.pause()
         question.answer(True)
     assert scene.finish() is True
     assert tries == [(question.id, tries[0][1])] * (2 if is_answered else 3)
+
+
+def test_a_repeated_notification_that_outlasts_a_pause_keeps_its_deadline(scene):
+    async def mail(question):
+        if scene.first_time("mail"):
+            raise ConnectionError("the mail service is down")
+        await until(lambda: ROUTINE.get().execution.phase is Phase.PAUSING)
+        ROUTINE.get().execution.advance(Phase.CLOSED)
+
+    async def program():
+        return await asyncio.gather(aask("Pay 5?", timeout="1h", notify=mail), areceive("chat"))
+
+    scene.start(program)
+    with serving(scene.client):
+        wait_for(lambda: len(scene._seen) == 2 and scene.job.status().state == "delayed")
+    (question,) = scene.job.questions()
+    assert abs((scene.job.status().delayed_until - question.until).total_seconds()) < HANG_SECONDS
 
 
 @pytest.mark.parametrize("had_notify", [False, True])

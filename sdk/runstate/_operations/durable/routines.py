@@ -144,6 +144,8 @@ class Execution:
         closed: Wakes the waiting calls when the phase reaches `CLOSED`.
         closes_at: Until when other branches may continue after a wait, by `clock.monotonic`.
         resumes_at: The earliest deadline of the waits that found no message, by the same clock.
+        question_deadlines: Those of the open questions, by their records' numbers. They limit a pause even if it cuts
+            off a question's `notify`, so that its wait is not reached.
         restart: What ends the attempt in place of a pause until that deadline, or None.
         idle_restarts: The number of consecutive restarts before this attempt that added nothing to the history.
         unanswered: Whether the last model call was cancelled before its response.
@@ -181,6 +183,7 @@ class Execution:
         self.interrupt: BaseException | None = None
         self.closed = Flag()
         self.closes_at = self.resumes_at = math.inf
+        self.question_deadlines: dict[int, float] = {}
         self.restart: Restart | None = None
         self.idle_restarts = 0
         self.unanswered = self.has_guessed = self.has_read_version = self.has_dropped_thinking = False
@@ -225,6 +228,8 @@ class Execution:
 
     def stop_for_waits(self) -> None:
         """Postpone the job until the earliest deadline, if a wait has found no message."""
+        if self.resumes_at < math.inf:
+            self.resumes_at = min([self.resumes_at, *self.question_deadlines.values()])
         if self.restarts_for_late_calls and clock.monotonic() >= self.closes_at:
             self.stop(Restart(LEFT_BEHIND))
         elif self.restart is not None:

@@ -73,11 +73,15 @@ async def read_pages(space: Space, task_id: str, **query: Any) -> AsyncIterator[
 
 @dataclass
 class _Write:
-    """A record or part of one, or else numbers to discard. `done` is set with the error, if there is one."""
+    """A record or part of one, or else numbers to discard. `done` is set with the error, if there is one.
+
+    If the cluster has refused only this record, `refusal` is that error, and an empty note takes its number.
+    """
 
     record: dict[str, Any] | None = None
     discard: Sequence[int] = ()
     companion: Companion | None = None
+    refusal: RunstateError | None = None
     done: Flag = field(default_factory=Flag)
 
 
@@ -373,8 +377,8 @@ class Store:
             if companions:
                 await asyncio.wait(companions)
             with self.lock:
-                for _ in batch:
-                    self._writes.popleft().done.set(self._failure)
+                for each in batch:
+                    self._writes.popleft().done.set(each.refusal or self._failure)
                 more = bool(self._writes)
 
     def _next_batch(self) -> list[_Write]:
@@ -402,7 +406,7 @@ class Store:
             # The history must still get the results that follow. Empty notes fill the gaps.
             for each in refused:
                 each.record = {"number": (each.record or {})["number"], "kind": "note", "body": _encode({})}
-                each.done.set(error)
+                each.refusal = error
             await self._write(batch)
 
     async def retry(self, send: Any) -> Any:

@@ -181,7 +181,7 @@ class DeployCheck:
     async def _check(self, queue: Queue[Any, Any], task: Fields) -> None:
         assert queue.settings.durable is not None
         space, attempt = queue.run.space, task["attempt"] + (task["state"] == "PENDING")
-        message = {name: task[name] for name in ("taskKey", "scopeId", "retryOf", "originId") if name in task}
+        message = {name: task[name] for name in ("taskKey", "label", "scopeId", "retryOf", "originId") if name in task}
         message |= {"id": task["messageId"], "taskId": task["id"], "attempt": attempt}
         check = Check(space, message, queue.settings.durable, {})
         try:
