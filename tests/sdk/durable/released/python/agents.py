@@ -2,7 +2,7 @@
 
 from models import ask, open_stream
 from modes import call
-from scenario import HANG_SECONDS, Scenario, act, approval, client, queue, stop, wait_delayed, wait_until
+from scenario import HANG_SECONDS, Scenario, act, approval, client, effect, queue, stop, wait_delayed, wait_until
 from subagents import result_of, send
 
 import runstate
@@ -57,7 +57,20 @@ async def hidden_model_error():
     return status
 
 
+async def question():
+    def notify(asked):
+        effect(f"mail about {asked.data['text']}")
+
+    return await call(runstate.ask, runstate.aask, {"text": "Refund 0.5 €?"}, timeout="3d", notify=notify)
+
+
+def answer_question(job):
+    job.questions()[0].answer("approved", by="ann")
+    return job.result(HANG_SECONDS)
+
+
 SCENARIOS = {
+    "question": Scenario(pause=question, park=wait_delayed, finish=answer_question),
     "agent's gather": Scenario(
         pause=delegate, in_step=False, queue="agents", park=wait_researchers, finish=approve_researchers
     ),

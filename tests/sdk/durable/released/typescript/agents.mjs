@@ -1,8 +1,8 @@
 // Scenarios of jobs that began under `runstate.agent`, whose histories have format 4.
 
-import { context } from 'runstate-cluster-sdk';
+import { ask as askPerson, context } from 'runstate-cluster-sdk';
 import { ask, openStream } from './models.mjs';
-import { act, approval, queue, resultOf, scenario, stop, waitDelayed, waitUntil } from './scenario.mjs';
+import { act, approval, effect, queue, resultOf, scenario, stop, waitDelayed, waitUntil } from './scenario.mjs';
 import { analysts, resultOrTimeout } from './subagents.mjs';
 
 const research = async (topic) => [await act(`${topic}: notes`), await approval()];
@@ -46,7 +46,19 @@ async function hiddenModelError() {
   return status;
 }
 
+function question() {
+  const notify = (asked) => effect(`mail about ${asked.data.text}`);
+  return askPerson({ text: 'Refund 0.5 €?' }, { timeout: '3d', notify });
+}
+
+async function answerQuestion(job) {
+  const [asked] = await job.questions();
+  await asked.answer('approved', { by: 'ann' });
+  return resultOf(job);
+}
+
 export default {
+  question: scenario({ pause: question, park: waitDelayed, finish: answerQuestion }),
   "agent's gather": scenario({
     pause: () => researchers.gather(['tides', 'winds']),
     inStep: false,
