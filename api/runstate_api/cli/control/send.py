@@ -6,13 +6,11 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from runstate_api.cli.client.http import ApiResponseError
 from runstate_api.cli.client.space_reader import segment
 from runstate_api.cli.client.space_writer import SpaceWriter
 from runstate_api.cli.common.task_lookup import TASK_HELP, UNFINISHED, describe_task, find_task
 from runstate_api.cli.control.changes import configure_command, report
 from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
-from runstate_api.cli.core.table import sanitize
 
 if TYPE_CHECKING:
     from runstate_api.cli.core.types import Commands
@@ -75,10 +73,7 @@ def _answer(arguments: argparse.Namespace) -> int:
     space.require_feature_level(7, "`runstate answer`")
     question = space.get(f"/questions/{segment(arguments.question)}")
     body |= {"topic": question["id"], "step": question["step"]}
-    try:
-        sent = space.change("POST", f"/tasks/{question['taskId']}/send", body)
-    except ApiResponseError as error:  # it can quote the `by` of an earlier answer, which may have line breaks
-        raise CommandError(sanitize(str(error))) from None
+    sent = space.change("POST", f"/tasks/{question['taskId']}/send", body)
     job = f"job {question['label']!r} ({question['taskId']})"
     kept = "" if question["taskState"] in UNFINISHED else "; it has ended, and keeps the answer for `runstate retry`"
     return report(arguments, sent, f"answered question {question['id']} of {job}{kept}")

@@ -136,7 +136,7 @@ def _find_question(view: View, history: History | None, topic: str) -> int | Non
 
 def _closing_text(view: View, task: Message, wait: HistoryRecord, state: AnswerState) -> str:
     if state == "answered":
-        return "it already has an answer" + ("" if wait.answered_by is UNSET else f", by {wait.answered_by}")
+        return "it already has an answer" + ("" if wait.answered_by is UNSET else f", by {wait.answered_by!r}")
     if state == "expired":
         return "it has expired" + ("" if wait.until_ms is UNSET else f" at {time_text(wait.until_ms)}")
     if state == "withdrawn":

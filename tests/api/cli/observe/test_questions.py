@@ -67,7 +67,7 @@ def test_a_question_takes_one_answer_and_then_says_whose(space, job, monkeypatch
     first, second = space.run("answer", id_, "-", "--by", "ada"), space.run("answer", id_, "false")
     assert first.out == f"answered question {id_} of job 'ticket-17' ({job.id})\n"
     assert (second.status, second.out) == (70, "")
-    assert "it already has an answer, by ada; nothing was sent" in second.err
+    assert "it already has an answer, by 'ada'; nothing was sent" in second.err
     assert [(message["step"], message["data"]) for message in job.messages()] == [(1, {"note": "Grüße"})]
     job.append("outcome", ends=1, receives=1)
     job.settle("complete")

@@ -75,7 +75,7 @@ def test_question_takes_one_answer_and_its_events_have_no_content(askers):
     assert askers.state(task) == "PENDING"
     second = askers.answer(task, data=False)
     assert refusal(second) == "answered"
-    assert "already has an answer, by ann" in second.body["error"]["message"]
+    assert "already has an answer, by 'ann'" in second.body["error"]["message"]
     assert (askers.listed(), askers.question()["answeredBy"]) == ([], "ann")
     assert not askers.append(askers.admit(), 2, "outcome", ends=1, receives=1).code
     askers.complete(task)
