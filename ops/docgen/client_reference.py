@@ -20,7 +20,8 @@ from ops.docgen.markdown import GENERATED_NOTE
 SECTIONS = {
     "Context, jobs and status": (
         "context use RunInfo RunContext BudgetContext LimitContext Signal OnceFunction Queue Backoff RetryLater "
-        "step receive areceive receive_any areceive_any job_version job_started_at ReplayReport ReplayProblem "
+        "step ask aask Question receive areceive receive_any areceive_any job_version job_started_at "
+        "ReplayReport ReplayProblem "
         "Job JobStatus WaitsFor WaitingJob "
         "JobStep StepContent ToolCall RunEvent RunState WorkerStatus Waiting RunStatus"
     ),

@@ -47,7 +47,7 @@ def test_query_requires_its_documented_permission(name: str) -> None:
         assert declared.permissions == ANY
     elif name.startswith("keys."):
         assert declared.permissions == ADMIN
-    elif name.startswith(("events.", "ops.")):
+    elif name.startswith(("events.", "ops.", "questions.")):
         assert declared.permissions == READ
     elif name == "tasks.steps":  # `content` or `admin` alone can read bodies
         assert declared.permissions == WORK_OR_READ | CONTENT_OR_ADMIN
