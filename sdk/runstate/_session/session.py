@@ -226,6 +226,10 @@ class Space:
     def _transport(self) -> Transport:
         return self.session.transport if self._leases is None else self._leases.transport
 
+    async def cluster_time(self) -> float:
+        """Return the cluster's time in seconds since the epoch. See `Transport.now`."""
+        return (await self._transport.now()).timestamp()
+
     async def timestamp_after(self, seconds: float) -> str:
         """Return the RFC 3339 timestamp `seconds` from now, by the cluster's clock."""
         return (await self._transport.now() + timedelta(seconds=seconds)).isoformat()

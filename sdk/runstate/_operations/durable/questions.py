@@ -13,7 +13,6 @@ from runstate._operations.durable.routines import Routine
 from runstate._operations.durable.rules import Record
 from runstate._operations.durable.warnings.divergence import Made
 from runstate._runtime import clock
-from runstate._runtime.timestamps import from_rfc3339
 
 Notify = Callable[[Record, str], Awaitable[None]]  # given the start of the wait and an idempotency key
 
@@ -37,7 +36,8 @@ async def _replay_or_ask(call: DurableCall, data: Any, seconds: float | None, no
             start = await _start(call, body, data, seconds, notifies=notify is not None)
         if start.body["notifies"]:  # a deploy that adds or removes `notify` must not change the calls of a replay
             if outcome is None and start.body["until"] is not None:
-                deadlines[start.number] = clock.monotonic() + start.body["until"] - await _cluster_time(call)
+                cluster_time = call.execution.job.delivery.space.cluster_time
+                deadlines[start.number] = clock.monotonic() + start.body["until"] - await call.request(cluster_time())
             step = _notification(call, start, notify, is_new=is_new)
             await flows.replay_or_run(DurableCall(call.routine, blocking=call.blocking), step)
     except BaseException:
@@ -55,16 +55,13 @@ async def _replay_or_ask(call: DurableCall, data: Any, seconds: float | None, no
     return outcome
 
 
-async def _cluster_time(call: DurableCall) -> float:
-    return from_rfc3339(await call.request(call.execution.job.delivery.space.timestamp_after(0))).timestamp()
-
-
 async def _start(
     call: DurableCall, body: dict[str, Any], data: Any, seconds: float | None, *, notifies: bool
 ) -> Record:
+    space = call.execution.job.delivery.space
     await flows.prepare_to_run(call, None)
-    await call.request(call.execution.job.delivery.space.require_feature_level(7, "`runstate.ask`"))
-    now = await _cluster_time(call)
+    await call.request(space.require_feature_level(7, "`runstate.ask`"))
+    now = await call.request(space.cluster_time())
     body = {**body, "askedAt": now, "notifies": notifies}
     until = None if seconds is None else now + seconds
     # The ID is random, so a link cannot answer another question that gets this record's number after a restore.

@@ -197,7 +197,7 @@ class Store:
 
         Both are from before the read. Otherwise a slow read could time out a wait whose message came in time.
         """
-        times = from_rfc3339(await self._job.delivery.space.timestamp_after(0)).timestamp(), clock.monotonic()
+        times = await self._job.delivery.space.cluster_time(), clock.monotonic()
         if not any(map(self._pending.get, topics)):
             await self._read(afterRecord=self._last_record, afterMessage=self._last_message)
         return times

@@ -39,7 +39,7 @@ async def open_wait(
     wait = JobWait(routine, name, job_in(space) is not None, can_yield, clock.monotonic() + seconds)
     if seconds < math.inf:
         with routine.busy_with():
-            now = from_rfc3339(await call.run(space.timestamp_after(0))).timestamp()
+            now = await call.run(space.cluster_time())
         with call.store.lock:
             notes = call.store.history.notes_in(routine.number, "deadline")
         noted = [note.body["until"] for note in notes if note.body["deadline"] == name]
