@@ -17,7 +17,8 @@ from ops.bench.http_client import HttpConnection
 from runstate._transport.endpoints import Endpoint, Endpoints
 from runstate._transport.http import CONNECT_SECONDS, IDLE_SECONDS, SHED_CODE, SILENCE_SECONDS, enable_keepalive
 from runstate._transport.idempotency import IdempotencyKeys
-from runstate._transport.retrying import FIRST_ATTEMPT_SECONDS, FIRST_QUEUE_MS, RETRY_QUEUE_MS
+from runstate._transport.retry_plan import FIRST_QUEUE_MS, RETRY_QUEUE_MS
+from runstate._transport.retrying import FIRST_ATTEMPT_SECONDS
 from runstate.config import DEFAULT_ATTEMPT_SECONDS, DEFAULT_TIMEOUT_SECONDS
 from runstate.version import __version__
 

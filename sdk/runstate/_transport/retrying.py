@@ -28,13 +28,14 @@ from urllib.parse import quote, urlencode
 from runstate import _proxy
 from runstate._runtime import clock
 from runstate._runtime.single_flight import SingleFlightCache
-from runstate._transport.coalescing import WAKE_GRID_SECONDS, Coalescer
+from runstate._transport.coalescing import Coalescer
 from runstate._transport.encoding import encode_json
 from runstate._transport.endpoints import Endpoint, Endpoints
 from runstate._transport.http import SHED_CODE, AttemptError, HttpClient, NoResponse, NotSent, Response
 from runstate._transport.idempotency import IdempotencyKeys
 from runstate._transport.paths import require_ids
 from runstate._transport.responses import is_inconclusive, parse_body, response_error
+from runstate._transport.retry_plan import LAST_ATTEMPT_SECONDS, Failure, Limits, RetryPlan
 from runstate._transport.write_limit import WriteLimit, new_work_kind
 from runstate.config import Config
 from runstate.errors import (
@@ -48,14 +49,8 @@ from runstate.version import __version__
 logger = logging.getLogger("runstate")
 
 FIRST_ATTEMPT_SECONDS = 2.5
-FIRST_QUEUE_MS = 1_000  # how long an overloaded node may queue a request
-RETRY_QUEUE_MS = 2_000  # the same after it was shed, so that it outlasts new requests
-QUEUE_SHARE = 0.8  # of an attempt's timeout at most, so that the 429 arrives before it
 SLOW_FAILURE_SECONDS = 1.0  # a node that fails sooner is cheap to try again
-SHED_PAUSE_SECONDS = 1.0  # if the response has no Retry-After
 OVERLOAD_SECONDS = 30.0  # for this long after a request was shed, a timeout means overload rather than a failed node
-MOVED_POLL_GRACE_SECONDS = 1.0  # for the response of the node that a long poll has moved to
-LAST_ATTEMPT_SECONDS = 0.25  # with less time left, a retry would probably turn a 429 into an unknown outcome
 
 _TRANSIENT_STATUSES = frozenset({502, 503, 504})
 _REMOVED = "was removed from the cluster"  # in the 503 of a node that is about to exit
@@ -293,7 +288,7 @@ class Transport:
 
 
 class _RetryLoop:
-    """The attempts of one request."""
+    """Sends the attempts of one request, as its `RetryPlan` decides."""
 
     def __init__(
         self,
@@ -323,7 +318,9 @@ class _RetryLoop:
         alone = self._key is None or long_poll_seconds
         self._send = self._send_first = http.send if alone else coalescer.send
         self._resend = http.send if alone else coalescer.send_alone
-        self._queue_ms = FIRST_QUEUE_MS
+        self._tried: set[Endpoint] = set()  # since the last pause
+        self._permanent: dict[Endpoint, AttemptError] = {}
+        self._timeout_response: Response | None = None
         self._in_doubt = False  # an attempt may have been applied
         self._time = asyncio.get_running_loop().time
         self.endpoint: Endpoint | None = None  # of the attempt in flight
@@ -339,108 +336,97 @@ class _RetryLoop:
         self, within_seconds: float, attempt_seconds: float, busy_until: float, first: Endpoint | None = None
     ) -> Reply:
         """See `Transport.request`. `first` is the node of the first attempt, if that is not the usual one."""
-        poll_ends_at = self._time() + self._long_poll_seconds
-        deadline = poll_ends_at + within_seconds
-        timeout_response: Response | None = None
-        busy_until = min(busy_until, deadline - self._long_poll_seconds - LAST_ATTEMPT_SECONDS)
+        plan = RetryPlan(
+            self._time(),
+            within_seconds=within_seconds,
+            first_attempt_seconds=attempt_seconds,
+            longest_attempt_seconds=self._config.attempt_seconds,
+            long_poll_seconds=self._long_poll_seconds,
+            busy_until=busy_until,
+            retries=self._config.retries,
+        )
         sent_at = clock.now()
-        attempts = 0
-        tried = set[Endpoint]()
-        permanent: dict[Endpoint, AttemptError] = {}
+        endpoint = first or await self._pick(plan)
         while True:
-            endpoint = first if first is not None and not attempts else self._endpoints.pick(tried)
-            if endpoint is None:
-                self._endpoints.report_if_not_started()
-                await asyncio.sleep(min(self._endpoints.backoff_seconds() + 0.01, max(deadline - self._time(), 0.0)))
-                tried.clear()
-                endpoint = self._endpoints.pick(tried)
-                assert endpoint is not None
-            tried.add(endpoint)
-            attempt_seconds = min(attempt_seconds, self._config.attempt_seconds)
-            timeout = attempt_seconds + self._long_poll_seconds
-            began = self._time()
-            left = deadline - began
-            if self._queue_ms == RETRY_QUEUE_MS:  # only writes with the same timeout share a batch
-                left = left // WAKE_GRID_SECONDS * WAKE_GRID_SECONDS
-            poll_seconds = max(poll_ends_at - began, 0.0) if attempts else self._long_poll_seconds
-            response = await self._attempt(endpoint, max(min(timeout, left), 0.05), poll_seconds)
-            if isinstance(response, Response):
-                return _reply(response, sent_at, self._in_doubt)
-            attempts += 1
-            logger.debug("%s %s failed at %s: %s", self._method, self._target, endpoint.url, response)
-            permanent.pop(endpoint, None)
-            if isinstance(response, AttemptError) and response.permanent:
-                permanent[endpoint] = response
-            # If the whole cluster has no leader, a long poll must still end on time, as if it had stayed on its node.
-            if isinstance(response, RunstateError) and (stated := response.details.get("timeoutResponse")):
-                timeout_response = Response(stated["status"], {}, stated["body"])
-                deadline = min(deadline, poll_ends_at + MOVED_POLL_GRACE_SECONDS)
-                busy_until = min(busy_until, deadline)
-            retries = self._config.retries
-            last = self._time() >= deadline or (retries is not None and attempts > retries)
-            if last and timeout_response is not None:
-                return _reply(timeout_response, sent_at, self._in_doubt)
-            if isinstance(response, RunstateError) and response.code == SHED_CODE:
-                if last or not await self._wait_out(response, endpoint, tried, busy_until):
-                    if timeout_response is not None and not self._http.closed:
-                        return _reply(timeout_response, sent_at, self._in_doubt)
-                    unknown = self._in_doubt and self._key is not None
-                    raise self._unavailable(endpoint, response) if unknown or self._http.closed else response
-                if self._queue_ms != RETRY_QUEUE_MS:
-                    self._queue_ms, attempt_seconds = RETRY_QUEUE_MS, 2 * attempt_seconds
+            self._tried.add(endpoint)
+            outcome = await self._attempt(endpoint, plan.begin_attempt(self._time()))
+            if isinstance(outcome, Response):
+                return _reply(outcome, sent_at, self._in_doubt)
+            failure = self._note_failure(endpoint, outcome)
+            decision = plan.decide(self._time(), failure, random.random())
+            if decision.action == "reply":
+                assert self._timeout_response is not None
+                return _reply(self._timeout_response, sent_at, self._in_doubt)
+            if decision.pause_seconds:
+                await self._coalescer.sleep_until(self._time() + decision.pause_seconds)
+            if decision.action == "fail" or self._http.closed:
+                raise self._error(endpoint, outcome, failure)
+            if failure.is_shed:
+                self._send = self._send_first
+                if not failure.has_other_node:
+                    self._tried.clear()
                 if not self._in_doubt:
                     sent_at = clock.now()  # nothing was applied so far, so a lease cannot have started yet
-                self._send = self._send_first
-                continue
-            # Nodes that fail at once, such as removed ones, must not lengthen the wait for one that hangs.
-            if self._time() - began >= attempt_seconds / 2:
-                attempt_seconds *= 2
-                if self.is_new_work and not last:
-                    await self._pause_if_overloaded(attempt_seconds, busy_until)
-            if last or self._http.closed or all(node in permanent for node in self._endpoints.all):
-                # A wrong setting is more useful to report than a node that happens to be down.
-                raise self._unavailable(*(permanent.popitem() if permanent else (endpoint, response)))
+            endpoint = await self._pick(plan)
 
-    async def _wait_out(self, shed: RunstateError, endpoint: Endpoint, tried: set[Endpoint], until: float) -> bool:
-        """Wait until a request that was shed may be sent again. Return False if that would be after `until`."""
-        if endpoint.failures and self._endpoints.pick(tried) is not None:
-            return True  # this node takes no more connections, but another one may
-        seconds = SHED_PAUSE_SECONDS if shed.retry_after is None else shed.retry_after
-        wake_at = self._time() + seconds * random.uniform(1.0, 1.25)
-        if wake_at > until or self._http.closed:
-            return False
-        await self._coalescer.sleep_until(wake_at)
-        tried.clear()
-        return not self._http.closed
+    async def _pick(self, plan: RetryPlan) -> Endpoint:
+        """Return the node of the next attempt. If all have failed, wait until the first leaves its backoff."""
+        endpoint = self._endpoints.pick(self._tried)
+        if endpoint is None:
+            self._endpoints.report_if_not_started()
+            await asyncio.sleep(min(self._endpoints.backoff_seconds() + 0.01, max(plan.deadline - self._time(), 0.0)))
+            self._tried.clear()
+            endpoint = self._endpoints.pick(self._tried)
+            assert endpoint is not None
+        return endpoint
 
-    async def _pause_if_overloaded(self, seconds: float, until: float) -> None:
-        """Pause for a random part of `seconds`, but leave most of the time before `until` for further attempts."""
-        now = self._time()
-        if now - self._endpoints.shed_at < OVERLOAD_SECONDS and not self._http.closed:
-            await self._coalescer.sleep_until(now + min(seconds * random.uniform(0.25, 1.0), (until - now) / 4))
+    def _note_failure(self, endpoint: Endpoint, error: Exception) -> Failure:
+        logger.debug("%s %s failed at %s: %s", self._method, self._target, endpoint.url, error)
+        self._permanent.pop(endpoint, None)
+        if isinstance(error, AttemptError) and error.permanent:
+            self._permanent[endpoint] = error
+        rejection = error if isinstance(error, RunstateError) else None
+        if rejection is not None and (stated := rejection.details.get("timeoutResponse")):
+            self._timeout_response = Response(stated["status"], {}, stated["body"])
+        is_shed = rejection is not None and rejection.code == SHED_CODE
+        return Failure(
+            is_shed=is_shed,
+            retry_after=None if rejection is None else rejection.retry_after,
+            has_other_node=is_shed and endpoint.failures > 0 and self._endpoints.pick(self._tried) is not None,
+            has_timeout_response=self._timeout_response is not None,
+            is_hopeless=self._http.closed or all(node in self._permanent for node in self._endpoints.all),
+            adds_to_overload=self.is_new_work and self._time() - self._endpoints.shed_at < OVERLOAD_SECONDS,
+        )
 
-    def _wait_headers(self, within_seconds: float, poll_seconds: float) -> dict[str, str]:
-        """Return the headers that limit how long a node holds an attempt. `poll_seconds` remain of the long poll."""
-        queue_ms = min(self._queue_ms, int((within_seconds - poll_seconds) * QUEUE_SHARE * 1000))
-        headers = {"X-Max-Queue-Ms": str(max(queue_ms, 1))}
+    def _error(self, endpoint: Endpoint, last: Exception, failure: Failure) -> Exception:
+        """Return the error with which the request ends."""
+        if failure.is_shed:
+            is_unknown = self._in_doubt and self._key is not None
+            return self._unavailable(endpoint, last) if is_unknown or self._http.closed else last
+        # A wrong setting is more useful to report than a node that happens to be down.
+        return self._unavailable(*(self._permanent.popitem() if self._permanent else (endpoint, last)))
+
+    def _wait_headers(self, limits: Limits) -> dict[str, str]:
+        """Return the headers that limit how long a node holds an attempt."""
+        headers = {"X-Max-Queue-Ms": str(limits.queue_ms)}
         # Limited retries could run out in an election.
         if self._is_optional or (self._long_poll_seconds and self._config.retries is None):
             headers["X-Require-Leader"] = "true"
-        if poll_seconds < self._long_poll_seconds:  # a retry must have the same body, so a header shortens it
-            headers["X-Max-Wait-Ms"] = str(math.ceil(poll_seconds * 1000))
+        if limits.poll_seconds < self._long_poll_seconds:  # a retry must have the same body, so a header shortens it
+            headers["X-Max-Wait-Ms"] = str(math.ceil(limits.poll_seconds * 1000))
         return headers
 
-    async def _attempt(self, endpoint: Endpoint, within_seconds: float, poll_seconds: float) -> Response | Exception:
+    async def _attempt(self, endpoint: Endpoint, limits: Limits) -> Response | Exception:
         """Return the node's response, or the exception that makes a retry necessary."""
         send, self._send = self._send, self._resend
         number = 1 if self._key is None else self._keys.attempt(self._key)
-        headers = {**self._headers, **self._wait_headers(within_seconds, poll_seconds)}
+        headers = {**self._headers, **self._wait_headers(limits)}
         if self._key is not None:
             headers["Idempotency-Attempt"] = str(number)
         began = self._time()
         self.endpoint = endpoint
         try:
-            response = await send(self._method, endpoint.url, self._target, headers, self._data, within_seconds)
+            response = await send(self._method, endpoint.url, self._target, headers, self._data, limits.timeout_seconds)
         except asyncio.CancelledError:
             self._note_unanswered()
             raise

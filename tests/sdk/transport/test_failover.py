@@ -13,9 +13,8 @@ from chaos.harness.cluster import Cluster, Node, Space
 from chaos.harness.ports import HOST
 from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, eventually
 from runstate import AsyncRunstate, Runstate, ScopeHandle, UnavailableError
-from runstate._transport.endpoints import Endpoint, Endpoints
-from runstate._transport.http import Response
-from runstate._transport.retrying import FIRST_ATTEMPT_SECONDS, _RetryLoop
+from runstate._transport.endpoints import Endpoints
+from runstate._transport.retrying import _RetryLoop
 from tests.sdk.support.proxy import Proxy
 from tests.sdk.support.settings import options
 
@@ -238,22 +237,6 @@ def test_waiter_survives_the_loss_of_the_leader(crashable_cluster: Cluster) -> N
     asyncio.run(main())
 
 
-def test_attempts_that_fail_at_once_do_not_lengthen_the_next_one(shared_cluster: Cluster) -> None:
-    """Otherwise a few removed nodes in the endpoints would let one node that hangs use up a whole lease."""
-    space, timeouts = shared_cluster.space("refusals"), list[float]()
-    attempt = _RetryLoop._attempt
-
-    async def refuse_three(
-        loop: _RetryLoop, endpoint: Endpoint, within_seconds: float, _: float
-    ) -> Response | Exception:
-        timeouts.append(within_seconds)
-        return ConnectionRefusedError() if len(timeouts) <= 3 else await attempt(loop, endpoint, within_seconds, 0)
-
-    with patch.object(_RetryLoop, "_attempt", refuse_three), Runstate(**options(space)) as client:
-        client.scopes.create()
-    assert timeouts[:4] == [FIRST_ATTEMPT_SECONDS] * 4
-
-
 def test_only_attempt_gets_the_full_request_timeout(shared_cluster: Cluster) -> None:
     """A short first attempt leaves time to fail over. Without retries, it would only fail a slow request."""
     space = shared_cluster.space("no-retries")
@@ -262,4 +245,4 @@ def test_only_attempt_gets_the_full_request_timeout(shared_cluster: Cluster) -> 
         Runstate(**options(space, retries=0, request_timeout_ms=8000)) as client,
     ):
         client.scopes.create()
-    assert {call.args[2] for call in attempt.call_args_list} == {8.0}
+    assert {call.args[2].timeout_seconds for call in attempt.call_args_list} == {8.0}

@@ -17,7 +17,7 @@ from runstate._runtime import clock
 from runstate._runtime.loop import private_loop, run_async
 from runstate._session.batch import submit_many
 from runstate._session.session import Space
-from runstate._transport import retrying
+from runstate._transport import retry_plan
 from runstate._transport.coalescing import Coalescer
 from runstate._transport.http import HttpClient, Response
 from runstate.testing import Server
@@ -167,7 +167,7 @@ def test_callers_with_their_own_backoff_share_one_timeout(
     advance_loop: Callable[[float], None],
 ) -> None:
     """The second request starts late, and must not wait out a 429 that ends after the first one's timeout."""
-    monkeypatch.setattr(retrying, "LAST_ATTEMPT_SECONDS", 0)
+    monkeypatch.setattr(retry_plan, "LAST_ATTEMPT_SECONDS", 0)
     monkeypatch.setattr(Coalescer, "sleep_until", None)
     monkeypatch.setattr("runstate._session.retry.BUSY_PAUSES", (25, 25))
     monkeypatch.setattr(private_loop(), "pause", AsyncMock(side_effect=advance_loop))

@@ -123,7 +123,7 @@ def test_attempt_timeout_of_a_long_poll_includes_its_wait(shared_space: Space) -
         claim = client.scopes.create().claim("k")
         with patch.object(_RetryLoop, "_attempt", autospec=True, side_effect=_RetryLoop._attempt) as attempt:
             lease = claim.acquire(wait=True, timeout_ms=20_000)
-        assert attempt.call_args_list[0].args[2] > 20
+        assert attempt.call_args_list[0].args[2].timeout_seconds > 20
         lease.release()
 
 
