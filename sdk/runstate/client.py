@@ -80,6 +80,7 @@ class Runstate(
         payload_store: str | os.PathLike[str] | None = None,
         proxy: str | None = None,
         discover_nodes: bool | None = None,
+        outage_grace: Duration | None = None,
     ) -> None:
         super().__init__(
             Options.given(
@@ -97,6 +98,7 @@ class Runstate(
                 payload_store=payload_store,
                 proxy=proxy,
                 discover_nodes=discover_nodes,
+                outage_grace=outage_grace,
             )
         )
 
@@ -261,7 +263,8 @@ class Runstate(
                 in a job, whose own attempts are the limit. A call that an inner `budget`, `limit` or `slots` decorator
                 rejects uses no attempt, and neither does one that reaches the cap of its run or customer.
             lease: How soon another process takes over if this one dies, in seconds or as a string such as `"2m"`.
-                Defaults to 30 seconds, and is clamped to between 5 seconds and 10 minutes.
+                It is clamped to between 5 seconds and 10 minutes. By default, it is 30 seconds, or two minutes while
+                the cluster is slow.
             ignore: The names of parameters that do not identify the call, such as a database connection. The context
                 that the OpenAI Agents SDK, pydantic-ai or LangGraph passes to a tool is left out by default. If the
                 result depends on that context, such as on its user, pass `key` instead.

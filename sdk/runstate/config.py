@@ -36,8 +36,10 @@ DEFAULT_ENDPOINT = "http://127.0.0.1:7070"
 DEFAULT_RUN = "default"
 DEFAULT_TIMEOUT_SECONDS = 30.0
 DEFAULT_ATTEMPT_SECONDS = 10.0
+GRACE_SECONDS_MAX = 600  # retries must end while the cluster remembers their idempotency keys
 NAME_CHARACTERS = 256
 DISCOVER_VARIABLE = "RUNSTATE_DISCOVER_NODES"
+GRACE_VARIABLE = "RUNSTATE_OUTAGE_GRACE"
 
 
 @dataclass(frozen=True)
@@ -57,7 +59,8 @@ class Options:
             `AsyncRunstate`.
         holder: An alias of `worker`.
         timeout: The timeout of one request including its retries, in seconds or as a string such as `"2m"`. Defaults to
-            30 seconds, or to `request_timeout_ms` if that is longer.
+            30 seconds, or to `request_timeout_ms` if that is longer. Work that has `outage_grace` then waits until its
+            grace ends.
         request_timeout_ms: The maximum timeout of one attempt, in milliseconds. Defaults to 10,000. The first attempt
             gets at most 2.5 seconds, and each retry gets twice as long, up to this maximum. With `retries=0`, the only
             attempt gets all of it.
@@ -71,6 +74,10 @@ class Options:
         discover_nodes: Whether to also use the URLs that the cluster's members advertise, so that the client keeps
             working when its `endpoints` are replaced. Leave it off if clients reach the nodes only through a reverse
             proxy. Defaults to `RUNSTATE_DISCOVER_NODES` (`1` or `0`), then to False.
+        outage_grace: How long running jobs and `once` calls continue after their lease should have been renewed, while
+            the cluster does not respond. If only this process is cut off, another worker can run the same work
+            meanwhile. At most 10 minutes. Defaults to `RUNSTATE_OUTAGE_GRACE`, then to 5 minutes for an `agent` and to
+            0 for other work.
     """
 
     api_key: str | None = field(default=None, repr=False)
@@ -87,6 +94,7 @@ class Options:
     payload_store: str | os.PathLike[str] | None = None
     proxy: str | None = field(default=None, repr=False)
     discover_nodes: bool | None = None
+    outage_grace: Duration | None = None
 
     @classmethod
     def given(cls, *, endpoints: str | Iterable[str] | None = None, **values: Any) -> Options:
@@ -125,6 +133,7 @@ class Config:
         proxies: The forward proxy of each endpoint that has one.
         proxy: The `proxy` setting, which also applies to discovered nodes.
         discover_nodes: Whether the client also uses the URLs that the members advertise.
+        outage_grace: How long running work continues without the cluster, in seconds, or None for the defaults.
     """
 
     api_key: str = field(repr=False)
@@ -141,6 +150,7 @@ class Config:
     proxies: Mapping[str, _proxy.Proxy] = field(default_factory=dict, hash=False)
     proxy: str = field(default=_proxy.DIRECT, repr=False)
     discover_nodes: bool = False
+    outage_grace: float | None = None
 
     @property
     def base_url(self) -> str:
@@ -187,6 +197,9 @@ def resolve(options: Options) -> Config:
             timeout = max(timeout, attempt)
     if timeout <= 0:
         raise ConfigError("timeout: must be more than 0 seconds")
+    grace = parse_outage_grace(options.outage_grace)
+    if grace is None:
+        grace = parse_outage_grace(_environ(GRACE_VARIABLE), GRACE_VARIABLE)
     return Config(
         api_key=api_key,
         space_id=space_id,
@@ -202,7 +215,18 @@ def resolve(options: Options) -> Config:
         proxies=_proxy.choose(options.proxy, endpoints),
         proxy=_proxy.find_setting(options.proxy)[1],
         discover_nodes=parse_discover_nodes(options.discover_nodes, discover),
+        outage_grace=grace,
     )
+
+
+def parse_outage_grace(given: Duration | None, name: str = "outage_grace") -> float | None:
+    """Return a grace period in seconds, or None if none is given. Raises ConfigError."""
+    if given is None:
+        return None
+    seconds = parse_duration(given, name)
+    if seconds > GRACE_SECONDS_MAX:
+        raise ConfigError(f"{name}: must be at most 10 minutes, not {given!r:.80}")
+    return seconds
 
 
 def parse_discover_nodes(given: object, variable: str | None) -> bool:

@@ -14,8 +14,8 @@ from typing import Any
 
 from chaos.harness.http import call
 from ops.bench.agents.transport import RequestFailed, Tally, Transport
-from runstate._operations.acquire import LEASE_SECONDS
 from runstate._session import cancellations
+from runstate._session.lease import DEFAULT_SECONDS as LEASE_SECONDS
 from runstate._session.lease import VALID_SHARE
 from runstate._session.lease_renewer import BATCH_WINDOW_SHARE, RENEW_SHARE
 from runstate.config import DEFAULT_TIMEOUT_SECONDS

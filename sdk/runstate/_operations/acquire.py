@@ -38,8 +38,6 @@ from runstate.errors import (
     UnavailableError,
 )
 
-LEASE_SECONDS = 30
-
 WAIT_SECONDS_MAX = 30.0  # the server's limit on a long poll
 WAITER_TTL_SECONDS_MAX = 86_400  # how long a waiter can keep its position across long polls
 STILL_WAITING = 202  # HTTP status: the long poll timed out, and the waiter keeps its position
@@ -109,7 +107,7 @@ class Acquisition:
 
 
 async def acquire(
-    space: Space, request: AcquireRequest, *, lease_seconds: int, wait: bool, timeout_ms: float
+    space: Space, request: AcquireRequest, *, lease_seconds: int | None, wait: bool, timeout_ms: float
 ) -> Acquisition:
     """Acquire a resource and start renewing its lease.
 
@@ -274,12 +272,17 @@ async def _request_grant(
         if not reply.in_doubt:
             sent_at = clock.now()  # not the reply's, because the waiter can be served while this request is being shed
         reply = await space.request("POST", request.path, body, idempotency_key=idempotency_key, **options)
-    seconds = body.get("leaseSeconds", LEASE_SECONDS)
+    seconds = body.get("leaseSeconds")
     return record_grant(space, request.label, request.locate(reply.body), seconds, reply.body, sent_at)
 
 
 def record_grant(
-    space: Space, label: str, location: tuple[str, Identity], seconds: int, response: Mapping[str, Any], sent_at: float
+    space: Space,
+    label: str,
+    location: tuple[str, Identity],
+    seconds: int | None,
+    response: Mapping[str, Any],
+    sent_at: float,
 ) -> Acquisition:
     """Return the acquisition for an acquire response. Its lease is not renewed yet. See `AcquireRequest.locate`."""
     path, identity = location

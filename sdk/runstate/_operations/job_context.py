@@ -7,7 +7,7 @@ failures if it works for a retry.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from enum import Enum, IntEnum, auto
 from typing import Any, Protocol
@@ -221,6 +221,21 @@ def raise_if_attempt_ended() -> None:
     """Refuse to start work for a handler whose attempt has ended."""
     if (job := JOB.get()) is not None and job.has_ended:
         raise job.refusal()
+
+
+def outage_grace(space: Space) -> float:
+    """Return the grace period of a call that starts now, in seconds: that of its job, or else the client's."""
+    if (job := JOB.get()) is not None:
+        return job.delivery.lease.grace_seconds
+    return space.session.config.outage_grace or 0.0
+
+
+async def confirm_attempt() -> None:
+    """If the calling attempt is in its grace period, ask the cluster whether it has been replaced, and raise if so."""
+    if (job := JOB.get()) is not None and job.delivery.lease.is_in_grace:
+        with suppress(LeaseLostError):
+            await job.delivery.space.leases.renew(job.delivery.lease)
+    raise_if_attempt_ended()
 
 
 @contextmanager

@@ -17,6 +17,7 @@ from typing import Any
 from runstate._operations import deadlocks
 from runstate._operations.background_retry import create_or_undo, send_with_retries
 from runstate._operations.endings import send_end
+from runstate._operations.job_context import outage_grace
 from runstate._operations.long_poll import poll_while
 from runstate._runtime.loop import private_loop
 from runstate._session.lease import Lease
@@ -37,7 +38,7 @@ async def acquire(
     space: Space,
     target: Body,
     label: str,
-    lease_seconds: int,
+    lease_seconds: int | None,
     fingerprint: str | None = None,
     ttl_ms: int | None = None,
 ) -> HeldKey | Body:
@@ -94,13 +95,16 @@ class HeldKey:
         last_error: The error of the last one, or an empty string.
     """
 
-    def __init__(self, space: Space, target: Body, label: str, seconds: int, grant: Body, sent_at: float) -> None:
+    def __init__(
+        self, space: Space, target: Body, label: str, seconds: int | None, grant: Body, sent_at: float
+    ) -> None:
         """Record a grant. Its lease is not renewed yet. `label` names the key in messages."""
         self.space, self._target = space, target
         self.attempts: int = grant["attempts"]
         self.last_error, self.unstarted = "", 0
         body, identity = {**target, "token": grant["token"]}, (target["key"], grant["generation"])
         self.lease = Lease(label, space.id, "/once/renew", body, seconds, sent_at, grant["leaseExpiresAt"], identity)
+        self.lease.grace_seconds = outage_grace(space)
 
     async def read_last_error(self) -> None:
         """Fetch the last error. Any feature level needs its count, because the key may date from level 1."""

@@ -1,8 +1,9 @@
 """Renew a client's leases on the private loop, which needs nothing from the caller's threads but the GIL.
 
 A lease is renewed after a third of its duration, with jitter. Renewals that are due at about the same time share one
-request. A transient failure is retried until the lease's local deadline. A permanent rejection marks the lease as lost
-immediately.
+request. A transient failure is retried until the lease is lost. A permanent rejection marks it as lost immediately.
+
+After a slow renewal, the client stretches its leases for a while, so that an overloaded cluster gets fewer renewals.
 
 While any lease is held, the renewer reads the clock at least once a second, because no timer in Python 3.10 counts time
 spent suspended.
@@ -12,17 +13,19 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import random
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from functools import partial
 from typing import Any, TypeVar
 
 from runstate._runtime import clock
 from runstate._runtime.deadline_heap import DeadlineHeap
+from runstate._runtime.loop import private_loop
 from runstate._runtime.reporting import report
 from runstate._session.cancellations import CancellationPoller
-from runstate._session.lease import VALID_SHARE, Lease, Renewal
+from runstate._session.lease import LATE_RESULT_SECONDS, VALID_SHARE, Lease, Renewal
 from runstate._session.retry import retry
+from runstate._transport.encoding import drop_none
 from runstate._transport.retrying import Reply, Transport
 from runstate.codes import refusal
 from runstate.errors import (
@@ -44,8 +47,12 @@ BATCH_WINDOW_SHARE = 1 / 30  # fraction of a lease by which a renewal may be ear
 BATCH_OPERATIONS = 256
 TICK_SECONDS = 1.0
 RETRY_SECONDS = (0.05, 1.0)  # minimum and maximum delay before retrying a renewal
-ATTEMPT_SECONDS = (0.25, 2.5)
+ATTEMPT_SECONDS = (0.25, 2.5)  # minimum and maximum of the first attempt of a renewal that a caller waits for
+SLOW_SECONDS = 2.0  # a slower renewal suggests that the cluster is overloaded
+STRAINED_SECONDS = 120.0  # for this long afterwards, leases are stretched
 FINISH_PAUSES = (0.25, 1.0)
+
+_NOT_RENEWED = "the lease could not be renewed in time, because the cluster was unreachable or too slow"
 
 
 class LeaseRenewer:
@@ -59,6 +66,7 @@ class LeaseRenewer:
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = 0.0
         self._batches = True
+        self._strained_until = -math.inf
         self._cancellations: dict[str, CancellationPoller] = {}
         self._tasks: set[asyncio.Task[None]] = set()
 
@@ -92,7 +100,7 @@ class LeaseRenewer:
         """
         if is_due(lease):
             lease.deadline = clock.now() + lease.seconds * VALID_SHARE  # sets the timeout of this renewal
-            outcome = await self._send_renewal(lease, lease.seconds)
+            outcome = await self._send_renewal(lease, self._seconds_for(lease))
             if not isinstance(outcome, Renewal):
                 raise outcome
             lease.note_renewed(outcome)
@@ -100,6 +108,7 @@ class LeaseRenewer:
 
     def let_expire(self, lease: Lease) -> None:
         """Stop renewing a lease automatically, but still report its loss."""
+        lease.grace_seconds = 0.0
         self.untrack(lease)
         self._watch(lease)
 
@@ -120,12 +129,16 @@ class LeaseRenewer:
         """Send the idempotent request that reports the outcome of a lease's work, and end the lease.
 
         Renewal continues in the meantime. A result is retried through an outage for as long as the lease is valid.
-        Raises LeaseLostError if it is lost. After any other error, the lease is still held.
+        Raises LeaseLostError if it is lost, and then goes on offering a result from before the loss in the background.
+        After any other error, the lease is still held.
         """
+        was_valid = not lease.is_lost
 
         def can_retry(error: RunstateError) -> bool:
-            if not is_result or not is_transient(error) or isinstance(error, InternalError):
+            if not (is_result and _is_outage(error)):
                 return False
+            if was_valid and lease.is_lost:
+                self._offer_late(lease, send)
             lease.raise_if_lost()
             logger.warning("failed to record the completion of %s, retrying: %s", lease.label, error)
             return True
@@ -149,6 +162,24 @@ class LeaseRenewer:
             if not lease.ended:
                 resume(lease)  # reports a loss that was ignored in the meantime
 
+    def _offer_late(self, lease: Lease, send: Callable[[], Awaitable[object]]) -> None:
+        """Give up a lease, but keep sending its result. Without a leader, the cluster's lease clock stands still."""
+
+        async def offer() -> None:
+            until = asyncio.get_running_loop().time() + LATE_RESULT_SECONDS
+            try:
+                await retry(send, _is_outage, FINISH_PAUSES, until)
+            except RunstateError as error:
+                logger.warning("failed to record the result of %s, so it may run again: %s", lease.label, error)
+            else:
+                logger.info("recorded the result of %s after its lease was given up", lease.label)
+
+        reason = LeaseLostError(f"{_NOT_RENEWED}. The client keeps trying to record the result.")
+        logger.warning("%s was lost: %s", lease.label, reason)
+        lease.lose(reason)
+        self.end(lease)  # so that no nack overtakes the result
+        private_loop().spawn(offer())
+
     async def renew(self, lease: Lease, seconds: int | None = None) -> None:
         """Renew a lease now. `seconds` also sets the duration of later renewals.
 
@@ -157,15 +188,18 @@ class LeaseRenewer:
         lease.raise_if_lost()
         if lease.ended:
             return
-        requested = lease.seconds if seconds is None else seconds
-        if lease in self._renewing and requested < lease.guaranteed_seconds:  # renew sooner, in case this request fails
-            self._schedule(lease, clock.now() + requested * RENEW_SHARE)
+        if seconds is not None:
+            lease.is_stretchable = False
+        requested = self._seconds_for(lease) if seconds is None else seconds
+        if requested is not None and requested < lease.guaranteed_seconds and lease in self._renewing:
+            self._schedule(lease, clock.now() + requested * RENEW_SHARE)  # sooner, in case this request fails
         outcome = await self._send_renewal(lease, requested)
-        if isinstance(outcome, Renewal):
-            lease.seconds = requested
+        if isinstance(outcome, Renewal) and seconds is not None:
+            lease.seconds = seconds
         self._apply_outcome(lease, outcome)
         if isinstance(outcome, RunstateError):
             raise lease.lost_error() if _is_final(outcome) else outcome
+        lease.raise_if_lost()  # the response came too late
 
     async def renew_all(self) -> None:
         """Renew all automatically renewed leases now. On return, those that have expired are marked as lost."""
@@ -190,8 +224,8 @@ class LeaseRenewer:
     # ------------------------------------------------------------------ scheduling
 
     def _watch(self, lease: Lease) -> None:
-        self._deadlines.put(lease, lease.deadline)
-        self._arm(lease.deadline)
+        self._deadlines.put(lease, lease.lost_at)
+        self._arm(lease.lost_at)
 
     def _schedule(self, lease: Lease, at: float) -> None:
         self._due.put(lease, at)
@@ -203,13 +237,13 @@ class LeaseRenewer:
     def _arm(self, at: float) -> None:
         """Schedule a tick at `at` or within `TICK_SECONDS`, whichever is sooner."""
         now = clock.now()
-        at = min(at, now + TICK_SECONDS)
+        at = min(max(at, now), now + TICK_SECONDS)  # a tick for an earlier time would look like a stalled one
         if self._timer is not None:
             if self._timer_at <= at:
                 return
             self._timer.cancel()
         self._timer_at = at
-        self._timer = asyncio.get_running_loop().call_later(max(at - now, 0.0), self._tick)
+        self._timer = asyncio.get_running_loop().call_later(at - now, self._tick)
 
     def _tick(self) -> None:
         self._timer = None
@@ -224,7 +258,7 @@ class LeaseRenewer:
             else:
                 due.setdefault(first[1].space_id, []).append(first[1])
         for leases in due.values():
-            leases.sort(key=lambda lease: lease.deadline)  # each batch uses the timeouts of its most urgent lease
+            leases.sort(key=_seconds_left)  # each batch uses the timeouts of its most urgent lease
             for start in range(0, len(leases), BATCH_OPERATIONS):
                 self._start(leases[start : start + BATCH_OPERATIONS])
         for heap in (self._due, self._deadlines):
@@ -237,9 +271,8 @@ class LeaseRenewer:
         elif lease not in self._renewing:
             self._lose(lease, LeaseLostError("the lease was not renewed in time"))
         elif stalled_seconds < lease.seconds * RENEW_SHARE:
-            why = "the lease could not be renewed in time"
             removal = self.transport.explain_removal()
-            self._lose(lease, LeaseLostError(f"{why}. {removal}" if removal else why))
+            self._lose(lease, LeaseLostError(f"{_NOT_RENEWED}. {removal}" if removal else _NOT_RENEWED))
         else:
             why = f"its renewals could not run for {stalled_seconds:.0f} s, and its lease is {lease.seconds} s"
             report(
@@ -260,42 +293,59 @@ class LeaseRenewer:
         if len(leases) == 1 or not self._batches:
             for lease in leases[1:]:
                 self._start([lease])
-            self._apply_outcome(leases[0], await self._send_renewal(leases[0], leases[0].seconds, routine=True))
+            outcome = await self._send_renewal(leases[0], self._seconds_for(leases[0]), routine=True)
+            self._apply_outcome(leases[0], outcome)
             return
-        requested = [lease.seconds for lease in leases]
-        operations = [{"method": "POST", "path": lease.path, "body": _body(lease, lease.seconds)} for lease in leases]
-        within, attempt = _timeouts(leases[0])
+        requested = {lease: self._seconds_for(lease) for lease in leases}
+        operations = []
+        for lease, seconds in requested.items():
+            self._note_sent(lease, seconds)
+            operations.append({"method": "POST", "path": lease.path, "body": _body(lease, seconds)})
         path = f"/v1/spaces/{leases[0].space_id}/batch"
-        for lease in leases:
-            self._note_sent(lease, lease.seconds)
+        within = min(map(_seconds_left, leases))
         try:
-            reply = await self.transport.renew(
-                path, {"operations": operations}, within_seconds=within, attempt_seconds=attempt
-            )
-        except (NotFoundError, UnsupportedError):
-            self._batches = False
-            await self._renew(leases)
+            reply = await self.transport.renew(path, {"operations": operations}, within_seconds=within)
         except RunstateError as error:
+            for lease, seconds in requested.items():
+                lease.note_failed(seconds)
+            if isinstance(error, (NotFoundError, UnsupportedError)):
+                self._batches = False
+                await self._renew(leases)
+                return
             for lease in leases:
                 self._apply_outcome(lease, error)
-        else:
-            for lease, seconds, result in zip(leases, requested, reply.body["results"], strict=True):
-                rejected = result["status"] >= 400
-                self._apply_outcome(lease, refusal(result) if rejected else _renewal(seconds, reply, result["body"]))
+            return
+        for (lease, seconds), result in zip(requested.items(), reply.body["results"], strict=True):
+            if result["status"] >= 400:
+                lease.note_failed(seconds)
+                self._apply_outcome(lease, refusal(result))
+            else:
+                self._apply_outcome(lease, _renewal(seconds, reply, result["body"]))
 
-    async def _send_renewal(self, lease: Lease, seconds: int, *, routine: bool = False) -> Renewal | RunstateError:
+    def _seconds_for(self, lease: Lease) -> int | None:
+        return lease.seconds_to_request(stretch=clock.now() < self._strained_until)
+
+    async def _send_renewal(
+        self, lease: Lease, seconds: int | None, *, routine: bool = False
+    ) -> Renewal | RunstateError:
         """Send one renewal, and return its result or error. No caller waits for a `routine` one."""
-        within, attempt = _timeouts(lease)
         path = f"/v1/spaces/{lease.space_id}{lease.path}"
-        self._note_sent(lease, seconds)
-        send = self.transport.renew if routine else partial(self.transport.request, "POST")
+        body = _body(lease, seconds)
+        self._note_sent(lease, seconds)  # first, because a shorter duration leaves less time
+        within = _seconds_left(lease)
         try:
-            reply = await send(path, _body(lease, seconds), within_seconds=within, attempt_seconds=attempt)
+            if routine:
+                reply = await self.transport.renew(path, body, within_seconds=within)
+            else:
+                low, high = ATTEMPT_SECONDS
+                first = min(max(lease.seconds / 10, low), high)
+                reply = await self.transport.request("POST", path, body, within_seconds=within, attempt_seconds=first)
         except RunstateError as error:
+            lease.note_failed(seconds)
             return error
         return _renewal(seconds, reply, reply.body)
 
-    def _note_sent(self, lease: Lease, seconds: int) -> None:
+    def _note_sent(self, lease: Lease, seconds: int | None) -> None:
         lease.note_sent(seconds)
         if lease in self._deadlines:
             self._watch(lease)
@@ -303,6 +353,8 @@ class LeaseRenewer:
     def _apply_outcome(self, lease: Lease, outcome: Renewal | RunstateError) -> None:
         if isinstance(outcome, Renewal):
             lease.note_renewed(outcome)
+            if outcome.in_doubt or clock.now() - outcome.sent_at > SLOW_SECONDS:
+                self._strained_until = clock.now() + STRAINED_SECONDS
             if lease in self._deadlines:
                 self._watch(lease)
             if lease in self._renewing:
@@ -313,8 +365,9 @@ class LeaseRenewer:
             self._lose(lease, outcome)
         elif lease in self._renewing:
             logger.info("failed to renew %s, retrying: %s", lease.label, outcome)
+            self._strained_until = clock.now() + STRAINED_SECONDS
             low, high = RETRY_SECONDS
-            left = (lease.deadline - clock.now()) / 4
+            left = (lease.lost_at - clock.now()) / 4
             self._schedule(lease, clock.now() + min(max(left, low), high) * random.uniform(0.75, 1.0))
 
     def _lose(self, lease: Lease, reason: RunstateError) -> None:
@@ -333,18 +386,26 @@ def is_due(lease: Lease) -> bool:
     return clock.now() > lease.sent_at + lease.seconds * RENEW_SHARE
 
 
-def _body(lease: Lease, seconds: int) -> dict[str, Any]:
-    return {**lease.body, "leaseSeconds": seconds}
+def _body(lease: Lease, seconds: int | None) -> dict[str, Any]:
+    return {**lease.body, **drop_none(leaseSeconds=seconds)}
 
 
-def _renewal(seconds: int, reply: Reply, body: Mapping[str, Any]) -> Renewal:
+def _renewal(seconds: int | None, reply: Reply, body: Mapping[str, Any]) -> Renewal:
     return Renewal(seconds, reply.sent_at, body["leaseExpiresAt"], reply.in_doubt)
 
 
-def _timeouts(lease: Lease) -> tuple[float, float]:
-    """Return the overall timeout of a renewal and the timeout of its first attempt, in seconds."""
-    low, high = ATTEMPT_SECONDS
-    return max(lease.deadline - clock.now(), low), min(max(lease.seconds / 10, low), high)
+def _seconds_left(lease: Lease) -> float:
+    """Return the timeout of a renewal. In a grace period, each one gets at most the duration of the lease."""
+    shortest, _ = ATTEMPT_SECONDS
+    left = lease.deadline - clock.now()
+    if left < shortest:
+        left = min(lease.lost_at - clock.now(), lease.seconds)
+    return max(left, shortest)
+
+
+def _is_outage(error: RunstateError) -> bool:
+    """An internal error would recur."""
+    return is_transient(error) and not isinstance(error, InternalError)
 
 
 def _is_final(error: RunstateError) -> bool:

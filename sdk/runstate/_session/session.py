@@ -18,6 +18,7 @@ from runstate import _native
 from runstate._runtime import loop, tracing
 from runstate._runtime.checking import refuse_in_check
 from runstate._runtime.single_flight import SingleFlightCache
+from runstate._session.lease import grace_left_seconds
 from runstate._session.lease_renewer import LeaseRenewer
 from runstate._session.retry import BUSY_CODES, retry_busy
 from runstate._transport.retrying import Body, Reply, Transport
@@ -177,8 +178,13 @@ class Space:
         return Space(self.session, self.id, self.leases)
 
     async def request(self, method: str, path: str, body: Body | None = None, **options: Any) -> Reply:
-        """Call `Transport.request` with a path relative to the space."""
+        """Call `Transport.request` with a path relative to the space.
+
+        For work that has `outage_grace`, the default timeout lasts as long as that work, which the error would fail.
+        """
         key = None
+        if (seconds := grace_left_seconds()) and self.session.options.timeout is None:
+            options.setdefault("within_seconds", max(seconds, self.session.config.timeout))
         if method != "GET" and not options.get("read_only"):
             refuse_in_check(f"sends {method} {path}")
         if method != "GET" and options.get("idempotency_key") is None:

@@ -7,6 +7,9 @@ Only one attempt is shared. If the batch request fails, each write gets the erro
 retries with its own idempotency key and deadline. Cancelling one write does not affect the others. If the server has no
 batch endpoint, coalescing is turned off after the first try.
 
+A retry is sent individually, so that calls fail independently. If `LONE_RETRIES_MAX` are in flight, further ones share
+batches again, because hundreds of new connections would make a slow node slower.
+
 Writes that an overloaded node has shed wake up on a common time grid, so that their retries share batches too.
 
 A write whose path a proxy could rewrite is sent in a batch even if it is alone; see `paths`.
@@ -19,7 +22,7 @@ import copy
 import json
 import math
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from multidict import CIMultiDict
 
@@ -28,10 +31,21 @@ from runstate._transport.paths import may_be_rewritten
 
 GROUP_SIZE_MAX = 32  # every write in a group waits for the slowest one
 GROUP_BYTES_MAX = 130_000  # a node that is short of memory still accepts a request of 128 KiB
+LONE_RETRIES_MAX = 32
 WAKE_GRID_SECONDS = 0.1
 
 _SPACES = "/v1/spaces/"
 _NO_BATCHES = (404, 405)
+
+
+class _GroupKey(NamedTuple):
+    """What the writes of one batch have in common."""
+
+    url: str
+    space: str
+    within_seconds: float
+    queue_ms: str
+    attempt: str
 
 
 class _Group:
@@ -61,7 +75,8 @@ class Coalescer:
         """`headers` are sent with each batch request, together with its writes' attempt number and queue time."""
         self._http = http
         self._headers = headers
-        self._open: dict[tuple[str, str, float, str], _Group] = {}  # by node, space, timeout and queue time
+        self._open: dict[_GroupKey, _Group] = {}
+        self._lone_retries = 0  # in flight
         self._wakeups: dict[int, asyncio.Event] = {}  # by tick of the time grid
         self._supported = True  # False once the server turns out to have no batch endpoint
 
@@ -93,19 +108,36 @@ class Coalescer:
         space, _, rest = target.removeprefix(_SPACES).partition("/")
         if (
             self._supported
-            and headers["Idempotency-Attempt"] == "1"  # a batch has one number for all its writes
             and target.startswith(_SPACES)
             and rest not in {"", "batch"}
             and len(data or b"") < GROUP_BYTES_MAX
         ):
-            group_key = url, space, within_seconds, headers["X-Max-Queue-Ms"]
+            group_key = _group_key(url, space, within_seconds, headers)
             response = await self._send_grouped(group_key, _operation(method, target, headers, data))
             if response is not None:
                 return response
             within_seconds = max(until - time(), 0.05)
-        return await self.send_alone(method, url, target, headers, data, within_seconds)
+        return await self._send_alone(method, url, target, headers, data, within_seconds)
 
-    async def send_alone(
+    async def resend(
+        self,
+        method: str,
+        url: str,
+        target: str,
+        headers: Mapping[str, str],
+        data: bytes | None,
+        within_seconds: float,
+    ) -> Response:
+        """Like `send`, for a retry."""
+        if self._lone_retries >= LONE_RETRIES_MAX:
+            return await self.send(method, url, target, headers, data, within_seconds)
+        self._lone_retries += 1
+        try:
+            return await self._send_alone(method, url, target, headers, data, within_seconds)
+        finally:
+            self._lone_retries -= 1
+
+    async def _send_alone(
         self,
         method: str,
         url: str,
@@ -118,28 +150,19 @@ class Coalescer:
         space, _, rest = target.removeprefix(_SPACES).partition("/")
         if target.startswith(_SPACES) and may_be_rewritten(f"/{rest}"):
             operations = [_operation(method, target, headers, data)]
-            queue_ms, attempt = headers["X-Max-Queue-Ms"], headers["Idempotency-Attempt"]
-            batch = await self._post(url, space, operations, within_seconds, queue_ms, attempt)
+            batch = await self._post(_group_key(url, space, within_seconds, headers), operations)
             if batch.status == 200:
                 return _members(batch, 1)[0]
             if batch.status not in _NO_BATCHES:
                 return batch
         return await self._http.send(method, url, target, headers, data, within_seconds)
 
-    async def _post(
-        self,
-        url: str,
-        space: str,
-        operations: Sequence[bytes],
-        within_seconds: float,
-        queue_ms: str,
-        attempt: str = "1",
-    ) -> Response:
-        headers = {**self._headers, "X-Max-Queue-Ms": queue_ms, "Idempotency-Attempt": attempt}
+    async def _post(self, key: _GroupKey, operations: Sequence[bytes]) -> Response:
+        headers = {**self._headers, "X-Max-Queue-Ms": key.queue_ms, "Idempotency-Attempt": key.attempt}
         body = b'{"operations":[' + b",".join(operations) + b"]}"
-        return await self._http.send("POST", url, f"{_SPACES}{space}/batch", headers, body, within_seconds)
+        return await self._http.send("POST", key.url, f"{_SPACES}{key.space}/batch", headers, body, key.within_seconds)
 
-    async def _send_grouped(self, group_key: tuple[str, str, float, str], operation: bytes) -> Response | None:
+    async def _send_grouped(self, group_key: _GroupKey, operation: bytes) -> Response | None:
         """Join or start a group. Return the response, or None if the write must be sent individually."""
         group = self._open.get(group_key)
         if group is not None and group.size + len(operation) <= GROUP_BYTES_MAX:
@@ -158,7 +181,7 @@ class Coalescer:
                 if self._open.get(group_key) is group:
                     del self._open[group_key]
                 if len(group.members) > 1:
-                    group.task = asyncio.get_running_loop().create_task(self._send(*group_key, group))
+                    group.task = asyncio.get_running_loop().create_task(self._send(group_key, group))
             if group.task is None:
                 return None
         try:
@@ -167,12 +190,12 @@ class Coalescer:
             group.cancel_if_abandoned()
             raise
 
-    async def _send(self, url: str, space: str, within_seconds: float, queue_ms: str, group: _Group) -> None:
+    async def _send(self, key: _GroupKey, group: _Group) -> None:
         """Send the batch, and resolve each member's future with its response or the transport error."""
         pending = [member for member in group.members if not member[1].done()]  # the others were cancelled
         failure: NotSent | NoResponse = NoResponse("the client was closed")
         try:
-            batch = await self._post(url, space, [operation for operation, _ in pending], within_seconds, queue_ms)
+            batch = await self._post(key, [operation for operation, _ in pending])
             for (_, future), response in zip(pending, self._split(batch, len(pending)), strict=True):
                 if not future.done():
                     future.set_result(response)
@@ -194,6 +217,10 @@ class Coalescer:
             return [None] * count  # the whole batch was rejected, so nothing was applied
         # After a 400, the server may accept the write individually.
         return [None if member.status == 400 else member for member in _members(batch, count)]
+
+
+def _group_key(url: str, space: str, within_seconds: float, headers: Mapping[str, str]) -> _GroupKey:
+    return _GroupKey(url, space, within_seconds, headers["X-Max-Queue-Ms"], headers["Idempotency-Attempt"])
 
 
 def _operation(method: str, target: str, headers: Mapping[str, str], data: bytes | None) -> bytes:

@@ -29,6 +29,7 @@ BACKOFF_MIN_SECONDS = 0.1
 BACKOFF_MAX_SECONDS = 2.0
 AVOID_MIN_SECONDS = 2.0
 AVOID_MAX_SECONDS = 30.0
+FOLLOWER_SECONDS = (60.0, 120.0)  # how long a client keeps a follower
 _DOUBLINGS_MAX = 16  # far beyond BACKOFF_MAX_SECONDS; an unbounded exponent overflows in a long outage
 _FAILURES_BEFORE_NOTICE = 4  # under a second of backoff
 _LOCAL_HOSTS = ("127.0.0.1", "localhost", "::1")
@@ -62,6 +63,7 @@ class Endpoints:
         self._preferred = self.all[0]
         self._leader: Endpoint | None = None  # as last reported
         self._follower: Endpoint | None = None
+        self._follower_until = 0.0
         self.shed_at = -math.inf  # when a node last shed a request of this client
         # True once `report_if_not_started` has nothing to say: it has reported, or a node has responded.
         self.quiet = any(endpoint.origin[1] not in _LOCAL_HOSTS for endpoint in self.all)
@@ -81,15 +83,21 @@ class Endpoints:
         return min(left, key=lambda endpoint: endpoint.backoff_until)
 
     def pick_follower(self) -> Endpoint | None:
-        """Return a healthy follower, if one is known. It stays the same, so that its connection is reused."""
+        """Return a healthy follower, if one is known.
+
+        It stays the same for a while, so that its connection is reused. It is then drawn again, or a node that has
+        been away would never get its share of the clients back.
+        """
         if self._leader is None:
             return None
+        now = asyncio.get_running_loop().time()
         # A node that has failed may still be catching up after its backoff.
-        since = asyncio.get_running_loop().time() - AVOID_MAX_SECONDS
+        since = now - AVOID_MAX_SECONDS
         followers = [node for node in self.all if node is not self._leader and not self._is_removed(node)]
         healthy = [node for node in followers if not node.failures or node.backoff_until < since]
-        if self._follower not in healthy:
+        if self._follower not in healthy or now >= self._follower_until:
             self._follower = random.choice(healthy) if healthy else None
+            self._follower_until = now + random.uniform(*FOLLOWER_SECONDS)
         return self._follower
 
     def _ordered(self) -> list[Endpoint]:

@@ -39,7 +39,8 @@ CONNECT_SECONDS = 1.5
 TUNNEL_SHARE = 0.9
 TUNNEL_SECONDS_MAX = 10.0
 # A node closes idle connections after 75 s. Closing them first avoids sending a request on one that is about to close.
-IDLE_SECONDS = 30.0
+# A connection must outlast the 40 s between two renewals of a stretched lease.
+IDLE_SECONDS = 45.0
 # A connection is dead if the node's host acknowledges neither data nor keepalive probes for this long. The kernel sends
 # those acknowledgements, so a node that is only busy is not silent.
 SILENCE_SECONDS = 6

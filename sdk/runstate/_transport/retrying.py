@@ -49,6 +49,7 @@ from runstate.version import __version__
 logger = logging.getLogger("runstate")
 
 FIRST_ATTEMPT_SECONDS = 2.5
+RENEWAL_COPIES_MAX = 3
 SLOW_FAILURE_SECONDS = 1.0  # a node that fails sooner is cheap to try again
 OVERLOAD_SECONDS = 30.0  # for this long after a request was shed, a timeout means overload rather than a failed node
 
@@ -144,12 +145,12 @@ class Transport:
         attempts.is_new_work = True
         return await self._run_limited(kind, attempts, within_seconds, attempt_seconds, busy_until)
 
-    async def renew(self, path: str, body: Body, *, within_seconds: float, attempt_seconds: float) -> Reply:
+    async def renew(self, path: str, body: Body, *, within_seconds: float) -> Reply:
         """Send a renewal that no caller waits for. It goes to a follower, which spares the leader the HTTP request.
 
-        If it takes longer than `attempt_seconds`, it stays open while a second renewal goes to another node, and so on
-        at doubling intervals. The first outcome counts. On overloaded nodes, a renewal that is abandoned for a retry
-        starts again behind all other new connections.
+        It stays open for all of its time, because a retry would start again at the end of a slow node's queue. When
+        half of the time has passed, a second copy goes to another node, and at three quarters a third. The first
+        outcome counts. Earlier copies would multiply the load of nodes that are merely slow.
         """
         time = asyncio.get_running_loop().time
         deadline = time() + within_seconds
@@ -160,15 +161,15 @@ class Transport:
                 self._require_open()
                 left = deadline - time()
                 attempts = self._prepare("POST", path, body, self.keys.new())
+                attempts.longest_seconds = left
                 sent[asyncio.create_task(attempts.run(left, left, math.inf, endpoint))] = attempts
-                is_last = attempt_seconds >= min(left - LAST_ATTEMPT_SECONDS, self._config.attempt_seconds)
-                timeout = None if is_last else attempt_seconds
+                is_last = len(sent) == RENEWAL_COPIES_MAX or left < 2 * LAST_ATTEMPT_SECONDS
+                timeout = None if is_last else left / 2
                 done, _ = await asyncio.wait(sent, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
                 if done:
                     reply = done.pop().result()
                     return replace(reply, in_doubt=reply.in_doubt or len(sent) > 1)
                 endpoint = self._pick_other([each.endpoint for each in sent.values() if each.endpoint is not None])
-                attempt_seconds *= 2
         finally:
             for task in sent:
                 task.cancel()
@@ -303,7 +304,6 @@ class _RetryLoop:
         long_poll_seconds: float,
         coalescer: Coalescer,
     ) -> None:
-        """A retry after a failure is not coalesced, so calls fail independently. A retry after a 429 is."""
         self._endpoints = endpoints
         self._http = http
         self._config = config
@@ -317,7 +317,7 @@ class _RetryLoop:
         self._coalescer = coalescer
         alone = self._key is None or long_poll_seconds
         self._send = self._send_first = http.send if alone else coalescer.send
-        self._resend = http.send if alone else coalescer.send_alone
+        self._resend = http.send if alone else coalescer.resend
         self._tried: set[Endpoint] = set()  # since the last pause
         self._permanent: dict[Endpoint, AttemptError] = {}
         self._timeout_response: Response | None = None
@@ -325,6 +325,7 @@ class _RetryLoop:
         self._time = asyncio.get_running_loop().time
         self.endpoint: Endpoint | None = None  # of the attempt in flight
         self.is_new_work = False
+        self.longest_seconds = config.attempt_seconds  # of one attempt
         self._is_optional = False
 
     def make_optional(self) -> None:
@@ -340,7 +341,7 @@ class _RetryLoop:
             self._time(),
             within_seconds=within_seconds,
             first_attempt_seconds=attempt_seconds,
-            longest_attempt_seconds=self._config.attempt_seconds,
+            longest_attempt_seconds=self.longest_seconds,
             long_poll_seconds=self._long_poll_seconds,
             busy_until=busy_until,
             retries=self._config.retries,
@@ -362,7 +363,7 @@ class _RetryLoop:
             if decision.action == "fail" or self._http.closed:
                 raise self._error(endpoint, outcome, failure)
             if failure.is_shed:
-                self._send = self._send_first
+                self._send = self._send_first  # individual retries would add to the overload
                 if not failure.has_other_node:
                     self._tried.clear()
                 if not self._in_doubt:

@@ -16,7 +16,6 @@ from types import TracebackType
 from typing import Any, Literal, TypedDict, TypeVar, cast, overload
 
 from runstate._operations.acquire import (
-    LEASE_SECONDS,
     AcquireRequest,
     Acquisition,
     AsyncLease,
@@ -95,13 +94,13 @@ class ClaimRef:
         self.key = key
 
     async def acquire(
-        self, *, lease_seconds: int = LEASE_SECONDS, wait: bool = False, timeout_ms: float = TIMEOUT_MS
+        self, *, lease_seconds: int | None = None, wait: bool = False, timeout_ms: float = TIMEOUT_MS
     ) -> ClaimLease:
         """Acquire the claim. The client renews the lease in the background until it is released.
 
         Args:
             lease_seconds: The lease duration, from 1 to 3600. If this process dies, the key becomes free when the lease
-                expires.
+                expires. By default, it is 30 seconds, or two minutes while the cluster is slow.
             wait: Whether to join the key's FIFO wait queue if it has an owner.
             timeout_ms: The maximum time to wait, in milliseconds. Used only with `wait=True`.
 
@@ -116,7 +115,7 @@ class ClaimRef:
         return ClaimLease(await run_async(call, release_in_background))
 
     async def try_acquire(
-        self, *, lease_seconds: int = LEASE_SECONDS, wait: bool = False, timeout_ms: float = TIMEOUT_MS
+        self, *, lease_seconds: int | None = None, wait: bool = False, timeout_ms: float = TIMEOUT_MS
     ) -> Acquired | Busy:
         """Acquire the claim like `acquire`, but return a result instead of raising `ConflictError` if it is held.
 
@@ -139,21 +138,26 @@ class ClaimRef:
         self,
         fn: Callable[[ClaimLease], Awaitable[T]],
         *,
-        lease_seconds: int = ...,
+        lease_seconds: int | None = ...,
         wait: bool = ...,
         timeout_ms: float = ...,
     ) -> T: ...
 
     @overload
     async def run(
-        self, fn: Callable[[ClaimLease], T], *, lease_seconds: int = ..., wait: bool = ..., timeout_ms: float = ...
+        self,
+        fn: Callable[[ClaimLease], T],
+        *,
+        lease_seconds: int | None = ...,
+        wait: bool = ...,
+        timeout_ms: float = ...,
     ) -> T: ...
 
     async def run(
         self,
         fn: Callable[[ClaimLease], Any],
         *,
-        lease_seconds: int = LEASE_SECONDS,
+        lease_seconds: int | None = None,
         wait: bool = False,
         timeout_ms: float = TIMEOUT_MS,
     ) -> Any:
@@ -199,7 +203,7 @@ class BlockingClaimRef:
         self.key = key
 
     def acquire(
-        self, *, lease_seconds: int = LEASE_SECONDS, wait: bool = False, timeout_ms: float = TIMEOUT_MS
+        self, *, lease_seconds: int | None = None, wait: bool = False, timeout_ms: float = TIMEOUT_MS
     ) -> BlockingClaimLease:
         """Acquire the claim. See `ClaimRef.acquire`."""
         request = _claim_target(self._space, self.scope_id, self.key)
@@ -207,7 +211,7 @@ class BlockingClaimRef:
         return BlockingClaimLease(run_sync(call, release_in_background))
 
     def try_acquire(
-        self, *, lease_seconds: int = LEASE_SECONDS, wait: bool = False, timeout_ms: float = TIMEOUT_MS
+        self, *, lease_seconds: int | None = None, wait: bool = False, timeout_ms: float = TIMEOUT_MS
     ) -> BlockingAcquired | Busy:
         """Acquire the claim like `acquire`, but return a result instead of raising `ConflictError` if it is held.
 
@@ -225,7 +229,7 @@ class BlockingClaimRef:
         self,
         fn: Callable[[BlockingClaimLease], T],
         *,
-        lease_seconds: int = LEASE_SECONDS,
+        lease_seconds: int | None = None,
         wait: bool = False,
         timeout_ms: float = TIMEOUT_MS,
     ) -> T:

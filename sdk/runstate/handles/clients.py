@@ -70,6 +70,7 @@ class AsyncRunstate:
         payload_store: str | os.PathLike[str] | None = None,
         proxy: str | None = None,
         discover_nodes: bool | None = None,
+        outage_grace: Duration | None = None,
     ) -> None:
         options = Options.given(
             api_key=api_key,
@@ -84,6 +85,7 @@ class AsyncRunstate:
             payload_store=payload_store,
             proxy=proxy,
             discover_nodes=discover_nodes,
+            outage_grace=outage_grace,
         )
         self._bind(Space(Session(options, random_holder)), owner=True)
 

@@ -97,7 +97,8 @@ class Delivery(DeliveryView):
             result: The task's result, as `{"payload": value}`. The value must be JSON of at most 64 KiB.
 
         Raises:
-            LeaseLostError: The lease was lost, so another worker may have the delivery. The result was not recorded.
+            LeaseLostError: The lease was lost, so another worker may have the delivery. If that happened during
+                this call, because the cluster was away, the client keeps trying to record the result.
         """
         await run_async(self._received.complete(result), shield=True)
 

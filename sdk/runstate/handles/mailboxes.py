@@ -21,7 +21,6 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, TypedDict, cast
 
-from runstate._operations.acquire import LEASE_SECONDS
 from runstate._operations.consuming.deliveries import LeasedMessage, Source, mailbox_id, receive, return_abandoned
 from runstate._runtime import timestamps
 from runstate._runtime.loop import run_async, run_sync
@@ -82,11 +81,11 @@ class _Mailbox:
         return str((await self._space.request("POST", "/tasks", body)).body["taskId"])
 
     async def _receive(
-        self, admission: bool, lease_seconds: int, wait_ms: float, descendants: bool
+        self, admission: bool, lease_seconds: int | None, wait_ms: float, descendants: bool
     ) -> LeasedMessage | None:
         return await receive(await self._locate(admission, lease_seconds, wait_ms, descendants))
 
-    async def _locate(self, admission: bool, lease_seconds: int, wait_ms: float, descendants: bool) -> Source:
+    async def _locate(self, admission: bool, lease_seconds: int | None, wait_ms: float, descendants: bool) -> Source:
         queue_id = await self._resolve_id()
         return Source(self._space.pin(), self.scope_id, queue_id, admission, lease_seconds, wait_ms, descendants)
 
@@ -179,13 +178,14 @@ class MailboxRef(_Mailbox):
         return await run_async(self._fetch_status())
 
     async def receive(
-        self, *, wait_ms: float = 0, lease_seconds: int = LEASE_SECONDS, include_descendants: bool = False
+        self, *, wait_ms: float = 0, lease_seconds: int | None = None, include_descendants: bool = False
     ) -> Delivery | None:
         """Lease the next message or task of this run.
 
         Args:
             wait_ms: How long to wait if none is ready, in milliseconds. Capped at 30,000.
             lease_seconds: The lease duration, from 1 to 3600. If the lease expires, the cluster redelivers the item.
+                By default, it is 30 seconds, or two minutes while the cluster is slow.
             include_descendants: Whether to receive from this run's descendants too.
 
         Returns:
@@ -199,7 +199,7 @@ class MailboxRef(_Mailbox):
         return None if received is None else Delivery(received)
 
     async def admit(
-        self, *, lease_seconds: int = LEASE_SECONDS, wait_ms: float = 0, include_descendants: bool = False
+        self, *, lease_seconds: int | None = None, wait_ms: float = 0, include_descendants: bool = False
     ) -> AdmittedWork | None:
         """Lease the next task whose required resources are available, and acquire them atomically.
 
@@ -219,7 +219,7 @@ class MailboxRef(_Mailbox):
         handler: Callable[[Any, Delivery], object],
         *,
         concurrency: int = 1,
-        lease_seconds: int = LEASE_SECONDS,
+        lease_seconds: int | None = None,
         wait_ms: float = WAIT_MS,
         shutdown_timeout: float = SHUTDOWN_SECONDS,
         stop_event: Event | None = None,
@@ -237,7 +237,7 @@ class MailboxRef(_Mailbox):
         Args:
             handler: An async function, or a synchronous function, which runs in a thread.
             concurrency: The maximum number of handlers that run at once.
-            lease_seconds: The lease duration, from 1 to 3600.
+            lease_seconds: As for `receive`.
             wait_ms: The longest duration of a long poll, in milliseconds. Capped at 30,000.
             shutdown_timeout: Seconds to wait for running handlers when stopping. Unfinished deliveries then return to
                 the queue without using an attempt.
@@ -305,14 +305,14 @@ class BlockingMailboxRef(_Mailbox):
         return run_sync(self._fetch_status())
 
     def receive(
-        self, *, wait_ms: float = 0, lease_seconds: int = LEASE_SECONDS, include_descendants: bool = False
+        self, *, wait_ms: float = 0, lease_seconds: int | None = None, include_descendants: bool = False
     ) -> BlockingDelivery | None:
         """Lease the next message or task of this run. See `MailboxRef.receive`."""
         received = run_sync(self._receive(False, lease_seconds, wait_ms, include_descendants), return_abandoned)
         return None if received is None else BlockingDelivery(received)
 
     def admit(
-        self, *, lease_seconds: int = LEASE_SECONDS, wait_ms: float = 0, include_descendants: bool = False
+        self, *, lease_seconds: int | None = None, wait_ms: float = 0, include_descendants: bool = False
     ) -> BlockingAdmittedWork | None:
         """Lease the next task whose required resources are available, and acquire them atomically.
 
@@ -329,7 +329,7 @@ class BlockingMailboxRef(_Mailbox):
         handler: Callable[[Any, Any], object],
         *,
         concurrency: int = 1,
-        lease_seconds: int = LEASE_SECONDS,
+        lease_seconds: int | None = None,
         wait_ms: float = WAIT_MS,
         shutdown_timeout: float = SHUTDOWN_SECONDS,
         stop_event: Event | None = None,

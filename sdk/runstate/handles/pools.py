@@ -16,7 +16,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, TypedDict, TypeVar, cast, overload
 
 from runstate._operations import resource_settings
-from runstate._operations.acquire import LEASE_SECONDS, Acquisition, AsyncLease, BlockingLease, release_in_background
+from runstate._operations.acquire import Acquisition, AsyncLease, BlockingLease, release_in_background
 from runstate._operations.capacity.pools import PoolSettings, PoolStatus, acquire_slots, ensure_pool, pool_status
 from runstate._operations.lease_guard import ContextStack
 from runstate._operations.lookup import OMITTED, Key, ResourceRef
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     class _AcquireOptions(TypedDict, total=False):
         units: int
         key: Key
-        lease_seconds: int
+        lease_seconds: int | None
         wait: bool
         timeout_ms: float
 
@@ -66,7 +66,7 @@ async def _update(space: Space, name: str, capacity: int) -> PoolSettings:
 
 
 async def _acquire(
-    space: Space, scope_id: str, pool: ResourceRef, units: int, lease_seconds: int, wait: bool, timeout_ms: float
+    space: Space, scope_id: str, pool: ResourceRef, units: int, lease_seconds: int | None, wait: bool, timeout_ms: float
 ) -> Acquisition:
     return await pool.use(
         space,
@@ -150,7 +150,7 @@ class PoolRef:
         *,
         units: int = 1,
         key: Key = OMITTED,
-        lease_seconds: int = LEASE_SECONDS,
+        lease_seconds: int | None = None,
         wait: bool = True,
         timeout_ms: float = TIMEOUT_MS,
     ) -> PoolLease:
@@ -160,7 +160,7 @@ class PoolRef:
             units: The number of slots, which are acquired atomically.
             key: Selects a separate pool with the same capacity, such as for one tenant. Requires feature level 2.
             lease_seconds: The lease duration, from 1 to 3600. If this process dies, the slots become free when the
-                lease expires.
+                lease expires. By default, it is 30 seconds, or two minutes while the cluster is slow.
             wait: Whether to join the pool's FIFO wait queue if the slots are not available.
             timeout_ms: The maximum time to wait, in milliseconds.
 
@@ -175,7 +175,7 @@ class PoolRef:
         return PoolLease(await run_async(call, release_in_background))
 
     async def try_acquire(
-        self, *, units: int = 1, key: Key = OMITTED, lease_seconds: int = LEASE_SECONDS
+        self, *, units: int = 1, key: Key = OMITTED, lease_seconds: int | None = None
     ) -> Acquired | Full:
         """Acquire slots if they are available now. The arguments are those of `acquire`.
 
@@ -202,7 +202,7 @@ class PoolRef:
         *,
         units: int = 1,
         key: Key = OMITTED,
-        lease_seconds: int = LEASE_SECONDS,
+        lease_seconds: int | None = None,
         wait: bool = True,
         timeout_ms: float = TIMEOUT_MS,
     ) -> Any:
@@ -278,7 +278,7 @@ class BlockingPoolRef:
         *,
         units: int = 1,
         key: Key = OMITTED,
-        lease_seconds: int = LEASE_SECONDS,
+        lease_seconds: int | None = None,
         wait: bool = True,
         timeout_ms: float = TIMEOUT_MS,
     ) -> BlockingPoolLease:
@@ -287,7 +287,7 @@ class BlockingPoolRef:
         return BlockingPoolLease(run_sync(call, release_in_background))
 
     def try_acquire(
-        self, *, units: int = 1, key: Key = OMITTED, lease_seconds: int = LEASE_SECONDS
+        self, *, units: int = 1, key: Key = OMITTED, lease_seconds: int | None = None
     ) -> BlockingAcquired | Full:
         """Acquire slots if they are available now. See `PoolRef.try_acquire`."""
         try:
@@ -304,7 +304,7 @@ class BlockingPoolRef:
         *,
         units: int = 1,
         key: Key = OMITTED,
-        lease_seconds: int = LEASE_SECONDS,
+        lease_seconds: int | None = None,
         wait: bool = True,
         timeout_ms: float = TIMEOUT_MS,
     ) -> T:

@@ -14,7 +14,7 @@ from runstate import _native
 from runstate._operations.billing.holds import Hold, acquire_hold
 from runstate._operations.billing.refusals import note_refusal
 from runstate._operations.durable.routines import ROUTINE
-from runstate._operations.job_context import raise_if_attempt_ended
+from runstate._operations.job_context import confirm_attempt, raise_if_attempt_ended
 from runstate._operations.lookup import Resource, forget, put_by_name
 from runstate._runtime import clock, money
 from runstate._runtime.checking import refuse_in_check
@@ -247,6 +247,11 @@ class Ticket:
                 resources = await self._declare()
                 if list(map(_version, resources)) == list(map(_version, stale)):
                     raise
+        try:
+            await confirm_attempt()  # the cluster grants a hold without checking the job's token
+        except BaseException:
+            self._hold.abandon()
+            raise
         if self.account.bypass is not None:
             self.account.bypass.note_call(space, self.demand.model, self._of("budgets"))
         self._settle_if_idle()

@@ -45,7 +45,9 @@ def parser() -> argparse.ArgumentParser:
         "--per-repository", action="store_true", help="share jobs, results and messages only within this repository"
     )
     serve.add_argument(
-        "--lease", metavar="DURATION", default="30s", help="how long a killed server keeps its locks (default: 30s)"
+        "--lease",
+        metavar="DURATION",
+        help="how long a killed server keeps its locks (default: 30s, or 2m while the cluster is slow)",
     )
     serve.add_argument(
         "--idle", metavar="DURATION", default="30m", help="release everything after this long idle (default: 30m)"
@@ -106,8 +108,9 @@ def _settings(arguments: argparse.Namespace) -> Settings:
     )
     if root is not None and not os.path.isdir(root):
         raise ConfigError(f"--root: {given['root']} is not a directory")
-    lease, idle = parse_duration(arguments.lease, "--lease"), parse_duration(arguments.idle, "--idle")
-    if not 1 <= lease <= 3600:
+    lease = None if arguments.lease is None else parse_duration(arguments.lease, "--lease")
+    idle = parse_duration(arguments.idle, "--idle")
+    if lease is not None and not 1 <= lease <= 3600:
         raise ConfigError(f"--lease: must be from 1s to 1h, not {arguments.lease}")
     if idle < 1:
         raise ConfigError(f"--idle: must be at least 1s, not {arguments.idle}")
@@ -117,7 +120,7 @@ def _settings(arguments: argparse.Namespace) -> Settings:
         run=given["run"] and check_name(given["run"], "--run"),
         agent=check_name(agent, "--agent" if given["agent"] else "RUNSTATE_AGENT") if agent else None,
         root=root,
-        lease_seconds=round(lease),
+        lease_seconds=None if lease is None else round(lease),
         idle_seconds=idle,
         repository=repository_name(root or Path.cwd()) if arguments.per_repository else None,
     )

@@ -26,7 +26,7 @@ class Settings:
         run: The name of the run, or None for `RUNSTATE_RUN`.
         agent: The name of the agent when a call gives none, or None to generate one.
         root: The directory that relative paths start from, or None for the working directory.
-        lease_seconds: How long a killed server's leases last.
+        lease_seconds: How long a killed server's leases last, or None for the default.
         idle_seconds: The time without activity after which an agent's leases are released.
         repository: The repository that has its own run for everything but locks, or None to use one run.
     """
@@ -35,7 +35,7 @@ class Settings:
     run: str | None = None
     agent: str | None = None
     root: Path | None = None
-    lease_seconds: int = 30
+    lease_seconds: int | None = None
     idle_seconds: float = 1800.0
     repository: str | None = None
 

@@ -240,10 +240,10 @@ def check_attempts(attempts: int) -> int:
     return check_count(attempts, "attempts", 1, 100)
 
 
-def lease_seconds(lease: Duration | None) -> int:
-    """Convert a verb's `lease` argument to whole seconds: 30 by default, clamped to `LEASE_SECONDS`."""
+def lease_seconds(lease: Duration | None) -> int | None:
+    """Convert a verb's `lease` argument to whole seconds, clamped to `LEASE_SECONDS`."""
     low, high = LEASE_SECONDS
-    return min(max(round(parse_duration(30 if lease is None else lease, "lease")), low), high)
+    return None if lease is None else min(max(round(parse_duration(lease, "lease")), low), high)
 
 
 def parse_ttl_ms(ttl: Duration | None) -> int | None:

@@ -11,10 +11,11 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
 
-from runstate._operations.acquire import LEASE_SECONDS, AcquireRequest, Acquisition, Identity, acquire, record_grant
+from runstate._operations.acquire import AcquireRequest, Acquisition, Identity, acquire, record_grant
 from runstate._operations.background_retry import send_charge
 from runstate._operations.billing.budgets import Budget, Charge, transient_field
 from runstate._operations.endings import send_end
+from runstate._operations.job_context import outage_grace
 from runstate._operations.lookup import get_by_name
 from runstate._runtime import clock, money
 from runstate._runtime.loop import private_loop
@@ -41,6 +42,7 @@ class Hold:
     def __init__(self, acquisition: Acquisition, request: Mapping[str, Any]) -> None:
         """`request` is the body of the acquire request."""
         self.lease = acquisition.lease
+        self.lease.grace_seconds = outage_grace(acquisition.space)  # the money stays reserved while its work goes on
         self._acquisition = acquisition
         self._request = request
         self._acquired_at = self._ended_at = clock.now()
@@ -148,7 +150,7 @@ async def acquire_hold(
     *,
     label: str,
     timeout_ms: float | None,
-    lease_seconds: int = LEASE_SECONDS,
+    lease_seconds: int | None = None,
     charge_on_expiry: bool = False,
     model: str | None = None,
     tentative: bool = False,
@@ -193,14 +195,14 @@ async def acquire_hold(
 def hold_stage(requirements: Mapping[str, Any], *, charge_on_expiry: bool = False) -> dict[str, Any]:
     """Return the fields of a hold as a stage of `POST /calls/begin`."""
     on_expiry = "CHARGE" if charge_on_expiry else None
-    return drop_none(requirements=requirements, leaseSeconds=LEASE_SECONDS, onExpiry=on_expiry)
+    return drop_none(requirements=requirements, onExpiry=on_expiry)
 
 
 def record_hold(
     space: Space, scope_id: str, stage: Mapping[str, Any], label: str, response: Mapping[str, Any], sent_at: float
 ) -> Hold:
     """Return the hold that a `hold_stage` was granted. Its lease is not renewed yet."""
-    acquisition = record_grant(space, label, _locate(response), stage["leaseSeconds"], response, sent_at)
+    acquisition = record_grant(space, label, _locate(response), None, response, sent_at)
     return Hold(acquisition, {**stage, "scopeId": scope_id})
 
 

@@ -75,7 +75,14 @@ async def ensure_pool(space: Space, name: str, capacity: int) -> PoolSettings:
 
 
 async def acquire_slots(
-    space: Space, scope_id: str, pool: ResourceRef, units: int, *, lease_seconds: int, wait: bool, timeout_ms: float
+    space: Space,
+    scope_id: str,
+    pool: ResourceRef,
+    units: int,
+    *,
+    lease_seconds: int | None,
+    wait: bool,
+    timeout_ms: float,
 ) -> Acquisition:
     """See `PoolRef.acquire`."""
     path = await pool.path(space)
@@ -93,7 +100,7 @@ async def acquire_slots(
 
 
 def record_slots(
-    space: Space, pool: ResourceRef, lease_seconds: int, response: Mapping[str, Any], sent_at: float
+    space: Space, pool: ResourceRef, lease_seconds: int | None, response: Mapping[str, Any], sent_at: float
 ) -> Acquisition:
     """Return the acquisition for slots that another request was granted. Its lease is not renewed yet."""
     return record_grant(space, f"pool {pool}", _locate(response), lease_seconds, response, sent_at)

@@ -10,8 +10,8 @@ import asyncio
 import logging
 import math
 import traceback
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -29,6 +29,7 @@ from runstate._session.session import Space
 from runstate._transport.encoding import drop_none, quote_segment
 from runstate._transport.retrying import Reply
 from runstate.errors import LeaseLostError, NotFoundError, RunstateError
+from runstate.signals import Signal, wait_async
 
 WAIT_MS_MAX = 30_000  # the server's limit on a long poll
 ERROR_CHARACTERS = 4_096  # the cluster keeps the start of an error
@@ -64,6 +65,7 @@ class LeasedMessage:
         queue_id: The ID of its queue.
         state: How far the delivery has come.
         task_state: A task's state after the reported outcome, or None before that.
+        grace_seconds: The grace period that its lease gets when the work begins.
     """
 
     def __init__(self, space: Space, key: str | None, lease: Lease, message: Fields, queue_id: str) -> None:
@@ -74,6 +76,7 @@ class LeasedMessage:
         self.queue_id = queue_id
         self.state = State.RECEIVED
         self.task_state: str | None = None
+        self.grace_seconds = 0.0
         self._key = key
         self._send_completion: SendCompletion | None = None
         self._advancing = _native.Lock()
@@ -95,17 +98,26 @@ class LeasedMessage:
         """Start automatic renewal as the work begins, unless the lease is lost. Only the first call has an effect."""
         if not self.lease.is_lost and self.advance(State.RUNNING) is State.RECEIVED:
             self._send_completion = send_completion
+            self.lease.grace_seconds = self.grace_seconds
             private_loop().post(self._track)
 
     async def complete(self, result: Fields | None = None, **fields: Any) -> None:
-        """Report success, retrying through an outage for as long as the lease is valid."""
+        """Report success, retrying through an outage. See `LeaseRenewer.finish`."""
         await self.finish("complete", is_result=True, result=result, **fields)
 
-    async def give_up(self, error: BaseException, *, waits: Sequence[Fields] | None = None, **retry: Any) -> None:
+    async def give_up(
+        self,
+        error: BaseException,
+        *,
+        waits: Sequence[Fields] | None = None,
+        written: Signal | None = None,
+        **retry: Any,
+    ) -> None:
         """Return the message after its work ended with `error`. Failures are retried in the background or logged.
 
         `retry` holds further fields of the nack, such as its delay. RetryLater postpones the message instead, until
-        one of `waits` ends at the latest. Only the first call has an effect.
+        one of `waits` ends at the latest. If the lease is lost, the nack waits until `written` is set, so that it does
+        not overtake the job's last records. Only the first call has an effect.
         """
         state = self.advance(State.ENDED)
         if state is State.RECEIVED:
@@ -132,7 +144,7 @@ class LeasedMessage:
                 "nack", **{"retry": True, **(await self._describe(error) if failed else {}), **retry}
             )
         if lost:
-            private_loop().spawn(returning)  # another worker may already have it
+            private_loop().spawn(_after(written, returning))  # another worker may already have it
         else:
             await returning
 
@@ -199,6 +211,13 @@ class LeasedMessage:
             (self.space.leases.begin if working else self.space.leases.let_expire)(self.lease)
 
 
+async def _after(written: Signal | None, returning: Coroutine[Any, Any, None]) -> None:
+    with closing(returning):
+        if written is not None:
+            await wait_async(written, None)
+        await returning
+
+
 def format_error(error: BaseException | str) -> str:
     """Format an error for the cluster."""
     text = error if isinstance(error, str) else type(error).__name__
@@ -227,20 +246,22 @@ class Source:
         scope_id: The ID of the run.
         queue_id: The ID of the queue.
         admission: Receive only a task whose requirements are all available, and acquire them with it.
-        lease_seconds: The lease duration.
+        lease_seconds: The lease duration, or None for the default.
         wait_ms: How long to wait, up to `WAIT_MS_MAX`.
         descendants: Also receive from descendant runs.
         history_format: The format of the histories that the worker can replay, or None.
+        outage_grace: The queue's grace period in seconds, or None for the client's.
     """
 
     space: Space
     scope_id: str
     queue_id: str
     admission: bool
-    lease_seconds: int
+    lease_seconds: int | None
     wait_ms: float
     descendants: bool
     history_format: int | None = None
+    outage_grace: float | None = None
 
 
 async def receive(source: Source) -> LeasedMessage | None:
@@ -271,10 +292,9 @@ async def _poll(source: Source, path: str, key: str, **fields: Any) -> Reply:
         "scopeId": source.scope_id,
         "holder": space.session.holder,
         "holderSession": space.session.id,
-        "leaseSeconds": source.lease_seconds,
         "waitMs": wait_ms,
         "includeDescendants": source.descendants,
-        **drop_none(historyFormat=source.history_format),
+        **drop_none(leaseSeconds=source.lease_seconds, historyFormat=source.history_format),
         **fields,
     }
     if source.admission:
@@ -302,7 +322,18 @@ def _leased(source: Source, key: str | None, reply: Reply, delivery: Fields) -> 
     )
     lease.message_id = message["id"]
     lease.grant_ids = delivery.get("grants", ())
-    return LeasedMessage(source.space, key, lease, message, source.queue_id)
+    received = LeasedMessage(source.space, key, lease, message, source.queue_id)
+    received.grace_seconds = _grace_seconds(source, message)
+    return received
+
+
+def _grace_seconds(source: Source, message: Fields) -> float:
+    """Slots and a partition's limit promise that work does not overlap. Only its queue can waive the latter."""
+    if message.get("grants"):
+        return 0.0
+    if source.outage_grace is not None:
+        return source.outage_grace
+    return 0.0 if "perPartition" in message else source.space.session.config.outage_grace or 0.0
 
 
 def _describe_task(task: Fields) -> str:

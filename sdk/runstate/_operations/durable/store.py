@@ -1,7 +1,8 @@
 """Read a job's history from the cluster, and append to it under the job's token.
 
 The worker numbers its records, so it can resend them through an outage. They are written in that order, one request at
-a time, and those that become ready meanwhile share the next one.
+a time, and those that become ready meanwhile share the next one. A record from before the loss of the lease is still
+offered afterwards, because the cluster may have been away. A later one is never sent, because it may be incomplete.
 """
 
 from __future__ import annotations
@@ -354,6 +355,9 @@ class Store:
         if self._read_only:
             self.dropped_writes = self.dropped_writes + len(writes)
             writes = ()
+        if writes and (lease := self._job.delivery.lease).is_lost:
+            (refused := Flag()).set(lease.lost_error())
+            return refused
         if writes and not self._writes:
             private_loop().post(lambda: private_loop().spawn(self._write_all()))
         self._writes.extend(writes)
@@ -397,8 +401,9 @@ class Store:
         path, records = f"/messages/{delivery.message['id']}/steps", [each.record for each in batch if each.record]
         changes = {"records": records} if records else {"discard": batch[0].discard}
         body = {**delivery.lease.body, "format": self._format, **changes, **drop_none(keepMs=self.keep_ms)}
+        is_change = bool(records or batch[0].discard)
         try:
-            await self.retry(lambda: delivery.space.request("POST", path, body))
+            await self.retry(lambda: delivery.space.request("POST", path, body), may_be_late=is_change)
         except RunstateError as error:
             refused = [each for each in batch if each.record and _is_refused(each.record, error)]
             if not refused:
@@ -409,12 +414,13 @@ class Store:
                 each.refusal = error
             await self._write(batch)
 
-    async def retry(self, send: Any) -> Any:
-        """Send a request, and retry it through an outage for as long as the lease is valid."""
+    async def retry(self, send: Any, *, may_be_late: bool = False) -> Any:
+        """Send a request, and retry it through an outage while the lease is valid, or longer with `may_be_late`."""
         lease = self._job.delivery.lease
 
         async def attempt() -> Any:
-            lease.raise_if_lost()
+            if not (may_be_late and lease.offers_results):
+                lease.raise_if_lost()
             return await send()
 
         def can_retry(error: RunstateError) -> bool:

@@ -94,7 +94,7 @@ class OnceFunction(Protocol[P, R_co]):
 class _Settings:
     name: str
     attempts: int | None
-    lease_seconds: int
+    lease_seconds: int | None
     codec: Codec
     ttl_ms: int | None
 

@@ -320,6 +320,9 @@ class Attempt(CallHooks):
         elif isinstance(error, Exception):
             seconds = self._policy.delay_seconds(self.context.attempt, queue_has_delay=self._address.has_retry_delay)
             fields = {} if seconds is None else await delay_fields(self._received.space, seconds)
+        if self._durable is not None:
+            with self._durable.store.lock:
+                fields["written"] = self._durable.store.flush()
         await self._received.give_up(error, **fields)
 
     def _has_reached_max_hold(self) -> bool:

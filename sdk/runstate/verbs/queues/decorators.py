@@ -15,6 +15,7 @@ from runstate._runtime.reporting import report_once
 from runstate._runtime.shutdown import Event, forward_event, handle_shutdown_signals
 from runstate._runtime.sync_bridge import run_coroutine
 from runstate._values import payloads
+from runstate.config import parse_outage_grace
 from runstate.errors import ConfigError
 from runstate.signals import Flag
 from runstate.units import Duration, check_count, parse_duration
@@ -60,6 +61,7 @@ if TYPE_CHECKING:
         version: int
         keep_history: Duration | None
         repeatable_tools: Collection[str]
+        outage_grace: Duration | None
 
     class _Options(_AgentOptions[I], total=False):
         durable: bool
@@ -105,6 +107,7 @@ class QueueVerbs(Verbs):
         version: int = 1,
         keep_history: Duration | None = None,
         repeatable_tools: Collection[str] = (),
+        outage_grace: Duration | None = None,
     ) -> Any:
         """Define a job queue. Workers run its handler with `serve`, and producers call the returned `Queue`.
 
@@ -122,8 +125,8 @@ class QueueVerbs(Verbs):
                 The keys work as in `budget`, and `cost` is optional. Under `per="run"` or `by`, the job's run selects
                 the total. The job fails without an attempt if that run lacks the tag or has spent its own total.
             attempts: The number of failed attempts after which a job fails, from 1 to 100. A new queue has 5.
-            lease: How long a job stays with a worker that has died. Defaults to 30 seconds, and is clamped to between 5
-                and 600 seconds.
+            lease: How long a job stays with a worker that has died, clamped to between 5 and 600 seconds. By default,
+                it is 30 seconds, or two minutes while the cluster is slow.
             concurrency: The number of jobs that each worker process runs at once. Defaults to 1.
             key: Computes a job's deduplication key from its input. By default, the whole input is the key.
             label: Computes the text that names a job in logs, events, the CLI and the console. By default, that is a
@@ -157,6 +160,10 @@ class QueueVerbs(Verbs):
                 success deletes the content. Requires feature level 5.
             repeatable_tools: The names of the tools that need not be steps, because they may run again at each replay.
                 The worker warns about any other. In a name, `*` matches any text.
+            outage_grace: How long a running job continues after its lease should have been renewed, while the cluster
+                does not respond. If only this worker is cut off, another one can run the job meanwhile. At most 10
+                minutes. Defaults to the client's `outage_grace`, but to 0 with `per_partition`. A job with `slots` has
+                none.
 
         Raises:
             ConfigError: An argument is invalid, `handler` is a generator function, or it cannot be called with
@@ -169,6 +176,11 @@ class QueueVerbs(Verbs):
         """
         if not (fail_at_cap is None or isinstance(fail_at_cap, bool)):
             raise ConfigError(f"fail_at_cap: must be True or False, not {fail_at_cap!r:.80}")
+        grace_seconds = parse_outage_grace(outage_grace)
+        if grace_seconds and slots is not None:
+            raise ConfigError(
+                "outage_grace: a job must stop before another worker can get its slots; omit outage_grace= or slots="
+            )
         retries = RetryPolicy.from_arguments(backoff, timeout, non_retryable)
         settings = Settings(
             JobRequirements.from_arguments(slots, limit, budget),
@@ -179,6 +191,7 @@ class QueueVerbs(Verbs):
             JobOptions(key, label, parse_ttl_ms(ttl), partition, per_partition),
             _durable_settings(durable, replay_timeout, pause_after, version, keep_history, repeatable_tools, retries),
             fail_at_cap,
+            grace_seconds,
         )
         queue = OpenQueue(self._run, name, settings)
         _warn_if_history_expires(queue)
@@ -220,7 +233,8 @@ class QueueVerbs(Verbs):
             fail_at_cap: As for `queue`. Defaults to True.
             pause_after: As for `queue`. With None, a job keeps its worker while it waits for other jobs.
             **options: The other options of `queue`, except `durable`. Without `attempts`, a worker declares 10, unless
-                the cluster already has a number for the queue.
+                the cluster already has a number for the queue. `outage_grace` defaults to the client's, and then to 5
+                minutes, also with `per_partition`.
 
         Raises:
             ConfigError: As for `queue`.

@@ -78,17 +78,19 @@ if TYPE_CHECKING:
 class Settings:
     """The validated settings of a queue.
 
-    `attempts` is None if this definition does not declare it, and `durable` unless the queue is durable.
+    `attempts`, `lease_seconds` and `outage_grace` are None if this definition does not declare them, and
+    `durable` unless the queue is durable.
     """
 
     requirements: JobRequirements
     attempts: int | None
-    lease_seconds: int
+    lease_seconds: int | None
     concurrency: int
     retries: RetryPolicy
     options: JobOptions
     durable: ExecutionSettings | None
     fail_at_cap: bool | None
+    outage_grace: float | None
 
     @property
     def is_agent(self) -> bool:

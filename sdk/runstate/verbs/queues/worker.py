@@ -27,6 +27,7 @@ from runstate.verbs.queues.redefinitions import ServedQueue
 from runstate.verbs.runs import USE, Run, Use, run_info
 
 WAIT_MS = 25_000  # duration of each long poll for a job
+AGENT_GRACE_SECONDS = 300.0
 
 # The runs of the jobs in progress, by space and ID. Jobs of one run share its signal and its polling.
 Entered = WeakValueDictionary[tuple[Space, str], Run]
@@ -105,6 +106,7 @@ class _QueueConsumer(Consumer):
         space = self._run.space.pin()
         seconds = self._queue.settings.lease_seconds
         source = Source(space, address.run.id, address.mailbox_id, True, seconds, WAIT_MS, descendants=True)
+        source = replace(source, outage_grace=self._outage_grace(space))
         if (durable := self._queue.settings.durable) is None:
             return source
         feature = "agent" if durable.is_agent else "durable=True of queue"
@@ -114,6 +116,14 @@ class _QueueConsumer(Consumer):
         if durable.keep_ms:
             await space.require_feature_level(5, f"keep_history= of queue {self._queue.name!r}")
         return replace(source, history_format=store.FORMAT)
+
+    def _outage_grace(self, space: Space) -> float | None:
+        """An agent starts no step or model call without the cluster, so it does little harm beside a successor."""
+        settings = self._definition.queue.settings
+        if settings.outage_grace is not None or not settings.is_agent:
+            return settings.outage_grace
+        of_client = space.session.config.outage_grace
+        return AGENT_GRACE_SECONDS if of_client is None else of_client
 
     async def process(self, received: LeasedMessage, job: JobContext) -> None:
         queue, run, address = self._definition.queue, self._run, self._address
