@@ -5,6 +5,7 @@ tests/bench/test_agent_requests.py compares the requests with those of both real
 """
 
 import asyncio
+import math
 import random
 import secrets
 from contextlib import suppress
@@ -14,11 +15,11 @@ from typing import Any
 
 from chaos.harness.http import call
 from ops.bench.agents.transport import RequestFailed, Tally, Transport
+from runstate._runtime import clock
 from runstate._session import cancellations
-from runstate._session.lease import DEFAULT_SECONDS as LEASE_SECONDS
-from runstate._session.lease import VALID_SHARE
-from runstate._session.lease_renewer import BATCH_WINDOW_SHARE, RENEW_SHARE
-from runstate.config import DEFAULT_TIMEOUT_SECONDS
+from runstate._session.lease import Lease, Renewal
+from runstate._session.lease_renewer import BATCH_WINDOW_SHARE, RENEW_SHARE, SLOW_SECONDS, STRAINED_SECONDS
+from runstate._transport.encoding import drop_none
 
 RESULT = "x" * 98  # 100 characters of JSON
 _FINGERPRINT = "py1:5f5b93223bdd3753:23f88f28f8179684:3bd03db7,c067772e,7572767d,8fc73514:ab8d1b05:5a65169d:bb66e8e2"
@@ -27,9 +28,12 @@ _PAUSE_SECONDS = 1.0  # after an error
 
 @dataclass(frozen=True)
 class Timing:
-    """The length of the job's lease, and the range of the lengths of long polls. The defaults are the SDK's."""
+    """The length of the job's lease, and the range of the lengths of long polls. The defaults are the SDK's.
 
-    lease_seconds: int = LEASE_SECONDS
+    As in the SDK, only a lease without a chosen length is stretched.
+    """
+
+    lease_seconds: int | None = None
     poll_seconds: tuple[float, float] = cancellations.POLL_SECONDS
 
 
@@ -69,11 +73,12 @@ class Agent:
         self._holder = {"scopeId": shared.run, "holder": name, "holderSession": secrets.token_hex(8)}
         self._acknowledging: asyncio.Task[None] | None = None
         self._message_id = ""
+        self._strained_until = -math.inf
 
     async def work(self) -> None:
         """Run a job until cancelled. After losing its lease, take another."""
         while True:
-            sent_at = asyncio.get_running_loop().time()
+            sent_at = clock.now()
             try:
                 job = await self._take_job()
             except RequestFailed as error:
@@ -83,7 +88,7 @@ class Agent:
             self.has_job.set()
             async with asyncio.TaskGroup() as group:
                 watching = group.create_task(self._watch())
-                await self._renew_until_lost(f"/messages/{self._message_id}/renew", job["token"], sent_at)
+                await self._renew_until_lost(self._lease(job, sent_at))
                 watching.cancel()
             self._tally.lost_leases += 1
 
@@ -99,7 +104,7 @@ class Agent:
     async def _call(self, key: str) -> None:
         shared, settle_by = self._shared, (datetime.now(UTC) + timedelta(hours=1)).isoformat()
         begin = [
-            {"once": {"key": key, "leaseSeconds": LEASE_SECONDS, "fingerprint": _FINGERPRINT}},
+            {"once": {"key": key, "fingerprint": _FINGERPRINT}},
             {"quota": {"allowanceId": shared.quota, "units": 1}},
             {
                 "budget": {
@@ -129,8 +134,8 @@ class Agent:
         admit = {
             **self._holder,
             "mailboxId": shared.queue,
-            "leaseSeconds": self._timing.lease_seconds,
             "includeDescendants": True,
+            **drop_none(leaseSeconds=self._timing.lease_seconds),
         }
         if (job := await self._post("/tasks/admit", admit)) is None:
             raise RequestFailed("the queue had no job")
@@ -150,26 +155,50 @@ class Agent:
             except RequestFailed as error:
                 await self._back_off(error)
 
-    async def _renew_until_lost(self, path: str, token: str, renewed_at: float) -> None:
+    def _lease(self, job: Any, sent_at: float) -> Lease:
+        return Lease(
+            label=self._name,
+            space_id=self._shared.space_path.rpartition("/")[2],
+            path=f"/messages/{job['messageId']}/renew",
+            body={"token": job["token"]},
+            seconds=self._timing.lease_seconds,
+            sent_at=sent_at,
+            expires_at=job["leaseExpiresAt"],
+            identity=(job["token"], 0),
+        )
+
+    async def _renew_until_lost(self, lease: Lease) -> None:
         """Return when the cluster rejects a renewal, or when the SDK would stop trusting the lease."""
-        time, seconds = asyncio.get_running_loop().time, self._timing.lease_seconds
         while True:
             share = RENEW_SHARE * random.uniform(0.8, 1.0) - BATCH_WINDOW_SHARE * random.random()
-            await asyncio.sleep(renewed_at + seconds * share - time())
-            sent_at = time()
-            if (left := renewed_at + seconds * VALID_SHARE - sent_at) <= 0:
+            await asyncio.sleep(lease.sent_at + lease.guaranteed_seconds * share - clock.now())
+            if lease.is_lost:
                 return
             try:
-                await self._post(path, {"token": token, "leaseSeconds": seconds}, left)
-                renewed_at = sent_at
+                await self._renew(lease)
             except RequestFailed as error:
                 if 400 <= error.status < 500 and error.status != 429:
                     return
                 await self._back_off(error)
 
-    async def _post(self, path: str, body: object, within_seconds: float = DEFAULT_TIMEOUT_SECONDS) -> Any:
+    async def _renew(self, lease: Lease) -> None:
+        """Renew the lease once. After a slow, retried or failed renewal, the next ones stretch it."""
+        seconds = lease.seconds_to_request(stretch=clock.now() < self._strained_until)
+        body = {**lease.body, **drop_none(leaseSeconds=seconds)}
+        lease.note_sent(seconds)
+        try:
+            reply = await self.transport.renew(lease.path, body, lease.deadline - clock.now())
+        except RequestFailed:
+            lease.note_failed(seconds)
+            self._strained_until = clock.now() + STRAINED_SECONDS
+            raise
+        lease.note_renewed(Renewal(seconds, reply.sent_at, reply.body["leaseExpiresAt"], reply.in_doubt))
+        if reply.in_doubt or clock.now() - reply.sent_at > SLOW_SECONDS:
+            self._strained_until = clock.now() + STRAINED_SECONDS
+
+    async def _post(self, path: str, body: object) -> Any:
         key = self.transport.keys.new()
-        response = await self.transport.post(path, body, key, within_seconds)
+        response = await self.transport.post(path, body, key)
         if finished := self.transport.keys.finish(key):
             self._acknowledging = asyncio.create_task(self._acknowledge(finished))
         return response

@@ -32,7 +32,8 @@ class Plan:
 
     Attributes:
         calls_per_minute: Of each agent, in each step. The leader is killed at the first of these rates.
-        failover_seconds: How long the calls continue after the kill. It must exceed a lease, or no lease could expire.
+        failover_seconds: How long the calls continue after the kill. A shorter time than a stretched lease could hide
+            a loss.
     """
 
     agents: int
@@ -45,7 +46,7 @@ class Plan:
         return self.agents * calls_per_minute / 60
 
 
-FULL = Plan(5_000, Timing(), (1, 2, 3, 4, 6, 8, 12, 16), step_seconds=30, failover_seconds=35)
+FULL = Plan(5_000, Timing(), (1, 2, 3, 4, 6, 8, 12, 16), step_seconds=30, failover_seconds=120)
 QUICK = Plan(30, Timing(lease_seconds=3, poll_seconds=(0.8, 1.0)), (30, 60), step_seconds=1, failover_seconds=4)
 
 

@@ -1,24 +1,24 @@
 """One simulated agent's connections, with the Python SDK's choice of node, timeouts, retries and idempotency keys.
 
-The SDK's own HTTP client would use about as much CPU time as the leader that it loads. Unlike the SDK, this transport
-closes a slow renewal before it tries another node.
+The SDK's own HTTP client would use about as much CPU time as the leader that it loads.
 """
 
 import asyncio
 import random
 import re
 from collections import Counter, defaultdict, deque
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import msgspec
 
 from ops.bench.http_client import HttpConnection
+from runstate._runtime import clock
 from runstate._transport.endpoints import Endpoint, Endpoints
 from runstate._transport.http import CONNECT_SECONDS, IDLE_SECONDS, SHED_CODE, SILENCE_SECONDS, enable_keepalive
 from runstate._transport.idempotency import IdempotencyKeys
-from runstate._transport.retry_plan import FIRST_QUEUE_MS, RETRY_QUEUE_MS
-from runstate._transport.retrying import FIRST_ATTEMPT_SECONDS
+from runstate._transport.retry_plan import FIRST_QUEUE_MS, LAST_ATTEMPT_SECONDS, RETRY_QUEUE_MS
+from runstate._transport.retrying import FIRST_ATTEMPT_SECONDS, RENEWAL_COPIES_MAX, Reply
 from runstate.config import DEFAULT_ATTEMPT_SECONDS, DEFAULT_TIMEOUT_SECONDS
 from runstate.version import __version__
 
@@ -41,13 +41,32 @@ class Tally:
     """What has gone wrong for all agents together.
 
     Attributes:
-        retries: Attempts that failed and that the SDK hides from its caller.
+        retries: Attempts that failed, and further copies of renewals. The SDK hides both from its caller.
         errors: Requests that failed after their retries, by message.
     """
 
     retries: int = 0
     lost_leases: int = 0
     errors: Counter[str] = field(default_factory=Counter)
+
+
+@dataclass
+class _Request:
+    """A request with all its attempts.
+
+    Attributes:
+        endpoint: The node of the attempt in flight, or the one to try first.
+        is_patient: Whether an attempt may take all of the request's time.
+        in_doubt: Whether an attempt has failed that may still be applied.
+    """
+
+    path: str
+    body: object
+    key: str | None
+    endpoint: Endpoint | None
+    long_poll_seconds: float = 0
+    is_patient: bool = False
+    in_doubt: bool = False
 
 
 class Transport:
@@ -79,31 +98,73 @@ class Transport:
             key: The idempotency key, or None for a read.
             long_poll_seconds: How long the node may hold a long poll. It is added to the timeouts.
         """
-        content = msgspec.json.encode(body)
-        head = f"POST {self._space_path}{path} HTTP/1.1\r\n{self._headers}"
-        if key is not None:
-            head += f"Idempotency-Key: {key}\r\nIdempotency-Attempt: 1\r\n"
+        follower = self._endpoints.pick_follower() if long_poll_seconds else None
+        return await self._send(_Request(path, body, key, follower, long_poll_seconds), within_seconds)
+
+    async def renew(self, path: str, body: object, within_seconds: float) -> Reply:
+        """Send a renewal to a follower, and keep it open. Raises RequestFailed.
+
+        Other nodes get a copy after half and after three quarters of the time. The first outcome counts.
+        """
+        deadline = self._time() + within_seconds
+        endpoint = self._endpoints.pick_follower()
+        copies: dict[asyncio.Task[Reply], _Request] = {}
+        try:
+            while True:
+                left = deadline - self._time()
+                request = _Request(path, body, self.keys.new(), endpoint, is_patient=True)
+                copies[asyncio.create_task(self._send_copy(request, left))] = request
+                is_last = len(copies) == RENEWAL_COPIES_MAX or left < 2 * LAST_ATTEMPT_SECONDS
+                timeout = None if is_last else left / 2
+                done, _ = await asyncio.wait(copies, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
+                if done:
+                    reply = done.pop().result()
+                    return replace(reply, in_doubt=reply.in_doubt or len(copies) > 1)
+                slow = [copy.endpoint for copy in copies.values() if copy.endpoint is not None]
+                for node in slow:
+                    self._endpoints.record_timeout(node)
+                endpoint = self._endpoints.pick(slow)
+                self._tally.retries += 1
+        finally:
+            for task in copies:
+                task.cancel()
+            await asyncio.gather(*copies, return_exceptions=True)
+
+    def close_idle(self, older_than_seconds: float = IDLE_SECONDS) -> None:
+        for idle in self._idle.values():
+            while idle and idle[0][1] <= self._time() - older_than_seconds:
+                idle.popleft()[0].close()
+
+    async def _send_copy(self, request: _Request, within_seconds: float) -> Reply:
+        sent_at = clock.now()
+        body = await self._send(request, within_seconds)
+        return Reply(200, body, sent_at, request.in_doubt)
+
+    async def _send(self, request: _Request, within_seconds: float) -> Any:
+        content = msgspec.json.encode(request.body)
+        long_poll_seconds = request.long_poll_seconds
+        head = f"POST {self._space_path}{request.path} HTTP/1.1\r\n{self._headers}Content-Length: {len(content)}\r\n"
+        if request.key is not None:
+            head += f"Idempotency-Key: {request.key}\r\nIdempotency-Attempt: 1\r\n"
         if long_poll_seconds:
             head += "X-Require-Leader: true\r\n"
         queue_ms = FIRST_QUEUE_MS
-        deadline, attempt_seconds = self._time() + within_seconds + long_poll_seconds, FIRST_ATTEMPT_SECONDS
+        deadline = self._time() + within_seconds + long_poll_seconds
+        attempt_seconds = FIRST_ATTEMPT_SECONDS
         tried: set[Endpoint] = set()
-        follower = self._endpoints.pick_follower() if long_poll_seconds or path.endswith("/renew") else None
         max_wait = ""
         while (left := deadline - self._time()) > 0:
-            endpoint = follower or self._endpoints.pick(tried)
-            follower = None
-            if endpoint is None:
+            request.endpoint = request.endpoint or self._endpoints.pick(tried)
+            if request.endpoint is None:
                 await asyncio.sleep(min(self._endpoints.backoff_seconds() + 0.01, left))
                 tried.clear()
                 continue
-            tried.add(endpoint)
-            request = (
-                f"{head}{max_wait}X-Max-Queue-Ms: {queue_ms}\r\nContent-Length: {len(content)}\r\n\r\n".encode()
-                + content
-            )
-            idle = self._idle[endpoint, bool(long_poll_seconds)]
-            if response := await self._attempt(endpoint, idle, request, min(attempt_seconds + long_poll_seconds, left)):
+            tried.add(request.endpoint)
+            data = f"{head}{max_wait}X-Max-Queue-Ms: {queue_ms}\r\n\r\n".encode() + content
+            timeout = left if request.is_patient else min(attempt_seconds + long_poll_seconds, left)
+            response = await self._attempt(request.endpoint, request, data, timeout)
+            request.endpoint = None
+            if response:
                 status, wait_seconds, payload = response
                 if status < 300:
                     return msgspec.json.decode(payload) if payload else None
@@ -121,19 +182,18 @@ class Transport:
                 max_wait = f"X-Max-Wait-Ms: {round(1000 * max(deadline - within_seconds - self._time(), 0))}\r\n"
         raise RequestFailed("no node served the request in time")
 
-    def close_idle(self, older_than_seconds: float = IDLE_SECONDS) -> None:
-        for idle in self._idle.values():
-            while idle and idle[0][1] <= self._time() - older_than_seconds:
-                idle.popleft()[0].close()
-
     async def _attempt(
-        self, endpoint: Endpoint, idle: _Pool, request: bytes, within_seconds: float
+        self, endpoint: Endpoint, request: _Request, data: bytes, within_seconds: float
     ) -> tuple[int, float, bytes] | None:
         """Return the status, the seconds of Retry-After and the body, or None if the request needs a retry."""
+        idle = self._idle[endpoint, bool(request.long_poll_seconds)]
+        connection = None
         try:
             async with asyncio.timeout(within_seconds):
-                status, head, content = await self._exchange(endpoint, idle, request)
+                connection = await self._connection(endpoint, idle)
+                status, head, content = await self._exchange(connection, idle, data)
         except (ConnectionError, TimeoutError) as error:  # another OSError, such as EMFILE, is the generator's
+            request.in_doubt |= connection is not None
             while idle:
                 idle.pop()[0].close()
             if isinstance(error, TimeoutError):
@@ -144,24 +204,27 @@ class Transport:
         wait_ms = _RETRY_AFTER_MS.search(head) if status >= 300 else None
         wait_seconds = int(wait_ms[1]) / 1000 if wait_ms else 0.0
         if status == 503:
+            request.in_doubt = True
             self._endpoints.record_failure(endpoint, wait_seconds)
             return None
         leader = _LEADER.search(head)
         self._endpoints.record_success(endpoint, leader[1].decode() if leader else None)
         return status, wait_seconds, content
 
-    async def _exchange(self, endpoint: Endpoint, idle: _Pool, request: bytes) -> tuple[int, bytes, bytes]:
+    async def _connection(self, endpoint: Endpoint, idle: _Pool) -> HttpConnection:
         while idle and idle[0][0].closed:
             idle.popleft()
         if idle:
-            connection, _ = idle.popleft()
-        else:
-            connection = HttpConnection()
-            async with asyncio.timeout(CONNECT_SECONDS):
-                await connection.connect(endpoint.origin[2] or 80)
-            enable_keepalive(connection.socket, SILENCE_SECONDS)
+            return idle.popleft()[0]
+        connection = HttpConnection()
+        async with asyncio.timeout(CONNECT_SECONDS):
+            await connection.connect(endpoint.origin[2] or 80)
+        enable_keepalive(connection.socket, SILENCE_SECONDS)
+        return connection
+
+    async def _exchange(self, connection: HttpConnection, idle: _Pool, data: bytes) -> tuple[int, bytes, bytes]:
         try:
-            response = await connection.exchange(request)
+            response = await connection.exchange(data)
         except BaseException:
             connection.close()
             raise
