@@ -15,7 +15,7 @@ import type { TransportConfig } from '../config.js';
 import { RunstateError, UnavailableError, UnsupportedError, ValidationError } from '../errors.js';
 import { isPlainObject, NotJson, stringify } from '../json.js';
 import { chooseProxies } from '../proxy.js';
-import { clamp, elapsedSince, type Instant, instant, now, sleep, startIoTimer, uniform } from '../runtime/clock.js';
+import { clamp, elapsedSince, type Instant, instant, now, sleep, startIoTimer } from '../runtime/clock.js';
 import { debug } from '../runtime/log.js';
 import { withController } from '../runtime/signals.js';
 import { SingleFlightCache } from '../runtime/single-flight.js';
@@ -24,25 +24,19 @@ import { nextTurn } from '../runtime/turns.js';
 import { VERSION } from '../version.js';
 import { Coalescer } from './coalescing.js';
 import { type Endpoint, Endpoints } from './endpoints.js';
-import { AttemptError, HttpClient, NotSent, type Response } from './http.js';
+import { AttemptError, HttpClient, type HttpRequest, NotSent, type Response } from './http.js';
 import { IdempotencyKeys } from './idempotency.js';
 import type { MemberExchange } from './members.js';
 import { requireIds } from './paths.js';
 import { header, isInconclusive, isShed, responseError, statedTimeoutResponse } from './responses.js';
+import { type Failure, LAST_ATTEMPT_MS, type Limits, RetryPlan } from './retry-plan.js';
 import type { Operation } from './routes.js';
 import { newWorkKind, WriteLimit } from './write-limit.js';
 
 const BURST = { requests: 64, retries: 2 };
-// How long an overloaded node may queue a request before it sheds it. Retries outlast fresh requests.
-const MAX_QUEUE_MS = 1000;
-const MAX_QUEUE_RETRY_MS = 2000;
-const QUEUE_SHARE = 0.8; // of an attempt's timeout, at most
-const RETRY_AFTER_DEFAULT_MS = 1000;
 const RETRY_GRID_MS = 100; // shed requests wake up together, so that they share batches again
-const LAST_ATTEMPT_MS = 250; // with less time left, a retry would probably turn a 429 into an unknown outcome
 const SLOW_FAILURE_MS = 1000; // a node that fails sooner is cheap to try again
 const OVERLOAD_MS = 30_000; // for this long after a request was shed, a timeout means overload rather than a failed node
-const MOVED_POLL_GRACE_MS = 1000; // for the response of the node that a long poll has moved to
 const DATE_PRECISION_MS = 1000;
 const TRANSIENT_STATUSES = new Set([502, 503, 504]);
 const REMOVED = 'was removed from the cluster'; // in the 503 of a node that is leaving
@@ -91,6 +85,24 @@ interface Encoded {
 /** The node of a request's attempt in flight. A caller can also set it, to choose the node of the first attempt. */
 interface Route {
   endpoint?: Endpoint | undefined;
+}
+
+/** What the attempts of one request have shown so far. */
+class Attempts {
+  /** The nodes that were tried since the last pause. */
+  readonly tried = new Set<Endpoint>();
+  /** The errors that retries at their nodes cannot fix. */
+  readonly permanent = new Map<Endpoint, Error>();
+  sentAt = instant();
+  inDoubt = false;
+  failures = 0;
+  lastFailure: Failure | undefined;
+  timeoutResponse: Response | undefined;
+
+  constructor(
+    readonly request: Encoded,
+    readonly options: SendOptions,
+  ) {}
 }
 
 export class Transport {
@@ -233,135 +245,139 @@ export class Transport {
     }
   }
 
-  async #send(
-    { method, path, data, key, isNewWork, isOptional }: Encoded,
-    options: SendOptions,
-    route: Route = {},
-  ): Promise<Reply> {
-    const { signal, holdMs = 0, withinMs = this.#config.timeoutMs, busyUntil = Infinity } = options;
-    const batchable = method !== 'GET' && holdMs === 0;
-    const headers: Record<string, string> = {
-      authorization: `Bearer ${this.#config.apiKey}`,
-      'user-agent': `runstate-cluster-sdk/${VERSION} node/${process.versions.node}`,
-      ...(data !== undefined && { 'content-type': 'application/json' }),
-      // Limited retries could run out in an election.
-      ...(holdMs > 0 && (isOptional || this.#config.retries === Infinity) && { 'x-require-leader': 'true' }),
-    };
-
-    // A short first attempt leaves time for another node. Without retries, it would only fail a slow request.
-    const firstMs = options.attemptMs ?? (this.#config.retries === 0 ? this.#config.attemptMs : timings.firstAttemptMs);
-    let sentAt = instant();
-    const tried = new Set<Endpoint>();
-    const permanent = new Map<Endpoint, Error>();
-    let leftMs = withinMs + holdMs;
-    const pollEndsAt = now() + holdMs;
-    let timeoutResponse: Response | undefined;
-    let inDoubt = false;
-    let slowAttempts = 0;
-    let shed = false; // whether the last attempt was
-    let maxQueueMs = MAX_QUEUE_MS;
-    for (let retries = 0; ; retries++) {
-      let endpoint = route.endpoint ?? this.#endpoints.pick(tried);
-      if (endpoint === undefined && retries > 0 && !shed) {
-        const pauseMs = clamp(this.#endpoints.soonest().backoffUntil - now() + 10, 10, leftMs);
-        await sleep(pauseMs, signal);
-        leftMs -= pauseMs;
-        tried.clear();
-        endpoint = this.#endpoints.pick(tried);
-      }
-      endpoint ??= this.#endpoints.soonest();
-      tried.add(endpoint);
-
-      const attemptMs = Math.min(firstMs * 2 ** slowAttempts, this.#config.attemptMs);
-      // Only requests with equal timeouts share a batch.
-      const timeoutMs = Math.max(Math.min(attemptMs + holdMs, shed ? leftMs - (leftMs % RETRY_GRID_MS) : leftMs), 50);
-      // Retries are sent individually, so that calls fail independently. In a burst, the first ones are not, because
-      // thousands of new connections would make a slow node slower. Nor are those of shed requests.
-      const burst = shed || (retries > 0 && retries <= BURST.retries && this.#pending >= BURST.requests);
-      const coalesce = (retries === 0 || burst) && batchable;
-      if (coalesce && burst) await nextTurn();
+  /** Sends the attempts of one request, as its `RetryPlan` decides. */
+  async #send(request: Encoded, options: SendOptions, route: Route = {}): Promise<Reply> {
+    const plan = this.#plan(options);
+    const attempts = new Attempts(request, options);
+    let endpoint = route.endpoint ?? this.#pick(attempts);
+    for (;;) {
+      attempts.tried.add(endpoint);
       const began = now();
-      const waitMs = retries === 0 ? holdMs : Math.max(Math.ceil(pollEndsAt - began), 0);
-      // A retry must have the same body, so a header shortens it.
-      if (holdMs > 0 && retries > 0) headers['x-max-wait-ms'] = `${waitMs}`;
-      headers['x-max-queue-ms'] = `${Math.floor(clamp((timeoutMs - waitMs) * QUEUE_SHARE, 1, maxQueueMs))}`;
-      if (key !== undefined) {
-        headers['idempotency-key'] = key;
-        headers['idempotency-attempt'] = `${this.keys.attempt(key)}`;
-      }
-      // Optional polls have pauses between them, so a check for silence would cost each a connection.
-      const isLongPoll = holdMs > 0 && !isOptional;
-      const attempt = { url: endpoint.url, method, path, headers, data, timeoutMs, isLongPoll, isOptional, signal };
+      const limits = plan.beginAttempt(began);
       route.endpoint = endpoint;
-      const outcome = await this.#attempt(endpoint, inDoubt, key, () => {
-        if (isOptional) return this.#http.send(attempt).then(throwIfRefused);
-        if (coalesce) return this.#coalescer.send(attempt);
-        return batchable ? this.#coalescer.sendAlone(attempt) : this.#http.send(attempt);
-      });
+      const outcome = await this.#attempt(attempts, endpoint, limits);
       route.endpoint = undefined;
       if (this.#endpoints.seemsStopped(isRefusal(outcome))) {
         this.#warn?.(`no cluster is running at ${endpoint.url}. Start it with \`runstate up\`. Retrying...`);
       }
-      if (!(outcome instanceof Error || isShed(outcome))) return reply(outcome, sentAt, inDoubt);
+      if (!(outcome instanceof Error || isShed(outcome))) return reply(outcome, attempts);
 
-      leftMs -= Math.min(now() - began, timeoutMs); // any excess is time in which the event loop was blocked
-      permanent.delete(endpoint);
-      shed = !(outcome instanceof Error);
-      if (!(outcome instanceof Error)) {
-        this.#shedAt = now();
-        const error = responseError(outcome);
-        debug('%s %s was shed at %s: %s', method, path, endpoint.url, error.message);
-        const outcomeUnknown = key !== undefined && this.keys.attempt(key) > 1;
-        inDoubt ||= outcomeUnknown;
-        const elsewhere = isFull(outcome) && this.#endpoints.pick(tried) !== undefined;
-        const pauseMs = elsewhere ? 0 : overloadPauseMs(error);
-        leftMs -= pauseMs;
-        const spareMs = timeoutResponse === undefined ? leftMs - holdMs : leftMs;
-        if (spareMs < LAST_ATTEMPT_MS || now() + pauseMs > busyUntil || retries >= this.#config.retries) {
-          if (timeoutResponse !== undefined) return reply(timeoutResponse, sentAt, inDoubt);
-          throw outcomeUnknown ? this.#unavailable(endpoint, error, true) : error;
-        }
-        if (!elsewhere) {
-          await this.#pause(pauseMs, signal);
-          tried.clear();
-        }
-        if (this.#http.closed) throw this.#unavailable(endpoint, error, outcomeUnknown);
-        if (!inDoubt) sentAt = instant(); // nothing was applied, so a lease cannot have begun
-        if (maxQueueMs !== MAX_QUEUE_RETRY_MS) slowAttempts++; // leaves time to serve it after the longer queueing
-        maxQueueMs = MAX_QUEUE_RETRY_MS;
-        continue;
-      }
-
-      debug('%s %s failed at %s: %s', method, path, endpoint.url, outcome.message);
-      // Nodes that fail at once, such as removed ones, must not lengthen the wait for one that hangs.
-      const wasSlow = now() - began >= attemptMs / 2;
-      if (wasSlow) slowAttempts++;
-      inDoubt ||= !(outcome instanceof NotSent); // even after a 503, the write may still commit
-      if (inDoubt) options.onDoubt?.();
-      if (outcome instanceof AttemptError && outcome.permanent) permanent.set(endpoint, outcome);
-      const removal = options.onRemoval && this.#endpoints.explainRemoval();
-      if (removal) options.onRemoval?.(removal);
-      // If the whole cluster has no leader, a long poll must still end on time, as if it had stayed on its node.
-      if (outcome instanceof RunstateError) timeoutResponse ??= statedTimeoutResponse(outcome);
-      if (timeoutResponse !== undefined) {
-        leftMs = Math.min(leftMs, pollEndsAt + MOVED_POLL_GRACE_MS - now());
-        if (leftMs < 1) return reply(timeoutResponse, sentAt, inDoubt);
-      }
-      const hopeless = this.#http.closed || this.#endpoints.all.every((each) => permanent.has(each));
-      if (hopeless || leftMs < 1 || retries >= this.#config.retries) {
-        // A wrong setting is more useful to report than a node that happens to be down.
-        const [failed, cause] = [...permanent].pop() ?? [endpoint, outcome];
-        throw this.#unavailable(failed, cause, inDoubt && method !== 'GET');
-      }
-      if (wasSlow && isNewWork && now() - this.#shedAt < OVERLOAD_MS) {
-        // Most of the time is left for further attempts.
-        const pauseMs = alignedPauseMs(
-          Math.min(2 * attemptMs * uniform(0.25, 1), clamp(busyUntil - now(), 0, leftMs) / 4),
-        );
-        await this.#pause(pauseMs, signal);
-        leftMs -= pauseMs;
-      }
+      plan.excuse(now() - began - limits.timeoutMs);
+      const failure = this.#noteFailure(attempts, endpoint, outcome);
+      const { action, pauseMs } = plan.decide(now(), failure, Math.random());
+      if (action === 'reply') return reply(attempts.timeoutResponse!, attempts);
+      if (pauseMs > 0) await this.#pause(plan, alignedPauseMs(pauseMs), options.signal);
+      if (action === 'fail' || this.#http.closed) throw this.#finalError(attempts, endpoint, outcome);
+      endpoint = await this.#prepareRetry(attempts, plan);
     }
+  }
+
+  #plan({ withinMs = this.#config.timeoutMs, attemptMs, holdMs = 0, busyUntil = Infinity }: SendOptions): RetryPlan {
+    const { retries, attemptMs: longestAttemptMs } = this.#config;
+    // A short first attempt leaves time for another node. Without retries, it would only fail a slow request.
+    const firstAttemptMs = attemptMs ?? (retries === 0 ? longestAttemptMs : timings.firstAttemptMs);
+    return new RetryPlan(now(), { withinMs, firstAttemptMs, longestAttemptMs, longPollMs: holdMs, busyUntil, retries });
+  }
+
+  #pick({ tried }: Attempts): Endpoint {
+    return this.#endpoints.pick(tried) ?? this.#endpoints.soonest();
+  }
+
+  /** Returns the node of the next attempt. If all have failed, this waits until the first leaves its backoff. */
+  async #prepareRetry(attempts: Attempts, plan: RetryPlan): Promise<Endpoint> {
+    const { tried, lastFailure, options } = attempts;
+    if (lastFailure?.isShed) {
+      if (!lastFailure.hasOtherNode) tried.clear();
+      if (!attempts.inDoubt) attempts.sentAt = instant(); // nothing was applied, so a lease cannot have begun
+    } else if (this.#endpoints.pick(tried) === undefined) {
+      const backoffMs = this.#endpoints.soonest().backoffUntil - now() + 10;
+      await this.#pause(plan, clamp(backoffMs, 10, plan.deadline - now()), options.signal);
+      tried.clear();
+    }
+    return this.#pick(attempts);
+  }
+
+  #httpRequest({ request, options, failures }: Attempts, { url }: Endpoint, limits: Limits): HttpRequest {
+    const { method, path, data, key, isOptional } = request;
+    const { signal, holdMs = 0 } = options;
+    const headers: Record<string, string> = {
+      authorization: `Bearer ${this.#config.apiKey}`,
+      'user-agent': `runstate-cluster-sdk/${VERSION} node/${process.versions.node}`,
+      'x-max-queue-ms': `${limits.queueMs}`,
+      ...(data !== undefined && { 'content-type': 'application/json' }),
+      ...(key !== undefined && { 'idempotency-key': key, 'idempotency-attempt': `${this.keys.attempt(key)}` }),
+      // Limited retries could run out in an election.
+      ...(holdMs > 0 && (isOptional || this.#config.retries === Infinity) && { 'x-require-leader': 'true' }),
+      // A retry must have the same body, so a header shortens it.
+      ...(holdMs > 0 && failures > 0 && { 'x-max-wait-ms': `${limits.pollMs}` }),
+    };
+    // Optional polls have pauses between them, so a check for silence would cost each a connection.
+    const isLongPoll = holdMs > 0 && !isOptional;
+    return { url, method, path, headers, data, timeoutMs: limits.timeoutMs, isLongPoll, isOptional, signal };
+  }
+
+  /** Sends an attempt, by itself or in a batch. */
+  #dispatch({ options, failures, lastFailure }: Attempts, attempt: HttpRequest): Promise<Response> {
+    if (attempt.isOptional) return this.#http.send(attempt).then(throwIfRefused);
+    if (attempt.method === 'GET' || options.holdMs) return this.#http.send(attempt);
+    if (lastFailure === undefined) return this.#coalescer.send(attempt);
+    // Retries are sent individually, so that calls fail independently. In a burst, the first ones are not, because
+    // thousands of new connections would make a slow node slower. Nor are those of shed requests.
+    const burst = lastFailure.isShed || (failures <= BURST.retries && this.#pending >= BURST.requests);
+    return burst ? nextTurn().then(() => this.#coalescer.send(attempt)) : this.#coalescer.sendAlone(attempt);
+  }
+
+  /** Records an attempt that failed or was shed, and describes it for the plan. */
+  #noteFailure(attempts: Attempts, endpoint: Endpoint, outcome: Response | Error): Failure {
+    const { method, path, isNewWork = false } = attempts.request;
+    attempts.failures++;
+    attempts.permanent.delete(endpoint);
+    let shedding: Failure = {};
+    if (outcome instanceof Error) {
+      debug('%s %s failed at %s: %s', method, path, endpoint.url, outcome.message);
+      this.#noteError(attempts, endpoint, outcome);
+    } else {
+      const { message, retryAfterMs } = responseError(outcome);
+      debug('%s %s was shed at %s: %s', method, path, endpoint.url, message);
+      this.#shedAt = now();
+      attempts.inDoubt ||= this.#isUnanswered(attempts.request);
+      const hasOtherNode = isFull(outcome) && this.#endpoints.pick(attempts.tried) !== undefined;
+      shedding = { isShed: true, retryAfterMs, hasOtherNode };
+    }
+    attempts.lastFailure = {
+      ...shedding,
+      hasTimeoutResponse: attempts.timeoutResponse !== undefined,
+      isHopeless: this.#http.closed || this.#endpoints.all.every((each) => attempts.permanent.has(each)),
+      addsToOverload: isNewWork && now() - this.#shedAt < OVERLOAD_MS,
+    };
+    return attempts.lastFailure;
+  }
+
+  #noteError(attempts: Attempts, endpoint: Endpoint, error: Error): void {
+    const { onDoubt, onRemoval } = attempts.options;
+    attempts.inDoubt ||= !(error instanceof NotSent); // even after a 503, the write may still commit
+    if (attempts.inDoubt) onDoubt?.();
+    if (error instanceof AttemptError && error.permanent) attempts.permanent.set(endpoint, error);
+    if (error instanceof RunstateError) attempts.timeoutResponse ??= statedTimeoutResponse(error);
+    const removal = onRemoval && this.#endpoints.explainRemoval();
+    if (removal) onRemoval(removal);
+  }
+
+  /** Whether an attempt with this request's key got no response, also in an earlier request. */
+  #isUnanswered({ key }: Encoded): boolean {
+    return key !== undefined && this.keys.attempt(key) > 1;
+  }
+
+  /** Returns the error with which a request ends. `last` is an error, or the response that shed it. */
+  #finalError({ request, permanent, inDoubt }: Attempts, endpoint: Endpoint, last: Response | Error): Error {
+    if (last instanceof Error) {
+      // A wrong setting is more useful to report than a node that happens to be down.
+      const [failed, cause] = [...permanent].pop() ?? [endpoint, last];
+      return this.#unavailable(failed, cause, inDoubt && request.method !== 'GET');
+    }
+    const error = responseError(last);
+    const outcomeUnknown = this.#isUnanswered(request);
+    return outcomeUnknown || this.#http.closed ? this.#unavailable(endpoint, error, outcomeUnknown) : error;
   }
 
   /**
@@ -393,22 +409,20 @@ export class Transport {
   }
 
   /** Like `sleep`, but resolves early when the transport is closed. */
-  async #pause(ms: number, signal: AbortSignal | undefined): Promise<void> {
+  async #pause(plan: RetryPlan, ms: number, signal: AbortSignal | undefined): Promise<void> {
+    const until = now() + ms;
     await withController([signal, this.#closing.signal], (both) => sleep(ms, both.signal)).catch(() => {});
     signal?.throwIfAborted();
+    plan.excuse(now() - until);
   }
 
   /** Returns the node's response, or the error that makes a retry at another node necessary. */
-  async #attempt(
-    endpoint: Endpoint,
-    inDoubt: boolean,
-    key: string | undefined,
-    send: () => Promise<Response>,
-  ): Promise<Response | Error> {
+  async #attempt(attempts: Attempts, endpoint: Endpoint, limits: Limits): Promise<Response | Error> {
+    const { key } = attempts.request;
     const began = now();
     let response: Response;
     try {
-      response = await send();
+      response = await this.#dispatch(attempts, this.#httpRequest(attempts, endpoint, limits));
     } catch (error) {
       if (key !== undefined && !(error instanceof NotSent)) this.keys.noteUnanswered(key); // also after an abort
       if (!(error instanceof AttemptError)) throw error;
@@ -420,7 +434,7 @@ export class Transport {
     endpoint.unreachable = false;
     this.#endpoints.recordMembers(endpoint, header(response, 'x-raft-members'), response.status < 300);
     const number = key === undefined ? 1 : this.keys.attempt(key);
-    if (TRANSIENT_STATUSES.has(response.status) || isInconclusive(response, inDoubt, number)) {
+    if (TRANSIENT_STATUSES.has(response.status) || isInconclusive(response, attempts.inDoubt, number)) {
       if (key !== undefined) this.keys.noteUnanswered(key);
       const error = responseError(response);
       if (error.message.includes(REMOVED)) endpoint.removed ??= 'reported';
@@ -483,11 +497,6 @@ function throwIfRefused(response: Response): Response {
   return response;
 }
 
-/** Returns the wait before a shed request is sent again: `Retry-After` with jitter. */
-function overloadPauseMs({ retryAfterMs = RETRY_AFTER_DEFAULT_MS }: RunstateError): number {
-  return alignedPauseMs(retryAfterMs * uniform(1, 1.25));
-}
-
 /** Extends a pause to the next point of the grid. */
 function alignedPauseMs(ms: number): number {
   const time = now();
@@ -507,7 +516,7 @@ function isRefusal(outcome: Response | Error): boolean {
   return outcome instanceof NotSent && (outcome.cause as NodeJS.ErrnoException | undefined)?.code === 'ECONNREFUSED';
 }
 
-function reply(response: Response, sentAt: Instant, inDoubt: boolean): Reply {
+function reply(response: Response, { sentAt, inDoubt }: Attempts): Reply {
   const { status, body } = response;
   if (status >= 300) throw responseError(response);
   if (status !== 204 && !isPlainObject(body)) {

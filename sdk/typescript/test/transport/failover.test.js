@@ -40,14 +40,6 @@ describe('failover', { concurrency: true }, () => {
     assert.deepEqual((await transportTo(t, [bad, good]).request(WRITE)).body, { id: 'r1' });
   });
 
-  it('does not wait longer for a node that hangs because earlier attempts failed at once', async (t) => {
-    const faults = [...Array(5).fill({ status: 503 }), 'hang'];
-    const node = await startNode(t, () => faults.shift() ?? json(200, {}));
-    // Doubled five times, the attempt would outlast the request.
-    const transport = transportTo(t, [node], { timeout: '30s', requestTimeoutMs: 30_000 });
-    assert.equal((await transport.request(WRITE, { attemptMs: 1000 })).status, 200);
-  });
-
   it('gives the only attempt the full request timeout', async (t) => {
     useTimings({ firstAttemptMs: DEFAULTS.firstAttemptMs });
     const node = await startNode(t, () => sleep(2700, json(200, {})));

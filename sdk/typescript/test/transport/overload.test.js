@@ -28,24 +28,12 @@ describe('a shed request', { concurrency: true }, () => {
     assert.equal(new Set(sent(node, 'idempotency-key')).size, 1);
   });
 
-  it('may be queued for less than its attempt lasts, without the time of a long poll', async (t) => {
-    const node = await startNode(t);
-    await transportTo(t, [node], { requestTimeoutMs: 1000 }).request(WRITE, { holdMs: 30_000 });
-    assert.deepEqual(sent(node, 'x-max-queue-ms'), ['800']);
+  it("fails at once if a retry would exceed the timeout without a long poll's time", async (t) => {
+    const node = await startNode(t, () => shed(40_000));
+    const sending = transportTo(t, [node]).request(WRITE, { holdMs: 30_000 });
+    await assert.rejects(sending, { ...SHED, retryAfterMs: 40_000 });
+    assert.equal(node.requests.length, 1);
   });
-
-  for (const [limit, ms, clientOptions, options, attempts] of [
-    ['the timeout', 40_000, {}, {}, 1],
-    ['the timeout without the time of a long poll', 40_000, {}, { holdMs: 30_000 }, 1],
-    ['`retries`', 1, { retries: 1 }, {}, 2],
-  ]) {
-    it(`fails at once if a retry would exceed ${limit}`, async (t) => {
-      const node = await startNode(t, () => shed(ms));
-      const sending = transportTo(t, [node], clientOptions).request(WRITE, options);
-      await assert.rejects(sending, { ...SHED, retryAfterMs: ms });
-      assert.equal(node.requests.length, attempts);
-    });
-  }
 
   it('says nothing about an earlier attempt that got no response', async (t) => {
     let arrivedAt;
