@@ -3,8 +3,10 @@
  *
  * Without this, `Promise.all` over thousands of calls would open a connection for each. Only writes that start before
  * the microtask queue drains are combined, so a lone write is not delayed. If the batch request fails, each write gets
- * the error that it would have got alone, and retries with its own idempotency key. Retries of shed writes are combined
- * again.
+ * the error that it would have got alone, and retries with its own idempotency key.
+ *
+ * A retry is sent individually, so that calls fail independently. If `LONE_RETRIES_MAX` are in flight, further ones share
+ * batches again, because hundreds of new connections would make a slow node slower.
  *
  * A write whose path a proxy could rewrite is sent in a batch even if it is alone; see `paths.ts`.
  */
@@ -12,13 +14,14 @@
 import { now } from '../runtime/clock.js';
 import { isDetached } from '../runtime/detached.js';
 import { abortable, onAbort } from '../runtime/signals.js';
-import { drained } from '../runtime/turns.js';
+import { drained, nextTurn } from '../runtime/turns.js';
 import { type HttpRequest, type HttpClient, NoResponse, type Response } from './http.js';
 import { mayBeRewritten } from './paths.js';
 import { batchResults, isShed, memberResponse } from './responses.js';
 
 const GROUP_SIZE_MAX = 32; // every write in a group waits for the slowest one
 const GROUP_BYTES_MAX = 130_000; // a node that is short of memory still accepts a request of 128 KiB
+const LONE_RETRIES_MAX = 32;
 const HEAD_BYTES = 150; // of an operation, besides its path and its body
 const SPACE_PATH = /^\/v1\/spaces\/[^/]+(?=\/(?!batch$))/;
 
@@ -34,6 +37,7 @@ interface Group {
 export class Coalescer {
   readonly #http: HttpClient;
   readonly #open = new Map<string, Group>();
+  #loneRetries = 0; // in flight
 
   constructor(http: HttpClient) {
     this.#http = http;
@@ -43,7 +47,7 @@ export class Coalescer {
   async send(attempt: HttpRequest): Promise<Response> {
     const space = SPACE_PATH.exec(attempt.path)?.[0];
     const bytes = HEAD_BYTES + attempt.path.length + Buffer.byteLength(attempt.data ?? '');
-    if (space === undefined || bytes >= GROUP_BYTES_MAX) return this.sendAlone(attempt);
+    if (space === undefined || bytes >= GROUP_BYTES_MAX) return this.#sendAlone(attempt);
     // A batch has the headers of its first member, and is detached if that is, so the others must match.
     const { 'idempotency-attempt': number, 'x-max-queue-ms': queueMs } = attempt.headers;
     const name = `${attempt.url}${space} ${attempt.timeoutMs} ${number} ${queueMs} ${isDetached()}`;
@@ -53,11 +57,27 @@ export class Coalescer {
     const index = group.members.push(attempt) - 1;
     if (group.members.length === GROUP_SIZE_MAX) this.#open.delete(name);
     const response = (await abortable(group.responses, attempt.signal))[index];
-    return response ?? this.sendAlone({ ...attempt, timeoutMs: Math.max(attempt.timeoutMs - group.tookMs, 50) });
+    return response ?? this.#sendAlone({ ...attempt, timeoutMs: Math.max(attempt.timeoutMs - group.tookMs, 50) });
   }
 
-  /** Like `send`, but without sharing the request with other writes. */
-  async sendAlone(attempt: HttpRequest): Promise<Response> {
+  /** Like `send`, for a retry. */
+  async resend(attempt: HttpRequest): Promise<Response> {
+    if (this.#loneRetries >= LONE_RETRIES_MAX) return this.resendTogether(attempt);
+    this.#loneRetries++;
+    try {
+      return await this.#sendAlone(attempt);
+    } finally {
+      this.#loneRetries--;
+    }
+  }
+
+  /** Like `send`, but also shares the request with retries that other timers or sockets have woken. */
+  async resendTogether(attempt: HttpRequest): Promise<Response> {
+    await nextTurn();
+    return this.send(attempt);
+  }
+
+  async #sendAlone(attempt: HttpRequest): Promise<Response> {
     const space = SPACE_PATH.exec(attempt.path)?.[0];
     if (space !== undefined && mayBeRewritten(attempt.path.slice(space.length))) {
       const batch = await this.#post(space, [attempt], attempt.signal);

@@ -19,6 +19,7 @@ const BACKOFF_MIN_MS = 100;
 const BACKOFF_MAX_MS = 2000;
 const AVOID_MIN_MS = 2000;
 const AVOID_MAX_MS = 30_000;
+const FOLLOWER_MS = { min: 60_000, max: 120_000 }; // how long a client keeps a follower
 const REFUSALS_BEFORE_NOTICE = 4; // under a second of backoff
 const LOCAL_HOSTS = ['127.0.0.1', 'localhost', '[::1]'];
 
@@ -56,6 +57,7 @@ export class Endpoints {
   #preferred: Endpoint;
   #leader: Endpoint | undefined; // as last reported
   #follower: Endpoint | undefined;
+  #followerUntil = 0;
   #mayBeStopped: boolean;
 
   /** `urls` has at least one entry. `discover` turns discovery on, and returns whether a new URL can be used. */
@@ -89,7 +91,12 @@ export class Endpoints {
     return ready[Math.floor(Math.random() * ready.length)];
   }
 
-  /** Returns a healthy follower, if one is known. It stays the same, so that its connection is reused. */
+  /**
+   * Returns a healthy follower, if one is known.
+   *
+   * It stays the same for a while, so that its connection is reused. It is then drawn again, or a node that has been away
+   * would never get its share of the clients back.
+   */
   pickFollower(): Endpoint | undefined {
     this.#followMembers();
     if (this.#leader === undefined) return undefined;
@@ -97,8 +104,9 @@ export class Endpoints {
     const since = now() - AVOID_MAX_MS;
     const followers = this.all.filter((each) => each !== this.#leader && !each.removed);
     const healthy = followers.filter(({ failures, backoffUntil }) => !failures || backoffUntil < since);
-    if (this.#follower === undefined || !healthy.includes(this.#follower)) {
+    if (this.#follower === undefined || !healthy.includes(this.#follower) || now() >= this.#followerUntil) {
       this.#follower = healthy[Math.floor(Math.random() * healthy.length)];
+      this.#followerUntil = now() + uniform(FOLLOWER_MS.min, FOLLOWER_MS.max);
     }
     return this.#follower;
   }

@@ -22,11 +22,12 @@ import { startIoTimer } from '../runtime/clock.js';
 import { isDetached } from '../runtime/detached.js';
 import { onAbort } from '../runtime/signals.js';
 import { timings } from '../runtime/timings.js';
-import { KEEPALIVE_IDLE_MS, SilenceCheck } from './silence.js';
+import { enableKeepalive, SilenceCheck } from './silence.js';
 import { proxyCredentials, requestTunnel, TunnelAgent, type TunnelOptions } from './tunnel.js';
 
 // A node closes idle connections after 75 s. Closing them first avoids sending a request on one that is about to close.
-const IDLE_MS = 30_000;
+// A connection must outlast the 40 s between two renewals of a stretched lease.
+const IDLE_MS = 45_000;
 
 const TRUST_REMEDY =
   "Set caFile or RUNSTATE_CA_FILE to the cluster's CA certificate, and use a host name that the node's certificate lists.";
@@ -87,13 +88,19 @@ interface Pool {
 export class HttpClient {
   readonly #ca: string | undefined;
   readonly #proxies: Readonly<Record<string, Proxy>>;
+  readonly #isPatient: boolean;
   readonly #pools = new Map<string, Pool>();
   readonly #inFlight = new Set<(error: Error) => void>();
   #secureContext: tls.SecureContext | undefined;
   closed = false;
 
-  /** `ca` is a PEM certificate to trust in addition to Node's. `proxies` are by node URL. */
-  constructor(ca: string | undefined, proxies: Readonly<Record<string, Proxy>> = {}) {
+  /**
+   * @param ca A PEM certificate to trust in addition to Node's.
+   * @param proxies The forward proxies, by node URL.
+   * @param isPatient Whether to wait longer for a silent host, because the request would fail instead of moving.
+   */
+  constructor(ca: string | undefined, proxies: Readonly<Record<string, Proxy>> = {}, isPatient = false) {
+    this.#isPatient = isPatient;
     this.#proxies = proxies;
     this.#ca = ca;
   }
@@ -199,6 +206,7 @@ export class HttpClient {
       request.on('socket', (socket: Socket) => {
         if (detached) socket.unref();
         connected = request.reusedSocket;
+        if (connected) enableKeepalive(socket, this.#isPatient); // the agent resets the probes of an idle socket
         if (connected && isLongPoll) {
           cleanups.push(silence.watch(socket, () => fail(new Error('the host has stopped responding'))));
         }
@@ -206,7 +214,7 @@ export class HttpClient {
         if (!options.openTunnel) watchConnect(socket);
         socket.once(secure ? 'secureConnect' : 'connect', () => {
           connected = true;
-          socket.setKeepAlive(true, KEEPALIVE_IDLE_MS); // the agent does this only after the first response
+          enableKeepalive(socket, this.#isPatient);
         });
       });
       request.on('error', fail).on('response', (response) => {

@@ -10,9 +10,16 @@ import { now, startIoTimer } from '../runtime/clock.js';
 import { detach } from '../runtime/detached.js';
 import { timings } from '../runtime/timings.js';
 
-/** The shortest idle time that Node allows. Ten probes follow, one each second, and Node cannot change that either. */
-export const KEEPALIVE_IDLE_MS = 1000;
+const KEEPALIVE_MS = 1000; // before the first probe and between probes, which is the least that Node allows
+const PROBES = 5;
+const PATIENT_PROBES = 19;
 const RECENT_MS = 100; // an idle worker polls again at once, and must not cost the node a connection each time
+
+/** Makes a socket fail after 6 s of silence, or 20 s if `isPatient`. Before 24.19 and 26.4, Node always takes 11 s. */
+export function enableKeepalive(socket: net.Socket, isPatient: boolean): void {
+  const newer: { setKeepAlive(enable: boolean, idleMs: number, intervalMs: number, probes: number): unknown } = socket;
+  newer.setKeepAlive(true, KEEPALIVE_MS, KEEPALIVE_MS, isPatient ? PATIENT_PROBES : PROBES);
+}
 
 /** What the requests on one pool of connections have shown about their host. */
 export class SilenceCheck {

@@ -20,7 +20,6 @@ import { debug } from '../runtime/log.js';
 import { withController } from '../runtime/signals.js';
 import { SingleFlightCache } from '../runtime/single-flight.js';
 import { timings } from '../runtime/timings.js';
-import { nextTurn } from '../runtime/turns.js';
 import { VERSION } from '../version.js';
 import { Coalescer } from './coalescing.js';
 import { type Endpoint, Endpoints } from './endpoints.js';
@@ -33,7 +32,7 @@ import { type Failure, LAST_ATTEMPT_MS, type Limits, RetryPlan } from './retry-p
 import type { Operation } from './routes.js';
 import { newWorkKind, WriteLimit } from './write-limit.js';
 
-const BURST = { requests: 64, retries: 2 };
+const RENEWAL_COPIES_MAX = 3;
 const RETRY_GRID_MS = 100; // shed requests wake up together, so that they share batches again
 const SLOW_FAILURE_MS = 1000; // a node that fails sooner is cheap to try again
 const OVERLOAD_MS = 30_000; // for this long after a request was shed, a timeout means overload rather than a failed node
@@ -78,6 +77,8 @@ interface Encoded {
   data: string | undefined;
   key: string | undefined;
   isNewWork?: boolean;
+  /** See `Transport.renew`. */
+  isRenewal?: boolean;
   /** See `Transport.watch`. */
   isOptional?: boolean;
 }
@@ -117,7 +118,6 @@ export class Transport {
   readonly #warn: ((message: string) => void) | undefined;
   #lastDate: { time: number; heardAt: Instant } | undefined;
   #featureLevel: number | undefined;
-  #pending = 0;
   #shedAt = -Infinity;
 
   constructor(config: TransportConfig, warn?: (message: string) => void) {
@@ -134,7 +134,7 @@ export class Transport {
       }
     };
     this.#endpoints = new Endpoints(config.endpoints, config.discovery && discover);
-    this.#http = new HttpClient(config.ca, proxies);
+    this.#http = new HttpClient(config.ca, proxies, config.retries === 0);
     this.#coalescer = new Coalescer(this.#http);
   }
 
@@ -144,12 +144,7 @@ export class Transport {
    * A write that starts new work first waits for the `WriteLimit`. While the cluster serves earlier writes, that wait
    * counts against neither `withinMs` nor `busyUntil`.
    */
-  request(request: Operation, options: SendOptions = {}): Promise<Reply> {
-    this.#pending++;
-    return this.#request(request, options).finally(() => this.#pending--);
-  }
-
-  async #request({ method, path, body }: Operation, options: SendOptions): Promise<Reply> {
+  async request({ method, path, body }: Operation, options: SendOptions = {}): Promise<Reply> {
     this.#requireActive(options.signal);
     if (method === 'GET' || options.holdMs) requireIds(path);
     const data = body === undefined ? undefined : encodeBody(body);
@@ -163,13 +158,13 @@ export class Transport {
   /**
    * Sends a renewal that no caller waits for. It goes to a follower, which spares the leader the HTTP request.
    *
-   * If it takes longer than `attemptMs`, it stays open while a second renewal goes to another node, and so on at doubling
-   * intervals. The first outcome counts. On overloaded nodes, a renewal that is abandoned for a retry starts again behind
-   * all other new connections.
+   * It stays open for all of its time, because a retry would start again at the end of a slow node's queue. When half of
+   * the time has passed, a second copy goes to another node, and at three quarters a third. The first outcome counts.
+   * Earlier copies would multiply the load of nodes that are merely slow.
    */
   async renew(
     { method, path, body }: Operation,
-    options: Pick<SendOptions, 'onRemoval'> & { withinMs: number; attemptMs: number },
+    options: Pick<SendOptions, 'onRemoval'> & { withinMs: number },
   ): Promise<Reply> {
     const data = encodeBody(body);
     const deadline = now() + options.withinMs;
@@ -178,17 +173,17 @@ export class Transport {
     let cancelNext = (): void => {};
     try {
       const first = await new Promise<Reply>((resolve, reject) => {
-        const start = (endpoint: Endpoint | undefined, attemptMs: number): void => {
+        const start = (endpoint: Endpoint | undefined): void => {
           const leftMs = deadline - now();
           const route = { endpoint };
           routes.push(route);
-          const patient = { ...options, withinMs: leftMs, attemptMs: leftMs, signal: ended.signal };
-          this.#send({ method, path, data, key: this.keys.next() }, patient, route).then(resolve, reject);
-          if (attemptMs < Math.min(leftMs - LAST_ATTEMPT_MS, this.#config.attemptMs)) {
-            cancelNext = startIoTimer(attemptMs, () => start(this.#pickOther(routes), 2 * attemptMs));
+          const copy = { method, path, data, key: this.keys.next(), isRenewal: true };
+          this.#send(copy, { ...options, withinMs: leftMs, signal: ended.signal }, route).then(resolve, reject);
+          if (routes.length < RENEWAL_COPIES_MAX && leftMs >= 2 * LAST_ATTEMPT_MS) {
+            cancelNext = startIoTimer(leftMs / 2, () => start(this.#pickOther(routes)));
           }
         };
-        start(this.#endpoints.pickFollower(), options.attemptMs);
+        start(this.#endpoints.pickFollower());
       });
       return { ...first, inDoubt: first.inDoubt || routes.length > 1 };
     } finally {
@@ -247,7 +242,7 @@ export class Transport {
 
   /** Sends the attempts of one request, as its `RetryPlan` decides. */
   async #send(request: Encoded, options: SendOptions, route: Route = {}): Promise<Reply> {
-    const plan = this.#plan(options);
+    const plan = this.#plan(request, options);
     const attempts = new Attempts(request, options);
     let endpoint = route.endpoint ?? this.#pick(attempts);
     for (;;) {
@@ -272,10 +267,13 @@ export class Transport {
     }
   }
 
-  #plan({ withinMs = this.#config.timeoutMs, attemptMs, holdMs = 0, busyUntil = Infinity }: SendOptions): RetryPlan {
-    const { retries, attemptMs: longestAttemptMs } = this.#config;
+  #plan({ isRenewal }: Encoded, options: SendOptions): RetryPlan {
+    const { withinMs = this.#config.timeoutMs, holdMs = 0, busyUntil = Infinity } = options;
+    const { retries } = this.#config;
+    const longestAttemptMs = isRenewal ? withinMs : this.#config.attemptMs;
     // A short first attempt leaves time for another node. Without retries, it would only fail a slow request.
-    const firstAttemptMs = attemptMs ?? (retries === 0 ? longestAttemptMs : timings.firstAttemptMs);
+    const firstAttemptMs =
+      options.attemptMs ?? (isRenewal || retries === 0 ? longestAttemptMs : timings.firstAttemptMs);
     return new RetryPlan(now(), { withinMs, firstAttemptMs, longestAttemptMs, longPollMs: holdMs, busyUntil, retries });
   }
 
@@ -317,14 +315,12 @@ export class Transport {
   }
 
   /** Sends an attempt, by itself or in a batch. */
-  #dispatch({ options, failures, lastFailure }: Attempts, attempt: HttpRequest): Promise<Response> {
+  #dispatch({ options, lastFailure }: Attempts, attempt: HttpRequest): Promise<Response> {
     if (attempt.isOptional) return this.#http.send(attempt).then(throwIfRefused);
     if (attempt.method === 'GET' || options.holdMs) return this.#http.send(attempt);
     if (lastFailure === undefined) return this.#coalescer.send(attempt);
-    // Retries are sent individually, so that calls fail independently. In a burst, the first ones are not, because
-    // thousands of new connections would make a slow node slower. Nor are those of shed requests.
-    const burst = lastFailure.isShed || (failures <= BURST.retries && this.#pending >= BURST.requests);
-    return burst ? nextTurn().then(() => this.#coalescer.send(attempt)) : this.#coalescer.sendAlone(attempt);
+    // Individual retries of shed requests would add to the overload.
+    return lastFailure.isShed ? this.#coalescer.resendTogether(attempt) : this.#coalescer.resend(attempt);
   }
 
   /** Records an attempt that failed or was shed, and describes it for the plan. */

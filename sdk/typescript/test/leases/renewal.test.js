@@ -75,7 +75,6 @@ describe('a lease', { concurrency: true }, () => {
 
   for (const [name, fault] of [
     ['a lost connection', 'reset'],
-    ['a hung request', 'hang'],
     ['a 429', { status: 429 }],
     ['a 500', { status: 500 }],
     ['a response without results', json(200, {})],

@@ -4,7 +4,7 @@ import { Coalescer } from '../../dist/transport/coalescing.js';
 import { startRun } from '../support/claims.js';
 import { startNode, transportTo } from '../support/nodes.js';
 import { json, nextRequest, startProxy } from '../support/proxy.js';
-import { block, deferred, eventually, startServer } from '../support/server.js';
+import { block, deferred, eventually, range, startServer } from '../support/server.js';
 
 const write = (name) => ({ method: 'POST', path: '/v1/spaces/s/scopes', body: { name } });
 const lastSegments = (node) => node.requests.map(({ path }) => path.split('/').at(-1));
@@ -43,12 +43,24 @@ describe('concurrent writes', { concurrency: true }, () => {
     });
   }
 
-  it('are retried in batches if there are hundreds', async (t) => {
-    const failures = Array(20).fill('reset');
-    const node = await startNode(t, (request) => failures.pop() ?? echo(request));
-    const names = Array.from({ length: 640 }, (_, index) => `run-${index}`);
-    assert.deepEqual(await sendAll(transportTo(t, [node]), names), names);
-    assert.ok(node.requests.length < 320, `${node.requests.length} requests`);
+  it('are retried in batches while 32 retries have a connection of their own', async () => {
+    const sizes = [];
+    const gate = deferred();
+    const coalescer = new Coalescer({
+      async send({ data }) {
+        sizes.push(JSON.parse(data).operations?.length ?? 1);
+        await gate.promise;
+        return { status: 503, headers: {} };
+      },
+    });
+    const attempt = { ...write('a'), url: 'http://n1', headers: {}, data: '{}', timeoutMs: 2500 };
+    const resend = (count) => Promise.all(range(count).map(() => coalescer.resend(attempt)));
+    const resending = resend(640);
+    await eventually(() => sizes.length > 32);
+    gate.resolve();
+    await resending;
+    await resend(2);
+    assert.deepEqual(sizes, [...Array(32).fill(1), ...Array(19).fill(32), 1, 1]);
   });
 
   it('get only the remaining time after a rejected batch', async () => {

@@ -10,8 +10,6 @@ import { HANG_MS } from '../support/timings.js';
 
 const RENEW = { method: 'POST', path: '/v1/spaces/s/claims/k/renew', body: {} };
 const POLL = { method: 'GET', path: '/v1/spaces/s/tasks/t' };
-const PATIENT = { withinMs: HANG_MS, attemptMs: HANG_MS };
-const HURRIED = { withinMs: HANG_MS, attemptMs: 50 };
 
 const noLeader = (details) => json(503, { error: { code: 'UNAVAILABLE', message: 'no leader', details } });
 
@@ -29,28 +27,9 @@ async function startCluster(t, options) {
 describe('renewals', { concurrency: true }, () => {
   it('go to a follower, while other requests go to the leader', async (t) => {
     const { transport } = await startCluster(t);
-    const reply = await transport.renew(RENEW, PATIENT);
+    const reply = await transport.renew(RENEW, { withinMs: HANG_MS });
     assert.deepEqual([reply.body.node, reply.inDoubt], ['follower', false]);
     assert.equal((await transport.request(POLL)).body.node, 'leader');
-  });
-
-  it('stay open when they are slow, and can still succeed', async (t) => {
-    const { leader, follower, transport } = await startCluster(t);
-    leader.fault = () => 'hang';
-    follower.fault = async () => {
-      follower.fault = () => 'hang';
-      await eventually(() => leader.requests.length > 0);
-      return json(200, { first: true });
-    };
-    const reply = await transport.renew(RENEW, HURRIED);
-    assert.deepEqual([reply.body, reply.inDoubt], [{ first: true }, true]);
-  });
-
-  it('avoid a frozen follower', async (t) => {
-    const { follower, transport } = await startCluster(t);
-    follower.fault = () => 'hang';
-    assert.equal((await transport.renew(RENEW, HURRIED)).body.node, 'leader');
-    assert.equal((await transport.renew(RENEW, PATIENT)).inDoubt, false);
   });
 });
 
