@@ -145,7 +145,7 @@ class Lease:
         """
         if not self.is_stretchable:
             return self.seconds
-        can_stretch = self._doubted >= STRETCHED_SECONDS  # or the holder could not rely on the longer lease
+        can_stretch = self._doubted >= STRETCHED_SECONDS  # or a copy of its return to 30 seconds may still arrive
         wanted = STRETCHED_SECONDS if stretch and can_stretch else self.seconds
         return None if wanted == self._confirmed else wanted
 

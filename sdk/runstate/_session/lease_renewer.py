@@ -106,6 +106,12 @@ class LeaseRenewer:
             lease.note_renewed(outcome)
         return self.begin(lease)
 
+    def set_grace(self, lease: Lease, seconds: float) -> None:
+        """Set the grace period of a lease that may be tracked already."""
+        lease.grace_seconds = seconds
+        if lease in self._deadlines:
+            self._watch(lease)
+
     def let_expire(self, lease: Lease) -> None:
         """Stop renewing a lease automatically, but still report its loss."""
         lease.grace_seconds = 0.0

@@ -106,16 +106,17 @@ def test_partitioned_client_reports_the_loss_before_the_lease_expires(shared_spa
 
 
 def test_lease_survives_a_short_partition(
-    shared_space: Space, make_due: Callable[[], None], monkeypatch: pytest.MonkeyPatch
+    shared_space: Space, make_due: Callable[[], None], advance_loop: Callable[[float], None]
 ) -> None:
-    monkeypatch.setattr(lease_renewer, "ATTEMPT_SECONDS", (0.1, 0.1))
     with Proxy(shared_space.cluster.nodes[0].url) as proxy, Runstate(**options(shared_space, [proxy.url])) as client:
         run = client.scopes.create()
         with run.claim("k").acquire(lease_seconds=600) as lease:
             until, deadline = lease.expires_at, lease._lease.deadline
-            proxy.freeze()
+            proxy.keep_back(lambda request: b"/renew " in request)
             make_due()
-            eventually(lambda: proxy.open > 1, what="the renewal is resent on a new connection")
+            eventually(lambda: proxy.late, what="a renewal on its way")
+            advance_loop(200)
+            eventually(lambda: proxy.late > 1, what="the renewal is resent on a new connection")
             assert not lease.is_lost
             assert lease._lease.deadline == deadline
             proxy.resume()

@@ -80,6 +80,24 @@ def test_failed_node_is_not_preferred_again_when_its_backoff_ends() -> None:
     at_a_set_time(check)
 
 
+def test_clients_spread_over_the_followers_again_after_a_node_returns() -> None:
+    def check(loop: Clock) -> None:
+        def count_at_second_node() -> int:
+            return sum(client.pick_follower() is client.all[1] for client in clients)
+
+        clients = [Endpoints(URLS) for _ in range(300)]
+        for client in clients:
+            client.record_success(client.all[0], URLS[0])
+            client.record_failure(client.all[1])
+        assert count_at_second_node() == 0
+        loop.now += 50
+        assert count_at_second_node() == 0
+        loop.now += 70
+        assert 90 < count_at_second_node() < 210
+
+    at_a_set_time(check)
+
+
 def test_concurrent_failures_of_a_node_count_once() -> None:
     def check(clock: Clock) -> None:
         endpoints = Endpoints(URLS)

@@ -42,10 +42,12 @@ class Nodes:
         self.loop = VirtualLoop(0.0)
         self.script = {LEADER: (0, OK), FOLLOWER: (0, OK)}
         self.attempts = []
+        self.most_open = 0
 
     async def send(self, method, url, target, headers, data, within_seconds):
         attempt = Attempt(url, self.loop.now, headers)
         self.attempts.append(attempt)
+        self.most_open = max(self.most_open, sum(each.is_open for each in self.attempts))
         seconds, response = self.script[url]
         try:
             await asyncio.sleep(min(seconds, within_seconds))
@@ -82,7 +84,7 @@ def nodes(monkeypatch):
 
 
 def renew(transport):
-    return transport.renew("/v1/spaces/s/claims/k/renew", {}, within_seconds=6, attempt_seconds=1)
+    return transport.renew("/v1/spaces/s/claims/k/renew", {}, within_seconds=18)
 
 
 def poll(transport):
@@ -99,8 +101,8 @@ def test_renewal_goes_to_a_follower_and_other_requests_to_the_leader(nodes):
 
 
 def test_slow_renewal_stays_open_and_can_still_succeed(nodes):
-    assert nodes.run({FOLLOWER: (2.5, OK), LEADER: (NEVER, OK)}, renew).in_doubt
-    assert (nodes.urls, nodes.loop.now) == ([FOLLOWER, LEADER], 2.5)
+    assert nodes.run({FOLLOWER: (12, OK), LEADER: (NEVER, OK)}, renew).in_doubt
+    assert (nodes.urls, nodes.loop.now) == ([FOLLOWER, LEADER], 12)
 
 
 def test_renewals_avoid_a_frozen_follower_for_a_while(nodes):
@@ -116,7 +118,17 @@ def test_renewals_avoid_a_frozen_follower_for_a_while(nodes):
 def test_renewal_fails_at_its_deadline_if_no_node_responds(nodes):
     with pytest.raises(UnavailableError):
         nodes.run({FOLLOWER: (NEVER, OK), LEADER: (NEVER, OK)}, renew)
-    assert ([attempt.at for attempt in nodes.attempts], nodes.loop.now) == ([0, 1, 3], 6)
+    assert ([attempt.at for attempt in nodes.attempts], nodes.loop.now) == ([0, 9, 13.5], 18)
+
+
+def test_many_retries_share_batches(nodes):
+    async def work(transport):
+        sends = [transport.request("POST", "/v1/spaces/s/tasks", {}) for _ in range(10_000)]
+        return await asyncio.gather(*sends, return_exceptions=True)
+
+    nodes.run({LEADER: (NEVER, OK), FOLLOWER: (NEVER, OK)}, work)
+    assert nodes.most_open <= 64
+    assert {attempt.headers["Idempotency-Attempt"] for attempt in nodes.attempts} >= {"1", "2", "3", "4"}
 
 
 def test_unreachable_leader_is_tried_rarely_and_used_again_once_it_responds(nodes):

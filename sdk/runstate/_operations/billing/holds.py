@@ -42,7 +42,8 @@ class Hold:
     def __init__(self, acquisition: Acquisition, request: Mapping[str, Any]) -> None:
         """`request` is the body of the acquire request."""
         self.lease = acquisition.lease
-        self.lease.grace_seconds = outage_grace(acquisition.space)  # the money stays reserved while its work goes on
+        # The money must stay reserved while its work goes on.
+        acquisition.space.leases.set_grace(self.lease, outage_grace(acquisition.space))
         self._acquisition = acquisition
         self._request = request
         self._acquired_at = self._ended_at = clock.now()

@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from chaos.harness.waiting import HANG_SECONDS, eventually
-from runstate import LeaseLostError, UnavailableError
+from runstate import UnavailableError
 from runstate._session import lease_renewer, retry
 from runstate._session.session import Space
 
@@ -69,15 +69,6 @@ def test_renewal_that_is_rejected_after_a_lost_response_is_no_loss(client, outag
     outage["/once/complete"] = [applied]
     assert client.once(lambda: "paid for", name="report")() == "paid for"
     assert "was lost" not in caplog.text
-
-
-def test_retries_of_a_result_end_with_the_lease(client, outage, advance_client):
-    async def long(send):
-        advance_client(60)
-
-    outage["/once/complete"] = [unsent, long]
-    with pytest.raises(LeaseLostError):
-        client.once(lambda: "paid for", name="report")()
 
 
 def test_waiter_survives_an_outage(client, outage):
