@@ -1,6 +1,7 @@
 """The capacity benchmark reports what happens to its simulated agents."""
 
 import asyncio
+import re
 from collections.abc import Iterator
 from contextlib import ExitStack, nullcontext
 from dataclasses import replace
@@ -9,12 +10,14 @@ import pytest
 
 from chaos.harness.local_cluster import LocalCluster, local_cluster
 from chaos.harness.waiting import eventually
-from ops.bench.agents import part
+from ops.bench.agents import agent, part
 from ops.bench.agents.agent import Shared, Timing
 from ops.bench.agents.swarm import Call, connected_swarm
+from ops.bench.agents.transport import RequestFailed, Tally, Transport
 from ops.bench.framework.rounds import Bench
 from runstate import Runstate, testing
 from runstate.testing import Server
+from tests.sdk.support.proxy import Proxy
 
 
 @pytest.fixture
@@ -44,6 +47,38 @@ def test_lost_leases_and_rejected_calls_are_counted(server: Server) -> None:
             )
 
     asyncio.run(main())
+
+
+def test_agent_names_a_duration_only_to_stretch_its_lease_after_a_retried_renewal(
+    server: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(agent, "RENEW_SHARE", 0.01)
+    monkeypatch.setattr(agent, "BATCH_WINDOW_SHARE", 0)
+
+    def durations() -> list[bytes]:
+        return re.findall(rb'{"token":"[^"]+"(?:,"leaseSeconds":(\d+))?}', b"".join(proxy.requests))
+
+    async def main() -> None:
+        async with connected_swarm(shared(server, proxy.url), 1, Timing()):
+            await asyncio.to_thread(eventually, lambda: len(durations()) >= 4, what="the renewals")
+
+    with Proxy(server.url) as proxy:
+        proxy.cut_replies(lambda request: b"/renew" in request)
+        asyncio.run(main())
+    assert durations()[:4] == [b"", b"", b"120", b""]
+
+
+@pytest.mark.real_time("the copies are sent at fractions of the renewal's time")
+def test_unanswered_renewal_stays_open_beside_two_copies(server: Server) -> None:
+    async def main() -> None:
+        transport = Transport([proxy.url], f"/v1/spaces/{server.space_id}", server.api_key, Tally())
+        with pytest.raises(RequestFailed, match="in time"):
+            await transport.renew("/messages/msg_1/renew", {"token": "token"}, within_seconds=6)
+
+    with Proxy(server.url) as proxy:
+        proxy.keep_back(lambda request: True)
+        asyncio.run(main())
+        assert proxy.late == 3
 
 
 def test_recovery_begins_with_the_first_two_seconds_without_a_slow_call() -> None:

@@ -115,7 +115,7 @@ async def connected_swarm(shared: Shared, count: int, timing: Timing) -> AsyncIt
 
 
 def _allow_open_files(count: int) -> None:
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if hard < count:
         raise RuntimeError(f"the agents need {count} open files, but the limit is {hard}; raise it with `ulimit -Hn`")
-    resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, count), hard))
+    resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))  # slow renewals and their copies can need more
