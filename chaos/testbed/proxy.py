@@ -76,11 +76,13 @@ class Link:
     Attributes:
         stalls: The probability that a write with an idempotency key stalls. Its client sees the connection close and
             retries, and the request arrives afterwards.
+        renewal_delay_s: The latency added to each request that renews a lease.
     """
 
     def __init__(self, background: BackgroundLoop, target: str, seed: str, opposite: "Link | None" = None) -> None:
         """Start listening. `target` is a host:port. `opposite` leads the other way, and has the same faults."""
         self.stalls = 0.0
+        self.renewal_delay_s = 0.0
         self._rng = rng = random.Random(seed)
         self._stalled: set[asyncio.Task[None]] = set()
         self.upstream: Channel = opposite.downstream if opposite else Channel(background, rng)
@@ -140,6 +142,8 @@ class Link:
     async def _read_unless_stalled(self, reader: asyncio.StreamReader) -> bytes:
         """Return the client's next chunk, or EOF if it begins a request that stalls."""
         chunk = await reader.read(_CHUNK_BYTES)
+        if self.renewal_delay_s and b"/renew" in chunk:
+            await asyncio.sleep(self.renewal_delay_s)
         if not self.stalls:
             return chunk
         head, ended, body = chunk.partition(b"\r\n\r\n")

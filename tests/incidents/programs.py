@@ -15,12 +15,16 @@ Both also run under `runstate.agent`. In `team`, the request and the jobs that i
 
 So they are in `asking`, where a sub-agent asks in its handler, and then its lead in a step. `app.notify(name)` returns
 a `notify` that has the model write a mail about the question's ID, and then sends the link.
+
+`app.tool` is a paid call without a meter, so it can end while the cluster is away. The programs `tool`, `once_tool` and
+`step_tool` make it in a plain job, under `once` and in a durable step.
 """
 
 import asyncio
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
+from functools import partial
 
 import runstate
 
@@ -153,6 +157,18 @@ class Sync:
         checkers = app.agent("steps", lambda plan: app.ask("check", runstate.ask(plan, notify=app.notify("mail"))))
         confirm = app.step("confirm", lambda text: runstate.ask(text, timeout="30d", notify=app.notify("remind")))
         return lambda question: app.ask("write", confirm(*checkers.gather([app.ask("plan", question)])))
+
+    @staticmethod
+    def tool(app):
+        return partial(app.tool, "search")
+
+    @staticmethod
+    def once_tool(app):
+        return app.rs.once(partial(app.tool, "search"), name="search")
+
+    @staticmethod
+    def step_tool(app):
+        return app.step("search", partial(app.tool, "search"))
 
 
 class Async:
@@ -293,3 +309,7 @@ class Async:
             return await app.ask("write", await confirm(checked))
 
         return request
+
+    tool = Sync.tool
+    once_tool = Sync.once_tool
+    step_tool = Sync.step_tool

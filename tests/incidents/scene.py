@@ -9,13 +9,15 @@ from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
 from decimal import Decimal
 
+from aiohttp import web
+
 import runstate
 import runstate.testing
 from chaos.harness import http
 from chaos.harness.waiting import HANG_SECONDS, eventually
 from chaos.testbed.llm_provider import Provider
 
-STALL_SECONDS = 30  # the default lease
+STALL_SECONDS = 30  # the default lease, unless it is stretched
 POLL_SECONDS = 0.5
 PROGRESS_POLL_SECONDS = 3
 NEED_APPROVAL = ("approval", "durable", "waiting", "asking")  # only these programs are polled often
@@ -27,6 +29,7 @@ REQUEST_OPTIONS = {
     "waiting": {"pause_after": None, "attempts": 1, "budget": {"name": "per-customer", "reserve": str(FEE)}},
     "team": {"pause_after": "200ms"},
     "asking": {"pause_after": "200ms"},
+    "step_tool": {"durable": True},
 }
 TEAMS = ("team", "asking")  # their request is an agent that gathers agents
 DURABLE_QUEUES = {"durable": ["requests"], "waiting": ["requests"]} | {name: ["requests", "steps"] for name in TEAMS}
@@ -87,7 +90,17 @@ class HoldingProvider(Provider):
         return replace(behavior, text=call.reply, status=None if call.reply else 503, payers=payers)
 
     async def generate(self, body, behavior):
-        await asyncio.shield(asyncio.wrap_future(self.calls[int(behavior.payers[1])].released))
+        call = self.calls[int(behavior.payers[1])]
+        await asyncio.shield(asyncio.wrap_future(call.released))
+        if call.reply is None:
+            raise web.HTTPServiceUnavailable
+
+    def reject(self, step):
+        """Answer the held call of this step with an error, and refund it."""
+        call = self.held[step]
+        self.bills["acme"] -= self.bills.pop(str(self.calls.index(call)))
+        call.reply = None
+        self.release(step)
 
     def release(self, *steps):
         """Reply to the held calls of these steps, or to all."""
@@ -111,12 +124,13 @@ class Scene(ExitStack):
         edited: The customers whose requests must use the edited prompt, because they began under version 2.
     """
 
-    def __init__(self, row, folder, start_worker):
+    def __init__(self, row, folder, start_worker, **request_options):
+        """`request_options` replace those of the program."""
         super().__init__()
         self.row, self.folder, self._start_worker = row, folder, start_worker
         self.ended, self.job_ids, self._worker = {}, {}, ExitStack()
         self.edited, self._approved = set(), set()
-        self._request_options = REQUEST_OPTIONS.get(row.program, {})
+        self._request_options = REQUEST_OPTIONS.get(row.program, {}) | request_options
         self.durable_queues = DURABLE_QUEUES.get(row.program, [])
         if self.durable_queues and not row.is_agent:
             self._request_options = self._request_options | {"durable": True}
@@ -127,9 +141,15 @@ class Scene(ExitStack):
 
     def open(self):
         with ExitStack() as closing, _shared:
-            self.server = closing.enter_context(runstate.testing.server())
+            server = closing.enter_context(runstate.testing.server())
             self.callback(_close_server, closing.pop_all())
-            self.rs = self.server.client(run="service")
+            client = server.client(run="service")
+        self.connect(server, client)
+
+    def connect(self, server, client):
+        """Like `open`, with a server that the caller owns. It needs a `url`, an `api_key` and a `space_id`."""
+        self.server = server
+        self.rs = client
         self.rs.setup(budgets={"per-customer": {"limit": "100", "by": "customer"}})
         self.requests = self.rs.queue("requests")
         self.enter_context(self.provider)
@@ -144,6 +164,7 @@ class Scene(ExitStack):
         settings |= {"program": self.row.program, "options": {"backoff": 0, **options}, "is_agent": self.row.is_agent}
         settings |= {"request_options": self._request_options | ({"version": version} if version else {})}
         settings |= {"shutdown_timeout": shutdown_timeout, "check_replay": check_replay}
+        settings |= {"emits": self.row.program != "tool"}  # its job must be able to end without the cluster
         with _shared:
             self.worker = self._worker.enter_context(self._start_worker(settings))
 
@@ -241,7 +262,7 @@ class Scene(ExitStack):
             return self.provider.holding.wait(self._poll_seconds)
 
         self.wait(is_held, "the calls to hold")
-        if self.row.program in TEAMS and self.row.step.queue == "steps":
+        if self.row.program in TEAMS and self.row.step.queue == "steps" and self._request_options["pause_after"]:
             self.park("acme")
 
     def journal(self):

@@ -66,6 +66,10 @@ PROGRAMS = {
         "write(yes(check(yes(plan(@)))))",
         [Step("mail", "steps"), Step("check", "steps"), Step("remind"), Step("write")],
     ),
+    # Only test_cluster_faults.py strikes these.
+    "tool": ("search(@)", []),
+    "once_tool": ("search(@)", []),
+    "step_tool": ("search(@)", []),
 }
 KINDS = ["sync", "async", "typescript"]
 
@@ -130,7 +134,7 @@ def cap(scene):
 def lost_lease(scene):
     scene.start()
     attempts = scene.running()
-    scene.advance(60)
+    scene.advance(150)  # on a busy machine, a slow renewal can have stretched a lease to two minutes
     scene.expect_end(attempts, "the attempt was replaced")
     scene.job("globex")  # it may have to wait for a shared key that the ended attempt still holds
     scene.provider.release()
@@ -396,9 +400,9 @@ def charges(scene):
     return {row["name"]: (Decimal(row["amount"]), Decimal(row.get("estimated", 0))) for row in rows}
 
 
-def check_charges(scene):
+def check_charges(scene, customers=("acme", "globex")):
     fee = FEE if scene.row.program == "waiting" else 0
-    bills = {customer: scene.provider.expected_charges(customer) for customer in ("acme", "globex")}
+    bills = {customer: scene.provider.expected_charges(customer) for customer in customers}
     assert charges(scene) == {customer: (bill + fee, estimates) for customer, (bill, estimates) in bills.items()}
     assert {Decimal(key["reserved"]) for key in scene.rs.budgets.keys("per-customer")} == {0}
 

@@ -2,7 +2,8 @@
 
 Their `settings` are `server` (the client's options), `provider` (a URL), `folder`, `program`, `options` (of every
 queue), `request_options` (of the queue of requests), `is_agent` (whether that queue is an agent), `shutdown_timeout`,
-`check_replay` and `bug`, a step that fails for acme after it has paid. The block gets a `Worker`.
+`check_replay`, `emits` (whether each job ends with an event) and `bug`, a step that fails for acme after it has paid.
+The block gets a `Worker`.
 """
 
 import asyncio
@@ -154,6 +155,10 @@ class SyncApp(App):
     def stream(self, step, *inputs):
         return self.converse(self.http, step, inputs, **STREAM)
 
+    def tool(self, step, *inputs):
+        with httpx2.Client(**self.connection) as unmetered:
+            return self.converse(unmetered, step, inputs)
+
     def step(self, name, function=None):
         def run(text):
             self.act(name)
@@ -183,7 +188,8 @@ class SyncApp(App):
         def handle(job):
             with self.attempt(queue):
                 result = handler(job)
-                self.rs.emit("finished")
+                if self.settings["emits"]:
+                    self.rs.emit("finished")
                 return result
 
         return handle
@@ -203,6 +209,10 @@ class AsyncApp(App):
 
     async def stream(self, step, *inputs):
         return await self.converse(self.http, step, inputs, **STREAM)
+
+    async def tool(self, step, *inputs):
+        async with httpx2.AsyncClient(**self.connection) as unmetered:
+            return await self.converse(unmetered, step, inputs)
 
     def step(self, name, function=None):
         async def run(text):
@@ -232,7 +242,8 @@ class AsyncApp(App):
         async def handle(job):
             with self.attempt(queue):
                 result = await handler(job)
-                await self.rs.aemit("finished")
+                if self.settings["emits"]:
+                    await self.rs.aemit("finished")
                 return result
 
         return handle

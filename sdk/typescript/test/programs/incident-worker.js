@@ -126,6 +126,10 @@ const PROGRAMS = {
       return app.ask('write', await confirm(checked));
     };
   },
+
+  tool: (app) => (question) => app.tool('search', question),
+  once_tool: (app) => app.rs.once((question) => app.tool('search', question), { name: 'search' }),
+  step_tool: (app) => app.step('search', (question) => app.tool('search', question)),
 };
 
 // With this option, the meter leaves the request as it is, so the provider can compute its reservation.
@@ -143,6 +147,7 @@ function start({ server, provider, folder, program, options, bug, is_agent: isAg
   const budgets = { 'per-customer': {} };
   const meter = new Meter('openai', { budgets, prices, stoppedStreams: 'reservation', runstate: rs });
   const llm = new OpenAI({ baseURL: provider, apiKey: 'test', maxRetries: 0, fetch: meter.fetch });
+  const unmetered = new OpenAI({ baseURL: provider, apiKey: 'test', maxRetries: 0 });
 
   const ask = (name, ...inputs) => converse(llm, name, inputs);
   const runAgent = (name, ...inputs) =>
@@ -200,7 +205,7 @@ function start({ server, provider, folder, program, options, bug, is_agent: isAg
     signal.addEventListener('abort', onSignal);
     try {
       const result = await attempt.run(name, () => handler(job));
-      await rs.emit('finished');
+      if (settings.emits) await rs.emit('finished');
       return result;
     } catch (error) {
       outcome = String(error);
@@ -216,6 +221,7 @@ function start({ server, provider, folder, program, options, bug, is_agent: isAg
     version: requestOptions.version ?? 1,
     ask,
     stream: (name, ...inputs) => converse(llm, name, inputs, STREAM),
+    tool: (name, ...inputs) => converse(unmetered, name, inputs),
     step: acting,
     link,
     notify,
