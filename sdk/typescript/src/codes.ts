@@ -55,6 +55,11 @@ export function isOutage(error: unknown): boolean {
   return error instanceof errors.UnavailableError && error.status > 0;
 }
 
+/** Returns whether the cluster was away or overloaded, as opposed to having judged the request. */
+export function isUnserved(error: unknown): boolean {
+  return isOutage(error) || hasCode(error, 'SERVICE_RATE_LIMITED');
+}
+
 /** Returns whether a caller that is waiting can retry: after rate limits, busy resources and node failures. */
 export function isTransient(error: unknown): boolean {
   return (

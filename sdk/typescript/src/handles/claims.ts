@@ -8,7 +8,10 @@ import { operation, type Wire } from '../transport/routes.js';
 import { checkLeaseSeconds, checkWait, HeldLease, runAndRelease } from './leases.js';
 
 export interface ClaimOptions extends Abortable {
-  /** How long the key stays held if this process dies, from 1 to 3600. Defaults to 30. */
+  /**
+   * How long the key stays held if this process dies, from 1 to 3600. By default, it is
+   * 30 seconds, or two minutes while the cluster is slow.
+   */
   leaseSeconds?: number | undefined;
   /** Whether to join the key's FIFO wait queue if it has an owner. Defaults to false. */
   wait?: boolean | undefined;

@@ -3,13 +3,13 @@
 import { checkCount, show } from '../arguments.js';
 import { ConfigError } from '../errors.js';
 import type { Lease } from '../leases/lease.js';
-import { type Acquisition, LEASE_SECONDS } from '../operations/acquire.js';
+import type { Acquisition } from '../operations/acquire.js';
 import { holding } from '../operations/deadlocks/waits.js';
 import { interruptible, regions, untilInterrupted } from '../operations/durable/regions.js';
 import { onAbort } from '../runtime/signals.js';
 
-export function checkLeaseSeconds(leaseSeconds: number = LEASE_SECONDS): number {
-  return checkCount(leaseSeconds, 'leaseSeconds', 1, 3600);
+export function checkLeaseSeconds(leaseSeconds: number | undefined): number | undefined {
+  return leaseSeconds === undefined ? undefined : checkCount(leaseSeconds, 'leaseSeconds', 1, 3600);
 }
 
 export function checkWait(wait: unknown): boolean {
@@ -52,7 +52,7 @@ export abstract class LeaseView {
    * @param leaseSeconds The duration of this renewal and all later ones. Defaults to the current duration.
    */
   async renew(leaseSeconds?: number): Promise<void> {
-    await this.#lease.renew(leaseSeconds === undefined ? undefined : checkLeaseSeconds(leaseSeconds));
+    await this.#lease.renew(checkLeaseSeconds(leaseSeconds));
   }
 }
 

@@ -68,7 +68,10 @@ export interface MessageOptions extends Abortable {
 export interface ReceiveOptions extends Abortable {
   /** How long to wait if nothing is ready, capped at 30,000. Defaults to 0. */
   waitMs?: number | undefined;
-  /** From 1 to 3600. Defaults to 30. If the lease expires, the cluster delivers the item again. */
+  /**
+   * From 1 to 3600. If the lease expires, the cluster delivers the item again. By default, it is 30 seconds, or two
+   * minutes while the cluster is slow.
+   */
   leaseSeconds?: number | undefined;
   /** Whether to receive from this run's descendants too. */
   includeDescendants?: boolean | undefined;

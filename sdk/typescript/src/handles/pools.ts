@@ -17,7 +17,10 @@ export type PoolStatus = Wire<'PoolView'>;
 export interface PoolOptions extends Abortable, Keyed {
   /** The number of slots, which are acquired atomically. Defaults to 1. */
   units?: number | undefined;
-  /** How long the slots stay held if this process dies, from 1 to 3600. Defaults to 30. */
+  /**
+   * How long the slots stay held if this process dies, from 1 to 3600. By default, it is
+   * 30 seconds, or two minutes while the cluster is slow.
+   */
   leaseSeconds?: number | undefined;
   /** Whether to join the pool's FIFO wait queue if the slots are not available. Defaults to true. */
   wait?: boolean | undefined;

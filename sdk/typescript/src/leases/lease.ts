@@ -2,22 +2,26 @@
  * The client's record of one lease.
  *
  * A lease is lost when the cluster rejects its token, or when 95% of its duration has passed since the last successful
- * renewal was first sent. The client therefore reports the loss before the lease can pass to another worker.
+ * renewal was first sent. The client therefore reports the loss before the lease can pass to another worker. A lost
+ * lease never becomes valid again.
  */
 
-import { isOutage } from '../codes.js';
+import { isUnserved } from '../codes.js';
 import type { Config } from '../config.js';
 import { LeaseLostError, type RunstateError, StoppedError } from '../errors.js';
-import { instant } from '../runtime/clock.js';
-import { describeError } from '../runtime/log.js';
-import { retry } from '../runtime/retry.js';
+import type { Background } from '../runtime/background.js';
+import { instant, now } from '../runtime/clock.js';
+import { debug, describeError } from '../runtime/log.js';
+import { backoff, retry } from '../runtime/retry.js';
 import { LinkedController } from '../runtime/signals.js';
 import { timings } from '../runtime/timings.js';
+import { DEFAULT_SECONDS } from './duration.js';
 import { expiryError, isFinal, type LeaseTerms } from './messages.js';
 import type { RenewalThread } from './renewal-thread.js';
 import { SharedLease } from './shared-state.js';
 
 const RETRY_MS = 1000;
+const LATE_RESULT_MS = 600_000; // how long a result is still offered after its lease was given up
 
 /** The request fields that prove ownership of a lease of any kind. */
 export interface Proof {
@@ -40,6 +44,7 @@ export interface Grant extends LeaseTerms {
 export interface LeaseOwner {
   config: Config;
   thread: RenewalThread;
+  background: Background;
   warn(message: string): void;
   /** Called when the lease is lost or has ended. */
   forget(): void;
@@ -53,10 +58,12 @@ export class Lease {
   readonly #id: number;
   readonly #shared = new SharedLease();
   readonly #controller = new LinkedController();
+  #seconds: number;
   #automatic: boolean;
   #announced: boolean;
   #finishing = 0;
   #ended = false;
+  #lostAt = Infinity;
   #reason: RunstateError | undefined;
 
   /** A `provisional` lease is trusted from now. The caller must `confirm` it before any work relies on it. */
@@ -67,12 +74,14 @@ export class Lease {
     this.spaceId = spaceId;
     this.proof = grant.proof;
     this.#owner = owner;
+    this.#seconds = seconds ?? DEFAULT_SECONDS;
     this.#automatic = automatic;
     this.#announced = !provisional;
-    this.#shared.trust(sentAt, seconds);
+    this.#shared.trust(sentAt, this.#seconds);
     this.#shared.markChecked();
     this.#shared.expiresAt = Date.parse(grant.expiresAt);
-    const terms = { spaceId, renewal, seconds, sentAt, automatic, renewalMs: timings.renewalMs };
+    const { renewalMs, slowRenewalMs } = timings;
+    const terms = { spaceId, renewal, seconds, sentAt, automatic, renewalMs, slowRenewalMs };
     this.#id = owner.thread.track(owner.config, terms, this.#shared, (reason) => this.onLost(reason));
   }
 
@@ -96,9 +105,9 @@ export class Lease {
       const { thread, config } = this.#owner;
       thread.poll();
       const blocked = thread.blockedMs > config.maxBlockedMs;
-      this.onLost(
-        this.#reason ?? expiryError(this.#automatic, blocked, this.#shared.uncheckedMs, thread.client(config).removal),
-      );
+      const { uncheckedMs } = this.#shared;
+      const expiry = { automatic: this.#automatic, blocked, seconds: this.#seconds, uncheckedMs };
+      this.onLost(this.#reason ?? expiryError(expiry, thread.client(config).removal));
     }
     return this.signal.aborted;
   }
@@ -141,6 +150,7 @@ export class Lease {
     this.throwIfLost();
     if (this.#ended) return;
     const error = await this.#owner.thread.renew(this.#id, seconds);
+    if (error === undefined) this.#seconds = seconds ?? this.#seconds;
     this.throwIfLost();
     if (error !== undefined && !(isFinal(error) && (this.#ended || this.#finishing > 0))) throw error;
   }
@@ -167,15 +177,48 @@ export class Lease {
     }
   }
 
-  /** Like `finish`, for a request that carries a result. It is retried through an outage until the lease is lost. */
-  record<T>(send: () => Promise<T>): Promise<T> {
+  /**
+   * Like `finish`, for a request that carries a result. It is retried through an outage until the lease is lost.
+   *
+   * This then throws, and goes on offering a result from before the loss in the background.
+   */
+  async record<T>(send: () => Promise<T>): Promise<T> {
+    const wasValid = !this.isLost;
     let last: unknown; // unlike the loss, it says whether the result may have been recorded
-    return retry(() => this.finish(send), {
-      when: (error) => isOutage((last = error)),
-      delayMs: () => RETRY_MS,
-      signal: this.signal,
-      onRetry: (error) => this.#owner.warn(`failed to record the completion of ${this.label}: ${describeError(error)}`),
-    }).catch(() => Promise.reject(last));
+    try {
+      return await retry(() => this.finish(send), {
+        when: (error) => isUnserved((last = error)),
+        delayMs: () => RETRY_MS,
+        signal: this.signal,
+        onRetry: (error) =>
+          this.#owner.warn(`failed to record the completion of ${this.label}: ${describeError(error)}`),
+      });
+    } catch {
+      if (wasValid && isUnserved(last)) this.#offerResult(send);
+      throw last;
+    }
+  }
+
+  #offerResult(send: () => Promise<unknown>): void {
+    this.end(); // so that no nack overtakes the result
+    this.#owner.warn(`the result of ${this.label} is not recorded yet, so the client keeps trying in the background`);
+    this.#owner.background.spawn(async () => {
+      try {
+        await this.offerLate(send);
+        debug('recorded the result of %s after its lease was given up', this.label);
+      } catch (error) {
+        this.#owner.warn(`failed to record the result of ${this.label}, so it may run again: ${describeError(error)}`);
+      }
+    });
+  }
+
+  /**
+   * Sends what the work produced before the lease was lost, and retries through an outage for ten minutes after the loss.
+   *
+   * Without a leader, the cluster's lease clock stands still, so it may accept the token for much longer than the client.
+   */
+  offerLate<T>(send: () => Promise<T>): Promise<T> {
+    return retry(send, { when: isUnserved, delayMs: backoff(RETRY_MS), until: this.#lostAt + LATE_RESULT_MS });
   }
 
   /** Marks the lease as given back. */
@@ -187,6 +230,7 @@ export class Lease {
   /** Aborts the signal, unless the lease has ended. */
   lose(reason: RunstateError): void {
     if (this.#ended || this.signal.aborted) return;
+    this.#lostAt = now();
     this.#stop();
     const fields = { code: reason.code, status: 409, cause: reason };
     this.#controller.abort(new LeaseLostError(`${this.label} was lost: ${reason.message}`, fields));

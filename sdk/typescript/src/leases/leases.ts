@@ -2,9 +2,11 @@
 
 import type { Config } from '../config.js';
 import { LeaseLostError, UnavailableError } from '../errors.js';
+import type { Background } from '../runtime/background.js';
 import { elapsedSince } from '../runtime/clock.js';
 import { abortable } from '../runtime/signals.js';
 import type { Transport } from '../transport/transport.js';
+import { DEFAULT_SECONDS } from './duration.js';
 import { type Grant, Lease } from './lease.js';
 import { type RenewalThread, renewalThread } from './renewal-thread.js';
 import type { WatchdogTerms } from './watchdog.js';
@@ -13,14 +15,16 @@ export class Leases {
   readonly #config: Config;
   readonly #transport: Transport;
   readonly #warn: (message: string) => void;
+  readonly #background: Background;
   readonly #held = new Map<string, Lease>();
   #lastThread: RenewalThread | undefined;
   #closed = false;
 
-  constructor(config: Config, transport: Transport, warn: (message: string) => void) {
+  constructor(config: Config, transport: Transport, warn: (message: string) => void, background: Background) {
     this.#config = config;
     this.#transport = transport;
     this.#warn = warn;
+    this.#background = background;
   }
 
   /** Waits until leases can be renewed. Call it before acquiring, so that starting the thread uses no lease time. */
@@ -40,9 +44,10 @@ export class Leases {
   async track(grant: Grant, signal?: AbortSignal): Promise<Lease> {
     const thread = await renewalThread(this.#warn);
     if (this.#closed) throw new UnavailableError(`failed to acquire ${grant.label}: the client was closed`);
-    const provisional = elapsedSince(grant.sentAt) > (grant.seconds * 1000) / 3;
+    const provisional = elapsedSince(grant.sentAt) > ((grant.seconds ?? DEFAULT_SECONDS) * 1000) / 3;
     const forget = (): unknown => this.#held.get(grant.identity) === lease && this.#held.delete(grant.identity);
-    const lease: Lease = new Lease({ config: this.#config, thread, warn: this.#warn, forget }, grant, provisional);
+    const owner = { config: this.#config, thread, background: this.#background, warn: this.#warn, forget };
+    const lease: Lease = new Lease(owner, grant, provisional);
     this.#held.set(grant.identity, lease);
     try {
       if (!provisional || (await abortable(lease.confirm(), signal))) return lease;

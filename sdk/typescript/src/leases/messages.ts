@@ -5,6 +5,7 @@ import { mapError } from '../codes.js';
 import type { TransportConfig } from '../config.js';
 import { type ErrorFields, LeaseLostError, type RunstateError } from '../errors.js';
 import type { Instant } from '../runtime/clock.js';
+import type { timings } from '../runtime/timings.js';
 import type { MemberList } from '../transport/members.js';
 import type { Operation } from '../transport/routes.js';
 import type { WatchdogTerms } from './watchdog.js';
@@ -16,21 +17,23 @@ export interface LeaseTerms {
   spaceId: string;
   /** The renewal request, relative to the space and without `leaseSeconds`. */
   renewal: Operation;
-  seconds: number;
+  /** The duration that the program chose. Without one, the lease has the default and can be stretched. */
+  seconds: number | undefined;
   /** When the request that was granted the lease was first sent. */
   sentAt: Instant;
   /** Whether to renew it automatically. The loss of any lease is reported. */
   automatic: boolean;
-  /** The value of `timings.renewalMs`, which the renewal thread cannot read. */
-  renewalMs?: number;
 }
+
+/** Adds the values of `timings` that the renewal thread cannot read. */
+export type TrackedTerms = LeaseTerms & Pick<typeof timings, 'renewalMs' | 'slowRenewalMs'>;
 
 type MembersChanged = { type: 'members'; clientId: number; list: MemberList };
 
 export type Command =
   | MembersChanged
   | { type: 'connect'; clientId: number; config: TransportConfig; maxBlockedMs: number }
-  | { type: 'track'; id: number; clientId: number; terms: LeaseTerms; cells: BigInt64Array }
+  | { type: 'track'; id: number; clientId: number; terms: TrackedTerms; cells: BigInt64Array }
   | { type: 'watchdog'; id: number; clientId: number; terms: WatchdogTerms; cells: BigInt64Array }
   | { type: 'automatic'; id: number; automatic: boolean }
   | { type: 'renew'; id: number; callId: number; seconds: number | undefined }
@@ -65,17 +68,25 @@ export function isFinal({ status = 0 }: ErrorFields): boolean {
   return status >= 400 && status < 500 && status !== 429;
 }
 
+/** What is known when a lease reaches its deadline. */
+interface Expiry {
+  automatic: boolean;
+  /** Whether the event loop has been blocked for longer than `maxBlocked`. */
+  blocked: boolean;
+  seconds: number;
+  /** How long ago the renewer last ran. */
+  uncheckedMs: number;
+}
+
 /** Explains why a lease reached its deadline. Either thread may notice that first. */
-export function expiryError(
-  automatic: boolean,
-  blocked: boolean,
-  uncheckedMs: number,
-  removal: string | undefined,
-): LeaseLostError {
+export function expiryError(expiry: Expiry, removal: string | undefined): LeaseLostError {
+  const { automatic, blocked, seconds, uncheckedMs } = expiry;
   if (!automatic) return new LeaseLostError('the lease was not renewed in time');
-  let cause = blocked ? ', because the event loop was blocked for longer than maxBlocked' : '';
-  if (uncheckedMs > STALL_MS)
-    cause = `, because the process was stalled or suspended for ${Math.round(uncheckedMs / 1000)} s`;
+  let cause = 'the cluster was unreachable or too slow';
+  if (blocked) cause = 'the event loop was blocked for longer than maxBlocked';
+  // A shorter stall cannot cost a lease by itself.
+  if (uncheckedMs > Math.max(STALL_MS, (seconds * 1000) / 3))
+    cause = `the process was stalled or suspended for ${Math.round(uncheckedMs / 1000)} s`;
   if (removal !== undefined) cause += `. ${removal}`;
-  return new LeaseLostError(`the lease could not be renewed in time${cause}`);
+  return new LeaseLostError(`the lease could not be renewed in time, because ${cause}`);
 }

@@ -9,7 +9,7 @@ import { now } from '../runtime/clock.js';
 import { isDetached } from '../runtime/detached.js';
 import { describeError } from '../runtime/log.js';
 import { MemberExchange } from '../transport/members.js';
-import { type Command, type LeaseTerms, type RenewerData, type Report, unpackError } from './messages.js';
+import { type Command, type RenewerData, type Report, type TrackedTerms, unpackError } from './messages.js';
 import { Renewer } from './renewer.js';
 import { Heartbeat, type SharedLease, SharedTrigger } from './shared-state.js';
 import { THREAD_SOURCE } from './thread-source.js';
@@ -88,7 +88,7 @@ export class RenewalThread {
   }
 
   /** Hands a lease to the renewer, and returns its ID. */
-  track(config: Config, terms: LeaseTerms, shared: SharedLease, onLost: (error: RunstateError) => void): number {
+  track(config: Config, terms: TrackedTerms, shared: SharedLease, onLost: (error: RunstateError) => void): number {
     const id = this.#add(onLost);
     this.#send({ type: 'track', id, clientId: this.client(config).id, terms, cells: shared.cells });
     return id;

@@ -3,6 +3,8 @@
  *
  * A lease is renewed after a third of its duration, with jitter. Renewals that are due at about the same time share one
  * request. A transient failure is retried until the lease's deadline, and a rejection loses the lease immediately.
+ *
+ * After a slow renewal, a client stretches its leases for a while, so that an overloaded cluster gets fewer renewals.
  */
 
 import type { MessagePort } from 'node:worker_threads';
@@ -14,14 +16,15 @@ import { MemberExchange } from '../transport/members.js';
 import { batchResults, memberResponse, responseError } from '../transport/responses.js';
 import { inSpace, operation, type Operation, type Wire } from '../transport/routes.js';
 import { type Reply, Transport } from '../transport/transport.js';
+import { DEFAULT_SECONDS, LeaseDuration } from './duration.js';
 import {
   type Command,
   expiryError,
   isFinal,
-  type LeaseTerms,
   packError,
   type RenewerData,
   type Report,
+  type TrackedTerms,
 } from './messages.js';
 import { Heartbeat, SharedLease, SharedTrigger, VALID_SHARE } from './shared-state.js';
 import { startWatchdog } from './watchdog.js';
@@ -29,6 +32,8 @@ import { startWatchdog } from './watchdog.js';
 const RENEW_SHARE = 1 / 3;
 const BATCH_WINDOW_SHARE = 1 / 30; // fraction of a lease by which a renewal may be early to join a batch
 const BATCH_OPERATIONS = 256;
+const ATTEMPT_MS = { min: 250, max: 2500 }; // the first attempt of a renewal that a caller waits for
+const STRAINED_MS = 120_000; // how long leases are stretched after a slow or failed renewal
 const TICK_MS = { min: 10, max: 1000 }; // no timer counts time spent suspended, so the clocks are read regularly
 
 interface Client {
@@ -36,30 +41,36 @@ interface Client {
   transport: Transport;
   members: MemberExchange;
   maxBlockedMs: number;
+  /** Its renewals ask for stretched leases until this time. */
+  strainedUntil: number;
   /** Explains why its renewals fail, if a node was removed or may have been. */
   removal?: string | undefined;
 }
 
 type Outcome = Reply<{ leaseExpiresAt: string }> | RunstateError;
 
+/** A renewal in flight. `seconds` is the duration that it names, if any. */
+interface Renewal {
+  entry: Entry;
+  seconds: number | undefined;
+  request: Operation;
+}
+
 /** The renewal schedule of one lease. */
 class Entry {
-  seconds: number;
+  readonly duration: LeaseDuration;
   automatic: boolean;
   /** When the next renewal is due. `Infinity` while one is in flight. */
   dueAt = Infinity;
   #sentAt: Instant;
-  // A delayed renewal, for example from a paused node, can be applied after later ones and shorten the lease.
-  #outstanding = 0; // renewals that may still reach the cluster
-  #shortest: number; // the shortest duration among those and the renewals that overlapped them
 
   constructor(
     readonly id: number,
     readonly client: Client,
-    readonly terms: LeaseTerms,
+    readonly terms: TrackedTerms,
     readonly shared: SharedLease,
   ) {
-    this.seconds = this.#shortest = terms.seconds;
+    this.duration = new LeaseDuration(terms.seconds);
     this.automatic = terms.automatic;
     this.#sentAt = terms.sentAt;
     this.#schedule();
@@ -67,37 +78,46 @@ class Entry {
 
   /** Whether an automatic renewal is due, or soon enough to join a batch. */
   get isDue(): boolean {
-    return this.automatic && this.dueAt - this.#shortest * 1000 * BATCH_WINDOW_SHARE <= now();
+    return this.automatic && this.dueAt - this.duration.guaranteed * 1000 * BATCH_WINDOW_SHARE <= now();
+  }
+
+  /** The timeout of a renewal. */
+  get timeoutMs(): number {
+    return Math.max(this.shared.remainingMs, ATTEMPT_MS.min);
   }
 
   /** Records that a renewal is being sent, and returns it. It may shorten the lease even if no response arrives. */
-  request(seconds: number): Operation {
-    this.#shortest = this.#outstanding++ > 0 ? Math.min(this.#shortest, seconds) : seconds;
-    if (this.shared.remainingMs > seconds * 1000 * VALID_SHARE) {
+  start(seconds = this.duration.toRequest(now(), now() < this.client.strainedUntil)): Renewal {
+    this.duration.noteSent(now(), seconds);
+    if (seconds !== undefined && this.shared.remainingMs > seconds * 1000 * VALID_SHARE) {
       this.shared.trust(instant(), seconds);
       if (this.dueAt !== Infinity) this.dueAt = Math.min(this.dueAt, now() + seconds * 1000 * RENEW_SHARE);
     }
     const { renewal } = this.terms;
-    return { ...renewal, body: { ...(renewal.body as object), leaseSeconds: seconds } };
+    const request = { ...renewal, body: { ...(renewal.body as object), leaseSeconds: seconds } };
+    return { entry: this, seconds, request };
   }
 
-  recordSuccess({ sentAt, body, inDoubt }: Reply<{ leaseExpiresAt: string }>): void {
-    if (sentAt.monotonic >= this.#sentAt.monotonic) {
+  recordSuccess(seconds: number | undefined, { sentAt, body, inDoubt }: Reply<{ leaseExpiresAt: string }>): void {
+    this.duration.noteRenewed(seconds, inDoubt);
+    // A response that comes after the deadline must not revive the lease.
+    if (sentAt.monotonic >= this.#sentAt.monotonic && !this.shared.isLost) {
       this.#sentAt = sentAt;
       this.shared.expiresAt = Date.parse(body.leaseExpiresAt);
-      this.shared.trust(sentAt, this.#shortest);
+      this.shared.trust(sentAt, this.duration.guaranteed);
     }
-    if (!inDoubt) this.#outstanding--;
     this.#schedule();
   }
 
-  recordFailure(): void {
+  recordFailure(seconds: number | undefined): void {
+    this.duration.noteFailed(seconds);
     this.dueAt = now() + clamp(this.shared.remainingMs / 4, 50, 1000) * uniform(0.75, 1);
   }
 
+  /** The interval ends before the deadline, also if an earlier renewal has lengthened the lease without moving that. */
   #schedule(): void {
-    const intervalMs = Math.min(this.#shortest * 1000 * RENEW_SHARE, this.terms.renewalMs ?? Infinity);
-    this.dueAt = this.#sentAt.monotonic + intervalMs * uniform(0.8, 1);
+    const intervalMs = Math.min(this.duration.guaranteed * 1000 * RENEW_SHARE, this.terms.renewalMs);
+    this.dueAt = Math.min(this.#sentAt.monotonic + intervalMs * uniform(0.8, 1), now() + this.shared.remainingMs / 2);
   }
 }
 
@@ -122,7 +142,13 @@ export class Renewer {
         const members = new MemberExchange((list) => this.#report({ type: 'members', clientId, list }));
         const transport = new Transport(config);
         transport.shareMembers(members);
-        return void this.#clients.set(clientId, { id: clientId, transport, members, maxBlockedMs });
+        return void this.#clients.set(clientId, {
+          id: clientId,
+          transport,
+          members,
+          maxBlockedMs,
+          strainedUntil: -Infinity,
+        });
       }
       case 'members':
         return void this.#clients.get(command.clientId)!.members.accept(command.list);
@@ -174,7 +200,9 @@ export class Renewer {
     for (const entry of this.#entries.values()) {
       const blocked = blockedMs > entry.client.maxBlockedMs;
       if (entry.shared.isLost) {
-        this.#lose(entry, expiryError(entry.automatic, blocked, entry.shared.uncheckedMs, entry.client.removal));
+        const { automatic, duration, shared, client } = entry;
+        const expiry = { automatic, blocked, seconds: duration.seconds, uncheckedMs: shared.uncheckedMs };
+        this.#lose(entry, expiryError(expiry, client.removal));
         continue;
       }
       entry.shared.markChecked();
@@ -188,7 +216,7 @@ export class Renewer {
       this.#watch(entry);
     }
     for (const entries of [...due.values()].flatMap((spaces) => [...spaces.values()])) {
-      entries.sort((a, b) => a.shared.remainingMs - b.shared.remainingMs);
+      entries.sort((a, b) => a.timeoutMs - b.timeoutMs);
       while (entries.length > 0) void this.#renewBatch(entries.splice(0, BATCH_OPERATIONS));
     }
   }
@@ -197,44 +225,45 @@ export class Renewer {
   async #renewNow(id: number, seconds: number | undefined): Promise<RunstateError | undefined> {
     const entry = this.#entries.get(id);
     if (entry === undefined) return undefined; // it has ended, or its loss was already reported
-    const request = entry.request(seconds ?? entry.seconds);
+    if (seconds !== undefined) entry.duration.chosen ??= DEFAULT_SECONDS; // no stretch may overlap this renewal
+    const renewal = entry.start(seconds);
     this.#watch(entry);
-    const outcome = await this.#send<{ leaseExpiresAt: string }>(entry, request, 'request');
-    if (!(outcome instanceof RunstateError)) entry.seconds = seconds ?? entry.seconds;
-    this.#apply(entry, outcome);
+    const outcome = await this.#send<{ leaseExpiresAt: string }>(entry, renewal.request, 'request');
+    if (seconds !== undefined && !(outcome instanceof RunstateError)) entry.duration.chosen = seconds;
+    this.#apply(renewal, outcome);
     return outcome instanceof RunstateError ? outcome : undefined;
   }
 
-  /** Renews leases of one client and space, within the timeouts of the first, which is the most urgent. */
+  /** Renews leases of one client and space, within the timeout of the most urgent. */
   async #renewBatch(entries: Entry[]): Promise<void> {
-    const operations = entries.map((entry) => entry.request(entry.seconds));
-    const reply = await this.#send<Wire<'BatchResults'>>(
-      entries[0]!,
-      operation('POST /batch', { body: { operations } }),
-      'renew',
-    );
-    if (reply instanceof RunstateError) return entries.forEach((entry) => this.#apply(entry, reply));
-    const results = batchResults(reply.body, entries.length);
-    entries.forEach((entry, index) => {
+    const renewals = entries.map((entry) => entry.start());
+    const urgent = entries.reduce((best, entry) => (entry.timeoutMs < best.timeoutMs ? entry : best));
+    const batch = operation('POST /batch', { body: { operations: renewals.map(({ request }) => request) } });
+    const reply = await this.#send<Wire<'BatchResults'>>(urgent, batch, 'renew');
+    if (reply instanceof RunstateError) return renewals.forEach((renewal) => this.#apply(renewal, reply));
+    const results = batchResults(reply.body, renewals.length);
+    renewals.forEach((renewal, index) => {
       const result = results?.[index];
-      if (result === undefined) return this.#apply(entry, new InternalError('failed to parse the batch response'));
+      if (result === undefined) return this.#apply(renewal, new InternalError('failed to parse the batch response'));
       const body = result.body as { leaseExpiresAt: string };
-      this.#apply(entry, result.status < 400 ? { ...reply, body } : responseError(memberResponse(result)));
+      this.#apply(renewal, result.status < 400 ? { ...reply, body } : responseError(memberResponse(result)));
     });
   }
 
   async #send<Body>(
-    { client, shared, seconds, terms }: Entry,
+    { client, duration, terms, timeoutMs }: Entry,
     request: Operation,
     method: 'request' | 'renew',
   ): Promise<Reply<Body> | RunstateError> {
     const options = {
-      withinMs: Math.max(shared.remainingMs, 250),
-      attemptMs: clamp(seconds * 100, 250, 2500),
+      withinMs: timeoutMs,
+      ...(method === 'request' && { attemptMs: clamp(duration.seconds * 100, ATTEMPT_MS.min, ATTEMPT_MS.max) }),
       onRemoval: (explanation: string) => this.#explain(client, explanation),
     };
+    const began = now();
     try {
       const reply = await client.transport[method](inSpace(terms.spaceId, request), options);
+      if (reply.inDoubt || now() - began > terms.slowRenewalMs) client.strainedUntil = now() + STRAINED_MS;
       this.#explain(client, undefined);
       return reply as Reply<Body>;
     } catch (error) {
@@ -248,15 +277,16 @@ export class Renewer {
     client.removal = explanation;
   }
 
-  #apply(entry: Entry, outcome: Outcome): void {
+  #apply({ entry, seconds }: Renewal, outcome: Outcome): void {
     if (!this.#entries.has(entry.id)) return;
     if (!(outcome instanceof RunstateError)) {
-      entry.recordSuccess(outcome);
+      entry.recordSuccess(seconds, outcome);
     } else if (isFinal(outcome)) {
       return this.#lose(entry, outcome);
     } else {
       debug('failed to renew %s: %s', entry.terms.renewal.path, outcome.message);
-      entry.recordFailure();
+      entry.client.strainedUntil = now() + STRAINED_MS;
+      entry.recordFailure(seconds);
     }
     this.#watch(entry);
   }

@@ -22,7 +22,6 @@ import { waiting } from './deadlocks/waits.js';
 import { currentJob, duringAttempt } from './job-context.js';
 import { HOLD_MS_MAX, pauseIfEarly } from './long-poll.js';
 
-export const LEASE_SECONDS = 30;
 const WAITER_TTL_MS_MAX = 86_400_000; // how long a waiter can keep its position across long polls
 const STILL_WAITING = 202; // the long poll timed out, and the waiter keeps its position
 const ORPHAN_CHECK_MS = [100, 1500]; // a waiter outlives its client by a second
@@ -56,7 +55,8 @@ export interface Resource<G extends Granted> {
 }
 
 export interface AcquireSettings {
-  leaseSeconds: number;
+  /** Without it, the lease has the default duration and can be stretched. */
+  leaseSeconds: number | undefined;
   wait: boolean;
   timeoutMs: number;
   signal: AbortSignal | undefined;
@@ -188,7 +188,7 @@ function timeoutError<G extends Granted>(
 async function acquireOnce<G extends Granted>(
   space: Space,
   resource: Resource<G>,
-  fields: Fields & { leaseSeconds: number },
+  fields: Fields & Pick<AcquireSettings, 'leaseSeconds'>,
   signal: AbortSignal | undefined,
 ): Promise<Acquisition<G>> {
   signal?.throwIfAborted();
@@ -220,7 +220,7 @@ async function acquireOnce<G extends Granted>(
 export async function adopt<G extends Granted>(
   space: Space,
   resource: Resource<G>,
-  { granted, sentAt, seconds }: { granted: G; sentAt: Instant; seconds: number },
+  { granted, sentAt, seconds }: { granted: G; sentAt: Instant; seconds?: number | undefined },
   signal: AbortSignal | undefined,
 ): Promise<Acquisition<G>> {
   try {

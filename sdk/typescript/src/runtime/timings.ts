@@ -30,4 +30,6 @@ export const timings = {
   unreadStreamMs: 3000,
   /** The longest interval between renewals of a lease, however long it is. */
   renewalMs: Infinity,
+  /** A slower renewal suggests that the cluster is overloaded, so the client stretches its leases. */
+  slowRenewalMs: 2000,
 };

@@ -44,7 +44,7 @@ export class Session {
       this.#current = {
         config,
         transport,
-        leases: new Leases(config, transport, warn),
+        leases: new Leases(config, transport, warn, this.background),
         cache: new SingleFlightCache(),
       };
       this.#connections.push(this.#current);

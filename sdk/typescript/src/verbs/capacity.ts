@@ -58,7 +58,10 @@ export interface LimitOptions<This = unknown, Args extends unknown[] = unknown[]
 
 export interface SlotsOptions<This = unknown, Args extends unknown[] = unknown[]>
   extends SlotsDeclaration, WrapperOptions<This, Args> {
-  /** How long the slots stay held if this process dies, from 5 seconds to 10 minutes. Defaults to 30 seconds. */
+  /**
+   * How long the slots stay held if this process dies, from 5 seconds to 10 minutes. By default, it is
+   * 30 seconds, or two minutes while the cluster is slow.
+   */
   lease?: Duration | undefined;
 }
 

@@ -9,7 +9,6 @@ import { checkCount, show } from '../arguments.js';
 import { delayMs, type Duration, durationMs, type Per, windowSeconds } from '../durations.js';
 import { AuthError, ConfigError, ConflictError } from '../errors.js';
 import type { QuotaMode } from '../handles/quotas.js';
-import { LEASE_SECONDS } from '../operations/acquire.js';
 import { type Kind, putByName, type ResourceOf, type SettingsOf, withCurrent } from '../operations/lookup.js';
 import { update } from '../operations/resource-settings.js';
 import type { Space } from '../session/space.js';
@@ -57,7 +56,8 @@ export function checkAttempts(attempts: number): number {
 }
 
 /** Converts a verb's `lease` option to whole seconds. */
-export function leaseSeconds(lease: Duration = LEASE_SECONDS): number {
+export function leaseSeconds(lease: Duration | undefined): number | undefined {
+  if (lease === undefined) return undefined;
   const seconds = Math.round(durationMs(lease, 'lease') / 1000);
   if (seconds >= 5 && seconds <= 600) return seconds;
   throw new ConfigError(

@@ -2,7 +2,7 @@
 
 import { NotFoundError, ValidationError } from '../errors.js';
 import { formatAmount } from '../money.js';
-import { adopt, giveBack, LEASE_SECONDS, overtime } from '../operations/acquire.js';
+import { adopt, giveBack, overtime } from '../operations/acquire.js';
 import { acquireHold, type HoldRequest, holdResource, type Requirements, Hold } from '../operations/billing/holds.js';
 import { type Kind, type SettingsOf, uncache } from '../operations/lookup.js';
 import { clamp } from '../runtime/clock.js';
@@ -27,11 +27,11 @@ export interface Needs {
 export function holdStage(space: Space, request: HoldRequest, use: (hold: Hold) => CallHooks): Stage {
   const [resource, { requirements, chargeOnExpiry, timeoutMs, signal }] = [holdResource(request), request];
   return {
-    request: { hold: { requirements, leaseSeconds: LEASE_SECONDS, onExpiry: chargeOnExpiry ? 'CHARGE' : undefined } },
+    request: { hold: { requirements, onExpiry: chargeOnExpiry ? 'CHARGE' : undefined } },
     timeoutMs,
     overtime: timeoutMs === undefined ? undefined : overtime(resource, timeoutMs),
     async adopt({ hold }, sentAt) {
-      const acquisition = await adopt(space, resource, { granted: hold!, sentAt, seconds: LEASE_SECONDS }, signal);
+      const acquisition = await adopt(space, resource, { granted: hold!, sentAt }, signal);
       return use(new Hold(space, request, acquisition));
     },
     undo: ({ hold }) => giveBack(space, resource, hold!),

@@ -53,7 +53,10 @@ export interface OnceOptions<This = unknown, Args extends unknown[] = unknown[]>
    * default is no limit, so that the job's attempts apply.
    */
   attempts?: number | undefined;
-  /** How soon another process takes over if this one dies, from 5 seconds to 10 minutes. Defaults to 30 seconds. */
+  /**
+   * How soon another process takes over if this one dies, from 5 seconds to 10 minutes. By default, it is
+   * 30 seconds, or two minutes while the cluster is slow.
+   */
   lease?: Duration | undefined;
   /** How long a result or final failure is reused after it was recorded, up to 365 days. Needs feature level 3. */
   ttl?: Duration | undefined;
@@ -76,7 +79,7 @@ export interface OnceFunction<This = unknown, Args extends unknown[] = unknown[]
 
 interface Settings {
   attempts: number;
-  leaseSeconds: number;
+  leaseSeconds: number | undefined;
   ttlMs: number | undefined;
   /** Whether a request calls it, but the key is in a run that other requests share. */
   shared: boolean;
@@ -338,7 +341,7 @@ class OnceCall {
     this.#unstarted = lastError(await this.#space.call('GET /once', { query: this.#target, signal })).unstarted;
   }
 
-  /** Stores the result, and returns it as all other callers get it. An outage is retried while the lease is valid. */
+  /** Stores the result, and returns it as all other callers get it. See `Lease.record` for outages. */
   async #complete(lease: Lease, token: string, value: unknown, send: SendEnd): Promise<unknown> {
     const idempotencyKey = this.#space.newKey();
     try {

@@ -24,6 +24,7 @@ const QUIET = {
   chargeWaitMs: HANG_MS,
   runPollMs: HANG_MS,
   cancellationPollMs: HANG_MS,
+  slowRenewalMs: HANG_MS,
 };
 
 const changes = new AsyncLocalStorage();

@@ -10,7 +10,7 @@ import { parseAmount } from '../../money.js';
 import { instant } from '../../runtime/clock.js';
 import type { Space } from '../../session/space.js';
 import { operation, type Wire } from '../../transport/routes.js';
-import { acquire, type Acquisition, LEASE_SECONDS, type Resource, type Shortage } from '../acquire.js';
+import { acquire, type Acquisition, type Resource, type Shortage } from '../acquire.js';
 import { sendCharge } from '../background-retry.js';
 import { sendAlone, type SendEnd } from '../endings.js';
 import { getByName } from '../lookup.js';
@@ -147,7 +147,7 @@ function costOf({ name, reserve = '0' }: NonNullable<Requirements['budgets']>[nu
  */
 export async function acquireHold(unpinned: Space, request: HoldRequest): Promise<Hold> {
   const [space, { timeoutMs, signal }] = [unpinned.pin(), request];
-  const settings = { leaseSeconds: LEASE_SECONDS, wait: timeoutMs !== undefined, timeoutMs: timeoutMs ?? 0, signal };
+  const settings = { leaseSeconds: undefined, wait: timeoutMs !== undefined, timeoutMs: timeoutMs ?? 0, signal };
   return new Hold(space, request, await acquire(space, holdResource(request), settings));
 }
 

@@ -1,6 +1,6 @@
 /** Reports the outcome of a message or task that was received from a queue. */
 
-import { isOutage } from '../../codes.js';
+import { isUnserved } from '../../codes.js';
 import { LeaseLostError } from '../../errors.js';
 import type { Lease } from '../../leases/lease.js';
 import { describeError, stackTrace } from '../../runtime/log.js';
@@ -45,6 +45,8 @@ export class LeasedMessage {
   label: string | undefined;
   /** The jobs and groups whose end also ends a postponement. */
   awaited: Wire<'AwaitedTarget'>[] | undefined;
+  /** Resolves when the records of the job's history have been written or given up. */
+  written = (): Promise<unknown> => Promise.resolve();
   readonly #params: { messageId: string };
   readonly #token: string;
   readonly #slice: TimeSlice;
@@ -90,11 +92,11 @@ export class LeasedMessage {
     });
   }
 
-  /** Reports success, retrying through an outage for as long as the lease is valid. */
+  /** Reports success, retrying through an outage. See `Lease.record`. */
   complete(result?: Wire<'MessageResult'>, finishScopeId?: string): Promise<void> {
     const completion = { ...this.#params, token: this.#token, result, finishScopeId };
     return this.#finish(() => complete(this.space, completion), 'record').catch((error: unknown) => {
-      if (isOutage(error)) this.lease.throwIfLost();
+      if (isUnserved(error)) this.lease.throwIfLost();
       throw error;
     });
   }
@@ -159,7 +161,8 @@ export class LeasedMessage {
     if (lease.ended) return;
     const failure = `failed to return ${lease.label} to its queue, so its lease will expire`;
     const returning = (): Promise<void> => sendWithRetries(space, failure, () => ignoreLoss(send()));
-    if (lease.isLost) return space.session.background.spawn(returning); // another worker may already have it
+    // Another worker may already have it. If not, the nack must not overtake the job's last records.
+    if (lease.isLost) return space.session.background.spawn(() => this.written().then(returning));
     lease.setAutomatic(false);
     await returning();
   }

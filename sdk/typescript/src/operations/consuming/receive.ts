@@ -7,6 +7,7 @@
 
 import { hasCode } from '../../codes.js';
 import { LeaseLostError } from '../../errors.js';
+import { DEFAULT_SECONDS } from '../../leases/duration.js';
 import type { Lease } from '../../leases/lease.js';
 import { type Instant, now, uniform } from '../../runtime/clock.js';
 import { timings } from '../../runtime/timings.js';
@@ -29,7 +30,7 @@ export interface Receive {
   max: number;
   /** Whether to renew the leases from the start. A consumer must, because its first handler may block the event loop. */
   automatic: boolean;
-  leaseSeconds: number;
+  leaseSeconds: number | undefined;
   waitMs: number;
   includeDescendants: boolean;
   /** The format of the histories that the worker can replay, if its queue is durable. */
@@ -39,7 +40,7 @@ export interface Receive {
 
 /** Receives the next messages or tasks, or none if there were none in time. */
 export async function receive(unpinned: Space, request: Receive): Promise<LeasedMessage[]> {
-  const { mailboxId, admission, leaseSeconds, signal } = request;
+  const { mailboxId, admission, leaseSeconds = DEFAULT_SECONDS, signal } = request;
   const space = unpinned.pin();
   const { leases } = space.connection;
   await leases.ready(signal);

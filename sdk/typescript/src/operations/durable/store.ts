@@ -2,7 +2,8 @@
  * Reads a job's history from the cluster, and appends to it under the job's token.
  *
  * The worker numbers its records, so it can resend them through an outage. They are written in that order, one request at
- * a time, and those that become ready meanwhile share the next one.
+ * a time, and those that become ready meanwhile share the next one. A record from before the loss of the lease is still
+ * offered afterwards, because the cluster may have been away. A later one is never sent, because it may be incomplete.
  */
 
 import { deflateSync, inflateSync } from 'node:zlib';
@@ -10,7 +11,8 @@ import { isTransient } from '../../codes.js';
 import { InternalError, isRunstateError, LeaseLostError, NonRetryableError } from '../../errors.js';
 import { parse, stringify, wellFormed } from '../../json.js';
 import { now } from '../../runtime/clock.js';
-import { REDACTED } from '../../runtime/log.js';
+import { detach } from '../../runtime/detached.js';
+import { debug, REDACTED } from '../../runtime/log.js';
 import { backoff, retry } from '../../runtime/retry.js';
 import { drained } from '../../runtime/turns.js';
 import type { Space } from '../../session/space.js';
@@ -140,6 +142,8 @@ export class Store {
   #bytes = 0;
   #storedKeepMs: number | undefined;
   #failure: unknown;
+  /** The writes that continue in the background after the loss of the lease. Resolves with whether all have succeeded. */
+  #late: Promise<boolean> | undefined;
 
   constructor(
     delivery: LeasedMessage,
@@ -153,6 +157,7 @@ export class Store {
     this.keepMs = keepMs;
     this.#workerVersion = workerVersion;
     this.#delivery = delivery;
+    delivery.written = () => this.flushed.then(() => this.#late);
   }
 
   /** Reads the whole history. */
@@ -393,6 +398,8 @@ export class Store {
   /** Resolves with the error of the write, if there is one. */
   #enqueue(change: Omit<Write, 'settle'>): Promise<unknown> {
     if (this.#readOnly) return Promise.resolve(void this.droppedWrites++);
+    const { lease } = this.#delivery;
+    if (lease.isLost) return Promise.resolve(lease.lostError);
     if (this.#writes.length === 0) void drained().then(() => this.#writeAll());
     // Each caller resumes in a turn of its own, as at a replay, so that its next call precedes that of the next caller.
     return (this.flushed = new Promise((resolve) =>
@@ -411,19 +418,39 @@ export class Store {
         if (this.#failure === undefined) await this.#write(batch); // otherwise the numbers have a gap
       } catch (error) {
         this.#failure = isRunstateError(error) && error.details.historyFull ? fullError(error.message) : error;
+        if (error === this.#delivery.lease.lostError) this.#late = Promise.resolve(true);
       }
+      if (this.#late) this.#late = this.#writeLate(this.#late, batch);
       await Promise.all(companions);
       this.#writes.splice(0, batch.length).forEach((write) => write.settle(write.refusal ?? this.#failure));
     }
   }
 
-  async #write(batch: readonly Write[]): Promise<void> {
+  /** Offers a batch after the earlier ones, unless one of them has failed. Its callers get the loss of the lease. */
+  #writeLate(earlier: Promise<boolean>, batch: readonly Write[]): Promise<boolean> {
+    const { lease } = this.#delivery;
+    return detach(async () => {
+      if (!(await earlier)) return false;
+      try {
+        await this.#write(batch, (send) => lease.offerLate(send));
+        return true;
+      } catch (error) {
+        debug('failed to write the last records of %s: %s', lease.label, error);
+        return false;
+      }
+    });
+  }
+
+  async #write(
+    batch: readonly Write[],
+    withRetries = (send: () => Promise<unknown>) => this.retry(send),
+  ): Promise<void> {
     const { space, message, lease } = this.#delivery;
     const { discard } = batch[0]!;
     const records = discard ? undefined : batch.map(({ record }) => record!);
     const body = { token: lease.proof.token, format: this.#format, records, discard, keepMs: this.keepMs };
     try {
-      await this.retry(() =>
+      await withRetries(() =>
         space.call('POST /messages/{messageId}/steps', { params: { messageId: message.id }, body }),
       );
     } catch (error) {
@@ -434,7 +461,7 @@ export class Store {
         write.record = { number: write.record!.number, kind: 'note', body: encode({}) };
         write.refusal = error;
       }
-      await this.#write(batch);
+      await this.#write(batch, withRetries);
     }
   }
 

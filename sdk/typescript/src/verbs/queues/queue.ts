@@ -73,7 +73,10 @@ export interface QueueOptions<I = unknown, R = unknown> extends RequirementOptio
   attempts?: number | undefined;
   /** The number of jobs that each worker process runs at once. Defaults to 1. */
   concurrency?: number | undefined;
-  /** How long a job stays with a worker that has died, from 5 seconds to 10 minutes. Defaults to 30 seconds. */
+  /**
+   * How long a job stays with a worker that has died, from 5 seconds to 10 minutes. By default, it is
+   * 30 seconds, or two minutes while the cluster is slow.
+   */
   lease?: Duration | undefined;
   /**
    * Whether an attempt fails if its handler returns after it has caught the refusal of a spent budget. By default, it
@@ -208,7 +211,7 @@ export class QueueDefinition {
   readonly retries: RetryPolicy;
   readonly jobs: JobSettings;
   readonly concurrency: number;
-  readonly leaseSeconds: number;
+  readonly leaseSeconds: number | undefined;
   readonly failAtCap: boolean | undefined;
   /** `undefined` unless the queue is durable. */
   readonly durable: ExecutionSettings | undefined;
