@@ -68,7 +68,10 @@ export interface RunstateOptions {
   worker?: string | undefined;
   /** An alias of `worker`. */
   holder?: string | undefined;
-  /** The timeout of one request including its retries. Defaults to 30 seconds, or `requestTimeoutMs` if longer. */
+  /**
+   * The timeout of one request including its retries. Defaults to 30 seconds, or `requestTimeoutMs` if longer. Work that
+   * has `outageGrace` then waits until its grace ends.
+   */
   timeout?: Duration | undefined;
   /**
    * The maximum timeout of one attempt. Defaults to 10,000. The first gets 2,500, and each retry twice as long. With
@@ -79,6 +82,12 @@ export interface RunstateOptions {
   retries?: number | undefined;
   /** How long the event loop may stay blocked before the client stops renewing leases. Defaults to 10 minutes. */
   maxBlocked?: Duration | undefined;
+  /**
+   * How long running jobs and `once` calls continue after their lease should have been renewed, while the cluster does not
+   * respond. If only this process is cut off, another worker can run the same work meanwhile. At most 10 minutes.
+   * Defaults to `RUNSTATE_OUTAGE_GRACE`, then to 5 minutes for an `agent` and to 0 for other work.
+   */
+  outageGrace?: Duration | undefined;
   /** By default, messages go to stderr. */
   logger?: Logger | ErrorLogger | undefined;
 }
@@ -105,6 +114,10 @@ export interface Config {
   run: string;
   holder: string;
   maxBlockedMs: number;
+  /** `undefined` leaves each kind of work its default. */
+  outageGraceMs: number | undefined;
+  /** Whether the program has set `timeout`, which then also limits the requests of work that has grace. */
+  hasTimeout: boolean;
 }
 
 /** How to reach a cluster. */
@@ -118,6 +131,8 @@ interface Access {
 }
 
 const DEFAULT_ENDPOINT = 'http://127.0.0.1:7070';
+const GRACE_MS_MAX = 600_000; // retries must end while the cluster remembers their idempotency keys
+const GRACE_VARIABLE = 'RUNSTATE_OUTAGE_GRACE';
 const CREDENTIAL = /^[!-~]+$/;
 const OPTION_NAMES = [
   'apiKey',
@@ -134,6 +149,7 @@ const OPTION_NAMES = [
   'requestTimeoutMs',
   'retries',
   'maxBlocked',
+  'outageGrace',
   'logger',
 ] as const;
 
@@ -176,7 +192,17 @@ export function resolveConfig(options: RunstateOptions): Config {
     run: checkName(options.run ?? environment('RUNSTATE_RUN') ?? 'default', 'run'),
     holder: checkName(options.worker ?? options.holder ?? defaultWorker(), 'worker'),
     maxBlockedMs: timeoutMs(options.maxBlocked, 600_000, 'maxBlocked'),
+    outageGraceMs: outageGraceMs(options.outageGrace) ?? outageGraceMs(environment(GRACE_VARIABLE), GRACE_VARIABLE),
+    hasTimeout: options.timeout !== undefined,
   };
+}
+
+/** Converts a grace period to milliseconds, if one is given. Throws `ConfigError`. */
+export function outageGraceMs(given: Duration | undefined, name = 'outageGrace'): number | undefined {
+  if (given === undefined) return undefined;
+  const ms = durationMs(given, name);
+  if (ms > GRACE_MS_MAX) throw new ConfigError(`${name}: must be at most 10 minutes, not ${show(given)}`);
+  return ms;
 }
 
 /** Threads get distinct names, because `together` counts each name once. */

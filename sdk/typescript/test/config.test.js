@@ -32,7 +32,18 @@ describe('settings', () => {
       run: 'default',
       holder: `${hostname()}-${process.pid}`,
       maxBlockedMs: 600_000,
+      outageGraceMs: undefined,
+      hasTimeout: false,
     });
+  });
+
+  it('take a grace period of at most ten minutes from the option or the variable', () => {
+    const graceMs = (outageGrace) => resolveConfig({ ...REQUIRED, outageGrace }).outageGraceMs;
+    process.env = { RUNSTATE_OUTAGE_GRACE: '5m' };
+    assert.deepEqual([graceMs(), graceMs(0), graceMs('10m')], [300_000, 0, 600_000]);
+    assert.throws(() => graceMs(601), { name: 'ConfigError', message: /^outageGrace: must be at most 10 minutes/ });
+    process.env = { RUNSTATE_OUTAGE_GRACE: '1h' };
+    assert.throws(() => graceMs(), /RUNSTATE_OUTAGE_GRACE: must be at most 10 minutes/);
   });
 
   it('come from the environment, without surrounding whitespace, unless they are passed', () => {

@@ -4,6 +4,8 @@
  * A lease is lost when the cluster rejects its token, or when 95% of its duration has passed since the last successful
  * renewal was first sent. The client therefore reports the loss before the lease can pass to another worker. A lost
  * lease never becomes valid again.
+ *
+ * With `outageGrace`, the lease of a job or a `once` call is lost only that much later, unless the cluster rejects it.
  */
 
 import { isUnserved } from '../codes.js';
@@ -38,6 +40,8 @@ export interface Grant extends LeaseTerms {
   proof: Proof;
   /** The expiry that the server reported, in RFC 3339 format. */
   expiresAt: string;
+  /** How long its work continues after the deadline, while the lease is renewed automatically. */
+  graceMs?: number | undefined;
 }
 
 /** What a lease needs from the client that holds it. */
@@ -58,6 +62,7 @@ export class Lease {
   readonly #id: number;
   readonly #shared = new SharedLease();
   readonly #controller = new LinkedController();
+  readonly #graceMs: number;
   #seconds: number;
   #automatic: boolean;
   #announced: boolean;
@@ -74,11 +79,13 @@ export class Lease {
     this.spaceId = spaceId;
     this.proof = grant.proof;
     this.#owner = owner;
+    this.#graceMs = grant.graceMs ?? 0;
     this.#seconds = seconds ?? DEFAULT_SECONDS;
     this.#automatic = automatic;
     this.#announced = !provisional;
     this.#shared.trust(sentAt, this.#seconds);
     this.#shared.markChecked();
+    this.#updateGrace();
     this.#shared.expiresAt = Date.parse(grant.expiresAt);
     const { renewalMs, slowRenewalMs } = timings;
     const terms = { spaceId, renewal, seconds, sentAt, automatic, renewalMs, slowRenewalMs };
@@ -99,7 +106,21 @@ export class Lease {
     return this.#ended;
   }
 
-  /** Whether another worker may own the resource now or soon. This is accurate even while the event loop is blocked. */
+  get graceMs(): number {
+    return this.#shared.graceMs;
+  }
+
+  /** How long its work could go on without the cluster, or 0 if it has no grace. */
+  get graceLeftMs(): number {
+    return this.graceMs === 0 || this.#ended || this.isLost ? 0 : this.#shared.untilLostMs;
+  }
+
+  /** Whether its work continues although another worker may have taken over. */
+  get isInGrace(): boolean {
+    return this.graceLeftMs > 0 && this.#shared.remainingMs <= 0;
+  }
+
+  /** Whether the holder must stop. This is accurate even while the event loop is blocked. */
   get isLost(): boolean {
     if (!this.signal.aborted && !this.#ended && this.#finishing === 0 && this.#shared.isLost) {
       const { thread, config } = this.#owner;
@@ -130,6 +151,7 @@ export class Lease {
   setAutomatic(automatic: boolean): void {
     if (automatic === this.#automatic) return;
     this.#automatic = automatic;
+    this.#updateGrace();
     this.#owner.thread.setAutomatic(this.#id, automatic);
   }
 
@@ -142,6 +164,7 @@ export class Lease {
     const error = await this.#owner.thread.renew(this.#id, undefined);
     if (error !== undefined) throw error;
     this.#announced = !this.isLost;
+    this.#updateGrace();
     return this.#announced;
   }
 
@@ -243,6 +266,11 @@ export class Lease {
     if (this.#automatic && this.#announced && !isEndOfRun(this.#reason))
       this.#owner.warn(`${this.label} was lost: ${this.#reason.message}`);
     this.lose(this.#reason);
+  }
+
+  /** Only running work has grace. None may begin under a provisional lease that is past its deadline. */
+  #updateGrace(): void {
+    this.#shared.graceMs = this.#automatic && this.#announced ? this.#graceMs : 0;
   }
 
   #stop(): void {

@@ -2,7 +2,7 @@
  * Renews leases and reports their loss. It normally runs in its own thread, so that a blocked event loop loses no lease.
  *
  * A lease is renewed after a third of its duration, with jitter. Renewals that are due at about the same time share one
- * request. A transient failure is retried until the lease's deadline, and a rejection loses the lease immediately.
+ * request. A transient failure is retried until the lease is lost, and a rejection loses the lease immediately.
  *
  * After a slow renewal, a client stretches its leases for a while, so that an overloaded cluster gets fewer renewals.
  */
@@ -81,9 +81,11 @@ class Entry {
     return this.automatic && this.dueAt - this.duration.guaranteed * 1000 * BATCH_WINDOW_SHARE <= now();
   }
 
-  /** The timeout of a renewal. */
+  /** The timeout of a renewal. In a grace period, each one gets at most the duration of the lease. */
   get timeoutMs(): number {
-    return Math.max(this.shared.remainingMs, ATTEMPT_MS.min);
+    const { remainingMs, untilLostMs } = this.shared;
+    if (remainingMs >= ATTEMPT_MS.min) return remainingMs;
+    return clamp(untilLostMs, ATTEMPT_MS.min, this.duration.seconds * 1000);
   }
 
   /** Records that a renewal is being sent, and returns it. It may shorten the lease even if no response arrives. */
@@ -111,7 +113,7 @@ class Entry {
 
   recordFailure(seconds: number | undefined): void {
     this.duration.noteFailed(seconds);
-    this.dueAt = now() + clamp(this.shared.remainingMs / 4, 50, 1000) * uniform(0.75, 1);
+    this.dueAt = now() + clamp(this.shared.untilLostMs / 4, 50, 1000) * uniform(0.75, 1);
   }
 
   /** The interval ends before the deadline, also if an earlier renewal has lengthened the lease without moving that. */
@@ -187,7 +189,7 @@ export class Renewer {
   /** Makes sure that a tick happens when the lease is due or reaches its deadline. */
   #watch(entry: Entry): void {
     const untilDue = entry.automatic ? entry.dueAt - now() : Infinity;
-    const delay = clamp(Math.min(untilDue, entry.shared.remainingMs), TICK_MS.min, TICK_MS.max);
+    const delay = clamp(Math.min(untilDue, entry.shared.untilLostMs), TICK_MS.min, TICK_MS.max);
     if (this.#timer !== undefined && this.#timer.at <= now() + delay) return;
     this.#timer?.cancel();
     this.#timer = { at: now() + delay, cancel: startTimer(delay, () => this.#tick()) };
@@ -199,7 +201,8 @@ export class Renewer {
     const { blockedMs } = this.#heartbeat;
     for (const entry of this.#entries.values()) {
       const blocked = blockedMs > entry.client.maxBlockedMs;
-      if (entry.shared.isLost) {
+      // A process that hangs gets no grace, because the cluster hands its work on.
+      if (entry.shared.isLost || (blocked && entry.shared.remainingMs <= 0)) {
         const { automatic, duration, shared, client } = entry;
         const expiry = { automatic, blocked, seconds: duration.seconds, uncheckedMs: shared.uncheckedMs };
         this.#lose(entry, expiryError(expiry, client.removal));

@@ -5,7 +5,7 @@ import { type Instant, now } from '../runtime/clock.js';
 /** The fraction of a lease during which the holder may rely on it. */
 export const VALID_SHARE = 0.95;
 
-const [MONOTONIC_DEADLINE, WALL_DEADLINE, EXPIRES_AT, LOST, CHECKED_AT] = [0, 1, 2, 3, 4];
+const [MONOTONIC_DEADLINE, WALL_DEADLINE, EXPIRES_AT, LOST, CHECKED_AT, GRACE] = [0, 1, 2, 3, 4, 5];
 
 function allocate(count: number): BigInt64Array {
   return new BigInt64Array(new SharedArrayBuffer(count * 8));
@@ -13,7 +13,7 @@ function allocate(count: number): BigInt64Array {
 
 /** The deadline of one lease. A lease that is lost never becomes valid again. */
 export class SharedLease {
-  constructor(readonly cells: BigInt64Array = allocate(5)) {}
+  constructor(readonly cells: BigInt64Array = allocate(6)) {}
 
   /** Trusts the lease for most of `seconds`, counted from `start`. */
   trust(start: Instant, seconds: number): void {
@@ -22,12 +22,27 @@ export class SharedLease {
     this.#write(WALL_DEADLINE, start.wall + ms);
   }
 
+  /** The time until the deadline, after which another worker may take over. */
   get remainingMs(): number {
     return Math.min(this.#read(MONOTONIC_DEADLINE) - now(), this.#read(WALL_DEADLINE) - Date.now());
   }
 
+  /** How long the work continues after the deadline, unless the cluster rejects the lease. */
+  get graceMs(): number {
+    return this.#read(GRACE);
+  }
+
+  set graceMs(ms: number) {
+    this.#write(GRACE, ms);
+  }
+
+  /** The time until the holder gives the lease up, unless a renewal succeeds. */
+  get untilLostMs(): number {
+    return this.remainingMs + this.graceMs;
+  }
+
   get isLost(): boolean {
-    if (this.remainingMs <= 0) this.lose();
+    if (this.untilLostMs <= 0) this.lose();
     return this.#read(LOST) === 1;
   }
 

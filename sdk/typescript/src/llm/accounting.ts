@@ -2,6 +2,7 @@
 
 import { BudgetExceededError } from '../errors.js';
 import { formatAmount, parseAmount } from '../money.js';
+import type { Hold } from '../operations/billing/holds.js';
 import { routines } from '../operations/durable/routines.js';
 import { currentJob } from '../operations/job-context.js';
 import { getByName } from '../operations/lookup.js';
@@ -116,6 +117,7 @@ export class Accountant {
         const options = { label, scopeId, model, chargeOnExpiry: true, tentative, timeoutMs, signal };
         try {
           const hold = await holdDeclared(space, { quotas, pools: resources.pools, budgets }, options);
+          await confirmAttempt(hold, signal);
           const warnOnce = this.warnOnce.bind(this);
           return new Ticket(hold, {
             demand,
@@ -157,6 +159,16 @@ export class Accountant {
           'the other meters. If this one should charge nothing, pass budgets: {}.',
       );
     });
+  }
+}
+
+/** Releases the hold and throws if the calling attempt has ended. The cluster grants a hold without the job's token. */
+async function confirmAttempt(hold: Hold, signal: AbortSignal | undefined): Promise<void> {
+  try {
+    await currentJob()?.confirm(signal);
+  } catch (error) {
+    await hold.release();
+    throw error;
   }
 }
 

@@ -19,7 +19,7 @@ import type { Reply, SendOptions } from '../transport/transport.js';
 import { ignoreLoss, sendWithRetries } from './background-retry.js';
 import type { WaitTarget } from './deadlocks/reports.js';
 import { waiting } from './deadlocks/waits.js';
-import { currentJob, duringAttempt } from './job-context.js';
+import { callGraceMs, currentJob, duringAttempt } from './job-context.js';
 import { HOLD_MS_MAX, pauseIfEarly } from './long-poll.js';
 
 const WAITER_TTL_MS_MAX = 86_400_000; // how long a waiter can keep its position across long polls
@@ -42,6 +42,8 @@ export interface Resource<G extends Granted> {
   busyCode: string;
   /** Without it, the wait is not checked for deadlocks. */
   target?: WaitTarget;
+  /** Whether its lease has the grace period of the calling work. Claims and slots must not overlap, so they have none. */
+  hasGrace?: boolean;
   acquire(fields: Fields): Operation;
   renew(granted: G): Operation;
   release(granted: G, observation: unknown): Operation;
@@ -235,6 +237,7 @@ export async function adopt<G extends Granted>(
         sentAt,
         expiresAt: granted.leaseExpiresAt,
         automatic: true,
+        graceMs: resource.hasGrace ? callGraceMs(space) : 0,
       },
       signal,
     );

@@ -7,10 +7,10 @@
 
 import { LeaseLostError, type RunstateError, StoppedError } from '../errors.js';
 import { callStorage } from '../runtime/call-state.js';
-import { LinkedController, onAbort, withController } from '../runtime/signals.js';
+import { abortable, LinkedController, onAbort, withController } from '../runtime/signals.js';
 import { isSameSpace, type Space } from '../session/space.js';
 import type { Wire } from '../transport/routes.js';
-import { sendWithRetries } from './background-retry.js';
+import { ignoreLoss, sendWithRetries } from './background-retry.js';
 import type { LeasedMessage, Nack } from './consuming/deliveries.js';
 
 /** Why an attempt was aborted. `REPLACED` is a lost lease, and `BY_WORKER` a timeout or an interrupt. */
@@ -27,6 +27,11 @@ export function currentJob(): JobContext | undefined {
 export function callingJob(space: Space): JobContext | undefined {
   const job = currentJob();
   return job && isSameSpace(job.space, space) ? job : undefined;
+}
+
+/** Returns the grace period of a call that starts now: that of its job, or else the client's. */
+export function callGraceMs(space: Space): number {
+  return currentJob()?.delivery.lease.graceMs ?? space.connection.config.outageGraceMs ?? 0;
 }
 
 export class JobContext {
@@ -112,6 +117,13 @@ export class JobContext {
     const cause = this.signal.reason as Error;
     if (this.#endReason === 'RUN_ENDED') throw new StoppedError(cause.message, { cause });
     this.throwIfLost();
+  }
+
+  /** Like `throwIfEnded`, but first asks the cluster whether an attempt in its grace period has been replaced. */
+  async confirm(signal: AbortSignal | undefined): Promise<void> {
+    const { lease } = this.delivery;
+    if (lease.isInGrace) await abortable(ignoreLoss(lease.renew()), signal);
+    this.throwIfEnded();
   }
 
   /** Ends the attempt while its handler may still be running. */

@@ -1,9 +1,13 @@
 /** A session bound to one space. Every handle and verb sends its requests through one. */
 
+import { isOutage } from '../codes.js';
 import { ConfigError } from '../errors.js';
+import { graceLeftMs } from '../leases/grace.js';
 import { refuseInCheck } from '../runtime/checking.js';
+import { now } from '../runtime/clock.js';
 import { detach } from '../runtime/detached.js';
 import { debug } from '../runtime/log.js';
+import { backoff, retry } from '../runtime/retry.js';
 import {
   inSpace,
   operation,
@@ -14,6 +18,8 @@ import {
 } from '../transport/routes.js';
 import type { Reply, SendOptions } from '../transport/transport.js';
 import type { Connection, Session } from './session.js';
+
+const PATIENCE_MS_MAX = 720_000; // retries must end while the cluster remembers their idempotency keys
 
 const upgrade = (level: number): string => `Upgrade all nodes, then run \`runstate cluster feature-level ${level}\`.`;
 export const UPGRADE = upgrade(2);
@@ -66,9 +72,28 @@ export class Space {
     if (request.method !== 'GET') refuseInCheck(`sends ${request.method} ${request.path}`);
     const ownKey = request.method === 'GET' || options.idempotencyKey !== undefined ? undefined : this.newKey();
     const idempotencyKey = options.idempotencyKey ?? ownKey;
-    const reply = await this.connection.transport.request(inSpace(this.id, request), { ...options, idempotencyKey });
+    const limits = { ...(options.withinMs === undefined && this.#patience()), ...options, idempotencyKey };
+    const reply = await this.connection.transport.request(inSpace(this.id, request), limits);
     if (ownKey !== undefined) this.acknowledge(ownKey);
     return reply as Reply<Body>;
+  }
+
+  /** For work that has grace, the default timeout lasts as long as that work, which the error would fail. */
+  #patience(): SendOptions | undefined {
+    const leftMs = graceLeftMs();
+    const { hasTimeout, transport } = this.connection.config;
+    if (hasTimeout || leftMs <= transport.timeoutMs) return undefined;
+    const usualEnd = now() + transport.timeoutMs;
+    // The work may be aborted sooner, and its request would then keep a stopped worker alive.
+    return { withinMs: Math.min(leftMs, PATIENCE_MS_MAX), isAbandoned: () => now() >= usualEnd && graceLeftMs() === 0 };
+  }
+
+  /** Waits for a fetch that callers share. It runs outside their work, so work that has grace repeats it in an outage. */
+  awaitShared<T>(get: () => Promise<T>, signal: AbortSignal | undefined): Promise<T> {
+    if (graceLeftMs() === 0 || this.connection.config.hasTimeout) return get();
+    const { retries } = this.connection.config.transport;
+    const when = (error: unknown): boolean => isOutage(error) && retries === Infinity && graceLeftMs() > 0;
+    return retry(get, { when, delayMs: backoff(1000), signal });
   }
 
   newKey(): string {
@@ -93,7 +118,9 @@ export class Space {
 
   /** Returns a cached fact about this space. */
   cached<T>(key: readonly unknown[], fetch: () => Promise<T>, signal?: AbortSignal): Promise<T> {
-    return this.connection.cache.get([this.id, ...key], fetch, signal);
+    const { cache } = this.connection;
+    const name = [this.id, ...key];
+    return this.awaitShared(() => cache.get(name, fetch, signal), signal);
   }
 
   /** Returns a fact if it is in the cache. */

@@ -44,7 +44,7 @@ export interface Failure {
   hasOtherNode?: boolean;
   /** A node without a leader has said how the long poll ends if nothing happens. */
   hasTimeoutResponse?: boolean;
-  /** The client is closed, or every node has failed in a way that retries cannot fix. */
+  /** The client is closed, the caller has gone, or every node has failed in a way that retries cannot fix. */
   isHopeless?: boolean;
   /** The request starts new work, and a node has recently shed a request of this client. */
   addsToOverload?: boolean;

@@ -53,6 +53,8 @@ export interface SendOptions {
   attemptMs?: number;
   /** The time by `now()` after which a shed request is not sent again, even if its timeout would allow that. */
   busyUntil?: number | undefined;
+  /** Returns whether the request should end at its next failure, although it has time left. */
+  isAbandoned?: () => boolean;
   /** Receives the explanation whenever an attempt fails and the failing nodes were removed, or may have been. */
   onRemoval?: (explanation: string) => void;
   /** Called when an attempt fails that may have been applied. A later attempt can still end with a definite error. */
@@ -340,10 +342,11 @@ export class Transport {
       const hasOtherNode = isFull(outcome) && this.#endpoints.pick(attempts.tried) !== undefined;
       shedding = { isShed: true, retryAfterMs, hasOtherNode };
     }
+    const isMisconfigured = this.#endpoints.all.every((each) => attempts.permanent.has(each));
     attempts.lastFailure = {
       ...shedding,
       hasTimeoutResponse: attempts.timeoutResponse !== undefined,
-      isHopeless: this.#http.closed || this.#endpoints.all.every((each) => attempts.permanent.has(each)),
+      isHopeless: this.#http.closed || isMisconfigured || attempts.options.isAbandoned?.(),
       addsToOverload: isNewWork && now() - this.#shedAt < OVERLOAD_MS,
     };
     return attempts.lastFailure;

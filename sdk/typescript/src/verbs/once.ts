@@ -19,7 +19,7 @@ import { waiting } from '../operations/deadlocks/waits.js';
 import { routines } from '../operations/durable/routines.js';
 import { declareTool } from '../operations/durable/warnings/tools.js';
 import { ALONE, sendAlone, type SendEnd } from '../operations/endings.js';
-import { currentJob } from '../operations/job-context.js';
+import { callGraceMs, currentJob } from '../operations/job-context.js';
 import { type Poll, pollWhile } from '../operations/long-poll.js';
 import { copyPayload, pack, unpack } from '../operations/payloads.js';
 import { isChecking, refuseInCheck } from '../runtime/checking.js';
@@ -311,6 +311,7 @@ class OnceCall {
           sentAt,
           expiresAt: body.leaseExpiresAt!,
           automatic: true,
+          graceMs: callGraceMs(space),
         },
         signal,
       );

@@ -2,7 +2,8 @@
 
 import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
-import { context, step } from 'runstate-cluster-sdk';
+import { context, Meter, step } from 'runstate-cluster-sdk';
+import { currentJob } from '../../dist/operations/job-context.js';
 import { useWallClock } from '../support/clocks.js';
 import { operations } from '../support/proxy.js';
 import { deferred, eventually } from '../support/server.js';
@@ -121,4 +122,88 @@ describe('work that finishes after its signal', { concurrency: true }, () => {
       assert.equal(await job.result(), 'result 2');
     });
   }
+});
+
+describe('outageGrace', { concurrency: true }, () => {
+  const PARTITIONED = { partition: (input) => input, perPartition: 1 };
+  const SLOTS = { slots: 'browser' };
+
+  for (const [name, outageGrace, verb, options, seconds] of [
+    ['a queue by default', undefined, 'queue', {}, 0],
+    ["a queue, from its client's option", '1m', 'queue', {}, 60],
+    ["a queue whose option replaces the client's", '1m', 'queue', { outageGrace: 0 }, 0],
+    ['a queue with perPartition', '1m', 'queue', PARTITIONED, 0],
+    ['a queue with perPartition and its own option', '1m', 'queue', { ...PARTITIONED, outageGrace: '2m' }, 120],
+    ['an agent by default, also with perPartition', undefined, 'agent', PARTITIONED, 300],
+    ["an agent, from its client's option", 0, 'agent', {}, 0],
+    ['an agent with slots', '1m', 'agent', SLOTS, 0],
+  ]) {
+    it(`is ${seconds} s for ${name}`, async (t) => {
+      const { server, serve } = await start(t);
+      const client = server.client({ outageGrace });
+      await client.pools.ensure('browser', { capacity: 1 });
+      const queue = client[verb]('jobs', () => currentJob().delivery.lease.graceMs, options);
+      serve({}, client);
+      assert.equal(await queue('a'), 1000 * seconds);
+    });
+  }
+
+  it('is rejected with slots, and above ten minutes', async (t) => {
+    const { rs } = await start(t);
+    const define = (options) => () => rs.queue('jobs', () => {}, options);
+    assert.throws(define({ ...SLOTS, outageGrace: '5m' }), {
+      name: 'ConfigError',
+      message: /omit outageGrace or slots/,
+    });
+    assert.throws(define({ outageGrace: '11m' }), { name: 'ConfigError', message: /at most 10 minutes/ });
+  });
+
+  it('lets a job and its next call outlast 45 seconds, while a claim is given up', async (t) => {
+    const scene = await startOutages(t, useWallClock(), { outageGrace: '5m' });
+    const claim = await (await scene.client.scopes.join('other')).claim('database').acquire();
+    const ask = scene.client.once(() => 'answer', { name: 'ask' });
+    scene.client.queue('jobs', async () => `${await scene.pay()}, ${await ask()}`);
+    const job = await scene.rs.queue('jobs').send('a');
+    scene.serve({}, scene.client);
+    await scene.beginOutage();
+    scene.finish();
+    await scene.sent('POST /once/acquire');
+    assert.deepEqual([scene.isLostAfter(45), claim.isLost], [false, true]);
+    scene.endOutage();
+    assert.equal(await job.result(), 'result 1, answer');
+  });
+
+  it("passes from a job to its once calls, in place of the client's", async (t) => {
+    const scene = await startOutages(t, useWallClock(), { outageGrace: 0 });
+    const pay = scene.client.once(scene.pay, { name: 'pay' });
+    scene.client.queue('jobs', () => pay(), { outageGrace: '5m' });
+    await scene.rs.queue('jobs').send('a');
+    scene.serve({}, scene.client);
+    await eventually(() => scene.runs.length > 0);
+    assert.deepEqual([scene.isLostAfter(200), scene.isLostAfter(400)], [false, true]);
+  });
+
+  it('lets a replaced attempt start no model call', async (t) => {
+    const scene = await startOutages(t, useWallClock(), { outageGrace: '5m' });
+    const fetch = t.mock.fn();
+    const meter = new Meter('llm', { rpm: 100, runstate: scene.client, fetch });
+    const refused = deferred();
+    const body = JSON.stringify({ model: 'gpt-4o', messages: [], max_tokens: 10 });
+    const handler = async () => {
+      await scene.pay();
+      await meter.fetch('http://provider.test/v1/chat/completions', { method: 'POST', body }).finally(refused.resolve);
+    };
+    scene.client.queue('jobs', handler, { attempts: 1 });
+    await scene.rs.queue('jobs').send('a');
+    scene.serve({}, scene.client);
+    await eventually(() => scene.runs.length > 0);
+    // Only the meter's own renewal may learn of the expiry, and that one is not in a batch.
+    scene.proxy.fault = ({ path, body }) => (path.endsWith('/batch') && body.includes('/renew') ? 'reset' : undefined);
+    await scene.server.advance(45);
+    assert.equal(scene.isLostAfter(45), false);
+    scene.finish();
+    await refused.promise;
+    assert.equal(fetch.mock.callCount(), 0);
+    await scene.sent('POST /holds/*/release');
+  });
 });

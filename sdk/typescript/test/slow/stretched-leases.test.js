@@ -2,12 +2,15 @@
 
 import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
+import { underLease } from '../../dist/leases/grace.js';
 import { Renewer } from '../../dist/leases/renewer.js';
 import { Heartbeat, SharedLease } from '../../dist/leases/shared-state.js';
 import { instant, uniform } from '../../dist/runtime/clock.js';
+import { Session } from '../../dist/session/session.js';
+import { Space } from '../../dist/session/space.js';
 import { range } from '../support/server.js';
 import { DEFAULTS } from '../support/timings.js';
-import { CONFIG, useVirtualNetwork, useVirtualTime } from '../support/virtual-time.js';
+import { CONFIG, NODES, useVirtualNetwork, useVirtualTime } from '../support/virtual-time.js';
 
 /**
  * Starts a renewer. `cluster.deliver(apply, respond)` decides when and how often each request is applied and answered.
@@ -45,7 +48,7 @@ function start(t, seed) {
   new Renewer({ port, heartbeat: new Heartbeat().cells });
 
   /** Grants a lease to a new client. */
-  function hold({ seconds, maxBlockedMs = Infinity } = {}) {
+  function hold({ seconds, graceMs = 0, maxBlockedMs = Infinity } = {}) {
     const id = leases.length;
     const shared = new SharedLease();
     const lease = { shared, named: [], seconds: seconds ?? 30 };
@@ -54,6 +57,7 @@ function start(t, seed) {
     leases.push(lease);
     shared.trust(instant(), lease.seconds);
     shared.markChecked();
+    shared.graceMs = graceMs;
     const renewal = { method: 'POST', path: '/claims/k/renew', body: { id } };
     const terms = { ...DEFAULTS, spaceId: 's', renewal, seconds, sentAt: instant(), automatic: true };
     command({ type: 'connect', clientId: id, config: CONFIG.transport, maxBlockedMs });
@@ -167,4 +171,69 @@ describe('in an outage', () => {
     await new Promise(setImmediate);
     assert.ok(lease.shared.isLost);
   });
+});
+
+describe('a lease with five minutes of grace', () => {
+  const GRACE = { graceMs: 300_000 };
+
+  it('outlasts an outage of three minutes, and is lost in a longer one', async (t) => {
+    const { clock, cluster, hold } = start(t);
+    const lease = hold(GRACE);
+    const { deliver } = cluster;
+    cluster.deliver = () => {};
+    await clock.advance(180_000);
+    lease.endsAt += 180_000; // the cluster's lease clock stood still
+    cluster.deliver = deliver;
+    await clock.advance(20_000);
+    assert.ok(lease.shared.remainingMs > 0);
+    cluster.deliver = () => {};
+    await clock.advance(lease.shared.remainingMs + 300_100);
+    assert.match(lease.loss, /the cluster was unreachable/);
+  });
+
+  it('is lost as soon as the cluster rejects it', async (t) => {
+    const { clock, cluster, hold } = start(t);
+    const lease = hold(GRACE);
+    const { deliver } = cluster;
+    cluster.deliver = () => {};
+    await clock.advance(45_000);
+    cluster.deliver = deliver;
+    await clock.advance(16_000);
+    assert.equal(lease.loss, 'expired');
+  });
+
+  it('is lost at its deadline if the process hangs', async (t) => {
+    const { clock, hold } = start(t);
+    const lease = hold({ ...GRACE, maxBlockedMs: 1000 });
+    await clock.advance(30_000);
+    assert.match(lease.loss, /maxBlocked/);
+  });
+});
+
+describe('a request of work with grace', () => {
+  const read = (space) => space.call('GET /scopes', {});
+  const lookUp = (space) => space.cached(['scopes'], () => read(space));
+
+  for (const [name, send, options, lostAt, [earliest, latest]] of [
+    ['waits until that work would be lost', read, {}, 300_000, [300_000, 301_000]],
+    ['does so in a shared lookup too', lookUp, {}, 300_000, [300_000, 332_000]],
+    ['keeps a timeout that the program has set', read, { timeout: '30s' }, 300_000, [30_000, 31_000]],
+    ['ends soon after that work is aborted', read, {}, 60_000, [60_000, 72_000]],
+  ]) {
+    it(name, async (t) => {
+      const clock = useVirtualTime(t);
+      useVirtualNetwork(t, () => {});
+      const space = new Space(new Session({ apiKey: 'rsk_1', spaceId: 's', endpoints: NODES, ...options }));
+      const lease = {
+        graceMs: 270_000,
+        get graceLeftMs() {
+          return clock.now < lostAt ? 300_000 - clock.now : 0;
+        },
+      };
+      let failedAt;
+      underLease(lease, () => send(space)).catch(() => (failedAt = clock.now));
+      await clock.advance(400_000);
+      assert.ok(failedAt >= earliest && failedAt <= latest, `${failedAt} ms`);
+    });
+  }
 });

@@ -35,6 +35,8 @@ export interface Receive {
   includeDescendants: boolean;
   /** The format of the histories that the worker can replay, if its queue is durable. */
   historyFormat?: number | undefined;
+  /** The queue's grace period. Without it, the client's applies. */
+  outageGraceMs?: number | undefined;
   signal: AbortSignal | undefined;
 }
 
@@ -135,7 +137,15 @@ function track(space: Space, offer: Offer, sentAt: Instant, request: Receive): P
       sentAt,
       expiresAt: leaseExpiresAt,
       automatic,
+      graceMs: graceMs(space, message, request),
     },
     signal,
   );
+}
+
+/** Slots and a partition's limit promise that work does not overlap. Only its queue can waive the latter. */
+function graceMs(space: Space, { grants = [], perPartition }: Message, { outageGraceMs }: Receive): number {
+  if (grants.length > 0) return 0;
+  if (outageGraceMs !== undefined) return outageGraceMs;
+  return perPartition === undefined ? (space.connection.config.outageGraceMs ?? 0) : 0;
 }

@@ -1,6 +1,7 @@
 /** Tracks which leases the current async context holds, and which waits block them. */
 
 import { DeadlockError, TimeoutError } from '../../errors.js';
+import { underLease } from '../../leases/grace.js';
 import type { Lease } from '../../leases/lease.js';
 import { awaiters, inFrame } from '../../runtime/awaiters.js';
 import { callStorage } from '../../runtime/call-state.js';
@@ -32,7 +33,7 @@ export async function holding<T>(lease: Lease, work: () => T): Promise<Awaited<T
   const job = currentJob();
   const holder = new Holder(lease, job?.delivery.lease === lease ? job : undefined);
   try {
-    return await holders.run([...activeHolders(), holder], () => inFrame(holder.frame, work));
+    return await holders.run([...activeHolders(), holder], () => underLease(lease, () => inFrame(holder.frame, work)));
   } finally {
     holder.finished = true;
   }

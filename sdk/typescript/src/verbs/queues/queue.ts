@@ -7,6 +7,7 @@
 
 import { randomUUID } from 'node:crypto';
 import { type Abortable, checkCount, checkName, checkOptions, show } from '../../arguments.js';
+import { outageGraceMs } from '../../config.js';
 import { delayMs, type Duration, durationMs, timeoutMs } from '../../durations.js';
 import { ConfigError, StoppedError } from '../../errors.js';
 import type { AnyFunction } from '../../operations/call-tracking.js';
@@ -45,11 +46,13 @@ import { listWaiting, type WaitingJob, type WaitingOptions } from './waiting-job
 const REPLAY_SECONDS = 30;
 const KEPT_AFTER_TTL_MS = 15 * 60_000; // for which the cluster keeps a job whose TTL has passed
 const AGENT_CONCURRENCY = 10;
+const AGENT_GRACE_MS = 300_000;
 const AGENT_PAUSE_AFTER = '10s';
 const SHARED_OPTIONS = [
   'attempts',
   'concurrency',
   'lease',
+  'outageGrace',
   ...JOB_OPTIONS,
   'backoff',
   'timeout',
@@ -78,6 +81,12 @@ export interface QueueOptions<I = unknown, R = unknown> extends RequirementOptio
    * 30 seconds, or two minutes while the cluster is slow.
    */
   lease?: Duration | undefined;
+  /**
+   * How long a running job continues after its lease should have been renewed, while the cluster does not respond. If only
+   * this worker is cut off, another one can run the job meanwhile. At most 10 minutes. Defaults to the client's
+   * `outageGrace`, but to 0 with `perPartition`. A job with `slots` has none.
+   */
+  outageGrace?: Duration | undefined;
   /**
    * Whether an attempt fails if its handler returns after it has caught the refusal of a spent budget. By default, it
    * succeeds and the worker warns once. The recorded calls of a durable job end the attempt regardless.
@@ -132,6 +141,11 @@ export interface AgentOptions<I = unknown, R = unknown> extends Omit<QueueOption
    * steps start again. Defaults to 10 seconds. With `null`, it keeps its worker. Pausing needs feature level 6.
    */
   pauseAfter?: Duration | null | undefined;
+  /**
+   * How long a running job continues after its lease should have been renewed, while the cluster does not respond. Defaults
+   * to the client's `outageGrace`, and then to 5 minutes, also with `perPartition`. A job with `slots` has none.
+   */
+  outageGrace?: Duration | undefined;
 }
 
 /** These options have no effect on a job that already exists. */
@@ -217,6 +231,7 @@ export class QueueDefinition {
   readonly durable: ExecutionSettings | undefined;
   readonly isAgent: boolean;
   readonly #attempts: number | undefined;
+  readonly #outageGraceMs: number | undefined;
 
   constructor(
     verb: QueueVerb,
@@ -235,6 +250,12 @@ export class QueueDefinition {
     this.jobs = new JobSettings(name, options);
     this.concurrency = checkCount(options.concurrency ?? 1, 'concurrency');
     this.leaseSeconds = leaseSeconds(options.lease);
+    this.#outageGraceMs = outageGraceMs(options.outageGrace);
+    if (this.#outageGraceMs && options.slots != null) {
+      throw new ConfigError(
+        'outageGrace: a job must stop before another worker can get its slots; omit outageGrace or slots',
+      );
+    }
     this.failAtCap = options.failAtCap;
     if (this.failAtCap !== undefined && typeof this.failAtCap !== 'boolean') {
       throw new ConfigError(`failAtCap: must be true or false, not ${show(this.failAtCap)}`);
@@ -257,7 +278,20 @@ export class QueueDefinition {
   /** The options that a worker applies when it polls, as opposed to during an attempt. */
   get pollSettings(): Record<string, unknown> {
     const { concurrency, leaseSeconds: lease, durable, requirements } = this;
-    return { concurrency, lease, durable: durable !== undefined, attempts: this.#attempts, ...requirements.byOption };
+    return {
+      concurrency,
+      lease,
+      durable: durable !== undefined,
+      attempts: this.#attempts,
+      outageGrace: this.#outageGraceMs,
+      ...requirements.byOption,
+    };
+  }
+
+  /** An agent starts no step or model call without the cluster, so it does little harm beside a successor. */
+  get outageGraceMs(): number | undefined {
+    if (this.#outageGraceMs !== undefined || !this.isAgent) return this.#outageGraceMs;
+    return this.run.space.connection.config.outageGraceMs ?? AGENT_GRACE_MS;
   }
 
   /** Joins the run and declares the queue. Only a definition with a handler declares the default requirements. */

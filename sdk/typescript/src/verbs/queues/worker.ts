@@ -124,7 +124,8 @@ function serveQueue(
         const { scopeId, mailboxId } = address;
         settings.served?.set(worker, mailboxId);
         const poll = { scopeId, mailboxId, leaseSeconds, waitMs: HOLD_MS, admission: true, includeDescendants: true };
-        return await receive(run.space, { ...poll, historyFormat, max, automatic: true, signal });
+        const { outageGraceMs } = queue;
+        return await receive(run.space, { ...poll, historyFormat, outageGraceMs, max, automatic: true, signal });
       } catch (error) {
         if (error instanceof StoppedError && !signal.aborted) run.markStopped(error.message, error);
         else if (run.noteIfPurged(error)) run.signal.throwIfAborted();
