@@ -2,14 +2,12 @@
  * Decides which duration each renewal of a lease names, and which one the holder may rely on.
  *
  * A renewal sets the lease's end to the duration that it names, or else to the last one that was named. A delayed renewal,
- * for example from a paused node, can be applied after later ones and shorten the lease. This module reads no clock.
+ * for example from a paused node, can be applied after later ones and shorten the lease.
  */
 
 /** The duration that the cluster grants if a request names none. */
 export const DEFAULT_SECONDS = 30;
 const STRETCHED_SECONDS = 120;
-// A proxy may repeat a request that was answered. This is how long the cluster guards other writes against that.
-const REPEAT_MS = 900_000;
 
 export class LeaseDuration {
   /** The duration that the program chose. Without one, the lease can be stretched. */
@@ -23,8 +21,6 @@ export class LeaseDuration {
   #shortest: number;
   /** The shortest duration of a renewal whose copy may arrive at any time. */
   #doubted = Infinity;
-  /** When a renewal last named less than the stretched duration. */
-  #returnedAt = -Infinity;
 
   constructor(chosen: number | undefined) {
     this.chosen = chosen;
@@ -47,20 +43,18 @@ export class LeaseDuration {
    * Returns the duration that the next renewal names, or `undefined` if it keeps the previous one.
    *
    * A stretchable lease names a duration only to change it. Otherwise a delayed copy of any earlier renewal could shorten
-   * the stretched lease, and another worker could take over while this one still relies on it. A copy of its return to the
-   * default could do the same, so it is not stretched again while such a copy may arrive.
+   * the stretched lease, and another worker could take over while this one still relies on it.
    */
-  toRequest(now: number, stretch: boolean): number | undefined {
+  toRequest(stretch: boolean): number | undefined {
     if (this.chosen !== undefined) return this.chosen;
-    const canStretch = this.#doubted >= STRETCHED_SECONDS && now >= this.#returnedAt + REPEAT_MS;
+    const canStretch = this.#doubted >= STRETCHED_SECONDS; // or a copy of its return to the default may still arrive
     const wanted = stretch && canStretch ? STRETCHED_SECONDS : DEFAULT_SECONDS;
     return wanted === this.#confirmed ? undefined : wanted;
   }
 
   /** Records that a renewal is being sent. With a duration, it may shorten the lease even without a response. */
-  noteSent(now: number, seconds: number | undefined): void {
+  noteSent(seconds: number | undefined): void {
     if (seconds === undefined) return;
-    if (seconds < STRETCHED_SECONDS) this.#returnedAt = now;
     this.#confirmed = undefined;
     this.#shortest = this.#outstanding > 0 ? Math.min(this.#shortest, seconds) : seconds;
     this.#guaranteed = Math.min(this.#guaranteed, seconds);

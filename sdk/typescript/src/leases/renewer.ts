@@ -89,8 +89,8 @@ class Entry {
   }
 
   /** Records that a renewal is being sent, and returns it. It may shorten the lease even if no response arrives. */
-  start(seconds = this.duration.toRequest(now(), now() < this.client.strainedUntil)): Renewal {
-    this.duration.noteSent(now(), seconds);
+  start(seconds = this.duration.toRequest(now() < this.client.strainedUntil)): Renewal {
+    this.duration.noteSent(seconds);
     if (seconds !== undefined && this.shared.remainingMs > seconds * 1000 * VALID_SHARE) {
       this.shared.trust(instant(), seconds);
       if (this.dueAt !== Infinity) this.dueAt = Math.min(this.dueAt, now() + seconds * 1000 * RENEW_SHARE);
