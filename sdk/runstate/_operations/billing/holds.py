@@ -23,6 +23,7 @@ from runstate._session.session import Space
 from runstate._transport.encoding import drop_none
 from runstate.errors import LeaseLostError, NotFoundError, RunstateError
 
+LEASE_SECONDS: int | None = None  # no option chooses one, so holds have the default and can be stretched
 POSTPONE_SECONDS = 0.05  # how long a settlement waits for a request that may never come
 
 _SHORTAGES = {  # by the kind of resource: its list in the requirements, and the cause of a timeout
@@ -151,7 +152,7 @@ async def acquire_hold(
     *,
     label: str,
     timeout_ms: float | None,
-    lease_seconds: int | None = None,
+    lease_seconds: int | None = LEASE_SECONDS,
     charge_on_expiry: bool = False,
     model: str | None = None,
     tentative: bool = False,
@@ -196,14 +197,14 @@ async def acquire_hold(
 def hold_stage(requirements: Mapping[str, Any], *, charge_on_expiry: bool = False) -> dict[str, Any]:
     """Return the fields of a hold as a stage of `POST /calls/begin`."""
     on_expiry = "CHARGE" if charge_on_expiry else None
-    return drop_none(requirements=requirements, onExpiry=on_expiry)
+    return drop_none(requirements=requirements, leaseSeconds=LEASE_SECONDS, onExpiry=on_expiry)
 
 
 def record_hold(
     space: Space, scope_id: str, stage: Mapping[str, Any], label: str, response: Mapping[str, Any], sent_at: float
 ) -> Hold:
     """Return the hold that a `hold_stage` was granted. Its lease is not renewed yet."""
-    acquisition = record_grant(space, label, _locate(response), None, response, sent_at)
+    acquisition = record_grant(space, label, _locate(response), stage.get("leaseSeconds"), response, sent_at)
     return Hold(acquisition, {**stage, "scopeId": scope_id})
 
 
