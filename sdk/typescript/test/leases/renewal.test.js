@@ -90,6 +90,16 @@ describe('a lease', { concurrency: true }, () => {
     });
   }
 
+  for (const leaseSeconds of [undefined, 30]) {
+    it(`${leaseSeconds ? 'names the' : 'names no'} duration if the program chose ${leaseSeconds ?? 'none'}`, async (t) => {
+      const { proxy, run } = await startRun(t);
+      await (await run.claim('a').acquire({ leaseSeconds })).renew();
+      const [acquisition] = proxy.requests.filter(({ path }) => path.endsWith('/claims'));
+      const [[renewal]] = renewals(proxy);
+      assert.deepEqual([JSON.parse(acquisition.body).leaseSeconds, renewal.leaseSeconds], [leaseSeconds, leaseSeconds]);
+    });
+  }
+
   it('uses the duration of a manual renewal from then on', async (t) => {
     await realTime(t, 'the next renewal must be due after a third of a real lease');
     const { proxy, run } = await startRun(t);

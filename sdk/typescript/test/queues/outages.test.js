@@ -183,6 +183,15 @@ describe('outageGrace', { concurrency: true }, () => {
     assert.deepEqual([scene.isLostAfter(200), scene.isLostAfter(400)], [false, true]);
   });
 
+  it('passes from a job to its holds, but not to its slots', async (t) => {
+    const { rs, serve } = await start(t);
+    const graces = () => currentJob().resources.flatMap(({ graceMs }) => graceMs ?? []);
+    const held = rs.budget('llm', graces, { limit: 1, reserve: 0.0004, onExpiry: 'charge' });
+    const queue = rs.queue('jobs', rs.slots('browser', held, { max: 1 }), { outageGrace: '5m' });
+    serve();
+    assert.deepEqual(await queue('a'), [0, 300_000]);
+  });
+
   it('lets a replaced attempt start no model call', async (t) => {
     const scene = await startOutages(t, useWallClock(), { outageGrace: '5m' });
     const fetch = t.mock.fn();
