@@ -14,7 +14,7 @@
 
     def test_a_dead_worker_is_replaced(server):
         server.client().scopes.create().claim("report").acquire()
-        server.advance(60)  # expires the lease without waiting
+        server.advance("3m")  # expires the lease without waiting
 
 Inside the `with` block, this server is the default for the functions of `runstate`, for clients created without
 settings, and for child processes. The code under test needs no changes.

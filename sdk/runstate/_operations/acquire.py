@@ -14,11 +14,12 @@ import random
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass
+from functools import partial
 from types import TracebackType
 from typing import Any, TypeVar
 
 from runstate._operations import deadlocks
-from runstate._operations.background_retry import send_with_retries
+from runstate._operations.background_retry import end_in_time, send_with_retries
 from runstate._operations.endings import send_end
 from runstate._operations.job_context import JOB, until_attempt_ends
 from runstate._operations.lease_guard import LeaseGuard
@@ -334,10 +335,8 @@ async def release(acquisition: Acquisition, observation: Any = None) -> None:
 
 async def release_quietly(acquisition: Acquisition, observation: Any = None) -> None:
     """Release a resource after its work is done. Failures are retried in the background or logged, not raised."""
-    await send_with_retries(
-        lambda: _release(acquisition, observation),
-        f"failed to release {acquisition.lease.label}, so its lease will expire",
-    )
+    failure = f"failed to release {acquisition.lease.label}, so its lease will expire"
+    await end_in_time(partial(send_with_retries, partial(_release, acquisition, observation), failure))
 
 
 async def _release(acquisition: Acquisition, observation: Any) -> None:

@@ -3,6 +3,7 @@
 `create_or_undo` is for requests that take a resource away from other clients. If the caller never sees the response,
 the effect is undone. `send_with_retries` is for releases, which are retried while the cluster is unavailable.
 `send_charge` is for records of what was used, which are retried until the cluster accepts them.
+`end_in_time` keeps the first attempt of either from holding up work that is about to lose its lease.
 """
 
 from __future__ import annotations
@@ -10,17 +11,19 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from typing import Any
 
 from runstate._runtime.loop import private_loop
 from runstate._runtime.reporting import report
+from runstate._session.lease import spare_seconds
 from runstate._session.retry import retry
 from runstate._session.session import Space
 from runstate._transport.retrying import Reply
 from runstate.errors import RunstateError, UnavailableError, is_transient
 
 PAUSES = (1.0, 30.0)
+CHECK_SECONDS = 1.0  # a renewal can also bring the end of a lease forward
 RELEASE_SECONDS = 900.0  # how long a release is retried
 LASTING_CODES = ("OPERATIONS_EXHAUSTED", "SPACE_SUSPENDED")  # these end too, but too late for a caller that waits
 
@@ -69,6 +72,25 @@ async def create_or_undo(
         raise
     space.acknowledge(key)
     return reply
+
+
+async def end_in_time(ending: Callable[[], Awaitable[None]]) -> None:
+    """Wait for a release or a charge, but leave it to the background if the calling work is about to lose its lease.
+
+    In an outage, that work could otherwise return only after its signal, and its result would be discarded.
+    """
+    if spare_seconds() == math.inf:
+        await ending()
+        return
+    task = asyncio.ensure_future(ending())
+    try:
+        while not task.done() and (seconds := spare_seconds()) > 0:
+            await asyncio.wait([task], timeout=min(seconds, CHECK_SECONDS))
+    finally:
+        if not task.done():
+            private_loop().spawn(asyncio.wait_for(task, None))  # logs a failure, and delays shutdown
+    if task.done():
+        task.result()
 
 
 async def send_with_retries(call: Call, failure: str) -> None:

@@ -22,6 +22,7 @@ from runstate.errors import LeaseLostError, RunstateError
 from runstate.signals import Flag, Signal
 
 VALID_SHARE = 0.95  # fraction of a lease during which the holder may rely on it
+ENDING_SHARE = 0.25  # fraction of a lease that its work needs in order to end; a healthy lease has more left
 DEFAULT_SECONDS = 30  # which the cluster grants if a request names no duration
 STRETCHED_SECONDS = 120
 LATE_RESULT_SECONDS = 600.0  # how long a result is still offered after its lease was given up
@@ -199,6 +200,13 @@ def grace_left_seconds() -> float:
     """Return how long the calling work could go on without the cluster, or 0 if it has no grace."""
     ends = [lease.lost_at for lease in frame_leases.inherited_leases() if lease.grace_seconds and not lease.is_lost]
     return max(ends) - clock.now() if ends else 0.0
+
+
+def spare_seconds() -> float:
+    """Return how long the calling work can wait and still end under its leases. That is infinite without any."""
+    leases = [lease for lease in frame_leases.inherited_leases() if not (lease.ended or lease.is_lost)]
+    ends = [lease.lost_at - lease.seconds * ENDING_SHARE for lease in leases]
+    return min(ends, default=math.inf) - clock.now()
 
 
 class LeaseState:

@@ -136,6 +136,37 @@ def test_result_of_a_once_call_is_recorded_after_its_caller_has_failed(client, o
     assert call("run") == "run 1"
 
 
+@pytest.mark.parametrize("kind", ["meter", "budget", "slots", "stack", "claim"])
+def test_last_charge_or_release_does_not_hold_up_a_job_until_its_signal(client, name, outage, work, kind):
+    def metered(text):
+        def provide(_):
+            usage = {"prompt_tokens": 5, "completion_tokens": 5}
+            return httpx2.Response(200, json={"text": work.run(text), "usage": usage})
+
+        http = runstate.llm.Meter(name, rpm=100, runstate=client).client(transport=httpx2.MockTransport(provide))
+        return http.post("http://provider.test/v1/chat/completions", json={"model": "gpt-4o"}).json()["text"]
+
+    def claimed(text):
+        with client.scope(client.run_id()).claim("report").acquire(lease_seconds=600):
+            return work.run(text)
+
+    budget = client.budget(name, reserve=1, limit=10)
+    slots = client.slots(name, max=1, lease="10m")
+    handlers = {"meter": metered, "budget": budget(work.run), "slots": slots(work.run), "claim": claimed}
+    handler = handlers.get(kind) or budget(slots(work.run))
+    job = client.queue(name, lambda text: handler(text)).send("run")
+    with serving(client):
+        work.wait_until_started()
+        outage.begin()
+        work.may_end.set()
+        outage.wait_for(("/settle", "/release", "/calls/end"))
+        outage.last(22)
+        outage.wait_for("/complete")
+        outage.last(180)
+        outage.end()
+        assert job.result(HANG_SECONDS) == "run 1"
+
+
 def test_result_is_offered_for_ten_minutes(client, name, outage, caplog):
     client.mailboxes.ensure(name)
     queue = client.scopes.create().mailbox(name)

@@ -9,10 +9,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Mapping
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 from runstate._operations.acquire import AcquireRequest, Acquisition, Identity, acquire, record_grant
-from runstate._operations.background_retry import send_charge
+from runstate._operations.background_retry import end_in_time, send_charge
 from runstate._operations.billing.budgets import Budget, Charge, transient_field
 from runstate._operations.endings import send_end
 from runstate._operations.job_context import outage_grace
@@ -60,7 +61,7 @@ class Hold:
         Failures are logged, not raised.
         """
         if (sending := self._end("settle", fields)) is not None:
-            await asyncio.shield(sending)
+            await end_in_time(partial(asyncio.shield, sending))
 
     def settle_soon(self, fields: Mapping[str, Any]) -> None:
         """Like `settle`, but return at once. The request starts at `send_postponed`, or after POSTPONE_SECONDS."""
@@ -80,7 +81,7 @@ class Hold:
     async def release(self) -> None:
         """Return everything, because nothing was used. See `settle` for failures."""
         if (sending := self._end("release", {})) is not None:
-            await asyncio.shield(sending)
+            await end_in_time(partial(asyncio.shield, sending))
 
     def abandon(self) -> None:
         """Release in the background. Suits the `undelivered` argument of `run_async` and `run_sync`."""

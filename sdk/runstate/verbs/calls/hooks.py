@@ -11,9 +11,11 @@ import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 from runstate._operations import call_tracking, deadlocks
+from runstate._operations.background_retry import end_in_time
 from runstate._operations.billing.charges import Bill, reporting_to
 from runstate._operations.durable.routines import keeping_busy, outside_history
 from runstate._operations.endings import Ending
@@ -145,7 +147,7 @@ class BillingHooks(StackableHooks):
     def end(self, value: Any) -> Coroutine[Any, Any, None]:
         # Not a coroutine function, so that the user's `cost` runs in the caller's thread, not on the private loop.
         amount, self._cost_error = self.bills[0].price_result(value)
-        return self.bills[0].pay(amount)
+        return end_in_time(partial(self.bills[0].pay, amount))
 
     def restore_result(self, value: Any) -> Any:
         if self._cost_error is not None:
@@ -156,7 +158,7 @@ class BillingHooks(StackableHooks):
         return self.restore_result(value)
 
     def fail(self, error: BaseException) -> Coroutine[Any, Any, None]:
-        return self.bills[0].pay(self.bills[0].price_error(error))
+        return end_in_time(partial(self.bills[0].pay, self.bills[0].price_error(error)))
 
 
 class Scheduler:

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from runstate._operations.background_retry import create_or_undo
+from runstate._operations.background_retry import create_or_undo, end_in_time
 from runstate._operations.call_tracking import CallTracker
 from runstate._operations.endings import Ending, end_together
 from runstate._runtime.loop import private_loop
@@ -192,7 +192,8 @@ class Stack(Scheduler):
     def finish(self) -> Ending:
         """Return the coroutine that runs the queued hooks and waits for all of them. Its error ends the call."""
         self._queue_unentered()
-        return self._finish()
+        has_result = any(layer.stores_result for layer in self._layers)
+        return self._finish() if has_result else end_in_time(self._finish)
 
     def _queue_unentered(self) -> None:
         """Abandon the layers that began but that the call never reached, as after Ctrl-C between two layers."""
