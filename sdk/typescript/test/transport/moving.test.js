@@ -5,7 +5,6 @@ import { now } from '../../dist/runtime/clock.js';
 import { Endpoints } from '../../dist/transport/endpoints.js';
 import { startNode, transportTo } from '../support/nodes.js';
 import { json } from '../support/proxy.js';
-import { eventually } from '../support/server.js';
 import { HANG_MS } from '../support/timings.js';
 
 const RENEW = { method: 'POST', path: '/v1/spaces/s/claims/k/renew', body: {} };
