@@ -129,6 +129,7 @@ CASES = [
     Case(Outage, "team", Step("write"), ends),
     # Other work has none, but its result is recorded late.
     Case(Outage, "tool", Step("search"), ends),
+    Case(Outage, "steps", Step("plan"), ends, resumes=True),
     Case(Outage, "once_tool", Step("search"), ends, resumes=True),
     Case(Outage, "step_tool", Step("search"), ends, resumes=True),
     Case(Outage, "durable", Step("plan"), ends, resumes=True),

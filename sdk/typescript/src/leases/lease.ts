@@ -23,6 +23,7 @@ import type { RenewalThread } from './renewal-thread.js';
 import { SharedLease } from './shared-state.js';
 
 const RETRY_MS = 1000;
+const ENDING_SHARE = 0.25; // fraction of a lease that its work needs in order to end; a healthy lease has more left
 const LATE_RESULT_MS = 600_000; // how long a result is still offered after its lease was given up
 
 /** The request fields that prove ownership of a lease of any kind. */
@@ -113,6 +114,11 @@ export class Lease {
   /** How long its work could go on without the cluster, or 0 if it has no grace. */
   get graceLeftMs(): number {
     return this.graceMs === 0 || this.#ended || this.isLost ? 0 : this.#shared.untilLostMs;
+  }
+
+  /** How long its work can wait and still end in time. That is infinite once the lease has ended or is lost. */
+  get spareMs(): number {
+    return this.#ended || this.isLost ? Infinity : this.#shared.untilLostMs - 1000 * this.#seconds * ENDING_SHARE;
   }
 
   /** Whether its work continues although another worker may have taken over. */

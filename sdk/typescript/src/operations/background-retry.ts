@@ -2,7 +2,8 @@
 
 import { hasCode, isOutage, isTransient, mayHaveApplied } from '../codes.js';
 import { LeaseLostError, RunstateError, UnavailableError } from '../errors.js';
-import { sleep } from '../runtime/clock.js';
+import { spareMs } from '../leases/grace.js';
+import { sleep, waitAtMost } from '../runtime/clock.js';
 import { debug, describeError } from '../runtime/log.js';
 import { type Retries, retry } from '../runtime/retry.js';
 import type { Space } from '../session/space.js';
@@ -10,6 +11,7 @@ import { operation, type RequestParts, type ResponseOf, type Route } from '../tr
 import type { Reply, SendOptions } from '../transport/transport.js';
 
 const FIRST_RETRY_MS = 1000;
+const CHECK_MS = 1000; // a renewal can also bring the end of a lease forward
 const LATER_RETRY_MS = [5000, 30_000, 120_000, 600_000];
 const LASTING_CODES = ['OPERATIONS_EXHAUSTED', 'SPACE_SUSPENDED']; // these end too, but too late for a caller that waits
 
@@ -19,7 +21,8 @@ const LASTING_CODES = ['OPERATIONS_EXHAUSTED', 'SPACE_SUSPENDED']; // these end 
  * @param failure The start of the warning if the call finally fails.
  */
 export function sendWithRetries(space: Space, failure: string, call: () => Promise<unknown>): Promise<void> {
-  return sendThenRetry(space, failure, call, { when: isOutage, delayMs: (count) => LATER_RETRY_MS[count] ?? Infinity });
+  const retries: Retries<unknown> = { when: isOutage, delayMs: (count) => LATER_RETRY_MS[count] ?? Infinity };
+  return endInTime(sendThenRetry(space, failure, call, retries));
 }
 
 /**
@@ -42,7 +45,19 @@ export function sendCharge(space: Space, failure: string, call: (inDoubt: boolea
     delayMs: (count) => LATER_RETRY_MS[Math.min(count, 1)]!,
     resend: (ms) => new Promise((sent, failed) => session.background.spawnLater(ms, () => send().then(sent, failed))),
   };
-  return sendThenRetry(space, failure, send, retries, `${failure}, retrying while the process runs`);
+  return endInTime(sendThenRetry(space, failure, send, retries, `${failure}, retrying while the process runs`));
+}
+
+/**
+ * Waits for a release or a charge, but no longer if the calling work is about to lose its lease.
+ *
+ * In an outage, that work could otherwise return only after its signal, and its result would be discarded.
+ */
+async function endInTime(sending: Promise<void>): Promise<void> {
+  if (spareMs() === Infinity) return sending;
+  let isSent = false;
+  const sent = sending.finally(() => (isSent = true));
+  while (!isSent && spareMs() > 0) await waitAtMost(sent, Math.min(spareMs(), CHECK_MS));
 }
 
 async function sendThenRetry(

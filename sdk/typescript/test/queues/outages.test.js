@@ -85,6 +85,22 @@ describe('work that finishes early in an outage of 40 seconds', { concurrency: t
     assert.equal(await scene.rs.once(scene.pay, { name: 'pay' })(), 'result 1');
   });
 
+  it('lets a job return before its signal, although its last charge and release get no response', async (t) => {
+    const scene = await startOutages(t, useWallClock(), { timeout: '10m' });
+    const { client } = scene;
+    const pay = client.budget('llm', client.slots('browser', scene.pay, { max: 1 }), { limit: 1, reserve: 0.0004 });
+    client.queue('jobs', () => pay());
+    const job = await scene.rs.queue('jobs').send('a');
+    scene.serve({}, client);
+    await scene.beginOutage();
+    scene.finish();
+    await scene.sent('POST /calls/end');
+    assert.equal(scene.isLostAfter(22), false);
+    await scene.sent('POST /messages/*/complete');
+    scene.endOutage();
+    assert.equal(await job.result(), 'result 1');
+  });
+
   it('records a durable step, and returns its job only afterwards', async (t) => {
     const scene = await startOutages(t, useWallClock());
     const pay = step(scene.pay, { name: 'pay' });
