@@ -26,6 +26,7 @@ from runstate.config import Config, Options, process_holder, resolve
 from runstate.errors import ConfigError, RunstateError, TimeoutError
 
 CLOSE_SECONDS = 3.0  # how long closing a client waits for background releases
+PATIENCE_SECONDS_MAX = 720.0  # retries must end while the cluster remembers their idempotency keys
 
 
 class Session:
@@ -184,7 +185,7 @@ class Space:
         """
         key = None
         if (seconds := grace_left_seconds()) and self.session.options.timeout is None:
-            options.setdefault("within_seconds", max(seconds, self.session.config.timeout))
+            options.setdefault("within_seconds", max(min(seconds, PATIENCE_SECONDS_MAX), self.session.config.timeout))
         if method != "GET" and not options.get("read_only"):
             refuse_in_check(f"sends {method} {path}")
         if method != "GET" and options.get("idempotency_key") is None:
