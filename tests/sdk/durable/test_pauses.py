@@ -2,6 +2,7 @@
 
 import asyncio
 import threading
+import time
 from contextlib import suppress
 
 import pytest
@@ -10,6 +11,7 @@ import runstate
 from chaos.harness.waiting import HANG_SECONDS
 from runstate import step
 from runstate._operations.durable.other_jobs import pauses
+from runstate._operations.durable.routines import ROUTINE
 from runstate._operations.job_context import JOB
 from runstate.testing import server
 from tests.sdk.durable.scene import Agents, Scene, until, wait_for
@@ -264,6 +266,28 @@ def test_a_failed_answer_ends_the_attempt_during_a_gather(scene, agents, caplog,
             agents.released.add("slow")
         assert scene.job.result(HANG_SECONDS) == [["slow"], None]
     assert agents.started == ["slow"]
+
+
+def test_a_shutdown_beside_a_step_that_waits_is_not_reported_as_an_error(scene, agents, caplog):
+    async def delegate():
+        return await agents.queue.agather(["slow"])
+
+    async def plan():
+        execution = ROUTINE.get().execution
+        await until(execution.stopping.is_set)
+        executions.append(execution)
+        await scene.work("plan", 0)
+
+    scene.start(lambda: asyncio.gather(step(delegate)(), plan()))
+    executions = []
+    with serving(scene.client, shutdown_timeout=HANG_SECONDS) as stop:
+        wait_for(lambda: agents.started)
+        stop.set()
+        wait_for(lambda: executions and executions[0].interrupt)
+        time.sleep(10 * pauses.MESSAGE_POLL_SECONDS)
+        agents.released.add("slow")
+    assert scene.job.status().state == "waiting"
+    assert not caplog.messages
 
 
 def test_a_lead_that_plans_for_long_beside_a_receive_restarts_at_once(scene):

@@ -425,6 +425,25 @@ describe('a lead', { concurrency: true }, () => {
     }
   }
 
+  test('reports no error if a shutdown finds one of its steps waiting', async (scene) => {
+    const { queue, ids, released } = subAgents(scene);
+    const delegate = step(() => queue.gather(['slow']), { name: 'tool' });
+    let isStopping = false;
+    const plan = async () => {
+      await eventually(() => isStopping);
+      await scene.work('plan', 0);
+    };
+    const lead = () => Promise.all([delegate(), plan()]);
+    const worker = await serve(scene, lead, {}, { shutdownTimeout: HANG_SECONDS });
+    await eventually(() => ids.slow);
+    const stopped = worker.stop();
+    isStopping = true;
+    await sleep(500); // ten polls for messages
+    released.add('slow');
+    await stopped;
+    assert.deepEqual([(await scene.job.status()).state, scene.server.warnings], ['waiting', []]);
+  });
+
   test('restarts at once if it plans for long beside a receive', async (scene) => {
     const plan = () => scene.work('plan', 1000).then(() => scene.job.send('done', true));
     const lead = async () => (await Promise.all([plan(), receive('done')]))[1];

@@ -112,6 +112,8 @@ class Pauser:
             may_restart = repeats_no_code or execution.settings.pause_seconds is not None
             if steps and has_ended and may_restart and not execution.job.holds_resources:
                 wait.released.set()
+            elif execution.stopping.is_set():
+                continue  # a shutdown interrupts the attempt without an error, and its timeout ends this wait
             elif steps and (has_ended or any(step.has_raised for step in steps[1:])):
                 self._report(
                     "has met an error, but cannot start again until one of its steps has finished waiting for other "

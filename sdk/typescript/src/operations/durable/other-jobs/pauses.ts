@@ -116,6 +116,8 @@ export class Pauser {
       const mayRestart = repeatsNoCode || settings.pauseMs !== undefined;
       if (hasEnded && mayRestart && !job.holdsResources) {
         released.abort();
+      } else if (settings.isStopping?.() === true) {
+        continue; // a shutdown interrupts the attempt without an error, and its timeout ends this wait
       } else if (hasEnded || outerSteps.some(({ hasThrown }) => hasThrown)) {
         this.#warn(
           'has met an error, but cannot start again until one of its steps has finished waiting for other jobs. If ' +
