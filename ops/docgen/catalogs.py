@@ -138,7 +138,10 @@ def limits() -> str:
             "Retention of the audit log": f"{audit.RETENTION_MS // day} days",
         },
         "Leases and retries": {
-            "Lease duration": f"1 s to 1 hour, renewable; {types.LEASE_SECONDS_DEFAULT} s by default",
+            "Lease duration": (
+                f"1 s to 1 hour, renewable; {types.LEASE_SECONDS_DEFAULT} s by default, which the SDKs "
+                "[stretch](sdk.md#slow-clusters) while the cluster is slow"
+            ),
             "Continuous hold of one lease, including renewals \\*": f"{space.max_hold_seconds // 3600} hours",
             "Consecutive lease expirations before a `once` key fails \\*": f"{space.max_lapses}",
             "Attempts per job, unless the queue sets another number": f"{queues.ATTEMPTS_DEFAULT}",
