@@ -37,7 +37,9 @@ def register(commands: "Commands") -> None:
         "--per-repository", action="store_true", help="share jobs, results and messages only within this repository"
     )
     serve.add_argument(
-        "--lease", metavar="DURATION", default="30s", help="how long a killed server keeps its locks (default: 30s)"
+        "--lease",
+        metavar="DURATION",
+        help="how long a killed server keeps its locks (default: 30s, or 2m while the cluster is slow)",
     )
     serve.add_argument(
         "--idle", metavar="DURATION", default="30m", help="release everything after this long idle (default: 30m)"
