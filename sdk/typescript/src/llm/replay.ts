@@ -85,9 +85,9 @@ function warnOfTools({ execution: { job } }: Routine, names: readonly string[]):
 function inTwoParts(content: Buffer, size: number, turn: Promise<void>): ReadableStream<Uint8Array> {
   return new ReadableStream({
     start(controller) {
-      controller.enqueue(content.subarray(0, size));
+      if (size > 0) controller.enqueue(content.subarray(0, size)); // a live response has no empty chunk
       const end = (): void => {
-        controller.enqueue(content.subarray(size));
+        if (size < content.length) controller.enqueue(content.subarray(size));
         controller.close();
       };
       turn.then(end).catch(() => {}); // `end` throws if the caller has closed the body

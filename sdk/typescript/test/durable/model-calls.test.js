@@ -355,3 +355,19 @@ for (const readsToEnd of [true, false]) {
     assert.equal(scene.paid[0], 2);
   });
 }
+
+test('a replayed stream has no empty first piece, although another call preceded its first', async (scene) => {
+  const checked = deferred();
+  const replies = [streamOf(checked.promise, ...EVENTS)];
+  const post = connect(scene, () => replies.pop() ?? Response.json(REPLY));
+  const program = async () => {
+    const { body } = await post(STREAMED);
+    await (await post(REQUEST)).text();
+    checked.resolve();
+    const pieces = [];
+    for await (const piece of body) pieces.push(piece);
+    await scene.act('publish');
+    return pieces[0].length > 0;
+  };
+  assert.equal(await scene.runTwice(program), true);
+});
