@@ -14,6 +14,7 @@ from typing import Any, Generic, TypedDict, TypeVar, cast
 
 from runstate._operations.job_context import until_attempt_ends
 from runstate._runtime.loop import run_async, run_sync
+from runstate._runtime.reporting import report
 from runstate._runtime.shutdown import Event, forward_event
 from runstate._session.retry import retry_transient
 from runstate._session.session import Space
@@ -63,6 +64,7 @@ class WatchedEvent(TypedDict):
 Page = Mapping[str, Any]
 # Fetches the page after a cursor (None means now) on the private loop. Returns None when the stream has ended.
 # A reader only compares cursors and passes them back, so a stream can keep its own state in `nextCursor`.
+# A stream adds `warning` to a page that follows a gap. A reader reports only the first one.
 FetchPage = Callable[[Any], Coroutine[Any, Any, "Page | None"]]
 
 
@@ -90,6 +92,16 @@ async def oldest_page(space: Space, query: Mapping[str, Any], stop: Event | None
     return None if reply is None else reply.body
 
 
+def with_gap_warning(page: Page, subject: str) -> Page:
+    """Return the page with a warning that events of `subject`, a run or a job, were dropped before it."""
+    warning = (
+        f"events() may have missed events of {subject}, because the space has dropped its oldest events. To deliver an "
+        "agent's answer, use stream=True and job.stream(). Otherwise, raise the space's eventCount or eventDays "
+        "setting."
+    )
+    return {**page, "warning": warning}
+
+
 async def _run_until_set(event: Event | None, call: Coroutine[Any, Any, T]) -> T | None:
     """Return the result of `call`, or cancel it and return None as soon as the event is set."""
     stop = Flag()
@@ -114,6 +126,7 @@ class _Reader(Generic[E]):
         self._buffer: deque[E] = deque()
         self._lock = threading.Lock()
         self._ended = False
+        self._warned = False
 
     def _pop(self) -> E | None:
         with self._lock:
@@ -121,12 +134,18 @@ class _Reader(Generic[E]):
 
     def _add_page(self, from_cursor: object, page: Page | None) -> None:
         """Buffer a page that was fetched from `from_cursor`."""
+        warning = None
         with self._lock:
             if page is None:
                 self._ended = True
             elif from_cursor == self._cursor and not self._ended:  # else another reader already added it
                 self._cursor = page["nextCursor"]
                 self._buffer.extend(self._convert(event) for event in _with_cursors(page))
+                if "warning" in page and not self._warned:
+                    self._warned = True
+                    warning = page["warning"]
+        if warning is not None:
+            report(warning)  # outside the lock, because it runs the program's log handlers
 
     def _end(self) -> None:
         with self._lock:

@@ -5,7 +5,8 @@ so the job is read again only after that event, or after the cursor has expired.
 event, which a read after every EMPTY_POLLS_MAX empty long polls detects.
 
 A space drops its oldest events, but a job keeps its latest one. The stream yields that copy once it has passed the
-event's position without finding it.
+event's position without finding it. The cluster does not know which of a job's events it has dropped, so the stream
+warns if it has dropped any and the caller lacks the latest one.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
-from runstate._operations.event_stream import WAIT_SECONDS, Page, next_page, oldest_page
+from runstate._operations.event_stream import WAIT_SECONDS, Page, next_page, oldest_page, with_gap_warning
 from runstate._session.retry import retry_transient
 from runstate._session.session import Space
 from runstate._transport.encoding import drop_none
@@ -76,7 +77,11 @@ async def next_job_page(space: Space, read: Callable[[], Awaitable[Mapping[str, 
     ids = sorted(id for id in emitted if id > at.yielded)
     unfinished = at.unfinished and empty_polls < EMPTY_POLLS_MAX and types.isdisjoint(_END_EVENTS)
     position = Position(page["nextCursor"], ids[-1] if ids else at.yielded, at.job_id, unfinished, empty_polls)
-    return {"events": [emitted[id] for id in ids], "nextCursor": position}
+    result = {"events": [emitted[id] for id in ids], "nextCursor": position}
+    # Only a page without a cursor is incomplete: the first of a generation, or the one after a cursor has expired.
+    if page.get("incomplete") and latest is not None and latest["eventId"] > at.yielded:
+        return with_gap_warning(result, f"job {at.job_id}")
+    return result
 
 
 async def _fetch(space: Space, at: Position) -> Page:

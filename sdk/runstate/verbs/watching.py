@@ -15,6 +15,7 @@ from runstate._operations.event_stream import (
     Page,
     next_page,
     oldest_page,
+    with_gap_warning,
 )
 from runstate._runtime.loop import run_async, run_sync
 from runstate._runtime.shutdown import Event
@@ -94,10 +95,14 @@ def _page_fetcher(run: Run, types: str | Iterable[str] | None, stop: Event | Non
     wanted = join_types(types)
 
     async def ask(cursor: str | None) -> Page | None:
-        query = drop_none(types=wanted, scopeId=(await run.info()).id)
-        if cursor == "start":
-            return await oldest_page(run.space, query, stop)
-        return await next_page(run.space, query, cursor, WAIT_SECONDS, stop)
+        run_id = (await run.info()).id
+        query = drop_none(types=wanted, scopeId=run_id)
+        if cursor != "start":
+            return await next_page(run.space, query, cursor, WAIT_SECONDS, stop)
+        page = await oldest_page(run.space, query, stop)
+        if page is not None and page.get("incomplete"):
+            return with_gap_warning(page, f"run {run_id}")
+        return page
 
     return ask
 
@@ -148,7 +153,8 @@ class RunEvents(BlockingEventsAPI):
         Args:
             types: Only events of these types, such as `"task.failed"`. Defaults to all.
             signal: An `asyncio.Event` or `threading.Event` that ends the iteration.
-            after: The `cursor` of an event to resume after, or `"start"` for all retained events of the run.
+            after: The `cursor` of an event to resume after, or `"start"` for all retained events of the run. With
+                `"start"`, it logs one warning if the space has already dropped the run's first events.
 
         Raises:
             CursorExpiredError: The reader fell so far behind that the next events are no longer retained. Call

@@ -1,12 +1,14 @@
-"""`Job.events`: its requests, and what it yields after a retry or when the space has dropped events."""
+"""`Job.events`: its requests, and what it yields after a retry, and what it does when the space has dropped events."""
 
 import asyncio
 from collections.abc import Iterable
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
 
 from chaos.harness.cluster import Space
+from chaos.harness.waiting import eventually
 from runstate import CursorExpiredError, NotFoundError, RunEvent, Runstate
 from runstate.testing import Server
 from runstate.verbs import job_events
@@ -53,6 +55,10 @@ def worker(shared_space: Space, memory_server: Server, client: Runstate, name: s
 
 def steps(events: Iterable[RunEvent]) -> list[int]:
     return [event.data["step"] for event in events]
+
+
+def warnings(caplog: pytest.LogCaptureFixture) -> list[str]:
+    return [message for message in caplog.messages if "may have missed events" in message]
 
 
 def test_a_stream_reads_its_job_only_at_the_start_and_the_end(worker: Worker, traffic: Traffic) -> None:
@@ -142,7 +148,11 @@ def test_an_ended_job_yields_its_latest_dropped_event_once(worker: Worker) -> No
 
 @pytest.mark.parametrize(("dropped", "retained", "expected"), [((), (), []), ((2, 3), (), [3]), ((2,), (3, 4), [3, 4])])
 def test_a_stream_continues_after_its_cursor_has_expired(
-    worker: Worker, dropped: tuple[int, ...], retained: tuple[int, ...], expected: list[int]
+    worker: Worker,
+    caplog: pytest.LogCaptureFixture,
+    dropped: tuple[int, ...],
+    retained: tuple[int, ...],
+    expected: list[int],
 ) -> None:
     worker.emit(1)
     events = worker.job.events()
@@ -152,3 +162,49 @@ def test_a_stream_continues_after_its_cursor_has_expired(
     worker.emit(*retained)
     worker.end()
     assert steps(events) == expected
+    assert len(warnings(caplog)) == (1 if dropped else 0)
+
+
+def test_each_stream_warns_once_of_dropped_events(worker, caplog):
+    async def read():
+        return [event async for event in worker.job.aevents()]
+
+    worker.emit(1, 2)
+    worker.wait_until_events_are_dropped()
+    events = worker.job.events()
+    next(events)
+    (warning,) = warnings(caplog)
+    assert all(part in warning for part in (f"job {worker.job.id}", "job.stream()", "eventCount"))
+    worker.emit(3, 4)
+    worker.wait_until_events_are_dropped()
+    worker.end()
+    assert (steps(events), len(warnings(caplog))) == ([4], 1)
+    assert (steps(asyncio.run(read())), len(warnings(caplog))) == ([4], 2)
+
+
+def test_a_job_that_is_newer_than_the_dropped_events_causes_no_warning(worker, caplog):
+    worker.wait_until_events_are_dropped()
+    worker.end()
+    job = worker.queue.send("summary")
+    worker.start()
+    worker.emit(1, 2)
+    worker.end()
+    assert (steps(job.events()), warnings(caplog)) == ([1, 2], [])
+
+
+def test_a_job_that_had_emitted_nothing_causes_no_warning(worker, traffic, caplog):
+    worker.wait_until_events_are_dropped()
+    with ThreadPoolExecutor() as threads:
+        reading = threads.submit(steps, worker.job.events())
+        eventually(lambda: traffic.to("/events"), what="the reader has read the job")
+        worker.emit(1, 2)
+        worker.end()
+    assert (reading.result(), warnings(caplog)) == ([1, 2], [])
+
+
+def test_resuming_after_the_latest_dropped_event_causes_no_warning(worker, caplog):
+    worker.emit(1)
+    cursor = next(worker.job.events()).cursor
+    worker.wait_until_events_are_dropped()
+    worker.end()
+    assert (steps(worker.job.events(after=cursor)), warnings(caplog)) == ([], [])

@@ -61,7 +61,18 @@ function joinTypes(types: string | Iterable<string>): string | undefined {
   return names.join(',') || undefined;
 }
 
-/** With `fromOldest`, a stream without a cursor begins at the oldest retained event. */
+/** Warns that events of `subject`, a run or a job, were dropped before a reader got them. */
+export function warnOfGap(space: Space, subject: string): void {
+  space.session.warn(
+    `events() may have missed events of ${subject}, because the space has dropped its oldest events. To deliver an ` +
+      "agent's answer, use stream: true and job.stream(). Otherwise, raise the space's eventCount or eventDays setting.",
+  );
+}
+
+/**
+ * With `fromOldest`, a stream without a cursor begins at the oldest retained event of the run `scopeId`, and warns if
+ * that is not the run's first.
+ */
 export async function* watch(
   space: Space,
   options: WatchOptions,
@@ -82,11 +93,12 @@ export async function* watch(
   try {
     for (let cursor = options.cursor ?? undefined; ;) {
       // Without a cursor, an outage is an error: retrying would skip the events that happen meanwhile.
-      const { events, nextCursor } = await (cursor === undefined
+      const { events, nextCursor, incomplete } = await (cursor === undefined
         ? fetchFirst()
         : duringAttempt(signal, (signal) =>
             retryTransient(space, () => fetch(cursor, waitSeconds, signal), { signal }),
           ));
+      if (incomplete) warnOfGap(space, `run ${scopeId}`);
       for (const event of events) {
         signal?.throwIfAborted();
         const payload = (event.payload ?? {}) as Record<string, unknown>;

@@ -31,7 +31,10 @@ export interface RunEvent {
 }
 
 export interface EventsOptions extends Pick<WatchOptions, 'types' | 'signal'> {
-  /** A cursor to resume after, or `'start'` for the oldest retained event. Defaults to the first iteration. */
+  /**
+   * A cursor to resume after, or `'start'` for the oldest retained event. Defaults to the first iteration. With `'start'`,
+   * the iterator logs one warning if the space has already dropped the run's first events.
+   */
   after?: string | undefined;
 }
 

@@ -6,11 +6,12 @@
  * event, which a read after every `EMPTY_POLLS_MAX` empty long polls detects.
  *
  * A space drops its oldest events, but a job keeps its latest one. The stream yields that copy once it has passed the
- * event's position without finding it.
+ * event's position without finding it. The cluster does not know which of a job's events it has dropped, so the stream
+ * warns if it has dropped any and the caller lacks the latest one.
  */
 
 import { CursorExpiredError } from '../errors.js';
-import type { EventPage } from '../handles/events.js';
+import { type EventPage, warnOfGap } from '../handles/events.js';
 import { HOLD_MS } from '../operations/long-poll.js';
 import { isUnfinished, type Task } from '../operations/tasks.js';
 import type { Space } from '../session/space.js';
@@ -32,12 +33,14 @@ export interface Position {
   unfinished: boolean;
   /** The long polls that have timed out since the job was read. */
   emptyPolls: number;
+  /** Whether the stream has warned of dropped events. */
+  warned: boolean;
 }
 
 /** Returns the start of a stream, from the `after` option of `events`. */
 export function positionAfter(after: string | undefined): Position {
   const cursor = after === 'start' ? undefined : after;
-  return { cursor, yielded: cursor ?? '', jobId: '', unfinished: false, emptyPolls: 0 };
+  return { cursor, yielded: cursor ?? '', jobId: '', unfinished: false, emptyPolls: 0, warned: false };
 }
 
 /** Returns the handler's next events, unless the job has ended and has no more. `read` returns its latest generation. */
@@ -57,7 +60,7 @@ export async function nextJobPage(
     if (!unfinished && !resuming && (latest === null || latest.id <= yielded)) return undefined;
     // The cursor of an earlier generation can be past the first events of this one.
     const cursor = resuming || at.jobId === task.id ? at.cursor : undefined;
-    at = { cursor, yielded, jobId: task.id, unfinished, emptyPolls: 0 };
+    at = { ...at, cursor, jobId: task.id, unfinished, emptyPolls: 0 };
   }
   let page: EventPage;
   try {
@@ -65,6 +68,11 @@ export async function nextJobPage(
   } catch (error) {
     if (!(error instanceof CursorExpiredError) || (resuming && latest?.id !== yielded)) throw error;
     return { events: [], next: { ...at, cursor: undefined, unfinished: false } };
+  }
+  // Only a page without a cursor is incomplete: the first of a generation, or the one after a cursor has expired.
+  if (page.incomplete && latest && latest.id > yielded && !at.warned) {
+    warnOfGap(space, `job ${at.jobId}`);
+    at = { ...at, warned: true };
   }
   const events = page.events
     .filter(({ type, eventId }) => !type.includes('.') && eventId > yielded)

@@ -326,7 +326,8 @@ export class Job<R = unknown> {
    *
    * They are those of all attempts of the latest generation. Afterwards, `result` settles at once.
    *
-   * Events that the space no longer retains are skipped, except for the job's latest one.
+   * Events that the space no longer retains are skipped, except for the job's latest one. The iterator logs one
+   * warning if it may have skipped any.
    *
    * @throws CursorExpiredError The events that follow `after` are no longer retained.
    */

@@ -1,8 +1,9 @@
-// `job.events`: its requests, and what it yields after a retry or when the space has dropped events.
+// `job.events`: its requests, and what it yields after a retry, and what it does when the space has dropped events.
 
 import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
 import { json, operations } from '../support/proxy.js';
+import { eventually } from '../support/server.js';
 import { start } from './helpers.js';
 
 /** Starts a job, on which `worker` works over HTTP, so that the proxy sees only the reader's requests. */
@@ -33,7 +34,7 @@ async function startJob(t) {
   };
   await worker.start();
   proxy.requests.length = 0;
-  return { client, proxy, queue, job, worker };
+  return { client, proxy, queue, job, worker, warnings: server.warnings };
 }
 
 const next = async (events) => (await events.next()).value;
@@ -137,13 +138,58 @@ describe('job.events', { concurrency: true }, () => {
     [[2], [3, 4], [3, 4]],
   ]) {
     it(`continues after its cursor has expired, with steps [${dropped}] dropped and [${retained}] retained`, async (t) => {
-      const { job, worker } = await startJob(t);
+      const { job, worker, warnings } = await startJob(t);
       const events = await following({ job, worker });
       await worker.emit(...dropped);
       await worker.waitUntilEventsAreDropped();
       await worker.emit(...retained);
       await worker.end();
       assert.deepEqual(await steps(events), expected);
+      assert.equal(warnings.length, dropped.length > 0 ? 1 : 0);
     });
   }
+
+  it('warns of dropped events once for each stream', async (t) => {
+    const { job, worker, warnings } = await startJob(t);
+    await worker.emit(1, 2);
+    await worker.waitUntilEventsAreDropped();
+    const events = job.events();
+    await next(events);
+    assert.match(warnings[0], new RegExp(`may have missed events of job ${job.id}.*job.stream.*eventCount`));
+    await worker.emit(3, 4);
+    await worker.waitUntilEventsAreDropped();
+    await worker.end();
+    assert.deepEqual([await steps(events), warnings.length], [[4], 1]);
+    assert.deepEqual([await steps(job.events()), warnings.length], [[4], 2]);
+  });
+
+  it('does not warn for a job that is newer than the dropped events', async (t) => {
+    const { queue, worker, warnings } = await startJob(t);
+    await worker.waitUntilEventsAreDropped();
+    await worker.end();
+    const job = await queue.send('summary');
+    await worker.start();
+    await worker.emit(1, 2);
+    await worker.end();
+    assert.deepEqual([await steps(job.events()), warnings], [[1, 2], []]);
+  });
+
+  it('does not warn for a job that had emitted nothing', async (t) => {
+    const { proxy, job, worker, warnings } = await startJob(t);
+    await worker.waitUntilEventsAreDropped();
+    const reading = steps(job.events());
+    await eventually(() => count(proxy, 'GET /events'));
+    await worker.emit(1, 2);
+    await worker.end();
+    assert.deepEqual([await reading, warnings], [[1, 2], []]);
+  });
+
+  it('does not warn when it resumes after the latest dropped event', async (t) => {
+    const { job, worker, warnings } = await startJob(t);
+    await worker.emit(1);
+    const { cursor } = await next(job.events());
+    await worker.waitUntilEventsAreDropped();
+    await worker.end();
+    assert.deepEqual([await steps(job.events({ after: cursor })), warnings], [[], []]);
+  });
 });

@@ -85,6 +85,27 @@ describe('events', { concurrency: true }, () => {
     assert.ok(Math.abs(events[0].at - Date.now()) < 120_000 && events[0].id < events[1].id);
   });
 
+  test('a reader from the start warns once if its run has lost events, and no other reader does', async (t) => {
+    const server = await startServer(t);
+    const rs = server.client();
+    const read = async (run, count, after = 'start') =>
+      (await first(count, run.events({ types: 'text', after }))).map(({ data }) => data.text).join('');
+    const turn = rs.child('turn');
+    await turn.emit('text', { text: 'Do not ' });
+    assert.equal(await read(turn, 1), 'Do not ');
+    await server.advance(8 * 86_400);
+    const later = rs.child('later');
+    await later.emit('text', { text: 'Hello.' });
+    assert.equal(await read(later, 1), 'Hello.');
+    const cursor = await turn.emit('text', { text: 'send ' });
+    await turn.emit('text', { text: 'the money.' });
+    assert.equal(await read(turn, 1, cursor), 'the money.');
+    assert.deepEqual([(await rs.events.list()).incomplete, server.warnings], [true, []]);
+
+    assert.deepEqual([await read(turn, 2), server.warnings.length], ['send the money.', 1]);
+    assert.match(server.warnings[0], new RegExp(`events of run ${await turn.runId()}.*job.stream.*eventCount`));
+  });
+
   test('list pages through the log', async (t) => {
     const rs = (await startServer(t)).client();
     await acquireAll(await rs.scopes.create(), ['acme', 'globex']);
