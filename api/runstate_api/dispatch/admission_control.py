@@ -30,6 +30,7 @@ WORK_PENDING_MAX = 64  # every request waits behind these, so more would raise t
 
 # The longest wait once a backlog is more than a burst. Released SDKs would time out soon after, and all reconnect.
 OVERLOAD_QUEUE_SECONDS = 2.0
+STREAM_QUEUE_SECONDS = 0.25  # the longest wait of streamed text, which its worker then sends in larger batches
 RETRY_SECONDS_MAX = 10.0  # leaves time for two retries within the SDKs' default timeout
 RATE_MIN = 50.0  # requests per second, assumed of a lane that has not moved yet
 SPREAD_MAX = 4.0  # see `Lane.plan_retry`
@@ -196,7 +197,8 @@ class AdmissionControl:
         lane, key = self.lane_of(endpoint.name), self._key_of(call.actor)
         space = "" if key is None else key.space  # not the path's, or made-up spaces would get a turn each
         sheds = lane is self._work and endpoint.name not in self._polls
-        until = call.started + call.queue_seconds if sheds else None
+        seconds = min(call.queue_seconds, STREAM_QUEUE_SECONDS if endpoint.name == "streams.append" else QUEUE_SECONDS)
+        until = call.started + seconds if sheds else None
         admitted = await lane.wait(space, _client_of(first, connection), until)
         if lane is self._work and connection.lost:
             raise NoResponse

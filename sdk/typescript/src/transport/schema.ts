@@ -659,6 +659,11 @@ export interface components {
             children: components["schemas"]["Child"][];
             nextCursor: string | null;
         };
+        FencedWrite: {
+            messageId: string;
+            token: string;
+            stream: components["schemas"]["StreamWrite"];
+        };
         FiredTimer: {
             id: string;
             token: string;
@@ -1030,6 +1035,7 @@ export interface components {
             records?: components["schemas"]["NewRecord"][];
             discard?: number[];
             keepMs?: number | null;
+            stream?: components["schemas"]["StreamWrite"] | null;
         };
         MessagesCancellationsRequest: {
             messageIds: string[];
@@ -1119,6 +1125,13 @@ export interface components {
         NeededUnits: {
             name: string;
             units?: number;
+        };
+        NewPiece: {
+            key: string;
+            kind?: "model" | "text";
+            name?: string;
+            text?: string;
+            reset?: boolean;
         };
         NewRecord: {
             number: number;
@@ -1326,6 +1339,16 @@ export interface components {
             units: number;
             holder: string;
             ttlSeconds?: number;
+        };
+        PieceView: {
+            cursor: string;
+            part: string;
+            jobId: string;
+            queue: string;
+            kind: "incomplete" | "model" | "question" | "text";
+            text: string;
+            reset: boolean;
+            name?: string;
         };
         PoolDeclared: {
             id: string;
@@ -1847,6 +1870,7 @@ export interface components {
         };
         StepsAppended: {
             lastRecord: number;
+            stream?: "full" | "stale" | "written";
         };
         StoppedWork: {
             messages: components["schemas"]["Cancellation"][];
@@ -1868,6 +1892,42 @@ export interface components {
             retentionSeconds: number;
             retentionShortenedBy: string | null;
             retention: string;
+        };
+        StreamError: {
+            code: string;
+            message: string;
+        };
+        StreamPage: {
+            index: number;
+            jobId: string;
+            pieces: components["schemas"]["PieceView"][];
+            cursor: string | null;
+            more?: boolean;
+            state?: "CANCELLED" | "EXPIRED" | "FAILED" | "PENDING" | "RUNNING" | "SUCCEEDED";
+            error?: components["schemas"]["StreamError"];
+        };
+        StreamPosition: {
+            taskId: string;
+            after?: string | null;
+            own?: boolean;
+        };
+        StreamWrite: {
+            first: number;
+            pieces?: components["schemas"]["NewPiece"][];
+            keepMs?: number;
+        };
+        StreamsAppendRequest: {
+            writes: components["schemas"]["FencedWrite"][];
+        };
+        StreamsAppended: {
+            outcomes: ("full" | "stale" | "written")[];
+        };
+        StreamsRead: {
+            pages: components["schemas"]["StreamPage"][];
+        };
+        StreamsReadRequest: {
+            streams: components["schemas"]["StreamPosition"][];
+            waitMs?: number;
         };
         TakenBack: {
             messageId: string;
@@ -2815,6 +2875,14 @@ export interface components {
                     tag?: string;
                 };
                 response: components["schemas"]["SpendingReport"];
+            };
+            "POST /streams/append": {
+                body: components["schemas"]["StreamsAppendRequest"];
+                response: components["schemas"]["StreamsAppended"];
+            };
+            "POST /streams/read": {
+                body: components["schemas"]["StreamsReadRequest"];
+                response: components["schemas"]["StreamsRead"];
             };
             "POST /task-groups": {
                 body: components["schemas"]["GroupsCreateRequest"];

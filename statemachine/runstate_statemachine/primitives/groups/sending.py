@@ -16,6 +16,7 @@ from runstate_statemachine.primitives.histories.records import QUESTION_BY_ID, R
 from runstate_statemachine.primitives.histories.waits import WaitState, WaitStates
 from runstate_statemachine.primitives.queues import lifecycle
 from runstate_statemachine.primitives.queues.records import DELAYED, LEASED, UNSETTLED, Message
+from runstate_statemachine.primitives.streams import task_streams
 from runstate_statemachine.primitives.tasks import task_histories
 from runstate_statemachine.primitives.tasks.history_handlers import Number, emit_about_question, stored_message
 from runstate_statemachine.primitives.tasks.submission import ENDED_EVENTS
@@ -88,6 +89,8 @@ def send(context: Context, request: SendToTask) -> SentToTask:
             emit_about_question(context, "question.answered", task, wait)
     history = histories.add_message(context, history, message)
     task = task_histories.store(context, task, history)
+    if wait is not None:
+        task_streams.show_questions(context, task)
     if context.feature_level < 5 or (_is_paused(task) and waits.is_awaited(context, history, {message.topic})):
         lifecycle.wake(context, task)
     elif task.state == LEASED and task.first_arrival is UNSET:  # its postponement then checks the messages

@@ -101,8 +101,9 @@ TASK_END_GROUP_EVENTS = (
 
 TaskEndedHook = Callable[[Context, Message], None]
 # Replicas must agree on this order: the group hook branches on how many records the entry has changed so far.
-TASK_ENDED_ORDER = ("subscriptions", "groups", "schedules", "job_waits", "owned_groups")
+TASK_ENDED_ORDER = ("subscriptions", "groups", "schedules", "job_waits", "owned_groups", "streams")
 _TASK_ENDED_HOOKS: dict[str, TaskEndedHook] = {}
+_TASK_DELETED_HOOKS: list[TaskEndedHook] = []
 
 
 def on_task_ended(name: str, hook: TaskEndedHook) -> None:
@@ -110,6 +111,12 @@ def on_task_ended(name: str, hook: TaskEndedHook) -> None:
     assert name in TASK_ENDED_ORDER, name
     assert name not in _TASK_ENDED_HOOKS, name
     _TASK_ENDED_HOOKS[name] = hook
+
+
+def on_task_deleted(hook: TaskEndedHook) -> None:
+    """Register the hook that runs when a task is deleted from a run that continues."""
+    assert not _TASK_DELETED_HOOKS, "several hooks need an explicit order"
+    _TASK_DELETED_HOOKS.append(hook)
 
 
 def transition(context: Context, message: Message) -> Message:
@@ -391,6 +398,8 @@ def _delete(context: Context, message: Message) -> None:
         runs.raise_generation_floor(context, message.scope_id, message.last_lease_generation)
     if message.history_id is not UNSET:
         histories.delete_with(context, message.history_id, message.id)
+    for hook in _TASK_DELETED_HOOKS:
+        hook(context, message)
     context.rows(MESSAGES).delete(message.id)
 
 

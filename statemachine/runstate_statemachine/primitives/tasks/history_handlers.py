@@ -22,6 +22,8 @@ from runstate_statemachine.primitives.histories.records import (
 )
 from runstate_statemachine.primitives.queues.message_handlers import find_leased
 from runstate_statemachine.primitives.queues.records import Message, event_subject
+from runstate_statemachine.primitives.streams import handlers as streams
+from runstate_statemachine.primitives.streams import task_streams
 from runstate_statemachine.primitives.tasks import task_histories
 from runstate_statemachine.schema.errors import (
     CONFLICT,
@@ -100,10 +102,14 @@ class AppendSteps(Request, frozen=True):
     records: Annotated[tuple[NewRecord, ...], Meta(max_length=APPENDED_MAX)] = ()
     discard: Annotated[tuple[Number, ...], Meta(max_length=ITEMS_MAX)] = ()
     keep_ms: Annotated[int, Meta(ge=1, le=KEEP_MS_MAX)] | None = None
+    stream: streams.StreamWrite | None = None
 
 
 class StepsAppended(Response, frozen=True):
+    """`stream` is the outcome of the request's `stream`, as in `POST /streams/append`."""
+
     last_record: int
+    stream: streams.Outcome | UnsetType = UNSET
 
 
 @operation(
@@ -115,7 +121,7 @@ class StepsAppended(Response, frozen=True):
     errors=(STALE_CLAIM, CONFLICT, RESOURCE_EXHAUSTED),
     events=("question.asked",),
     since=4,
-    later_fields=LATER_FIELDS | {"keep_ms": 5},
+    later_fields=LATER_FIELDS | {"keep_ms": 5, "stream": 7},
 )
 def append(context: Context, request: AppendSteps) -> StepsAppended:
     """Discard records of a running task's history, and then append others, all or nothing.
@@ -128,6 +134,9 @@ def append(context: Context, request: AppendSteps) -> StepsAppended:
     of that outcome in `missedAnswer`.
 
     Success deletes the history's content, after the `keepMs` of the last append if that has one.
+
+    A worker that streams passes `stream` with every request, even without pieces. They are stored together with the
+    records. If it is missing for a task that has streamed, the stream is marked as incomplete.
 
     A history holds 10,000 records and 16 MiB. Beyond that, the error is RESOURCE_EXHAUSTED with `historyFull`. A full
     space rejects only a request with a `step` or `wait`, because the other records store work that is already done.
@@ -143,6 +152,9 @@ def append(context: Context, request: AppendSteps) -> StepsAppended:
     if any(record.kind in STARTS for record in new) and (full := spaces.full_error(context)) is not None:
         raise full
     context.search(len(request.discard) + len(new))
+    streamed = UNSET if request.stream is None else streams.write(context, task, request.stream)
+    if request.stream is None:
+        task_streams.note_missing(context, task)
     for number in request.discard:
         history = histories.discard(context, history, number)
     added = {"attempt": task.attempt, "generation": task.generation or 1, "holder": task.lease.holder}
@@ -160,8 +172,9 @@ def append(context: Context, request: AppendSteps) -> StepsAppended:
     if new:
         history = replace(history, format=max(history.format, request.format), appender=(delivery, first_own))
     if history.last_record:
-        task_histories.store(context, task, replace(history, keep_ms=request.keep_ms or UNSET))
-    return StepsAppended(history.last_record)
+        task = task_histories.store(context, task, replace(history, keep_ms=request.keep_ms or UNSET))
+        task_streams.show_questions(context, task)
+    return StepsAppended(history.last_record, streamed)
 
 
 def emit_about_question(context: Context, type_: str, task: Message, wait: HistoryRecord) -> None:

@@ -1,0 +1,1 @@
+"""The text that a job and its sub-agents stream to readers."""

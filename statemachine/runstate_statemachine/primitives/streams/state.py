@@ -1,0 +1,201 @@
+"""The records of a stream, and its transitions from the first piece to its deletion. From feature level 7.
+
+Invariants:
+
+- A stream only grows, so a cursor stays valid for as long as the stream exists.
+- A stream that lacks a piece has the marker, and has it once.
+- Each chunk lists the parts of its own lines, so a read needs no earlier chunk.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Literal, NamedTuple, TypeAlias
+
+import msgspec
+from msgspec.structs import replace
+
+from runstate_statemachine.core import cleanup_hooks
+from runstate_statemachine.core.cleanup_hooks import BYTES_PER_RECORD
+from runstate_statemachine.core.context import Context, View
+from runstate_statemachine.schema.types import Record
+from runstate_statemachine.store.tables import Due, Ordered, Table, order_is_key
+
+Kind: TypeAlias = Literal["model", "text", "question", "incomplete"]
+Line: TypeAlias = tuple[int, int, int, str]  # the number of its append, its index in `parts`, 1 for a reset, its text
+
+BYTES_MAX = 4 << 20
+CHUNK_BYTES = 8_192  # from this size on, the tail becomes a chunk
+PART_BYTES = 96  # what an entry of `parts` weighs, besides its strings
+STEP_RECORDS = 256
+
+_encode_lines = msgspec.json.Encoder().encode_lines
+
+
+class Part(Record, frozen=True):
+    """What the pieces of one part share. `job_id` is that of the job's first generation, in which `key` is unique."""
+
+    job_id: str
+    queue: str
+    kind: Kind
+    key: str
+    name: str = ""
+
+
+class Piece(NamedTuple):
+    part: Part
+    text: str
+    reset: bool = False
+
+
+class Chunk(Record, frozen=True):
+    """A section of a stream. `lines` has one `Line` for each piece, as JSON. `size` includes `parts`."""
+
+    stream_id: str
+    index: int
+    space: str
+    parts: tuple[Part, ...] = ()
+    lines: bytes = b""
+    size: int = 0
+
+
+class Stream(Record, frozen=True):
+    """The head of a stream.
+
+    Attributes:
+        id: The `family_id` of its job, which all generations share.
+        message_id: The generation that owns it, which is the newest.
+        scope_id: That task's run.
+        tail: The chunk that is still growing. Those before it are rows of their own.
+        earlier_bytes: Their total size.
+        ancestors: The streams that get a copy of the job's pieces, or None until its worker has written.
+        writer: The lease generation of the last write, and the number of pieces that this lease has written.
+        questions: The IDs of the job's questions that it shows.
+        keep_ms: How long it outlasts the job's success, if the last write asked for longer than usual.
+        is_incomplete: Whether it has the marker.
+        is_full: Whether it takes no further pieces.
+        delete_at_ms: The wall time of its deletion, or of that deletion's next step.
+        is_deleted: Whether the first step has run.
+    """
+
+    id: str
+    space: str
+    message_id: str
+    scope_id: str
+    tail: Chunk
+    earlier_bytes: int = 0
+    ancestors: tuple[str, ...] | None = None
+    writer: tuple[int, int] = (0, 0)
+    questions: tuple[str, ...] = ()
+    keep_ms: int = 0
+    is_incomplete: bool = False
+    is_full: bool = False
+    delete_at_ms: int | None = None
+    is_deleted: bool = False
+
+
+def find(view: View, stream_id: str) -> Stream | None:
+    """Return a stream, unless it is being deleted."""
+    stream = view.rows(STREAMS).get(stream_id)
+    if stream is None or stream.delete_at_ms is None:
+        return stream
+    return None if stream.is_deleted or stream.delete_at_ms <= view.wall_now_ms else stream
+
+
+def append(context: Context, stream: Stream, pieces: Sequence[Piece]) -> Stream:
+    """Add pieces, or the marker if they do not fit. The caller stores the head that this returns."""
+    if stream.is_incomplete:
+        pieces = [piece for piece in pieces if piece.part.kind != "incomplete"]
+    if stream.is_full or not pieces:
+        return stream
+    tail = _extended(context, stream.tail, pieces)
+    context.examine((tail.size - stream.tail.size) // BYTES_PER_RECORD)
+    if stream.earlier_bytes + tail.size > BYTES_MAX:
+        if not stream.is_incomplete:
+            stream = replace(stream, tail=_extended(context, stream.tail, [marker(pieces[0].part)]))
+        return replace(stream, is_incomplete=True, is_full=True)
+    if any(piece.part.kind == "incomplete" for piece in pieces):
+        stream = replace(stream, is_incomplete=True)
+    if tail.size < CHUNK_BYTES:
+        return replace(stream, tail=tail)
+    context.rows(CHUNKS).put(tail)
+    next_tail = Chunk(stream.id, tail.index + 1, stream.space)
+    return replace(stream, tail=next_tail, earlier_bytes=stream.earlier_bytes + tail.size)
+
+
+def marker(part: Part) -> Piece:
+    """Return the piece that says that text of a part's job is missing. The query words it."""
+    return Piece(Part(part.job_id, part.queue, "incomplete", "incomplete"), "")
+
+
+def _extended(context: Context, chunk: Chunk, pieces: Sequence[Piece]) -> Chunk:
+    number = context.number()
+    parts = list(chunk.parts)
+    size = chunk.size
+    lines: list[Line] = []
+    for part, text, reset in pieces:
+        if part not in parts:
+            parts.append(part)
+            size += PART_BYTES + len(part.queue) + len(part.key) + len(part.name)
+        lines.append((number, parts.index(part), int(reset), text))
+    encoded = _encode_lines(lines)
+    return replace(chunk, parts=tuple(parts), lines=chunk.lines + encoded, size=size + len(encoded))
+
+
+def _delete_some(context: Context, stream: Stream, budget: int) -> int:
+    """Delete the last chunks, or else the head. Return the budget spent."""
+    chunks = context.rows(CHUNKS)
+    index = stream.tail.index
+    spent = 1
+    while index > 0 and spent < budget:
+        index -= 1
+        spent += 1 + chunks[stream.id, index].size // BYTES_PER_RECORD
+        chunks.delete((stream.id, index))
+    context.examine(spent)
+    if index == 0:
+        context.rows(STREAMS).delete(stream.id)
+        return min(spent, budget)
+    tail = Chunk(stream.id, index, stream.space)
+    context.rows(STREAMS).put(replace(stream, tail=tail, is_deleted=True, delete_at_ms=context.wall_now_ms + 1))
+    return budget
+
+
+def _on_due(context: Context, stream: Stream) -> None:
+    _delete_some(context, stream, STEP_RECORDS)
+
+
+def _remove(context: Context, scope_id: str, budget: int) -> int:
+    left = budget
+    while left > 0 and (stream := context.rows(STREAMS).first(IN_RUN, scope_id)) is not None:
+        left -= _delete_some(context, stream, left)
+    return budget - left
+
+
+IN_RUN: Ordered[Stream] = Ordered(group=lambda s: s.scope_id, order=lambda s: s.id, key=order_is_key)
+
+# A head is settled too, or each waiting job would keep its tail in memory.
+STREAMS = Table(
+    "streams",
+    Stream,
+    key=lambda s: s.id,
+    space=lambda s: s.space,
+    weight=lambda s: 512 + s.tail.size,
+    size=lambda s: s.tail.size,
+    indexes=(IN_RUN,),
+    due=(Due("streams.delete", "wall", at=lambda s: s.delete_at_ms, run=_on_due),),
+    settled=lambda _: True,
+    segments_since=7,
+)
+CHUNKS = Table(
+    "stream_chunks",
+    Chunk,
+    key=lambda c: (c.stream_id, c.index),
+    space=lambda c: c.space,
+    weight=lambda c: 256 + c.size,
+    size=lambda c: c.size,
+    watchable=False,
+    settled=lambda _: True,
+    segments_since=7,
+)
+
+cleanup_hooks.register_run("streams", remove=_remove)
