@@ -95,6 +95,8 @@ from runstate.verbs.queues.queue import Queue
 from runstate.verbs.queues.replay_check import ReplayProblem, ReplayReport
 from runstate.verbs.queues.retries import Backoff
 from runstate.verbs.queues.waiting_jobs import WaitingJob
+from runstate.verbs.streams.own_parts import part
+from runstate.verbs.streams.pieces import Piece
 from runstate.verbs.watching import RunState, RunStatus, Waiting, WorkerStatus
 from runstate.version import __version__
 
@@ -217,6 +219,7 @@ __all__ = [
     "OnceFunction",
     "OperationsExhaustedError",
     "Per",
+    "Piece",
     "PoolLease",
     "PoolRef",
     "Question",
@@ -292,6 +295,7 @@ __all__ = [
     "map_error",
     "minor_to_decimal",
     "once",
+    "part",
     "purge",
     "question",
     "questions",

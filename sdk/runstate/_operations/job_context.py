@@ -105,6 +105,7 @@ class JobContext:
         resources: The claims, slots and reservations that its calls have acquired, and may still hold.
         other_waits: The number of its calls that wait for something other than jobs, such as a timer.
         fails_at_cap: Whether its queue has `fail_at_cap=True`.
+        streams: Whether its queue has `stream=True`.
     """
 
     def __init__(self, delivery: Delivery, slots: Slots, unpaid: set[Any]) -> None:
@@ -118,6 +119,7 @@ class JobContext:
         self.resources: WeakSet[Resource] = WeakSet()
         self.other_waits = 0
         self.fails_at_cap = False
+        self.streams = False
         self._slots = slots
         self._refused: set[Lease] = set()
         self._reopened: set[tuple[str, str]] = set()

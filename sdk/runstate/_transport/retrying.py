@@ -106,6 +106,7 @@ class Transport:
         attempt_seconds: float | None = None,
         busy_until: float = math.inf,
         read_only: bool = False,
+        through_follower: bool = False,
     ) -> Reply:
         """Send a request, retrying on other nodes as needed.
 
@@ -124,6 +125,7 @@ class Transport:
                 The default is short, to leave time for another node, unless the client makes no retries.
             busy_until: The loop time after which a shed request is not retried, for a caller with its own deadline.
             read_only: Whether a POST only reads. Like a GET, it then has no key and joins no batch.
+            through_follower: Whether the first attempt of a read goes to a follower, which spares the leader.
 
         Raises:
             UnavailableError: No node responded in time, or the client is closed.
@@ -141,7 +143,8 @@ class Transport:
         kind = new_work_kind(path)
         # A key that is in doubt is resent to learn its outcome, usually to release what it acquired.
         if key is None or kind is None or long_poll_seconds or self.keys.attempt(key) > 1:
-            return await attempts.run(within_seconds, attempt_seconds, busy_until)
+            first = self._endpoints.pick_follower() if through_follower else None
+            return await attempts.run(within_seconds, attempt_seconds, busy_until, first)
         attempts.is_new_work = True
         return await self._run_limited(kind, attempts, within_seconds, attempt_seconds, busy_until)
 

@@ -7,7 +7,7 @@ from contextlib import suppress
 from typing import Any
 
 from runstate._operations.consuming.delays import RetryLater
-from runstate._operations.durable import restarts
+from runstate._operations.durable import restarts, streaming
 from runstate._operations.durable.routines import Execution
 from runstate._operations.durable.store import Store
 from runstate._operations.job_context import JobContext
@@ -26,6 +26,8 @@ _next_delays: dict[str, float] = {}  # in seconds, by client and job, because ID
 async def open_history(execution: Execution) -> None:
     """Read the history, and set the store's `version` and `job_id`. Raises RetryLater for a job of a later version."""
     job, store, version = execution.job, execution.store, execution.settings.version
+    if execution.settings.streams:
+        await streaming.attach(execution)
     await store.load()
     if (needed := choose_version(job, store, version)) > version:
         report_once(
@@ -36,6 +38,7 @@ async def open_history(execution: Execution) -> None:
         )
         raise RetryLater(back_off(f"{job.delivery.space.session.id} {job.delivery.message['taskId']}"))
     store.job_id = await find_job_id(job, store)
+    await streaming.resume(execution)
     await store.update_keep_ms()
     execution.idle_restarts = restarts.take_count(store)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 import threading
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
@@ -87,6 +88,7 @@ class ExecutionSettings:
         repeatable_tools: The patterns of the tools that need not be steps.
         pause_seconds: After how long a job that only waits for other jobs pauses, or None.
         is_agent: Whether new jobs follow the rules of `agent`.
+        streams: Whether its jobs stream their text.
     """
 
     stall_seconds: float
@@ -96,6 +98,7 @@ class ExecutionSettings:
     repeatable_tools: tuple[str, ...]
     pause_seconds: float | None = None
     is_agent: bool = False
+    streams: bool = False
 
 
 @dataclass(eq=False)
@@ -251,6 +254,7 @@ class Routine:
         tools: Follows the tool calls of its responses.
         embeddings: Those that it has requested, if it is a step.
         model_calls: The number of its own model calls so far.
+        parts: The number of its `part` blocks so far, by name.
         state: How far an interrupt has come in it.
         waits: The names of the waits in it, at any depth, that found no message.
         topics: The topics of those that wait for a message, by the numbers of their starts.
@@ -286,6 +290,7 @@ class Routine:
         self.tools = ToolWatch(execution.settings.repeatable_tools)
         self.embeddings = Embeddings(execution.store, number)
         self.model_calls = 0
+        self.parts = Counter[str]()
         self.state = RoutineState.RUNNING
         self.refusals = Refusals()
         self.has_raised = False
@@ -383,6 +388,9 @@ class Routine:
             if self.state is RoutineState.RUNNING and not self.is_closed:
                 for wait in [each for each in list(execution.job_waits) if each.routine is self]:
                     execution.job_waits.pop(wait, None)
+                if execution.store.stream is not None:
+                    with execution.store.lock:
+                        execution.store.stream.end_routine(self.number, self.parts)
 
     @contextmanager
     def busy_with(self, name: str = "") -> Iterator[None]:

@@ -16,11 +16,13 @@ import zlib
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 from runstate import _native
 from runstate._operations.durable.rules import HANDLER, STARTS, History, Kind, Record
 from runstate._operations.job_context import JobContext
+from runstate._operations.streams.parts import JobStream
 from runstate._runtime import clock
 from runstate._runtime.loop import private_loop
 from runstate._runtime.reporting import report_once
@@ -77,10 +79,13 @@ class _Write:
     """A record or part of one, or else numbers to discard. `done` is set with the error, if there is one.
 
     If the cluster has refused only this record, `refusal` is that error, and an empty note takes its number.
+    `stream_parts` are reset after the discard. With `is_flush`, it is sent only if the stream has unsent pieces.
     """
 
     record: dict[str, Any] | None = None
     discard: Sequence[int] = ()
+    stream_parts: Sequence[str] = ()
+    is_flush: bool = False
     companion: Companion | None = None
     refusal: RunstateError | None = None
     done: Flag = field(default_factory=Flag)
@@ -106,6 +111,7 @@ class Store:
         job_id: The ID that its handler sees.
         keep_ms: How long the content is kept after the job has succeeded, or None.
         dropped_writes: The number of writes that a read-only store has applied only to `history`.
+        stream: The job's stream, or None. Each write takes its unsent pieces along, so no record precedes its text.
     """
 
     def __init__(
@@ -132,6 +138,7 @@ class Store:
         self._started_at_ms = int(1000 * time.time())
         self.version, self.job_id = 1, ""
         self.keep_ms = keep_ms
+        self.stream: JobStream | None = None
         self.dropped_writes, self._read_only = 0, read_only
         self._worker_version, self._format = worker_version, 1
         self._job = job
@@ -338,18 +345,23 @@ class Store:
         for note in (each for each in records if "child" in each.body):
             self._notes_on_child(note).remove(note)
         self._bytes -= sum(each.size for each in records)
-        return self._discard([each.number + part for each in records for part in range(each.parts + 1)])
+        numbers = [each.number + part for each in records for part in range(each.parts + 1)]
+        return self._discard(numbers, [each.body["streamPart"] for each in records if "streamPart" in each.body])
 
-    def _discard(self, numbers: Sequence[int]) -> Flag:
+    def _discard(self, numbers: Sequence[int], stream_parts: Sequence[str] = ()) -> Flag:
         """The newest go first, so that a crash in between leaves no record without its predecessors."""
         self._count -= len(numbers)
         order = sorted(numbers, reverse=True)
         size = DISCARDS_PER_REQUEST
-        return self._enqueue([_Write(discard=order[at : at + size]) for at in range(0, len(order), size)])
+        writes = [_Write(discard=order[at : at + size]) for at in range(0, len(order), size)]
+        if stream_parts:
+            writes[-1].stream_parts = stream_parts
+        return self._enqueue(writes)
 
     def flush(self) -> Flag:
-        """Return a flag that is set once all writes so far have ended."""
-        return self._enqueue([])
+        """Return a flag that is set once all writes so far have ended, including those to the stream."""
+        may_have_pieces = self.stream is not None and (self._writes or self.stream.outbox.has_unsent)
+        return self._enqueue([_Write(is_flush=True)] if may_have_pieces and not self._job.has_ended else [])
 
     def _enqueue(self, writes: Sequence[_Write]) -> Flag:
         if self._read_only:
@@ -397,13 +409,13 @@ class Store:
         return batch
 
     async def _write(self, batch: Sequence[_Write]) -> None:
-        delivery = self._job.delivery
-        path, records = f"/messages/{delivery.message['id']}/steps", [each.record for each in batch if each.record]
+        if batch[0].is_flush and not (self.stream and self.stream.outbox.has_unsent):
+            return
+        records = [each.record for each in batch if each.record]
         changes = {"records": records} if records else {"discard": batch[0].discard}
-        body = {**delivery.lease.body, "format": self._format, **changes, **drop_none(keepMs=self.keep_ms)}
-        is_change = bool(records or batch[0].discard)
+        is_change = bool(records or batch[0].discard or batch[0].is_flush)
         try:
-            await self.retry(lambda: delivery.space.request("POST", path, body), may_be_late=is_change)
+            await self._post(changes, may_be_late=is_change)
         except RunstateError as error:
             refused = [each for each in batch if each.record and _is_refused(each.record, error)]
             if not refused:
@@ -413,6 +425,24 @@ class Store:
                 each.record = {"number": (each.record or {})["number"], "kind": "note", "body": _encode({})}
                 each.refusal = error
             await self._write(batch)
+        if self.stream is not None:
+            for key in batch[0].stream_parts:  # only now, or a crash could leave a record without its text
+                self.stream.reset_model_part(key)
+
+    async def _post(self, changes: Fields, *, may_be_late: bool) -> None:
+        """Send changes to the history with the stream's pieces. If those are too many, the first go ahead alone."""
+        delivery = self._job.delivery
+        post = partial(delivery.space.request, "POST", f"/messages/{delivery.message['id']}/steps")
+        body = {**delivery.lease.body, "format": self._format, **drop_none(keepMs=self.keep_ms)}
+        if self.stream is None:
+            await self.retry(partial(post, {**body, **changes}), may_be_late=may_be_late)
+            return
+        is_last = False
+        while not is_last:
+            pieces, is_last = self.stream.outbox.next_write()
+            send = partial(post, {**body, **(changes if is_last else {}), "stream": pieces})
+            reply = await self.retry(send, may_be_late=may_be_late)
+            self.stream.outbox.confirm(pieces, reply.body["stream"])
 
     async def retry(self, send: Any, *, may_be_late: bool = False) -> Any:
         """Send a request, and retry it through an outage while the lease is valid, or longer with `may_be_late`."""

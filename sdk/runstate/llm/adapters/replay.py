@@ -70,7 +70,9 @@ class RecordedCall:
         self._exchange: Exchange | None = None
         self._began_at = 0.0
         self._content = bytearray()
-        self._summary = Summary(identity.api)
+        stream = self._call.store.stream
+        self._part = None if stream is None else stream.model_part()
+        self._summary = Summary(identity.api, self._part)
         self._passed = 0
         self._cut_after: float | None = None  # the seconds after which an agent closed its stream
         self._reading = Flag()  # set when its stream has been read
@@ -160,6 +162,7 @@ class RecordedCall:
             await self._read(response, None, lambda _: None)
         except asyncio.CancelledError:
             call.execution.unanswered = True
+            self._withdraw_text()
             raise
         except Exception as error:
             redacted = await self._record(None, error)
@@ -256,7 +259,13 @@ class RecordedCall:
             put(bytes(self._content[self._passed :]))
         except BaseException as error:
             end = error
+            self._withdraw_text()
         put(end)
+
+    def _withdraw_text(self) -> None:
+        """Reset the part of a call that has no answer in the history. A job that was stopped keeps its text."""
+        if self._part is not None and "streamPart" not in self._fields and not self._call.execution.job.has_ended:
+            self._part.clear()
 
     def _note_other_calls(self) -> None:
         """If a model call has begun since the last piece was passed on, note that it may depend on those so far."""
@@ -291,8 +300,12 @@ class RecordedCall:
 
     async def _record(self, response: Any, error: BaseException | None = None, failed: bool = True) -> Exception | None:
         """Record a response, an error or both. Return what replaces an error that quotes a credential."""
-        call, body = self._call, {**self._match.body, **self._fields}
         replacement, failed = None, failed or error is not None
+        if failed and "aborted" not in self._fields:
+            self._withdraw_text()
+        elif self._part is not None and self._part.end():
+            self._fields["streamPart"] = self._part.id.key
+        call, body = self._call, {**self._match.body, **self._fields}
         if response is not None:
             content = self._content.decode("latin-1")
             if not response.is_success:  # a reply could contain a placeholder key as an ordinary word

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from runstate._operations.durable.content import shorten
+from runstate._operations.streams.parts import Part
 from runstate.llm.formats.conversations import listed
 from runstate.llm.formats.fields import Json, at, count_at, object_at, objects_at, text_at
 from runstate.llm.usage import Api
@@ -33,10 +34,11 @@ class _ToolCall:
 
 
 class Summary:
-    """Collects what one response says."""
+    """Collects what one response says. `part` gets the text of its first choice as that arrives."""
 
-    def __init__(self, api: Api) -> None:
+    def __init__(self, api: Api, part: Part | None = None) -> None:
         self._read = _READERS[api]
+        self._part = None if self._read is _read_embeddings else part
         self.clear()
 
     def add(self, event: Json) -> None:
@@ -65,10 +67,14 @@ class Summary:
         self._texts: dict[int, list[str]] = {}  # by choice
         self._calls: list[_ToolCall] = []
         self._latest: dict[Hashable, _ToolCall] = {}  # by their position in the response
+        if self._part is not None:
+            self._part.rewind()
 
     def add_text(self, text: Any, choice: int = 0) -> None:
         if text and isinstance(text, str):
             self._texts.setdefault(choice, []).append(text)
+            if self._part is not None and choice == 0:
+                self._part.write(text)
 
     def add_call(
         self, position: Hashable, name: str, arguments: Any, call_id: str = "", *, is_hosted: bool = False

@@ -62,6 +62,7 @@ if TYPE_CHECKING:
         keep_history: Duration | None
         repeatable_tools: Collection[str]
         outage_grace: Duration | None
+        stream: bool
 
     class _Options(_AgentOptions[I], total=False):
         durable: bool
@@ -108,6 +109,7 @@ class QueueVerbs(Verbs):
         keep_history: Duration | None = None,
         repeatable_tools: Collection[str] = (),
         outage_grace: Duration | None = None,
+        stream: bool = False,
     ) -> Any:
         """Define a job queue. Workers run its handler with `serve`, and producers call the returned `Queue`.
 
@@ -164,6 +166,8 @@ class QueueVerbs(Verbs):
                 does not respond. If only this worker is cut off, another one can run the job meanwhile. At most 10
                 minutes. Defaults to the client's `outage_grace`, but to 0 with `per_partition`. A job with `slots` has
                 none.
+            stream: Whether a durable job passes the text of its model calls, its `part` blocks and its open questions
+                to the readers of `Job.stream`. Only workers need to declare it. Requires feature level 7.
 
         Raises:
             ConfigError: An argument is invalid, `handler` is a generator function, or it cannot be called with
@@ -189,7 +193,9 @@ class QueueVerbs(Verbs):
             check_count(1 if concurrency is None else concurrency, "concurrency"),
             retries,
             JobOptions(key, label, parse_ttl_ms(ttl), partition, per_partition),
-            _durable_settings(durable, replay_timeout, pause_after, version, keep_history, repeatable_tools, retries),
+            _durable_settings(
+                durable, replay_timeout, pause_after, version, keep_history, repeatable_tools, retries, stream
+            ),
             fail_at_cap,
             grace_seconds,
         )
@@ -425,7 +431,10 @@ def _durable_settings(
     keep: Duration | None,
     tools: Collection[str],
     retries: RetryPolicy,
+    stream: bool,
 ) -> ExecutionSettings | None:
+    if not isinstance(stream, bool):
+        raise ConfigError(f"stream: must be True or False, not {stream!r:.80}")
     if not isinstance(durable, bool):
         raise ConfigError(f"durable: must be True or False, not {durable!r:.80}")
     if isinstance(tools, str) or not isinstance(tools, Collection) or not all(isinstance(one, str) for one in tools):
@@ -436,6 +445,7 @@ def _durable_settings(
         "version": check_count(version, "version") != 1,
         "keep_history": keep is not None,
         "repeatable_tools": bool(tools),
+        "stream": stream,
     }
     if not durable:
         if name := next(filter(given.get, given), None):
@@ -445,4 +455,6 @@ def _durable_settings(
         raise ConfigError("replay_timeout: must be more than 0")
     keep_ms = None if keep is None else math.ceil(1000 * parse_delay(keep, "keep_history"))
     pause_seconds = None if pause_after is None else parse_duration(pause_after, "pause_after")
-    return ExecutionSettings(seconds, version, keep_ms or None, retries.non_retryable, tuple(tools), pause_seconds)
+    return ExecutionSettings(
+        seconds, version, keep_ms or None, retries.non_retryable, tuple(tools), pause_seconds, streams=stream
+    )

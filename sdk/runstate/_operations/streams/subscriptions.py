@@ -1,0 +1,201 @@
+"""Serve the readers of a process with one long poll for every 256 of them, through a follower.
+
+A reader that has not taken its last page is left out of the poll, so a slow one holds at most a few pages.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import re
+from collections import deque
+from collections.abc import Mapping, Sequence
+from contextvars import Context
+from functools import partial
+from typing import Any
+
+from runstate._operations.job_context import JOB, raise_if_attempt_ended
+from runstate._runtime.loop import private_loop
+from runstate._session.retry import retry_transient
+from runstate._session.session import Space
+from runstate._transport.encoding import drop_none
+from runstate.codes import map_error
+from runstate.errors import ConfigError, RunstateError
+from runstate.signals import AnyOf, Flag, Signal, wait_async, wait_blocking
+
+READERS_MAX = 256  # the cluster's limit for one poll
+WAIT_SECONDS = 25
+# The shortest time between two polls. A poll costs the node time for each of its readers, so large ones wait longer.
+INTERVAL_SECONDS = 0.05
+INTERVAL_SECONDS_PER_READER = 0.0004
+
+Page = Mapping[str, Any]  # as the HTTP API returns it
+
+_CURSOR = re.compile(r"[0-9a-f-]{1,64}")
+
+
+def check_cursor(after: object) -> str | None:
+    """Raise ConfigError unless `after` can be a cursor. It may come from a browser, and must not fail a shared poll."""
+    if after is None or after == "":
+        return None
+    if not isinstance(after, str) or not _CURSOR.fullmatch(after):
+        raise ConfigError(f"after: must be the cursor of one of the job's pieces, or None, not {after!r:.80}")
+    return after
+
+
+class Subscription:
+    """One reader of a stream, as a context manager. Its last page has a `state`.
+
+    Attributes:
+        position: Where the next page starts, as the HTTP API takes it.
+        is_paused: Whether the poll leaves it out until it has taken its pages.
+    """
+
+    def __init__(self, space: Space, task_id: str, after: str | None) -> None:
+        self.space = space.pin()
+        self.position = drop_none(taskId=task_id, after=after)
+        self.is_paused = False
+        self._pages: deque[Page | RunstateError] = deque()
+        self._arrived = Flag()
+
+    def __enter__(self) -> Subscription:
+        private_loop().post(partial(_Poll.add, self))
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        private_loop().post(partial(_Poll.remove, self))
+
+    def next_page(self, seconds: float | None = None) -> Page | None:
+        """Return the next page, or None after `seconds`. Raises the error that ends the stream."""
+        if (arrived := self._prepare_wait()) is not None:
+            wait_blocking(arrived, seconds)
+        return self._take()
+
+    async def anext_page(self, seconds: float | None = None) -> Page | None:
+        """Async version of `next_page`."""
+        if (arrived := self._prepare_wait()) is not None:
+            await wait_async(arrived, seconds)
+        return self._take()
+
+    def put(self, page: Page | RunstateError) -> None:
+        """Hand over a page. Call this on the private loop."""
+        if self._pages:
+            self.is_paused = True
+        self._pages.append(page)
+        self._arrived.set()
+
+    def _prepare_wait(self) -> Signal | None:
+        """Return the signal to wait for, or None if there is a page. A handler stops waiting when its attempt ends."""
+        self._arrived = Flag()  # before the check, so that a page cannot arrive unnoticed
+        if self._pages:
+            return None
+        if self.is_paused:
+            private_loop().post(partial(_Poll.resume, self))
+        return self._arrived if (job := JOB.get()) is None else AnyOf([self._arrived, job.signal])
+
+    def _take(self) -> Page | None:
+        raise_if_attempt_ended()
+        page = self._pages.popleft() if self._pages else None
+        if isinstance(page, RunstateError):
+            raise page
+        return page
+
+
+class _Poll:
+    """The long poll of some subscriptions of one client and space. For the private loop only."""
+
+    def __init__(self, space: Space) -> None:
+        self._space = space
+        self._subscriptions: dict[Subscription, None] = {}
+        self._changed = asyncio.Event()
+
+    @staticmethod
+    def add(subscription: Subscription) -> None:
+        poll = next((each for each in _polls if each._can_serve(subscription.space)), None)
+        if poll is None:
+            poll = _Poll(subscription.space)
+            _polls.append(poll)
+            Context().run(private_loop().spawn_daemon, poll._run())  # without the caller's job
+        poll._subscriptions[subscription] = None
+        poll._changed.set()
+
+    @staticmethod
+    def remove(subscription: Subscription) -> None:
+        for poll in _polls:
+            poll._subscriptions.pop(subscription, None)
+            if not poll._subscriptions:
+                poll._changed.set()
+
+    @staticmethod
+    def resume(subscription: Subscription) -> None:
+        subscription.is_paused = False
+        for poll in _polls:
+            if subscription in poll._subscriptions:
+                poll._changed.set()
+
+    def _can_serve(self, space: Space) -> bool:
+        is_same = space.leases is self._space.leases and space.id == self._space.id
+        return is_same and len(self._subscriptions) < READERS_MAX
+
+    async def _run(self) -> None:
+        try:
+            while self._subscriptions:
+                await self._poll()
+        finally:
+            _polls.remove(self)
+
+    async def _poll(self) -> None:
+        """A new reader ends the open poll. The next read does not wait, so that arrivals cannot starve the others."""
+        time = asyncio.get_running_loop().time
+        began = time()
+        has_changed = self._changed.is_set()
+        self._changed.clear()
+        asking = [each for each in self._subscriptions if not each.is_paused]
+        if not asking:
+            await self._changed.wait()
+            return
+        try:
+            pages = await (self._read(asking, 0) if has_changed else self._read_until_changed(asking))
+        except RunstateError as error:
+            for subscription in asking:
+                self._end(subscription, copy.copy(error))
+            return
+        for page in pages:
+            self._deliver(asking[page["index"]], page)
+        if not any(page["more"] for page in pages):
+            await asyncio.sleep(began + max(INTERVAL_SECONDS, INTERVAL_SECONDS_PER_READER * len(asking)) - time())
+
+    async def _read(self, asking: Sequence[Subscription], seconds: int) -> Sequence[Page]:
+        body = {"streams": [each.position for each in asking], "waitMs": 1000 * seconds}
+        options: dict[str, Any] = {"long_poll_seconds": seconds, "read_only": True, "through_follower": True}
+        reply = await retry_transient(partial(self._space.request, "POST", "/streams/read", body, **options))
+        pages: Sequence[Page] = reply.body["pages"]
+        return pages
+
+    async def _read_until_changed(self, asking: Sequence[Subscription]) -> Sequence[Page]:
+        reading = asyncio.ensure_future(self._read(asking, WAIT_SECONDS))
+        changed = asyncio.ensure_future(self._changed.wait())
+        try:
+            await asyncio.wait([reading, changed], return_when=asyncio.FIRST_COMPLETED)
+            if not reading.done():  # it may be about to return, and cancelling it costs a connection
+                await asyncio.wait([reading], timeout=INTERVAL_SECONDS)
+            return reading.result() if reading.done() else ()
+        finally:
+            reading.cancel()
+            changed.cancel()
+
+    def _deliver(self, subscription: Subscription, page: Page) -> None:
+        if "error" in page:
+            self._end(subscription, map_error(page["error"]["code"], 0, page["error"]["message"]))
+        elif "state" in page:
+            self._end(subscription, page)
+        else:
+            subscription.position["after"] = page["cursor"]
+            subscription.put(page)
+
+    def _end(self, subscription: Subscription, last: Page | RunstateError) -> None:
+        self._subscriptions.pop(subscription, None)
+        subscription.put(last)
+
+
+_polls: list[_Poll] = []
