@@ -47,6 +47,7 @@ import { checkReplay, type CheckReplayOptions, type ReplayReport } from './verbs
 import { serve, type ServeOptions } from './verbs/queues/worker.js';
 import { childOrigin, type ChildOptions, runOrigin, type RunOptions } from './verbs/run-origins.js';
 import { Run, usedRun } from './verbs/runs.js';
+import { part } from './verbs/streams/own-parts.js';
 import { setup, type SetupOptions } from './verbs/setup.js';
 import { sleep, type SleepOptions, together, type TogetherOptions } from './verbs/timing.js';
 import { type RunStatus, status } from './verbs/watching.js';
@@ -319,6 +320,27 @@ export class Runstate implements AsyncDisposable {
     options: ReceiveMessageOptions = {},
   ): Promise<JobMessage<T, Topic> | null> {
     return receiveAny(topics, options) as Promise<JobMessage<T, Topic> | null>;
+  }
+
+  /**
+   * Adds a part to the stream of the running job. Calls `fn` with the function that appends text, and returns its result.
+   *
+   * `write` never waits. Each call of `part` is a part of its own, which ends with `fn` or its promise. A replay that
+   * writes the same text sends nothing, and any other text replaces the part. Without `stream: true`, or outside a job,
+   * `write` does nothing.
+   *
+   * @param name What readers get as the `name` of its pieces.
+   * @throws ConfigError The name is invalid, or `write` is called with something other than a string.
+   *
+   * @example
+   * runstate.part('status', (write) => write('Searching…'));
+   */
+  part<T>(
+    name: string,
+    fn: (write: (text: string) => void) => T,
+  ): T extends PromiseLike<unknown> ? Promise<Awaited<T>> : T;
+  part(name: string, fn: (write: (text: string) => void) => unknown): unknown {
+    return part(name, fn);
   }
 
   /**

@@ -18,6 +18,7 @@ import { endsAttempt } from '../operations/durable/flows.js';
 import { regions } from '../operations/durable/regions.js';
 import { type NotedCall, type OpenStream, outsideHistory, type Routine } from '../operations/durable/routines.js';
 import { type Body, type RequestMatch } from '../operations/durable/rules.js';
+import type { Part } from '../operations/streams/parts.js';
 import { now } from '../runtime/clock.js';
 import { redact } from '../runtime/log.js';
 import { LinkedController, onAbort } from '../runtime/signals.js';
@@ -104,6 +105,7 @@ export class RecordedCall implements Recorder, OpenStream {
   readonly #streams: boolean;
   readonly #mark: number;
   readonly #chunks: Uint8Array[] = [];
+  readonly #part: Part | undefined;
   readonly #summary: Summary;
   #ticket: Ticket | undefined;
   /** The meter's reader, if the response is a stream. */
@@ -115,12 +117,15 @@ export class RecordedCall implements Recorder, OpenStream {
   #takenAt = 0;
   /** Whether the caller has closed the stream before the reply was finished. */
   #isClosedEarly = false;
+  /** Whether it did so by itself. A client also closes a stream whose request was aborted, as at a timeout. */
+  #isClosedByChoice = false;
 
   constructor(routine: Routine, request: ModelRequest) {
     const { body, identity } = request;
     this.#routine = routine;
     this.#request = request;
-    this.#summary = new Summary(request.api);
+    this.#part = routine.execution.store.stream?.modelPart();
+    this.#summary = new Summary(request.api, this.#part);
     const { request: hash, conversations, tools, parts } = identity;
     routine.tools.unrecorded(identity.returns).forEach((names) => warnOfTools(routine, names));
     routine.modelCalls++;
@@ -310,6 +315,7 @@ export class RecordedCall implements Recorder, OpenStream {
     const cancel = async (): Promise<void> => {
       if (reader.finished || reader.failed || !responses.has(reading) || execution.isUnwinding(region)) return;
       this.#isClosedEarly = true;
+      this.#isClosedByChoice = !this.#request.signal?.aborted;
       if (!execution.store.isAgent) return;
       abort(new Error(CLOSED));
       // Otherwise the caller's next model call could be recorded first, and its failure would not be the last record.
@@ -335,8 +341,20 @@ export class RecordedCall implements Recorder, OpenStream {
     };
   }
 
+  /** Resets the part of a call that has no answer in the history. Returns the fields that name any other part. */
+  #endPart(failed: boolean): Body {
+    const part = this.#part;
+    if (part === undefined) return {};
+    const hasAnswer = !failed || (this.#isClosedByChoice && this.isAborted());
+    if (hasAnswer) return part.end() ? { streamPart: part.id.key } : {};
+    if (!this.#routine.execution.job.signal.aborted) part.clear(); // a job that was stopped keeps its text
+    return {};
+  }
+
   async #record(known: Body, thrown?: { error: unknown }, failed = false): Promise<Body> {
-    const [routine, body] = [this.#routine, { ...this.#match.body, parts: this.#call.digests, ...known }];
+    failed ||= thrown !== undefined;
+    const routine = this.#routine;
+    const body = { ...this.#match.body, parts: this.#call.digests, ...known, ...this.#endPart(failed) };
     if (thrown !== undefined) {
       const { error } = thrown;
       const { job } = routine.execution;
@@ -349,7 +367,6 @@ export class RecordedCall implements Recorder, OpenStream {
         aborted: this.isAborted() || undefined,
       });
     }
-    failed ||= thrown !== undefined;
     this.#noteEnd(body, failed);
     const fields = { name: this.#call.name, durationMs: Math.round(now() - this.#beganAt), ...this.#ticket?.summary };
     await routine.append({ kind: 'model', ...fields, failed: failed || undefined }, body, () =>

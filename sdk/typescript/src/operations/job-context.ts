@@ -60,6 +60,8 @@ export class JobContext {
   otherWaits = 0;
   /** Whether its queue has `failAtCap: true`. */
   failsAtCap = false;
+  /** Whether its queue has `stream: true`. */
+  streams = false;
   readonly #finishedRuns = new Set<string>();
   readonly #slotVacatedFor = new Set<unknown>();
   readonly #onSlotChange: () => void;

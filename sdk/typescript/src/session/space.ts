@@ -16,7 +16,7 @@ import {
   type ResponseOf,
   type Route,
 } from '../transport/routes.js';
-import type { Reply, SendOptions } from '../transport/transport.js';
+import type { ReadOptions, Reply, SendOptions } from '../transport/transport.js';
 import type { Connection, Session } from './session.js';
 
 const PATIENCE_MS_MAX = 720_000; // retries must end while the cluster remembers their idempotency keys
@@ -65,6 +65,12 @@ export class Space {
 
   async request<R extends Route>(route: R, request: RequestParts<R> & SendOptions): Promise<Reply<ResponseOf<R>>> {
     return this.send(operation(route, request), request);
+  }
+
+  /** Like `call`, for a POST that only reads. */
+  async read<R extends Route>(route: R, request: RequestParts<R> & ReadOptions): Promise<ResponseOf<R>> {
+    const { body } = await this.connection.transport.read(inSpace(this.id, operation(route, request)), request);
+    return body as ResponseOf<R>;
   }
 
   /** Sends a prepared request. A caller that passes its own idempotency key also acknowledges it. */

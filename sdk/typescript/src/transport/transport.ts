@@ -61,6 +61,11 @@ export interface SendOptions {
   onDoubt?: (() => void) | undefined;
 }
 
+export interface ReadOptions extends SendOptions {
+  /** Whether the first attempt goes to a follower, which spares the leader. */
+  throughFollower?: boolean;
+}
+
 /** A successful response. */
 export interface Reply<Body = unknown> {
   status: number;
@@ -81,6 +86,8 @@ interface Encoded {
   isNewWork?: boolean;
   /** See `Transport.renew`. */
   isRenewal?: boolean;
+  /** See `Transport.read`. */
+  isRead?: boolean;
   /** See `Transport.watch`. */
   isOptional?: boolean;
 }
@@ -155,6 +162,15 @@ export class Transport {
     // A key that is in doubt is resent to learn its outcome, usually to release what it acquired.
     const kind = key === undefined || options.holdMs || this.keys.attempt(key) > 1 ? undefined : newWorkKind(path);
     return kind === undefined ? this.#send(request, options) : this.#sendLimited(kind, request, options);
+  }
+
+  /** Like `request`, for a POST that only reads. Like a GET, it has no key and joins no batch. */
+  async read({ method, path, body }: Operation, options: ReadOptions): Promise<Reply> {
+    this.#requireActive(options.signal);
+    const request = { method, path, data: encodeBody(body), key: undefined, isRead: true };
+    return this.#send(request, options, {
+      endpoint: options.throughFollower ? this.#endpoints.pickFollower() : undefined,
+    });
   }
 
   /**
@@ -317,9 +333,9 @@ export class Transport {
   }
 
   /** Sends an attempt, by itself or in a batch. */
-  #dispatch({ options, lastFailure }: Attempts, attempt: HttpRequest): Promise<Response> {
+  #dispatch({ request, options, lastFailure }: Attempts, attempt: HttpRequest): Promise<Response> {
     if (attempt.isOptional) return this.#http.send(attempt).then(throwIfRefused);
-    if (attempt.method === 'GET' || options.holdMs) return this.#http.send(attempt);
+    if (attempt.method === 'GET' || request.isRead || options.holdMs) return this.#http.send(attempt);
     if (lastFailure === undefined) return this.#coalescer.send(attempt);
     // Individual retries of shed requests would add to the overload.
     return lastFailure.isShed ? this.#coalescer.resendTogether(attempt) : this.#coalescer.resend(attempt);
@@ -372,7 +388,7 @@ export class Transport {
     if (last instanceof Error) {
       // A wrong setting is more useful to report than a node that happens to be down.
       const [failed, cause] = [...permanent].pop() ?? [endpoint, last];
-      return this.#unavailable(failed, cause, inDoubt && request.method !== 'GET');
+      return this.#unavailable(failed, cause, inDoubt && request.method !== 'GET' && !request.isRead);
     }
     const error = responseError(last);
     const outcomeUnknown = this.#isUnanswered(request);

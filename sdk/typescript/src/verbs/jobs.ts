@@ -18,6 +18,7 @@ import { retryTransient, type Wait } from '../operations/long-poll.js';
 import type { ResourceRef } from '../operations/lookup.js';
 import { copyPayload, isReference, unpack } from '../operations/payloads.js';
 import { isOldFailure, reopen } from '../operations/reopening.js';
+import { checkCursor, Subscription } from '../operations/streams/subscriptions.js';
 import { isUnfinished, type Task, waitForTask } from '../operations/tasks.js';
 import { now } from '../runtime/clock.js';
 import { retryWhileBusy } from '../session/batch.js';
@@ -38,6 +39,7 @@ import {
 } from './questions.js';
 import type { JobRequest } from './queues/options.js';
 import { usedRun } from './runs.js';
+import { iterate, type Piece, type StreamOptions } from './streams/pieces.js';
 
 /** The destination of a queue's jobs, and the resources that each requires. */
 export interface Address {
@@ -350,6 +352,38 @@ export class Job<R = unknown> {
     } catch (error) {
       if (!signal?.aborted) throw error;
     }
+  }
+
+  /**
+   * Iterates over the text of the job and its sub-agents, until the job has ended. Needs feature level 7.
+   *
+   * Their queues need `stream: true`. A reader who applies the pieces has each finished model call's text once, whatever
+   * has crashed or been retried. Leaving the loop or aborting `signal` ends the iteration, and does not cancel the job.
+   *
+   * @throws NotFoundError The job or its stream was deleted, or the job has succeeded without one.
+   * @throws CursorExpiredError `after` is not from this stream. Discard the pieces so far, and read from the start.
+   *
+   * @example
+   * for await (const { part, reset, text } of job.stream()) page[part] = (reset ? '' : (page[part] ?? '')) + text;
+   */
+  stream(options: StreamOptions = {}): AsyncGenerator<Piece, void> {
+    const { after, signal } = checkOptions(options, ['after', 'signal'], 'stream');
+    const cursor = checkCursor(after);
+    return iterate(() => Job.subscribe(this, cursor, signal), signal);
+  }
+
+  /**
+   * Starts to read the pages of a job's stream. The caller closes the subscription. `after` is from `checkCursor`.
+   *
+   * @internal
+   */
+  static async subscribe(job: Job, after: string | undefined, signal?: AbortSignal): Promise<Subscription> {
+    const space = job.#space;
+    await duringAttempt(signal, async (signal) => {
+      await retryTransient(space, () => space.requireLevel(7, 'job.stream()', signal), { signal });
+      await retryTransient(space, () => job.#mailboxId(signal), { signal });
+    });
+    return new Subscription(space, job.id, after);
   }
 
   /** Ends the job's delay. If it is running, the delay that follows this attempt is skipped. Needs feature level 3. */

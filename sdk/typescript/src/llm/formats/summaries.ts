@@ -7,6 +7,7 @@
 import { parse } from '../../json.js';
 import { shorten, type StoredSummary } from '../../operations/durable/content.js';
 import { tryJson } from '../../operations/durable/exceptions.js';
+import type { Part } from '../../operations/streams/parts.js';
 import type { Api } from '../usage.js';
 import { listed } from './conversations.js';
 import { at, countAt, isSet, type Json, objectAt, objectsAt, sum, textAt } from './fields.js';
@@ -25,17 +26,19 @@ interface ToolCall {
   streamed: string;
 }
 
-/** Collects what one response says. */
+/** Collects what one response says. `part` gets the text of its first choice as that arrives. */
 export class Summary {
   readonly #api: Api;
+  readonly #part: Part | undefined;
   /** By choice. */
   #texts = new Map<number, string>();
   #calls: ToolCall[] = [];
   /** By their position in the response. */
   #latest = new Map<number | string, ToolCall>();
 
-  constructor(api: Api) {
+  constructor(api: Api, part?: Part) {
     this.#api = api;
+    this.#part = READERS[api] === readEmbeddings ? undefined : part;
   }
 
   /** Reads a whole response, in whose arguments 64-bit IDs stay exact. */
@@ -71,11 +74,16 @@ export class Summary {
   }
 
   clear(): void {
-    [this.#texts, this.#calls, this.#latest] = [new Map<number, string>(), [], new Map<number | string, ToolCall>()];
+    this.#texts = new Map();
+    this.#calls = [];
+    this.#latest = new Map();
+    this.#part?.rewind();
   }
 
   addText(text: unknown, choice = 0): void {
-    if (text && typeof text === 'string') this.#texts.set(choice, (this.#texts.get(choice) ?? '') + text);
+    if (!text || typeof text !== 'string') return;
+    this.#texts.set(choice, (this.#texts.get(choice) ?? '') + text);
+    if (choice === 0) this.#part?.write(text);
   }
 
   /** Begins a call. Some servers repeat its name and ID in every event, and others give all calls one position. */

@@ -8,6 +8,7 @@ import { takeRestartCount } from './restarts.js';
 import type { Execution } from './routines.js';
 import type { Body } from './rules.js';
 import type { Store } from './store.js';
+import { attachStream, resumeStream } from './streaming.js';
 
 const LATER_VERSION_SECONDS = 5; // for which a worker first postpones a job that it cannot run
 const LATER_VERSION_SECONDS_MAX = 300;
@@ -19,6 +20,7 @@ const nextDelays = new Map<string, number>(); // in seconds, by client and job, 
 /** Reads the history, and sets the job's version and ID. Throws `RetryLater` for a job of a later version. */
 export async function openHistory(execution: Execution): Promise<void> {
   const { job, store, settings } = execution;
+  if (settings.streams) await attachStream(execution);
   await store.load();
   const needed = chooseVersion(job, store, settings.version);
   if (needed > settings.version) {
@@ -30,6 +32,7 @@ export async function openHistory(execution: Execution): Promise<void> {
     throw new RetryLater(backOff(`${job.space.session.id} ${job.taskId}`));
   }
   job.jobId = store.jobId = await findJobId(job, store);
+  await resumeStream(execution);
   await store.updateKeepMs();
   execution.idleRestarts = takeRestartCount(store);
 }

@@ -83,6 +83,8 @@ export interface ExecutionSettings {
   pauseMs: number | undefined;
   /** Whether new jobs follow the rules of `agent`. */
   isAgent: boolean;
+  /** Whether its jobs stream their text. */
+  streams: boolean;
   /** Returns whether the worker is shutting down. */
   isStopping?(): boolean;
   /** Returns the queue's delay after a failure of this attempt. */
@@ -283,6 +285,8 @@ export class Routine {
   #openCalls = 0;
   /** The number of its own model calls so far. */
   modelCalls = 0;
+  /** The number of its `part` blocks so far, by name. */
+  readonly parts = new Map<string, number>();
   /** Its own responses that are still being read, by the promise of their end. */
   readonly responses = new Map<Promise<unknown>, OpenStream>();
   /** Wakes its calls: by the record that each waits to return, or `undefined` for live ones. */
@@ -333,7 +337,7 @@ export class Routine {
       () => this.#warnIfRaced(region),
       () => {},
     );
-    const value = await region.waitFor(result).finally(() => this.#forgetJobWaits(region));
+    const value = await region.waitFor(result).finally(() => this.#noteEnd(region));
     this.skipNotes(false);
     await this.#waitForTurn(undefined);
     if (this.execution.store.isAgent) {
@@ -361,11 +365,12 @@ export class Routine {
     );
   }
 
-  /** If its function has ended by itself, nobody awaits the waits for jobs that it leaves open. */
-  #forgetJobWaits({ state }: Region): void {
-    const { jobWaits } = this.execution;
+  /** If its function has ended by itself, nobody awaits the waits for jobs that it leaves open, and no part follows. */
+  #noteEnd({ state }: Region): void {
+    const { jobWaits, store } = this.execution;
     if (state !== 'running' || this.isClosed) return;
     for (const wait of jobWaits) if (wait.routine === this) jobWaits.delete(wait);
+    store.stream?.endRoutine(this.number, this.parts);
   }
 
   /** A wait that found no message never settles, so code that returns has not awaited it. */
@@ -619,7 +624,7 @@ export class Routine {
     const { store } = this.execution;
     const doubtful = store.history.toDiscard(this.number);
     store.discard(doubtful);
-    await store.flushed;
+    await store.flush();
     return doubtful.length > 0;
   }
 

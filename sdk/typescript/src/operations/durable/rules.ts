@@ -45,6 +45,8 @@ export interface Body {
   status?: number;
   /** Whether its caller aborted it, or closed its stream. */
   aborted?: boolean;
+  /** The key of the part that has its text in the job's stream. */
+  streamPart?: string;
   /** In a note, a conversation that different requests share. */
   ambiguous?: string;
   ambiguous2?: string;

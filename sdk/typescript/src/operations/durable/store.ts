@@ -16,8 +16,9 @@ import { debug, REDACTED } from '../../runtime/log.js';
 import { backoff, retry } from '../../runtime/retry.js';
 import { drained } from '../../runtime/turns.js';
 import type { Space } from '../../session/space.js';
-import type { RequestParts, Wire } from '../../transport/routes.js';
+import type { BodyOf, RequestParts, Wire } from '../../transport/routes.js';
 import type { LeasedMessage } from '../consuming/deliveries.js';
+import type { JobStream } from '../streams/parts.js';
 import { failureText, shorten } from './content.js';
 import { toJson } from './exceptions.js';
 import { type Body, HANDLER, History, type HistoryRecord, isAbortedOnPurpose, isStart } from './rules.js';
@@ -67,11 +68,18 @@ export type Companion = () => Promise<void> | undefined;
 interface Write {
   record?: Wire<'NewRecord'>;
   discard?: number[];
+  /** The keys of the model parts to reset after the discard. */
+  streamParts?: readonly string[];
+  /** Whether it is sent only if the stream has unsent pieces. */
+  isFlush?: boolean;
   companion?: Companion | undefined;
   /** Why the cluster has refused its record, which an empty note then replaces. */
   refusal?: unknown;
   settle(error: unknown): void;
 }
+
+type Changes = Pick<BodyOf<'POST /messages/{messageId}/steps'>, 'records' | 'discard' | 'stream'>;
+type WithRetries = <T>(send: () => Promise<T>) => Promise<T>;
 
 /** Returns the pages of a history. `query` has the parameters of the first. */
 export async function readPages(
@@ -118,8 +126,8 @@ export class Store {
   version = 1;
   /** The ID that its handler sees. */
   jobId = '';
-  /** Resolves when all writes so far have ended. */
-  flushed: Promise<unknown> = Promise.resolve();
+  /** The job's stream. Each write takes its unsent pieces along, so no record precedes its text. */
+  stream: JobStream | undefined;
   /** How long the content is kept after the job has succeeded. */
   readonly keepMs: number | undefined;
   /** The number of writes that a read-only store has applied only to `history`. */
@@ -134,6 +142,8 @@ export class Store {
   /** The numbers of the pending messages that name a wait, by its number. */
   readonly #answers = new Map<number, number>();
   readonly #writes: Write[] = [];
+  /** Resolves when those have ended. */
+  #flushed: Promise<unknown> = Promise.resolve();
   #startedAtMs = Date.now();
   #format = 1;
   #lastRecord = 0;
@@ -157,7 +167,7 @@ export class Store {
     this.keepMs = keepMs;
     this.#workerVersion = workerVersion;
     this.#delivery = delivery;
-    delivery.written = () => this.flushed.then(() => this.#late);
+    delivery.written = () => this.#flushed.then(() => this.#late);
   }
 
   /** Reads the whole history. */
@@ -377,7 +387,7 @@ export class Store {
     space.session.warn(isRedacted ? text + remark : text);
   }
 
-  /** Removes records. `flushed` includes the write. */
+  /** Removes records. `flush` waits for the write. */
   discard(records: readonly HistoryRecord[]): void {
     this.history.discard(records);
     for (const note of records.filter(({ body }) => body.child !== undefined)) {
@@ -385,14 +395,26 @@ export class Store {
       notes.splice(notes.indexOf(note), 1);
     }
     this.#bytes -= records.reduce((sum, { size }) => sum + size, 0);
-    this.#discard(records.flatMap(({ number, parts }) => Array.from({ length: parts + 1 }, (_, at) => number + at)));
+    const numbers = records.flatMap(({ number, parts }) => Array.from({ length: parts + 1 }, (_, at) => number + at));
+    const streamParts = records.flatMap(({ body }) => body.streamPart ?? []);
+    this.#discard(numbers, streamParts);
   }
 
   /** The newest go first, so that a crash in between leaves no record without its predecessors. */
-  #discard(numbers: number[]): void {
+  #discard(numbers: number[], streamParts: readonly string[] = []): void {
     this.#count -= numbers.length;
     numbers.sort((a, b) => b - a);
-    while (numbers.length > 0) void this.#enqueue({ discard: numbers.splice(0, DISCARDS_PER_REQUEST) });
+    while (numbers.length > 0) {
+      const discard = numbers.splice(0, DISCARDS_PER_REQUEST);
+      void this.#enqueue({ discard, streamParts: numbers.length === 0 ? streamParts : [] });
+    }
+  }
+
+  /** Resolves when all writes so far have ended, including those to the stream. */
+  flush(): Promise<unknown> {
+    const mayHavePieces = this.stream !== undefined && (this.#writes.length > 0 || this.stream.outbox.hasUnsent);
+    if (mayHavePieces && !this.#delivery.lease.isLost) void this.#enqueue({ discard: [], isFlush: true });
+    return this.#flushed;
   }
 
   /** Resolves with the error of the write, if there is one. */
@@ -402,7 +424,7 @@ export class Store {
     if (lease.isLost) return Promise.resolve(lease.lostError);
     if (this.#writes.length === 0) void drained().then(() => this.#writeAll());
     // Each caller resumes in a turn of its own, as at a replay, so that its next call precedes that of the next caller.
-    return (this.flushed = new Promise((resolve) =>
+    return (this.#flushed = new Promise((resolve) =>
       this.#writes.push({ ...change, settle: (error) => setImmediate(resolve, error) }),
     ));
   }
@@ -441,18 +463,12 @@ export class Store {
     });
   }
 
-  async #write(
-    batch: readonly Write[],
-    withRetries = (send: () => Promise<unknown>) => this.retry(send),
-  ): Promise<void> {
-    const { space, message, lease } = this.#delivery;
-    const { discard } = batch[0]!;
+  async #write(batch: readonly Write[], withRetries: WithRetries = (send) => this.retry(send)): Promise<void> {
+    const { discard, streamParts = [], isFlush } = batch[0]!;
+    if (isFlush && !this.stream?.outbox.hasUnsent) return;
     const records = discard ? undefined : batch.map(({ record }) => record!);
-    const body = { token: lease.proof.token, format: this.#format, records, discard, keepMs: this.keepMs };
     try {
-      await withRetries(() =>
-        space.call('POST /messages/{messageId}/steps', { params: { messageId: message.id }, body }),
-      );
+      await this.#post({ records, discard }, withRetries);
     } catch (error) {
       const refused = batch.filter(({ record }) => record && isRefused(record, error));
       if (refused.length === 0) throw error;
@@ -462,6 +478,27 @@ export class Store {
         write.refusal = error;
       }
       await this.#write(batch, withRetries);
+    }
+    // Only now, or a crash could leave a record without its text.
+    for (const key of streamParts) this.stream?.resetModelPart(key);
+  }
+
+  /** Sends changes to the history with the stream's pieces. If those are too many, the first go ahead alone. */
+  async #post(changes: Changes, withRetries: WithRetries): Promise<void> {
+    const { space, message, lease } = this.#delivery;
+    const post = (fields: Changes): Promise<Wire<'StepsAppended'>> => {
+      const body = { token: lease.proof.token, format: this.#format, keepMs: this.keepMs, ...fields };
+      return withRetries(() =>
+        space.call('POST /messages/{messageId}/steps', { params: { messageId: message.id }, body }),
+      );
+    };
+    if (this.stream === undefined) return void (await post(changes));
+    const { outbox } = this.stream;
+    for (;;) {
+      const { write, isAll } = outbox.nextWrite();
+      const { stream: outcome } = await post({ ...(isAll && changes), stream: write });
+      outbox.confirm(write, outcome!);
+      if (isAll) return;
     }
   }
 

@@ -66,6 +66,7 @@ const SHARED_OPTIONS = [
   'version',
   'keepHistory',
   'repeatableTools',
+  'stream',
 ] as const;
 
 /** The verb that has defined a queue. */
@@ -123,6 +124,11 @@ export interface QueueOptions<I = unknown, R = unknown> extends RequirementOptio
    * other. In a name, `*` matches any text.
    */
   repeatableTools?: readonly string[] | undefined;
+  /**
+   * Whether a durable job passes the text of its model calls, its `part` blocks and its open questions to the readers of
+   * `Job.stream`. Only workers need this option, and it needs feature level 7.
+   */
+  stream?: boolean | undefined;
 }
 
 /** The options of `queue` without `durable`. Those that are listed here have other defaults. */
@@ -398,7 +404,8 @@ function withAgentDefaults(given: AgentOptions<never, never> & { durable?: unkno
 }
 
 function durableSettings(options: QueueOptions<never, never>, isAgent: boolean): ExecutionSettings | undefined {
-  const { durable = false, replayTimeout, pauseAfter, keepHistory, repeatableTools = [] } = options;
+  const { durable = false, replayTimeout, pauseAfter, keepHistory, repeatableTools = [], stream = false } = options;
+  if (typeof stream !== 'boolean') throw new ConfigError(`stream: must be true or false, not ${show(stream)}`);
   if (typeof durable !== 'boolean') throw new ConfigError(`durable: must be true or false, not ${show(durable)}`);
   if (!Array.isArray(repeatableTools) || repeatableTools.some((name) => typeof name !== 'string')) {
     throw new ConfigError(
@@ -413,6 +420,7 @@ function durableSettings(options: QueueOptions<never, never>, isAgent: boolean):
       keepHistory,
       version: version === 1 ? undefined : version,
       repeatableTools: options.repeatableTools?.[0],
+      stream: stream || undefined,
     };
     const [name] = Object.entries(given).find(([, value]) => value !== undefined) ?? [];
     if (name === undefined) return undefined;
@@ -430,6 +438,7 @@ function durableSettings(options: QueueOptions<never, never>, isAgent: boolean):
     pauseMs: pauseAfter === undefined ? undefined : durationMs(pauseAfter, 'pauseAfter'),
     repeatableTools: repeatableTools.map(toolPattern),
     isAgent,
+    streams: stream,
   };
 }
 

@@ -1,0 +1,187 @@
+/**
+ * Serves the readers of a process with one long poll for every 256 of them, through a follower.
+ *
+ * A reader that has not taken its last page is left out of the poll, so a slow one holds at most a few pages. The poll
+ * is detached, so only a reader that waits for a page keeps the process alive.
+ */
+
+import { show } from '../../arguments.js';
+import { mapError } from '../../codes.js';
+import { ConfigError } from '../../errors.js';
+import { now, sleep } from '../../runtime/clock.js';
+import { detach } from '../../runtime/detached.js';
+import { LinkedController, whenAborted, withController } from '../../runtime/signals.js';
+import type { Space } from '../../session/space.js';
+import type { Wire } from '../../transport/routes.js';
+import { duringAttempt } from '../job-context.js';
+import { HOLD_MS, retryTransient } from '../long-poll.js';
+
+const READERS_MAX = 256; // the cluster's limit for one poll
+// The shortest time between two polls. A poll costs the node time for each of its readers, so large ones wait longer.
+const INTERVAL_MS = 50;
+const INTERVAL_MS_PER_READER = 0.4;
+const CURSOR = /^[0-9a-f-]{1,64}$/;
+
+export type Page = Wire<'StreamPage'>;
+
+const polls = new Set<Poll>();
+
+/** Throws `ConfigError` unless `after` can be a cursor. It may come from a browser, and must not fail a shared poll. */
+export function checkCursor(after: unknown): string | undefined {
+  if (after === undefined || after === null || after === '') return undefined;
+  if (typeof after !== 'string' || !CURSOR.test(after)) {
+    throw new ConfigError(`after: must be the cursor of one of the job's pieces, or undefined, not ${show(after)}`);
+  }
+  return after;
+}
+
+/** One reader of a stream, which its owner must `close`. Its last page has a `state`. */
+export class Subscription {
+  /** Where the next page starts. */
+  readonly position: Wire<'StreamPosition'>;
+  /** Whether the poll leaves it out until it has taken its pages. */
+  isPaused = false;
+  readonly #poll: Poll;
+  readonly #pages: (Page | Error)[] = [];
+  #wake: (() => void) | undefined;
+
+  constructor(space: Space, taskId: string, after: string | undefined) {
+    this.position = { taskId, after };
+    this.#poll = [...polls].find((each) => each.canServe(space)) ?? new Poll(space.pin());
+    this.#poll.add(this);
+  }
+
+  /**
+   * Returns the next page, or `undefined` after `ms`. Only one call may wait at a time.
+   *
+   * Throws the error that ends the stream, or the reason of the signal. A handler stops waiting when its attempt ends.
+   */
+  async nextPage(ms = Infinity, signal?: AbortSignal): Promise<Page | undefined> {
+    await duringAttempt(signal, (signal) => this.#waitForPage(ms, signal));
+    const page = this.#pages.shift();
+    if (page instanceof Error) throw page;
+    return page;
+  }
+
+  /** Leaves the poll. It may be called again. */
+  close(): void {
+    this.#poll.remove(this);
+  }
+
+  put(page: Page | Error): void {
+    if (this.#pages.length > 0) this.isPaused = true;
+    this.#pages.push(page);
+    this.#wake?.();
+  }
+
+  async #waitForPage(ms: number, signal: AbortSignal | undefined): Promise<void> {
+    signal?.throwIfAborted();
+    if (this.#pages.length > 0) return;
+    if (this.isPaused) {
+      this.isPaused = false;
+      this.#poll.noteChange();
+    }
+    await withController([signal], (woken) => {
+      this.#wake = () => woken.abort();
+      return sleep(ms, woken.signal).catch(() => {});
+    });
+    signal?.throwIfAborted();
+  }
+}
+
+/** The long poll of some subscriptions of one client and space. It ends with the last of them. */
+class Poll {
+  readonly #space: Space;
+  readonly #subscriptions = new Set<Subscription>();
+  readonly #ended = new LinkedController();
+  #changed = new LinkedController();
+
+  constructor(space: Space) {
+    this.#space = space;
+  }
+
+  canServe({ connection, id }: Space): boolean {
+    return connection === this.#space.connection && id === this.#space.id && this.#subscriptions.size < READERS_MAX;
+  }
+
+  add(subscription: Subscription): void {
+    this.#subscriptions.add(subscription);
+    this.noteChange();
+    if (polls.has(this)) return;
+    polls.add(this);
+    void detach(async () => {
+      while (this.#subscriptions.size > 0) await this.#poll();
+    });
+  }
+
+  remove(subscription: Subscription): void {
+    this.#subscriptions.delete(subscription);
+    if (this.#subscriptions.size > 0) return;
+    polls.delete(this);
+    this.#ended.abort();
+    this.noteChange();
+  }
+
+  /** Ends the open poll. The next read does not wait, so that arrivals cannot starve the other readers. */
+  noteChange(): void {
+    this.#changed.abort();
+  }
+
+  async #poll(): Promise<void> {
+    const began = now();
+    const hasChanged = this.#changed.signal.aborted;
+    this.#changed = new LinkedController();
+    const asking = [...this.#subscriptions].filter(({ isPaused }) => !isPaused);
+    if (asking.length === 0) return whenAborted(this.#changed.signal);
+    let pages: Page[];
+    try {
+      pages = await (hasChanged ? this.#read(asking, 0, this.#ended.signal) : this.#readUntilChanged(asking));
+    } catch (error) {
+      for (const subscription of asking) this.#end(subscription, error as Error);
+      return;
+    }
+    for (const page of pages) this.#deliver(asking[page.index]!, page);
+    if (pages.some(({ more }) => more)) return;
+    await sleep(began + Math.max(INTERVAL_MS, INTERVAL_MS_PER_READER * asking.length) - now());
+  }
+
+  /** Returns no pages if the signal aborts. */
+  async #read(asking: readonly Subscription[], holdMs: number, signal: AbortSignal): Promise<Page[]> {
+    const space = this.#space;
+    const body = { streams: asking.map(({ position }) => position), waitMs: holdMs };
+    const send = (): Promise<Wire<'StreamsRead'>> =>
+      space.read('POST /streams/read', { body, holdMs, signal, throughFollower: true });
+    try {
+      return (await retryTransient(space, send, { signal })).pages;
+    } catch (error) {
+      if (signal.aborted) return [];
+      throw error;
+    }
+  }
+
+  #readUntilChanged(asking: readonly Subscription[]): Promise<Page[]> {
+    return withController([this.#ended.signal], (controller) => {
+      // The poll may be about to return, and aborting it costs a connection.
+      void whenAborted(this.#changed.signal)
+        .then(() => sleep(INTERVAL_MS))
+        .then(() => controller.abort());
+      return this.#read(asking, HOLD_MS, controller.signal);
+    });
+  }
+
+  #deliver(subscription: Subscription, page: Page): void {
+    if (page.error !== undefined) {
+      this.#end(subscription, mapError(page.error.message, { code: page.error.code }));
+    } else if (page.state !== undefined) {
+      this.#end(subscription, page);
+    } else {
+      subscription.position.after = page.cursor;
+      subscription.put(page);
+    }
+  }
+
+  #end(subscription: Subscription, last: Page | Error): void {
+    this.remove(subscription);
+    subscription.put(last);
+  }
+}

@@ -1,0 +1,56 @@
+/** `part`, which adds text of the program's own to a job's stream. */
+
+import { checkName, checkWork, show } from '../../arguments.js';
+import { ConfigError } from '../../errors.js';
+import { routines } from '../../operations/durable/routines.js';
+import { currentJob } from '../../operations/job-context.js';
+import type { Part } from '../../operations/streams/parts.js';
+
+const UNPRINTABLE = /(?! )[\p{C}\p{Z}]/u; // as for Python's `str.isprintable`
+
+export function part(name: string, fn: (write: (text: string) => void) => unknown): unknown {
+  checkName(name, 'part');
+  if (UNPRINTABLE.test(name)) throw new ConfigError(`part: must be a printable name, not ${show(name)}`);
+  checkWork(fn, 'part');
+  const opened = open(name);
+  const write = (text: unknown): void => {
+    if (typeof text !== 'string') {
+      throw new ConfigError(`part '${name}': can write only a string, not ${show(text)}; convert it first`);
+    }
+    opened?.write(text);
+  };
+  const end = (): void => {
+    const execution = routines.getStore()?.execution;
+    // An interrupt may have cut the block short, and the next attempt then continues the part.
+    if (execution && !execution.job.signal.aborted && !execution.isUnwinding()) opened?.end();
+  };
+  let result: unknown;
+  try {
+    result = fn(write);
+  } finally {
+    if (!isThenable(result)) end();
+  }
+  return isThenable(result) ? Promise.resolve(result).finally(end) : result;
+}
+
+function isThenable(value: unknown): boolean {
+  return typeof (value as PromiseLike<unknown> | null | undefined)?.then === 'function';
+}
+
+function open(name: string): Part | undefined {
+  const routine = routines.getStore();
+  if (routine === undefined) return void warnIfUnrecorded(name);
+  const count = (routine.parts.get(name) ?? 0) + 1;
+  routine.parts.set(name, count);
+  return routine.execution.store.stream?.namedPart(routine.number, name, count);
+}
+
+function warnIfUnrecorded(name: string): void {
+  const job = currentJob();
+  if (!job?.streams) return;
+  job.space.session.warnOnce(
+    `job ${job.taskId}: part '${name}' is not streamed, because the job's history does not cover the code that writes ` +
+      'it, as in a `once` function. Write it in the handler or in a step.',
+    `unrecorded part ${job.delivery.mailboxId}`,
+  );
+}
