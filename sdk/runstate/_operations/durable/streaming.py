@@ -32,7 +32,7 @@ async def resume(execution: Execution) -> None:
     store = execution.store
     if store.stream is None:
         return
-    pieces = await _read_own(execution) if execution.job.is_restart else []
+    pieces = await _read_own(execution)  # a job that a shutdown has returned looks like a new one
     with store.lock:
         recorded = {record.body["streamPart"] for record in store.history.records_with("streamPart")}
         routines = {HANDLER, *(record.number for record in store.history.records_with("key"))}

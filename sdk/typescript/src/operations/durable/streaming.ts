@@ -23,12 +23,11 @@ export async function attachStream({ job, store }: Execution): Promise<void> {
 export async function resumeStream(execution: Execution): Promise<void> {
   const { stream, history } = execution.store;
   if (stream === undefined) return;
-  const { redelivered, retryOf, attempt } = execution.job.delivery.message;
-  const pieces = redelivered || retryOf || attempt > 1 ? await readOwn(execution) : [];
+  const pieces = await readOwn(execution); // a job that a shutdown has returned looks like a new one
   const recorded = new Set(history.recordsWith('streamPart').map(({ body }) => body.streamPart));
   const routines = new Set([HANDLER, ...history.recordsWith('key').map(({ number }) => number)]);
   stream.resume(pieces, recorded, routines);
-  if (pieces.length === 0 || retryOf) stream.outbox.open();
+  if (pieces.length === 0 || execution.job.delivery.message.retryOf) stream.outbox.open();
 }
 
 /** Returns the job's own pieces. An imported job has none, and its page has an error instead. */
