@@ -22,6 +22,7 @@ from runstate_statemachine.primitives.once import state as once
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
 from runstate_statemachine.primitives.queues.records import ENDED_USAGE, UNSETTLED_USAGE
 from runstate_statemachine.primitives.queues.state import QUEUES
+from runstate_statemachine.primitives.streams import state as streams
 from runstate_statemachine.runs import retention
 from runstate_statemachine.runs import state as runs
 from runstate_statemachine.runs.state import RUNS
@@ -39,7 +40,7 @@ ALERT_MS = 7 * DAY_MS  # before the space is full
 
 Unit: TypeAlias = Literal["records", "bytes"]
 ConsumerKind: TypeAlias = Literal[
-    "QUEUE", "BACKLOG", "STEPS", "SENT", "FUNCTION", "RUNS", "ENDED_RUNS", "SPENDING", "OTHER"
+    "QUEUE", "BACKLOG", "STEPS", "SENT", "STREAMS", "FUNCTION", "RUNS", "ENDED_RUNS", "SPENDING", "OTHER"
 ]
 
 _DESCRIPTIONS = {
@@ -47,6 +48,7 @@ _DESCRIPTIONS = {
     "BACKLOG": "the unfinished jobs of queue {name!r} in run {run!r}",
     "STEPS": "the recorded steps of the jobs of queue {name!r} in run {run!r}",
     "SENT": "the messages sent to the jobs of queue {name!r} in run {run!r}",
+    "STREAMS": "the streams of the jobs of queue {name!r} in run {run!r}",
     "FUNCTION": "the results of function {name!r} in run {run!r}",
     "RUNS": "the active child runs of run {run!r}",
     "ENDED_RUNS": "the ended child runs of run {run!r}",
@@ -61,6 +63,7 @@ _REMEDIES = {
     "BACKLOG": "add workers, or set a backlog limit",
     "STEPS": _END_JOBS,
     "SENT": _END_JOBS,
+    "STREAMS": "each is deleted an hour after its job has succeeded; shorten `keep_history=`, or omit `stream=True`",
     "FUNCTION": _EXPIRE,
     "RUNS": "finish each child run, or give it a deadline",
     "ENDED_RUNS": f"to delete them before their retention is over, {_PURGE}",
@@ -84,6 +87,7 @@ class Consumer(Response, frozen=True):
     QUEUE: the ended tasks and messages of the queue `name`, in the top-level run `scopeId` and its descendants.
     BACKLOG: the same for those that have not ended.
     STEPS, SENT: the records and the messages in the histories of all those tasks.
+    STREAMS: their streams.
     FUNCTION: the `once` keys there that start with `name` and a colon. `name` is empty for keys without a colon.
     RUNS, ENDED_RUNS: the active or ended children of the run `scopeId`, without their contents.
     SPENDING: the totals of the top-level run `scopeId` and its descendants, by budget and model.
@@ -207,7 +211,7 @@ def _consumer(view: View, kind: ConsumerKind, scope_id: str, name: str, usage: U
     run = view.rows(RUNS).get(scope_id)
     if run is None or runs.is_purged(view, run):
         return None
-    queue = view.rows(QUEUES).get(name) if kind in ("QUEUE", "BACKLOG", "STEPS", "SENT") else None
+    queue = view.rows(QUEUES).get(name) if kind in ("QUEUE", "BACKLOG", "STEPS", "SENT", "STREAMS") else None
     label, active = name.removesuffix(":") if queue is None else queue.name, runs.ended(view, run) is None
     words = {"name": label, "run": run.name or run.id, "id": run.id}
     description = _DESCRIPTIONS[kind].format(**words)
@@ -223,6 +227,7 @@ _SOURCES: tuple[tuple[ConsumerKind, Table[Any], Breakdown[Any]], ...] = (
     ("BACKLOG", MESSAGES, UNSETTLED_USAGE),
     ("STEPS", histories.RECORDS, histories.RECORD_USAGE),
     ("SENT", histories.SENT, histories.MESSAGE_USAGE),
+    ("STREAMS", streams.STREAMS, streams.USAGE),
     ("FUNCTION", once.ONCE, once.USAGE),
     ("SPENDING", spending.BY_RUN, spending.USAGE),
     ("RUNS", RUNS, runs.ACTIVE_USAGE),

@@ -33,7 +33,7 @@ so the importer records it anew with the time that is left by then, or with 0. T
 
 Not exported: other finished runs, the contents of finished runs, holders, waiters, subscribers, unnamed groups,
 barriers, holds, reservations, quota usage and debt, the keys of quotas and pools, spending by run, the refusals of
-budget keys, the turns of partitions, events, the audit log and API keys.
+budget keys, the turns of partitions, streams, events, the audit log and API keys.
 """
 
 from __future__ import annotations

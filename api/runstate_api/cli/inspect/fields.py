@@ -68,6 +68,14 @@ _HISTORY_KINDS = {
     **dict.fromkeys(_HISTORY_NAMES.split(), Kind.PUBLIC),
     **dict.fromkeys(("body", "by", "answered_by"), Kind.PAYLOAD),
 }
+_STREAM_NAMES = """
+ancestors earlier_bytes first is_deleted is_full is_incomplete key pieces questions queue reset stream tail writer
+writes
+"""
+_STREAM_KINDS = {
+    **dict.fromkeys(_STREAM_NAMES.split(), Kind.PUBLIC),
+    **dict.fromkeys(("lines", "text"), Kind.PAYLOAD),
+}
 
 # Names whose meaning depends on the source. For example, `key` is a secret in the idempotency table.
 # "claims" covers both the table and the operations `claims.*`.
@@ -104,6 +112,7 @@ _KINDS_BY_SOURCE = {
     "keys": {"keys": Kind.PUBLIC},
     "memory_ceiling": {"used_permille": Kind.PUBLIC},
     "messages": _HISTORY_KINDS
+    | _STREAM_KINDS
     | dict.fromkeys(("followed_task_ids", "keep_only", "label_derived", "long_reason", "parked"), Kind.PUBLIC),
     "once": {"key": Kind.PUBLIC},
     "paces": {"by_format": Kind.PUBLIC},
@@ -112,6 +121,8 @@ _KINDS_BY_SOURCE = {
     "reservations": {"charge_key": Kind.PUBLIC, "key": Kind.PUBLIC},
     "scopes": {"key": Kind.PUBLIC},
     "settings_histories": {"setting": Kind.PUBLIC, "values": Kind.PUBLIC},
+    "stream_chunks": _STREAM_KINDS,
+    "streams": _STREAM_KINDS,
     "tasks": _HISTORY_KINDS,
     "unparkings": {"until": Kind.PUBLIC},
     "wait_reports": {"key": Kind.PUBLIC},

@@ -508,7 +508,7 @@ export interface components {
             errorCode?: string;
         };
         Consumer: {
-            kind: "BACKLOG" | "ENDED_RUNS" | "FUNCTION" | "OTHER" | "QUEUE" | "RUNS" | "SENT" | "SPENDING" | "STEPS";
+            kind: "BACKLOG" | "ENDED_RUNS" | "FUNCTION" | "OTHER" | "QUEUE" | "RUNS" | "SENT" | "SPENDING" | "STEPS" | "STREAMS";
             scopeId: string | null;
             run: string | null;
             runActive: boolean;

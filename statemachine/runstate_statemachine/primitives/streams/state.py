@@ -19,7 +19,7 @@ from runstate_statemachine.core import cleanup_hooks
 from runstate_statemachine.core.cleanup_hooks import BYTES_PER_RECORD
 from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.schema.types import Record
-from runstate_statemachine.store.tables import Due, Ordered, Table, order_is_key
+from runstate_statemachine.store.tables import Breakdown, Due, Ordered, Table, order_is_key
 
 Kind: TypeAlias = Literal["model", "text", "question", "incomplete"]
 Line: TypeAlias = tuple[int, int, int, str]  # the number of its append, its index in `parts`, 1 for a reset, its text
@@ -66,6 +66,7 @@ class Stream(Record, frozen=True):
         id: The `family_id` of its job, which all generations share.
         message_id: The generation that owns it, which is the newest.
         scope_id: That task's run.
+        root_id: The top-level run. With `mailbox_id`, it is the same for all generations.
         tail: The chunk that is still growing. Those before it are rows of their own.
         earlier_bytes: Their total size.
         ancestors: The streams that get a copy of the job's pieces, or None until its worker has written.
@@ -82,6 +83,8 @@ class Stream(Record, frozen=True):
     space: str
     message_id: str
     scope_id: str
+    root_id: str
+    mailbox_id: str
     tail: Chunk
     earlier_bytes: int = 0
     ancestors: tuple[str, ...] | None = None
@@ -146,17 +149,20 @@ def _delete_some(context: Context, stream: Stream, budget: int) -> int:
     """Delete the last chunks, or else the head. Return the budget spent."""
     chunks = context.rows(CHUNKS)
     index = stream.tail.index
+    earlier_bytes = stream.earlier_bytes
     spent = 1
     while index > 0 and spent < budget:
         index -= 1
-        spent += 1 + chunks[stream.id, index].size // BYTES_PER_RECORD
+        size = chunks[stream.id, index].size
+        spent += 1 + size // BYTES_PER_RECORD
+        earlier_bytes -= size
         chunks.delete((stream.id, index))
     context.examine(spent)
     if index == 0:
         context.rows(STREAMS).delete(stream.id)
         return min(spent, budget)
-    tail = Chunk(stream.id, index, stream.space)
-    context.rows(STREAMS).put(replace(stream, tail=tail, is_deleted=True, delete_at_ms=context.wall_now_ms + 1))
+    left = replace(stream, tail=Chunk(stream.id, index, stream.space), earlier_bytes=earlier_bytes)
+    context.rows(STREAMS).put(replace(left, is_deleted=True, delete_at_ms=context.wall_now_ms + 1))
     return budget
 
 
@@ -171,7 +177,13 @@ def _remove(context: Context, scope_id: str, budget: int) -> int:
     return budget - left
 
 
+def _weight(stream: Stream) -> int:
+    """The head is charged for the text of all chunks, so that the storage report has one figure for a queue."""
+    return 512 + stream.earlier_bytes + stream.tail.size
+
+
 IN_RUN: Ordered[Stream] = Ordered(group=lambda s: s.scope_id, order=lambda s: s.id, key=order_is_key)
+USAGE: Breakdown[Stream] = Breakdown(group=lambda s: s.space, part=lambda s: (s.root_id, s.mailbox_id), weight=_weight)
 
 # A head is settled too, or each waiting job would keep its tail in memory.
 STREAMS = Table(
@@ -179,9 +191,9 @@ STREAMS = Table(
     Stream,
     key=lambda s: s.id,
     space=lambda s: s.space,
-    weight=lambda s: 512 + s.tail.size,
+    weight=_weight,
     size=lambda s: s.tail.size,
-    indexes=(IN_RUN,),
+    indexes=(IN_RUN, USAGE),
     due=(Due("streams.delete", "wall", at=lambda s: s.delete_at_ms, run=_on_due),),
     settled=lambda _: True,
     segments_since=7,
@@ -191,7 +203,6 @@ CHUNKS = Table(
     Chunk,
     key=lambda c: (c.stream_id, c.index),
     space=lambda c: c.space,
-    weight=lambda c: 256 + c.size,
     size=lambda c: c.size,
     watchable=False,
     settled=lambda _: True,

@@ -35,9 +35,9 @@ def part_of(view: View, task: Message, kind: Kind, key: str, name: str = "") -> 
 
 
 def was_imported(view: View, task: Message) -> bool:
-    """Return whether a task came from an export, which has no streams."""
+    """Return whether a task has records from an export, which has no streams."""
     history = histories.find(view, task.history_id)
-    return history is not None and history.delivery_floor is not None
+    return history is not None and bool(history.delivery_floor)
 
 
 def write(context: Context, task: Message, first: int, pieces: Sequence[Piece], keep_ms: int) -> Stream:
@@ -95,7 +95,8 @@ def inherit(context: Context, successor: Message) -> None:
 
 
 def _new(context: Context, task: Message) -> Stream:
-    stream = Stream(task.family_id, task.space, task.id, task.scope_id, Chunk(task.family_id, 0, task.space))
+    tail = Chunk(task.family_id, 0, task.space)
+    stream = Stream(task.family_id, task.space, task.id, task.scope_id, task.path[0], task.mailbox_id, tail)
     return streams.append(context, stream, [_marker(context, task)] if was_imported(context, task) else [])
 
 
