@@ -61,6 +61,16 @@ async def test_overloaded_node_sheds_new_work_but_renews_and_releases(api, caplo
 
 
 @served
+async def test_streamed_text_is_shed_while_other_work_still_waits(api):
+    run = await api.run()
+    write = {"messageId": "msg_1", "token": "t", "stream": {"first": 1}}
+    async with saturated(api):
+        waiting = asyncio.create_task(claim(api, run, "new"))
+        assert (await api.call("POST", "/streams/append", {"writes": [write]})).code == "SERVICE_RATE_LIMITED"
+    assert (await waiting).status == 201
+
+
+@served
 async def test_batch_is_shed_item_by_item(api):
     run = await api.run()
     token = {"token": (await claim(api, run, "held"))["token"]}

@@ -1,9 +1,12 @@
 """What a response says, with the values that the TypeScript SDK is tested with."""
 
 import json
+from unittest.mock import Mock
 
 import pytest
 
+from runstate._operations.streams.outbox import PartId
+from runstate._operations.streams.parts import Part
 from runstate.llm.formats import FORMATS
 from runstate.llm.formats.summaries import Summary
 from runstate.llm.readers import reader_for
@@ -22,7 +25,8 @@ def summarize(api, *events):
 
 @pytest.mark.parametrize("case", SUMMARIES, ids=lambda case: case["name"])
 def test_a_response_shows_its_text_and_tool_calls(case):
-    is_whole, summary = "json" in case, Summary(case["api"])
+    outbox = Mock()
+    is_whole, summary = "json" in case, Summary(case["api"], Part(outbox, PartId("call")))
     content_type, chunks = (
         ("application/json", [json.dumps(case["json"]).encode()]) if is_whole else encoded_events(case)
     )
@@ -32,6 +36,10 @@ def test_a_response_shows_its_text_and_tool_calls(case):
         reader.feed(chunk)
     reader.finish()
     assert summary.stored() == case["summary"]
+    text = "" if "embed" in case["api"] else (case["summary"] or {}).get("text", "")
+    first_choice = text.partition("\n\n")[0]
+    assert "".join(call.args[1] for call in outbox.add.call_args_list) == first_choice
+    assert not any(call.kwargs for call in outbox.add.call_args_list), "no text is reset"
 
 
 def test_every_format_has_a_case_with_and_without_streaming():

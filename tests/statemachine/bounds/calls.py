@@ -141,6 +141,8 @@ def _variants(service, made, key):
         ],
         "tasks.restore-steps": [{"history_id": "tsk_imported", "last_record": 1}],
         "messages.append-steps": [leased | {"format": 1, "discard": [1]}],
+        "streams.append": [{"writes": [delivery | {"stream": {"first": 1, "pieces": [{"key": "a", "text": "Hi"}]}}]}],
+        "streams.read": [{"streams": [{"taskId": durable["taskId"], "own": own}]} for own in (False, True)],
         "messages.complete": [{}, leased],
         "tasks.reopen": [{"task_id": made["failed"]["taskId"], "retried_at": "2999-01-01T00:00:00Z"}],
         "tasks.retry-many tasks.list-failed": [{}, run],

@@ -165,14 +165,16 @@ class Service(Driver):
         self.make("", "scopes.complete", scope_id=self.make("", "scopes.create", parent_id=self.root)["id"])
 
     def _add_histories(self, length):
-        """Give a running, a successful and a failed task a history with this many records and messages."""
+        """Give a running, a successful and a failed task a history and a stream with this many rows of each kind."""
         for kind in ("durable", "kept", "failed durable"):
             where = {"scope_id": self.root, "mailbox_id": self.queues["durable"]}
             task = self.make("", "tasks.submit", task_key=kind, input=1, **where)["taskId"]
             delivery = self.take("durable", kind)
             for number in range(1, length + 1):
                 record = {"number": number, "kind": "model", "body": "reply"}
-                self.make("", "messages.append-steps", format=1, records=[record], keep_ms=HOUR_MS, **delivery)
+                stream = {"first": number, "pieces": [{"key": str(number), "text": "word " * 2_000}]}
+                fields = {"records": [record], "stream": stream, "keep_ms": HOUR_MS}
+                self.make("", "messages.append-steps", format=1, **fields, **delivery)
                 self.make("", "tasks.send", task_id=task, topic="chat", data=1, key=str(number))
             if kind == "kept":
                 self.make("", "messages.complete", **delivery)

@@ -56,6 +56,7 @@ BOUNDS = {
     "primitives.queues.dispatch": "BUCKETS_MAX KEY_BUCKETS_MAX SKIPPED_MAX",
     "primitives.queues.unparking": "STEP_RECORDS",
     "primitives.quotas.state": "SERVE_BATCH_MAX",
+    "primitives.streams.state": "STEP_RECORDS",
     "primitives.tasks.counts": "UNSWEPT_MAX",
     "primitives.tasks.history_query": "PAGE_ROWS",
     "primitives.tasks.subscriptions": "STEP_RECORDS",

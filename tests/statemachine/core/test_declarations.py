@@ -66,7 +66,8 @@ def test_operation_is_neither_a_get_nor_a_query(name: str) -> None:
 @pytest.mark.parametrize("name", QUERIES)
 def test_query_is_a_read_and_declares_topics_if_it_waits(name: str) -> None:
     declared = QUERIES[name]
-    assert declared.method == "GET" or declared.path.endswith(("/verify", "/poll", "/cancellations", "/work/watch"))
+    with_body = ("/verify", "/poll", "/cancellations", "/work/watch", "/streams/read")
+    assert declared.method == "GET" or declared.path.endswith(with_body)
     waits = {"waitMs", "waitSeconds"} & wire_fields(declared.request).keys()
     assert bool(waits) == (declared.topics is not None)
 

@@ -140,6 +140,11 @@ RECORDS = [
     {"number": 2, "kind": "outcome", "ends": 1, "body": "x" * 5_000},
     {"number": 3, "kind": "model", "name": "gpt-5", "cost": "0.0004", "body": "reply"},
 ]
+STREAM_WRITES = [
+    {"first": 1},
+    {"first": 1, "pieces": [{"key": "a", "text": "潮 " * 3_000}, {"key": "b", "kind": "text", "name": "status"}]},
+    {"first": 2, "pieces": [{"key": "a", "reset": True}, {"key": "a", "text": "again"}], "keepMs": 86_400_000},
+]
 QUESTION = {**RECORDS[0], "question": {"text": "Pay 5?"}}
 RESTORED = {"at": "2026-01-01T00:00:00Z", "attempt": 1, "generation": 1, "delivery": 2, "holder": "ann"}
 # Values for one operation, where a field of the same name means something else in the others.
@@ -160,6 +165,7 @@ OWN: dict[str, dict[str, list[Any]]] = {
         "format": [1, 1, 2],
         "keepMs": [1, 60_000, 86_400_000],
         "discard": [[], [], [1], [2, 1]],
+        "stream": STREAM_WRITES,
         "records": [RECORDS[:1], RECORDS[:2], RECORDS, RECORDS[2:], [{**RECORDS[1], "receives": 1}], [QUESTION]],
     },
     "tasks.send": {"step": [None, None, 1], "by": [None, None, None, "ann"]},
@@ -374,7 +380,9 @@ class Asking:
         known = self._known(name)
         if known and random.randrange(10):
             return random.choice(known[-4:])
-        if name in ("tasks", "messages") and random.randrange(10):
+        if name == "stream" and random.randrange(10):
+            return random.choice(STREAM_WRITES)
+        if name in ("tasks", "messages", "writes", "streams") and random.randrange(10):
             return [self._item(type_info_of(field.type).item_type.cls) for _ in range(random.randint(1, 4))]
         if name == "waits" and not field.required and random.randrange(10):  # those of a postponement
             targets = [{kind: id_} for kind in ("taskId", "groupId") for id_ in self._known(kind)[-3:]]

@@ -115,6 +115,20 @@ async def test_questions_keep_their_ids_states_and_answers(api, move):
 
 
 @served
+async def test_an_imported_job_reports_that_its_stream_is_missing(api, move):
+    async def read():
+        task_id = (await tasks(api))["lead"]["id"]
+        return (await api.call("POST", "/streams/read", {"streams": [{"taskId": task_id}]}))["pages"][0]
+
+    await end(api, await start_wait(api, "lead", name="qst_1", question="Pay?"), "postpone", delayMs=0)
+    await move(api, format_=7)
+    assert "call job.result()" in (await read())["error"]["message"]
+    where = await locate(api) | {"mailboxId": (await api.call("PUT", "/mailboxes/by-name/lead", {}))["id"]}
+    await end(api, await admit(api, where | {"historyFormat": 1}), "steps", format=1, stream={"first": 1})
+    assert [piece["kind"] for piece in (await read())["pieces"]] == ["incomplete", "question"]
+
+
+@served
 async def test_a_question_keeps_its_exact_text_at_the_size_limit(api, move):
     text = b"[0.10000000000000000001,1e999" + b",1e5" * 8_184 + b"]"
     taken = await start_wait(api, "exact", name="approval")

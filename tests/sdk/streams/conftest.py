@@ -1,0 +1,17 @@
+"""A client with its own run, and a chat whose handler blocks or is async."""
+
+import pytest
+
+from tests.sdk.streams.chat import Chat
+from tests.sdk.verbs.conftest import client as client
+from tests.sdk.verbs.conftest import name as name
+
+
+@pytest.fixture(params=["blocking", "async"])
+def each_chat(request, client, name):
+    return Chat(client, name, request.param == "blocking")
+
+
+@pytest.fixture
+def chat(client, name):
+    return Chat(client, name, False)
