@@ -68,6 +68,12 @@ def test_slow_reader_holds_few_pages_and_misses_nothing(talker):
     assert ["".join(each["text"] for page in pages for each in page["pieces"])] == page_of(pieces) == ["Hi 0 1 2 3 4 5"]
 
 
+def test_wake_without_a_page_does_not_end_the_stream(talker, monkeypatch):
+    monkeypatch.setattr(subscriptions, "wait_blocking", lambda signal, _: signal.wait(0.001))
+    talker.resumed.set()
+    assert page_of(talker.job.stream()) == ["Hi"]
+
+
 def test_wrong_cursor_or_queue_fails_only_its_own_reader(talker):
     other = talker.job.stream()
     next(other)

@@ -66,7 +66,10 @@ class Subscription:
         private_loop().post(partial(_Poll.remove, self))
 
     def next_page(self, seconds: float | None = None) -> Page | None:
-        """Return the next page, or None after `seconds`. Raises the error that ends the stream."""
+        """Return the next page, or None after `seconds`. Raises the error that ends the stream.
+
+        None can also come sooner, if the signal for a page arrives after that page was taken.
+        """
         if (arrived := self._prepare_wait()) is not None:
             wait_blocking(arrived, seconds)
         return self._take()

@@ -7,7 +7,7 @@ from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Mapp
 from dataclasses import dataclass
 from typing import Any, Literal
 
-from runstate._operations.streams.subscriptions import Subscription
+from runstate._operations.streams.subscriptions import Page, Subscription
 from runstate._runtime import worker_loop
 from runstate._runtime.loop import run_async, run_sync
 
@@ -48,19 +48,19 @@ class Piece:
 def iterate(subscribe: Subscribe) -> Generator[Piece, None, None]:
     worker_loop.warn_if_blocking("a read of a job's stream", "`async for piece in job.astream()`")
     with run_sync(subscribe()) as subscription:
-        while (page := subscription.next_page()) is not None:
-            yield from map(_piece, page["pieces"])
-            if "state" in page:
-                return
+        page: Page = {}
+        while "state" not in page:
+            page = subscription.next_page() or {}
+            yield from map(_piece, page.get("pieces", ()))
 
 
 async def aiterate(subscribe: Subscribe) -> AsyncGenerator[Piece, None]:
     with await run_async(subscribe()) as subscription:
-        while (page := await subscription.anext_page()) is not None:
-            for row in page["pieces"]:
+        page: Page = {}
+        while "state" not in page:
+            page = await subscription.anext_page() or {}
+            for row in page.get("pieces", ()):
                 yield _piece(row)
-            if "state" in page:
-                return
 
 
 def _piece(row: Mapping[str, Any]) -> Piece:
