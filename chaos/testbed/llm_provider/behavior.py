@@ -23,6 +23,8 @@ class Behavior:
         tokens_per_chunk: The number of words in each text event of a stream.
         delay_seconds: The pause before the response headers. The call is billed before it.
         chunk_delay_seconds: The pause before each event of a stream.
+        first_event_at: The `time.monotonic` value at which the first event is due. Each further one is then due
+            `chunk_delay_seconds` later, so a stream that has fallen behind catches up.
         status: An error status to respond with. Errors are not billed.
         retry_after: The `Retry-After` header of that error.
         gzip: Compress the body, also of a stream.
@@ -44,6 +46,7 @@ class Behavior:
     tokens_per_chunk: int = 8
     delay_seconds: float = 0.0
     chunk_delay_seconds: float = 0.0
+    first_event_at: float | None = None
     status: int | None = None
     retry_after: str | None = None
     gzip: bool = False

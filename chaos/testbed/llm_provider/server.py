@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import json
 import math
+import time
 import zlib
 from collections import defaultdict, deque
 from dataclasses import replace
@@ -200,8 +201,11 @@ async def _send(
         response.headers["Content-Encoding"] = "gzip"
     with contextlib.suppress(ConnectionError):  # the client left
         await response.prepare(request)
-        for chunk in chunks:
-            await asyncio.sleep(behavior.chunk_delay_seconds)
+        for index, chunk in enumerate(chunks):
+            if behavior.first_event_at is None:
+                await asyncio.sleep(behavior.chunk_delay_seconds)
+            else:
+                await asyncio.sleep(behavior.first_event_at + index * behavior.chunk_delay_seconds - time.monotonic())
             step = behavior.split_bytes or len(chunk)
             for start in range(0, len(chunk), step):
                 await response.write(chunk[start : start + step])
