@@ -14,6 +14,7 @@ EXPECTED = [
     ("tests/sdk/values/test_lazy_annotations.py", "added in Python 3.14"),
     # CI does not install the systems that the benchmarks compare with.
     ("tests/ops/bench/test_durable.py::test_steps_are_timed_on_both_systems", "could not import 'dbos'*"),
+    ("tests/ops/bench/test_streams.py::test_answers_reach_their_readers_on_both_systems", "could not import 'dbos'*"),
     ("tests/ops/bench/test_turns.py::test_the_agent_runs_on_every_installed_system", "could not import 'dbos'*"),
     ("tests/ops/bench/test_jobs.py::test_a_quick_run_compares_every_system", "* is not installed.*"),
     ("tests/ops/bench/test_jobs.py::test_a_worker_that_exits", "* is not installed.*"),

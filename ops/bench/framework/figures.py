@@ -23,10 +23,11 @@ class Figure(msgspec.Struct, frozen=True, omit_defaults=True, rename="camel"):
     """One measurement, with its value in each round.
 
     Attributes:
-        unit: A rate, which ends with `/s`, is better when higher. Everything else is a cost.
+        unit: A rate, which ends with `/s`, is better when higher. So is a capacity. Everything else is a cost.
         peers: Other systems, measured in the same rounds.
         headline: Whether the README and the chart show the figure.
         step: The level of load, if the part measures the same labels at several. Such figures have their own table.
+        is_capacity: Whether the figure is the highest load that a system carries.
     """
 
     label: str
@@ -35,6 +36,7 @@ class Figure(msgspec.Struct, frozen=True, omit_defaults=True, rename="camel"):
     peers: Sequence[Peer] = ()
     headline: bool = False
     step: str = ""
+    is_capacity: bool = False
 
     @property
     def value(self) -> float:
@@ -42,7 +44,7 @@ class Figure(msgspec.Struct, frozen=True, omit_defaults=True, rename="camel"):
 
     @property
     def higher_is_better(self) -> bool:
-        return self.unit.endswith("/s")
+        return self.is_capacity or self.unit.endswith("/s")
 
     def ratios(self, peer: Peer) -> list[float]:
         """Return runstate's value divided by the peer's, for each round."""

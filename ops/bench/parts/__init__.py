@@ -7,6 +7,7 @@ PARTS = {
     "calls": "ops.bench.parts.calls",
     "jobs": "ops.bench.jobs.part",
     "durable": "ops.bench.parts.durable",
+    "streams": "ops.bench.streams.part",
     "service": "ops.bench.service.part",
     "tasks": "ops.bench.parts.tasks",
     "claims": "ops.bench.parts.claims",

@@ -4,17 +4,17 @@ import asyncio
 import random
 import time
 from base64 import b64encode
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import Any
 
-import psutil
 import uvloop
 
 from chaos.harness.local_cluster import LocalCluster, local_cluster
 from chaos.harness.waiting import eventually
 from ops.bench.framework.figures import Figure, RejectedRun
 from ops.bench.framework.load import UnexpectedResponse
+from ops.bench.framework.memory import memory_bytes
 from ops.bench.framework.offline_node import snapshot_bytes
 from ops.bench.framework.rounds import OURS, Bench
 from ops.bench.http_client import SpaceConnection
@@ -24,7 +24,10 @@ _TURNS = 20
 _BODY_CHARACTERS = {"model": 1_700, "step": 140, "outcome": 1_160}
 _HISTORY_BYTES = _TURNS * sum(_BODY_CHARACTERS.values())
 _CLIENTS = 4
-_SETTLE_SECONDS = 2.0  # lets background snapshot writes finish
+SETTLE_SECONDS = 2.0  # lets background snapshot writes finish
+
+# Starts the stream of an admitted task, and returns the write that goes with its records.
+WriteStream = Callable[[SpaceConnection, Any], Awaitable[object]]
 
 
 def measure_waiting(bench: Bench) -> list[Figure]:
@@ -32,19 +35,13 @@ def measure_waiting(bench: Bench) -> list[Figure]:
     jobs = 20 if bench.quick else 10_000
     with local_cluster(1) as cluster:
         target, empty = Target.create(cluster), _memory(cluster)
-        task_ids = uvloop.run(_add_jobs(target, jobs))
-        time.sleep(_SETTLE_SECONDS)
+        task_ids = uvloop.run(add_jobs(target, jobs))
+        time.sleep(SETTLE_SECONDS)
         running, disk = _memory(cluster), snapshot_bytes(cluster.data / "n1/data")
 
         def restart() -> dict[str, float]:
-            killed = cluster.pids()
-            cluster.kill_leader()
-            eventually(lambda: set(cluster.pids()) - set(killed), within_seconds=30, what="the node's new process")
-            began = time.perf_counter()
-            cluster.wait_all_ready()
-            for task_id in (task_ids[0], task_ids[-1]):
-                uvloop.run(_resume(target, task_id))
-            return {"seconds": time.perf_counter() - began, "kB": (_memory(cluster) - empty) / jobs / 1000}
+            seconds = restart_node(target, task_ids)
+            return {"seconds": seconds, "kB": (_memory(cluster) - empty) / jobs / 1000}
 
         rounds = bench.alternate({OURS: restart}, rounds=3)
     memory = [
@@ -60,9 +57,21 @@ def measure_waiting(bench: Bench) -> list[Figure]:
     ]
 
 
+def restart_node(target: Target, task_ids: Sequence[str]) -> float:
+    """Kill the node. Return the seconds that its new process takes to return the oldest and the newest history."""
+    cluster = target.cluster
+    killed = cluster.pids()
+    cluster.kill_leader()
+    eventually(lambda: set(cluster.pids()) - set(killed), within_seconds=30, what="the node's new process")
+    began = time.perf_counter()
+    cluster.wait_all_ready()
+    for task_id in (task_ids[0], task_ids[-1]):
+        uvloop.run(_resume(target, task_id))
+    return time.perf_counter() - began
+
+
 def _memory(cluster: LocalCluster) -> int:
-    memory = psutil.Process(cluster.leader_pid()).memory_info()
-    return int(memory.rss - memory.shared)
+    return memory_bytes(cluster.leader_pid())
 
 
 def _history(task_id: str) -> list[dict[str, Any]]:
@@ -82,17 +91,19 @@ def _history(task_id: str) -> list[dict[str, Any]]:
     return records
 
 
-async def _add_jobs(target: Target, jobs: int) -> list[str]:
+async def add_jobs(target: Target, jobs: int, write_stream: WriteStream | None = None) -> list[str]:
     """Submit jobs, append their histories and postpone them. Return their IDs."""
     task_ids = []
 
     async def add_share(first: int) -> None:
-        async with _connect(target.cluster) as connection:
+        async with connect(target.cluster) as connection:
             for _ in range(first, jobs, _CLIENTS):
                 submit = {**target.queue, "taskKey": connection.new_key(), "input": PAYLOAD}
                 await connection.request("POST", "/tasks", submit, 201)
                 async with _attempt(connection, target) as task:
                     append = {"token": task["token"], "format": 1, "records": _history(task["taskId"])}
+                    if write_stream is not None:
+                        append["stream"] = await write_stream(connection, task)
                     await connection.request("POST", f"/messages/{task['messageId']}/steps", append)
                 task_ids.append(task["taskId"])
 
@@ -102,7 +113,7 @@ async def _add_jobs(target: Target, jobs: int) -> list[str]:
 
 async def _resume(target: Target, task_id: str) -> None:
     """Wake a job and read its history, as a worker does. Raises UnexpectedResponse unless it has all its bodies."""
-    async with _connect(target.cluster) as connection:
+    async with connect(target.cluster) as connection:
         await connection.request("POST", f"/tasks/{task_id}/wake", {})
         async with _attempt(connection, target) as task:
             page = await connection.request("GET", f"/tasks/{task_id}/steps?bodies=true&token={task['token']}")
@@ -110,7 +121,7 @@ async def _resume(target: Target, task_id: str) -> None:
         raise UnexpectedResponse(f"the node did not return the history of {task_id}: {page!r:.300}")
 
 
-def _connect(cluster: LocalCluster) -> AbstractAsyncContextManager[SpaceConnection]:
+def connect(cluster: LocalCluster) -> AbstractAsyncContextManager[SpaceConnection]:
     return SpaceConnection(cluster.space_path, cluster.api_key).open(cluster.nodes[0].port)
 
 
