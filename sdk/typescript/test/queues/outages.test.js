@@ -4,6 +4,7 @@ import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
 import { context, Meter, step } from 'runstate-cluster-sdk';
 import { currentJob } from '../../dist/operations/job-context.js';
+import { readPage } from '../streams/pages.js';
 import { useWallClock } from '../support/clocks.js';
 import { operations } from '../support/proxy.js';
 import { deferred, eventually } from '../support/server.js';
@@ -70,6 +71,21 @@ describe('work that finishes early in an outage of 40 seconds', { concurrency: t
     await eventually(() => scene.isLostAfter(40) && scene.warned('keeps trying'));
     scene.endOutage();
     assert.equal(await job.result(), 'result 1');
+    assert.ok(!operations(scene.proxy).includes('POST /messages/*/nack'));
+  });
+
+  it('records the result of a job that streams, after its last text', async (t) => {
+    const scene = await startOutages(t, useWallClock());
+    const handler = (input) => scene.client.part('receipt', async (write) => write(await scene.pay(input)));
+    scene.client.queue('jobs', handler, { durable: true, stream: true });
+    const job = await scene.rs.queue('jobs').send('a');
+    scene.serve({}, scene.client);
+    await scene.beginOutage();
+    scene.finish();
+    await eventually(() => scene.warned('failed to record the completion'));
+    await eventually(() => scene.isLostAfter(40) && scene.warned('keeps trying'));
+    scene.endOutage();
+    assert.deepEqual(await readPage(job), ['result 1']);
     assert.ok(!operations(scene.proxy).includes('POST /messages/*/nack'));
   });
 

@@ -47,6 +47,8 @@ export class LeasedMessage {
   awaited: Wire<'AwaitedTarget'>[] | undefined;
   /** Resolves when the records of the job's history have been written or given up. */
   written = (): Promise<unknown> => Promise.resolve();
+  /** Sends what must precede the result. It is part of each try, so it is also offered after the loss of the lease. */
+  beforeResult: (() => Promise<void>) | undefined;
   readonly #params: { messageId: string };
   readonly #token: string;
   readonly #slice: TimeSlice;
@@ -95,7 +97,11 @@ export class LeasedMessage {
   /** Reports success, retrying through an outage. See `Lease.record`. */
   complete(result?: Wire<'MessageResult'>, finishScopeId?: string): Promise<void> {
     const completion = { ...this.#params, token: this.#token, result, finishScopeId };
-    return this.#finish(() => complete(this.space, completion), 'record').catch((error: unknown) => {
+    const send = async (): Promise<Completed> => {
+      if (this.beforeResult) await this.beforeResult();
+      return complete(this.space, completion);
+    };
+    return this.#finish(send, 'record').catch((error: unknown) => {
       if (isUnserved(error)) this.lease.throwIfLost();
       throw error;
     });

@@ -64,7 +64,8 @@ export async function runHandler(execution: Execution, handler: () => Promise<un
   cancelWarning();
   pauser.stop();
   if (!succeeded && !hasFailed) preparePostponement(execution);
-  if (!job.signal.aborted) await store.flush();
+  // A result takes the last text along. Waiting for that here, an outage could outlast the lease and void the result.
+  if (!job.signal.aborted) await (succeeded ? store.flushed : store.flush());
   if (succeeded) return outcome.value;
   job.signal.throwIfAborted();
   // The handler's error is not recorded, so it needs a restart only if another version may follow.

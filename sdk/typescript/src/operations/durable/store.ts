@@ -7,7 +7,7 @@
  */
 
 import { deflateSync, inflateSync } from 'node:zlib';
-import { isTransient } from '../../codes.js';
+import { isTransient, isUnserved } from '../../codes.js';
 import { InternalError, isRunstateError, LeaseLostError, NonRetryableError } from '../../errors.js';
 import { parse, stringify, wellFormed } from '../../json.js';
 import { now } from '../../runtime/clock.js';
@@ -126,6 +126,8 @@ export class Store {
   version = 1;
   /** The ID that its handler sees. */
   jobId = '';
+  /** Resolves when all writes so far have ended. */
+  flushed: Promise<unknown> = Promise.resolve();
   /** The job's stream. Each write takes its unsent pieces along, so no record precedes its text. */
   stream: JobStream | undefined;
   /** How long the content is kept after the job has succeeded. */
@@ -142,8 +144,6 @@ export class Store {
   /** The numbers of the pending messages that name a wait, by its number. */
   readonly #answers = new Map<number, number>();
   readonly #writes: Write[] = [];
-  /** Resolves when those have ended. */
-  #flushed: Promise<unknown> = Promise.resolve();
   #startedAtMs = Date.now();
   #format = 1;
   #lastRecord = 0;
@@ -167,7 +167,7 @@ export class Store {
     this.keepMs = keepMs;
     this.#workerVersion = workerVersion;
     this.#delivery = delivery;
-    delivery.written = () => this.#flushed.then(() => this.#late);
+    delivery.written = () => this.flushed.then(() => this.#late);
   }
 
   /** Reads the whole history. */
@@ -387,7 +387,7 @@ export class Store {
     space.session.warn(isRedacted ? text + remark : text);
   }
 
-  /** Removes records. `flush` waits for the write. */
+  /** Removes records. `flushed` includes the write. */
   discard(records: readonly HistoryRecord[]): void {
     this.history.discard(records);
     for (const note of records.filter(({ body }) => body.child !== undefined)) {
@@ -410,11 +410,22 @@ export class Store {
     }
   }
 
-  /** Resolves when all writes so far have ended, including those to the stream. */
+  /** Like `flushed`, but also sends the stream's pieces. */
   flush(): Promise<unknown> {
     const mayHavePieces = this.stream !== undefined && (this.#writes.length > 0 || this.stream.outbox.hasUnsent);
     if (mayHavePieces && !this.#delivery.lease.isLost) void this.#enqueue({ discard: [], isFlush: true });
-    return this.#flushed;
+    return this.flushed;
+  }
+
+  /** Sends the stream's last pieces, once all records are written. Throws only if the cluster has not served them. */
+  async sendLastPieces(): Promise<void> {
+    if (!this.stream?.outbox.hasUnsent) return;
+    try {
+      await this.#post({}, (send) => send());
+    } catch (error) {
+      if (isUnserved(error)) throw error;
+      debug('failed to write the last text of %s: %s', this.#delivery.lease.label, error); // a stream fails no job
+    }
   }
 
   /** Resolves with the error of the write, if there is one. */
@@ -424,7 +435,7 @@ export class Store {
     if (lease.isLost) return Promise.resolve(lease.lostError);
     if (this.#writes.length === 0) void drained().then(() => this.#writeAll());
     // Each caller resumes in a turn of its own, as at a replay, so that its next call precedes that of the next caller.
-    return (this.#flushed = new Promise((resolve) =>
+    return (this.flushed = new Promise((resolve) =>
       this.#writes.push({ ...change, settle: (error) => setImmediate(resolve, error) }),
     ));
   }

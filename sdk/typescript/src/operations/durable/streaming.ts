@@ -17,6 +17,7 @@ export async function attachStream({ job, store }: Execution): Promise<void> {
     return job.space.session.warnOnce(`${error.message} Until then, jobs run without a stream.`);
   }
   store.stream = new JobStream(new Outbox(job.delivery, store.keepMs));
+  job.delivery.beforeResult = () => store.sendLastPieces();
 }
 
 /** Resets the parts whose calls will be repeated. Call this after the history has been read. */
