@@ -7,7 +7,7 @@ import { FORMATS } from '../../dist/llm/formats/index.js';
 import { Summary } from '../../dist/llm/formats/summaries.js';
 import { readerFor } from '../../dist/llm/readers.js';
 import { cases } from '../support/fixtures.js';
-import { frame } from '../support/providers.js';
+import { encodedEvents } from '../support/providers.js';
 
 function* withOneValueReplaced(value, odd) {
   yield odd;
@@ -17,12 +17,6 @@ function* withOneValueReplaced(value, odd) {
       yield Array.isArray(value) ? value.with(Number(name), changed) : { ...value, [name]: changed };
     }
   }
-}
-
-function encodedEvents({ frames, array, sse }) {
-  if (frames) return ['application/vnd.amazon.eventstream', frames.map(frame)];
-  if (array) return ['application/json', array.map((each, at) => `${at ? ',' : '['}\n${JSON.stringify(each)}`)];
-  return ['text/event-stream', sse.map((each) => `data: ${each === '[DONE]' ? each : JSON.stringify(each)}\n\n`)];
 }
 
 describe("a request's conversation", () => {

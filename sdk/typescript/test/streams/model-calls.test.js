@@ -144,3 +144,12 @@ test('keeps the partial answer of a cancelled job', async (s) => {
   await s.worker.stop();
   assert.deepEqual(await readPage(s.job), ['So far']);
 });
+
+test('has no text of a first attempt that a shutdown has returned', async (s) => {
+  const say = speaker(s, (_, number) => (number === 1 ? unfinished('Half ') : undefined));
+  const reader = await startAgent(s, () => say('Whole.'));
+  await reader.shows('Half ');
+  await s.worker.stop();
+  s.serve();
+  assert.deepEqual(pageOf(await reader.ended), ['Whole.']);
+});

@@ -28,6 +28,13 @@ export function frame([type, data]) {
   return checked(checked(number(16 + headers.length + payload.length), number(headers.length)), headers, payload);
 }
 
+/** Returns the content type and the chunks of a fixture's stream. An array lacks its last bracket. */
+export function encodedEvents({ frames, array, sse }) {
+  if (frames) return ['application/vnd.amazon.eventstream', frames.map(frame)];
+  if (array) return ['application/json', array.map((each, at) => `${at ? ',' : '['}\n${JSON.stringify(each)}`)];
+  return ['text/event-stream', sse.map((each) => `data: ${each === '[DONE]' ? each : JSON.stringify(each)}\n\n`)];
+}
+
 function responses(streams) {
   const content = [{ type: 'output_text', text: TEXT, annotations: [] }];
   const item = { type: 'message', id: 'msg_1', role: 'assistant', content };

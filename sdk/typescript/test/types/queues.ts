@@ -4,6 +4,8 @@ import runstate, {
   type Job,
   limit,
   once,
+  part,
+  type Piece,
   type Question,
   type Queue,
   queue,
@@ -128,3 +130,11 @@ const mail = step((question: Question) => question.id, { name: 'mail' });
 typeOf(ask<Verdict>({ text: 'Merge?' }, { timeout: '3d', notify: mail })).is<Promise<Verdict | null>>();
 typeOf(reviewer.questions<{ text: string }>({ limit: 50 })).is<Promise<Question<{ text: string }>[]>>();
 runstate.testing.job({ answers: (question: { text: string }) => question.text === 'Merge?' }, () => ask('Merge?'));
+
+// A part returns what its function does, and a missing header is a valid cursor.
+const streamed = agent('chat', check, { stream: true }).job('tsk_1');
+typeOf(streamed.stream({ after: new Headers().get('last-event-id') })).is<AsyncGenerator<Piece, void>>();
+typeOf(part('status', (write) => (write('Searching'), Date.now()))).is<number>();
+typeOf(runstate.part('status', async (write) => (write('Searching'), check('a.ts')))).is<Promise<Verdict>>();
+// @ts-expect-error: a part takes only text
+part('status', (write) => write({ done: 1 }));
