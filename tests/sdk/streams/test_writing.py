@@ -177,17 +177,22 @@ def test_stopped_job_keeps_its_partial_answer(chat, how):
     assert page_of(job.stream()) == ["Half an "]
 
 
-def test_stream_that_the_agent_closes_keeps_its_text_through_a_replay(chat):
+@pytest.mark.parametrize("calls_again", [None, "at once", "after a replay"])
+def test_stream_that_the_agent_closes_keeps_its_text_until_the_next_call(chat, calls_again):
     async def program():
         async with aclosing(chat.reply("Enough", chat.resumed, "!")) as chunks:
             await anext(chunks)
+        if calls_again == "at once":
+            await chat.say("Whole.")
         chat.resumed.set()
         await step(asyncio.sleep, name="rest")(0)
         if chat.passes == 1:
             raise RetryLater(0)
+        if calls_again == "after a replay":
+            await chat.say("Whole.")
 
-    pieces = stream_of_run(chat, program)
-    assert (page_of(pieces), any(each.reset for each in pieces)) == (["Enough"], False)
+    (text,) = page_of(stream_of_run(chat, program))
+    assert text.startswith("Whole." if calls_again else "Enough")
 
 
 def test_surrogate_pair_that_two_events_split_arrives_whole(chat):

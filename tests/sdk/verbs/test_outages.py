@@ -122,6 +122,23 @@ def test_result_of_a_job_is_recorded_after_its_lease_was_given_up(client, name, 
     assert "GIL" not in caplog.text
 
 
+def test_late_result_of_a_job_that_streams_follows_its_last_text(client, name, outage, work):
+    def handle(text):
+        with runstate.part("receipt") as write:
+            write(work.run(text))
+
+    job = client.queue(name, handle, durable=True, stream=True).send("run")
+    with serving(client):
+        work.wait_until_started()
+        outage.begin()
+        work.may_end.set()
+        outage.wait_for("/steps")
+        outage.last(180)
+        assert work.signals[0].wait(HANG_SECONDS)
+        outage.end()
+        assert [piece.text for piece in job.stream()] == ["run 1"]
+
+
 def test_result_of_a_once_call_is_recorded_after_its_caller_has_failed(client, outage, work):
     call = client.once(lambda text: work.run(text), name="report")
     with ThreadPoolExecutor() as pool:

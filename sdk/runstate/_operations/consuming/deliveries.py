@@ -66,6 +66,7 @@ class LeasedMessage:
         state: How far the delivery has come.
         task_state: A task's state after the reported outcome, or None before that.
         grace_seconds: The grace period that its lease gets when the work begins.
+        before_outcome: Sends what must precede the outcome. It is part of each try, so it precedes a late result too.
     """
 
     def __init__(self, space: Space, key: str | None, lease: Lease, message: Fields, queue_id: str) -> None:
@@ -77,6 +78,7 @@ class LeasedMessage:
         self.state = State.RECEIVED
         self.task_state: str | None = None
         self.grace_seconds = 0.0
+        self.before_outcome: Callable[[], Awaitable[None]] | None = None
         self._key = key
         self._send_completion: SendCompletion | None = None
         self._advancing = _native.Lock()
@@ -200,6 +202,8 @@ class LeasedMessage:
                 self.space.acknowledge(self._key)  # until now it could have been withdrawn by its key
 
     async def _send(self, how: str, body: Fields) -> Fields:
+        if self.before_outcome is not None:
+            await self.before_outcome()
         if how == "complete" and self._send_completion is not None:
             return await self._send_completion(body)
         return (await self.space.request("POST", f"/messages/{quote_segment(self.message['id'])}/{how}", body)).body

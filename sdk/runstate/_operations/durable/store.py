@@ -14,7 +14,7 @@ import logging
 import time
 import zlib
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
@@ -79,13 +79,12 @@ class _Write:
     """A record or part of one, or else numbers to discard. `done` is set with the error, if there is one.
 
     If the cluster has refused only this record, `refusal` is that error, and an empty note takes its number.
-    `stream_parts` are reset after the discard. With `is_flush`, it is sent only if the stream has unsent pieces.
+    `stream_parts` are reset after the discard.
     """
 
     record: dict[str, Any] | None = None
     discard: Sequence[int] = ()
     stream_parts: Sequence[str] = ()
-    is_flush: bool = False
     companion: Companion | None = None
     refusal: RunstateError | None = None
     done: Flag = field(default_factory=Flag)
@@ -359,9 +358,13 @@ class Store:
         return self._enqueue(writes)
 
     def flush(self) -> Flag:
-        """Return a flag that is set once all writes so far have ended, including those to the stream."""
-        may_have_pieces = self.stream is not None and (self._writes or self.stream.outbox.has_unsent)
-        return self._enqueue([_Write(is_flush=True)] if may_have_pieces and not self._job.has_ended else [])
+        """Return a flag that is set once all writes so far have ended."""
+        return self._enqueue([])
+
+    async def send_pieces(self) -> None:
+        """Send the stream's unsent pieces without a record. The caller retries."""
+        if self.stream is not None and self.stream.outbox.has_unsent:
+            await self._post({}, lambda send: send())
 
     def _enqueue(self, writes: Sequence[_Write]) -> Flag:
         if self._read_only:
@@ -409,13 +412,11 @@ class Store:
         return batch
 
     async def _write(self, batch: Sequence[_Write]) -> None:
-        if batch[0].is_flush and not (self.stream and self.stream.outbox.has_unsent):
-            return
         records = [each.record for each in batch if each.record]
         changes = {"records": records} if records else {"discard": batch[0].discard}
-        is_change = bool(records or batch[0].discard or batch[0].is_flush)
+        is_change = bool(records or batch[0].discard)
         try:
-            await self._post(changes, may_be_late=is_change)
+            await self._post(changes, partial(self.retry, may_be_late=is_change))
         except RunstateError as error:
             refused = [each for each in batch if each.record and _is_refused(each.record, error)]
             if not refused:
@@ -429,19 +430,18 @@ class Store:
             for key in batch[0].stream_parts:  # only now, or a crash could leave a record without its text
                 self.stream.reset_model_part(key)
 
-    async def _post(self, changes: Fields, *, may_be_late: bool) -> None:
+    async def _post(self, changes: Fields, with_retries: Callable[[Callable[[], Any]], Awaitable[Any]]) -> None:
         """Send changes to the history with the stream's pieces. If those are too many, the first go ahead alone."""
         delivery = self._job.delivery
         post = partial(delivery.space.request, "POST", f"/messages/{delivery.message['id']}/steps")
         body = {**delivery.lease.body, "format": self._format, **drop_none(keepMs=self.keep_ms)}
         if self.stream is None:
-            await self.retry(partial(post, {**body, **changes}), may_be_late=may_be_late)
+            await with_retries(partial(post, {**body, **changes}))
             return
         is_last = False
         while not is_last:
             pieces, is_last = self.stream.outbox.next_write()
-            send = partial(post, {**body, **(changes if is_last else {}), "stream": pieces})
-            reply = await self.retry(send, may_be_late=may_be_late)
+            reply = await with_retries(partial(post, {**body, **(changes if is_last else {}), "stream": pieces}))
             self.stream.outbox.confirm(pieces, reply.body["stream"])
 
     async def retry(self, send: Any, *, may_be_late: bool = False) -> Any:

@@ -34,7 +34,7 @@ async def resume(execution: Execution) -> None:
         return
     pieces = await _read_own(execution)  # a job that a shutdown has returned looks like a new one
     with store.lock:
-        recorded = {record.body["streamPart"] for record in store.history.records_with("streamPart")}
+        recorded = {each.body["streamPart"]: each.failed for each in store.history.records_with("streamPart")}
         routines = {HANDLER, *(record.number for record in store.history.records_with("key"))}
         store.stream.resume(pieces, recorded, routines)
     if not pieces or "retryOf" in execution.job.delivery.message:

@@ -72,14 +72,25 @@ class Part:
 
 
 class JobStream:
-    """The parts of one delivery. Hold the lock of the history's store for `named_part` and `end_routine`."""
+    """The parts of one delivery. Hold the lock of the history's store to call its methods.
+
+    A call that the program has cut off keeps its text only while it is the job's latest. That serves a Stop button,
+    but does not leave the call of a timeout beside its repetition.
+    """
 
     def __init__(self, outbox: Outbox) -> None:
         self.outbox = outbox
         self._named: defaultdict[int, dict[tuple[str, int], Part]] = defaultdict(dict)  # by routine, name and count
+        self._latest: Part | None = None  # of the model call that began last
+        self._cut_off: list[Part] = []
 
-    def resume(self, pieces: Iterable[Mapping[str, Any]], recorded: Collection[str], routines: Collection[int]) -> None:
-        """Take over the job's stored pieces. Reset the parts that belong to no record or routine."""
+    def resume(
+        self, pieces: Iterable[Mapping[str, Any]], recorded: Mapping[str, bool], routines: Collection[int]
+    ) -> None:
+        """Take over the job's stored pieces. Reset the parts that belong to no record or routine.
+
+        `recorded` has the keys that records name, and for each whether the program has cut its call off.
+        """
         texts: dict[PartId, list[str]] = {}
         for piece in pieces:
             if piece["kind"] in ("model", "text"):
@@ -94,12 +105,26 @@ class JobStream:
                 routine, count, _ = part.key.split(".", 2)
                 if is_kept := int(routine) in routines:
                     self._named[int(routine)][part.name, int(count)] = Part(self.outbox, part, text)
+            elif recorded.get(part.key):
+                self._cut_off.append(Part(self.outbox, part, text))
             if text and not is_kept:
                 self.outbox.add(part, "", reset=True)
 
     def model_part(self) -> Part:
         """Return the part of a live model call. Its key is random, so that no earlier record can name it."""
         return Part(self.outbox, PartId(secrets.token_hex(6)))
+
+    def begin_call(self, part: Part) -> None:
+        """Note that a model call is being sent."""
+        self._latest = part
+        while self._cut_off:
+            self._cut_off.pop().clear()
+
+    def keep_cut_off(self, part: Part) -> bool:
+        """Return whether a call that the program has cut off keeps its text for now."""
+        if part is self._latest:
+            self._cut_off.append(part)
+        return part is self._latest
 
     def reset_model_part(self, key: str) -> None:
         self.outbox.add(PartId(key), "", reset=True)

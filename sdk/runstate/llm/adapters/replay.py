@@ -154,6 +154,9 @@ class RecordedCall:
     async def _send(self, send: Send) -> Any:
         call = self._call
         self._began_at = clock.monotonic()
+        if call.store.stream is not None and self._part is not None:
+            with call.store.lock:
+                call.store.stream.begin_call(self._part)
         try:
             response = await self._respond(send)
             reader = self._exchange.reader if self._exchange and response.is_success else None
@@ -262,6 +265,18 @@ class RecordedCall:
             self._withdraw_text()
         put(end)
 
+    def _end_text(self, *, failed: bool) -> None:
+        """Let the call's record name its part, or else reset that."""
+        store = self._call.store
+        if store.stream is None or self._part is None:
+            return
+        with store.lock:
+            is_kept = not failed or ("aborted" in self._fields and store.stream.keep_cut_off(self._part))
+        if not is_kept:
+            self._withdraw_text()
+        elif self._part.end():
+            self._fields["streamPart"] = self._part.id.key
+
     def _withdraw_text(self) -> None:
         """Reset the part of a call that has no answer in the history. A job that was stopped keeps its text."""
         if self._part is not None and "streamPart" not in self._fields and not self._call.execution.job.has_ended:
@@ -301,10 +316,7 @@ class RecordedCall:
     async def _record(self, response: Any, error: BaseException | None = None, failed: bool = True) -> Exception | None:
         """Record a response, an error or both. Return what replaces an error that quotes a credential."""
         replacement, failed = None, failed or error is not None
-        if failed and "aborted" not in self._fields:
-            self._withdraw_text()
-        elif self._part is not None and self._part.end():
-            self._fields["streamPart"] = self._part.id.key
+        self._end_text(failed=failed)
         call, body = self._call, {**self._match.body, **self._fields}
         if response is not None:
             content = self._content.decode("latin-1")

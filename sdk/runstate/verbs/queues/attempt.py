@@ -183,6 +183,8 @@ class Attempt(CallHooks):
                 for bill in self.bills:  # an unsettled reservation would be held for an hour
                     await bill.pay(0)
                 raise
+            if self._durable.store.stream is not None:
+                self._received.before_outcome = self._durable.store.send_pieces
             self.context = replace(self.context, job_id=self._durable.store.job_id)
             private_loop().spawn_daemon(self._watch(self._durable))
         if self._policy.timeout_seconds is not None:

@@ -117,8 +117,6 @@ export class RecordedCall implements Recorder, OpenStream {
   #takenAt = 0;
   /** Whether the caller has closed the stream before the reply was finished. */
   #isClosedEarly = false;
-  /** Whether it did so by itself. A client also closes a stream whose request was aborted, as at a timeout. */
-  #isClosedByChoice = false;
 
   constructor(routine: Routine, request: ModelRequest) {
     const { body, identity } = request;
@@ -231,6 +229,7 @@ export class RecordedCall implements Recorder, OpenStream {
     const remove = onAbort(request.signal, abort);
     const release = (): void => (remove(), controller.unlink());
     this.#beganAt = now();
+    if (this.#part) execution.store.stream?.beginCall(this.#part);
     let response: Response, refusal: RunstateError | undefined;
     try {
       response = await this.#respond(controller.signal);
@@ -315,7 +314,6 @@ export class RecordedCall implements Recorder, OpenStream {
     const cancel = async (): Promise<void> => {
       if (reader.finished || reader.failed || !responses.has(reading) || execution.isUnwinding(region)) return;
       this.#isClosedEarly = true;
-      this.#isClosedByChoice = !this.#request.signal?.aborted;
       if (!execution.store.isAgent) return;
       abort(new Error(CLOSED));
       // Otherwise the caller's next model call could be recorded first, and its failure would not be the last record.
@@ -345,9 +343,10 @@ export class RecordedCall implements Recorder, OpenStream {
   #endPart(failed: boolean): Body {
     const part = this.#part;
     if (part === undefined) return {};
-    const hasAnswer = !failed || (this.#isClosedByChoice && this.isAborted());
-    if (hasAnswer) return part.end() ? { streamPart: part.id.key } : {};
-    if (!this.#routine.execution.job.signal.aborted) part.clear(); // a job that was stopped keeps its text
+    const { job, store } = this.#routine.execution;
+    const isKept = !failed || (this.isAborted() && store.stream?.keepCutOff(part));
+    if (isKept) return part.end() ? { streamPart: part.id.key } : {};
+    if (!job.signal.aborted) part.clear(); // a job that was stopped keeps its text
     return {};
   }
 

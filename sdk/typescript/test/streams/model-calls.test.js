@@ -81,13 +81,15 @@ test('resets a call whose request was aborted, although its client then closes t
   assert.deepEqual(pageOf(pieces), ['Whole.']);
 });
 
-test('keeps the text of a stream that the agent has closed, also after a wake', async (s) => {
-  const say = speaker(s, () => unfinished('Enough '));
+test('keeps the text of a stream that the agent has closed through a wake, until its next call', async (s) => {
+  const say = speaker(s, (prompt) => (prompt === 'endless' ? unfinished('Enough ') : undefined));
   const pieces = await runAgent(s, async () => {
     for await (const chunk of (await say.open('endless')).body) if (chunk) break;
     await receive('ok', { timeout: 0.1 });
+    assert.deepEqual(pageOf(s.reader.pieces), ['Enough ']);
+    await say('Whole.');
   });
-  assert.deepEqual([pageOf(pieces), s.paid[0]], [['Enough '], 1]);
+  assert.deepEqual([pageOf(pieces), s.paid[0]], [['Whole.'], 2]);
 });
 
 test('resets a discarded tail, also if the job does not run again', async (s) => {

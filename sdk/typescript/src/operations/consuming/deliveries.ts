@@ -47,8 +47,8 @@ export class LeasedMessage {
   awaited: Wire<'AwaitedTarget'>[] | undefined;
   /** Resolves when the records of the job's history have been written or given up. */
   written = (): Promise<unknown> => Promise.resolve();
-  /** Sends what must precede the result. It is part of each try, so it is also offered after the loss of the lease. */
-  beforeResult: (() => Promise<void>) | undefined;
+  /** Sends what must precede the outcome. It is part of each try, so it precedes a late result too. */
+  beforeOutcome: (() => Promise<void>) | undefined;
   readonly #params: { messageId: string };
   readonly #token: string;
   readonly #slice: TimeSlice;
@@ -97,11 +97,7 @@ export class LeasedMessage {
   /** Reports success, retrying through an outage. See `Lease.record`. */
   complete(result?: Wire<'MessageResult'>, finishScopeId?: string): Promise<void> {
     const completion = { ...this.#params, token: this.#token, result, finishScopeId };
-    const send = async (): Promise<Completed> => {
-      if (this.beforeResult) await this.beforeResult();
-      return complete(this.space, completion);
-    };
-    return this.#finish(send, 'record').catch((error: unknown) => {
+    return this.#finish(() => complete(this.space, completion), 'record').catch((error: unknown) => {
       if (isUnserved(error)) this.lease.throwIfLost();
       throw error;
     });
@@ -174,7 +170,8 @@ export class LeasedMessage {
   }
 
   /** Sends an outcome, unless one was already reported. After any error but `LeaseLostError`, it can be retried. */
-  #finish(send: () => Promise<object>, how: 'finish' | 'record' = 'finish'): Promise<void> {
+  #finish(report: () => Promise<object>, how: 'finish' | 'record' = 'finish'): Promise<void> {
+    const send = (): Promise<object> => this.beforeOutcome?.().then(report) ?? report();
     const finishing = this.#finishing.then(async () => {
       if (this.lease.ended) this.lease.throwIfLost();
       else this.state = (await this.lease[how]<Completed>(send)).state;

@@ -64,8 +64,7 @@ export async function runHandler(execution: Execution, handler: () => Promise<un
   cancelWarning();
   pauser.stop();
   if (!succeeded && !hasFailed) preparePostponement(execution);
-  // A result takes the last text along. Waiting for that here, an outage could outlast the lease and void the result.
-  if (!job.signal.aborted) await (succeeded ? store.flushed : store.flush());
+  if (!job.signal.aborted) await store.flushed;
   if (succeeded) return outcome.value;
   job.signal.throwIfAborted();
   // The handler's error is not recorded, so it needs a restart only if another version may follow.
@@ -75,7 +74,7 @@ export async function runHandler(execution: Execution, handler: () => Promise<un
   }
   if (execution.interrupt === undefined && outcome.status === 'rejected') {
     restartToPoll(routine, outcome.reason);
-    await store.flush();
+    await store.flushed;
   }
   if (execution.interrupt !== undefined) {
     throw await finalInterrupt(execution).finally(() => job.abort(new LeaseLostError(ENDED), ['BY_WORKER', ENDED]));
@@ -105,7 +104,7 @@ async function finalInterrupt(execution: Execution): Promise<Error> {
   if (isNoted) ending = new Restart('it tries another version');
   if (!(ending instanceof Restart) || execution.check) return ending;
   ending = limitRestart(store, job, ending, execution.idleRestarts);
-  await store.flush();
+  await store.flushed;
   return ending;
 }
 

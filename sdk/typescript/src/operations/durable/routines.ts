@@ -624,7 +624,7 @@ export class Routine {
     const { store } = this.execution;
     const doubtful = store.history.toDiscard(this.number);
     store.discard(doubtful);
-    await store.flush();
+    await store.flushed;
     return doubtful.length > 0;
   }
 

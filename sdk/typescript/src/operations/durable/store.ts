@@ -7,7 +7,7 @@
  */
 
 import { deflateSync, inflateSync } from 'node:zlib';
-import { isTransient, isUnserved } from '../../codes.js';
+import { isTransient } from '../../codes.js';
 import { InternalError, isRunstateError, LeaseLostError, NonRetryableError } from '../../errors.js';
 import { parse, stringify, wellFormed } from '../../json.js';
 import { now } from '../../runtime/clock.js';
@@ -70,8 +70,6 @@ interface Write {
   discard?: number[];
   /** The keys of the model parts to reset after the discard. */
   streamParts?: readonly string[];
-  /** Whether it is sent only if the stream has unsent pieces. */
-  isFlush?: boolean;
   companion?: Companion | undefined;
   /** Why the cluster has refused its record, which an empty note then replaces. */
   refusal?: unknown;
@@ -410,22 +408,9 @@ export class Store {
     }
   }
 
-  /** Like `flushed`, but also sends the stream's pieces. */
-  flush(): Promise<unknown> {
-    const mayHavePieces = this.stream !== undefined && (this.#writes.length > 0 || this.stream.outbox.hasUnsent);
-    if (mayHavePieces && !this.#delivery.lease.isLost) void this.#enqueue({ discard: [], isFlush: true });
-    return this.flushed;
-  }
-
-  /** Sends the stream's last pieces, once all records are written. Throws only if the cluster has not served them. */
-  async sendLastPieces(): Promise<void> {
-    if (!this.stream?.outbox.hasUnsent) return;
-    try {
-      await this.#post({}, (send) => send());
-    } catch (error) {
-      if (isUnserved(error)) throw error;
-      debug('failed to write the last text of %s: %s', this.#delivery.lease.label, error); // a stream fails no job
-    }
+  /** Sends the stream's unsent pieces without a record. The caller retries. */
+  async sendPieces(): Promise<void> {
+    if (this.stream?.outbox.hasUnsent) await this.#post({}, (send) => send());
   }
 
   /** Resolves with the error of the write, if there is one. */
@@ -475,8 +460,7 @@ export class Store {
   }
 
   async #write(batch: readonly Write[], withRetries: WithRetries = (send) => this.retry(send)): Promise<void> {
-    const { discard, streamParts = [], isFlush } = batch[0]!;
-    if (isFlush && !this.stream?.outbox.hasUnsent) return;
+    const { discard, streamParts = [] } = batch[0]!;
     const records = discard ? undefined : batch.map(({ record }) => record!);
     try {
       await this.#post({ records, discard }, withRetries);

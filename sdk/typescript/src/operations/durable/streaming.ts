@@ -17,7 +17,7 @@ export async function attachStream({ job, store }: Execution): Promise<void> {
     return job.space.session.warnOnce(`${error.message} Until then, jobs run without a stream.`);
   }
   store.stream = new JobStream(new Outbox(job.delivery, store.keepMs));
-  job.delivery.beforeResult = () => store.sendLastPieces();
+  job.delivery.beforeOutcome = () => store.sendPieces();
 }
 
 /** Resets the parts whose calls will be repeated. Call this after the history has been read. */
@@ -25,7 +25,7 @@ export async function resumeStream(execution: Execution): Promise<void> {
   const { stream, history } = execution.store;
   if (stream === undefined) return;
   const pieces = await readOwn(execution); // a job that a shutdown has returned looks like a new one
-  const recorded = new Set(history.recordsWith('streamPart').map(({ body }) => body.streamPart));
+  const recorded = new Map(history.recordsWith('streamPart').map(({ body, failed }) => [body.streamPart, failed]));
   const routines = new Set([HANDLER, ...history.recordsWith('key').map(({ number }) => number)]);
   stream.resume(pieces, recorded, routines);
   if (pieces.length === 0 || execution.job.delivery.message.retryOf) stream.outbox.open();

@@ -72,15 +72,31 @@ export class Part {
   }
 }
 
-/** The parts of one delivery. */
+/**
+ * The parts of one delivery.
+ *
+ * A call that the program has cut off keeps its text only while it is the job's latest. That serves a Stop button, but
+ * does not leave the call of a timeout beside its repetition.
+ */
 export class JobStream {
   /** By their routines and keys. */
   readonly #named = new Map<number, Map<string, Part>>();
+  /** The part of the model call that began last. */
+  #latest: Part | undefined;
+  readonly #cutOff: Part[] = [];
 
   constructor(readonly outbox: Outbox) {}
 
-  /** Takes over the job's stored pieces. Resets the parts that belong to no record or routine. */
-  resume(pieces: readonly Wire<'PieceView'>[], recorded: ReadonlySet<unknown>, routines: ReadonlySet<number>): void {
+  /**
+   * Takes over the job's stored pieces. Resets the parts that belong to no record or routine.
+   *
+   * `recorded` has the keys that records name, and for each whether the program has cut its call off.
+   */
+  resume(
+    pieces: readonly Wire<'PieceView'>[],
+    recorded: ReadonlyMap<unknown, boolean | undefined>,
+    routines: ReadonlySet<number>,
+  ): void {
     const stored = new Map<string, { name: string | undefined; text: string }>();
     for (const { part, jobId, kind, name, reset, text } of pieces) {
       if (kind !== 'model' && kind !== 'text') continue;
@@ -92,6 +108,7 @@ export class JobStream {
       const id = { key, name };
       const isKept = name === undefined ? recorded.has(key) : routines.has(placeOf(id).routine);
       if (isKept && name !== undefined) this.#namedIn(placeOf(id).routine).set(key, new Part(this.outbox, id, text));
+      if (recorded.get(key)) this.#cutOff.push(new Part(this.outbox, id, text));
       if (text && !isKept) this.outbox.add(id, '', { reset: true });
     }
   }
@@ -99,6 +116,18 @@ export class JobStream {
   /** Returns the part of a live model call. Its key is random, so that no earlier record can name it. */
   modelPart(): Part {
     return new Part(this.outbox, { key: randomBytes(6).toString('hex') });
+  }
+
+  /** Notes that a model call is being sent. */
+  beginCall(part: Part): void {
+    this.#latest = part;
+    for (const earlier of this.#cutOff.splice(0)) earlier.clear();
+  }
+
+  /** Returns whether a call that the program has cut off keeps its text for now. */
+  keepCutOff(part: Part): boolean {
+    if (part === this.#latest) this.#cutOff.push(part);
+    return part === this.#latest;
   }
 
   resetModelPart(key: string): void {

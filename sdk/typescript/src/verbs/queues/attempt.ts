@@ -185,8 +185,6 @@ export class Attempt {
     const { job: verdict, refusal } = classify(error, { unstarted: !started, unstorable, listed });
     if (verdict === 'return') throw error;
     if (verdict === 'postpone') return this.#job.fail(error);
-    // The handler may have returned, and left its last text to a result that is now rejected.
-    if (this.#store?.stream && !this.#job.signal.aborted) await this.#store.flush();
     const wasLost = lease.isLost; // the lease has reported that itself
     // Charge first, because returning a job frees its reservation for other workers.
     if (timedOut) await Promise.all(this.#bills.map((bill) => bill.payUnknown()));
