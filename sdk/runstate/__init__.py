@@ -97,6 +97,7 @@ from runstate.verbs.queues.retries import Backoff
 from runstate.verbs.queues.waiting_jobs import WaitingJob
 from runstate.verbs.streams.own_parts import part
 from runstate.verbs.streams.pieces import Piece
+from runstate.verbs.streams.sse import SSE_HEADERS, SseBody, sse
 from runstate.verbs.watching import RunState, RunStatus, Waiting, WorkerStatus
 from runstate.version import __version__
 
@@ -159,6 +160,7 @@ else:
 
 
 __all__ = [
+    "SSE_HEADERS",
     "AdmittedWork",
     "AllowanceRef",
     "Amount",
@@ -240,6 +242,7 @@ __all__ = [
     "ScopeCancelledError",
     "ScopeHandle",
     "Signal",
+    "SseBody",
     "StepContent",
     "StoppedError",
     "TaskFailedError",
@@ -311,6 +314,7 @@ __all__ = [
     "setup",
     "sleep",
     "slots",
+    "sse",
     "status",
     "step",
     "stop",

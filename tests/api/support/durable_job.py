@@ -27,6 +27,7 @@ class DurableJob:
     def start(self, holder="worker-1"):
         who = {"holder": holder, "holderSession": holder, "leaseSeconds": 3600, "historyFormat": 1}
         self._work = self.do("POST", "/tasks/admit", self._where | who)
+        self._pieces = 0
         return self
 
     def settle(self, how, **body):
@@ -57,6 +58,13 @@ class DurableJob:
     def model(self, cost="0.0004", **fields):
         usage = {"durationMs": 1250, "inputTokens": 1200, "outputTokens": 80, "cost": cost}
         return self.append("model", **{"name": "gpt-4o", **usage, **fields})
+
+    def write(self, *pieces):
+        """Append pieces to the job's stream."""
+        stream = {"first": self._pieces + 1, "pieces": pieces}
+        write = {"messageId": self._work["messageId"], "token": self._work["token"], "stream": stream}
+        assert self.do("POST", "/streams/append", {"writes": [write]})["outcomes"] == ["written"]
+        self._pieces += len(pieces)
 
     def discard(self, *numbers):
         self.settle("steps", format=1, discard=numbers)

@@ -47,4 +47,4 @@ def test_the_reference_has_every_name() -> None:
     )
     told = set(headings) | {f"a{name}" for name in headings} | {f"Blocking{name}" for name in headings}
     aliases = {"Amount", "AuthenticationError", "BudgetsAdminAPI", "Duration", "Per", "Runstate", "WaitTimeoutError"}
-    assert set(runstate.__all__) - told - aliases == {"__version__"}
+    assert set(runstate.__all__) - told - aliases == {"__version__", "SSE_HEADERS"}
