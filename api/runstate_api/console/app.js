@@ -1,5 +1,6 @@
 // Entry point: routing, refreshing, sign-in and event handlers.
 // A view has `load(args, query)`, which calls the API, and `show(data, args, query)`, which renders the result.
+// It can also have `poll(data)`, which updates the data between refreshes and returns whether that has changed.
 // The current view is refreshed after an event, at most once a second, and periodically for changes without events.
 import { find, session, signIn, signOut, storedKey } from './lib/api.js';
 import { now, tick } from './lib/clock.js';
@@ -132,6 +133,12 @@ function showNewEvents() {
   newer.textContent = `Show ${count} new`;
 }
 
+async function poll() {
+  const here = route;
+  const hasChanged = here.data && !here.error && (await here.view.poll?.(here.data));
+  if (hasChanged && here.path === route?.path && page.live) draw();
+}
+
 function connect() {
   subscribe({
     onEvents(fresh) {
@@ -159,6 +166,7 @@ setInterval(() => {
   if (!page.lost) tick();
   const due = Date.now() - refreshedAt > Math.max(dirty ? REFRESH_MS : IDLE_MS, refreshMs * REFRESH_FACTOR);
   if (!refreshing && due && !(route.view.takeStreamed && route.data)) refresh();
+  poll();
 }, 500);
 
 document.addEventListener('visibilitychange', () => {

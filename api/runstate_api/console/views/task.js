@@ -1,10 +1,11 @@
-// Task and message pages: status, questions, latest event, input, error, steps, attempts, generations, result
-// and requirements.
+// Task and message pages: status, questions, stream, latest event, input, error, steps, attempts, generations,
+// result and requirements.
 import { at, exactNumbers, find, get, hasLevel4, hasPermission } from '../lib/api.js';
 import { ago, left, ms, span, time } from '../lib/clock.js';
 import { amountOf, capitalize, pluralize } from '../lib/format.js';
 import { loadHistory, waitAt } from '../lib/history.js';
 import { h } from '../lib/html.js';
+import { loadStream, pollStream } from '../lib/job_stream.js';
 import { ancestors, kindName, loadQueues, loadRuns, queueName, runName, taskName } from '../lib/names.js';
 import { eventLog } from '../lib/scan.js';
 import { fetchAlerts } from '../components/common/alerts.js';
@@ -13,6 +14,7 @@ import { ancestorPath, childrenSection, loadFamily } from '../components/jobs/fa
 import { historySection } from '../components/jobs/history.js';
 import { loadQuestions, openQuestions } from '../components/jobs/questions.js';
 import { loadOpenRows } from '../components/jobs/step_content.js';
+import { streamSection } from '../components/jobs/stream.js';
 import { taskButtons } from '../components/jobs/task_actions.js';
 import { isPaused, taskState, waitBanners } from '../components/jobs/waits.js';
 import {
@@ -26,6 +28,7 @@ const load =
   (kind) =>
   async ([workId], query) => {
     const work = await get(kind === 'task' ? at`tasks/${workId}` : at`messages/${workId}`, {}, exactNumbers);
+    const streaming = kind === 'task' && loadStream(work);
     const [why, past, message, needed, queue, budgets, successor, history, family, questions] = await Promise.all([
       find(at`ops/explain/${workId}`),
       eventLog({ aggregate: `${kind}:${workId}`, scopeId: work.scopeId, types: `${kind}.*` }, EVENTS_MAX),
@@ -56,6 +59,7 @@ const load =
       history,
       family,
       questions,
+      stream: await streaming,
       contents: history && (await loadOpenRows(history, work, query)),
     };
   };
@@ -193,7 +197,7 @@ const latestEvent = ({ type, data, createdAt }) =>
   json('Latest event', data, mut(h`${applicationType(type)}, ${ago(createdAt)} ago`));
 
 function show(data, _, query) {
-  const { kind, work, events, message, alert, queue, history, contents, family, questions } = data;
+  const { kind, work, events, message, alert, queue, history, contents, family, questions, stream } = data;
   const onlyWaits = isPaused(work) && Boolean(work.waitsFor);
   const open = OPEN.includes(work.state);
   const key = work.taskKey ?? work.workKey;
@@ -213,6 +217,7 @@ ${waitBanners(work)}
 ${outcomeBanner(work)}
 ${generations(data)}
 ${questions && openQuestions(questions, query)}
+${stream && streamSection(stream)}
 ${family && childrenSection(family, query)}
 ${history && historySection(history, contents, work, query)}
 <div class="split"><div>${work.lastEvent && latestEvent(work.lastEvent)}
@@ -248,5 +253,7 @@ const deadActs = (work) =>
     !hasPermission('work') && 'work')}${
     button('discardOne', 'Discard…', 'danger', [work.id, work.mailboxId], !hasPermission('work') && 'work')}</div>`;
 
-export const task = { title: () => 'Job', load: load('task'), show };
+const poll = ({ stream }) => stream && pollStream(stream);
+
+export const task = { title: () => 'Job', load: load('task'), show, poll };
 export const message = { title: () => 'Message', load: load('message'), show };

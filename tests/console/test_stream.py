@@ -1,0 +1,72 @@
+"""The stream on a job's page. This uses the in-memory server."""
+
+import pytest
+from playwright.sync_api import expect
+
+import runstate.testing
+from tests.api.support.durable_job import DurableJob
+from tests.console.screen import PHONE, screen
+from tests.console.swarm import HOSTILE, empty_swarm
+from tests.console.test_history import console as console
+from tests.console.test_history import job as job
+from tests.console.test_history import server as server
+
+
+def texts(console):
+    return console.main.locator(".stream dd")
+
+
+def heading(console):
+    return console.main.get_by_role("heading", name="Stream")
+
+
+def test_text_arrives_as_plain_text_and_a_repeated_call_disappears(console, job):
+    job.write({"key": "status", "kind": "text", "name": HOSTILE, "text": HOSTILE})
+    console.open("tasks", job.id)
+    expect(texts(console)).to_have_text([HOSTILE])
+    job.write({"key": "a", "text": "A cut"})
+    job.write({"key": "a", "text": " answer"})
+    expect(texts(console)).to_have_text([HOSTILE, "A cut answer"])
+    job.write({"key": "a", "reset": True}, {"key": "b", "text": "The whole answer"})
+    child = DurableJob(job.do, "readers", parentId=job.id).start()
+    child.write({"key": "a", "text": "Notes"})
+    expect(texts(console)).to_have_text([HOSTILE, "The whole answer", "Notes"])
+    expect(console.main.locator(".stream dt")).to_have_text([HOSTILE, "model", "model in readers"])
+    console.main.locator(".stream").get_by_role("link", name="readers").click()
+    expect(texts(console)).to_have_text(["Notes"])
+
+
+def test_a_long_stream_shows_its_end_and_says_what_is_left_out(console, job):
+    job.write(*({"key": str(number), "text": "short"} for number in range(60)))
+    for _ in range(5):
+        job.write({"key": "long", "text": "x" * 60_000})
+    job.write({"key": "long", "text": "the end"})
+    console.page.set_viewport_size(PHONE)
+    console.open("tasks", job.id)
+    expect(texts(console).last).to_contain_text("the end")
+    expect(console.main).to_contain_text("the last 50 of 61 parts")
+    expect(console.main).to_contain_text("without its first 280 007 characters")
+    assert console.overflow() == 0
+
+
+def test_a_stream_that_lacks_text_says_so(console, job):
+    job.model()  # by a worker that did not stream
+    job.write({"key": "a", "text": "The rest"})
+    console.open("tasks", job.id)
+    expect(console.main).to_contain_text("Some text is missing from this stream.")
+
+
+@pytest.mark.parametrize("feature_level", [6, 7])
+def test_a_job_without_a_stream_shows_nothing(browser, feature_level):
+    with runstate.testing.server(feature_level=feature_level) as server, screen(browser, server.url) as console:
+        job = DurableJob(empty_swarm(server, run="service", queue="reports").do).start()
+        requested = []
+        console.page.on("request", lambda request: requested.append(request.url))
+        console.sign_in(server.api_key)
+        console.open("tasks", job.id)
+        expect(heading(console)).to_have_count(0)
+        job.settle("complete")
+        console.page.reload()
+        expect(console.heading).to_contain_text("succeeded")
+        expect(heading(console)).to_have_count(0)
+        assert any(url.endswith("/streams/read") for url in requested) == (feature_level == 7)
