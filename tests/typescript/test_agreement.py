@@ -77,6 +77,8 @@ PYTHON_ONLY = {
     *("Options.payload_store", "BudgetContext", "Backoff.delay"),
     # `limit` as a `with` block, and an option that lists parameter names, which JavaScript does not keep.
     *("LimitContext", "Runstate.once(ignore)"),
+    # TypeScript has `ReadableStream` for this.
+    "SseBody",
     # Threads for synchronous handlers.
     *("Runstate.serve(reuse_threads)", "MailboxRef.consume(reuse_threads)"),
     # Internals that released Python clients exported.

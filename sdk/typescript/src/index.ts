@@ -91,6 +91,7 @@ export type { CheckReplayOptions, ReplayProblem, ReplayReport } from './verbs/qu
 export type { ServeOptions } from './verbs/queues/worker.js';
 export type { QueueDeclaration, SetupOptions } from './verbs/setup.js';
 export type { Piece, StreamOptions } from './verbs/streams/pieces.js';
+export { sse, SSE_HEADERS, type SseOptions } from './verbs/streams/sse.js';
 export type { SleepOptions, TogetherOptions } from './verbs/timing.js';
 export type { EventsOptions, RunEvent, RunEvents } from './verbs/events.js';
 export type { RunStatus } from './verbs/watching.js';

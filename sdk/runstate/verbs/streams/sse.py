@@ -39,7 +39,8 @@ def sse(job: Job[Any], *, after: str | None = None, format: Literal["pieces", "a
     The format `"ai-sdk"` is for the AI SDK's `useChat`. The job's own model calls are text. Other parts are
     `data-model`, `data-text`, `data-question` and `data-incomplete`, each with `jobId`, `queue`, its whole `text` and
     any `name`. The last part is `data-end`, with the data of `end`. Version 7 of the AI SDK withdraws the text of a
-    repeated call by itself. Version 6 reports an error instead, and the page must call `resumeStream()`.
+    repeated call by itself. Version 6 reports an error instead, and the page must call `resumeStream()`. With
+    version 6, also pass `useChat` a `Chat` of your own, or it shows the text twice after a lost connection.
 
     Args:
         job: The job. Its queue needs `stream=True`.

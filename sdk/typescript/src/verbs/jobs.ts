@@ -386,6 +386,15 @@ export class Job<R = unknown> {
     return new Subscription(space, job.id, after);
   }
 
+  /**
+   * Logs a warning with the logger of a job's client.
+   *
+   * @internal
+   */
+  static warn(job: Job, message: string): void {
+    job.#space.session.warn(message);
+  }
+
   /** Ends the job's delay. If it is running, the delay that follows this attempt is skipped. Needs feature level 3. */
   async wake(options: Abortable = {}): Promise<JobStatus> {
     const { signal } = checkOptions(options, ['signal'], 'wake');

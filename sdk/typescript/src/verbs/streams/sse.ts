@@ -1,0 +1,142 @@
+/** Serves a job's stream to a browser as server-sent events. */
+
+import { type Abortable, checkOptions, show } from '../../arguments.js';
+import { ConfigError, CursorExpiredError, NotFoundError } from '../../errors.js';
+import { checkCursor, type Subscription } from '../../operations/streams/subscriptions.js';
+import { now, startTimer } from '../../runtime/clock.js';
+import { describeError } from '../../runtime/log.js';
+import { LinkedController, onAbort, withController } from '../../runtime/signals.js';
+import { Job } from '../jobs.js';
+import { COMMENT, COMMENT_MS, type Encoder, ENCODERS, type Reason } from './sse-formats.js';
+
+/** The headers of a response whose body is from `sse`. */
+export const SSE_HEADERS: Readonly<Record<string, string>> = Object.freeze({
+  'content-type': 'text/event-stream',
+  'cache-control': 'no-cache, no-transform', // compression would hold events back
+  'x-accel-buffering': 'no', // and so would nginx
+  'x-vercel-ai-ui-message-stream': 'v1',
+});
+
+export interface SseOptions extends Abortable {
+  /** The request's `Last-Event-ID` header, if any. `ai-sdk` ignores it, and always sends the whole message. */
+  after?: string | string[] | null | undefined;
+  /** `pieces`, the default, is for `EventSource`. `ai-sdk` is for the AI SDK's `useChat`. */
+  format?: 'pieces' | 'ai-sdk' | undefined;
+}
+
+/**
+ * Returns the body of a response that sends a job's stream as server-sent events. Needs feature level 7.
+ *
+ * Send it with `SSE_HEADERS`, after you have checked that the user may read the job. Cancelling the body or aborting
+ * `signal` ends it without a last event, and does not cancel the job.
+ *
+ * In the format `pieces`, each piece is an unnamed event, with its cursor as the ID and its fields as JSON. The last
+ * event is named `end`, and has the job's `state`. If the stream cannot be read, that state is `unavailable`, with a
+ * `message` for the user and a `reason`: `not_found`, `bad_cursor` or `error`. The error itself is logged.
+ *
+ * In the format `ai-sdk`, the job's own model calls are text. Other parts are `data-model`, `data-text`, `data-question`
+ * and `data-incomplete`, each with `jobId`, `queue`, its whole `text` and any `name`. The last part is `data-end`, with
+ * the data of `end`. Version 7 of the AI SDK withdraws the text of a repeated call by itself. Version 6 reports an error
+ * instead, and the page must call `resumeStream()`. With version 6, also pass `useChat` a `Chat` of your own, or it
+ * shows the text twice after a lost connection.
+ *
+ * @example
+ * const after = request.headers.get('last-event-id');
+ * return new Response(sse(answer.job(id), { after }), { headers: SSE_HEADERS });
+ *
+ * @example
+ * // With node:http or Express. Without `fromWeb`, `pipeline` notices a disconnect only at its next write.
+ * pipeline(Readable.fromWeb(sse(job)), response.writeHead(200, SSE_HEADERS), () => {});
+ */
+export function sse(job: Job, options: SseOptions = {}): ReadableStream<Uint8Array> {
+  const { after, format = 'pieces', signal } = checkOptions(options, ['after', 'format', 'signal'], 'sse');
+  if (!(job instanceof Job)) {
+    throw new ConfigError(`job: must be a Job, such as queue.job(id) returns, not ${show(job)}`);
+  }
+  if (!Object.hasOwn(ENCODERS, format)) {
+    throw new ConfigError(`format: must be 'pieces' or 'ai-sdk', not ${show(format)}`);
+  }
+  const cancelled = new LinkedController();
+  const texts = respond(job, format === 'pieces' ? after : undefined, new ENCODERS[format](), [
+    signal,
+    cancelled.signal,
+  ]);
+  return new ReadableStream<Uint8Array>({
+    async pull(controller) {
+      const { done, value } = await texts.next();
+      if (cancelled.signal.aborted) return;
+      if (done) controller.close();
+      else controller.enqueue(new TextEncoder().encode(value));
+    },
+    async cancel() {
+      cancelled.abort();
+      await texts.return();
+    },
+  });
+}
+
+async function* respond(
+  job: Job,
+  after: unknown,
+  encoder: Encoder,
+  signals: readonly (AbortSignal | undefined)[],
+): AsyncGenerator<string, void> {
+  yield COMMENT;
+  const stopped = new LinkedController(signals);
+  try {
+    let subscription: Subscription | undefined;
+    while ((subscription = await subscribe(job, after, stopped.signal)) === undefined) yield COMMENT;
+    yield* encodePages(subscription, encoder, stopped.signal);
+  } catch (error) {
+    if (stopped.signal.aborted) return;
+    // The status has been sent. Throwing would only drop the connection, and `EventSource` would retry forever.
+    Job.warn(job, `sse() could not read the stream of job ${job.id.slice(0, 80)}: ${describeError(error)}`);
+    yield encoder.fail(reasonOf(error));
+  } finally {
+    stopped.unlink();
+  }
+}
+
+/** Returns `undefined` when a comment is due, as in an outage. */
+function subscribe(job: Job, after: unknown, signal: AbortSignal): Promise<Subscription | undefined> {
+  return withController([signal], async (attempt) => {
+    const stopTimer = startTimer(COMMENT_MS, () => attempt.abort());
+    try {
+      return await Job.subscribe(job, cursorOf(after), attempt.signal);
+    } catch (error) {
+      if (attempt.signal.aborted && !signal.aborted) return undefined;
+      throw error;
+    } finally {
+      stopTimer();
+    }
+  });
+}
+
+async function* encodePages(subscription: Subscription, encoder: Encoder, signal: AbortSignal): AsyncGenerator<string> {
+  const stopListening = onAbort(signal, () => subscription.close()); // the server may never ask for more
+  const began = now();
+  try {
+    for (;;) {
+      const page = await subscription.nextPage(began + encoder.dueAt - now(), signal);
+      const text = encoder.encode(page, now() - began);
+      if (text !== '') yield text;
+      if (page?.state !== undefined) return;
+    }
+  } finally {
+    stopListening();
+    subscription.close();
+  }
+}
+
+function cursorOf(after: unknown): string | undefined {
+  try {
+    return checkCursor(after);
+  } catch (error) {
+    throw new CursorExpiredError((error as ConfigError).message);
+  }
+}
+
+function reasonOf(error: unknown): Reason {
+  if (error instanceof NotFoundError) return 'not_found';
+  return error instanceof CursorExpiredError ? 'bad_cursor' : 'error';
+}
