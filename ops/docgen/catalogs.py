@@ -22,6 +22,7 @@ from runstate_statemachine.primitives.queues import deliveries, dispatch, lifecy
 from runstate_statemachine.primitives.queues import state as queues
 from runstate_statemachine.primitives.quotas import algorithms
 from runstate_statemachine.primitives.quotas import state as quotas
+from runstate_statemachine.primitives.streams import state as streams
 from runstate_statemachine.primitives.tasks import admission, application_events, history_handlers, subscriptions
 from runstate_statemachine.primitives.timers import recurrence
 from runstate_statemachine.primitives.timers import state as timers
@@ -156,6 +157,7 @@ def limits() -> str:
             "Subscribers per job": f"{subscriptions.SUBSCRIBERS_MAX:,}",
             "Records in a job's history": f"{histories.RECORDS_MAX:,}, or {histories.NUMBER_MAX:,} with discarded ones",
             "Bodies, questions and received messages in a job's history": f"{histories.BYTES_MAX >> 20} MiB",
+            "A job's [stream](../streaming.md#limits), with its sub-agents' text": f"{streams.BYTES_MAX >> 20} MiB",
             "Pending messages per job": f"{histories.PENDING_MAX:,}",
             "Topics of one `receive_any`": f"{history_handlers.TOPICS_MAX}",
             "Distinct sets of job requirements per queue, in one run tree": f"{dispatch.BUCKETS_MAX:,}",

@@ -1,10 +1,16 @@
-"""The recipes of `frameworks.md` stream as a lead with a sub-agent, through a question and a cut answer."""
+"""The recipes of `frameworks.md` stream as a lead with a sub-agent, and the route of `streaming.md` resumes."""
 
 import asyncio
+import json
+import re
+import sys
+from types import SimpleNamespace
 
+import httpx
 import pytest
 
 import runstate
+from tests.frameworks.conftest import blocks_of
 from tests.sdk.streams.chat import page_of
 
 ANSWER = "Do not send the money."
@@ -65,3 +71,32 @@ def test_page_has_each_answer_once(load, loop, provider, warns, framework, strea
     assert (page_of(pieces), result) == (["refunded 1", ANSWER * 3], ANSWER * 3)
     assert [piece.kind for piece in pieces if piece.reset] == ["question", "model"]
     assert sum(piece.part == pieces[-1].part for piece in pieces) > 1
+
+
+def test_route_of_the_guide_resumes_after_the_last_event(loop, monkeypatch):
+    def write_parts(texts):
+        for text in texts:
+            with runstate.part("line") as write:
+                write(text)
+
+    async def read():
+        stop = asyncio.Event()
+        worker = asyncio.ensure_future(runstate.aserve(queues=[answer], signal=stop))
+        path = f"/answers/{(await answer.asend(['Do not', 'send it.'])).id}"
+        async with httpx.AsyncClient(transport=httpx.ASGITransport(names["app"]), base_url="http://web.test") as http:
+            whole = await http.get(path)
+            rest = await http.get(path, headers={"Last-Event-ID": re.findall("^id: (.*)", whole.text, re.M)[0]})
+        stop.set()
+        await worker
+        return whole, rest
+
+    def shown(response):
+        events = map(json.loads, re.findall("^data: (.*)", response.text, re.M))
+        return [event.get("text") or event["state"] for event in events]
+
+    answer = runstate.agent("chat", write_parts, stream=True)
+    monkeypatch.setitem(sys.modules, "chat", SimpleNamespace(answer=answer))
+    exec(blocks_of("streaming.md")["Show it on a page"][0].text, names := {})
+    whole, rest = loop.run_until_complete(read())
+    assert whole.headers["content-type"] == "text/event-stream"
+    assert (shown(whole), shown(rest)) == (["Do not", "send it.", "succeeded"], ["send it.", "succeeded"])
