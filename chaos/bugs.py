@@ -44,6 +44,9 @@ from runstate_statemachine.primitives.queues.records import Message
 from runstate_statemachine.primitives.queues.state import QUEUES
 from runstate_statemachine.primitives.quotas import algorithms
 from runstate_statemachine.primitives.quotas.state import QUOTAS
+from runstate_statemachine.primitives.streams import handlers as stream_handlers
+from runstate_statemachine.primitives.streams import task_streams
+from runstate_statemachine.primitives.streams.state import STREAMS, Stream
 from runstate_statemachine.primitives.tasks import history_handlers, retries, submission
 from runstate_statemachine.primitives.timers import scheduled_tasks
 from runstate_statemachine.primitives.timers import state as timers
@@ -435,15 +438,15 @@ def ignore_a_late_message() -> None:
 @bug
 def append_without_fencing() -> None:
     """Any token can append to the history of a running job."""
+    replace(history_handlers, "find_leased", _with_any_token)
 
-    def make(find: Callable[[View, str, str], Message]) -> Callable[[View, str, str], Message]:
-        def found(view: View, message_id: str, token: str) -> Message:
-            task = view.rows(MESSAGES).get(message_id)
-            return find(view, message_id, task.lease.token if task and task.lease else token)
 
-        return found
+def _with_any_token(find: Callable[[View, str, str], Message]) -> Callable[[View, str, str], Message]:
+    def found(view: View, message_id: str, token: str) -> Message:
+        task = view.rows(MESSAGES).get(message_id)
+        return find(view, message_id, task.lease.token if task and task.lease else token)
 
-    replace(history_handlers, "find_leased", make)
+    return found
 
 
 @bug
@@ -479,6 +482,28 @@ def time_out_an_answered_question() -> None:
         return appended
 
     replace(histories, "append", make)
+
+
+@bug
+def stream_without_fencing() -> None:
+    """A replaced delivery can append to the stream of a running job."""
+    replace(stream_handlers, "find_leased", _with_any_token)
+
+
+@bug
+def store_a_piece_twice() -> None:
+    """A piece that is sent again, such as with a batch and with a record, is stored again."""
+
+    def make(write: Callable[..., Stream]) -> Callable[..., Stream]:
+        def written(context: Context, task: Message, first: int, *more: Any) -> Stream:
+            if (stream := context.rows(STREAMS).get(task.family_id)) is not None:
+                generation, count = stream.writer
+                context.rows(STREAMS).put(msgspec.structs.replace(stream, writer=(generation, min(count, first - 1))))
+            return write(context, task, first, *more)
+
+        return written
+
+    replace(task_streams, "write", make)
 
 
 @bug

@@ -9,6 +9,7 @@ import signal
 import sys
 from pathlib import Path
 
+from chaos.testbed.llm_provider import Provider
 from chaos.workloads import (
     admission,
     cancel,
@@ -24,6 +25,7 @@ from chaos.workloads import (
     questions,
     quota,
     schedules,
+    streams,
     wakes,
     watch,
 )
@@ -34,7 +36,7 @@ from chaos.workloads.worker import EXPECTED_ERRORS, RUN, Worker
 # Concurrent loops per worker. The default is 2.
 LANES = dict.fromkeys(("forget", "once-ttl", "task-ttl", "children", "gather", "groups", "timers"), 1)
 LANES |= dict.fromkeys(("ledgers", "tenants", "schedules", "wakes", "durable", "late-messages", "parents"), 1)
-LANES["questions"] = 1
+LANES |= dict.fromkeys(("questions", "streams"), 1)
 PAUSE_SECONDS = 0.15
 
 
@@ -50,8 +52,10 @@ async def prepare(worker: Worker) -> None:
             await asyncio.sleep(PAUSE_SECONDS)
 
 
-async def main(name: str, folder: str, resource_address: str, seed: str, feature_level: str) -> None:
-    worker = Worker(name, Path(folder), resource_address, seed)
+async def main(
+    provider: Provider, name: str, folder: str, resource_address: str, seed: str, feature_level: str
+) -> None:
+    worker = Worker(name, Path(folder), resource_address, seed, provider)
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, worker.stop.set)
     worker.queue, worker.flaky_queue = declare_queue(worker), declare_flaky_queue(worker)
     worker.gather_queue = gather.declare_queue(worker)
@@ -64,7 +68,8 @@ async def main(name: str, folder: str, resource_address: str, seed: str, feature
     if int(feature_level) >= 5:
         parents.declare_queues(worker)
     if int(feature_level) >= 6:
-        questions.declare_queues(worker)
+        for workload in (questions, streams):
+            workload.declare_queues(worker)
     await prepare(worker)
     always = [asyncio.create_task(worker.verbs.aserve()), asyncio.create_task(watch.watch(worker))]
     rounds = [
@@ -84,4 +89,5 @@ async def main(name: str, folder: str, resource_address: str, seed: str, feature
 
 
 if __name__ == "__main__":
-    asyncio.run(main(*sys.argv[1:]))
+    with Provider() as provider:
+        asyncio.run(main(provider, *sys.argv[1:]))

@@ -28,6 +28,7 @@ from chaos.workloads import (
     quota,
     schedules,
     stacks,
+    streams,
     timers,
     wakes,
     watch,
@@ -66,6 +67,7 @@ ROUNDS: dict[str, Callable[[Worker], Awaitable[None]]] = {
     "late-messages": late_messages.work,
     "parents": parents.work,
     "questions": questions.work,
+    "streams": streams.work,
 }
 # The feature level of the rounds and workloads that need more than level 2.
 LEVELS = dict.fromkeys(("once-ttl", "task-ttl", "expiry", "children", "caps"), 3)
@@ -74,8 +76,10 @@ LEVELS |= dict.fromkeys(("durable", "durable-messages", "durable-steps", "late-m
 LEVELS |= dict.fromkeys(("durable in Node", "late-messages in Node"), 4)
 LEVELS["parents"] = 5  # a run that starts there is raised to level 6
 LEVELS["questions"] = questions.LEVEL - 1  # likewise; its rounds wait for the raise
+LEVELS["streams"] = streams.LEVEL - 1
 RECOVERY_SECONDS = 15.0  # how long the clients continue after the last fault
 ROUND_SECONDS = 10.0  # the maximum duration of a round during recovery, on an idle machine
+ROUND_FACTORS = {"streams": 2}  # its round has four deliveries in a row, each with a model call
 
 # For each workload: its invariant as the report prints it, and its checker.
 INVARIANTS: dict[str, tuple[str, Callable[[Evidence], Iterator[str]]]] = {
@@ -106,6 +110,7 @@ INVARIANTS: dict[str, tuple[str, Callable[[Evidence], Iterator[str]]]] = {
     "late-messages": ("a message between a poll and the postponement wakes a durable job", late_messages.check),
     "parents": ("the end of its children wakes a paused job", parents.check),
     "questions": ("a job gets an answer if and only if the cluster has accepted it", questions.check),
+    "streams": ("a reader has each finished model call's text once, and none of a repeated call", streams.check),
 }
 # What a workload must have exercised. Otherwise its checker would pass without evidence.
 COVERAGE: dict[str, tuple[str, Callable[[Evidence], Iterator[str]]]] = {
@@ -115,6 +120,7 @@ COVERAGE: dict[str, tuple[str, Callable[[Evidence], Iterator[str]]]] = {
     "wakes": ("workers wake both delayed and running jobs", wakes.check_coverage),
     "parents": ("children end during and just before a pause", parents.check_coverage),
     "questions": ("answers race with each other, a deadline and a timeout", questions.check_coverage),
+    "streams": ("readers resume, and discard cut and replaced responses", streams.check_coverage),
     "durable": (
         "durable jobs are replaced and replayed, and try stale tokens",
         partial(node_worker.check_each_sdk, durable.check_coverage),
@@ -150,7 +156,7 @@ def check_liveness(evidence: Evidence) -> Iterator[str]:
         mine = [fact for fact in after if fact["kind"] == kind]
         if not any(not fact["trouble"] for fact in mine):
             yield f"{kind}: no round succeeded after the last fault"
-        slow = [fact for fact in mine if fact.at_ns - fact["began_ns"] > longest_s * 1e9]
+        slow = [fact for fact in mine if fact.at_ns - fact["began_ns"] > ROUND_FACTORS.get(kind, 1) * longest_s * 1e9]
         if slow:
             worst = max((fact.at_ns - fact["began_ns"]) / 1e9 for fact in slow)
             yield f"{kind}: {len(slow)} rounds took up to {worst:.1f} s after the last fault"

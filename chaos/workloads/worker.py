@@ -13,6 +13,7 @@ from typing import Any
 
 from chaos.history import HistoryWriter
 from chaos.testbed import fenced_resource
+from chaos.testbed.llm_provider import Provider
 from runstate import (
     AsyncRunstate,
     LeaseLostError,
@@ -42,6 +43,7 @@ class Worker:
 
     Attributes:
         folder: The directory that all workers share.
+        provider: The LLM provider in this worker's process.
         queues: The queues of the partition, schedule, wake and durable workloads, by name.
         run: The handle of the run that all workers share.
         verbs: A client of the same run, for the decorator API.
@@ -51,9 +53,10 @@ class Worker:
         expired_tokens: The token with which this worker last completed each `once` key or task key that has a TTL.
     """
 
-    def __init__(self, name: str, folder: Path, resource_address: str, seed: str) -> None:
+    def __init__(self, name: str, folder: Path, resource_address: str, seed: str, provider: Provider) -> None:
         self.name = name
         self.folder = folder
+        self.provider = provider
         self.record = HistoryWriter(history_path(folder, name), name).record
         self.rng = random.Random(f"{seed} {name}")
         self.stop = asyncio.Event()

@@ -6,7 +6,7 @@ from chaos.workloads.registry import INVARIANTS
 
 GUARANTEES = [
     *(INVARIANTS[workload][0] for workload in ("claims", "once", "queue", "gather", "durable", "durable-steps")),
-    INVARIANTS["questions"][0],
+    *(INVARIANTS[workload][0] for workload in ("questions", "streams")),
     "all nodes recover from each fault and agree on the members",
     "the final state is readable",
     "HTTP: a claim has one owner at a time",
