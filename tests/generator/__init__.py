@@ -19,6 +19,11 @@ An `ask` node calls `runstate.ask`, with or without `notify` and a timeout. Its 
 just as it times out (`answers`). The job must get the one answer that the cluster has accepted, and may time out only
 if there is none. All lists and notifications of a question must have one ID. A `receive` node waits for a message.
 
+Three of four programs run with `stream=True`, some only on a few of their queues. Any node may lie in a `part` block.
+When a trial ends, the streams of each root and each sub-agent must have the text of the live model calls, the parts of
+the last pass through each live routine, and no open question (`streams`). Before a kill or a cancellation, the trial
+holds streamed model calls after their text, which the next attempt must then withdraw.
+
 A *trial* runs the programs of one seed on an in-memory server, with one worker process at a time (`trial`). Every
 effect is a call to the `provider`, which logs it and holds its reply. The trial releases replies in random order. In
 between, it kills or stops the worker, deploys a version and rolls it back. Each program has an operator, who answers

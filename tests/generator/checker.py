@@ -47,7 +47,9 @@ class Note:
 
     Attributes:
         kind: "started", "raised", "chose", or "followed" if a step or a wait is known to have followed the choice. Or
-            "got", if `ask` has returned. Its choice is then the answer, or "late".
+            "got", if `ask` has returned. Its choice is then the answer, or "late". Or "entered" at the start of a
+            step, or "wrote" at the end of a `part` block, whose name is the tag and whose text is the choice.
+        routine: The number of the enclosing step's record, or 0 in the handler.
     """
 
     request: str
@@ -58,6 +60,7 @@ class Note:
     choice: str | None = None
     agent: str = ""
     owner: str | None = None
+    routine: int = 0
 
 
 @dataclass

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import runstate
+from runstate._operations.durable.routines import ROUTINE
 from tests.generator.programs import mix, queue_of
 
 JOB = ContextVar("generated_job")
@@ -32,6 +33,7 @@ class Job:
     def note(self, kind, tag, choice=None):
         """Write a `checker.Note`. Unlike a call to the provider, that lets no other branch run."""
         note = self.call(kind, tag) | {"worker": self.worker, "start": self.start, "choice": choice}
+        note["routine"] = ROUTINE.get().number
         with Path("notes").open("a") as notes:
             notes.write(f"{json.dumps(note)}\n")
 

@@ -8,6 +8,7 @@ from chaos.harness.waiting import HANG_SECONDS
 from tests.generator.answers import Answerer
 from tests.generator.checker import check_abandoned, check_finished, check_running, check_sleeping
 from tests.generator.programs import label_of, mix, queue_of, walk
+from tests.generator.streams import check_streams
 
 # What the operator of a tree does, with the weights.
 PLANS = {
@@ -124,6 +125,11 @@ class Operator:
         self.problems += problems
         if self.problems or (self.has_succeeded and any(job["state"] in UNFINISHED for job in self._jobs)):
             self._post(f"/scopes/{self._run_id}/cancel")
+
+    def check_streams(self, worker, totals):
+        """Call this once the program has ended. The trace must have all notes."""
+        self.look(worker)
+        self.problems += check_streams(self.trace, self._client, totals)
 
     def _must_end(self, job):
         """A sub-agent may wait for the answer of a lead that has ended, or for the lease of one that was cancelled."""

@@ -93,7 +93,8 @@ def label_of(task):
 
 def queue_of(agent):
     """Return the name of an agent's queue."""
-    return f"agent-{agent['queue']}" if agent["is_agent"] else agent["queue"]
+    name = f"agent-{agent['queue']}" if agent["is_agent"] else agent["queue"]
+    return f"{name}-streaming" if agent["streams"] else name
 
 
 def draw_question(rng, *, may_fail):

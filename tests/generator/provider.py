@@ -2,11 +2,14 @@
 
 import asyncio
 import json
+import time
 from concurrent.futures import Future
 from dataclasses import dataclass, field, replace
 
 from chaos.testbed.llm_provider import Provider
 from tests.generator.programs import mix
+
+EVENTS_WITH_TEXT = 2  # the role, and one word
 
 
 @dataclass
@@ -23,6 +26,7 @@ class Call:
     owner: str | None = None  # the ID of that agent's job
     question: str | None = None  # the ID of the question that it announces
     status: int | None = None  # of the provider's error
+    began: float = field(default_factory=time.monotonic, repr=False, compare=False)
     released: Future = field(default_factory=Future, repr=False)
 
 
@@ -52,4 +56,12 @@ class GatedProvider(Provider):
         return {"failing-model": 400, "down-model": 503}.get(call.kind)
 
     async def generate(self, body, behavior):
-        await asyncio.shield(asyncio.wrap_future(self.calls[int(behavior.payers[0])].released))
+        call = self.calls[int(behavior.payers[0])]
+        if call.kind != "stream":
+            await asyncio.shield(asyncio.wrap_future(call.released))
+
+    async def pace(self, behavior, number):
+        """Hold a plain stream after its text, which its readers then have although no record has it."""
+        if number == EVENTS_WITH_TEXT:
+            await asyncio.shield(asyncio.wrap_future(self.calls[int(behavior.payers[0])].released))
+        await super().pace(behavior, number)

@@ -1,5 +1,8 @@
 """The checker notices a wrong run. Otherwise the generated programs would pass whatever the SDKs did."""
 
+from collections import Counter
+from types import SimpleNamespace
+
 import pytest
 
 from tests.generator.checker import (
@@ -13,6 +16,7 @@ from tests.generator.checker import (
 )
 from tests.generator.programs import STYLES, mix
 from tests.generator.provider import Call
+from tests.generator.streams import compare, expected_parts
 from tests.generator.trees import PLAIN_GATHER
 
 ASK = f"ask.{mix('refund', '1')}"
@@ -238,3 +242,49 @@ def test_a_worker_may_warn_only_of_the_failures_of_its_programs():
     limit = "runstate: job tsk_1 pauses for a message, so the timeout of its wait for another job does not fire."
     problems = check_log("\n".join([failure, restarts, limit]))
     assert list(problems) == [f"the worker warned: {restarts}", f"the worker warned: {limit}"]
+
+
+# ---------------------------------------------------------------------- streams
+
+
+def model_call(text, state):
+    return SimpleNamespace(kind="model", state=state, content=SimpleNamespace(text=text))
+
+
+def test_a_stream_must_have_the_last_pass_through_each_live_routine():
+    def run(start, routine, *texts):
+        entered = Note("q4", "entered" if routine else "started", "lead", 1, start, routine=routine)
+        return [entered, *(Note("q4", "wrote", "status", 1, start, text, routine=routine) for text in texts)]
+
+    notes = [*run(2, 0, "new"), *run(1, 0, "old"), *run(1, 2, "replayed"), *run(1, 4, "discarded")]
+    notes += [*run(1, 6, "not repeated"), *run(2, 6)]
+    steps = [SimpleNamespace(kind="step", number=number) for number in (2, 6)]
+    steps.append(model_call("answer", "succeeded"))
+    parts = [("text", "status", "new"), ("text", "status", "replayed"), ("model", None, "answer")]
+    assert expected_parts(notes, steps, Counter()) == Counter(parts)
+
+
+@pytest.mark.parametrize(("found", "expected"), [([], []), (["first"], ["first"]), (["first", "last"], ["last"])])
+def test_a_stream_may_have_one_call_that_was_cut_off(found, expected):
+    steps = [model_call("first", "failed"), model_call("last", "failed")]
+    parts = expected_parts([], steps, Counter(("model", None, text) for text in found))
+    assert [text for _, _, text in parts] == expected
+
+
+ANSWER = ("model", None, "answer")
+QUESTION = ("question", None, "{}")
+
+
+@pytest.mark.parametrize(
+    ("found", "wrong_after"),
+    [
+        ([ANSWER], []),
+        ([], ["SUCCEEDED", "FAILED", "CANCELLED"]),
+        ([ANSWER, ANSWER], ["SUCCEEDED"]),
+        ([ANSWER, QUESTION], ["SUCCEEDED", "CANCELLED"]),
+        ([ANSWER, ("incomplete", None, "[…]")], ["SUCCEEDED", "FAILED", "CANCELLED"]),
+    ],
+)
+def test_only_an_unsuccessful_job_may_keep_other_text_and_only_a_failed_one_a_question(found, wrong_after):
+    states = ["SUCCEEDED", "FAILED", "CANCELLED"]
+    assert [state for state in states if any(compare(Counter(found), Counter([ANSWER]), state))] == wrong_after

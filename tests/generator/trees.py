@@ -62,6 +62,7 @@ PLAIN_GATHER = {
     "catches": True,  # whether the lead goes on if the gather fails
 }
 FLAGS = ["in_step", "need", "needs_all", "returns_errors", "is_named", "catches", "is_agent", "is_doomed", "is_shared"]
+FLAGS += ["streams"]
 
 
 @dataclass(frozen=True)
@@ -325,6 +326,8 @@ def shapes_of(root):
         for option in FLAGS:
             if node.get(option):
                 yield f"{kind} with {option}"
+        if node.get("part"):
+            yield f"{node['part']} part"
         if node.get("escalates"):
             yield "consultation with ask"
         if kind == "ask" and may_time_out(node):

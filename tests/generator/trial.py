@@ -5,6 +5,7 @@ import random
 import shutil
 import signal
 import sys
+import time
 import traceback
 from collections import Counter, deque
 from contextlib import ExitStack, suppress
@@ -21,12 +22,14 @@ from tests.generator.checker import STEPS, Note, Trace, check_log
 from tests.generator.operators import Operator, call_api
 from tests.generator.programs import STYLES, generate, outline, walk
 from tests.generator.provider import GatedProvider
+from tests.generator.streams import add_streams
 from tests.generator.trees import generate_tree, shapes_of
 
 MODES = ("async", "threads", "typescript")
 NODE_WORKER = node_sdk.PACKAGE / "test" / "programs" / "generated-worker.js"
 PROGRAMS_PER_STYLE = 4
 LEASE_SECONDS = 600
+PARKED_SECONDS = 10  # at most, because other jobs may wait for a parked stream
 QUEUE_OPTIONS = {"lease": f"{LEASE_SECONDS}s", "concurrency": 200, "attempts": 5}
 
 
@@ -70,12 +73,15 @@ class Trial(ExitStack):
                     program = generate_tree(style, f"{name}-{mode}", has_threads=mode == "threads", is_agent=is_agent)
                 else:
                     program = generate(style, name, is_agent=is_agent)
+                add_streams(program, f"{name}-{mode}")
                 self._traces[name] = Trace(name, style, program)
         self._provider = GatedProvider(lambda call: self._traces[call.request].calls.append(call))
         self._operators = deque()  # of the programs that have been sent
         self._workers = []
         self._version = 1  # of the newest worker
         self._events = []  # each as a kind and a detail
+        self._stream_totals = Counter()
+        self._parks_streams = False
 
     def run(self):
         """Interrupt three workers, each after it has been sent more programs, and let a fourth finish."""
@@ -91,7 +97,10 @@ class Trial(ExitStack):
         for number, interrupt in enumerate(interruptions):
             batch = [self._send(trace) for trace in list(self._traces.values())[number :: len(interruptions)]]
             self._start_worker(versions[number])
+            self._parks_streams = interrupt != self._stop  # which would let them finish
             self._drive_into_step(batch, shares[number])
+            self._events += [("interruption between a text and its record", call.tag) for call in self._parked()]
+            self._parks_streams = False
             for operator in self.look_at_all():
                 if operator.will_abandon:
                     operator.abandon(len(self._workers))
@@ -102,6 +111,10 @@ class Trial(ExitStack):
         self._drive(lambda: all(operator.is_done for operator in self._operators))
         for operator in self._open_operators():
             self._attend(operator)
+        self._read_notes()
+        for operator in self._operators:
+            if not operator.problems:
+                operator.check_streams(len(self._workers), self._stream_totals)
 
     def outcome(self, error=""):
         trees = [trace for trace in self._traces.values() if trace.style.is_tree]
@@ -109,6 +122,8 @@ class Trial(ExitStack):
         totals["programs and trees under agent"] = sum(trace.is_agent for trace in self._traces.values())
         totals["jobs of trees"] = sum("retryOf" not in task for trace in trees for task in trace.tasks.values())
         totals["starts of those jobs"] = sum(note.kind == "started" for trace in trees for note in trace.notes)
+        totals["programs and trees that stream"] = sum(trace.program["streams"] for trace in self._traces.values())
+        totals += self._stream_totals
         report = self._report(error)
         totals["failed programs"] = sum(bool(each.problems) or not each.is_done for each in self._operators)
         events = [*self._events, *(event for operator in self._operators for event in operator.events)]
@@ -164,12 +179,19 @@ class Trial(ExitStack):
             runnable = (trace for trace in self._traces.values() if trace.is_checking_stream())
             if any(trace.version <= self._version for trace in runnable):
                 return False  # after a kill, the replay would wait out `replay_timeout` before it streams again
-            if all(operator.is_done or operator.will_abandon for operator in batch):
+            parked = {call.request for call in self._parked()}
+            if all(operator.is_done or operator.will_abandon or operator.trace.name in parked for operator in batch):
                 return True  # a rollback may hold up all other jobs
             calls = sum(call.worker == len(self._workers) for call in self._provider.calls)
             return calls >= share * effects and any(call.kind in STEPS for call in self._provider.held())
 
         self._drive(is_due)
+
+    def _parked(self):
+        """Return the streamed calls that wait for the next interruption, which would otherwise rarely hit one."""
+        calls = [call for call in self._provider.held() if self._parks_streams and call.kind == "stream"]
+        calls = [call for call in calls if self._traces[call.request].program["streams"]]
+        return [call for call in calls if time.monotonic() < call.began + PARKED_SECONDS]
 
     def _drive(self, is_done):
         while not is_done():
@@ -179,7 +201,8 @@ class Trial(ExitStack):
         """Release some replies and attend to some programs. Return whether a new effect got its reply."""
         assert self._workers[-1].alive, "the worker has exited"
         self._race_timeouts()
-        held = self._provider.held()
+        parked = self._parked()
+        held = [call for call in self._provider.held() if call not in parked]
         for call in self._rng.sample(held, (len(held) + 1) // 2):
             call.released.set_result(None)
         # Polling all of them would cost as much as running them.

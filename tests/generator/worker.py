@@ -84,9 +84,14 @@ class Interpreter:
         handler = self.mode.adapt(self.handle)
         self.queues = {}
         for name, own in variants.items():
-            self.queues[name] = runstate.queue(name, handler, durable=True, fail_at_cap=True, **options, **own)
-            self.queues[f"agent-{name}"] = runstate.agent(f"agent-{name}", handler, **options, **own)
+            self.declare(name, handler, options | own)
+            streaming = {"stream": True, "keep_history": None if "ttl" in own else "30d"}
+            self.declare(f"{name}-streaming", handler, options | own | streaming)
         self.starts = count(1)
+
+    def declare(self, name, handler, options):
+        self.queues[name] = runstate.queue(name, handler, durable=True, fail_at_cap=True, **options)
+        self.queues[f"agent-{name}"] = runstate.agent(f"agent-{name}", handler, **options)
 
     async def serve(self):
         """Serve until SIGTERM. The children's queue stops last, or a parent would wait for another worker."""
@@ -111,6 +116,22 @@ class Interpreter:
             raise
 
     async def run(self, node, value):
+        """Run a node, inside its `part` block if it has one. Parts are named by kind, so that many share a name."""
+        job = JOB.get()
+        if not node["part"] or (node["part"] == "fleeting" and job.start % 2):
+            return await self.interpret(node, value)
+        text = f"{node['id']}.{value} " + (f"in {job.worker}.{job.start} " if node["part"] == "changing" else "")
+        with runstate.part(node["kind"]) as write:
+            try:
+                write(text)
+                value = await self.interpret(node, value)
+                write(value)
+                text += value
+            finally:
+                job.note("wrote", node["kind"], text)
+        return value
+
+    async def interpret(self, node, value):
         mode = self.mode
         children = node["children"]
         tag = f"{node['id']}.{value}"
@@ -178,6 +199,7 @@ class Interpreter:
 
     async def step(self, node, function, *args):
         async def body(node_id):
+            JOB.get().note("entered", node_id)
             return await function(*args)
 
         return await self.mode.call(runstate.step(self.mode.adapt(body), name=node["kind"]), node["id"])

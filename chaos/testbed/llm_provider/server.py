@@ -7,6 +7,7 @@ import math
 import time
 import zlib
 from collections import defaultdict, deque
+from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from decimal import Decimal
 from typing import Any, Self
@@ -18,6 +19,8 @@ from chaos.testbed.llm_provider.behavior import BEHAVIOR_HEADER, Behavior
 from chaos.testbed.llm_provider.billing import PRICES, Account, TokenBucket
 from chaos.testbed.llm_provider.formats import FORMATS, embeddings, encode_event
 from chaos.testbed.llm_provider.replies import Json, compose_reply
+
+Pace = Callable[[Behavior, int], Awaitable[None]]
 
 _SPLIT_PAUSE_SECONDS = 0.001  # lets the client read each piece separately
 
@@ -93,6 +96,13 @@ class Provider:
         """Wait between billing a call and responding. It is cancelled if the client disconnects."""
         await asyncio.sleep(behavior.delay_seconds)
 
+    async def pace(self, behavior: Behavior, number: int) -> None:
+        """Wait before a stream's event with this number, from 0 on, or before a whole body."""
+        if behavior.first_event_at is None:
+            await asyncio.sleep(behavior.chunk_delay_seconds)
+        else:
+            await asyncio.sleep(behavior.first_event_at + number * behavior.chunk_delay_seconds - time.monotonic())
+
     async def _start(self) -> web.AppRunner:
         app = web.Application(client_max_size=32 * 2**20)
         app.add_routes([web.post(path, self._handle_call) for path in FORMATS])
@@ -152,8 +162,8 @@ class Provider:
             await self.generate(body, behavior)
             whole, events = render(body, reply)
             if body.get("stream"):
-                return await _send_stream(request, [encode_event(event) for event in events], behavior)
-            return await _send_body(request, json.dumps(whole, ensure_ascii=False).encode(), behavior)
+                return await _send_stream(request, [encode_event(event) for event in events], behavior, self.pace)
+            return await _send_body(request, json.dumps(whole, ensure_ascii=False).encode(), behavior, self.pace)
         finally:
             self._open_responses -= 1
 
@@ -177,35 +187,33 @@ def _error(status: int, message: str, retry_after: str | None = None) -> web.Res
     )
 
 
-async def _send_body(request: web.Request, body: bytes, behavior: Behavior) -> web.StreamResponse:
+async def _send_body(request: web.Request, body: bytes, behavior: Behavior, pace: Pace) -> web.StreamResponse:
     response = web.StreamResponse(headers={"Content-Type": "application/json"})
     if behavior.gzip:
         body = zlib.compress(body, wbits=31)
     response.content_length = len(body)
-    return await _send(request, response, [body if behavior.cut_after is None else body[: len(body) // 2]], behavior)
+    sent = body if behavior.cut_after is None else body[: len(body) // 2]
+    return await _send(request, response, [sent], behavior, pace)
 
 
-async def _send_stream(request: web.Request, events: list[bytes], behavior: Behavior) -> web.StreamResponse:
+async def _send_stream(request: web.Request, events: list[bytes], behavior: Behavior, pace: Pace) -> web.StreamResponse:
     response = web.StreamResponse(headers={"Content-Type": "text/event-stream; charset=utf-8"})
     if behavior.gzip:
         compressor = zlib.compressobj(wbits=31)
         events = [compressor.compress(event) + compressor.flush(zlib.Z_SYNC_FLUSH) for event in events]
         events[-1] += compressor.flush()
-    return await _send(request, response, events[: behavior.cut_after], behavior)
+    return await _send(request, response, events[: behavior.cut_after], behavior, pace)
 
 
 async def _send(
-    request: web.Request, response: web.StreamResponse, chunks: list[bytes], behavior: Behavior
+    request: web.Request, response: web.StreamResponse, chunks: list[bytes], behavior: Behavior, pace: Pace
 ) -> web.StreamResponse:
     if behavior.gzip:
         response.headers["Content-Encoding"] = "gzip"
     with contextlib.suppress(ConnectionError):  # the client left
         await response.prepare(request)
-        for index, chunk in enumerate(chunks):
-            if behavior.first_event_at is None:
-                await asyncio.sleep(behavior.chunk_delay_seconds)
-            else:
-                await asyncio.sleep(behavior.first_event_at + index * behavior.chunk_delay_seconds - time.monotonic())
+        for number, chunk in enumerate(chunks):
+            await pace(behavior, number)
             step = behavior.split_bytes or len(chunk)
             for start in range(0, len(chunk), step):
                 await response.write(chunk[start : start + step])

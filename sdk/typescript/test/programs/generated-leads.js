@@ -10,6 +10,7 @@ import runstate, {
   TaskFailedError,
   TimeoutError,
 } from 'runstate-cluster-sdk';
+import { routines } from '../../dist/operations/durable/routines.js';
 
 export const jobs = new AsyncLocalStorage();
 
@@ -18,7 +19,8 @@ export function mix(...parts) {
 }
 
 function queueOf(agent) {
-  return agent.is_agent ? `agent-${agent.queue}` : agent.queue;
+  const name = agent.is_agent ? `agent-${agent.queue}` : agent.queue;
+  return agent.streams ? `${name}-streaming` : name;
 }
 
 function agentOf(result) {
@@ -36,7 +38,8 @@ export class Job {
   }
 
   note(kind, tag, choice = null) {
-    const note = { ...this.call(kind, tag), worker: this.worker, start: this.start, choice };
+    const routine = routines.getStore().number;
+    const note = { ...this.call(kind, tag), worker: this.worker, start: this.start, choice, routine };
     appendFileSync('notes', `${JSON.stringify(note)}\n`);
   }
 }

@@ -43,14 +43,19 @@ const variants = {
 };
 const queues = {};
 for (const [name, own] of Object.entries(variants)) {
-  queues[name] = runstate.queue(name, handle, { durable: true, failAtCap: true, ...options, ...own });
-  queues[`agent-${name}`] = runstate.agent(`agent-${name}`, handle, { pauseAfter: null, ...options, ...own });
+  declare(name, own);
+  declare(`${name}-streaming`, { ...own, stream: true, keepHistory: own.ttl ? undefined : '30d' });
 }
 const interpreter = { queues, run, runEach, step, act, pay, ask };
 let starts = 0;
 
 /** The error of a `failing-effect` node. */
 class EffectError extends Error {}
+
+function declare(name, own) {
+  queues[name] = runstate.queue(name, handle, { durable: true, failAtCap: true, ...options, ...own });
+  queues[`agent-${name}`] = runstate.agent(`agent-${name}`, handle, { pauseAfter: null, ...options, ...own });
+}
 
 function handle(task) {
   const { request, agent, lead } = task;
@@ -68,7 +73,25 @@ function handle(task) {
   });
 }
 
-async function run(node, value) {
+/** Runs a node, inside its `part` block if it has one. */
+function run(node, value) {
+  const job = jobs.getStore();
+  if (!node.part || (node.part === 'fleeting' && job.start % 2)) return interpret(node, value);
+  let text = `${node.id}.${value} ${node.part === 'changing' ? `in ${job.worker}.${job.start} ` : ''}`;
+  return runstate.part(node.kind, async (write) => {
+    try {
+      write(text);
+      const result = await interpret(node, value);
+      write(result);
+      text += result;
+      return result;
+    } finally {
+      job.note('wrote', node.kind, text);
+    }
+  });
+}
+
+async function interpret(node, value) {
   const { kind, id, children } = node;
   const tag = `${id}.${value}`;
   const call = jobs.getStore().call(kind, tag);
@@ -146,7 +169,11 @@ async function runEach(nodes, value) {
 }
 
 function step({ kind, id }, body) {
-  return runstate.step(body, { name: kind, errors: [EffectError], key: () => id })();
+  function enter() {
+    jobs.getStore().note('entered', id);
+    return body();
+  }
+  return runstate.step(enter, { name: kind, errors: [EffectError], key: () => id })();
 }
 
 async function act(call) {

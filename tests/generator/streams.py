@@ -1,0 +1,118 @@
+"""Add streams to a program, and compare them with its jobs' histories and with what its handlers have written."""
+
+import random
+from collections import Counter, defaultdict
+
+from tests.generator.programs import queue_of, walk
+
+QUEUES = ("keeping", "pausing", "expiring", "partitioned")
+# What the `part` block around a node writes, with the weights.
+PARTS = {
+    None: 12,
+    "steady": 2,  # the node's tag, and then its result
+    "changing": 1,  # the same, but with the handler's start in between
+    "fleeting": 1,  # like "steady", but only every second start has the block
+}
+ENDED = ("SUCCEEDED", "FAILED", "CANCELLED")
+
+
+def add_streams(program, seed):
+    """Give some nodes a `part`, and let the agents of all queues, of some or of none stream.
+
+    The root streams if any agent does, because only its `keep_history` lets the stream outlast the trial.
+    """
+    rng = random.Random(f"{seed}-streams")
+    some = {program["queue"], rng.choice(QUEUES)}
+    queues = rng.choice([QUEUES, QUEUES, some, ()])
+    for node in walk(program):
+        if node["kind"] == "agent":
+            node["streams"] = node["queue"] in queues
+        else:
+            [node["part"]] = rng.choices(list(PARTS), list(PARTS.values()))
+
+
+def fold(pieces):
+    """Return what a reader has in the end: for each job, the count of each part as its kind, name and text."""
+    texts = {}
+    for piece in pieces:
+        key = (piece.job_id, piece.kind, piece.name, piece.part)
+        texts[key] = ("" if piece.reset else texts.get(key, "")) + piece.text
+    parts = defaultdict(Counter)
+    for (job_id, kind, name, _), text in texts.items():
+        if text:
+            parts[job_id][kind, name, text] += 1
+    return parts
+
+
+def expected_parts(notes, steps, found):
+    """Return the parts of a job's live model calls, and those of the last pass through each of its live routines.
+
+    A call that the program has cut off keeps its text until the next call begins, which the history does not show.
+    The `found` parts may therefore include one such call.
+    """
+    calls = [(("model", None, step.content.text), step.state) for step in steps if step.kind == "model"]
+    parts = Counter(part for part, state in calls if state == "succeeded" and part[2] not in (None, "", "1 embedding"))
+    parts.update([part for part, state in calls if state == "failed" and found[part]][-1:])
+    passes = {}
+    for note in sorted(notes, key=lambda each: (each.worker, each.start)):
+        if note.kind in ("started", "entered"):
+            passes[note.routine] = []
+        elif note.kind == "wrote":
+            passes[note.routine].append(("text", note.tag, note.choice))
+    for routine in (0, *(step.number for step in steps if step.kind == "step")):
+        parts.update(passes.get(routine, ()))
+    return parts
+
+
+def compare(found, expected, state):
+    """Yield the differences between the parts of an ended job and those that it should have.
+
+    Only success ends each routine and each model call. Any other job keeps partial text until its next attempt, and a
+    failed one keeps its questions open.
+    """
+    tolerated = {"SUCCEEDED": (), "FAILED": ("text", "model", "question"), "CANCELLED": ("text", "model")}[state]
+    for part in found - expected:
+        if part[0] not in tolerated:
+            yield f"has the extra part {part}"
+    for part in expected - found:
+        if state == "SUCCEEDED" or part[0] == "model":
+            yield f"lacks the part {part}"
+
+
+def check_streams(trace, client, totals):
+    """Yield the problems of a program's streams, once it has ended. Count what was compared in `totals`."""
+    if not trace.program["streams"]:
+        return
+    [root] = [task for task in _ended(trace) if task["label"] == trace.program["id"]]
+    pieces = list(_job(trace, client, root).stream())
+    totals["resets in streams"] += sum(piece.reset for piece in pieces)
+    in_root = fold(pieces)
+    for task in _ended(trace):
+        agent = trace.members[task["label"]].agent
+        job_id = _first_id(trace, task)
+        streams = {"the root's stream": in_root}
+        expected = Counter()
+        if agent["streams"] and agent["queue"] == "expiring":  # its TTL deletes the history
+            expected = Counter({part: count for part, count in in_root[job_id].items() if part[0] in ("model", "text")})
+        elif agent["streams"]:
+            job = _job(trace, client, task)
+            notes = [note for note in trace.notes if note.owner == job_id]
+            expected = expected_parts(notes, job.steps(content=True), in_root[job_id])
+            totals.update(f"{kind} parts of streams" for kind, _, _ in expected.elements())
+            if task is not root:
+                streams["its own stream"] = fold(job.stream())
+        for name, parts in streams.items():
+            for difference in compare(parts[job_id], expected, task["state"]):
+                yield f"in {name}, {task['label']} ({task['state']}) {difference}"
+
+
+def _ended(trace):
+    return [task for task in trace.tasks.values() if "retriedAs" not in task and task["state"] in ENDED]
+
+
+def _job(trace, client, task):
+    return client.queue(queue_of(trace.members[task["label"]].agent)).job(task["id"])
+
+
+def _first_id(trace, task):
+    return _first_id(trace, trace.tasks[task["retryOf"]]) if "retryOf" in task else task["id"]
