@@ -2,6 +2,7 @@
 
 It fails on a stall, a 429 or 500 response, a node restart, a wrong result or an inexact total. It also fails if the
 traffic did not use bulk requests, merged requests, known results and segments, or if a node has accumulated garbage.
+A further space streams text, and must leave no stream and no reader behind.
 The default duration is longer than the 15 minutes for which idempotency records are kept.
 """
 
@@ -9,6 +10,7 @@ from __future__ import annotations
 
 import argparse
 import sys
+import time
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from concurrent.futures import ProcessPoolExecutor, wait
@@ -19,15 +21,20 @@ from typing import Any
 
 import psutil
 
+import runstate
 from chaos.checks.coverage import check_segments
 from chaos.harness.garbage import collect_garbage, probe_environ
 from chaos.harness.local_cluster import LocalCluster, local_cluster
+from chaos.harness.waiting import eventually
 from chaos.soak_failures import send_failures
+from chaos.soak_streams import StreamTotals, send_streams
 from chaos.soak_traffic import JOBS_PER_REQUEST, repeat_calls, send_traffic
 
 SPACES = ("first", "second")
 PROGRESS_SECONDS = 60
 GARBAGE_MAX = 200  # objects per node: msgspec leaves a few when it first meets a type
+STREAM_TABLES = ("streams", "stream_chunks")
+RELEASE_SECONDS = 30  # for the nodes to delete purged streams, and to notice closed connections
 REQUIRED_OPERATIONS = (
     "groups.submit-many",
     "tasks.admit-many",
@@ -35,6 +42,7 @@ REQUIRED_OPERATIONS = (
     "events.watch",
     "calls.begin",
     "calls.end",
+    "streams.append",
 )
 
 
@@ -65,6 +73,30 @@ def _check_known_results(cluster: LocalCluster, options: dict[str, Any], questio
         yield f"{len(questions)} calls with known results added {logged:.0f} operations to the log"
 
 
+def _most(cluster: LocalCluster, metric: str, **labels: str) -> int:
+    """Return the highest value of a gauge on any node."""
+    return max(int(cluster.metric(metric, [node], **labels)) for node in cluster.nodes)
+
+
+def _check_streams_are_released(cluster: LocalCluster, options: dict[str, Any], totals: StreamTotals) -> Iterator[str]:
+    """Check that streams have ended with their retention, and that nothing remains once their run is purged."""
+    retained = sum(time.monotonic() < until for until in totals.retained_until)
+    if (stored := _most(cluster, "runstate_machine_records", table="streams")) > retained:
+        yield f"a node stores {stored:,} streams, but only {retained:,} are within their retention"
+    with runstate.Runstate(**options) as client:
+        client.scope(totals.run_id).cancel()
+        client.scope(totals.run_id).purge()
+
+    def leftovers() -> dict[str, int]:
+        records = {table: _most(cluster, "runstate_machine_records", table=table) for table in STREAM_TABLES}
+        return records | {"long polls": _most(cluster, "runstate_long_polls")}
+
+    try:
+        eventually(lambda: not any(leftovers().values()), within_seconds=RELEASE_SECONDS, what="the release")
+    except AssertionError:
+        yield f"after the purge of all streams and the exit of their readers, a node still has {leftovers()}"
+
+
 def _check_garbage(pid: int, reports: Path) -> Iterator[str]:
     """Check that a full collection, which a node never runs by itself, finds almost nothing."""
     garbage = collect_garbage(pid, reports)
@@ -79,11 +111,13 @@ def soak(cluster: LocalCluster, seconds: float, reports: Path) -> list[str]:
     pids = cluster.pids()
     options = {name: cluster.create_space(name) for name in SPACES}
     failing = cluster.create_space("failing")
+    streaming = cluster.create_space("streaming")
     problems += send_failures(failing, 0)[1]
     for pid in pids:
         collect_garbage(pid, reports)  # what starting up and first uses leave does not grow
-    with ProcessPoolExecutor(len(SPACES) + 1, mp_context=get_context("spawn")) as pool:
+    with ProcessPoolExecutor(len(SPACES) + 2, mp_context=get_context("spawn")) as pool:
         failures = pool.submit(send_failures, failing, seconds)
+        chats = pool.submit(send_streams, streaming, seconds)
         running = {name: pool.submit(send_traffic, options[name], seconds) for name in SPACES}
         while wait(running.values(), PROGRESS_SECONDS).not_done:
             responses = sum(number for _, number in _responses(cluster))
@@ -92,6 +126,10 @@ def soak(cluster: LocalCluster, seconds: float, reports: Path) -> list[str]:
     connections, unexpected = failures.result()
     print(f"space failing: {connections:,} connections that waited, failed or were abandoned")
     problems += unexpected
+    streamed = chats.result()
+    print(f"space streaming: {len(streamed.retained_until):,} streams with {streamed.characters:,} characters")
+    found = [*streamed.problems, *_check_streams_are_released(cluster, streaming, streamed)]
+    problems += [f"space streaming: {problem}" for problem in found]
     for name, future in running.items():
         totals = future.result()
         counts = ", ".join(f"{number:,} {workload}" for workload, number in sorted(totals.executed.items()))

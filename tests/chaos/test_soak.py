@@ -6,7 +6,9 @@ import pytest
 
 import runstate.testing
 from chaos.soak import REQUIRED_OPERATIONS, check_operations
+from chaos.soak_streams import send_streams
 from chaos.soak_traffic import repeat_calls, send_traffic
+from runstate._operations.streams.subscriptions import Subscription
 
 pytestmark = pytest.mark.slow
 
@@ -41,6 +43,25 @@ def test_an_expired_result_that_is_still_stored_is_reported(monkeypatch):
     monkeypatch.setattr("chaos.soak_traffic.DELETED_SECONDS", -1)
     with runstate.testing.server():
         assert send_traffic({}, 1).problems[0].startswith("state of the expired quote:")
+
+
+def test_streams_are_exact_and_leave_no_reader_behind():
+    with runstate.testing.server():
+        totals = send_streams({}, 1)
+    assert totals.problems == []
+    assert totals.retained_until
+
+
+def test_a_reader_that_is_never_released_is_reported(monkeypatch):
+    leaked = []
+    leave = Subscription.__exit__
+    monkeypatch.setattr(Subscription, "__exit__", lambda reader, *_: leaked.append(reader) or leave(reader))
+    monkeypatch.setattr("chaos.soak_streams.RELEASE_SECONDS", 0)
+    with runstate.testing.server():
+        (problem,) = send_streams({}, 0.1).problems
+    leaked.clear()
+    assert problem.startswith("the client still holds")
+    assert "Subscription" in problem
 
 
 def test_a_fallback_to_single_requests_is_reported():
