@@ -38,7 +38,7 @@ _COLUMNS = {
 class Sizes:
     """The loads are the steps of the ladders, and `seconds` is the window of each. `tokens` make a short stream."""
 
-    mock_loads: Sequence[int] = (50, 100, 150, 200, 300, 500, 750, 1_000)
+    mock_loads: Sequence[int] = (50, 75, 100, 150, 200, 300, 500, 750, 1_000)
     worker_loads: Sequence[int] = (100, 200, 300, 500, 750, 1_000, 1_500, 2_000, 3_000)
     seconds: float = 6.0
     cost_answers: int = 300

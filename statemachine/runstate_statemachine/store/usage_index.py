@@ -119,8 +119,13 @@ class BreakdownIndex(TableObserver):
         self._add(self._group(old), self._part(old), -1, -self._weight(old))
 
     def on_update(self, key: Any, old: Any, new: Any) -> None:
-        self.on_insert(key, None, new)
-        self.on_delete(key, old, None)
+        group = self._group(new)
+        part = self._part(new)
+        if group != self._group(old) or part != self._part(old):
+            self.on_insert(key, None, new)
+            self.on_delete(key, old, None)
+        elif more := self._weight(new) - self._weight(old):
+            self._add(group, part, 0, more)
 
     def _add(self, group: Hashable, part: Hashable, records: int, weight: int) -> None:
         if part is None:

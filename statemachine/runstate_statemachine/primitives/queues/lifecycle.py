@@ -103,7 +103,9 @@ TaskEndedHook = Callable[[Context, Message], None]
 # Replicas must agree on this order: the group hook branches on how many records the entry has changed so far.
 TASK_ENDED_ORDER = ("subscriptions", "groups", "schedules", "job_waits", "owned_groups", "streams")
 _TASK_ENDED_HOOKS: dict[str, TaskEndedHook] = {}
-_TASK_DELETED_HOOKS: list[TaskEndedHook] = []
+# Hooks for the end of a delivery, and for a deletion from a run that continues. A second one needs an explicit order.
+DELIVERY_ENDED_HOOKS: list[TaskEndedHook] = []
+DELETED_HOOKS: list[TaskEndedHook] = []
 
 
 def on_task_ended(name: str, hook: TaskEndedHook) -> None:
@@ -111,12 +113,6 @@ def on_task_ended(name: str, hook: TaskEndedHook) -> None:
     assert name in TASK_ENDED_ORDER, name
     assert name not in _TASK_ENDED_HOOKS, name
     _TASK_ENDED_HOOKS[name] = hook
-
-
-def on_task_deleted(hook: TaskEndedHook) -> None:
-    """Register the hook that runs when a task is deleted from a run that continues."""
-    assert not _TASK_DELETED_HOOKS, "several hooks need an explicit order"
-    _TASK_DELETED_HOOKS.append(hook)
 
 
 def transition(context: Context, message: Message) -> Message:
@@ -292,6 +288,8 @@ def _end_delivery(context: Context, message: Message, changes: dict[str, Any], *
     if lease is not None:
         length_ms = context.lease_now_ms - lease.acquired_at_ms if succeeded else None
         queue_activity.record_activity(context, message.mailbox_id, message.worker_format or 0, length_ms)
+        for hook in DELIVERY_ENDED_HOOKS:
+            hook(context, message)
 
 
 def _retained_until_ms(context: Context, message: Message, state: str) -> int | None:
@@ -398,7 +396,7 @@ def _delete(context: Context, message: Message) -> None:
         runs.raise_generation_floor(context, message.scope_id, message.last_lease_generation)
     if message.history_id is not UNSET:
         histories.delete_with(context, message.history_id, message.id)
-    for hook in _TASK_DELETED_HOOKS:
+    for hook in DELETED_HOOKS:
         hook(context, message)
     context.rows(MESSAGES).delete(message.id)
 

@@ -10,7 +10,7 @@ Invariants:
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Literal, NamedTuple, TypeAlias
+from typing import Literal, TypeAlias
 
 import msgspec
 from msgspec.structs import replace
@@ -42,7 +42,7 @@ class Part(Record, frozen=True):
     name: str = ""
 
 
-class Piece(NamedTuple):
+class Piece(Record, frozen=True):
     part: Part
     text: str
     reset: bool = False
@@ -73,6 +73,7 @@ class Stream(Record, frozen=True):
         writer: The lease generation of the last write, and the number of pieces that this lease has written.
         questions: The IDs of the job's questions that it shows.
         keep_ms: How long it outlasts the job's success, if the last write asked for longer than usual.
+        is_live: Whether the delivery that wrote last is still running.
         is_incomplete: Whether it has the marker.
         is_full: Whether it takes no further pieces.
         delete_at_ms: The wall time of its deletion, or of that deletion's next step.
@@ -91,6 +92,7 @@ class Stream(Record, frozen=True):
     writer: tuple[int, int] = (0, 0)
     questions: tuple[str, ...] = ()
     keep_ms: int = 0
+    is_live: bool = False
     is_incomplete: bool = False
     is_full: bool = False
     delete_at_ms: int | None = None
@@ -106,9 +108,12 @@ def find(view: View, stream_id: str) -> Stream | None:
 
 
 def append(context: Context, stream: Stream, pieces: Sequence[Piece]) -> Stream:
-    """Add pieces, or the marker if they do not fit. The caller stores the head that this returns."""
-    if stream.is_incomplete:
-        pieces = [piece for piece in pieces if piece.part.kind != "incomplete"]
+    """Add pieces, or the marker if they do not fit. Only the first can be a marker itself.
+
+    The caller stores the head that this returns.
+    """
+    if stream.is_incomplete and pieces and pieces[0].part.kind == "incomplete":
+        pieces = pieces[1:]
     if stream.is_full or not pieces:
         return stream
     tail = _extended(context, stream.tail, pieces)
@@ -117,7 +122,7 @@ def append(context: Context, stream: Stream, pieces: Sequence[Piece]) -> Stream:
         if not stream.is_incomplete:
             stream = replace(stream, tail=_extended(context, stream.tail, [marker(pieces[0].part)]))
         return replace(stream, is_incomplete=True, is_full=True)
-    if any(piece.part.kind == "incomplete" for piece in pieces):
+    if pieces[0].part.kind == "incomplete":
         stream = replace(stream, is_incomplete=True)
     if tail.size < CHUNK_BYTES:
         return replace(stream, tail=tail)
@@ -133,16 +138,17 @@ def marker(part: Part) -> Piece:
 
 def _extended(context: Context, chunk: Chunk, pieces: Sequence[Piece]) -> Chunk:
     number = context.number()
-    parts = list(chunk.parts)
+    parts = chunk.parts
     size = chunk.size
     lines: list[Line] = []
-    for part, text, reset in pieces:
+    for piece in pieces:
+        part = piece.part
         if part not in parts:
-            parts.append(part)
+            parts = (*parts, part)
             size += PART_BYTES + len(part.queue) + len(part.key) + len(part.name)
-        lines.append((number, parts.index(part), int(reset), text))
+        lines.append((number, parts.index(part), int(piece.reset), piece.text))
     encoded = _encode_lines(lines)
-    return replace(chunk, parts=tuple(parts), lines=chunk.lines + encoded, size=size + len(encoded))
+    return Chunk(chunk.stream_id, chunk.index, chunk.space, parts, chunk.lines + encoded, size + len(encoded))
 
 
 def _delete_some(context: Context, stream: Stream, budget: int) -> int:
@@ -185,7 +191,7 @@ def _weight(stream: Stream) -> int:
 IN_RUN: Ordered[Stream] = Ordered(group=lambda s: s.scope_id, order=lambda s: s.id, key=order_is_key)
 USAGE: Breakdown[Stream] = Breakdown(group=lambda s: s.space, part=lambda s: (s.root_id, s.mailbox_id), weight=_weight)
 
-# A head is settled too, or each waiting job would keep its tail in memory.
+# A head is settled between deliveries, or each waiting job would keep its tail in memory.
 STREAMS = Table(
     "streams",
     Stream,
@@ -195,7 +201,7 @@ STREAMS = Table(
     size=lambda s: s.tail.size,
     indexes=(IN_RUN, USAGE),
     due=(Due("streams.delete", "wall", at=lambda s: s.delete_at_ms, run=_on_due),),
-    settled=lambda _: True,
+    settled=lambda s: not s.is_live,
     segments_since=7,
 )
 CHUNKS = Table(

@@ -56,8 +56,8 @@ def write(context: Context, task: Message, first: int, pieces: Sequence[Piece], 
         has_gap |= history is not None and history.last_record > 0  # an earlier worker did not stream
     if has_gap:
         new.insert(0, _marker(context, task))
-    stream = replace(stream, writer=(task.lease.generation, max(written, first - 1 + len(pieces))), keep_ms=keep_ms)
-    stream = _append(context, task, stream, new)
+    writer = (task.lease.generation, max(written, first - 1 + len(pieces)))
+    stream = _append(context, task, replace(stream, writer=writer, keep_ms=keep_ms, is_live=True), new)
     if is_new_delivery:  # a retry reopens questions
         return show_questions(context, task) or stream
     return stream
@@ -108,11 +108,11 @@ def _append(context: Context, task: Message, stream: Stream, pieces: Sequence[Pi
     """Store a job's stream with further pieces, and copy them to its ancestors."""
     rows = context.rows(STREAMS)
     stream = rows.put(streams.append(context, stream, pieces))
-    if not pieces:
+    if not (pieces and stream.ancestors):
         return stream
     copies = [_marker(context, task)] if stream.is_full else pieces
-    context.examine(len(stream.ancestors or ()))
-    for stream_id in stream.ancestors or ():
+    context.examine(len(stream.ancestors))
+    for stream_id in stream.ancestors:
         ancestor = streams.find(context, stream_id)
         if ancestor is not None and (longer := streams.append(context, ancestor, copies)) is not ancestor:
             rows.put(longer)
@@ -158,6 +158,12 @@ def _open_questions(view: View, task: Message) -> dict[str, bytes]:
     return {one.name or "": one.question or b"" for one in waits if one and states.state_of(one) == "open"}
 
 
+def _on_delivery_ended(context: Context, task: Message) -> None:
+    rows = context.rows(STREAMS)
+    if task.family_id in rows and not rows.is_settled(task.family_id):
+        rows.put(replace(rows[task.family_id], is_live=False))
+
+
 def _on_ended(context: Context, task: Message) -> None:
     """The head is stored even if it is unchanged, because that wakes its readers."""
     if (stream := show_questions(context, task)) is not None:
@@ -173,4 +179,5 @@ def _on_deleted(context: Context, task: Message) -> None:
 
 
 lifecycle.on_task_ended("streams", _on_ended)
-lifecycle.on_task_deleted(_on_deleted)
+lifecycle.DELIVERY_ENDED_HOOKS.append(_on_delivery_ended)
+lifecycle.DELETED_HOOKS.append(_on_deleted)

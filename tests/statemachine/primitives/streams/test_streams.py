@@ -131,6 +131,21 @@ def test_append_costs_the_same_however_long_the_stream_is():
     assert jobs.count(CHUNKS) == 31
 
 
+@pytest.mark.parametrize("end", ["pause", "expiry", "fail", "shutdown"])
+def test_head_leaves_memory_when_its_delivery_ends(jobs, end):
+    task = jobs.start("lead")
+    jobs.write(task, "Hi")
+    rows = jobs.driver.first.store.rows(STREAMS)
+    assert not rows.is_settled(jobs.deliveries[task]["message_id"])
+    {
+        "pause": lambda: jobs.pause(task),
+        "expiry": lambda: jobs.settle(LEASE_MS),
+        "fail": lambda: jobs.fail(task),
+        "shutdown": lambda: jobs.do("messages.take-back", **jobs.deliveries[task]),
+    }[end]()
+    assert rows.is_settled(jobs.deliveries[task]["message_id"])
+
+
 @pytest.mark.parametrize("cause", ["gap", "earlier worker", "later worker"])
 def test_missing_text_is_marked_once_in_the_stream_of_the_job_and_its_lead(jobs, cause):
     lead = jobs.start("lead")
