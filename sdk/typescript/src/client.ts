@@ -325,9 +325,9 @@ export class Runstate implements AsyncDisposable {
   /**
    * Adds a part to the stream of the running job. Calls `fn` with the function that appends text, and returns its result.
    *
-   * `write` never waits. Each call of `part` is a part of its own, which ends with `fn` or its promise. A replay that
-   * writes the same text sends nothing, and any other text replaces the part. Without `stream: true`, or outside a job,
-   * `write` does nothing.
+   * `write` never waits. Each call of `part` is a part of its own, which ends with `fn` or its promise. So is the
+   * text that a step writes with it. A replay that writes the same text sends nothing, and any other text replaces the
+   * part. Without `stream: true`, or outside a job, `write` does nothing.
    *
    * @param name What readers get as the `name` of its pieces.
    * @throws ConfigError The name is invalid, or `write` is called with something other than a string.

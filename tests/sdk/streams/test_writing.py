@@ -239,6 +239,23 @@ def test_each_block_is_a_part_and_one_that_is_not_repeated_is_reset(chat):
     assert page_of(stream_of_run(chat, program)) == ["Planning", "Searching"]
 
 
+def test_text_that_a_step_writes_with_the_function_of_an_enclosing_block_survives_a_replay(chat):
+    async def program():
+        @step(attempts=2, backoff=0)
+        async def search():
+            write(tries.pop())
+            assert not tries
+
+        with runstate.part("status") as write:
+            write("Searching: ")
+            await search()
+        if chat.passes == 1:
+            raise RetryLater(0)
+
+    tries = ["found", "found nothing"]
+    assert page_of(stream_of_run(chat, program)) == ["Searching: ", "found"]
+
+
 def test_open_question_is_a_part_until_it_is_answered(chat):
     job = chat.start(lambda: runstate.aask({"pay": 5}))
     with serving(chat.client):
@@ -261,13 +278,25 @@ def test_part_does_nothing_outside_a_job_or_without_the_option(chat):
         list(job.stream())
 
 
-def test_part_that_the_history_does_not_cover_is_reported(chat, caplog):
-    @chat.client.once
-    async def search():
-        say_own("status", "Searching")
+@pytest.mark.parametrize(
+    ("where", "warning"),
+    [("once", "can be lost"), ("write in once", "can be lost"), ("thread", "its thread belongs to no job")],
+)
+def test_part_that_the_history_does_not_cover_is_reported(chat, caplog, where, warning):
+    async def program():
+        @chat.client.once
+        async def search():
+            say_own("status", "Searching") if where == "once" else write("Searching")
 
-    assert stream_of_run(chat, search) == []
-    assert "part 'status' is not streamed" in caplog.text
+        with runstate.part("status") as write:
+            if where == "thread":
+                (thread := threading.Thread(target=say_own, args=["status", "Searching"])).start()
+                thread.join()
+            else:
+                await search()
+
+    stream_of_run(chat, program)
+    assert sum(warning in each for each in caplog.messages) == 1
 
 
 def test_replay_check_writes_nothing(chat):

@@ -138,7 +138,8 @@ class JobStream:
         return parts[name, count]
 
     def end_routine(self, routine: int, counts: Counter[str]) -> None:
-        """Reset the parts that only an earlier pass through a routine has written. `counts` are those of this pass."""
+        """Reset the text that only an earlier pass through a routine has written. `counts` are those of this pass."""
         for (name, count), part in self._named.get(routine, {}).items():
             if count > counts[name]:
-                part.clear()
+                part.rewind()
+            part.end()

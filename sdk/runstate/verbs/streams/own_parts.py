@@ -5,22 +5,22 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-from runstate._operations.durable.routines import ROUTINE
+from runstate._operations.durable.routines import ROUTINE, RUNNING, Routine
 from runstate._operations.job_context import JOB
 from runstate._operations.streams.parts import Part
-from runstate._runtime.checking import is_checking
 from runstate._runtime.reporting import report_once
 from runstate.errors import ConfigError
 from runstate.keys import check_name
+from runstate.verbs import stray_threads
 
 
 @contextmanager
 def part(name: str) -> Iterator[Callable[[str], None]]:
     """Add a part to the stream of the running job, and yield the function that appends text to it.
 
-    That function never waits, so async code uses the same block. Each block is a part of its own. A replay that writes
-    the same text sends nothing, and any other text replaces the part. Without `stream=True`, or outside a job, the
-    function does nothing.
+    That function never waits, so async code uses the same block. Each block is a part of its own, and so is the text
+    that a step writes with it. A replay that writes the same text sends nothing, and any other text replaces the part.
+    Without `stream=True`, or outside a job, the function does nothing.
 
     Args:
         name: What readers get as the `name` of its pieces.
@@ -32,13 +32,25 @@ def part(name: str) -> Iterator[Callable[[str], None]]:
         with runstate.part("status") as write:
             write("Searching…")
     """
-    opened = _open(check_name(name, "part"))
+    if not check_name(name, "part").isprintable():
+        raise ConfigError(f"part: must be a printable name, not {name!r:.80}")
+    owner = ROUTINE.get()
+    if owner is None:
+        _warn_if_unrecorded(name)
+    opened = _open(owner, name)
+    parts = {owner: opened}
 
     def write(text: str) -> None:
         if not isinstance(text, str):
             raise ConfigError(f"part {name!r}: can write only a string, not {text!r:.80}; convert it first")
-        if opened is not None:
-            opened.write(text)
+        routine = ROUTINE.get()
+        if routine is None and JOB.get() is not None:
+            _warn_if_unrecorded(name)
+        routine = routine or owner  # a thread has none
+        if routine not in parts:  # a replay skips a finished step, and would reset the block's part without its text
+            parts[routine] = _open(routine, name)
+        if (target := parts[routine]) is not None:
+            target.write(text)
 
     try:
         yield write
@@ -50,21 +62,22 @@ def part(name: str) -> Iterator[Callable[[str], None]]:
         opened.end()
 
 
-def _open(name: str) -> Part | None:
-    if not name.isprintable():
-        raise ConfigError(f"part: must be a printable name, not {name!r:.80}")
-    routine = ROUTINE.get()
-    if routine is None:
-        if (job := JOB.get()) is not None and job.streams and not is_checking():
-            report_once(
-                f"job {job.delivery.message['taskId']}: part {name!r} is not streamed, because the job's history does "
-                "not cover the code that writes it, as in a `once` function. Write it in the handler or in a step.",
-                ("unrecorded part", job.delivery.queue_id),
-            )
+def _open(routine: Routine | None, name: str) -> Part | None:
+    if routine is None or (stream := routine.execution.store.stream) is None:
         return None
-    store = routine.execution.store
-    if store.stream is None:
-        return None
-    with store.lock:
+    with routine.execution.store.lock:
         routine.parts[name] += 1
-        return store.stream.named_part(routine.number, name, routine.parts[name])
+        return stream.named_part(routine.number, name, routine.parts[name])
+
+
+def _warn_if_unrecorded(name: str) -> None:
+    if (job := JOB.get()) is not None and job.streams:
+        report_once(
+            f"job {job.delivery.message['taskId']}: text of part {name!r} can be lost, because the job's history does "
+            "not cover the code that writes it, as in a `once` function. Write it in the handler or in a step.",
+            ("unrecorded part", job.delivery.queue_id),
+        )
+    elif any(execution.job.streams for execution in RUNNING.copy()):
+        stray_threads.warn_if_stray(
+            f"part {name!r} is not streamed, because its thread belongs to no job. {stray_threads.REMEDY}"
+        )

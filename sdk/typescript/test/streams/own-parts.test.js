@@ -39,6 +39,22 @@ test('has only the last try of a step that is retried', async (s) => {
   assert.deepEqual(pageOf(pieces), ['Found']);
 });
 
+test('keeps what a step has written with the function of an enclosing part', async (s) => {
+  const pieces = await runAgent(s, async () => {
+    await part('status', async (write) => {
+      const search = () => {
+        if (!s.firstTime('try')) return write('found');
+        write('found nothing');
+        throw new Error('no answer');
+      };
+      write('Searching: ');
+      await step(search, { name: 'search', attempts: 2, backoff: 0 })();
+    });
+    if (s.firstTime('pass')) throw new RetryLater(0);
+  });
+  assert.deepEqual(pageOf(pieces), ['Searching: ', 'found']);
+});
+
 test('does not shorten a part whose function returns because a pause has aborted its signal', async (s) => {
   let passes = 0;
   const pieces = await runAgent(s, async () => {
@@ -70,7 +86,7 @@ test('shows a question until it is answered', async (s) => {
 test('warns of a part that the history does not cover', async (s) => {
   const shared = s.rs.once(async () => part('status', (write) => write('Shared')), { name: 'shared' });
   assert.deepEqual(await runAgent(s, () => shared()), []);
-  assert.equal(s.warned("part 'status' is not streamed"), 1);
+  assert.equal(s.warned("part 'status' can be lost"), 1);
 });
 
 it('only calls the function of a part outside a job', async () => {

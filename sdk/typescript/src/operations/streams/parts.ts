@@ -144,10 +144,11 @@ export class JobStream {
     return part;
   }
 
-  /** Resets the parts that only an earlier pass through a routine has written. `counts` are those of this pass. */
+  /** Resets the text that only an earlier pass through a routine has written. `counts` are those of this pass. */
   endRoutine(routine: number, counts: ReadonlyMap<string, number>): void {
     for (const part of this.#named.get(routine)?.values() ?? []) {
-      if (placeOf(part.id).count > (counts.get(part.id.name!) ?? 0)) part.clear();
+      if (placeOf(part.id).count > (counts.get(part.id.name!) ?? 0)) part.rewind();
+      part.end();
     }
   }
 

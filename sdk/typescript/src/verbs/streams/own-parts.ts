@@ -2,7 +2,7 @@
 
 import { checkName, checkWork, show } from '../../arguments.js';
 import { ConfigError } from '../../errors.js';
-import { routines } from '../../operations/durable/routines.js';
+import { type Routine, routines } from '../../operations/durable/routines.js';
 import { currentJob } from '../../operations/job-context.js';
 import type { Part } from '../../operations/streams/parts.js';
 
@@ -12,12 +12,19 @@ export function part(name: string, fn: (write: (text: string) => void) => unknow
   checkName(name, 'part');
   if (UNPRINTABLE.test(name)) throw new ConfigError(`part: must be a printable name, not ${show(name)}`);
   checkWork(fn, 'part');
-  const opened = open(name);
+  const owner = routines.getStore();
+  if (owner === undefined) warnIfUnrecorded(name);
+  const opened = open(owner, name);
+  const parts = new Map([[owner, opened]]);
   const write = (text: unknown): void => {
     if (typeof text !== 'string') {
       throw new ConfigError(`part '${name}': can write only a string, not ${show(text)}; convert it first`);
     }
-    opened?.write(text);
+    if (routines.getStore() === undefined) warnIfUnrecorded(name);
+    const routine = routines.getStore() ?? owner;
+    // A replay skips a finished step, and would reset the block's part without its text.
+    if (!parts.has(routine)) parts.set(routine, open(routine, name));
+    parts.get(routine)?.write(text);
   };
   const end = (): void => {
     const execution = routines.getStore()?.execution;
@@ -37,9 +44,8 @@ function isThenable(value: unknown): boolean {
   return typeof (value as PromiseLike<unknown> | null | undefined)?.then === 'function';
 }
 
-function open(name: string): Part | undefined {
-  const routine = routines.getStore();
-  if (routine === undefined) return void warnIfUnrecorded(name);
+function open(routine: Routine | undefined, name: string): Part | undefined {
+  if (routine === undefined) return undefined;
   const count = (routine.parts.get(name) ?? 0) + 1;
   routine.parts.set(name, count);
   return routine.execution.store.stream?.namedPart(routine.number, name, count);
@@ -49,8 +55,8 @@ function warnIfUnrecorded(name: string): void {
   const job = currentJob();
   if (!job?.streams) return;
   job.space.session.warnOnce(
-    `job ${job.taskId}: part '${name}' is not streamed, because the job's history does not cover the code that writes ` +
-      'it, as in a `once` function. Write it in the handler or in a step.',
+    `job ${job.taskId}: text of part '${name}' can be lost, because the job's history does not cover the code that ` +
+      'writes it, as in a `once` function. Write it in the handler or in a step.',
     `unrecorded part ${job.delivery.mailboxId}`,
   );
 }
