@@ -168,7 +168,9 @@ def _on_ended(context: Context, task: Message) -> None:
     """The head is stored even if it is unchanged, because that wakes its readers."""
     if (stream := show_questions(context, task)) is not None:
         if task.state == SUCCEEDED:
-            stream = replace(stream, delete_at_ms=context.wall_now_ms + max(KEEP_MS, stream.keep_ms))
+            history = histories.find(context, task.history_id)  # a lead that only has copies has written no `keep_ms`
+            keep_ms = max(KEEP_MS, stream.keep_ms, 0 if history is None else history.keep_ms or 0)
+            stream = replace(stream, delete_at_ms=context.wall_now_ms + keep_ms)
         context.rows(STREAMS).put(stream)
 
 

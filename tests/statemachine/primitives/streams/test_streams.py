@@ -302,6 +302,16 @@ def test_stream_is_deleted_in_steps_after_the_success_and_is_never_read_in_part(
     assert jobs.count(STREAMS) == 0
 
 
+def test_lead_that_does_not_stream_keeps_its_members_text_as_long_as_its_history(jobs):
+    lead = jobs.start("lead")
+    jobs.write(jobs.start("member", parent_id=lead), "notes")
+    step = {"number": 1, "kind": "step", "body": ""}
+    jobs.do("messages.append-steps", format=1, records=[step], keep_ms=DAY_MS, **jobs.deliveries[lead])
+    jobs.complete(lead)
+    jobs.settle(2 * KEEP_MS)
+    assert jobs.texts(lead) == ["notes"]
+
+
 def test_member_that_outlives_its_lead_keeps_its_own_stream(jobs):
     lead = jobs.start("lead")
     task = jobs.start("member", parent_id=lead)
