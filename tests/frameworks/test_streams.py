@@ -24,8 +24,11 @@ async def with_agents_sdk(recipe, question):
 
 
 async def with_pydantic_ai(recipe, question):
-    async with recipe.Agent(recipe.model).run_stream(question) as result:
-        return await result.get_output()
+    async def ignore(_, events):
+        async for _ in events:
+            pass
+
+    return (await recipe.Agent(recipe.model).run(question, event_stream_handler=ignore)).output
 
 
 async def with_langgraph(recipe, question):
