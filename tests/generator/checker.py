@@ -327,6 +327,7 @@ def _check_repeats(trace, oracle):
             elif call.tag in used:
                 yield f"{call.tag} ran again after its result was used"
         last_calls[call.tag] = call
+        used.discard(call.tag)  # nothing has used the result of this run yet
         used.update(oracle.effects.get(call.tag, ()))
         if trace.is_agent and call.kind in STEPS:
             final.update(oracle.effects.get(call.tag, ()))

@@ -56,6 +56,21 @@ def test_effects_may_differ_only_by_repeating_lost_work(runs, problems):
     assert list(check_finished(trace_of(runs), RESULT)) == problems
 
 
+@pytest.mark.parametrize("is_used_again", [False, True])
+def test_a_kill_may_repeat_an_effect_if_only_its_discarded_run_was_used(is_used_again):
+    search = "search.q4"
+    answer = f"answer.{mix(search, 'error')}"
+    lead = agent("lead", node("failing-effect", "search"), node("flaky-model", "answer"), is_agent=True)
+    trace = Trace("q4", STYLES["trees"], lead, lost={("lead", 1)})
+    trace.notes.append(Note("q4", "raised", answer, 1, 1, agent="lead"))
+    for worker, start, has_answer in [(1, 1, True), (1, 2, is_used_again), (2, 1, True)]:
+        trace.calls.append(Call("q4", "failing-effect", search, None, worker, start, "lead"))
+        if has_answer:
+            trace.calls.append(Call("q4", "flaky-model", answer, None, worker, start, "lead"))
+    problems = [f"{search} ran again after its result was used"] if is_used_again else []
+    assert list(check_finished(trace, f"lead-{mix(answer)}")) == problems
+
+
 def test_a_wrong_result_is_reported():
     trace = trace_of([(ASK, "a", 1), (PAY, "b", 1)])
     assert list(check_finished(trace, "other")) == [f"the result is 'other', not {RESULT!r}"]
