@@ -14,7 +14,7 @@ from runstate_statemachine.diagnostics.tasks import family
 from runstate_statemachine.diagnostics.tasks.awaited import EXAMINED_MAX, READS_MAX
 from runstate_statemachine.diagnostics.tasks.queries import descendant_runs
 from runstate_statemachine.primitives.groups import resumption
-from runstate_statemachine.primitives.groups.sending import ENCLOSING_STEPS_MAX, AnswerState, answer_state
+from runstate_statemachine.primitives.groups.sending import AnswerState, answer_state
 from runstate_statemachine.primitives.histories import state as histories
 from runstate_statemachine.primitives.histories.records import (
     QUESTION_BY_ID,
@@ -191,7 +191,7 @@ class _Listing:
             return None
         if not resumption.takes_answers(view, task):
             return None
-        return task, history, WaitStates(view, history, ENCLOSING_STEPS_MAX)
+        return task, history, WaitStates(view, history)
 
     def _read_task(self, message_id: str) -> Message | None:
         rows = self._view.rows(MESSAGES)

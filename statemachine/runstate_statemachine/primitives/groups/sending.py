@@ -26,8 +26,6 @@ from runstate_statemachine.schema.types import NULL, Id, Key, Name, Payload, Req
 
 AnswerState: TypeAlias = Literal[WaitState, "ended"]
 
-ENCLOSING_STEPS_MAX = 64  # that are read to learn whether a wait is abandoned
-
 
 class SendToTask(Request, frozen=True):
     task_id: Id
@@ -105,7 +103,7 @@ def _is_paused(task: Message) -> bool:
 
 def answer_state(view: View, task: Message, history: History, wait: HistoryRecord) -> AnswerState:
     """Return "open" if a wait takes an answer now, and otherwise why it does not."""
-    state = WaitStates(view, history, ENCLOSING_STEPS_MAX).state_of(wait)
+    state = WaitStates(view, history).state_of(wait)
     return "ended" if state == "open" and not resumption.takes_answers(view, task) else state
 
 

@@ -25,6 +25,7 @@ from runstate_statemachine.primitives.histories.records import (
 # A wait is "withdrawn" if no replay reaches it. A retry that runs its step again reopens it.
 WaitState: TypeAlias = Literal["open", "answered", "expired", "withdrawn"]
 
+ENCLOSING_STEPS_MAX = 64  # that are read to learn whether a wait is abandoned
 WAITS_READ_MAX = 64
 MESSAGES_READ_MAX = 16
 
@@ -46,7 +47,7 @@ class WaitStates:
         reads: The steps that it has read. A large one counts as several.
     """
 
-    def __init__(self, view: View, history: History, steps_max: int) -> None:
+    def __init__(self, view: View, history: History, steps_max: int = ENCLOSING_STEPS_MAX) -> None:
         """After `steps_max` steps have been read, the remaining waits count as not abandoned."""
         self._view = view
         self._history = history

@@ -27,7 +27,6 @@ from runstate_statemachine.runs import state as runs
 KEEP_MS = 3_600_000  # after the job's success, so that a page can still be reloaded
 ANCESTORS_MAX = 64  # tasks that are read on the way up, including their earlier generations
 QUESTIONS_MAX = 64  # of one job that are shown at once
-ENCLOSING_STEPS_MAX = 64  # that are read to learn whether those are abandoned
 
 
 def part_of(view: View, task: Message, kind: Kind, key: str, name: str = "") -> Part:
@@ -152,7 +151,7 @@ def _open_questions(view: View, task: Message) -> dict[str, bytes]:
     history = histories.find(view, task.history_id)
     if history is None or not (task.state in UNSETTLED or task.state == FAILED):
         return {}
-    states = WaitStates(view, history, ENCLOSING_STEPS_MAX)
+    states = WaitStates(view, history)
     keys = islice(view.rows(RECORDS).ordered_keys(QUESTIONS_IN_HISTORY, history.id), QUESTIONS_MAX)
     waits = (histories.find_record(view, history, number) for _, number in keys)
     return {one.name or "": one.question or b"" for one in waits if one and states.state_of(one) == "open"}

@@ -50,7 +50,6 @@ from runstate_statemachine.primitives.queues.records import (
 )
 from runstate_statemachine.primitives.queues.resources import NO_REQUIREMENTS, ResourceRequirements, without_deleted
 from runstate_statemachine.primitives.queues.state import QUEUES
-from runstate_statemachine.primitives.streams import task_streams
 from runstate_statemachine.primitives.tasks import options, submission, task_histories, waking
 from runstate_statemachine.primitives.tasks.views import state_of
 from runstate_statemachine.primitives.work_limits.state import LIMITS
@@ -218,7 +217,6 @@ def _create(
         _link(context, old, successor.id, run, generation)
     successor = lifecycle.add(context, successor, generation=generation, retryOf=task.task_id)
     dispatch.check_bucket_limit(context, queue, successor.path[0])
-    task_streams.inherit(context, successor)
     return task_histories.inherit(context, task, successor)
 
 
@@ -236,7 +234,6 @@ def _hand_over(context: Context, run: Run, task: Message, holder: Message, retri
         retried_at_ms=context.wall_now_ms if retried_at_ms is None else retried_at_ms,
     )
     _link(context, task, successor.id, run, generation)
-    task_streams.inherit(context, successor)
     return task_histories.inherit(context, task, successor)
 
 

@@ -19,6 +19,7 @@ from runstate_statemachine.primitives.histories.records import BY_KEY, SENT, His
 from runstate_statemachine.primitives.histories.state import HISTORIES
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
 from runstate_statemachine.primitives.queues.records import Message, task_id_of
+from runstate_statemachine.primitives.streams import task_streams
 from runstate_statemachine.schema.errors import CONFLICT, ApiError
 
 GENERATIONS_MAX = 64  # that a request follows; a history leads straight to its owner
@@ -76,7 +77,8 @@ def store(context: Context, task: Message, history: History) -> Message:
 
 
 def inherit(context: Context, task: Message, successor: Message) -> Message:
-    """Pass a task's history on to its new generation, and return that task's current record."""
+    """Pass a task's history and stream on to its new generation, and return that task's current record."""
+    task_streams.inherit(context, successor)
     history = histories.find(context, task.history_id)
     return successor if history is None else store(context, successor, history)
 
