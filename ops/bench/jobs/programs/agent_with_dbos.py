@@ -6,12 +6,12 @@ import time
 from dbos import DBOS
 from pydantic_ai.durable_exec.dbos import DBOSDurability
 
+from ops.bench.jobs.programs import dbos_setup
 from ops.bench.jobs.programs.agent import Workload
 
 
 def worker(url: str) -> None:
-    engine = {"pool_pre_ping": False}  # saves a round trip per transaction
-    DBOS(config={"name": "bench", "system_database_url": url, "log_level": "WARNING", "db_engine_kwargs": engine})
+    dbos_setup.configure(url)
     workload, ids = Workload(), list[str]()
     agent = workload.build(DBOS.step(), [DBOSDurability()])
 

@@ -7,10 +7,10 @@ from typing import Any
 import httpx2
 from dbos import DBOS, DBOSClient
 
+from ops.bench.jobs.programs import dbos_setup
 from ops.bench.jobs.programs.answers import HTTP_OPTIONS, Answer, Pieces, Source, serve_readers, serve_source
 from ops.bench.jobs.programs.protocol import run
 
-_APPLICATION = "bench"
 _QUEUE = "answers"
 _KEY = "tokens"
 _BATCH_SECONDS = 0.1
@@ -22,7 +22,7 @@ def caller(url: str) -> None:
     # Without notifications, each reader would poll once a second.
     client = DBOSClient(
         system_database_url=url,
-        application_name=_APPLICATION,
+        application_name=dbos_setup.APPLICATION,
         use_listen_notify=True,
         system_database_pool_size=_READER_CONNECTIONS,
     )
@@ -66,15 +66,7 @@ def worker(url: str) -> None:
         DBOS.launch()
         await DBOS.register_queue_async(_QUEUE)
 
-    DBOS(
-        config={
-            "name": _APPLICATION,
-            "system_database_url": url,
-            "log_level": "WARNING",
-            "max_executor_threads": _THREADS,
-            "db_engine_kwargs": {"pool_pre_ping": False},  # saves a round trip per transaction
-        }
-    )
+    dbos_setup.configure(url, threads=_THREADS)
     step = DBOS.step(name="stream")(stream)
     DBOS.workflow(name="answer")(answer)
     serve_source(source, launch)

@@ -6,6 +6,7 @@ import time
 
 from dbos import DBOS
 
+from ops.bench.jobs.programs import dbos_setup
 from ops.bench.jobs.programs.protocol import aecho, echo, serve_commands
 
 Timed = tuple[float, list[int], str]  # the last is the workflow's ID
@@ -28,8 +29,7 @@ def _reply(seconds: float, results: list[int], workflow_id: str) -> tuple[float,
 
 
 def worker(url: str) -> None:
-    engine = {"pool_pre_ping": False}  # saves a round trip per transaction
-    DBOS(config={"name": "bench", "system_database_url": url, "log_level": "WARNING", "db_engine_kwargs": engine})
+    dbos_setup.configure(url)
     workflow, async_workflow = DBOS.workflow(name="steps")(run_steps), DBOS.workflow(name="asteps")(run_async_steps)
     DBOS.launch()
     with asyncio.Runner() as runner:

@@ -8,9 +8,9 @@ from typing import Any
 import sqlalchemy
 from dbos import DBOS, DBOSClient
 
+from ops.bench.jobs.programs import dbos_setup
 from ops.bench.jobs.programs.protocol import CONCURRENCY, aecho, echo, report_ready, run, serve_commands
 
-_APPLICATION = "bench"
 _QUEUE = "jobs"
 # The worker polls its queue and the caller polls for results, both once a second by default. Frequent polls would add
 # to the CPU time of a gather, and rare ones to the latency of a single job, so each has its own intervals.
@@ -28,7 +28,7 @@ _ENQUEUE = sqlalchemy.text(
 
 def caller(url: str) -> None:
     engine = sqlalchemy.create_engine(sqlalchemy.make_url(url).set(drivername="postgresql+psycopg"))
-    client = DBOSClient(system_database_engine=engine, application_name=_APPLICATION)
+    client = DBOSClient(system_database_engine=engine, application_name=dbos_setup.APPLICATION)
 
     @functools.lru_cache(maxsize=1)
     def set_queue_poll(seconds: float) -> None:
@@ -59,15 +59,7 @@ def caller(url: str) -> None:
 
 
 def worker(url: str) -> None:
-    DBOS(
-        config={
-            "name": _APPLICATION,
-            "system_database_url": url,
-            "log_level": "WARNING",
-            "max_executor_threads": CONCURRENCY,
-            "db_engine_kwargs": {"pool_pre_ping": False},  # saves a round trip per transaction
-        }
-    )
+    dbos_setup.configure(url, threads=CONCURRENCY)
     DBOS.workflow(name="echo")(echo)
     DBOS.workflow(name="aecho")(aecho)
     DBOS.launch()
