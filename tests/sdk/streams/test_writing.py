@@ -1,6 +1,7 @@
 """A reader ends with each finished call's text once, whatever the job has gone through."""
 
 import asyncio
+import secrets
 import threading
 from contextlib import aclosing, suppress
 
@@ -319,6 +320,20 @@ def test_text_is_whole_although_every_batch_is_shed(chat, shed_batches):
         await until(lambda: shed_batches)
 
     assert page_of(stream_of_run(chat, program, attempts=1)) == ["Do not.", "word " * 40_000]
+
+
+def test_long_part_names_do_not_make_the_write_of_a_record_too_large(chat, shed_batches):
+    @step
+    async def render():
+        for _ in range(256):
+            say_own("📄" * 256, "\x1b" * 256)  # JSON needs six bytes for each of the latter
+        return secrets.token_urlsafe(200_000)
+
+    async def program():
+        await render()
+
+    assert page_of(stream_of_run(chat, program, attempts=1)) == ["\x1b" * 256] * 256
+    assert chat.job.result(HANG_SECONDS) is None
 
 
 def test_jobs_of_one_worker_share_their_writes(client, name, monkeypatch):

@@ -29,7 +29,7 @@ PIECES_MAX = 256
 WRITES_MAX = 512
 PIECE_CHARACTERS = 16_384
 BATCH_CHARACTERS = 100_000  # after which a batch takes no further write
-FIELD_CHARACTERS = 100  # what a write or a piece adds to its text
+FIELD_CHARACTERS = 100  # what a write or a piece adds to its strings
 BATCH_SECONDS = 0.1
 BATCH_SECONDS_MAX = 3.2  # after failures
 
@@ -100,7 +100,7 @@ class Outbox:
             pieces = list[dict[str, Any]]()
             characters = 0
             for piece in self._numbered:
-                characters += len(piece["text"])
+                characters += _size_of(piece)
                 if len(pieces) == PIECES_MAX or characters > WRITE_CHARACTERS_MAX:
                     break
                 pieces.append(piece)
@@ -196,7 +196,7 @@ class _Sender:
                 write, is_all = outbox.next_write()
                 if outbox.has_unsent:
                     batch.append((outbox, write, is_all))
-                    characters += FIELD_CHARACTERS + sum(FIELD_CHARACTERS + len(one["text"]) for one in write["pieces"])
+                    characters += FIELD_CHARACTERS + sum(map(_size_of, write["pieces"]))
         if not batch:
             return
         outboxes.extendleft(outbox for outbox, _, _ in reversed(batch))
@@ -210,6 +210,11 @@ class _Sender:
 
 
 _senders: dict[tuple[object, str], _Sender] = {}
+
+
+def _size_of(piece: Mapping[str, Any]) -> int:
+    """All strings count, or many pieces with long names could make a request too large."""
+    return FIELD_CHARACTERS + len(piece["key"]) + len(piece.get("name", "")) + len(piece["text"])
 
 
 def _fenced(delivery: Delivery, write: Write) -> dict[str, Any]:
