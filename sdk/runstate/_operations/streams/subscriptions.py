@@ -14,6 +14,7 @@ from contextvars import Context
 from functools import partial
 from typing import Any
 
+from runstate._operations.event_stream import WAIT_SECONDS
 from runstate._operations.job_context import JOB, raise_if_attempt_ended
 from runstate._runtime.loop import private_loop
 from runstate._session.retry import retry_transient
@@ -24,7 +25,6 @@ from runstate.errors import ConfigError, RunstateError
 from runstate.signals import AnyOf, Flag, Signal, wait_async, wait_blocking
 
 READERS_MAX = 256  # the cluster's limit for one poll
-WAIT_SECONDS = 25
 # The shortest time between two polls. A poll costs the node time for each of its readers, so large ones wait longer.
 INTERVAL_SECONDS = 0.05
 INTERVAL_SECONDS_PER_READER = 0.0004
