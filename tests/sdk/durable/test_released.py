@@ -30,6 +30,14 @@ TO_AGENT = {
         "const verb = options.durable ? 'agent' : 'queue'; delete options.durable; return client[verb](",
     ),
 }
+TO_STREAMING = {
+    "scenario.py": (
+        "return lambda function: client.queue(",
+        'options["stream"] = options.pop("durable", False); '
+        'return lambda function: (client.agent if options["stream"] else client.queue)(',
+    ),
+    "scenario.mjs": ("return client.queue(", f"options.stream = options.durable; {TO_AGENT['scenario.mjs'][1]}"),
+}
 ONE_FAST_WORKER = [pytest.param(name, marks=() if "async" in name else pytest.mark.slow) for name in archives.WORKERS]
 
 
@@ -49,14 +57,18 @@ def test_resumes_the_jobs_of_a_release(version, worker, tmp_path):
 
 
 @pytest.mark.parametrize("worker", ONE_FAST_WORKER, indirect=True)
-def test_resumes_the_jobs_of_a_release_after_their_queues_become_agents(worker, tmp_path):
+@pytest.mark.parametrize(
+    ("edits", "level"),
+    [pytest.param(TO_AGENT, None, id="plain"), pytest.param(TO_STREAMING, 7, id="streaming", marks=pytest.mark.slow)],
+)
+def test_resumes_the_jobs_of_a_release_after_their_queues_become_agents(worker, edits, level, tmp_path):
     with zipfile.ZipFile(archives.releases()["0.4.0"]) as archive:
         archive.extractall(tmp_path)
-    for name, (plain, agent) in TO_AGENT.items():
+    for name, (plain, agent) in edits.items():
         before, after = (tmp_path / name).read_text().split(plain)
         (tmp_path / name).write_text(before + agent + after)
     stored = json.loads((tmp_path / f"{worker}.json").read_text())
-    archives.check(stored, archives.resume(tmp_path, worker, stored))
+    archives.check(stored, archives.resume(tmp_path, worker, stored, level))
 
 
 def test_every_earlier_release_has_histories():
