@@ -14,6 +14,7 @@ from runstate._operations.lookup import Key
 from runstate._runtime.reporting import report_once
 from runstate._runtime.shutdown import Event, forward_event, handle_shutdown_signals
 from runstate._runtime.sync_bridge import run_coroutine
+from runstate._runtime.worker_loop import share_loop
 from runstate._values import payloads
 from runstate.config import parse_outage_grace
 from runstate.errors import ConfigError
@@ -330,7 +331,7 @@ class QueueVerbs(Verbs):
         it again to return them to the queue immediately.
         """
         stop = Flag()
-        with handle_shutdown_signals(stop, replace=False) if handle_signals else nullcontext():
+        with handle_shutdown_signals(stop, replace=False) if handle_signals else nullcontext(), share_loop():
             await self._serve(concurrency, queues, stop, signal, shutdown_timeout, reuse_threads, check_replay)
 
     async def _serve(

@@ -9,6 +9,7 @@ from types import MappingProxyType
 from typing import Any, Literal
 
 from runstate._operations.streams.subscriptions import Subscription, check_cursor
+from runstate._runtime import worker_loop
 from runstate._runtime.loop import run_async, run_sync
 from runstate._runtime.reporting import report
 from runstate.errors import ConfigError, CursorExpiredError, NotFoundError, RunstateError
@@ -98,6 +99,7 @@ class SseBody:
             self._chunks.close()
 
     def _iterate(self) -> Generator[bytes, None, None]:
+        worker_loop.warn_if_blocking("a `for` loop over `sse()`", "`async for`")
         encoder = ENCODERS[self._format]()
         yield COMMENT.encode()
         try:

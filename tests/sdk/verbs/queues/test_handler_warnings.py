@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from chaos.harness.waiting import HANG_SECONDS, eventually
-from runstate import RetryLater, TimeoutError
+from runstate import Job, RetryLater, TimeoutError, sse
 from runstate._runtime import worker_loop
 from tests.sdk.support.workers import serving
 
@@ -46,6 +46,51 @@ def test_any_other_blocking_call_is_reported_while_it_waits(client, name, caplog
             job = blocks.send(1)
             eventually(lambda: "asyncio.to_thread" in caplog.text, what="the warning")
         assert job.result(HANG_SECONDS) == "rendered"
+
+
+def run_beside_worker(client, name, route):
+    """Call a function with a finished job, on the event loop of `aserve`. Return that job."""
+
+    async def main():
+        stop = asyncio.Event()
+        queue = client.agent(name, lambda text: text, stream=True)
+        worker = asyncio.create_task(client.aserve(signal=stop))
+        job = await queue.asend("tides")
+        await job.aresult(HANG_SECONDS)
+        route(job)
+        stop.set()
+        await worker
+        return job
+
+    return asyncio.run(main())
+
+
+@pytest.mark.parametrize("read", [Job.stream, sse])
+def test_blocking_read_of_a_stream_beside_aserve_is_reported_once(client, name, caplog, read):
+    run_beside_worker(client, name, lambda job: [*read(job), *read(job)])
+    (warning,) = caplog.messages
+    assert "code beside `aserve()` blocks the worker's event loop" in warning
+    assert "`async for" in warning
+
+
+@pytest.mark.parametrize("wait", [lambda job, _: job.result("1s"), lambda _, queue: queue.gather([1], timeout="1s")])
+def test_long_wait_beside_aserve_is_reported(client, name, caplog, monkeypatch, wait):
+    unserved = client.queue(f"{name}-unserved")
+    job = unserved.send(1)
+
+    def route(_):
+        monkeypatch.setattr(worker_loop, "PATIENCE_SECONDS", 0)
+        with pytest.raises(TimeoutError):
+            wait(job, unserved)
+
+    run_beside_worker(client, name, route)
+    assert "code beside `aserve()` blocks the worker's event loop" in caplog.text
+
+
+def test_finished_result_beside_aserve_and_a_read_after_it_are_quiet(client, name, caplog):
+    job = run_beside_worker(client, name, Job.result)
+    assert list(job.stream()) == []
+    assert not caplog.messages
 
 
 def test_waits_outside_the_workers_loop_are_quiet(client, name, caplog):
