@@ -13,7 +13,8 @@ from runstate.llm.formats.fields import Json, object_at, objects_at, parse, text
 from runstate.llm.formats.rate_limits import failure
 from runstate.llm.usage import Api, Outcome, PartialUsage
 
-_EVENT_END = re.compile(rb"(?:\r\n|\n|\r(?!\n)){2}")
+_LINE_END = rb"(?:\r\n|\n|\r(?!\n))"
+_EVENT_END = re.compile(_LINE_END + _LINE_END)  # with `{2}`, a search would not skip ahead to the next line break
 _JSON_MARK = re.compile(rb'\\.?|["{}]', re.DOTALL)
 _ARRAY_START = re.compile(rb"\s*\[")
 _PRELUDE_BYTES, _CHECKSUM_BYTES, _LARGEST_FRAME_BYTES = 12, 4, 2**25
