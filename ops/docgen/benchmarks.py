@@ -41,7 +41,7 @@ def page(name: str) -> str:
 
 def readme() -> str:
     """Return the README with the headline figures between its markers."""
-    results = _published()
+    results = [result for result in _published() if any(figure.headline for figure in result.figures)]
     if not results:
         return markdown.replace_block(README, _NOT_MEASURED, _README_MARKERS)
     rows = [

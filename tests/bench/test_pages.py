@@ -86,6 +86,11 @@ def test_the_readme_shows_the_headlines() -> None:
     assert text.count("## ") == benchmarks.README.read_text().count("## ")
 
 
+def test_the_readme_names_only_the_machines_of_its_own_figures(figures: Path) -> None:
+    result("streams", [Figure("Delay", "ms", [60])], processor="Xeon").publish(figures)
+    assert "Measured on 2 cores (EPYC) with Python 3.11.2. " in benchmarks.readme()
+
+
 def test_the_llm_table_has_its_own_date_and_no_targets(figures: Path) -> None:
     recorded = llm.Results.read(PUBLISHED / llm.FILE_NAME)
     metered = replace(recorded.metered, traffic=replace(recorded.metered.traffic, completed=7))
