@@ -258,12 +258,12 @@ class Trial(ExitStack):
             operator.act()
 
     def _read_notes(self):
-        for line in self._notes.readlines():
-            if line.endswith(b"\n"):
-                note = Note(**json.loads(line))
-                self._traces[note.request].notes.append(note)
-            else:
-                self._notes.seek(-len(line), 1)
+        # `readlines` can return a note that is being written as two lines.
+        *lines, unfinished = self._notes.read().split(b"\n")
+        self._notes.seek(-len(unfinished), 1)
+        for line in lines:
+            note = Note(**json.loads(line))
+            self._traces[note.request].notes.append(note)
 
     def _running_agents(self):
         """Return the trace and the agent of each running job. A job of the queue "children" has no trace."""
@@ -274,6 +274,8 @@ class Trial(ExitStack):
     # ------------------------------------------------------------------ interruptions
 
     def _start_worker(self, version):
+        self._read_notes()
+        self._notes.truncate(self._notes.tell())  # a kill may have cut the last note short
         number = len(self._workers) + 1
         settings = {
             "mode": self._mode,
