@@ -52,7 +52,8 @@ const c = { req: { json, param: () => 'acme' }, body: (body, status) => new Resp
 """
 REQUESTS = """
 const { status } = await routes.get(c);
-const bodies = [await (await routes.post(c)).text(), await (await routes.get(c)).text()];
+const bodies = [];
+for (const route of [routes.post, routes.get, routes.post]) bodies.push(await (await route(c)).text());
 console.log(JSON.stringify([status, ...bodies]));
 """
 REACT = """
@@ -60,7 +61,8 @@ const id = 'acme';
 class Chat {}
 const useMemo = (make) => make();
 const useEffect = (effect) => effect();
-const useChat = () => ({ ...JSON.parse(process.env.CHAT), resumeStream: () => console.log('resumed') });
+const fields = { resumeStream: () => console.log('resumed'), regenerate: () => console.log('posted') };
+const useChat = () => ({ ...JSON.parse(process.env.CHAT), ...fields });
 const setTimeout = (call) => call();
 """
 
@@ -84,10 +86,13 @@ def test_page_ends_with_the_text_and_the_state(environ):
 def test_routes_start_and_resume_one_message(environ):
     status, *bodies = json.loads(run(AGENT + HONO + ROUTES + REQUESTS + END, environ))
     assert status == 204
+    message_ids = set()
     for body in bodies:
         chunks = [json.loads(line[6:]) for line in body.splitlines() if line.startswith("data: {")]
         data = {chunk["type"]: chunk["data"] for chunk in chunks if "data" in chunk}
         assert (data["data-text"]["text"], data["data-end"]["state"]) == ("Do not.", "succeeded")
+        message_ids.add(chunks[0]["messageId"])
+    assert len(message_ids) == 1
 
 
 @pytest.mark.parametrize(
@@ -103,3 +108,10 @@ def test_hooks_resume_only_an_answer_that_was_cut(state, has_ended, resumes):
     parts = [{"type": "text", "state": "streaming"}, *[{"type": "data-end"}] * has_ended]
     chat = {"messages": [{"role": "assistant", "parts": parts}], **state}
     assert run(REACT + HOOKS, {"CHAT": json.dumps(chat)}) == "resumed\n" * resumes
+
+
+@pytest.mark.parametrize(("error", "posts"), [("undefined", False), ("new TypeError()", True), ("new Error()", False)])
+def test_hooks_post_the_message_again_after_a_network_error_but_not_after_a_refusal(error, posts):
+    messages = [{"role": "assistant", "parts": [{"type": "data-end"}]}, {"role": "user", "parts": []}]
+    chat = {"messages": messages, "status": "submitted" if error == "undefined" else "error"}
+    assert run(f"{REACT} fields.error = {error}; {HOOKS}", {"CHAT": json.dumps(chat)}) == "posted\n" * posts
