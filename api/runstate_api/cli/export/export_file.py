@@ -47,7 +47,7 @@ Line = dict[str, Any]
 def format_of(line: Line) -> int:
     """Return the lowest format that has this line."""
     rows = line.get("records", ())
-    if any("isQuestion" in row or "answer" in row for row in rows):
+    if any(row.keys() & {"isQuestion", "answer", "closes"} for row in rows):
         return 7
     if "keptUntil" in line or any("topics" in row for row in rows):
         return 5

@@ -66,7 +66,8 @@ def send(context: Context, request: SendToTask) -> SentToTask:
 
     From feature level 7, a message is an *answer* if `step` names a wait on its topic, or if its topic is the ID of one
     of the task's questions. That wait then receives it, and no other does. `by` says who has answered. Unless the wait
-    is open, the error is CONFLICT, and its `reason` is the `state` that `GET /questions/{questionId}` describes.
+    is open, the error is CONFLICT, and its `reason` is the `state` that `GET /questions/{questionId}` describes. Any
+    other message fails with CONFLICT and the `reason` "closed" if the task has closed its topic.
     """
     *_, task = task_histories.generations(context, lifecycle.find_task(context, request.task_id))
     known = histories.find(context, task.history_id)
@@ -79,6 +80,9 @@ def send(context: Context, request: SendToTask) -> SentToTask:
         text = f"failed to send to job {task.task_id}: it is {state} and will not run again; submit a new job"
         raise ApiError(CONFLICT, text, state=state)
     history = task_histories.find_or_new(context, task)
+    if wait is None and waits.is_closed(context, history, request.topic):
+        text = f"failed to send to job {task.task_id}: it has closed the topic {request.topic!r}; submit a new job"
+        raise ApiError(CONFLICT, text, reason="closed", state=state_of(context, task))
     message = stored_message(history, request.topic, request.key, context.wall_now_ms, bytes(request.data))
     if wait is not None:
         message = replace(message, step=wait.number)

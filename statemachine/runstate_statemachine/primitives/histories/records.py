@@ -92,6 +92,7 @@ class HistoryRecord(Record, frozen=True):
         question: From feature level 7, what a wait asks, as JSON, or empty once dropped. Its `name` is then its ID.
         answer: From feature level 7, the number of the message that names this wait, which must receive it.
         answered_by: Who has sent that message, if the sender said so.
+        closes: From feature level 7, the topic that the outcome of a wait has closed.
     """
 
     history_id: str
@@ -125,6 +126,7 @@ class HistoryRecord(Record, frozen=True):
     question: bytes | UnsetType = UNSET
     answer: int | UnsetType = UNSET
     answered_by: str | UnsetType = UNSET
+    closes: str | UnsetType = UNSET
 
     @property
     def content_bytes(self) -> int:
@@ -197,7 +199,7 @@ def effective_message(history: History, message: HistoryMessage) -> HistoryMessa
 
 
 def _record_weight(record: HistoryRecord) -> int:
-    names = len(record.name or "") + sum(map(len, record.topics or ()))
+    names = len(record.name or "") + sum(map(len, record.topics or ())) + len(record.closes or "")
     return 256 + record.content_bytes + names + len(record.holder) + len(record.answered_by or "")
 
 
@@ -229,6 +231,11 @@ OPEN_WAITS: Ordered[HistoryRecord] = Ordered(
     order=lambda r: r.number,
     key=group_and_order,
 )
+CLOSING: Ordered[HistoryRecord] = Ordered(
+    group=lambda r: (r.history_id, r.closes) if r.closes and not r.discarded else None,
+    order=lambda r: (r.history_id, r.number),
+    key=order_is_key,
+)
 QUESTION_BY_ID: Unique[HistoryRecord] = Unique(
     by=lambda r: None if r.question is UNSET else (r.space, r.name), fixed=True, many=True
 )
@@ -246,7 +253,15 @@ RECORDS = Table(
     weight=_record_weight,
     size=lambda r: r.content_bytes,
     watchable=False,
-    indexes=(RECORD_USAGE, OPEN_WAITS, QUESTION_BY_ID, QUESTIONS_IN_SPACE, QUESTIONS_IN_QUEUE, QUESTIONS_IN_HISTORY),
+    indexes=(
+        RECORD_USAGE,
+        OPEN_WAITS,
+        CLOSING,
+        QUESTION_BY_ID,
+        QUESTIONS_IN_SPACE,
+        QUESTIONS_IN_QUEUE,
+        QUESTIONS_IN_HISTORY,
+    ),
     settled=lambda _: True,
     segments_since=4,
 )

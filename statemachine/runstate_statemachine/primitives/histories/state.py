@@ -5,6 +5,7 @@ Invariants:
 - Numbers are never used twice, because `last_record` and `last_message` only grow.
 - A start has at most one outcome that is not discarded. A message is received at most once.
 - A wait that has an answer can end only by receiving it, and no other wait can receive it.
+- A topic closes only while it has no pending message, and is open again once that record is discarded.
 - The totals in the head are exact at all times, also while a sweep is in progress.
 
 A change to all of a history writes only its head, and starts a sweep. Functions that take a head and return one leave
@@ -25,6 +26,7 @@ from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.primitives.histories.records import (
     DELETED,
     KEPT,
+    PENDING_ON_TOPIC,
     QUESTION_BY_ID,
     RECORDS,
     SENT,
@@ -87,6 +89,12 @@ def append(context: Context, history: History, record: HistoryRecord) -> History
         if start.answer is not UNSET and record.receives != start.answer:
             cause = f"wait {start.number} must receive message {start.answer}, which has answered it"
             raise _conflict(record, cause, missedAnswer=record.number)
+        if (
+            record.closes
+            and history.pending
+            and context.rows(SENT).total(PENDING_ON_TOPIC, (history.id, record.closes))
+        ):
+            raise _conflict(record, "the topic that it closes has a pending message", missedAnswer=record.number)
         ending: Ending = "succeeded"
         if record.receives is not UNSET:
             message = find_message(context, history, record.receives)

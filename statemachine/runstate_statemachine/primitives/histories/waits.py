@@ -14,6 +14,7 @@ from runstate_statemachine.core.cleanup_hooks import BYTES_PER_RECORD
 from runstate_statemachine.core.context import View
 from runstate_statemachine.primitives.histories import state as histories
 from runstate_statemachine.primitives.histories.records import (
+    CLOSING,
     OPEN_WAITS,
     PENDING_ON_TOPIC,
     RECORDS,
@@ -103,6 +104,15 @@ def is_awaited(view: View, history: History, topics: Set[str]) -> bool:
     for _, number in view.rows(RECORDS).ordered_keys(OPEN_WAITS, history.id):
         wait = histories.find_record(view, history, number)
         if wait is not None and has_topic(wait, topics):
+            return True
+    return False
+
+
+def is_closed(view: View, history: History, topic: str) -> bool:
+    """Return whether a wait has closed a topic. The index still has the records that a sweep is about to discard."""
+    for _, number in view.rows(RECORDS).ordered_keys(CLOSING, (history.id, topic)):
+        view.search()
+        if not history.is_cut(number):
             return True
     return False
 

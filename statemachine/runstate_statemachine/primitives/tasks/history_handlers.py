@@ -51,7 +51,7 @@ BODY_LENGTH_MAX = 60_000
 TOPICS_MAX = 64
 KEEP_MS_MAX = 365 * 86_400_000
 QUESTION_BYTES_MAX = 32_768
-LATER_FIELDS = {"records.topics": 5, "records.question": 7}
+LATER_FIELDS = {"records.topics": 5, "records.question": 7, "records.closes": 7}
 
 _QUESTION_ID = re.compile(r"[A-Za-z0-9_-]{1,64}")
 
@@ -75,6 +75,9 @@ class NewRecord(Request, frozen=True, kw_only=True):
 
     A wait can have a `question`, which is any JSON value of up to 32 KiB. Its `name` is then the question's ID: a
     random string of up to 64 letters, digits, `_` and `-`.
+
+    An outcome that receives nothing can name a topic that it `closes`. The topic then takes no message until that
+    record is discarded.
     """
 
     number: Number
@@ -93,6 +96,7 @@ class NewRecord(Request, frozen=True, kw_only=True):
     estimated: bool = False
     topics: Annotated[tuple[Name, ...], Meta(min_length=2, max_length=TOPICS_MAX)] | None = None
     question: Payload | UnsetType = UNSET
+    closes: Name | None = None
 
 
 class AppendSteps(Request, frozen=True):
@@ -131,7 +135,7 @@ def append(context: Context, request: AppendSteps) -> StepsAppended:
     `historyFormat` is at least `format`.
 
     If a message has named a wait, the wait's outcome must receive it. Otherwise the error is CONFLICT, with the number
-    of that outcome in `missedAnswer`.
+    of that outcome in `missedAnswer`. The same holds for an outcome that closes a topic with a pending message.
 
     Success deletes the history's content, after the `keepMs` of the last append if that has one.
 
@@ -194,6 +198,9 @@ def stored_record(history: History, new: NewRecord, **added: Any) -> HistoryReco
         raise ApiError(VALIDATION_FAILED, text)
     if new.topics is not None and new.kind != "wait":
         raise ApiError(VALIDATION_FAILED, f"records: only a wait has `topics`; correct {new.number}")
+    if new.closes is not None and (new.kind != "outcome" or new.receives is not None):
+        text = f"records: only an outcome without `receives` has `closes`; correct {new.number}"
+        raise ApiError(VALIDATION_FAILED, text)
     question = UNSET if new.question is UNSET else bytes(new.question)
     if question is not UNSET:
         check_question(new, question)
@@ -208,6 +215,7 @@ def stored_record(history: History, new: NewRecord, **added: Any) -> HistoryReco
         size=len(new.body) + len(question or b""),
         body=new.body,
         question=question,
+        closes=new.closes or UNSET,
         failed=new.failed or UNSET,
         estimated=new.estimated or UNSET,
         until_ms=UNSET if new.until is None else time_ms(new.until),

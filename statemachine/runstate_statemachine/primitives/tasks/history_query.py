@@ -82,6 +82,7 @@ class StepView(Response, frozen=True, kw_only=True):
     question: Raw | UnsetType = UNSET
     answer: int | UnsetType = UNSET
     answered_by: str | UnsetType = UNSET
+    closes: str | UnsetType = UNSET
 
 
 class SentView(Response, frozen=True):
@@ -260,6 +261,7 @@ def step_view(record: HistoryRecord, *, bodies: bool) -> StepView:
         question=Raw(record.question) if bodies and record.question else UNSET,
         answer=record.answer,
         answered_by=record.answered_by,
+        closes=record.closes,
     )
 
 

@@ -186,3 +186,14 @@ async def test_an_imported_lead_lists_the_question_of_its_member_and_finishes(ap
     (unanswered,) = await run("ask")
     await move(api, format_=7)
     assert await run("answer") == [unanswered, ["yes", "no", True]]
+
+
+@served
+async def test_closed_topic_stays_closed(api, move):
+    taken = await start_wait(api, "turn", name="more")
+    closing = {"number": 2, "kind": "outcome", "body": "b", "ends": 1, "closes": "more"}
+    await end(api, taken, "steps", format=1, records=[closing])
+    await end(api, taken, "postpone", delayMs=HOUR_MS)
+    await move(api, format_=7)
+    sent = await api.call("POST", f"/tasks/{(await tasks(api))['turn']['id']}/send", {"topic": "more", "data": 1})
+    assert sent.body["error"]["details"]["reason"] == "closed"
