@@ -4,6 +4,7 @@ import pytest
 from playwright.sync_api import expect
 
 import runstate.testing
+from runstate_statemachine.diagnostics.tasks.cost import READS_MAX
 from tests.api.support.durable_job import DurableJob
 from tests.console.screen import PHONE, screen
 from tests.console.swarm import HOSTILE, empty_swarm
@@ -58,6 +59,17 @@ def test_a_child_opens_to_its_own_children_and_leads_back_up(lead, console):
     assert console.overflow() <= 0
     console.main.get_by_role("link", name="acme").click()
     expect(console.main.locator(".ancestors a")).to_have_text(["lead", "europe"])
+
+
+def test_cost_includes_sub_agents_and_says_when_it_is_partial(lead, console):
+    europe = child(lead, "europe")
+    for job in (lead, europe, child(europe, "acme")):
+        job.model()
+    console.open("tasks", lead.id)
+    expect(console.main).to_contain_text("Cost with sub-agents: 0.0012 USD.")
+    europe.append("note", READS_MAX)
+    console.page.reload()
+    expect(console.main).to_contain_text("at least 0.0008 USD. This total is partial")
 
 
 def test_children_and_waiting_jobs_are_paged_counted_and_found(lead, console):

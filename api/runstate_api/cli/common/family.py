@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 from datetime import datetime
+from decimal import Decimal
 
 from runstate_api.cli.client.http import ApiResponseError
 from runstate_api.cli.client.space_reader import SpaceReader
@@ -14,9 +15,19 @@ CHILDREN_SHOWN = 30
 
 
 def fetch_family(space: SpaceReader, task: Row) -> Row | None:
-    """Return a task's family with the first page of its children, or None if the node is of an earlier release."""
+    """Return a task's family with the first page of its children, or None if the node is of an earlier release.
+
+    If the task has children, `cost` is what all have spent.
+    """
+    family = _find(space, f"/tasks/{task['id']}/family", limit=CHILDREN_SHOWN)
+    if family is not None and family["counts"]:
+        family["cost"] = _find(space, f"/tasks/{task['id']}/cost")
+    return family
+
+
+def _find(space: SpaceReader, path: str, limit: int | None = None) -> Row | None:
     try:
-        return space.get(f"/tasks/{task['id']}/family", limit=CHILDREN_SHOWN)
+        return space.get(path, limit=limit)
     except ApiResponseError as error:
         if error.code != "NOT_FOUND":
             raise
@@ -36,6 +47,18 @@ def family_lines(family: Row, task: Row, now: datetime) -> Iterator[str]:
             yield f"… and {len(awaited) - SHOWN_NAMES_MAX} more; --json prints them all"
     if family["counts"]:
         yield from ("", *_children_lines(family, task, now))
+    if (cost := family.get("cost")) and (Decimal(cost["cost"]) or cost["partial"]):
+        yield from _cost_lines(cost)
+
+
+def _cost_lines(cost: Row) -> Iterator[str]:
+    estimated = f", including {cost['estimatedCost']} estimated" if Decimal(cost["estimatedCost"]) else ""
+    amount = f"{'at least ' if cost['partial'] else ''}{cost['cost']} USD"
+    yield f"Cost with sub-agents: {amount}{estimated}"
+    if cost["partial"]:
+        yield "This total is partial, because the family is too large for one read; see `runstate spending`"
+    if cost["withoutHistory"]:
+        yield f"It omits any model calls of {pluralize(cost['withoutHistory'], 'job')} without a history"
 
 
 def _name(task: Row) -> str:

@@ -9,6 +9,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from runstate_api.cli.client.space_reader import SpaceReader
+from runstate_statemachine.diagnostics.tasks.cost import READS_MAX
 from tests.api.support.durable_job import DurableJob
 
 
@@ -129,6 +130,16 @@ def test_explain_leads_from_a_parent_to_its_children_and_back(space, job):
     assert f"Sent by: 'ticket-17' ({job.id})" in space.run("explain", waiting.id).out
     command = re.search("`runstate (jobs --parent .*)`", out)[1]
     assert re.findall(r"tsk_\w+", space.run(*command.split()).out) == [waiting.id]
+
+
+def test_explain_adds_the_cost_of_sub_agents_and_says_what_it_lacks(space, job):
+    job.model()
+    DurableJob(job.do, "plain", parentId=job.id).start()
+    DurableJob(job.do, "acme", parentId=job.id).start().model(estimated=True)
+    out = space.run("explain", job.id).out
+    assert "Cost with sub-agents: 0.0008 USD, including 0.0004 estimated\nIt omits any model calls of 1 job" in out
+    job.append("note", READS_MAX)
+    assert "at least 0.0004 USD\nThis total is partial" in space.run("explain", job.id).out
 
 
 def receive_one_of_two(job):

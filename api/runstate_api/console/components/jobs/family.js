@@ -1,6 +1,6 @@
 // A task's ancestors, and the tree of its children. The query parameter `opened` lists the children that are open.
 import { at, find } from '../../lib/api.js';
-import { num, pluralize, shorten } from '../../lib/format.js';
+import { amountOf, num, pluralize, shorten } from '../../lib/format.js';
 import { h } from '../../lib/html.js';
 import { taskName } from '../../lib/names.js';
 import { button, link, mut, section, stateWord, to } from '../common/widgets.js';
@@ -16,12 +16,19 @@ const ERROR_LENGTH = 200;
 const openIds = (query) => (query.opened ?? '').split(',').filter(Boolean).slice(-OPEN_MAX);
 
 /** Return a task's family, in which each open child has its own `family`, or null if the node lacks the endpoint. */
-export async function loadFamily(taskId, query, page = { limit: PAGE, cursor: query.children }) {
+async function loadTree(taskId, query, page) {
   const family = await find(at`tasks/${taskId}/family`, page);
   const open = (family?.children ?? []).filter(({ task }) => openIds(query).includes(task.id));
   await Promise.all(open.map(async (child) => {
-    child.family = await loadFamily(child.task.id, query, { limit: NESTED_PAGE });
+    child.family = await loadTree(child.task.id, query, { limit: NESTED_PAGE });
   }));
+  return family;
+}
+
+/** Like `loadTree`. If the task has children, `cost` is what all have spent. */
+export async function loadFamily(taskId, query) {
+  const family = await loadTree(taskId, query, { limit: PAGE, cursor: query.children });
+  if (family && Object.keys(family.counts).length > 0) family.cost = await find(at`tasks/${taskId}/cost`);
   return family;
 }
 
@@ -57,10 +64,21 @@ function tree({ counts, waiting, children }, query) {
     children.map((child) => item(child, query))}</ul>`;
 }
 
+function costNote(cost) {
+  if (!cost || !(Number(cost.cost) || cost.partial)) return false;
+  const estimated = Number(cost.estimatedCost) > 0 && `, including ${amountOf(cost, 'estimatedCost')} estimated`;
+  const partial = cost.partial && ' This total is partial, because the family is too large for one read.';
+  const omitted = cost.withoutHistory > 0 &&
+    ` It omits any model calls of ${pluralize(cost.withoutHistory, 'job')} without a history.`;
+  return h`<p class="note">Cost with sub-agents: ${cost.partial && 'at least '}<b>${
+    amountOf(cost, 'cost')} USD</b>${estimated}.${partial}${omitted}</p>`;
+}
+
 /** The section is omitted if the task has no children. */
 export function childrenSection(family, query) {
   const total = Object.values(family.counts).reduce((sum, count) => sum + count, 0);
   const pager = h`<p class="pager">${query.children && button('query', 'First', '', ['children', ''])}${
     family.nextCursor && button('query', 'Next', '', ['children', family.nextCursor])}</p>`;
-  return total > 0 && section('Children', h`${tree(family, query)}${pager}`, mut(num(total)), 'family');
+  const content = h`${tree(family, query)}${pager}${costNote(family.cost)}`;
+  return total > 0 && section('Children', content, mut(num(total)), 'family');
 }
