@@ -43,7 +43,7 @@ from runstate_statemachine.idempotency import late_copies
 from runstate_statemachine.idempotency import state as idempotency
 from runstate_statemachine.membership.feature_level import require_fields, require_operation
 from runstate_statemachine.primitives.queues import stored_payloads
-from runstate_statemachine.runs import purging
+from runstate_statemachine.runs import owners, purging
 from runstate_statemachine.schema.errors import INTERNAL, UNAVAILABLE, VALIDATION_FAILED, ApiError
 from runstate_statemachine.schema.log_entry import FIRST_ATTEMPT, SYSTEM, Command, Entry, decode_operation
 from runstate_statemachine.schema.types import Response
@@ -297,6 +297,9 @@ class Machine:
         status = 204 if response is None else 202 if context.waiting else 201 if context.created else 200
         body = b"" if response is None else _encode(response)
         changed = len(self.store.changes) - mark + len(self.store.events) - event_mark
+        is_audited = audit.covers(context, declared, request)
+        if is_audited or context.keyed is not None:
+            context.scope_ids = owners.runs_of_operation(context, request, mark, event_mark)
         if changed:
             late_copies.reject_if_late(context, command)
             # Checked last, so that an ended run or a stale token is reported first. A request that adds no data
@@ -305,8 +308,9 @@ class Machine:
                 guard.check()
             if new_work and context.keyed is not None and response is not None:
                 idempotency.ensure_capacity(context)
-            if audit.covers(context, declared, request):
-                audit.record(context, declared, None if key is None else key.id, request, body)
+            if is_audited:
+                runs = owners.of_runs(context, context.scope_ids)
+                audit.record(context, declared, None if key is None else key.id, request, body, runs)
             if context.keyed is not None and response is not None:
                 stored_payloads.keep(context, *context.keyed, status, body)
             self.store.require_writable(mark)

@@ -11,8 +11,10 @@ omitted, so rows never contain secrets.
 
 from __future__ import annotations
 
+from typing import TypeAlias
+
 import msgspec
-from msgspec import Raw
+from msgspec import UNSET, Raw, UnsetType
 
 from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.core.declarations import OPERATIONS, Access, Audit, Operation, query
@@ -34,9 +36,14 @@ RETENTION_MS = 90 * 86_400_000  # wall time
 ROWS_MAX = 100_000  # for the operator
 ROWS_OF_SPACE_MAX = 10_000  # for all keys of one space
 
+RunOwners: TypeAlias = tuple[tuple[str, tuple[str, ...]], ...]
+
 
 class AuditRecord(Record, frozen=True):
-    """One audited change. `request` and `answer` are the decoded request and its response, as JSON."""
+    """One audited change. `request` and `answer` are the decoded request and its response, as JSON.
+
+    From feature level 7, `runs` has the runs that it concerns, each with its owners (see `runs.owners`).
+    """
 
     number: int
     at_ms: int
@@ -47,6 +54,7 @@ class AuditRecord(Record, frozen=True):
     answer: bytes
     index: int
     position: int
+    runs: RunOwners | UnsetType = UNSET
 
 
 def _retention_group(row: AuditRecord) -> str:
@@ -82,7 +90,9 @@ def covers(view: View, declared: Operation, request: Request) -> bool:
     return declared.audit is Audit.FULL
 
 
-def record(context: Context, declared: Operation, key_id: str | None, request: Request, answer: bytes) -> None:
+def record(
+    context: Context, declared: Operation, key_id: str | None, request: Request, answer: bytes, runs: RunOwners
+) -> None:
     """Add a row for a successful change, and evict the oldest row if the limit is exceeded.
 
     `key_id` is None for the operator. `answer` is the JSON response, or empty if there is none.
@@ -106,6 +116,7 @@ def record(context: Context, declared: Operation, key_id: str | None, request: R
             answer=answer or b"null",
             index=context.index,
             position=context.position,
+            runs=runs or UNSET,
         )
     )
     group = _retention_group(row)
@@ -125,7 +136,8 @@ class AuditRow(Response, frozen=True):
     """One audited change.
 
     `actor` is `operator`, or `key` for the API key in `keyId`. `answer` is the response, or null for a task's
-    cancellation, wake or message. `logIndex` and `position` identify the operation in the Raft log.
+    cancellation, wake or message, and after an erasure of its run. `logIndex` and `position` identify the operation in
+    the Raft log.
     """
 
     id: str

@@ -125,6 +125,7 @@ class Context(View):
         "keyed",
         "metered_steps",
         "position",
+        "scope_ids",
         "sequence",
         "unmetered_changes",
         "wait_ttl_ms",
@@ -165,6 +166,7 @@ class Context(View):
         self.keyed: Idempotency | None = None
         self.wait_ttl_ms = 0  # extra lease time to retain a response that holds a wait queue position
         self.delivered_id = ""  # the message whose payload is in the response
+        self.scope_ids: tuple[str, ...] = ()  # the runs whose text can be in the response
         self.error: ApiError | None = None
 
     def examine(self, records: int = 1) -> None:

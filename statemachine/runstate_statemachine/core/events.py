@@ -160,6 +160,20 @@ def drop_older(store: Store, space: str, before_ms: int, keep: int) -> None:
     _drop(store, store.rows(RETENTION)[space], keep_from_ms=before_ms, keep=keep)
 
 
+def edit_chunk_before(
+    store: Store, space: str, position: object, edit: Callable[[PackedEvent], PackedEvent]
+) -> Chunk | None:
+    """Rewrite and return the newest chunk before a position. `edit` must not change what `classify` says."""
+    rows = store.rows(EVENTS)
+    chunk = next(rows.backwards(_IN_SPACE, space, before=position), None)
+    if chunk is None:
+        return None
+    milestones = _encode([edit(event) for event in _decode(chunk.milestones)])
+    others = _encode([edit(event) for event in _decode(chunk.others)])
+    edited = msgspec.structs.replace(chunk, milestones=milestones, others=others)
+    return chunk if edited == chunk else rows.put(edited)
+
+
 def _drop(store: Store, retention: Retention, keep_from_ms: int, keep: int = 0) -> int:
     """Drop up to TRIM chunks older than `keep_from_ms`, leaving at least `keep` events. Return their number."""
     rows, space = store.rows(EVENTS), retention.space

@@ -54,6 +54,7 @@ from runstate_statemachine.primitives.queues.state import IN_SPACE, QUEUES, Queu
 from runstate_statemachine.primitives.quotas import state as quotas
 from runstate_statemachine.primitives.quotas.state import Quota
 from runstate_statemachine.runs import state as runs
+from runstate_statemachine.runs.erasure import ERASED
 from runstate_statemachine.schema.plurals import pluralize
 from runstate_statemachine.schema.types import time_text
 
@@ -116,7 +117,7 @@ class RecentEvents:
             self.pauses.setdefault(decoded.id, decoded)
         elif classify(event.type, event.payload) == "TAKEOVER":
             self.takeovers.setdefault((decoded.kind, decoded.id), payload["holder"])
-        elif event.type.endswith(".lapsed") and "holder" in payload:
+        elif event.type.endswith(".lapsed") and payload.get("holder", ERASED) != ERASED:
             self.expiries.setdefault(payload["holder"], []).append(decoded)
 
     def lost_holders(self) -> Iterator[Finding]:

@@ -15,6 +15,7 @@ from itertools import islice, takewhile
 from typing import Annotated
 
 from msgspec import UNSET, Meta, UnsetType
+from msgspec.structs import replace
 
 from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.core.declarations import Audit, operation
@@ -33,6 +34,7 @@ EVICTED_AT_ONCE = 64
 PURGED_AT_ONCE = 1_024  # more than one entry can add
 
 _WAITING = 202
+_ERASED = 410
 
 
 class StoredResponse(Record, frozen=True):
@@ -42,6 +44,7 @@ class StoredResponse(Record, frozen=True):
         at_ms: The lease time at which the retention period starts.
         message_id: The message that holds the payload omitted from `body`. See `stored_payloads`.
         message_ids: The same for a response with several deliveries.
+        scope_ids: From feature level 7, the runs whose text can be in `body`.
     """
 
     space: str
@@ -54,6 +57,7 @@ class StoredResponse(Record, frozen=True):
     at_ms: int
     message_id: str | UnsetType = UNSET
     message_ids: tuple[str, ...] | UnsetType = UNSET
+    scope_ids: tuple[str, ...] | UnsetType = UNSET
 
 
 class PurgeSchedule(Record, frozen=True):
@@ -108,7 +112,7 @@ PURGE_SCHEDULE = Table(
 def recall(view: View, key: str, fingerprint: bytes) -> StoredResponse | None:
     """Return the stored response for this key, or None.
 
-    Raises IDEMPOTENCY_CONFLICT if the key was used for another request or its response was acknowledged.
+    Raises IDEMPOTENCY_CONFLICT if the key was used for another request or its response was acknowledged or erased.
     """
     stored = view.rows(RESPONSES).get((view.space, key))
     if stored is None or stored.at_ms + RETENTION_MS <= view.lease_now_ms:
@@ -120,7 +124,15 @@ def recall(view: View, key: str, fingerprint: bytes) -> StoredResponse | None:
         raise ApiError(
             IDEMPOTENCY_CONFLICT, f"idempotency key {key!r} was used for another request; use a new key for a new one"
         )
+    if stored.status == _ERASED:
+        text = f"the request with idempotency key {key!r} was already applied, and its response was erased with its run"
+        raise ApiError(IDEMPOTENCY_CONFLICT, f"{text}; use a new key for a new request")
     return stored
+
+
+def erase(context: Context, stored: StoredResponse) -> None:
+    """Drop the body of a response. Its key still rejects a retry."""
+    context.rows(RESPONSES).put(replace(stored, status=_ERASED, body=b"", scope_ids=UNSET))
 
 
 def ensure_capacity(context: Context) -> None:
@@ -187,8 +199,11 @@ def keep(
     """Store the response of a successful operation."""
     space, index, position = context.space, context.index, context.position
     at_ms = context.lease_now_ms + context.wait_ttl_ms
+    scope_ids = context.scope_ids or UNSET
     context.rows(RESPONSES).put(
-        StoredResponse(space, key, fingerprint, status, body, index, position, at_ms, message_id, message_ids)
+        StoredResponse(
+            space, key, fingerprint, status, body, index, position, at_ms, message_id, message_ids, scope_ids
+        )
     )
     if not context.rows(PURGE_SCHEDULE):
         context.rows(PURGE_SCHEDULE).put(PurgeSchedule(context.lease_now_ms + RETENTION_MS))

@@ -12,6 +12,9 @@ A `Purge` is a job that takes ended runs oldest first, in bounded steps. For eac
 A purge of results takes only the ended runs of one subtree. It then walks the rest of that subtree, and deletes the old
 results there. Their keys can run again, so the cluster never does this by itself.
 
+A purge by tags examines every run of the space, because a run that has ended with its parent is in no index of ended
+runs. A purge with an erasure tries the runs that it has skipped again for a while, and then calls `erasure.step`.
+
 A space has one automatic purge while its usage is at least PURGE_PERCENT of a limit, or while the leader shrinks it
 for low memory. That purge spares a run for the space's `purgeGraceSeconds` after its end and after its last result, so
 that waiting clients can read the results.
@@ -19,6 +22,7 @@ that waiting clients can read the results.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Literal
 
 from msgspec import UNSET, UnsetType
@@ -27,9 +31,10 @@ from msgspec.structs import replace
 from runstate_statemachine.core import cleanup_hooks
 from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.core.declarations import event_types
-from runstate_statemachine.runs import retention
+from runstate_statemachine.runs import erasure, owners, retention
 from runstate_statemachine.runs import state as runs
 from runstate_statemachine.runs.state import PURGEABLE, RUNS, TEARDOWNS, Run
+from runstate_statemachine.runs.tombstones import ERASURES, Erasure
 from runstate_statemachine.schema.types import Record
 from runstate_statemachine.store.tables import Due, Ordered, Table
 from runstate_statemachine.tenancy import spaces
@@ -37,6 +42,7 @@ from runstate_statemachine.tenancy.spaces import SPACES, Space
 
 STEP_RECORDS = 512  # runs visited and records deleted per step
 RESCAN_MS = 2_000  # lease time after which an automatic purge looks again at the runs that it skipped
+ERASURE_WAIT_MS = 60_000  # lease time that the workers of a stopped run get to release their leases
 RETENTION_MS = 5 * 60_000  # lease time for which the result of a requested purge can be read
 
 RUNNING: Literal["RUNNING"] = "RUNNING"
@@ -65,6 +71,7 @@ class Purge(Record, frozen=True):
         results_after: Its position among the results of the last run on that path.
         records_max: For low memory, the size to which the automatic purge shrinks its space. It is dropped when the
             purge sleeps, because the leader then turns to other spaces.
+        tags: For a purge by tags, those that a run must have, as `name=value`.
     """
 
     id: str
@@ -84,6 +91,7 @@ class Purge(Record, frozen=True):
     results_path: tuple[str, ...] | UnsetType = UNSET
     results_after: cleanup_hooks.Position | UnsetType = UNSET
     records_max: int | UnsetType = UNSET
+    tags: tuple[str, ...] | UnsetType = UNSET
 
     @property
     def automatic(self) -> bool:
@@ -93,10 +101,31 @@ class Purge(Record, frozen=True):
 # ---------------------------------------------------------------------- starting
 
 
-def start_for_run(context: Context, run: Run) -> Purge:
-    """Start to purge one ended run."""
-    purge = Purge(context.new_id("prg"), run.space, context.lease_now_ms, scope_id=run.id)
-    return context.rows(PURGES).put(_take(purge, run))
+def start_for_run(context: Context, scope_id: str) -> Purge:
+    """Start to purge one ended run, unless it is already gone."""
+    purge = Purge(context.new_id("prg"), context.space, context.lease_now_ms, scope_id=scope_id)
+    return context.rows(PURGES).put(_from_start(context, purge))
+
+
+def start_for_tags(context: Context, tags: Mapping[str, str]) -> Purge:
+    """Start to purge the ended runs that have or inherit all the tags."""
+    purge = Purge(context.new_id("prg"), context.space, context.lease_now_ms, tags=tuple(owners.of_tags(tags.items())))
+    return context.rows(PURGES).put(purge)
+
+
+def add_erasure(context: Context, purge: Purge) -> None:
+    """Make a new purge of one run, or by tags, also erase the text of its runs."""
+    selected = (purge.tags or ()) if purge.scope_id is None else (purge.scope_id,)
+    assert selected, purge
+    first_event = 0 if purge.scope_id is None else int(purge.scope_id.removeprefix("scp_"), 16)
+    waits_until_ms = context.lease_now_ms + ERASURE_WAIT_MS
+    context.rows(ERASURES).put(Erasure(purge.id, purge.space, context.number(), selected, first_event, waits_until_ms))
+
+
+def _from_start(view: View, purge: Purge) -> Purge:
+    run = view.rows(RUNS).get(purge.scope_id)
+    purge = replace(purge, after=None, skipped=0)
+    return purge if run is None else _take(purge, run)
 
 
 def start_for_space(context: Context, space_id: str, older_than_ms: int) -> Purge:
@@ -159,6 +188,10 @@ def _step(context: Context, purge: Purge) -> None:
     if purge.state == DONE or space.deleted:
         context.rows(PURGES).delete(purge.id)
         return
+    if (started := context.rows(ERASURES).get(purge.id)) is not None and started.is_scanning:
+        erasure.step(context, started)
+        _finish(context, purge, space)
+        return
     grace_ms = space.settings.purge_grace_ms if purge.automatic else 0
     if purge.records_max is not UNSET:
         retention.drop_events(context)
@@ -183,6 +216,8 @@ def _step(context: Context, purge: Purge) -> None:
 def _next_run(view: View, purge: Purge, space: Space) -> Run | None:
     if purge.scope_id is not None or (purge.automatic and not _needs_room(view, space, purge.records_max)):
         return None
+    if purge.tags is not UNSET:
+        return next(view.rows(RUNS).ordered(runs.IN_SPACE, space.id, after=purge.after and purge.after[1]), None)
     ended_by_ms = view.wall_now_ms - space.settings.purge_grace_ms if purge.automatic else purge.ended_by_ms
     run = next(view.rows(RUNS).ordered(PURGEABLE, space.id, after=purge.after), None)
     return None if run is None or (run.ended_at_ms or 0) > ended_by_ms else run
@@ -198,7 +233,7 @@ def _walk(context: Context, purge: Purge, grace_ms: int, budget: int) -> tuple[P
     top = rows.get(path[0])
     if top is None or runs.is_purged(context, top):  # by its retention period or by another purge
         return replace(purge, path=()), 1
-    if purge.under is not UNSET and not runs.in_subtree(context, top.id, purge.under):
+    if not _selects(context, purge, top):
         return replace(purge, current=None, path=()), 1
     if any(run.id in teardowns for run in runs.lineage(context, top)):
         return purge, budget
@@ -215,6 +250,18 @@ def _walk(context: Context, purge: Purge, grace_ms: int, budget: int) -> tuple[P
             _mark(context, top, purge)
             return replace(purge, path=(), purged=purge.purged + 1), spent
     return replace(purge, path=tuple(path)), budget
+
+
+def _selects(view: View, purge: Purge, run: Run) -> bool:
+    """A purge by tags selects only the topmost runs, so that each subtree is purged whole or not at all."""
+    if (tags := purge.tags) is UNSET:
+        return purge.under is UNSET or runs.in_subtree(view, run.id, purge.under)
+
+    def matches(one: Run) -> bool:
+        return runs.ended(view, one) is not None and owners.of_run(view, one.id).issuperset(tags)
+
+    parent = view.rows(RUNS).get(run.parent_id)
+    return not run.holds_results_of_parent and matches(run) and not (parent is not None and matches(parent))
 
 
 def _in_use(view: View, run: Run, grace_ms: int) -> bool:
@@ -266,6 +313,9 @@ def _count_freed(view: View, purge: Purge, before: tuple[int, int]) -> Purge:
 def _finish(context: Context, purge: Purge, space: Space) -> None:
     """End a purge that has no run left to take. An automatic one sleeps if it is still needed."""
     rows, now_ms = context.rows(PURGES), context.lease_now_ms
+    if (pending := context.rows(ERASURES).get(purge.id)) is not None:
+        _continue_erasure(context, purge, pending)
+        return
     if not purge.automatic:
         rows.put(replace(purge, state=DONE, at_ms=now_ms + RETENTION_MS))
         return
@@ -275,6 +325,15 @@ def _finish(context: Context, purge: Purge, space: Space) -> None:
         return
     grace_left_ms = (oldest.ended_at_ms or 0) + space.settings.purge_grace_ms - context.wall_now_ms
     rows.put(Purge(space.id, space.id, now_ms + (grace_left_ms if grace_left_ms > 0 else RESCAN_MS)))
+
+
+def _continue_erasure(context: Context, purge: Purge, pending: Erasure) -> None:
+    now_ms = context.lease_now_ms
+    if purge.skipped and now_ms < pending.waits_until_ms:
+        context.rows(PURGES).put(replace(_from_start(context, purge), at_ms=now_ms + RESCAN_MS))
+        return
+    context.rows(ERASURES).put(replace(pending, is_scanning=True))
+    context.rows(PURGES).put(replace(purge, at_ms=now_ms + 1))
 
 
 # ---------------------------------------------------------------------- table

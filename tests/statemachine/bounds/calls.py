@@ -146,7 +146,10 @@ def _variants(service, made, key):
         "messages.complete": [{}, leased],
         "tasks.reopen": [{"task_id": made["failed"]["taskId"], "retried_at": "2999-01-01T00:00:00Z"}],
         "tasks.retry-many tasks.list-failed": [{}, run],
-        "tasks.cancel tasks.get tasks.family tasks.join tasks.detach": [{}, {"task_id": service.shared_task}],
+        "tasks.cancel tasks.get tasks.family tasks.cost tasks.join tasks.detach": [
+            {},
+            {"task_id": service.shared_task},
+        ],
         "tasks.list": [
             {},
             {"state": "EXPIRED"},

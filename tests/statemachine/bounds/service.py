@@ -232,6 +232,8 @@ class Service(Driver):
         yield "results are purged"
         self.advance(2 * DAY_MS)
         yield "runs reach one deadline"
+        self.make("", "purges.create", tags={"customer": "0"}, erase=True)
+        yield "a customer is erased"
         self.make("", "mailboxes.change", mailbox_id=self.queues["jobs"], requirements={})
         self.make("", "budgets.delete", budget_id=self.budget)
         yield "the budget is deleted"

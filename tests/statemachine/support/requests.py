@@ -206,7 +206,11 @@ ALTERNATIVES = {"afterSeconds": [], "at": [], "everySeconds": ["missed"], "cron"
 # For an operation: the fields that are valid only with certain others, each with its condition.
 DEPENDENT: dict[str, dict[str, Callable[[Mapping[str, Any]], bool]]] = {
     "scopes.create": {"key": lambda sent: "parentId" in sent},
-    "purges.create": {"resultsOlderThanSeconds": lambda sent: "scopeId" in sent and "olderThanSeconds" not in sent},
+    "purges.create": {
+        "resultsOlderThanSeconds": lambda sent: "scopeId" in sent and "olderThanSeconds" not in sent,
+        "tags": lambda sent: not sent.keys() & {"scopeId", "olderThanSeconds"},
+        "erase": lambda sent: not sent.keys() & {"resultsOlderThanSeconds", "olderThanSeconds"},
+    },
     "spending.list": {"tag": lambda sent: sent.get("by") == "tag" and "scopeId" not in sent},
     **{
         name: {

@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from typing import Literal, TypeAlias
 
 import msgspec
+from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
 from runstate_statemachine.core import cleanup_hooks
@@ -33,13 +34,17 @@ _encode_lines = msgspec.json.Encoder().encode_lines
 
 
 class Part(Record, frozen=True):
-    """What the pieces of one part share. `job_id` is that of the job's first generation, in which `key` is unique."""
+    """What the pieces of one part share.
+
+    `job_id` is that of the job's first generation, in which `key` is unique. `scope_id` names its `Copies`, if any.
+    """
 
     job_id: str
     queue: str
     kind: Kind
     key: str
     name: str = ""
+    scope_id: str | UnsetType = UNSET
 
 
 class Piece(Record, frozen=True):
@@ -78,6 +83,7 @@ class Stream(Record, frozen=True):
         is_full: Whether it takes no further pieces.
         delete_at_ms: The wall time of its deletion, or of that deletion's next step.
         is_deleted: Whether the first step has run.
+        copies_scope_id: The `scope_id` of its job's `Copies`, if it has any.
     """
 
     id: str
@@ -97,6 +103,16 @@ class Stream(Record, frozen=True):
     is_full: bool = False
     delete_at_ms: int | None = None
     is_deleted: bool = False
+    copies_scope_id: str | UnsetType = UNSET
+
+
+class Copies(Record, frozen=True):
+    """Says that a stream has text from a run that can be deleted without it, in the chunks from `chunk` on."""
+
+    scope_id: str
+    stream_id: str
+    space: str
+    chunk: int
 
 
 def find(view: View, stream_id: str) -> Stream | None:
@@ -156,7 +172,7 @@ def _delete_some(context: Context, stream: Stream, budget: int) -> int:
     chunks = context.rows(CHUNKS)
     index = stream.tail.index
     earlier_bytes = stream.earlier_bytes
-    spent = 1
+    spent = 1 + cleanup_hooks.delete_step(COPIES, COPIES_IN_STREAM)(context, stream.id, budget)
     while index > 0 and spent < budget:
         index -= 1
         size = chunks[stream.id, index].size
@@ -164,7 +180,7 @@ def _delete_some(context: Context, stream: Stream, budget: int) -> int:
         earlier_bytes -= size
         chunks.delete((stream.id, index))
     context.examine(spent)
-    if index == 0:
+    if index == 0 and not context.rows(COPIES).count(COPIES_IN_STREAM, stream.id):
         context.rows(STREAMS).delete(stream.id)
         return min(spent, budget)
     left = replace(stream, tail=Chunk(stream.id, index, stream.space), earlier_bytes=earlier_bytes)
@@ -213,6 +229,18 @@ CHUNKS = Table(
     watchable=False,
     settled=lambda _: True,
     segments_since=7,
+)
+
+COPIES_OF_RUN: Ordered[Copies] = Ordered(group=lambda c: c.scope_id, order=lambda c: c.stream_id, fixed=True)
+COPIES_IN_STREAM: Ordered[Copies] = Ordered(group=lambda c: c.stream_id, order=lambda c: c.scope_id, fixed=True)
+
+COPIES = Table(
+    "stream_copies",
+    Copies,
+    key=lambda c: (c.scope_id, c.stream_id),
+    space=lambda c: c.space,
+    watchable=False,
+    indexes=(COPIES_OF_RUN, COPIES_IN_STREAM),
 )
 
 cleanup_hooks.register_run("streams", remove=_remove)

@@ -21,7 +21,7 @@ from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
 from runstate_statemachine.primitives.queues.records import FAILED, SUCCEEDED, UNSETTLED, Message, task_id_of
 from runstate_statemachine.primitives.queues.state import QUEUES
 from runstate_statemachine.primitives.streams import state as streams
-from runstate_statemachine.primitives.streams.state import STREAMS, Chunk, Kind, Part, Piece, Stream
+from runstate_statemachine.primitives.streams.state import COPIES, STREAMS, Chunk, Copies, Kind, Part, Piece, Stream
 from runstate_statemachine.runs import state as runs
 
 KEEP_MS = 3_600_000  # after the job's success, so that a page can still be reloaded
@@ -50,7 +50,7 @@ def write(context: Context, task: Message, first: int, pieces: Sequence[Piece], 
         return stream
     has_gap = first > written + 1
     if stream.ancestors is None:
-        stream = replace(stream, ancestors=_open_ancestors(context, task))
+        stream = _open_ancestors(context, task, stream)
         history = histories.find(context, task.history_id)
         has_gap |= history is not None and history.last_record > 0  # an earlier worker did not stream
     if has_gap:
@@ -110,6 +110,8 @@ def _append(context: Context, task: Message, stream: Stream, pieces: Sequence[Pi
     if not (pieces and stream.ancestors):
         return stream
     copies = [_marker(context, task)] if stream.is_full else pieces
+    if stream.copies_scope_id is not UNSET:
+        copies = [replace(piece, part=replace(piece.part, scope_id=stream.copies_scope_id)) for piece in copies]
     context.examine(len(stream.ancestors))
     for stream_id in stream.ancestors:
         ancestor = streams.find(context, stream_id)
@@ -118,16 +120,26 @@ def _append(context: Context, task: Message, stream: Stream, pieces: Sequence[Pi
     return stream
 
 
-def _open_ancestors(context: Context, task: Message) -> tuple[str, ...]:
-    """Give each ancestor a stream, unless it has already succeeded. Return the IDs of their streams."""
+def _open_ancestors(context: Context, task: Message, stream: Stream) -> Stream:
+    """Give each ancestor a stream, unless it has already succeeded. Return the job's stream, which lists them."""
     rows = context.rows(STREAMS)
+    lineage = runs.lineage(context, context.rows(runs.RUNS)[task.scope_id])
+    scope_id = next(run.id for run in lineage if not run.holds_results_of_parent)
     found: list[str] = []
     for ancestor in _ancestors(context, task):
         if ancestor.state != SUCCEEDED and ancestor.family_id not in rows:
             rows.put(_new(context, ancestor))
         if ancestor.family_id in rows and ancestor.family_id not in (task.family_id, *found):
             found.append(ancestor.family_id)
-    return tuple(found)
+            if scope_id not in ancestor.path:
+                stream = replace(stream, copies_scope_id=scope_id)
+                _note_copies(context, scope_id, rows[ancestor.family_id])
+    return replace(stream, ancestors=tuple(found))
+
+
+def _note_copies(context: Context, scope_id: str, stream: Stream) -> None:
+    if (scope_id, stream.id) not in context.rows(COPIES):
+        context.rows(COPIES).put(Copies(scope_id, stream.id, stream.space, stream.tail.index))
 
 
 def _ancestors(view: View, task: Message) -> Iterator[Message]:

@@ -342,3 +342,35 @@ def test_stream_is_deleted_with_the_newest_generation_of_its_job(jobs, how):
         jobs.do("purges.create", scope_id=jobs.run)
         jobs.settle()
     assert (jobs.count(STREAMS), jobs.count(CHUNKS)) == (0, 0)
+
+
+@pytest.mark.parametrize("repeats", [1, 2_000])
+def test_purged_run_leaves_the_stream_of_a_lead_outside_it_and_cursors_stay_valid(jobs, repeats):
+    lead = jobs.start("lead")
+    run = jobs.do("scopes.create", parent_id=jobs.run)["id"]
+    member = jobs.start("member", parent_id=lead, scope_id=run)
+    for word in ("Do ", "not ", "send."):
+        jobs.write(member, {"key": "private", "kind": "text", "name": "private", "text": "private\n🌊" * repeats})
+        jobs.write(lead, word)
+    jobs.ask(member, "q", question="private")
+    cursors = [piece["cursor"] for piece in jobs.pieces(lead)]
+    jobs.complete(member)
+    jobs.do("scopes.cancel", scope_id=run)
+    jobs.do("purges.create", scope_id=run)
+    jobs.settle()
+    assert "private" not in str(jobs.driver.first.store.dump())
+    rest = ["".join(jobs.texts(lead, cursor)).removesuffix(MARKER) for cursor in cursors]
+    assert rest == ["Do not send.", "not send.", "not send.", "send.", "send.", "", ""]
+    assert (jobs.texts(lead), jobs.count(state.COPIES)) == (["Do not send.", MARKER], 0)
+
+
+def test_only_a_member_in_another_run_adds_a_record_which_goes_with_the_stream(jobs):
+    lead = jobs.start("lead")
+    _, [gathered] = jobs.gather(lead, ["gathered"])
+    jobs.write(gathered, "notes")
+    run = jobs.do("scopes.create", parent_id=jobs.run)["id"]
+    jobs.write(jobs.start("member", parent_id=lead, scope_id=run), "notes")
+    assert jobs.count(state.COPIES) == 1
+    jobs.complete(lead)
+    jobs.settle(KEEP_MS)
+    assert jobs.count(state.COPIES) == 0
