@@ -8,6 +8,7 @@ from runstate_api.cli.client.space_reader import SpaceReader, segment
 from runstate_api.cli.client.space_writer import SpaceWriter
 from runstate_api.cli.common.run_lookup import candidates, choose_run, describe_run
 from runstate_api.cli.control.changes import add_confirmation_option, configure_command, confirm, report
+from runstate_api.cli.control.tagged_runs import add_tag_option, describe_tags, find_tagged, show_runs
 from runstate_api.cli.core.durations import format_duration, whole_seconds
 from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
 
@@ -17,6 +18,7 @@ if TYPE_CHECKING:
 WAIT_MS = 3_000  # per long poll; shorter than the timeout of a request
 IN_USE = "a client still holds a lease or a budget reservation"
 SEE_USAGE = "`runstate usage` shows what uses the storage, and how to free it"
+ERASES = " It also erases the text from events, stored responses and the audit log."
 DETAILS = (
     "Their results, jobs, messages and dead letters are deleted, and budgets keep their spending. This is "
     "irreversible. It works in a full space, and while the cluster rejects new work for lack of disk space or memory. "
@@ -40,6 +42,13 @@ def register(commands: "Commands") -> None:
     )
     purge.add_argument("--all", action="store_true", help="purge all ended runs of the space")
     add_age_option(purge)
+    add_tag_option(purge, "the ended runs with this tag (requires feature level 7)")
+    purge.add_argument(
+        "--erase",
+        action="store_true",
+        help="with RUN or --tag, also remove the runs' text from events, stored responses and the audit log (requires "
+        "feature level 7)",
+    )
     purge.add_argument(
         "--results-older-than",
         type=_age,
@@ -87,10 +96,17 @@ def _freed(purge: dict[str, Any]) -> str:
 
 
 def _run(arguments: argparse.Namespace) -> int:
+    if arguments.tag or arguments.erase:
+        by_age = arguments.all or arguments.older_than is not None or arguments.results_older_than is not None
+        if by_age or (arguments.of_run is None) == (arguments.tag is None):
+            raise CommandError("with --erase or --tag, pass either RUN or --tag, and no --all or age", EXIT_USAGE)
+        return _purge_tagged(arguments) if arguments.tag else _erase_run(arguments)
     if arguments.results_older_than is not None:
         return _purge_results(arguments)
     if (arguments.of_run is not None) == (arguments.all or arguments.older_than is not None):
-        raise CommandError("pass either RUN to purge one run, or --all or --older-than to purge many", EXIT_USAGE)
+        raise CommandError(
+            "pass either RUN to purge one run, or --all, --older-than or --tag to purge many", EXIT_USAGE
+        )
     space = SpaceWriter.from_arguments(arguments)
     space.require_feature_level(2, "`runstate purge`")
     body: dict[str, object]
@@ -98,7 +114,7 @@ def _run(arguments: argparse.Namespace) -> int:
         confirm_all(arguments, repr(space.name))
         body = {"olderThanSeconds": arguments.older_than or 0}
     else:
-        run = _find_ended_run(space, arguments.of_run)
+        run = _find_ended_run(space, arguments.of_run, "to delete its old results, add `--results-older-than 2d`")
         confirm(arguments, f"This permanently deletes {describe_run(run)} in space {space.name!r}, with its results.")
         body = {"scopeId": run["id"]}
     purge = wait_until_done(space.change("POST", "/purges", body), space.get)
@@ -108,6 +124,47 @@ def _run(arguments: argparse.Namespace) -> int:
             "reservation has been settled or voided"
         )
     return report_purge(arguments, purge)
+
+
+def _erase_run(arguments: argparse.Namespace) -> int:
+    """An ID is not looked up, because a run that has been purged can still be erased."""
+    space = SpaceWriter.from_arguments(arguments)
+    space.require_feature_level(7, "`runstate purge --erase`")
+    run: dict[str, Any] = {"id": arguments.of_run, "name": None}
+    if not arguments.of_run.startswith("scp_"):
+        run = _find_ended_run(space, arguments.of_run, "stop it first with `runstate stop`")
+    confirm(arguments, f"This permanently deletes {describe_run(run)} in space {space.name!r}.{ERASES}")
+    return _erase(space, arguments, {"scopeId": run["id"]})
+
+
+def _purge_tagged(arguments: argparse.Namespace) -> int:
+    space = SpaceWriter.from_arguments(arguments)
+    space.require_feature_level(7, "`runstate purge --tag`")
+    active, ended = find_tagged(space, arguments)
+    tags = describe_tags(arguments)
+    if active and arguments.erase:
+        show_runs(active)
+        raise CommandError(f"failed to erase {tags}: the runs above are active; use `runstate stop --tag` first")
+    show_runs(ended)
+    consequence = f"This permanently deletes {_runs(len(ended))} with {tags} in space {space.name!r}."
+    body: dict[str, object] = {"tags": dict(arguments.tag)}
+    if arguments.erase:
+        confirm(arguments, f"{consequence}{ERASES} That includes such child runs that were purged earlier.")
+        return _erase(space, arguments, body)
+    confirm(arguments, consequence + (f" Still active, and therefore kept: {_runs(len(active))}." if active else ""))
+    return report_purge(arguments, wait_until_done(space.change("POST", "/purges", body), space.get))
+
+
+def _erase(space: SpaceWriter, arguments: argparse.Namespace, body: dict[str, object]) -> int:
+    purge = wait_until_done(space.change("POST", "/purges", body | {"erase": True}), space.get)
+    if purge["skipped"]:
+        raise CommandError(
+            f"failed to erase {_runs(purge['skipped'])}: {IN_USE} there, or a job elsewhere waits for a result. "
+            "Repeat the command when that has ended; `runstate holders` lists the leases"
+        )
+    if not purge["purged"]:
+        return report(arguments, purge, "found no run to purge; erased the text of any that was purged earlier")
+    return report(arguments, purge, f"purged and erased {_runs(purge['purged'])}; {_freed(purge)}")
 
 
 def _purge_results(arguments: argparse.Namespace) -> int:
@@ -136,14 +193,12 @@ def _purge_results(arguments: argparse.Namespace) -> int:
     return report(arguments, purge, summary)
 
 
-def _find_ended_run(space: SpaceReader, text: str) -> dict[str, Any]:
+def _find_ended_run(space: SpaceReader, text: str, remedy: str) -> dict[str, Any]:
     """Return the latest ended run that `text` can mean. Raises CommandError."""
     found = [space.get(f"/scopes/{segment(text)}")] if text.startswith("scp_") else candidates(space, text)
     ended = [run for run in found if run["effective"] != "ACTIVE"]
     if not ended:
-        raise CommandError(
-            f"failed to purge run {text!r}: it is active; to delete its old results, add `--results-older-than 2d`"
-        )
+        raise CommandError(f"failed to purge run {text!r}: it is active; {remedy}")
     return ended[-1]
 
 

@@ -7,6 +7,9 @@ from runstate_api.cli.client.space_reader import segment
 from runstate_api.cli.client.space_writer import SpaceWriter
 from runstate_api.cli.common.run_lookup import choose_run, describe_run
 from runstate_api.cli.control.changes import add_confirmation_option, configure_command, confirm, report
+from runstate_api.cli.control.tagged_runs import add_tag_option, describe_tags, find_tagged, show_runs
+from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
+from runstate_statemachine.schema.plurals import pluralize
 
 if TYPE_CHECKING:
     from runstate_api.cli.core.types import Commands
@@ -20,13 +23,18 @@ def register(commands: "Commands") -> None:
         "and their failed jobs can no longer be retried. This is irreversible. A program that later joins the same "
         "name starts a new, empty run. To hold work back for a while, use `runstate pause`.",
     )
-    stop.add_argument("of_run", metavar="RUN", help="name, key or ID of the run, from `runstate runs`")
+    stop.add_argument("of_run", nargs="?", metavar="RUN", help="name, key or ID of the run, from `runstate runs`")
+    add_tag_option(stop, "the active runs with this tag")
     add_confirmation_option(stop)
     configure_command(stop, _run)
 
 
 def _run(arguments: argparse.Namespace) -> int:
+    if (arguments.of_run is None) == (arguments.tag is None):
+        raise CommandError("pass either RUN to stop one run, or --tag to stop many", EXIT_USAGE)
     space = SpaceWriter.from_arguments(arguments)
+    if arguments.tag:
+        return _stop_tagged(space, arguments)
     run_id = segment(choose_run(space, arguments.of_run))
     run = space.get(f"/scopes/{run_id}")
     name = describe_run(run)
@@ -39,3 +47,19 @@ def _run(arguments: argparse.Namespace) -> int:
     )
     run = space.change("POST", f"/scopes/{run_id}/cancel", {})
     return report(arguments, run, f"{name} is {run['effective'].lower()}")
+
+
+def _stop_tagged(space: SpaceWriter, arguments: argparse.Namespace) -> int:
+    space.require_feature_level(3, "`runstate stop --tag`")
+    active, _ = find_tagged(space, arguments)
+    if not active:
+        return report(arguments, [], f"no active run has {describe_tags(arguments)}; nothing was changed")
+    which = f"{pluralize(len(active), 'run')} with {describe_tags(arguments)}"
+    show_runs(active)
+    confirm(
+        arguments,
+        f"This permanently cancels {which} in space {space.name!r}, with all child runs and unfinished jobs. Failed "
+        "jobs can no longer be retried.",
+    )
+    stopped = [space.change("POST", f"/scopes/{run['id']}/cancel", {}) for run in active]
+    return report(arguments, stopped, f"stopped {which}")

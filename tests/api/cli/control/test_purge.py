@@ -2,6 +2,7 @@
 
 import io
 import json
+import re
 
 import pytest
 
@@ -65,6 +66,9 @@ def test_old_results_are_purged_from_an_active_run_after_a_warning(space):
     "arguments",
     [
         (),
+        ("--all", "--erase"),
+        ("nightly", "--tag", "a=b"),
+        ("--tag", "a=b", "--tag", "a=c"),
         ("nightly", "--all"),
         ("nightly", "--older-than", "1h"),
         ("--results-older-than", "1h"),
@@ -73,3 +77,34 @@ def test_old_results_are_purged_from_an_active_run_after_a_warning(space):
 )
 def test_the_command_needs_either_a_run_or_a_selection(space, arguments):
     assert space.run("purge", *arguments, "--yes").status == 64
+
+
+def tagged(space, parent, key, **tags):
+    return space.do("POST", "/scopes", {"parentId": parent, "key": key, "tags": tags})["id"]
+
+
+def test_runs_with_a_tag_are_shown_stopped_and_erased_after_confirmation(space):
+    root = space.scope("service")
+    first, second = (tagged(space, root, f"secret-{number}", customer="acme") for number in range(2))
+    space.child(first, "secret-turn")
+    other = tagged(space, root, "other", customer="globex")
+    erase = ("purge", "--tag", "customer=acme", "--erase")
+    assert "use `runstate stop --tag` first" in space.run(*erase, "--yes").err
+    for command, summary in [(("stop", "--tag", "customer=acme"), "stopped 2 runs"), (erase, "and erased 2 runs")]:
+        asked = space.run(*command)
+        assert (asked.status, re.findall(r"scp_\w+", asked.err)) == (64, [first, second])
+        assert summary in space.run(*command, "--yes").out
+    assert remaining(space) == [root, other]
+    assert "secret" not in str(space.do("GET", "/events"))
+
+
+def test_plain_purge_by_tags_keeps_active_runs_and_the_text_until_an_erasure_by_id(space):
+    root = space.scope("service")
+    old = tagged(space, root, "secret", customer="acme", plan="free")
+    active = tagged(space, root, "new", customer="acme", plan="paid")
+    space.run("stop", "--tag", "customer=acme", "--tag", "plan=free", "--yes")
+    assert "kept: 1 run" in space.run("purge", "--tag", "customer=acme").err
+    assert space.run("purge", "--tag", "customer=acme", "--yes").out.startswith("purged 1 run")
+    assert (remaining(space), "secret" in str(space.do("GET", "/events"))) == ([root, active], True)
+    assert space.run("purge", old, "--erase", "--yes").status == 0
+    assert "secret" not in str(space.do("GET", "/events"))
