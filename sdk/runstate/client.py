@@ -203,21 +203,26 @@ class Runstate(
         """Async version of `finish`."""
         await run_async(self._run.current().end("complete"))
 
-    def purge(self) -> None:
+    def purge(self, *, erase: bool = False) -> None:
         """Permanently delete the ended run with its descendants and results, and return once the storage is free.
 
         Call it after `finish` or `stop`, when no client needs the results. Budgets keep their spending. It requires
         feature level 2.
 
+        Args:
+            erase: Also remove the run's text from events, stored responses and the audit log. The call then waits for
+                up to a minute for workers to release their leases. It requires feature level 7.
+
         Raises:
+            NotFoundError: With `erase`, the run was deleted earlier, and the cluster can no longer find its text.
             ConflictError: The run is active, a client still holds a lease or a reservation in it, or this client has
                 not used it.
         """
-        run_sync(self._run.current().purge())
+        run_sync(self._run.current().purge(erase))
 
-    async def apurge(self) -> None:
+    async def apurge(self, *, erase: bool = False) -> None:
         """Async version of `purge`."""
-        await run_async(self._run.current().purge())
+        await run_async(self._run.current().purge(erase))
 
     def context(self) -> RunContext | None:
         """Return the run, signal, attempt and key of the calling work, or None outside any such work."""

@@ -8,6 +8,7 @@ from typing import Any
 
 from runstate._operations.long_poll import poll_while
 from runstate._session.session import Space
+from runstate._transport.encoding import drop_none
 from runstate.errors import ConflictError, NotFoundError
 
 
@@ -17,18 +18,21 @@ async def purge_ended(space: Space, older_than_seconds: int) -> Mapping[str, Any
     return await _wait(space, reply.body)
 
 
-async def purge_run(space: Space, scope_id: str) -> None:
+async def purge_run(space: Space, scope_id: str, erase: bool = False) -> None:
     """Purge one ended run, unless it is already gone. Raises ConflictError if it is active or in use."""
+    if erase:
+        await space.require_feature_level(7, "purge(erase=True)")
     try:
-        reply = await space.request("POST", "/purges", {"scopeId": scope_id})
+        reply = await space.request("POST", "/purges", drop_none(scopeId=scope_id, erase=erase or None))
     except NotFoundError as error:
-        if is_missing_run(error, scope_id):
+        if is_missing_run(error, scope_id) and not erase:  # its events can no longer be found
             return
         raise
     if (await _wait(space, reply.body))["skipped"]:
         raise ConflictError(
-            f"failed to purge run {scope_id}: a client still holds a lease or a budget reservation in it; retry when "
-            "the lease has expired, or the reservation has been settled or voided"
+            f"failed to purge run {scope_id}: a client still holds a lease or a budget reservation in it, or a job "
+            "elsewhere waits for its results; retry when the lease has expired, the reservation has been settled or "
+            "voided, or that job has ended"
         )
 
 

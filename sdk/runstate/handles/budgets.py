@@ -352,20 +352,23 @@ class BudgetsAPI:
         """
         return await run_async(_keys(self._space, name, order, limit, at_cap))
 
-    async def spending(self, name: str, *, by: str = "run", period: ReportPeriod = "current") -> SpendingReport:
+    async def spending(
+        self, name: str, *, by: str = "run", period: ReportPeriod = "current", run_id: str | None = None
+    ) -> SpendingReport:
         """Return every row of a budget's spending, with the period that they cover and their total.
 
         Args:
             name: The budget's name.
             by: What a row is: `"run"`, `"model"`, or `"tag:customer"` for each value of the tag `customer`.
             period: `"current"`, `"all"`, or `"previous"`, which requires feature level 4.
+            run_id: Count only this run and its descendants. It needs a name, a key or tags, and excludes a tag in `by`.
 
         Raises:
             ConfigError: An argument is invalid.
             ConflictError: The budget has no previous period, or it ended before the cluster used feature level 4.
             NotFoundError: The budget does not exist.
         """
-        return cast(SpendingReport, await run_async(spending.read_report(self._space, name, by, period)))
+        return cast(SpendingReport, await run_async(spending.read_report(self._space, name, by, period, run_id)))
 
     async def delete(self, name: str) -> None:
         """Delete a budget and its record of spending. Requires feature level 2 and the `resource_config` permission.
@@ -427,9 +430,11 @@ class BlockingBudgetsAPI:
         """Return the keys of a split budget. See `BudgetsAPI.keys`."""
         return run_sync(_keys(self._space, name, order, limit, at_cap))
 
-    def spending(self, name: str, *, by: str = "run", period: ReportPeriod = "current") -> SpendingReport:
+    def spending(
+        self, name: str, *, by: str = "run", period: ReportPeriod = "current", run_id: str | None = None
+    ) -> SpendingReport:
         """Return every row of a budget's spending. See `BudgetsAPI.spending`."""
-        return cast(SpendingReport, run_sync(spending.read_report(self._space, name, by, period)))
+        return cast(SpendingReport, run_sync(spending.read_report(self._space, name, by, period, run_id)))
 
     def delete(self, name: str) -> None:
         """Delete a budget and its record of spending. See `BudgetsAPI.delete`."""

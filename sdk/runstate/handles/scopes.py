@@ -229,13 +229,16 @@ class ScopeHandle:
         """End the run as `COMPLETED`, and return its status. Otherwise the same as `cancel`."""
         return await run_async(_request_status(self._space, "POST", f"/scopes/{quote_segment(self.id)}/complete"))
 
-    async def purge(self) -> None:
+    async def purge(self, *, erase: bool = False) -> None:
         """Permanently delete the ended run with its descendants and results. Does nothing if it is already gone.
+
+        Args:
+            erase: Also remove the run's text from events, stored responses and the audit log, as in `runstate.purge`.
 
         Raises:
             ConflictError: The run is active, or a client still holds a lease or a reservation in it.
         """
-        await run_async(purge_run(self._space, self.id))
+        await run_async(purge_run(self._space, self.id, erase))
 
     def claim(self, key: str) -> ClaimRef:
         """Return a handle for claiming a key in this run."""
@@ -345,9 +348,9 @@ class BlockingScopeHandle:
         """End the run as `COMPLETED`. See `ScopeHandle.complete`."""
         return run_sync(_request_status(self._space, "POST", f"/scopes/{quote_segment(self.id)}/complete"))
 
-    def purge(self) -> None:
+    def purge(self, *, erase: bool = False) -> None:
         """Permanently delete the ended run with its descendants and results. See `ScopeHandle.purge`."""
-        run_sync(purge_run(self._space, self.id))
+        run_sync(purge_run(self._space, self.id, erase))
 
     def claim(self, key: str) -> BlockingClaimRef:
         """Return a handle for claiming a key in this run. See `ScopeHandle.claim`."""

@@ -322,7 +322,7 @@ class Run:
         """Whether `end` was called. A long poll can see the end of the run before that returns."""
         return self._cached().end_requested
 
-    async def purge(self) -> None:
+    async def purge(self, erase: bool) -> None:
         """Purge the ended run that this client has joined. Raises ConflictError."""
         info = self._cached().info or self._existing
         run_id = self._id if info is None else info.id
@@ -331,7 +331,7 @@ class Run:
                 "failed to purge the run: this client has not used it; purge it by ID with `scope(id).purge()`, or "
                 "purge all ended runs with `scopes.purge()`"
             )
-        await purge_run(self.space, run_id)
+        await purge_run(self.space, run_id, erase)
         self.mark_stopped(StoppedError("this client purged it"))
 
     def note_if_purged(self, error: Exception) -> bool:

@@ -16,6 +16,7 @@ import type { Amount } from './money.js';
 import { reportCost, reportUnits } from './operations/billing/charges.js';
 import type { AnyFunction } from './operations/call-tracking.js';
 import { interruptible } from './operations/durable/regions.js';
+import type { PurgeOptions } from './operations/purges.js';
 import { keepingBusy } from './operations/durable/routines.js';
 import type { JobMessage } from './operations/durable/store.js';
 import type { Stored } from './operations/payloads.js';
@@ -33,6 +34,7 @@ import {
   receive,
   receiveAny,
   type ReceiveMessageOptions,
+  type ReceiveTopicOptions,
   step,
   type StepOptions,
   type StepResult,
@@ -298,9 +300,9 @@ export class Runstate implements AsyncDisposable {
    * @throws ConfigError The caller is not in the handler of an `agent` or of a queue with `durable: true`.
    *
    * @example
-   * const reply = await runstate.receive<string>('chat', { timeout: '1h' });
+   * const receipt = await runstate.receive<string>('payment', { timeout: '1h' });
    */
-  receive<T = unknown>(topic: string, options: ReceiveMessageOptions = {}): Promise<T | null> {
+  receive<T = unknown>(topic: string, options: ReceiveTopicOptions = {}): Promise<T | null> {
     return receive(topic, options) as Promise<T | null>;
   }
 
@@ -497,8 +499,8 @@ export class Runstate implements AsyncDisposable {
    *
    * Throws `ConflictError` if the run is active, or a client still holds a lease or a reservation in it.
    */
-  async purge(): Promise<void> {
-    return this.#current.purge();
+  async purge(options?: PurgeOptions | void): Promise<void> {
+    return this.#current.purge(options ?? {});
   }
 
   /** Returns the run's state, its workers and its waiters. This also works after the run has ended. */

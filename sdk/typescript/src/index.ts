@@ -53,6 +53,7 @@ export { VERSION } from './version.js';
 export type { Abortable, Moment } from './arguments.js';
 export type { ErrorLogger, JobFailure, Logger, RunstateOptions } from './config.js';
 export type { Duration, Per } from './durations.js';
+export type { PurgeOptions } from './operations/purges.js';
 export type { Keyed, LimitKey } from './operations/limit-keys.js';
 export type { NotStorable, Stored } from './operations/payloads.js';
 
@@ -66,7 +67,7 @@ export type { JobMessage } from './operations/durable/store.js';
 export type { AskOptions } from './verbs/durable/asking.js';
 export type { AnswerOptions, QuestionsOptions } from './verbs/questions.js';
 export type { FakeJob, FakeJobOptions, Testing } from './verbs/durable/fake-job.js';
-export type { ReceiveMessageOptions, StepOptions, StepResult } from './verbs/durable/steps.js';
+export type { ReceiveMessageOptions, ReceiveTopicOptions, StepOptions, StepResult } from './verbs/durable/steps.js';
 export type { FailedOptions } from './verbs/queues/failed-jobs.js';
 export type { GatherOptions } from './verbs/queues/gather.js';
 export {

@@ -14,6 +14,7 @@ from chaos.harness.waiting import HANG_SECONDS
 from runstate import ConfigError, RetryLater, areceive, areceive_any, step
 from runstate._operations.durable import branches
 from runstate._operations.durable.routines import ROUTINE
+from runstate._operations.durable.store import Store
 from runstate.testing import server
 from tests.sdk.durable.scene import until
 from tests.sdk.durable.test_steps import finish, pause, start
@@ -364,3 +365,48 @@ def test_slow_turns_of_the_loop_do_not_make_a_branch_idle(scene, replay_clock, m
     scene.start(lambda: asyncio.gather(branch(), wait("ok")))
     scene.pause()
     assert scene.effects == ["email"]
+
+
+# ---------------------------------------------------------------------- closing a topic
+
+
+def test_follow_up_is_read_even_just_before_its_topic_closes_and_is_refused_afterwards(scene, monkeypatch, caplog):
+    write = Store._write
+
+    async def overtaken_write(store, batch):
+        if "closes" in (batch[-1].record or {}) and scene.first_time("close"):
+            await scene.job._space.request("POST", f"/tasks/{scene.job.id}/send", {"topic": "more", "data": "second"})
+        await write(store, batch)
+
+    async def program():
+        while (text := await areceive("more", timeout=0, close=True)) is not None:
+            await scene.act(text)
+        return await areceive("ok")
+
+    monkeypatch.setattr(Store, "_write", overtaken_write)
+    scene.start(program, attempts=1)
+    scene.job.send("more", "first")
+    scene.pause()
+    with pytest.raises(runstate.ConflictError, match="closed the topic 'more'"):
+        scene.job.send("more", "third")
+    scene.job.send("ok", True)
+    assert (scene.finish(), scene.effects, warned(caplog)) == (True, ["first", "second"], [])
+
+
+def test_closing_wait_takes_a_message_that_was_accepted_after_its_timeout(scene, memory_server):
+    scene.start(partial(areceive, "more", timeout="1h", close=True))
+    scene.pause()
+    memory_server.advance("2h")
+    scene.job.send("more", "late")
+    assert scene.finish() == "late"
+
+
+def test_waits_that_can_never_close_or_receive_are_reported(scene, caplog):
+    async def program():
+        await areceive("more", timeout=0, close=True)
+        await areceive("more", close=True)
+
+    scene.start(program)
+    scene.pause()
+    assert warned(caplog, "the wait has no timeout")
+    assert warned(caplog, "'more', which it has closed")

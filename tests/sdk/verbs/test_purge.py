@@ -55,3 +55,16 @@ def test_clients_that_missed_a_purge_stop_without_redoing_work(empty):
     worker.serve()
     finisher.finish()
     assert calls == [1]
+
+
+def test_erasure_removes_the_text_or_says_that_it_cannot(empty):
+    rs = empty.client(run="service")
+    customer = rs.child("customer", key="acme")
+    customer.emit("text", {"text": "secret"})
+    customer.stop()
+    customer.purge(erase=True)
+    assert next(rs.events(types=["erased"], after="start")).data == {}
+    rs.stop()
+    rs.purge()
+    with pytest.raises(NotFoundError):
+        rs.purge(erase=True)

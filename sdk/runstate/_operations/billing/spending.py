@@ -18,9 +18,9 @@ READS_MAX = 3
 _EXACT = Context(prec=60)  # independent of the program's decimal context
 
 
-async def read_report(space: Space, name: str, by: str, period: str) -> dict[str, Any]:
+async def read_report(space: Space, name: str, by: str, period: str, run_id: str | None) -> dict[str, Any]:
     """Return the budget's period with its `rows`. Start again if the pages do not fit together."""
-    query = _query(by, period)
+    query = _query(by, period) | {"scopeId": run_id}
     if period == "previous":
         await space.require_feature_level(4, "period='previous'")
     else:
@@ -31,7 +31,7 @@ async def read_report(space: Space, name: str, by: str, period: str) -> dict[str
         rows, periods = await _read_pages(space, query | {"budgetId": budget["id"]})
         total = reduce(_EXACT.add, (Decimal(row["amount"]) for row in rows), Decimal(0))
         same_period = all(one["start"] == periods[0]["start"] for one in periods)
-        if same_period and (period != "previous" or total == Decimal(periods[0]["total"])):
+        if same_period and (period != "previous" or total == Decimal(periods[0].get("total", total))):
             break
     else:
         raise ConflictError(
@@ -39,7 +39,7 @@ async def read_report(space: Space, name: str, by: str, period: str) -> dict[str
             "or a period ended between its pages; try again, or group by model or tag, which purges do not change"
         )
     report = periods[-1]
-    if total != Decimal(report["total"]):  # charges arrived between the pages
+    if "total" not in report or total != Decimal(report["total"]):  # for a run, or charges arrived between the pages
         report["total"] = f"{total:f}"
     if "incomplete" in report:
         reporting.report(report["incomplete"])

@@ -350,14 +350,19 @@ async def _end(call: DurableCall, start: Record, body: dict[str, Any], level: in
 
 
 async def run_wait(
-    routine: Routine, topics: Sequence[str], seconds: float | None, *, blocking: bool
+    routine: Routine, topics: Sequence[str], seconds: float | None, *, blocking: bool, closes: str | None = None
 ) -> tuple[str, Any] | None:
-    """Return the topic and data of the earliest message, or None after `seconds`. Until then, the attempt ends."""
+    """Return the topic and data of the earliest message, or None after `seconds`. Until then, the attempt ends.
+
+    `closes` is the topic that the wait closes if it ends without a message.
+    """
     call = DurableCall(routine, blocking=blocking)
-    return call.store.message_of(await call.guard(_replay_or_wait(call, sorted(set(topics)), seconds)))
+    return call.store.message_of(await call.guard(_replay_or_wait(call, sorted(set(topics)), seconds, closes)))
 
 
-async def _replay_or_wait(call: DurableCall, topics: Sequence[str], seconds: float | None) -> Record:
+async def _replay_or_wait(
+    call: DurableCall, topics: Sequence[str], seconds: float | None, closes: str | None
+) -> Record:
     name = ", ".join(topics)
     several = topics if len(topics) > 1 else None
     body, start, outcome = await _replay(call, Made("wait", name), *topics)
@@ -365,13 +370,15 @@ async def _replay_or_wait(call: DurableCall, topics: Sequence[str], seconds: flo
         return outcome
     if several:
         await call.request(call.execution.job.delivery.space.require_feature_level(5, "receive_any"))
+    if closes:
+        await call.request(call.execution.job.delivery.space.require_feature_level(7, "receive(close=True)"))
     await call.let_replays_finish()
     if start is not None:
-        return await resume_wait(call, start, topics)
+        return await resume_wait(call, start, topics, closes)
     now, polled_at = await call.request(call.store.poll(topics))
     until = None if seconds is None else now - CLOCK_ERROR_SECONDS + seconds
     start = await start_wait(call, body, until, name=name, topics=several)
-    return await _receive_or_pause(call, start, topics, polled_at, seconds, math.inf)
+    return await _receive_or_pause(call, start, topics, polled_at, seconds, math.inf, closes)
 
 
 async def start_wait(call: DurableCall, body: Mapping[str, Any], until: float | None, **fields: Any) -> Record:
@@ -380,21 +387,42 @@ async def start_wait(call: DurableCall, body: Mapping[str, Any], until: float | 
     return await call.append("wait", {**body, "until": until}, until=shown, **fields)
 
 
-async def resume_wait(call: DurableCall, start: Record, topics: Sequence[str]) -> Record:
+async def resume_wait(call: DurableCall, start: Record, topics: Sequence[str], closes: str | None = None) -> Record:
     """Return the outcome of a wait that has started, or pause until its recorded deadline."""
     now, polled_at = await call.request(call.store.poll(topics))
     if (until := start.body["until"]) is None:
-        return await _receive_or_pause(call, start, topics, polled_at, None, math.inf)
-    return await _receive_or_pause(call, start, topics, polled_at, until - now, until + CLOCK_ERROR_SECONDS)
+        return await _receive_or_pause(call, start, topics, polled_at, None, math.inf, closes)
+    sent_by = math.inf if closes else until + CLOCK_ERROR_SECONDS  # no later wait would take a late message
+    return await _receive_or_pause(call, start, topics, polled_at, until - now, sent_by, closes)
 
 
 async def _receive_or_pause(
-    call: DurableCall, start: Record, topics: Sequence[str], polled_at: float, seconds: float | None, sent_by: float
+    call: DurableCall,
+    start: Record,
+    topics: Sequence[str],
+    polled_at: float,
+    seconds: float | None,
+    sent_by: float,
+    closes: str | None,
 ) -> Record:
     name = ", ".join(topics)
     with call.store.lock:
         message = call.store.take_message(start, topics, sent_by)
     if message is None and (seconds is None or seconds > 0):
+        _warn_if_closed(call, topics)
         call.routine.pause(name, polled_at + (seconds or DELAY_SECONDS_MAX), {start.number: topics})
         raise call.interrupt()
+    if message is None and closes:
+        return await call.append("outcome", {"closed": True}, name=name, ends=start.number, closes=closes)
     return await call.append("outcome", {}, name=name, ends=start.number, receives=message)
+
+
+def _warn_if_closed(call: DurableCall, topics: Sequence[str]) -> None:
+    with call.store.lock:
+        closed = [each.name for each in call.store.history.records_with("closed") if each.name in topics]
+    if closed:
+        report_once(
+            f"job {call.execution.job_id} waits on the topic {closed[0]!r}, which it has closed, so no message can "
+            "arrive there. Pass close=True only to the last wait on a topic.",
+            ("closed topic", call.execution.job.delivery.queue_id),
+        )

@@ -16,6 +16,7 @@ from runstate._operations.durable.early_errors import try_other_version
 from runstate._operations.durable.flows import Step, run_step, run_wait
 from runstate._operations.durable.routines import ROUTINE, Routine
 from runstate._operations.durable.warnings import tools
+from runstate._runtime.reporting import report_once
 from runstate._runtime.threads import is_async
 from runstate._values.codec import result_codec
 from runstate.errors import ConfigError, NonRetryableError, ValidationError
@@ -241,7 +242,7 @@ def job_started_at() -> datetime:
         return datetime.fromtimestamp(routine.execution.store.started_at_ms() / 1000, timezone.utc)
 
 
-def receive(topic: str, *, timeout: Duration | None = None) -> Any:
+def receive(topic: str, *, timeout: Duration | None = None, close: bool = False) -> Any:
     """Return the next message that `Job.send` has sent to this durable job on a topic, or None after the timeout.
 
     If there is none yet, the job pauses and frees its worker, once its parallel branches are idle. It resumes from its
@@ -251,6 +252,9 @@ def receive(topic: str, *, timeout: Duration | None = None) -> Any:
         topic: The name of the topic. Its messages are received in the order in which they were sent.
         timeout: The maximum wait, in seconds or as a string such as `"3d"`, up to 365 days. Use 0 to poll. By default,
             there is no limit.
+        close: Close the topic if the wait ends without a message, so that a later `Job.send` raises `ConflictError`
+            instead of staying unread. The wait also takes a message that was sent after its timeout. Requires feature
+            level 7.
 
     Raises:
         ConfigError: An argument is invalid, or the caller is not in the handler of a durable job.
@@ -259,13 +263,13 @@ def receive(topic: str, *, timeout: Duration | None = None) -> Any:
         if decision := runstate.receive("approval", timeout="3d"):
             publish(draft)
     """
-    message = run_blocking(_receive("receive", [topic], timeout, blocking=True))
+    message = run_blocking(_receive("receive", [topic], timeout, close=close, blocking=True))
     return None if message is None else message[1]
 
 
-async def areceive(topic: str, *, timeout: Duration | None = None) -> Any:
+async def areceive(topic: str, *, timeout: Duration | None = None, close: bool = False) -> Any:
     """Async version of `receive`."""
-    message = await _receive("receive", [topic], timeout, blocking=False)
+    message = await _receive("receive", [topic], timeout, close=close, blocking=False)
     return None if message is None else message[1]
 
 
@@ -293,7 +297,7 @@ async def areceive_any(topics: Collection[str], *, timeout: Duration | None = No
 
 
 async def _receive(
-    verb: str, topics: Collection[str], timeout: Duration | None, *, blocking: bool
+    verb: str, topics: Collection[str], timeout: Duration | None, *, blocking: bool, close: bool = False
 ) -> tuple[str, Any] | None:
     if (routine := ROUTINE.get() or fake_routine()) is None:
         raise ConfigError(
@@ -304,6 +308,8 @@ async def _receive(
         raise ConfigError(f"topics: must be a list of 1 to {TOPICS_MAX} names, not {topics!r:.80}")
     seconds = None if timeout is None else parse_delay(timeout, "timeout")
     names = [check_name(topic, "topic") for topic in topics]
+    if close and seconds is None:
+        report_once("receive: close=True has no effect, because the wait has no timeout. To poll, pass timeout=0.")
     if isinstance(routine, FakeRoutine):
         return routine.receive(verb, names, seconds)
-    return await run_wait(routine, names, seconds, blocking=blocking)
+    return await run_wait(routine, names, seconds, blocking=blocking, closes=names[0] if close else None)

@@ -142,7 +142,7 @@ export class BudgetsAPI {
    * @throws ConflictError The budget has no previous period, or it ended before the cluster used feature level 4.
    */
   async spending(name: string, options: SpendingOptions = {}): Promise<SpendingReport> {
-    return readReport(this.#space, name, checkOptions(options, ['by', 'period'], 'budgets.spending'));
+    return readReport(this.#space, name, checkOptions(options, ['by', 'period', 'runId'], 'budgets.spending'));
   }
 
   /** Deletes a budget and its record of spending. Throws `ConflictError` while it is reserved from or required. */

@@ -3,7 +3,7 @@
 import { checkOptions, type Moment, show, timestamp } from '../arguments.js';
 import { type Duration, durationMs } from '../durations.js';
 import { ConfigError } from '../errors.js';
-import { purgeEnded, purgeRun } from '../operations/purges.js';
+import { purgeEnded, type PurgeOptions, purgeRun } from '../operations/purges.js';
 import { childFields, type ChildIdentity, createRun } from '../operations/runs.js';
 import type { Space } from '../session/space.js';
 import type { Wire } from '../transport/routes.js';
@@ -98,8 +98,8 @@ export class ScopeHandle {
   }
 
   /** Permanently deletes the ended run and its results. Throws `ConflictError` if it is active or holds a lease. */
-  purge(): Promise<void> {
-    return purgeRun(this.#space, this.id);
+  purge(options: PurgeOptions = {}): Promise<void> {
+    return purgeRun(this.#space, this.id, options);
   }
 
   claim(key: string): ClaimRef {

@@ -1,11 +1,20 @@
 /** Purges ended runs, and waits until their storage is free. */
 
 import { ConflictError, NotFoundError } from '../errors.js';
+import { isPlainObject } from '../json.js';
 import type { Space } from '../session/space.js';
 import type { Wire } from '../transport/routes.js';
 import { type Poll, pollWhile } from './long-poll.js';
 
 type Purge = Wire<'PurgeView'>;
+
+export interface PurgeOptions {
+  /**
+   * Also removes the run's text from events, stored responses and the audit log. The call then waits for up to a minute
+   * for workers to release their leases. It requires feature level 7.
+   */
+  readonly erase?: boolean | undefined;
+}
 
 /** Purges all runs that ended at least this long ago, and returns the finished purge. */
 export async function purgeEnded(space: Space, olderThanSeconds: number): Promise<Purge> {
@@ -13,18 +22,28 @@ export async function purgeEnded(space: Space, olderThanSeconds: number): Promis
 }
 
 /** Purges one ended run, unless it is already gone. Throws `ConflictError` if it is active or in use. */
-export async function purgeRun(space: Space, scopeId: string): Promise<void> {
+export async function purgeRun(space: Space, scopeId: string, options: PurgeOptions): Promise<void> {
+  const { erase } = options;
+  // This is no error, because a program may pass `purge` as a callback, which then gets an unrelated argument.
+  if (
+    (options as unknown) === true ||
+    (isPlainObject(options) && Object.keys(options).some((key) => key !== 'erase'))
+  ) {
+    space.session.warnOnce('purge: its only option is erase, as in purge({ erase: true }), and it ignores all else');
+  }
+  if (erase) await space.requireLevel(7, 'purge({ erase: true })');
   let started: Purge;
   try {
-    started = await space.call('POST /purges', { body: { scopeId } });
+    started = await space.call('POST /purges', { body: erase ? { scopeId, erase } : { scopeId } });
   } catch (error) {
-    if (isMissingRun(error, scopeId)) return;
+    if (isMissingRun(error, scopeId) && !erase) return; // its events can no longer be found
     throw error;
   }
   if ((await wait(space, started)).skipped > 0) {
     throw new ConflictError(
-      `failed to purge run ${scopeId}: a client still holds a lease or a budget reservation in it; retry when the ` +
-        'lease has expired, or the reservation has been settled or voided',
+      `failed to purge run ${scopeId}: a client still holds a lease or a budget reservation in it, or a job ` +
+        'elsewhere waits for its results; retry when the lease has expired, the reservation has been settled or ' +
+        'voided, or that job has ended',
     );
   }
 }

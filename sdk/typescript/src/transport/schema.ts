@@ -659,6 +659,13 @@ export interface components {
             children: components["schemas"]["Child"][];
             nextCursor: string | null;
         };
+        FamilyCost: {
+            cost: string;
+            estimatedCost: string;
+            descendants: number;
+            withoutHistory: number;
+            partial: boolean;
+        };
         FencedWrite: {
             messageId: string;
             token: string;
@@ -1150,6 +1157,7 @@ export interface components {
             estimated?: boolean;
             topics?: string[] | null;
             question?: unknown;
+            closes?: string | null;
         };
         NewRunTask: {
             taskKey: string;
@@ -1406,6 +1414,10 @@ export interface components {
             scopeId?: string | null;
             olderThanSeconds?: number | null;
             resultsOlderThanSeconds?: number | null;
+            tags?: {
+                [key: string]: string;
+            } | null;
+            erase?: boolean;
         };
         QuestionView: {
             id: string;
@@ -1602,6 +1614,7 @@ export interface components {
             estimated?: boolean;
             topics?: string[] | null;
             question?: unknown;
+            closes?: string | null;
             at: string;
             attempt: number;
             generation: number;
@@ -1852,6 +1865,7 @@ export interface components {
             question?: unknown;
             answer?: number;
             answeredBy?: string;
+            closes?: string;
         };
         Steps: {
             historyId: string;
@@ -2960,6 +2974,9 @@ export interface components {
             "POST /tasks/{taskId}/cancel": {
                 body: components["schemas"]["TasksCancelRequest"];
                 response: components["schemas"]["TaskView"];
+            };
+            "GET /tasks/{taskId}/cost": {
+                response: components["schemas"]["FamilyCost"];
             };
             "POST /tasks/{taskId}/detach": {
                 body: components["schemas"]["TasksDetachRequest"];

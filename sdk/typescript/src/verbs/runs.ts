@@ -8,7 +8,7 @@
 import { ConflictError, StoppedError } from '../errors.js';
 import { pollerOf } from '../operations/consuming/cancellations.js';
 import { callingJob } from '../operations/job-context.js';
-import { isMissingRun, purgeRun } from '../operations/purges.js';
+import { isMissingRun, type PurgeOptions, purgeRun } from '../operations/purges.js';
 import { callStorage } from '../runtime/call-state.js';
 import { isChecking } from '../runtime/checking.js';
 import { sleep } from '../runtime/clock.js';
@@ -138,7 +138,7 @@ export class Run {
   }
 
   /** Purges the ended run that this client has joined, or that it has the ID of. */
-  async purge(): Promise<void> {
+  async purge(options: PurgeOptions): Promise<void> {
     const joined = this.#joined;
     const id = this.#origin.kind === 'id' ? this.#origin.id : joined.info?.id;
     if (id === undefined) {
@@ -148,7 +148,7 @@ export class Run {
           'ended runs with `scopes.purge()`',
       );
     }
-    await purgeRun(this.space.pin(), id);
+    await purgeRun(this.space.pin(), id, options);
     this.#stop(joined, 'this client purged it');
   }
 

@@ -4,6 +4,7 @@ import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { context, receive, receiveAny, step } from 'runstate-cluster-sdk';
+import { Store } from '../../dist/operations/durable/store.js';
 import { start } from '../queues/helpers.js';
 import { aborted, range } from '../support/server.js';
 import { test } from './scene.js';
@@ -176,5 +177,45 @@ describe('a pause', () => {
     await scene.start(() => Promise.all([report(), receive('ok')]), IMPATIENT);
     await scene.pause();
     assert.equal(scene.warned("pauses for a message before once 'report' has finished"), 1);
+  });
+});
+
+describe('a wait that closes its topic', () => {
+  test('reads a follow-up that arrives just before, and refuses a later one', async (scene, t) => {
+    const { poll } = Store.prototype;
+    t.mock.method(Store.prototype, 'poll', async function (topics) {
+      const times = await poll.call(this, topics);
+      if (scene.effects.length === 1 && scene.firstTime('close')) {
+        await scene.server.http('POST', `/tasks/${scene.job.id}/send`, { topic: 'more', data: 'second' });
+      }
+      return times;
+    });
+    const program = async () => {
+      for (let text; (text = await receive('more', { timeout: 0, close: true })) !== null;) await scene.act(text);
+      return receive('ok');
+    };
+    await scene.start(program, { attempts: 1 });
+    await scene.job.send('more', 'first');
+    await scene.pause();
+    await assert.rejects(scene.job.send('more', 'third'), { name: 'ConflictError', message: /closed the topic/ });
+    await scene.job.send('ok', true);
+    assert.deepEqual([await scene.finish(), scene.effects, scene.server.warnings], [true, ['first', 'second'], []]);
+  });
+
+  test('takes a message that was accepted after its timeout', async (scene) => {
+    await scene.start(() => receive('more', { timeout: '1h', close: true }));
+    await scene.pause();
+    await scene.server.advance(7200);
+    await scene.job.send('more', 'late');
+    assert.equal(await scene.finish(), 'late');
+  });
+
+  test('is reported if it can never close or receive', async (scene) => {
+    await scene.start(async () => {
+      await receive('more', { timeout: 0, close: true });
+      await receive('more', { close: true });
+    });
+    await scene.pause();
+    assert.match(scene.server.warnings.join(), /the wait has no timeout.*'more', which it has closed/);
   });
 });

@@ -19,6 +19,19 @@ describe('purging', { concurrency: true }, () => {
     await assert.rejects(run.status(), { name: 'NotFoundError' });
   });
 
+  test('an erasure removes the text or says that it cannot', async (t) => {
+    const server = await startServer(t);
+    const rs = server.client({ run: 'service' });
+    const customer = rs.child('customer', { key: 'acme' });
+    await customer.emit('text', { text: 'secret' });
+    await customer.stop();
+    await customer.purge({ erase: true });
+    assert.doesNotMatch(JSON.stringify(await server.http('GET', '/events')), /secret|acme/);
+    await rs.stop();
+    await rs.purge();
+    await assert.rejects(rs.purge({ erase: true }), { name: 'NotFoundError' });
+  });
+
   test('ended runs are purged by age', async (t) => {
     const rs = (await startServer(t)).client();
     await rs.run('young').stop();

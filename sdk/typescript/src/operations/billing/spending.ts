@@ -15,6 +15,8 @@ export interface SpendingOptions {
   by?: 'run' | 'model' | `tag:${string}` | undefined;
   /** Defaults to `'current'`. `'previous'` needs feature level 4. */
   period?: 'current' | 'previous' | 'all' | undefined;
+  /** Counts only this run and its descendants. It needs a name, a key or tags, and excludes a tag in `by`. */
+  runId?: string | undefined;
 }
 
 /** Part of what a budget was charged. A row of the `kind` `TAG` or `MODEL` has its value or model as `name`. */
@@ -35,12 +37,12 @@ export async function readReport(space: Space, name: string, options: SpendingOp
   for (let read = 0; read < READS_MAX; read++) {
     const { rows, periods } = await readPages(space, { ...query, budgetId });
     const last = periods.at(-1);
-    if (last?.total === undefined) {
+    if (last === undefined) {
       throw new UnsupportedError('this node does not say which period its spending covers; upgrade the cluster');
     }
     const total = rows.reduce((sum, row) => sum + signed(row.amount), 0n);
     if (periods.some(({ start }) => start !== last.start)) continue;
-    if (query.period === 'previous' && total !== signed(last.total)) continue;
+    if (query.period === 'previous' && last.total !== undefined && total !== signed(last.total)) continue;
     if (last.incomplete !== undefined) space.session.warn(last.incomplete);
     return { ...last, total: format(total, scale), rows };
   }
@@ -50,7 +52,7 @@ export async function readReport(space: Space, name: string, options: SpendingOp
   );
 }
 
-function parseQuery({ by = 'run', period = 'current' }: SpendingOptions) {
+function parseQuery({ by = 'run', period = 'current', runId }: SpendingOptions) {
   const tag = typeof by === 'string' ? /^tag:(.+)$/s.exec(by)?.[1] : undefined;
   if (by !== 'run' && by !== 'model' && tag === undefined) {
     throw new ConfigError(`by: must be 'run', 'model' or 'tag:NAME', such as 'tag:customer', not ${show(by)}`);
@@ -58,7 +60,7 @@ function parseQuery({ by = 'run', period = 'current' }: SpendingOptions) {
   if (!['current', 'previous', 'all'].includes(period)) {
     throw new ConfigError(`period: must be 'current', 'previous' or 'all', not ${show(period)}`);
   }
-  return { by: by === 'run' || by === 'model' ? by : ('tag' as const), tag, period, limit: PAGE_ROWS };
+  return { by: by === 'run' || by === 'model' ? by : ('tag' as const), tag, period, scopeId: runId, limit: PAGE_ROWS };
 }
 
 async function readPages(space: Space, query: ReturnType<typeof parseQuery> & { budgetId: string }) {

@@ -313,21 +313,31 @@ function resultBody(routine: Routine, { name }: Step, value: unknown): HistoryRe
   }
 }
 
-/** Returns the earliest message on any of the topics, or `null` after `ms`. Until then, the attempt ends. */
-export async function runWait(routine: Routine, given: readonly string[], ms: number): Promise<JobMessage | null> {
+/**
+ * Returns the earliest message on any of the topics, or `null` after `ms`. Until then, the attempt ends.
+ *
+ * `closes` is the topic that the wait closes if it ends without a message.
+ */
+export async function runWait(
+  routine: Routine,
+  given: readonly string[],
+  ms: number,
+  closes?: string,
+): Promise<JobMessage | null> {
   const { store, job } = routine.execution;
   const topics = [...new Set(given)].sort();
   const name = topics.join(', ');
   const several = topics.length > 1 ? topics : undefined;
   const receipt = await replayOr(routine, { kind: 'wait', name }, topics, async ({ key, start }, call) => {
     if (several) await routine.guard(job.space.requireLevel(5, 'receiveAny'));
+    if (closes) await routine.guard(job.space.requireLevel(7, 'receive({ close: true })'));
     await routine.execution.letReplaysFinish();
-    if (start !== undefined) return resumeWait(routine, start, topics);
+    if (start !== undefined) return resumeWait(routine, start, topics, closes);
     const [now, polledAt] = await routine.guard(store.poll(topics));
     const seconds = ms / 1000;
     const until = ms === Infinity ? null : now - CLOCK_ERROR_SECONDS + seconds;
     start = await startWait(routine, { name, topics: several }, { key, parts: call.digests }, until);
-    return receiveOrPause(routine, start, topics, { polledAt, seconds, sentBy: Infinity });
+    return receiveOrPause(routine, start, topics, { polledAt, seconds, sentBy: Infinity }, closes);
   });
   return store.messageOf(receipt);
 }
@@ -348,14 +358,12 @@ export async function resumeWait(
   routine: Routine,
   start: HistoryRecord,
   topics: readonly string[],
+  closes?: string,
 ): Promise<HistoryRecord> {
   const [now, polledAt] = await routine.guard(routine.execution.store.poll(topics));
   const until = (start.body.until as number | null) ?? Infinity;
-  return receiveOrPause(routine, start, topics, {
-    polledAt,
-    seconds: until - now,
-    sentBy: until + CLOCK_ERROR_SECONDS,
-  });
+  const sentBy = closes ? Infinity : until + CLOCK_ERROR_SECONDS; // no later wait would take a late message
+  return receiveOrPause(routine, start, topics, { polledAt, seconds: until - now, sentBy }, closes);
 }
 
 async function receiveOrPause(
@@ -363,10 +371,12 @@ async function receiveOrPause(
   start: HistoryRecord,
   topics: readonly string[],
   { polledAt, seconds, sentBy }: { polledAt: number; seconds: number; sentBy: number },
+  closes: string | undefined,
 ): Promise<HistoryRecord> {
   const name = topics.join(', ');
   const receives = routine.execution.store.takeMessage(start, topics, sentBy);
   if (receives === undefined && seconds > 0) {
+    warnIfClosed(routine, topics);
     routine.execution.pause(polledAt + Math.min(1000 * seconds, DELAY_MS_MAX));
     for (const each of routine.lineage) {
       each.topics.push(...topics);
@@ -374,7 +384,20 @@ async function receiveOrPause(
     }
     throw regions.getStore()!.cut(name);
   }
+  if (receives === undefined && closes) {
+    return routine.append({ kind: 'outcome', name, ends: start.number, closes }, { closed: true });
+  }
   return routine.append({ kind: 'outcome', name, ends: start.number, receives }, {});
+}
+
+function warnIfClosed({ execution: { job, store } }: Routine, topics: readonly string[]): void {
+  const closed = store.history.recordsWith('closed').find(({ name }) => topics.includes(name!));
+  if (closed === undefined) return;
+  job.space.session.warnOnce(
+    `job ${store.jobId} waits on the topic '${closed.name}', which it has closed, so no message can arrive there. ` +
+      'Pass close: true only to the last wait on a topic.',
+    `closed topic ${job.delivery.mailboxId}`,
+  );
 }
 
 /** Returns whether a step with this identity would match a record if it started now. */

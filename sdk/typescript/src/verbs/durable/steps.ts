@@ -49,6 +49,14 @@ export interface ReceiveMessageOptions {
   timeout?: Duration | undefined;
 }
 
+export interface ReceiveTopicOptions extends ReceiveMessageOptions {
+  /**
+   * Closes the topic if the wait ends without a message, so that a later `Job.send` throws `ConflictError` instead of
+   * staying unread. The wait also takes a message that was sent after its timeout. Requires feature level 7.
+   */
+  close?: boolean | undefined;
+}
+
 export function step(fn: AnyFunction, options: StepOptions<never, never>): AnyFunction {
   checkFunction(fn, 'step');
   if (options?.name === undefined) {
@@ -133,7 +141,7 @@ export function jobStartedAt(): Date {
   return new Date(startedAtMs ?? Date.now());
 }
 
-export function receive(topic: string, options: ReceiveMessageOptions): Promise<unknown> {
+export function receive(topic: string, options: ReceiveTopicOptions): Promise<unknown> {
   return interruptible(async () => (await waitFor('receive', [topic], options))?.data ?? null);
 }
 
@@ -141,9 +149,13 @@ export function receiveAny(topics: readonly string[], options: ReceiveMessageOpt
   return interruptible(async () => waitFor('receiveAny', topics, options));
 }
 
-function waitFor(verb: string, topics: readonly string[], options: ReceiveMessageOptions): Promise<JobMessage | null> {
+function waitFor(verb: string, topics: readonly string[], options: ReceiveTopicOptions): Promise<JobMessage | null> {
   const routine = routines.getStore();
-  const { timeout = Infinity } = checkOptions(options, ['timeout'], verb);
+  const { timeout = Infinity, close } = checkOptions(
+    options,
+    verb === 'receive' ? ['timeout', 'close'] : ['timeout'],
+    verb,
+  );
   const fake = fakeRoutine();
   if (routine === undefined && fake === undefined) {
     throw new ConfigError(
@@ -156,5 +168,10 @@ function waitFor(verb: string, topics: readonly string[], options: ReceiveMessag
   }
   const names = topics.map((topic: string) => checkName(topic, 'topic'));
   const ms = timeout === Infinity ? Infinity : delayMs(timeout, 'timeout');
-  return routine ? runWait(routine, names, ms) : Promise.resolve(fake!.receive(verb, names, ms));
+  if (routine === undefined) return Promise.resolve(fake!.receive(verb, names, ms));
+  if (close && ms === Infinity) {
+    const problem = 'receive: close: true has no effect, because the wait has no timeout. To poll, pass timeout: 0.';
+    routine.execution.job.space.session.warnOnce(problem);
+  }
+  return runWait(routine, names, ms, close ? names[0] : undefined);
 }
