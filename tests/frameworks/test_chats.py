@@ -1,0 +1,169 @@
+"""Take the code of `chats.md` through follow-ups, kills, deploys, a stop and an erasure, on three nodes.
+
+For a longer chat and the times of its turns, run this file with `CHAT_TURNS=300 pytest -s`.
+"""
+
+import os
+import random
+import re
+import statistics
+import subprocess
+import time
+from urllib.parse import urlencode
+
+import pytest
+
+import runstate
+from chaos.harness import http, node_sdk
+from chaos.harness.local_cluster import local_cluster
+from chaos.harness.waiting import HANG_SECONDS, eventually
+from runstate_cluster.backup.format import Reader
+from runstate_statemachine import registry
+from runstate_statemachine.core.declarations import QUERIES, Access
+from tests.frameworks.chat_service import GUIDE, PAGE_CHARACTERS, ChatService
+
+TURNS = int(os.environ.get("CHAT_TURNS", 30))
+SECRET = "4111-1111-1111-1111"
+
+
+@pytest.fixture
+def cluster():
+    with local_cluster(3) as started:
+        yield started
+
+
+@pytest.fixture(params=["python", "ts"])
+def service(request, cluster, tmp_path):
+    if request.param == "ts" and not node_sdk.has_node():
+        pytest.skip(f"the TypeScript SDK is not tested: {node_sdk.node_problem()}")
+    with ChatService(request.param, cluster.environment, tmp_path) as started:
+        yield started
+
+
+@pytest.fixture
+def client(cluster):
+    settings = {"api_key": cluster.api_key, "space_id": cluster.environment["RUNSTATE_SPACE_ID"]}
+    with runstate.Runstate(endpoints=[node.url for node in cluster.nodes], run="service", **settings) as made:
+        yield made
+
+
+def remote(client, name):
+    return client.queue(name, lambda _: None)
+
+
+@pytest.mark.timeout(300 + 3 * TURNS)
+def test_long_chat_answers_each_message_once_through_kills_and_deploys(service, cluster, client):
+    def post():
+        word = f"m{len(sent)}"
+        pasted = " word" * 20_000 if len(sent) % 10 == 5 else ""
+        sent.append(word)
+        job_ids.append(service.call("post", "acme", "trip", word, word + pasted))
+
+    chance = random.Random(0)
+    turns = remote(client, "turns")
+    sent = []
+    job_ids = []
+    quiet_seconds = []
+    for number in range(TURNS):
+        began = time.monotonic()
+        post()
+        if number % 10 == 3:
+            time.sleep(chance.uniform(0, quiet_seconds[-1]))
+            if number % 30 == 23:
+                cluster.kill_leader()
+            else:
+                service.worker.kill() if number % 30 == 3 else service.worker.terminate()
+                service.start_worker()
+        for _ in range(number % 2 * 2):
+            time.sleep(chance.uniform(0, min(quiet_seconds)))
+            post()
+        turns.job(job_ids[-1]).result(HANG_SECONDS)
+        if number % 2 == 0:
+            quiet_seconds.append(time.monotonic() - began)
+
+    assert " ".join(service.replies()).split() == sent
+    assert service.page_sizes == {PAGE_CHARACTERS}
+    assert len(set(job_ids)) < len(sent), "no follow-up has reached a running turn"
+    calls = sum(step.kind == "model" for id_ in set(job_ids) for step in turns.job(id_).steps())
+    assert 0 <= len(service.requests) - calls <= TURNS // 10, "an incident repeats only the call in progress"
+    third = len(quiet_seconds) // 3
+    medians = [round(1000 * statistics.median(quiet_seconds[at * third : (at + 1) * third])) for at in range(3)]
+    print(f"{len(sent)} messages, {len(set(job_ids))} jobs, {len(service.requests)} calls, {calls} of them recorded")
+    print(f"median ms of the turns without a follow-up, in each third of the chat: {medians}")
+
+
+def test_next_turn_answers_the_messages_of_a_stopped_one(service, client):
+    service.is_answering.clear()
+    first = service.call("post", "acme", "trip", "1", "Book")
+    eventually(lambda: service.requests, what="the model call")
+    assert [service.call("post", "acme", "trip", "2", "Tuesday") for _ in range(2)] == [first, first]
+    service.call("stop", "trip")
+    service.is_answering.set()
+    remote(client, "turns").job(service.call("post", "acme", "trip", "3", "Monday")).result(HANG_SECONDS)
+    assert service.replies() == ["Book Tuesday Monday"]
+
+
+def places_with_secret(service, cluster, ids):
+    """Search every query that has no argument or takes one of the IDs, an export and a new backup."""
+    assert registry.PRIMITIVES  # which declare the queries
+    texts = {}
+    space_id = cluster.environment["RUNSTATE_SPACE_ID"]
+    url = cluster.leader().url
+    for query in (each for each in QUERIES.values() if each.method == "GET" and each.name != "events.watch"):
+        is_of_space = query.access is Access.SPACE
+        prefix = cluster.space_path if is_of_space else "/admin/v1"
+        key = cluster.api_key if is_of_space else cluster.operator_key
+        limit = urlencode({"limit": 1000} if "limit" in query.request.__struct_fields__ else {})
+        for path in {re.sub(r"\{\w+\}", id_, query.path) for id_ in (space_id, *ids)}:
+            texts[path] = http.call(url, "GET", f"{prefix}{path}?{limit}", key=key).body
+    for command in (["backup", "backup"], ["space", "export", space_id, "export"]):
+        subprocess.run(
+            ["runstate", *command, f"--data={cluster.data}"], cwd=service.folder, env=service.environ, check=True
+        )
+    texts["export"] = (service.folder / "export").read_text()
+    with (service.folder / "backup").open("rb") as backup:
+        texts["backup"] = list(Reader(backup))
+    return {name for name, text in texts.items() if SECRET in str(text)}
+
+
+@pytest.mark.parametrize("by_operator", [False, True])
+def test_erased_customer_is_in_no_read_export_or_backup_and_its_money_stays(service, cluster, client, by_operator):
+    turns = remote(client, "turns")
+    job_ids = [service.call("post", "acme", SECRET, "1", SECRET), service.call("post", "globex", "trip", "1", "Hello")]
+    assert [turns.job(id_).result(HANG_SECONDS) for id_ in job_ids] == [SECRET, "Hello"]
+    assert service.call("cost", "acme", SECRET) == "0.0012"
+    with runstate.use(client.child(key="acme")):
+        asker = remote(client, "coders").send(SECRET)
+    [question] = eventually(asker.questions, what="the question")
+    events = http.call(cluster.leader().url, "GET", f"{cluster.space_path}/events?limit=1000", key=cluster.api_key)
+    ids = {question.id, *re.findall(r"[a-z]{3}_[0-9a-f]{20}", re.sub(r"evt_\w+", "", str(events.body)))}
+    assert places_with_secret(service, cluster, ids) >= {"/events", "/questions", "export", "backup"}
+    cluster.kill_leader()
+    if by_operator:
+        cluster.wait_all_ready()
+        commands = next(block.text for block in GUIDE if block.language == "sh").replace("\n", " --yes\n")
+        subprocess.run(["bash", "-ec", commands], env=service.environ, check=True)
+    else:
+        service.call("erase", "acme")
+    assert places_with_secret(service, cluster, ids) == set()
+    bill = client.budgets.spending("openai", by="tag:customer")
+    assert [(row["name"], row["amount"]) for row in bill["rows"]] == [("acme", "0.0012"), ("globex", "0.0012")]
+    assert turns.job(job_ids[1]).result(0) == "Hello"
+
+
+def test_sandbox_outlasts_a_wait_and_is_deleted_however_its_job_ends(service, client):
+    def boxes():
+        return {path.name for path in (service.folder / "boxes").iterdir()}
+
+    coders = remote(client, "coders")
+    approved, cancelled = map(coders.send, ["ls", "rm"])
+    with runstate.use(client.child("customer", key="acme", tags={"customer": "acme"})):
+        coders.send("cat")
+    eventually(lambda: len(coders.questions()) == 3, what="the questions")
+    cancelled.cancel()
+    service.call("erase", "acme")
+    assert len(boxes()) == 3
+    remote(client, "sweeps").send(None).result(HANG_SECONDS)
+    assert boxes() == {approved.id}
+    approved.questions()[0].answer(True)
+    assert (approved.result(HANG_SECONDS), boxes()) == ("ls", set())
