@@ -53,6 +53,8 @@ KEEP_MS_MAX = 365 * 86_400_000
 QUESTION_BYTES_MAX = 32_768
 LATER_FIELDS = {"records.topics": 5, "records.question": 7, "records.closes": 7}
 
+STORED_MESSAGE_FORMAT = 4  # whose workers read a message from the payload store
+_STORED_MESSAGE = re.compile(rb'\{"\$runstate\.message":\{"sha256":"[0-9a-f]{64}","bytes":\d+\}\}')
 _QUESTION_ID = re.compile(r"[A-Za-z0-9_-]{1,64}")
 
 event_types(
@@ -136,6 +138,8 @@ def append(context: Context, request: AppendSteps) -> StepsAppended:
 
     If a message has named a wait, the wait's outcome must receive it. Otherwise the error is CONFLICT, with the number
     of that outcome in `missedAnswer`. The same holds for an outcome that closes a topic with a pending message.
+    From feature level 7, it is also CONFLICT if a request with a `format` below 4 receives a `$runstate.message`
+    reference into the SDKs' payload store.
 
     Success deletes the history's content, after the `keepMs` of the last append if that has one.
 
@@ -169,6 +173,8 @@ def append(context: Context, request: AppendSteps) -> StepsAppended:
                 f"failed to append record {record.number}: the next number is {history.last_record + 1}; read the "
                 "history again",
             )
+        if record.receives is not None and request.format < STORED_MESSAGE_FORMAT and context.feature_level >= 7:
+            _refuse_stored_message(context, history, record.receives)
         stored = stored_record(history, record, at_ms=context.wall_now_ms, delivery=delivery, **added)
         history = histories.append(context, history, stored)
         if stored.question is not UNSET:
@@ -179,6 +185,17 @@ def append(context: Context, request: AppendSteps) -> StepsAppended:
         task = task_histories.store(context, task, replace(history, keep_ms=request.keep_ms or UNSET))
         task_streams.show_questions(context, task)
     return StepsAppended(history.last_record, streamed)
+
+
+def _refuse_stored_message(context: Context, history: History, number: int) -> None:
+    """Raise CONFLICT for a reference, which a released worker would give to its handler in place of the data."""
+    message = histories.find_message(context, history, number)
+    if message is not None and _STORED_MESSAGE.fullmatch(message.data):
+        raise ApiError(
+            CONFLICT,
+            f"failed to receive message {number}: it is in a payload store, from which SDK 0.4.0 and earlier read no "
+            "messages; upgrade this worker",
+        )
 
 
 def emit_about_question(context: Context, type_: str, task: Message, wait: HistoryRecord) -> None:
