@@ -8,7 +8,7 @@
     RUNSTATE_CA_FILE        a private CA certificate to trust in addition to the system's
     RUNSTATE_PROXY          the URL of a forward proxy, or `env` for the standard proxy variables
     RUNSTATE_RUN            the name of the run to join
-    RUNSTATE_PAYLOAD_STORE  an fsspec URL or a directory for large inputs and results
+    RUNSTATE_PAYLOAD_STORE  an fsspec URL or a directory for large values
 
 If the API key or the space is not configured, the client reads them and the endpoints from `./.runstate/env`, which
 `runstate up` writes. It ignores that file if a configured key, space or endpoint differs from the file's, so the
@@ -65,7 +65,7 @@ class Options:
             gets at most 2.5 seconds, and each retry gets twice as long, up to this maximum. With `retries=0`, the only
             attempt gets all of it.
         retries: The maximum number of retries of one request. By default, only `timeout` limits them.
-        payload_store: Where to keep inputs and results that are too large for the cluster: an fsspec URL such as
+        payload_store: Where to keep the values that are too large for the cluster: an fsspec URL such as
             `"s3://bucket/prefix"`, or the path of a directory. Every process of the run must be able to read and write
             it. Defaults to `RUNSTATE_PAYLOAD_STORE`, then to no store.
         proxy: The forward proxy for requests to the cluster: a URL such as `"http://user:password@proxy:3128"`, `"env"`
@@ -129,7 +129,7 @@ class Config:
         attempt_seconds: The maximum timeout of one attempt, in seconds.
         retries: The maximum number of retries of one request, or None if only `timeout` limits them.
         ca_file: The path of an additional CA certificate, or None.
-        payload_store: The fsspec URL or absolute path of the store for large inputs and results, or None.
+        payload_store: The fsspec URL or absolute path of the store for large values, or None.
         proxies: The forward proxy of each endpoint that has one.
         proxy: The `proxy` setting, which also applies to discovered nodes.
         discover_nodes: Whether the client also uses the URLs that the members advertise.
@@ -211,7 +211,7 @@ def resolve(options: Options) -> Config:
         attempt_seconds=min(attempt, timeout),
         retries=None if options.retries is None else check_count(options.retries, "retries", 0),
         ca_file=_check_ca_file(ca_file),
-        payload_store=_payload_store(options.payload_store),
+        payload_store=resolve_payload_store(options.payload_store),
         proxies=_proxy.choose(options.proxy, endpoints),
         proxy=_proxy.find_setting(options.proxy)[1],
         discover_nodes=parse_discover_nodes(options.discover_nodes, discover),
@@ -345,7 +345,7 @@ def _check_ca_file(path: str | None) -> str | None:
     return path
 
 
-def _payload_store(given: object) -> str | None:
+def resolve_payload_store(given: object = None) -> str | None:
     """Return a URL unchanged, and a path as an absolute one, so that a later `chdir` does not move the store."""
     store = _environ("RUNSTATE_PAYLOAD_STORE") if given is None else given
     if store is None:

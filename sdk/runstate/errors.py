@@ -3,7 +3,7 @@
     RunstateError
     ├── ConfigError                     a setting or argument is missing or invalid
     ├── ValidationError                 a value in the request is invalid
-    │   └── ResultTooLargeError         an input or result exceeds 64 KiB
+    │   └── ResultTooLargeError         an input, result or message exceeds 64 KiB
     ├── AuthError, AuthenticationError  the API key is invalid, or the request is not permitted
     │   └── OperationsExhaustedError    the plan's monthly operations are exhausted (also a RateLimitError)
     ├── NotFoundError                   the object does not exist
@@ -191,7 +191,7 @@ class ValidationError(RunstateError):
 
 
 class ResultTooLargeError(ValidationError):
-    """An input or result exceeds 64 KiB. Configure a `payload_store`, or store it elsewhere and pass a reference."""
+    """A value exceeds 64 KiB. Configure a `payload_store`, or store it elsewhere and pass a reference."""
 
 
 class AuthError(RunstateError):

@@ -1,8 +1,11 @@
-"""Keep inputs and results of more than 64 KiB in a payload store: a directory or a bucket that fsspec can reach.
+"""Keep values of more than 64 KiB in a payload store: a directory or a bucket that fsspec can reach.
 
 The cluster then holds a reference, `{"$runstate.payload": {"sha256": "<64 hex digits>", "bytes": <size>}}`. It contains
 no URL, so a producer cannot make a worker read from anywhere but the worker's own store. User data of the same shape is
 wrapped as `{"$runstate.payload": {"inline": <data>}}`.
+
+Released workers do not unwrap a message, so its reference has another marker, `$runstate.message`. User data of that
+shape goes to the store too, and all other small messages are sent as they are.
 
 Work that would be lost with the value passes its call's `signal`. A failure of the store is then reported and retried
 until the signal is set, which raises LeaseLostError or StoppedError. That includes a denied request: the store has
@@ -44,14 +47,38 @@ Operation = Callable[[Any, str, dict[str, float]], T]  # takes the file system, 
 
 INLINE_BYTES = 65_536
 MARKER = "$runstate.payload"
+MESSAGE_MARKER = "$runstate.message"
 RETRY_SECONDS = (0.1, 0.4, 1.5, 4.0)  # the pauses within one round of tries
 ROUND_SECONDS = 30.0  # the deadline of a round, which includes the driver's own retries
 BYTES_PER_SECOND = 100_000  # the slowest transfer that a first round allows for
 OUTAGE_PAUSE_SECONDS = 30.0  # the longest pause between rounds
 
-_SETTING = "runstate.configure(payload_store=...) or RUNSTATE_PAYLOAD_STORE"
+SETTING = "runstate.configure(payload_store=...) or RUNSTATE_PAYLOAD_STORE"
 _PERMANENT = (PermissionError, FileNotFoundError, FileExistsError, NotADirectoryError, NotImplementedError)
 _checked: set[str] = set()
+
+
+class Upload(dict[str, Any]):
+    """A reference, with the content that must be written before it is sent."""
+
+    def __init__(self, store: str, content: bytes, what: str, marker: str = MARKER) -> None:
+        self._store = store
+        self._content = content
+        self._what = what
+        self._digest = hashlib.sha256(content).hexdigest()
+        super().__init__({marker: {"sha256": self._digest, "bytes": len(content)}})
+
+    def write(self, signal: Signal | None = None) -> None:
+        """Write the object even if it exists. That repairs a corrupt one, and restarts its age for expiry rules."""
+
+        def put(files: Any, root: str, options: dict[str, float]) -> None:
+            _put(files, f"{root}/{self._digest}.json", self._content, options)
+
+        _retry(self._store, f"write {self._what} to", put, len(self._content), signal)
+
+    async def awrite(self, signal: Signal | None = None) -> None:
+        """Async version of `write`."""
+        await _in_thread(self.write, signal)
 
 
 def fits(data: Any) -> bool:
@@ -68,6 +95,30 @@ def is_reference(data: Any) -> bool:
         and isinstance(body["sha256"], str)
         and re.fullmatch("[0-9a-f]{64}", body["sha256"]) is not None
     )
+
+
+def reference_in_message(data: Any) -> dict[str, Any] | None:
+    """Return the reference for `unpack` if a message is in the store."""
+    reference = {MARKER: data.get(MESSAGE_MARKER)} if isinstance(data, dict) and len(data) == 1 else None
+    return reference if is_reference(reference) else None
+
+
+def prepare(store: str | None, data: Any, what: str) -> Any:
+    """Like `pack`, but return an `Upload` instead of writing to the store."""
+    return _escape(data) if fits(data) else _upload(store, data, what)
+
+
+def prepare_message(store: str | None, data: Any) -> Any:
+    """Return the data of a message, or an `Upload` of it. Raises ResultTooLargeError or ConfigError."""
+    if len(serialize(data)) <= INLINE_BYTES:
+        if reference_in_message(data) is None:
+            return data
+        if store is None:
+            raise ConfigError(
+                f"failed to send the message: it has the form of a {MESSAGE_MARKER} reference. Put it inside another "
+                f"object, or set a payload store with {SETTING}."
+            )
+    return _upload(store, data, "the message", MESSAGE_MARKER)
 
 
 def pack(store: str | None, data: Any, what: str, signal: Signal | None = None) -> Any:
@@ -155,21 +206,19 @@ def _escape(data: Any) -> Any:
     return {MARKER: {"inline": data}} if is_reference(data) or _is_escaped(data) else data
 
 
-def _write(store: str | None, data: Any, what: str, signal: Signal | None) -> dict[str, Any]:
-    """Write the object even if it exists. That repairs a corrupt one, and restarts its age for expiry rules."""
+def _upload(store: str | None, data: Any, what: str, marker: str = MARKER) -> Upload:
     if store is None:
         raise ResultTooLargeError(
             f"failed to store {what}: its size of {len(serialize(_escape(data)))} bytes exceeds {INLINE_BYTES} bytes. "
-            f"Set a payload store with {_SETTING}, or store the value elsewhere and pass a reference."
+            f"Set a payload store with {SETTING}, or store the value elsewhere and pass a reference."
         )
-    content = serialize(data)
-    digest = hashlib.sha256(content).hexdigest()
+    return Upload(store, serialize(data), what, marker)
 
-    def put(files: Any, root: str, options: dict[str, float]) -> None:
-        _put(files, f"{root}/{digest}.json", content, options)
 
-    _retry(store, f"write {what} to", put, len(content), signal)
-    return {MARKER: {"sha256": digest, "bytes": len(content)}}
+def _write(store: str | None, data: Any, what: str, signal: Signal | None) -> dict[str, Any]:
+    upload = _upload(store, data, what)
+    upload.write(signal)
+    return dict(upload)
 
 
 def _put(files: Any, path: str, content: bytes, options: dict[str, float]) -> None:
@@ -197,7 +246,7 @@ def _read(store: str | None, digest: str, size: int, signal: Signal | None) -> A
     if store is None:
         raise ConfigError(
             f"failed to read a value of {size} bytes: it is in a payload store, and this process has none. "
-            f"Set the writer's store with {_SETTING}."
+            f"Set the writer's store with {SETTING}."
         )
 
     def get(files: Any, root: str, options: dict[str, float]) -> bytes | None:

@@ -112,7 +112,9 @@ async def read_steps(space: Space, task_id: str, *, content: bool) -> list[JobSt
     with requiring_content(task_id) if content else nullcontext():
         pages = [page async for page in read_pages(space, task_id, bodies="true" if content else None)]
     rows, messages = ([row for page in pages for row in page[name]] for name in ("records", "messages"))
-    contents = await asyncio.to_thread(read_contents, rows, messages) if content else {}  # this loop renews leases
+    store = space.session.config.payload_store
+    # In a thread, because this loop renews leases.
+    contents = await asyncio.to_thread(read_contents, rows, messages, store) if content else {}
     listed = [row for row in rows if "state" in row and not row.get("discarded")]
     if content and listed and not contents:
         report_once(

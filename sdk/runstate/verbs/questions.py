@@ -68,7 +68,7 @@ class Question:
         A job that has failed keeps the answer for its retry.
 
         Args:
-            data: Any JSON value of up to 64 KiB except `None`, which `ask` returns at a timeout.
+            data: Any JSON value except `None`, which `ask` returns at a timeout. Over 64 KiB, it needs a payload store.
             by: Who has answered, in up to 256 characters. The job's steps and the console show it.
 
         Raises:

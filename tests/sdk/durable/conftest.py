@@ -6,7 +6,17 @@ from types import SimpleNamespace
 import pytest
 
 from runstate._operations.deadlocks import reports, waits
-from runstate._operations.durable import branches, calls, check, cut_off, held_up, questions, routines, store
+from runstate._operations.durable import (
+    branches,
+    calls,
+    check,
+    cut_off,
+    held_up,
+    questions,
+    routines,
+    store,
+    stored_values,
+)
 from runstate._operations.durable.other_jobs import children, job_waits, pauses
 from runstate._runtime import clock
 from runstate.verbs.queues import attempt
@@ -29,7 +39,8 @@ def agents(client, name):
 def replay_clock(monkeypatch):
     """Replace the clock by which a worker finds that a replay is stuck, or that a branch is idle."""
     made = ReplayClock()
-    for module in (branches, calls, check, children, cut_off, held_up, job_waits, pauses, questions, routines, store):
+    modules = (branches, calls, check, children, cut_off, held_up, job_waits, pauses, questions, routines, store)
+    for module in (*modules, stored_values):
         monkeypatch.setattr(module, "clock", SimpleNamespace(now=clock.now, monotonic=made.monotonic))
     stop = threading.Event()
     ticker = threading.Thread(target=made.tick, args=[stop])

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from runstate._operations.consuming.delays import RetryLater
+from runstate._operations.durable import stored_values
 from runstate._operations.durable.identity import choose_version, find_job_id
 from runstate._operations.durable.routines import ROUTINE, CheckMode, Execution, ExecutionSettings
 from runstate._operations.durable.rules import HANDLER, Record, Replay
@@ -23,7 +24,7 @@ from runstate._runtime.checking import REFUSE
 from runstate._runtime.loop import run_async
 from runstate._session.lease import Lease
 from runstate._session.session import Space
-from runstate.errors import ConfigError, DivergedError, LeaseLostError
+from runstate.errors import ConfigError, DivergedError, LeaseLostError, RunstateError
 from runstate.signals import Flag
 
 _FOREVER = 10**9  # seconds
@@ -104,6 +105,10 @@ class Check:
             execution.stop(error := ConfigError(f"the replay check has ended, because {self._refused}"))
             return error
 
+        try:
+            await stored_values.load_recorded(execution, blocking=False)
+        except RunstateError as unreadable:
+            return Finding(unreadable.message, is_certain=False)
         history, changes = self.store.history, self.store.dropped_writes
         replays = {number: Replay(history, number) for number in (HANDLER, *history.open_steps())}
         REFUSE.set(refuse)

@@ -11,6 +11,9 @@ import zlib
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from runstate._values import payloads
+from runstate.errors import ConfigError, RunstateError, UnavailableError
+
 RECORD_BYTES_MAX = 16 << 20  # after decompression
 TOTAL_BYTES_MAX = 256 << 20
 
@@ -26,7 +29,9 @@ def shorten(text: str, limit: int) -> str:
     return text if len(text) <= limit else f"{text[:limit]}…"
 
 
-def read_contents(records: Sequence[Fields], messages: Sequence[Fields]) -> dict[int, dict[str, Any]]:
+def read_contents(
+    records: Sequence[Fields], messages: Sequence[Fields], payload_store: str | None = None
+) -> dict[int, dict[str, Any]]:
     """Return the content of each model call, step and wait that still has any, by its number.
 
     The arguments are the rows of a history with its bodies. A content has those of the fields of `StepContent` that are
@@ -34,7 +39,7 @@ def read_contents(records: Sequence[Fields], messages: Sequence[Fields]) -> dict
     """
     live = {row["number"]: row for row in records if "body" in row}
     outcomes = {row["ends"]: row for row in live.values() if "ends" in row}
-    reader, sent = _Reader(live), {message["number"]: message for message in messages}
+    reader, sent = _Reader(live, payload_store), {message["number"]: message for message in messages}
     contents = {}
     for number, row in reversed(live.items()):
         try:
@@ -42,10 +47,13 @@ def read_contents(records: Sequence[Fields], messages: Sequence[Fields]) -> dict
                 contents[number] = _of_response(reader.body(row), is_failure=bool(row.get("failed")))
             elif row["kind"] == "step":
                 outcome = outcomes.get(number)
-                contents[number] = _of_step(reader.body(row), reader.body(outcome) if outcome else {})
+                ending = reader.body(outcome) if outcome else {}
+                contents[number] = _of_step(reader.body(row), ending)
+                if "stored" in ending:
+                    contents[number] |= reader.stored(ending["stored"])
             elif row["kind"] == "wait":
                 message = sent.get(outcomes.get(number, {}).get("receives"))
-                contents[number] = {"topic": message["topic"], "result": message.get("data")} if message else {}
+                contents[number] = _of_message(message, reader) if message else {}
                 if "question" in row:
                     contents[number]["question"] = row["question"]
         except _TooLargeError as error:
@@ -56,7 +64,9 @@ def read_contents(records: Sequence[Fields], messages: Sequence[Fields]) -> dict
 
 
 class _Reader:
-    def __init__(self, rows: Mapping[int, Fields]) -> None:
+    def __init__(self, rows: Mapping[int, Fields], payload_store: str | None) -> None:
+        self._payload_store = payload_store
+        self._store_failure: str | None = None  # each further read would take as long to fail
         self._rows = rows
         self._left = TOTAL_BYTES_MAX
 
@@ -73,6 +83,28 @@ class _Reader:
             raise _TooLargeError(f"with the later records, it is larger than {TOTAL_BYTES_MAX >> 20} MiB")
         body: Fields = json.loads(data)
         return body
+
+    def stored(self, reference: Fields) -> dict[str, Any]:
+        """Return the `result` that is in the payload store, or why it is `omitted`."""
+        if not payloads.is_reference(reference):
+            raise ValueError("not a reference")
+        size = reference[payloads.MARKER]["bytes"]
+        if size > min(RECORD_BYTES_MAX, self._left):
+            return {"omitted": f"its {size} bytes in the payload store are too many to show"}
+        if self._store_failure is not None:
+            return {"omitted": self._store_failure}
+        self._left -= max(size, 0)
+        try:
+            return {"result": payloads.unpack(self._payload_store, reference)}
+        except RunstateError as error:
+            if self._payload_store is not None and isinstance(error, (ConfigError, UnavailableError)):
+                self._store_failure = error.message
+            return {"omitted": error.message}
+
+
+def _of_message(message: Fields, reader: _Reader) -> dict[str, Any]:
+    reference = payloads.reference_in_message(message.get("data"))
+    return {"topic": message["topic"], **(reader.stored(reference) if reference else {"result": message.get("data")})}
 
 
 def _of_response(body: Fields, *, is_failure: bool) -> dict[str, Any]:

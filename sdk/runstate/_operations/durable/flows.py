@@ -15,7 +15,7 @@ from typing import Any, TypeVar
 
 from runstate._operations.consuming.delays import DELAY_SECONDS_MAX, RetryLater
 from runstate._operations.consuming.verdicts import classify, follows_failed_job, mark_final
-from runstate._operations.durable import early_errors, exceptions, restarts
+from runstate._operations.durable import early_errors, exceptions, restarts, stored_values
 from runstate._operations.durable.calls import DurableCall, Interrupted
 from runstate._operations.durable.content import shorten
 from runstate._operations.durable.identity import next_try, report_try
@@ -220,7 +220,8 @@ async def run_step(routine: Routine, step: Step, *, blocking: bool) -> Any:
     if outcome.failed:
         error = exceptions.rebuild(outcome.body["error"])
         raise mark_final(error) if outcome.body.get("listed") else error from cause
-    data = json.loads(outcome.body["value"])
+    body = outcome.body
+    data = call.store.value_of(body["stored"]) if "stored" in body else json.loads(body["value"])
     return await step.after_import(data) if step.after_import and outcome.number in call.store.imported else data
 
 
@@ -319,7 +320,7 @@ async def _run(call: DurableCall, step: Step, start: Record) -> tuple[Record, Ex
         unstorable = NonRetryableError(f"step {step.name!r} has run, but its result cannot be recorded: {error}")
         unstorable.__cause__ = error
         raise call.interrupt(unstorable) from None
-    body: dict[str, Any] = {"value": text}
+    body = await stored_values.result_body(call, step.name, text)
     if step.refer is not None and not call.store.has_room_for(body):
         body = {"value": json.dumps(step.refer(value)), "isReference": True}
     outcome = await _end(call, start, body)
@@ -406,15 +407,15 @@ async def _receive_or_pause(
     closes: str | None,
 ) -> Record:
     name = ", ".join(topics)
-    with call.store.lock:
-        message = call.store.take_message(start, topics, sent_by)
-    if message is None and (seconds is None or seconds > 0):
+    if (receipt := await stored_values.receive_next(call, start, topics, sent_by)) is not None:
+        return receipt
+    if seconds is None or seconds > 0:
         _warn_if_closed(call, topics)
         call.routine.pause(name, polled_at + (seconds or DELAY_SECONDS_MAX), {start.number: topics})
         raise call.interrupt()
-    if message is None and closes:
+    if closes:
         return await call.append("outcome", {"closed": True}, name=name, ends=start.number, closes=closes)
-    return await call.append("outcome", {}, name=name, ends=start.number, receives=message)
+    return await call.append("outcome", {}, name=name, ends=start.number)
 
 
 def _warn_if_closed(call: DurableCall, topics: Sequence[str]) -> None:

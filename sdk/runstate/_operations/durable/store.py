@@ -31,6 +31,7 @@ from runstate._session.lease_renewer import FINISH_PAUSES
 from runstate._session.retry import retry
 from runstate._session.session import Space
 from runstate._transport.encoding import drop_none, quote_segment
+from runstate._values import payloads
 from runstate._values.encoding import serialize
 from runstate.errors import InternalError, LeaseLostError, NonRetryableError, RunstateError, is_transient
 from runstate.keys import NAME_CHARACTERS
@@ -49,6 +50,7 @@ FORMATS_BY_FIELD = {
     "isReference": 3,
     "agent": 4,
     "askedAt": 4,
+    "stored": 4,
 }
 RECORDS_MAX = 10_000  # these six are the cluster's limits
 BYTES_MAX = 16 << 20
@@ -141,6 +143,8 @@ class Store:
         self.dropped_writes, self._read_only = 0, read_only
         self._worker_version, self._format = worker_version, 1
         self._job = job
+        self._texts: dict[str, str] = {}  # the JSON of the values in the payload store, by their hashes
+        self._has_large_result = False
         self._last_record = self._last_message = self._count = self._bytes = 0
         self._messages: dict[int, Fields] = {}  # those that are pending, or whose receipts may be replayed
         self._pending: dict[str, deque[int]] = {}  # by topic
@@ -185,6 +189,7 @@ class Store:
 
     def _add(self, record: Record) -> None:
         self.history.add(record)
+        self._has_large_result |= _is_large_result(record.body)
         if "child" in record.body:
             self._notes_on_child(record).append(record)
 
@@ -232,17 +237,33 @@ class Store:
         """Return whether the last read has found a message for one of the waits, given their numbers and topics."""
         return any(number in self._answers or any(map(self._pending.get, topics)) for number, topics in waits.items())
 
-    def take_message(self, wait: Record, topics: Sequence[str], sent_by: float) -> int | None:
-        """Return the number of the wait's answer, or else of the topics' earliest message if that was sent in time.
-
-        The caller appends its receipt.
-        """
+    def next_message(self, wait: Record, topics: Sequence[str], sent_by: float) -> Fields | None:
+        """Return the wait's answer, or else the topics' earliest message if that was sent in time."""
         if wait.number in self._answers:
-            return self._answers.pop(wait.number)
+            return self._messages[self._answers[wait.number]]
         earliest = min(filter(None, map(self._pending.get, topics)), key=lambda numbers: numbers[0], default=None)
         if earliest is None or from_rfc3339(self._messages[earliest[0]]["at"]).timestamp() > sent_by:
             return None
-        return earliest.popleft()
+        return self._messages[earliest[0]]
+
+    def take_message(self, message: Fields) -> int:
+        """Remove the result of `next_message`, and return its number. The caller appends its receipt."""
+        return self._answers.pop(message["step"]) if "step" in message else self._pending[message["topic"]].popleft()
+
+    @property
+    def payload_store(self) -> str | None:
+        return self._job.delivery.space.session.config.payload_store
+
+    def needs_read(self, data: Any) -> bool:
+        """Return whether data is a reference into the payload store that `value_of` does not know."""
+        return payloads.is_reference(data) and data[payloads.MARKER]["sha256"] not in self._texts
+
+    def remember(self, reference: Fields, text: str) -> None:
+        self._texts[reference[payloads.MARKER]["sha256"]] = text
+
+    def value_of(self, reference: Fields) -> Any:
+        """Return a copy of a value that this attempt has read from the payload store, or has written to it."""
+        return json.loads(self._texts[reference[payloads.MARKER]["sha256"]])
 
     def message_data(self) -> list[Any]:
         """Return the data of all messages that have been read."""
@@ -251,6 +272,8 @@ class Store:
     def message_of(self, receipt: Record) -> tuple[str, Any] | None:
         """Return the topic and a copy of the data that a wait received, or None."""
         message = self._messages[receipt.receives] if receipt.receives else None
+        if message is not None and "stored" in receipt.body:
+            return message["topic"], self.value_of(receipt.body["stored"])
         return None if message is None else (message["topic"], json.loads(json.dumps(message["data"])))
 
     # ------------------------------------------------------------------ writing
@@ -266,7 +289,15 @@ class Store:
         if not (self.is_agent or self._fits(records, characters)):
             self._discard_open_notes()
         if not self._fits(records, characters):
-            raise _full_error(f"it has {self._count} records of {self._bytes} bytes, and needs {characters} more")
+            cause = f"it has {self._count} records of {self._bytes} bytes, and needs {characters} more"
+            raise _full_error(cause, self._store_advice())
+
+    def _store_advice(self) -> str:
+        """Return a sentence on the payload store, if that would have saved room."""
+        if not self._has_large_result or (self.is_agent and self.payload_store is not None):
+            return ""
+        agent = "" if self.is_agent else "define the queue with `runstate.agent`, and "
+        return f" To keep results over 64 KiB out of a history, {agent}set a payload store with {payloads.SETTING}."
 
     def _discard_open_notes(self) -> None:
         if notes := [note for note in self.history.records_with("timeouts") if not note.body["timeouts"]]:
@@ -326,6 +357,7 @@ class Store:
         text = _encode(body)
         parts = [text[at : at + PART_CHARACTERS] for at in range(0, len(text), PART_CHARACTERS)]
         size = len(text) + (len(serialize(fields["question"])) if "question" in fields else 0)
+        self._has_large_result |= _is_large_result(body)
         self.require_room(len(parts), size)
         fields["name"] = name[:NAME_CHARACTERS] or None
         head = drop_none(number=self._last_record + 1, kind=kind, parent=parent or None, body=parts[0], **fields)
@@ -392,7 +424,7 @@ class Store:
                     await self._write(batch)
             except Exception as error:
                 is_full = isinstance(error, RunstateError) and error.details.get("historyFull")
-                self._failure = _full_error(str(error)) if is_full else error
+                self._failure = _full_error(str(error), self._store_advice()) if is_full else error
             if companions:
                 await asyncio.wait(companions)
             with self.lock:
@@ -492,9 +524,13 @@ def _decode(text: str) -> Fields | None:
     return json.loads(data) if stream.eof else None
 
 
-def _full_error(cause: str) -> NonRetryableError:
+def _is_large_result(body: Fields) -> bool:
+    return len(body.get("value", "")) > payloads.INLINE_BYTES
+
+
+def _full_error(cause: str, advice: str) -> NonRetryableError:
     return NonRetryableError(
         f"the job's history is full: {cause}. The limits are {RECORDS_MAX} records and 16 MiB. Model responses count "
         "too, also inside a finished step, unless a `once` function or another job makes the call. Return references "
-        "to large data from steps, or split the work into several jobs."
+        f"to large data from steps, or split the work into several jobs.{advice}"
     )

@@ -27,6 +27,7 @@ from runstate._operations.consuming.deliveries import LeasedMessage, format_erro
 from runstate._operations.consuming.django import call_and_close
 from runstate._operations.consuming.handlers import await_handler, call_handler
 from runstate._operations.consuming.verdicts import Verdict, classify, follows_failed_job
+from runstate._operations.durable import stored_values
 from runstate._operations.durable.calls import run_blocking
 from runstate._operations.durable.flows import end_without, run_handler
 from runstate._operations.durable.held_up import HoldUpWatch
@@ -191,6 +192,8 @@ class Attempt(CallHooks):
             self._start_timer(self._policy.timeout_seconds, clock.monotonic())
 
     def _call(self, loop: asyncio.AbstractEventLoop) -> Any:
+        if self._durable is not None:
+            run_blocking(stored_values.load_recorded(self._durable, blocking=True))
         data = payloads.unpack(self._store, self._received.message["payload"], self.context.signal)
         input = self._decode_input(data)
         with call_tracking.calling(self._handler) as returned:
@@ -203,6 +206,8 @@ class Attempt(CallHooks):
             return returned(run_blocking(run_handler(self._durable, handler, blocking=True)))
 
     async def _call_async(self) -> Any:
+        if self._durable is not None:
+            await stored_values.load_recorded(self._durable, blocking=False)
         data = await payloads.aunpack(self._store, self._received.message["payload"], self.context.signal)
         input = self._decode_input(data)
         with call_tracking.calling(self._handler) as returned:

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from runstate._operations.durable import exceptions
+from runstate._operations.durable import exceptions, stored_values
 from runstate._operations.durable.calls import DurableCall
 from runstate._operations.durable.flows import Step, run_step
 from runstate._operations.durable.other_jobs import job_waits
@@ -68,6 +68,8 @@ class GatherStep:
         routine = ROUTINE.get()
         assert routine is not None
         call = DurableCall(routine, blocking=False)
+        for task in self.tasks:
+            await stored_values.write_prepared(task["input"])
         async with job_waits.open_wait(
             call, self.space, "gather", self.seconds, can_yield=not self.has_callbacks, has_callbacks=self.has_callbacks
         ) as wait:

@@ -23,6 +23,7 @@ from datetime import tzinfo
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, overload
 
 from runstate._operations.consuming.delays import parse_delay
+from runstate._operations.durable import stored_values
 from runstate._operations.durable.other_jobs import children
 from runstate._operations.durable.routines import ROUTINE, ExecutionSettings, JobWait, Routine
 from runstate._operations.job_context import job_in, raise_if_attempt_ended
@@ -156,7 +157,7 @@ class Queue(Generic[I, R]):
             StoppedError: The run has ended.
         """
         order = _parse_order(priority, delay)
-        task = self.task(input)
+        task = self._agent_task(input) or self.task(input)
         with (run := self._sender()).monitor():
             failed = set[str]()
             job_id, queue_id = self._sending(run, task, order, failed).send()
@@ -165,7 +166,7 @@ class Queue(Generic[I, R]):
     async def asend(self, input: I, *, priority: int = 0, delay: Duration | None = None) -> Job[R]:
         """Async version of `send`."""
         order = _parse_order(priority, delay)
-        task = await self._atask(input)
+        task = self._agent_task(input) or await self._atask(input)
         with (run := self._sender()).monitor():
             failed = set[str]()
             job_id, queue_id = await self._sending(run, task, order, failed).asend()
@@ -395,7 +396,7 @@ class Queue(Generic[I, R]):
             return []
         order = drop_none(priority=_parse_order(priority, None)[0] or None)
         seconds = parse_timeout(timeout)
-        tasks = [await self._atask(input) | order for input in given]
+        tasks = [(self._agent_task(input) or await self._atask(input)) | order for input in given]
         has_callbacks = accept is not None or bool(progress)
         on_failure: OnFailure = "omit"
         if need is OMITTED and accept is None:
@@ -468,6 +469,13 @@ class Queue(Generic[I, R]):
         key, data = self._encode(input)
         return self._fields(input, key, data, await payloads.apack(self._store, data, "the input"))
 
+    def _agent_task(self, input: I) -> dict[str, Any] | None:
+        """Like `task`, if an agent sends the job. Its step writes a large input, so that a replay does not."""
+        if not stored_values.is_in_agent():
+            return None
+        key, data = self._encode(input)
+        return self._fields(input, key, data, payloads.prepare(self._store, data, "the input"))
+
     def _fields(self, input: I, key: str, data: Any, packed: Any) -> dict[str, Any]:
         return {"taskKey": key, "input": packed, **self.settings.options.fields_of(input, data, packed)}
 
@@ -528,6 +536,7 @@ class Queue(Generic[I, R]):
         self, run: Run, task: dict[str, Any], priority: int, delay_seconds: float, failed: set[str], submission_id: str
     ) -> list[str]:
         """Send a job, and return its ID and the queue's. If it has already failed, also add its ID to `failed`."""
+        await stored_values.write_prepared(task["input"])
         space = run.space
         address = await self._destination(run, may_have_ended=True)
         body = {"scopeId": address.run.id, "mailboxId": address.mailbox_id, **await address.fields_of(space, task)}

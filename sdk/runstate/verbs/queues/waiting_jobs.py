@@ -46,7 +46,7 @@ class WaitingJob(Generic[R]):
         Unlike with `job.send`, a late or repeated answer cannot reach the job's next wait on the same topic.
 
         Args:
-            data: Any JSON value of up to 64 KiB except `None`.
+            data: Any JSON value except `None`. Over 64 KiB, it needs a payload store.
             topic: Selects the wait and its topic, if there are several.
             by: Who has answered, as for `Question.answer`.
 

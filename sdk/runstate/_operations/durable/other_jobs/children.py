@@ -16,6 +16,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
+from runstate._operations.durable import stored_values
 from runstate._operations.durable.calls import NOTE_STALL_SHARE, TIMEOUT_MARGIN_SECONDS, DurableCall
 from runstate._operations.durable.other_jobs import job_waits
 from runstate._operations.durable.routines import JobWait, Phase, Routine
@@ -113,9 +114,11 @@ class _ResultCall:
         try:
             if note is None or not is_final:
                 task = await self._wait(number, note)
+                await self._load_result(task)
                 if task is None or note is None or self._body(task) != _without_order(note):
                     return await self._keep(task, number, note)
             task = await self._task_of(note)
+            await self._load_result(task)
         except NotFoundError:
             if note is None:
                 self._note_ended()
@@ -131,6 +134,12 @@ class _ResultCall:
         await self._play(note)
         self._note_ended()
         return task
+
+    async def _load_result(self, task: Task | None) -> None:
+        """An agent reads a result from the payload store before the ending takes its turn."""
+        if task is not None and self._store.is_agent and self._store.needs_read(task.get("outcome")):
+            with self._routine.busy_with():
+                await stored_values.load(self._call, self._child.space.session.config.payload_store, task["outcome"])
 
     def _note_ended(self) -> None:
         with self._store.lock:
