@@ -218,6 +218,18 @@ def test_a_row_opens_to_its_content_and_loads_only_that(console, job):
     expect(open_row(console, lookup)).to_have_count(0)
 
 
+def test_says_that_a_value_is_in_the_payload_store(console, job):
+    digest = {"sha256": "ab" * 32, "bytes": 2_000_000}
+    step = job.step("screenshot", {"stored": {"$runstate.payload": digest}})
+    wait = job.append("wait", name="chat")
+    job.send("chat", {"$runstate.message": digest})
+    receipt = {"number": wait + 1, "kind": "outcome", "body": "", "ends": wait, "receives": 1}
+    job.settle("steps", format=4, records=[receipt])
+    console.open("tasks", job.id)
+    for number in (step, wait):
+        expect(open_row(console, number)).to_contain_text("it is in the payload store")
+
+
 def test_reads_the_records_of_both_sdks_as_they_do(console, job):
     records = cases("content", "records")
     records.append(

@@ -55,6 +55,7 @@ def _send(arguments: argparse.Namespace) -> int:
     space = SpaceWriter.from_arguments(arguments)
     space.require_feature_level(4, "`runstate send`")
     task = find_task(space, arguments.task)
+    body["data"] = _store_if_large(space, data)
     sent = space.change("POST", f"/tasks/{task['id']}/send", body)
     message = f"message {sent['number']} on {arguments.topic!r}"
     if sent["duplicate"]:
@@ -72,11 +73,27 @@ def _answer(arguments: argparse.Namespace) -> int:
     space = SpaceWriter.from_arguments(arguments)
     space.require_feature_level(7, "`runstate answer`")
     question = space.get(f"/questions/{segment(arguments.question)}")
-    body |= {"topic": question["id"], "step": question["step"]}
+    body |= {"topic": question["id"], "step": question["step"], "data": _store_if_large(space, body["data"])}
     sent = space.change("POST", f"/tasks/{question['taskId']}/send", body)
     job = f"job {question['label']!r} ({question['taskId']})"
     kept = "" if question["taskState"] in UNFINISHED else "; it has ended, and keeps the answer for `runstate retry`"
     return report(arguments, sent, f"answered question {question['id']} of {job}{kept}")
+
+
+def _store_if_large(space: SpaceWriter, data: object) -> object:
+    """Return what to send for a message: its data, or a reference into the store of RUNSTATE_PAYLOAD_STORE."""
+    from runstate._values import payloads  # the SDK is slow to import
+    from runstate.config import resolve_payload_store
+    from runstate.errors import RunstateError
+
+    try:
+        prepared = payloads.prepare_message(resolve_payload_store(), data)
+        if isinstance(prepared, payloads.Upload):
+            space.require_feature_level(7, "a message over 64 KiB")
+            prepared.write()
+    except RunstateError as error:
+        raise CommandError(error.message) from None
+    return prepared
 
 
 def _read_data(argument: str, what: str, examples: str) -> object:

@@ -6,6 +6,8 @@ const BYTES_MAX = 16 << 20; // of one record, after decompression
 
 export const canReadContent = () => hasPermission('content') || hasPermission('admin');
 
+const STORED = { omitted: 'it is in the payload store, which `runstate explain --content` can read' };
+
 class TooLarge extends Error {}
 
 const bytesOf = (text) => Uint8Array.from(text, (character) => character.charCodeAt());
@@ -47,9 +49,12 @@ async function contentOf(records, [message]) {
   const { kind, failed, isQuestion, question } = records[0];
   const outcome = records.findIndex((record) => record.kind === 'outcome');
   if (kind === 'model') return ofResponse(await decode(records, 0), failed);
-  if (isQuestion) return { question, result: message && JSON.stringify(message.data) };
-  if (kind === 'wait') return message ? { topic: message.topic, result: JSON.stringify(message.data) } : {};
-  const [start, { value, error }] = [await decode(records, 0), outcome < 0 ? {} : await decode(records, outcome)];
+  const received = message?.data?.['$runstate.message']?.sha256 ? STORED : { result: JSON.stringify(message?.data) };
+  if (isQuestion) return { question, ...received };
+  if (kind === 'wait') return message ? { topic: message.topic, ...received } : {};
+  const start = await decode(records, 0);
+  const { value, error, stored } = outcome < 0 ? {} : await decode(records, outcome);
+  if (stored) return { arguments: start.arguments?.toString(), ...STORED };
   return { arguments: start.arguments?.toString(), result: value?.toString(), error: error && errorText(error) };
 }
 

@@ -22,6 +22,21 @@ def test_sends_json_from_an_argument_or_standard_input(space, job, monkeypatch):
     assert [message["data"] for message in job.messages()] == [{"order": 9007199254740993}, "Grüße"]
 
 
+@pytest.mark.parametrize("is_answer", [False, True])
+def test_a_large_message_needs_the_payload_store_and_explain_reads_it(space, job, monkeypatch, tmp_path, is_answer):
+    text = "Grüße " * 20_000
+    command = ("answer", job.ask("More?")) if is_answer else ("send", job.id, "chat")
+    wait = job.last if is_answer else job.record("wait", {}, name="chat")
+    assert "RUNSTATE_PAYLOAD_STORE" in space.run(*command, json.dumps(text)).err
+    monkeypatch.setenv("RUNSTATE_PAYLOAD_STORE", str(tmp_path / "store"))
+    assert space.run(*command, json.dumps(text)).status == 0
+    job.settle("steps", format=4, records=[{"number": 2, "kind": "outcome", "body": "", "ends": wait, "receives": 1}])
+    [record] = json.loads(space.run("explain", job.id, "--content", "--json").out)["history"]["records"]
+    assert record["content"]["result"] == text
+    monkeypatch.delenv("RUNSTATE_PAYLOAD_STORE")
+    assert "it is in a payload store" in space.run("explain", job.id, "--content").out
+
+
 def test_a_key_sends_once(space, job):
     _, again = (space.run("send", job.id, "approval", "true", "--key", "click-1") for _ in range(2))
     assert again.out.endswith("already has message 1 on 'approval' with this key; nothing was sent\n")
