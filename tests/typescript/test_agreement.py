@@ -73,8 +73,8 @@ RENAMED = {
 PYTHON_ONLY = {
     # Types that TypeScript writes inline.
     *("BudgetRequirement", "RunState", "Signal", "UnitsRequirement", "Waiting", "WorkerStatus"),
-    # The payload store, `budget` as a `with` block, and the method of a class that TypeScript writes as plain options.
-    *("Options.payload_store", "BudgetContext", "Backoff.delay"),
+    # `budget` as a `with` block, and the method of a class that TypeScript writes as plain options.
+    *("BudgetContext", "Backoff.delay"),
     # `limit` as a `with` block, and an option that lists parameter names, which JavaScript does not keep.
     *("LimitContext", "Runstate.once(ignore)"),
     # TypeScript has `ReadableStream` for this.

@@ -76,8 +76,8 @@ export class Runstate implements AsyncDisposable {
    * Runs a function once per run for the same arguments, and shares its result with callers in all processes.
    *
    * Concurrent callers wait for the one that runs the function. If that process dies, another caller runs it again, so
-   * make its side effects idempotent. The arguments and the result must be JSON, and the result at most 64 KiB. `this`
-   * and captured variables are not part of the key: if the result depends on them, pass `key`.
+   * make its side effects idempotent. The arguments and the result must be JSON. A result over 64 KiB needs a
+   * `payloadStore`. `this` and captured variables are not part of the key: if the result depends on them, pass `key`.
    *
    * A call throws the function's own error, and `OnceFailedError` once all attempts have failed. A
    * `NonRetryableError`, or a result that cannot be stored, uses them all.
@@ -176,7 +176,7 @@ export class Runstate implements AsyncDisposable {
    * Defines a job queue. Workers run its handler with `serve`, and producers call the returned `Queue`.
    *
    * Delivery is at-least-once, so make the handler idempotent. The same input in the same run is one job with one
-   * result, until its `ttl` has passed. Inputs and results must be JSON of at most 64 KiB.
+   * result, until its `ttl` has passed. Inputs and results must be JSON, and need a `payloadStore` over 64 KiB.
    *
    * @example
    * const review = runstate.queue('reviews', async (path: string) => check(path), { concurrency: 4 });

@@ -2,7 +2,8 @@
 
 import { X509Certificate } from 'node:crypto';
 import { readFileSync } from 'node:fs';
-import { hostname } from 'node:os';
+import { homedir, hostname } from 'node:os';
+import { resolve } from 'node:path';
 import { threadId } from 'node:worker_threads';
 import { checkCount, checkName, checkOptions, show } from './arguments.js';
 import { type Duration, durationMs, timeoutMs } from './durations.js';
@@ -35,6 +36,14 @@ export interface JobFailure extends Error {
   /** The tags of that run. */
   tags: Readonly<Record<string, string>>;
   attempt: number;
+}
+
+/** Keeps the values that are too large for the cluster. The SDK retries a call that throws, and verifies what it reads. */
+export interface PayloadStore {
+  /** Creates or replaces an object, so that readers see all of it or nothing. `name` is `<sha256>.json`. */
+  put(name: string, content: Uint8Array, options: { signal: AbortSignal }): Promise<unknown>;
+  /** Returns the content of an object, or `undefined` or `null` if it does not exist. */
+  get(name: string, options: { signal: AbortSignal }): Promise<Uint8Array | null | undefined>;
 }
 
 /** The options of a client. An omitted option comes from the environment or has its default. */
@@ -88,6 +97,11 @@ export interface RunstateOptions {
    * Defaults to `RUNSTATE_OUTAGE_GRACE`, then to 5 minutes for an `agent` and to 0 for other work.
    */
   outageGrace?: Duration | undefined;
+  /**
+   * Where to keep values over 64 KiB: the path of a directory, or an object with `put` and `get`. Every process of the run
+   * needs the same store. Defaults to `RUNSTATE_PAYLOAD_STORE` if that is a directory, then to no store.
+   */
+  payloadStore?: string | PayloadStore | undefined;
   /** By default, messages go to stderr. */
   logger?: Logger | ErrorLogger | undefined;
 }
@@ -118,6 +132,8 @@ export interface Config {
   outageGraceMs: number | undefined;
   /** Whether the program has set `timeout`, which then also limits the requests of work that has grace. */
   hasTimeout: boolean;
+  /** A string is the absolute path of a directory. */
+  payloadStore: string | PayloadStore | undefined;
 }
 
 /** How to reach a cluster. */
@@ -150,6 +166,7 @@ const OPTION_NAMES = [
   'retries',
   'maxBlocked',
   'outageGrace',
+  'payloadStore',
   'logger',
 ] as const;
 
@@ -194,6 +211,7 @@ export function resolveConfig(options: RunstateOptions): Config {
     maxBlockedMs: timeoutMs(options.maxBlocked, 600_000, 'maxBlocked'),
     outageGraceMs: outageGraceMs(options.outageGrace) ?? outageGraceMs(environment(GRACE_VARIABLE), GRACE_VARIABLE),
     hasTimeout: options.timeout !== undefined,
+    payloadStore: readPayloadStore(options.payloadStore),
   };
 }
 
@@ -212,6 +230,24 @@ function defaultWorker(): string {
 
 function environment(name: string): string | undefined {
   return process.env[name]?.trim() || undefined;
+}
+
+/** A URL in the environment is no error, because it may be meant for Python's workers. */
+function readPayloadStore(given: RunstateOptions['payloadStore']): Config['payloadStore'] {
+  if (given === undefined) return directoryOf(environment('RUNSTATE_PAYLOAD_STORE'));
+  const store = typeof given === 'string' ? directoryOf(given) : given;
+  if (typeof store === 'string' || (typeof store?.put === 'function' && typeof store.get === 'function')) return store;
+  // The value is not shown, because it may have credentials.
+  throw new ConfigError(
+    'payloadStore: must be the path of a directory, or an object with the methods put and get. For a bucket, see ' +
+      '"Large values" in the manual.',
+  );
+}
+
+/** Returns an absolute path, so that a later `chdir` does not move the store. It reads `file://` and `~` as Python does. */
+function directoryOf(text = ''): string | undefined {
+  const path = text.replace(/^file:\/\//, '');
+  return path.trim() === '' || path.includes('://') ? undefined : resolve(path.replace(/^~(?=\/|$)/, homedir));
 }
 
 function readDiscovery(given: unknown, text = '0'): boolean {

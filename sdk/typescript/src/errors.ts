@@ -81,7 +81,7 @@ export class ValidationError extends RunstateError {
   declare name: 'ValidationError' | 'ResultTooLargeError';
 }
 
-/** An input or result exceeds 64 KiB. Store it elsewhere and pass a reference. */
+/** A value exceeds 64 KiB. Configure a `payloadStore`, or store it elsewhere and pass a reference. */
 export class ResultTooLargeError extends ValidationError {
   protected static override readonly defaults = { name: 'ResultTooLargeError', code: 'VALIDATION_FAILED' };
   declare name: 'ResultTooLargeError';

@@ -51,7 +51,7 @@ export { RetryLater } from './operations/consuming/delays.js';
 export { type Amount, decimalToMinor, minorToDecimal } from './money.js';
 export { VERSION } from './version.js';
 export type { Abortable, Moment } from './arguments.js';
-export type { ErrorLogger, JobFailure, Logger, RunstateOptions } from './config.js';
+export type { ErrorLogger, JobFailure, Logger, PayloadStore, RunstateOptions } from './config.js';
 export type { Duration, Per } from './durations.js';
 export type { PurgeOptions } from './operations/purges.js';
 export type { Keyed, LimitKey } from './operations/limit-keys.js';

@@ -34,6 +34,7 @@ describe('settings', () => {
       maxBlockedMs: 600_000,
       outageGraceMs: undefined,
       hasTimeout: false,
+      payloadStore: undefined,
     });
   });
 

@@ -32,4 +32,10 @@ export const timings = {
   renewalMs: Infinity,
   /** A slower renewal suggests that the cluster is overloaded, so the client stretches its leases. */
   slowRenewalMs: 2000,
+  /** The first pause within one round of tries at the payload store. */
+  storeRetryMs: 100,
+  /** The deadline of such a round, without the time for its transfer. */
+  storeRoundMs: 30_000,
+  /** The longest pause between two rounds. */
+  storePauseMs: 30_000,
 };

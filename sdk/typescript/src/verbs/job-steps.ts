@@ -4,6 +4,7 @@ import { hasCode } from '../codes.js';
 import { AuthError } from '../errors.js';
 import { readContents, type StepContent } from '../operations/durable/content.js';
 import { readPages } from '../operations/durable/store.js';
+import { unpack } from '../operations/payloads.js';
 import type { Space } from '../session/space.js';
 
 /** A model call, a step or a wait of a durable job. */
@@ -53,7 +54,9 @@ export async function readSteps(
     throw content ? lacksContent(taskId, error) : error;
   });
   const [rows, messages] = [pages.flatMap(({ records }) => records), pages.flatMap(({ messages }) => messages)];
-  const [contents, listed] = [readContents(rows, messages), rows.filter(({ state, discarded }) => state && !discarded)];
+  const contents = await readContents(rows, messages, (reference) => unpack(space, reference, { signal }));
+  signal?.throwIfAborted();
+  const listed = rows.filter(({ state, discarded }) => state && !discarded);
   if (content && listed.length > 0 && contents.size === 0) {
     space.session.warnOnce(
       `job ${taskId} has succeeded, and its content has been deleted. To keep that of later jobs, set or raise ` +

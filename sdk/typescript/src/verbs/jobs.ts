@@ -13,10 +13,11 @@ import { type Child, endingOf } from '../operations/durable/other-jobs/children.
 import { watchingOwnTimer } from '../operations/durable/other-jobs/own-timers.js';
 import { interruptible } from '../operations/durable/regions.js';
 import { type JobWait, routines } from '../operations/durable/routines.js';
+import { writePrepared } from '../operations/durable/stored-values.js';
 import { callingJob, duringAttempt, type JobContext, waitingForQueue } from '../operations/job-context.js';
 import { retryTransient, type Wait } from '../operations/long-poll.js';
 import type { ResourceRef } from '../operations/lookup.js';
-import { copyPayload, isReference, unpack } from '../operations/payloads.js';
+import { isReference, needsUpload, pack, unescaped, unpack } from '../operations/payloads.js';
 import { isOldFailure, reopen } from '../operations/reopening.js';
 import { checkCursor, Subscription } from '../operations/streams/subscriptions.js';
 import { isUnfinished, type Task, waitForTask } from '../operations/tasks.js';
@@ -110,7 +111,7 @@ export interface Question<Data = unknown> extends QuestionFields<Data> {
   /**
    * Answers the question. If this resolves, `ask` returns `data`. A job that has failed keeps the answer for its retry.
    *
-   * @param data JSON of at most 64 KiB, except `null`, which `ask` returns at a timeout.
+   * @param data Any JSON except `null`, which `ask` returns at a timeout. Over 64 KiB, it needs a payload store.
    * @throws ConflictError The question is no longer open. `details.reason` has its state.
    */
   answer(data: unknown, options?: AnswerOptions): Promise<void>;
@@ -198,8 +199,12 @@ export class Job<R = unknown> {
     };
     const ending = (): Promise<Task> => duringAttempt(signal, routine ? followDurably : follow, true);
     const task = await interruptible(() => watchingOwnTimer(signal, ending()));
-    if (task.state === 'SUCCEEDED') return jobResult(task) as R;
-    const error = jobError(space, task);
+    if (task.state === 'SUCCEEDED') {
+      if (!isReference(task.outcome)) return unescaped(task.outcome) as R;
+      if (routine?.execution.store.isAgent) return routine.execution.store.storedValue(task.outcome) as R;
+      return (await unpack(space, task.outcome, { signal })) as R;
+    }
+    const error = await jobError(space, task, signal);
     // A durable job's replay does not send again, and must get the same error.
     if (task.id === this.#failedId && !routine) {
       error.cause = new Error(
@@ -245,7 +250,8 @@ export class Job<R = unknown> {
    *
    * The message is kept until it is received, also through a failure and a plain retry.
    *
-   * @param data JSON of at most 64 KiB, except `null`, which `receive` returns at a timeout.
+   * @param data Any JSON except `null`, which `receive` returns at a timeout. Over 64 KiB, it needs a payload store and
+   * feature level 7.
    * @throws ConflictError The job has succeeded, or has ended and cannot be retried.
    * @throws ResourceExhaustedError The job has 1,000 pending messages.
    */
@@ -280,11 +286,17 @@ export class Job<R = unknown> {
         `data: must not be ${data}, because ${verb} returns null at a timeout; send true or an object`,
       );
     }
-    const message = { topic: checkName(topic, 'topic'), data: copyPayload(data, 'message'), ...fields };
+    checkName(topic, 'topic');
+    const packed = pack(space, data, 'message');
+    const message = { topic, data: packed.data, ...fields };
     await sendAsStep(`message:${topic}`, message, async (defaultKey) => {
       await (isAnswer ? space.requireLevel(7, 'answer()', signal) : space.requireLevel(4, 'job.send()', signal));
       await this.#mailboxId(signal);
-      const body = { ...message, key: fields.key ?? defaultKey };
+      if (needsUpload(packed.sent)) {
+        await space.requireLevel(7, 'a message over 64 KiB', signal);
+        await writePrepared(space, packed.sent, signal);
+      }
+      const body = { ...message, data: packed.sent, key: fields.key ?? defaultKey };
       await space.call('POST /tasks/{taskId}/send', { params: { taskId: this.id }, body, signal });
     });
   }
@@ -535,22 +547,26 @@ export class TaskFailedError<I = unknown, R = unknown> extends RunstateError {
   }
 }
 
-export function jobResult({ id, outcome }: Task): unknown {
-  return unpack(outcome, `the result of job ${id}`);
-}
-
-function keptInput({ input }: Task): unknown {
-  return isReference(input) ? undefined : unpack(input, 'the input');
-}
-
-/** Returns the error for a job that ended without a result. */
-export function jobError(space: Space, task: Task): StoppedError | TaskFailedError {
-  if (task.outcomeReason !== 'scope_cancelled') return taskFailed(space, task);
+/** Returns the error for a job that ended without a result. This may read its input from the payload store. */
+export async function jobError(
+  space: Space,
+  task: Task,
+  signal?: AbortSignal,
+): Promise<StoppedError | TaskFailedError> {
+  if (task.outcomeReason !== 'scope_cancelled') {
+    // An input that cannot be read may be why the job failed.
+    const input = await unpack(space, task.input, { signal }).catch(() => signal?.throwIfAborted());
+    return taskFailed(space, task, input);
+  }
   return new StoppedError(`job ${task.id} was cancelled because its run ended; send it again in a new run`);
 }
 
 /** Like `jobError`, if the run has not ended. A job that succeeded is one whose result `gather` has rejected. */
-export function taskFailed(space: Space, task: Task, input = keptInput(task)): TaskFailedError {
+export function taskFailed(
+  space: Space,
+  task: Task,
+  input: unknown = isReference(task.input) ? undefined : unescaped(task.input),
+): TaskFailedError {
   const { id: jobId, state, outcomeReason, label, attempt: attempts, traceback } = task;
   const fields = { jobId, job: new Job(space, jobId, { id: task.mailboxId }), input, label, attempts };
   if (state === 'SUCCEEDED') {

@@ -21,7 +21,8 @@ import { declareTool } from '../operations/durable/warnings/tools.js';
 import { ALONE, sendAlone, type SendEnd } from '../operations/endings.js';
 import { callGraceMs, currentJob } from '../operations/job-context.js';
 import { type Poll, pollWhile } from '../operations/long-poll.js';
-import { copyPayload, pack, unpack } from '../operations/payloads.js';
+import type { StoreWait } from '../operations/payload-store.js';
+import { isReference, needsUpload, pack, unescaped, unpack, upload } from '../operations/payloads.js';
 import { isChecking, refuseInCheck } from '../runtime/checking.js';
 import type { Instant } from '../runtime/clock.js';
 import { describeError } from '../runtime/log.js';
@@ -83,6 +84,8 @@ interface Settings {
   ttlMs: number | undefined;
   /** Whether a request calls it, but the key is in a run that other requests share. */
   shared: boolean;
+  /** Aborts when the run of the key ends. */
+  runSignal: AbortSignal;
   /** Throws if the key no longer matches the arguments. */
   checkArguments(): void;
 }
@@ -135,7 +138,7 @@ export function once(home: Run, fn: AnyFunction, options: OnceOptions<never, nev
           space,
           call,
           { scopeId, key: `${name}:${id}` },
-          { ...settings, attempts, shared, checkArguments },
+          { ...settings, attempts, shared, runSignal: run.signal, checkArguments },
         );
       };
       return {
@@ -219,12 +222,25 @@ class OnceCall {
       if (acquired.state === 'FAILED' && (await this.#reopen(signal))) continue;
       const found =
         acquired.state === 'HELD' ? await waitWhileHeld(space, awaited, signal, this.#call.abortable) : acquired;
-      if (found.state === 'DONE') return { stored: unpack(found.result, `the result of once '${this.#target.key}'`) };
+      if (found.state === 'DONE') {
+        const { result } = found;
+        return {
+          stored: isReference(result) ? await this.#useStore((wait) => unpack(space, result, wait)) : unescaped(result),
+        };
+      }
       if (found.state === 'FAILED') {
         const { message, unstarted } = lastError(found);
         throw new OnceFailedError(message, found.attempts - unstarted);
       }
     }
+  }
+
+  /** Waits through an outage of the payload store, until the call is told to end. */
+  #useStore<T>(request: (wait: StoreWait) => Promise<T>): Promise<T> {
+    const { cancellations, finishedRun } = this.#call;
+    if (finishedRun || isChecking()) return request({});
+    const sources = [...cancellations, this.#settings.runSignal, currentJob()?.signal];
+    return withController(sources, ({ signal }) => request({ signal, waitsOutOutage: true }));
   }
 
   async #stored(signal: AbortSignal | undefined): Promise<Wire<'OnceAcquired'>> {
@@ -346,7 +362,7 @@ class OnceCall {
   async #complete(lease: Lease, token: string, value: unknown, send: SendEnd): Promise<unknown> {
     const idempotencyKey = this.#space.newKey();
     try {
-      const result = copyPayload(value, 'result');
+      const { data: result, sent } = pack(this.#space, value, 'result');
       if (this.#followsARefusal(result)) {
         this.#space.session.warnOnce(
           `once '${this.#target.key.split(':')[0]}' caught a budget's refusal, so its result is not stored, and the next ` +
@@ -356,7 +372,14 @@ class OnceCall {
         await this.#release(token, 'a budget refused one of its calls', send);
         return result;
       }
-      const body = { ...this.#target, token, result: pack(result, 'result') };
+      if (needsUpload(sent)) {
+        await this.#useStore((wait) => upload(this.#space, sent, wait)).catch(async (error: unknown) => {
+          lease.end();
+          await this.#release(token, error, send);
+          throw error;
+        });
+      }
+      const body = { ...this.#target, token, result: sent };
       await lease.record(() => send(this.#space, 'completeOnce', { body, idempotencyKey }));
       this.#space.acknowledge(idempotencyKey);
       return result;

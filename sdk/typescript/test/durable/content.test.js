@@ -107,20 +107,23 @@ describe("a history's content", { concurrency: true }, () => {
   });
 
   for (const { name, kind, failed, body, outcome, content } of cases('content', 'records')) {
-    it(`of either SDK: ${name}`, () => {
+    it(`of either SDK: ${name}`, async () => {
       const rows = [{ number: 1, kind, state: 'succeeded', failed, body: encode(body) }];
       if (outcome) rows.push({ number: 2, kind: 'outcome', ends: 1, body: encode(outcome) });
-      assert.deepEqual([...readContents(rows, [])], [[1, content]]);
+      assert.deepEqual([...(await readContents(rows, []))], [[1, content]]);
     });
   }
 
-  it('is decompressed only up to a limit for each record and for all', () => {
+  it('is decompressed only up to a limit for each record and for all', async () => {
     const [small, large] = [10, 16 << 20].map((size) => encode({ status: 200, content: 'x'.repeat(size) }));
-    const omitted = (...bodies) => {
+    const omitted = async (...bodies) => {
       const rows = bodies.map((body, at) => ({ number: at + 1, kind: 'model', state: 'succeeded', body }));
-      return [1, 2].map(Map.prototype.get, readContents(rows, [])).map((content) => content.omitted);
+      return [1, 2].map(Map.prototype.get, await readContents(rows, [])).map((content) => content.omitted);
     };
-    assert.deepEqual(omitted(small, large), [undefined, 'it is larger than 16 MiB']);
-    assert.equal(omitted(small, ...Array(16).fill(large))[0], 'with the later records, it is larger than 256 MiB');
+    assert.deepEqual(await omitted(small, large), [undefined, 'it is larger than 16 MiB']);
+    assert.equal(
+      (await omitted(small, ...Array(16).fill(large)))[0],
+      'with the later records, it is larger than 256 MiB',
+    );
   });
 });

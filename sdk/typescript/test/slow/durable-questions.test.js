@@ -100,10 +100,10 @@ describe('an answer', () => {
     t.mock.method(transport, 'clusterTime', async () => (await clusterTime()) + aheadMs);
     // The step ends at the worker's last read, so its result shares the refused request.
     const hasRead = deferred();
-    const { takeMessage } = Store.prototype;
-    t.mock.method(Store.prototype, 'takeMessage', function (...args) {
+    const { nextMessage } = Store.prototype;
+    t.mock.method(Store.prototype, 'nextMessage', function (...args) {
       hasRead.resolve();
-      return takeMessage.apply(this, args);
+      return nextMessage.apply(this, args);
     });
     const lookUp = step(() => hasRead.promise.then(() => scene.effects.push('look up')), { name: 'lookUp' });
     const notify = () => (aheadMs = 7_200_000);

@@ -25,6 +25,10 @@ const QUIET = {
   runPollMs: HANG_MS,
   cancellationPollMs: HANG_MS,
   slowRenewalMs: HANG_MS,
+  // A round at the payload store has one try, and the next follows at once.
+  storeRoundMs: HANG_MS,
+  storeRetryMs: Infinity,
+  storePauseMs: 5,
 };
 
 const changes = new AsyncLocalStorage();

@@ -47,7 +47,8 @@ export function classify(error: unknown, { unstarted, unstorable, shared, listed
 /** Returns whether an error would keep every job of a queue from starting, until someone changes a setting. */
 export function isMisconfiguration(error: unknown): boolean {
   if (error instanceof errors.ConflictError) return 'differs' in error.details;
-  return error instanceof errors.AuthError || error instanceof errors.NotFoundError;
+  if (error instanceof errors.NotFoundError) return !('storedObject' in error.details); // only one job needs that
+  return error instanceof errors.AuthError;
 }
 
 function isShortage(error: unknown): boolean {

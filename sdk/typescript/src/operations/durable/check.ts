@@ -19,6 +19,7 @@ import { chooseVersion, findJobId } from './identity.js';
 import { type CheckMode, Execution, type ExecutionSettings, routines } from './routines.js';
 import { HANDLER, Replay } from './rules.js';
 import { Store } from './store.js';
+import { loadRecorded } from './stored-values.js';
 
 /** How a check has ended. Without a `cause`, the handler has repeated its history. */
 export interface Finding {
@@ -80,6 +81,11 @@ export class Check {
       execution.stop(error);
       return error;
     };
+    try {
+      await loadRecorded(execution);
+    } catch (error) {
+      return { cause: (error as Error).message, isUncertain: true };
+    }
     const { history, droppedWrites } = this.store;
     const unstarted = [HANDLER, ...history.openSteps()].map((number) => [number, new Replay(history, number)] as const);
     const work = refusals.run(refuse, () => execution.job.enter(() => handler(execution)));

@@ -5,8 +5,10 @@
  */
 
 import { inflateSync } from 'node:zlib';
+import { UnavailableError } from '../../errors.js';
 import { parse } from '../../json.js';
 import type { Wire } from '../../transport/routes.js';
+import { isReference, MARKER, type Reference, referenceInMessage } from '../payloads.js';
 import type { Description } from './exceptions.js';
 import type { Body } from './rules.js';
 
@@ -14,6 +16,7 @@ const RECORD_BYTES_MAX = 16 << 20; // after decompression
 const TOTAL_BYTES_MAX = 256 << 20;
 
 type Row = Wire<'StepView'>;
+type ReadStored = (reference: Reference) => Promise<unknown>;
 
 /** An error as the Python SDK records it. */
 interface PythonError {
@@ -71,25 +74,34 @@ export function shorten(text: string, limit: number): string {
  *
  * The newest come first, because they matter most if the total is too large.
  */
-export function readContents(records: readonly Row[], messages: readonly Wire<'SentView'>[]): Map<number, StepContent> {
+export async function readContents(
+  records: readonly Row[],
+  messages: readonly Wire<'SentView'>[],
+  readStored: ReadStored,
+): Promise<Map<number, StepContent>> {
   const live = records.filter(({ body }) => body !== undefined);
   const outcomes = new Map(live.map((row) => [row.ends, row]));
-  const reader = new Reader(live);
+  const reader = new Reader(live, readStored);
   const sent = new Map(messages.map((message) => [message.number, message]));
-  const contentOf = (row: Row): StepContent => {
+  const contentOf = async (row: Row): Promise<StepContent> => {
     const outcome = outcomes.get(row.number);
     if (row.kind === 'model') return ofResponse(reader.body(row), Boolean(row.failed));
-    if (row.kind === 'step') return ofStep(reader.body(row), outcome ? reader.body(outcome) : {});
+    if (row.kind === 'step') {
+      const ending = outcome ? reader.body(outcome) : {};
+      return { ...ofStep(reader.body(row), ending), ...(ending.stored && (await reader.stored(ending.stored))) };
+    }
     const message = sent.get(outcome?.receives ?? 0);
+    const reference = referenceInMessage(message?.data);
+    const received = reference ? await reader.stored(reference) : { result: message?.data };
     return {
-      ...(message && { topic: message.topic, result: message.data }),
+      ...(message && { topic: message.topic, ...received }),
       ...('question' in row && { question: row.question }),
     };
   };
   const contents = new Map<number, StepContent>();
   for (const row of live.filter(({ state }) => state !== undefined).reverse()) {
     try {
-      contents.set(row.number, contentOf(row));
+      contents.set(row.number, await contentOf(row));
     } catch (error) {
       const omitted = error instanceof TooLarge ? error.message : 'its record is incomplete or has an unknown form';
       contents.set(row.number, { omitted });
@@ -101,9 +113,30 @@ export function readContents(records: readonly Row[], messages: readonly Wire<'S
 class Reader {
   readonly #rows: Map<number, Row>;
   #left = TOTAL_BYTES_MAX;
+  readonly #readStored: ReadStored;
+  /** Each further read would take as long to fail. */
+  #outage: UnavailableError | undefined;
 
-  constructor(rows: readonly Row[]) {
+  constructor(rows: readonly Row[], readStored: ReadStored) {
+    this.#readStored = readStored;
     this.#rows = new Map(rows.map((row) => [row.number, row]));
+  }
+
+  /** Returns the `result` that is in the payload store, or why it is `omitted`. */
+  async stored(reference: unknown): Promise<StepContent> {
+    if (!isReference(reference)) throw new TypeError('not a reference');
+    const { bytes } = reference[MARKER];
+    if (bytes > Math.min(RECORD_BYTES_MAX, this.#left)) {
+      return { omitted: `its ${bytes} bytes in the payload store are too many to show` };
+    }
+    if (this.#outage) return { omitted: this.#outage.message };
+    this.#left -= Math.max(bytes, 0);
+    try {
+      return { result: await this.#readStored(reference) };
+    } catch (error) {
+      if (error instanceof UnavailableError) this.#outage = error;
+      return { omitted: (error as Error).message };
+    }
   }
 
   body(head: Row): Body {

@@ -25,6 +25,7 @@ import { type Execution, type NotedCall, Phase, Routine } from './routines.js';
 import { type Body, type CallMatch, HANDLER, type HistoryRecord, isStart } from './rules.js';
 import { keyFields, stepKey } from './step-keys.js';
 import type { Fields, JobMessage } from './store.js';
+import { belongsInStore, receiveNext, storeResult } from './stored-values.js';
 
 const ENDED = 'the attempt has ended, and the next one resumes from the history';
 const CLOCK_ERROR_SECONDS = 1; // the estimate of the cluster's time can be this far ahead
@@ -194,7 +195,8 @@ export async function runStep(routine: Routine, step: Step): Promise<unknown> {
     finishStep(routine, step, match, call),
   );
   if (!failed) {
-    const result = body.isUndefined ? undefined : parse(body.value as string);
+    const data = body.stored ? routine.execution.store.storedValue(body.stored) : parse(body.value as string);
+    const result = body.isUndefined ? undefined : data;
     return step.afterImport && routine.execution.store.imported.has(number) ? step.afterImport(result) : result;
   }
   const error = rebuild(body.error as Description, step.errors);
@@ -264,6 +266,7 @@ async function tryStep(routine: Routine, step: Step, start: HistoryRecord, tries
   if (outcome.status === 'fulfilled') {
     inner.throwIfCutShortByCap();
     let body = resultBody(routine, step, outcome.value);
+    if (belongsInStore(execution, body)) body = await storeResult(routine, step.name, body);
     if (step.refer && !execution.store.hasRoomFor(body)) body = { value: toJson(step.refer()), isReference: true };
     const record = await routine.append(fields, body);
     inner.embeddings.discard();
@@ -374,8 +377,9 @@ async function receiveOrPause(
   closes: string | undefined,
 ): Promise<HistoryRecord> {
   const name = topics.join(', ');
-  const receives = routine.execution.store.takeMessage(start, topics, sentBy);
-  if (receives === undefined && seconds > 0) {
+  const receipt = await receiveNext(routine, start, topics, sentBy);
+  if (receipt !== undefined) return receipt;
+  if (seconds > 0) {
     warnIfClosed(routine, topics);
     routine.execution.pause(polledAt + Math.min(1000 * seconds, DELAY_MS_MAX));
     for (const each of routine.lineage) {
@@ -384,10 +388,8 @@ async function receiveOrPause(
     }
     throw regions.getStore()!.cut(name);
   }
-  if (receives === undefined && closes) {
-    return routine.append({ kind: 'outcome', name, ends: start.number, closes }, { closed: true });
-  }
-  return routine.append({ kind: 'outcome', name, ends: start.number, receives }, {});
+  if (closes) return routine.append({ kind: 'outcome', name, ends: start.number, closes }, { closed: true });
+  return routine.append({ kind: 'outcome', name, ends: start.number }, {});
 }
 
 function warnIfClosed({ execution: { job, store } }: Routine, topics: readonly string[]): void {

@@ -8,6 +8,7 @@
 
 import { isTransient } from '../../codes.js';
 import { TimeoutError } from '../../errors.js';
+import type { Reference } from '../payloads.js';
 import { type Description, rebuild } from './exceptions.js';
 
 export const HANDLER = 0;
@@ -52,6 +53,8 @@ export interface Body {
   ambiguous2?: string;
   /** In a note, the job whose ending it has. */
   child?: string;
+  /** In an outcome, its result or message if that is in the payload store. */
+  stored?: Reference;
   [field: string]: unknown;
 }
 

@@ -18,6 +18,8 @@ import { drained } from '../../runtime/turns.js';
 import type { Space } from '../../session/space.js';
 import type { BodyOf, RequestParts, Wire } from '../../transport/routes.js';
 import type { LeasedMessage } from '../consuming/deliveries.js';
+import { hasStore, STORE_SETTING } from '../payload-store.js';
+import { isReference, MARKER, PAYLOAD_BYTES, type Reference } from '../payloads.js';
 import type { JobStream } from '../streams/parts.js';
 import { failureText, shorten } from './content.js';
 import { toJson } from './exceptions.js';
@@ -38,6 +40,7 @@ const FORMATS_BY_FIELD: Record<string, number> = {
   isReference: 3,
   agent: 4,
   askedAt: 4,
+  stored: 4,
 };
 // These seven are the cluster's limits.
 const RECORDS_MAX = 10_000;
@@ -142,6 +145,9 @@ export class Store {
   /** The numbers of the pending messages that name a wait, by its number. */
   readonly #answers = new Map<number, number>();
   readonly #writes: Write[] = [];
+  /** The JSON of the values in the payload store, by their hashes. */
+  readonly #texts = new Map<string, string>();
+  #hasLargeResult = false;
   #startedAtMs = Date.now();
   #format = 1;
   #lastRecord = 0;
@@ -207,6 +213,7 @@ export class Store {
     const { child } = record.body;
     const notes = this.imported.has(record.number) ? this.importedChildren : this.children;
     this.history.add(record);
+    this.#hasLargeResult ||= isLargeResult(record.body);
     if (child !== undefined) notes.set(child, [...(notes.get(child) ?? []), record]);
   }
 
@@ -243,18 +250,34 @@ export class Store {
     return topics.some((topic) => this.#pending.get(topic)?.length) || waits.some((wait) => this.#answers.has(wait));
   }
 
-  /**
-   * Returns the number of the wait's answer, or else of the topics' earliest message if that was sent in time.
-   *
-   * The caller appends its receipt.
-   */
-  takeMessage(wait: HistoryRecord, topics: readonly string[], sentBy: number): number | undefined {
+  /** Returns the wait's answer, or else the topics' earliest message if that was sent in time. */
+  nextMessage(wait: HistoryRecord, topics: readonly string[], sentBy: number): Wire<'SentView'> | undefined {
     const answer = this.#answers.get(wait.number);
-    this.#answers.delete(wait.number);
-    if (answer !== undefined) return answer;
+    if (answer !== undefined) return this.#messages.get(answer);
     const earliest = this.#messages.get(Math.min(...topics.map((topic) => this.#pending.get(topic)?.[0] ?? Infinity)));
     if (earliest === undefined || Date.parse(earliest.at) / 1000 > sentBy) return undefined;
-    return this.#pending.get(earliest.topic)!.shift();
+    return earliest;
+  }
+
+  /** Removes the result of `nextMessage`, and returns its number. The caller appends its receipt. */
+  takeMessage({ number, topic, step }: Wire<'SentView'>): number {
+    if (step === undefined) this.#pending.get(topic)!.shift();
+    else this.#answers.delete(step);
+    return number;
+  }
+
+  /** Returns whether data is a reference into the payload store that `storedValue` does not know. */
+  needsRead(data: unknown): boolean {
+    return isReference(data) && !this.#texts.has(data[MARKER].sha256);
+  }
+
+  remember(reference: Reference, text: string): void {
+    this.#texts.set(reference[MARKER].sha256, text);
+  }
+
+  /** Returns a copy of a value that this attempt has read from the payload store, or has written to it. */
+  storedValue(reference: Reference): unknown {
+    return parse(this.#texts.get(reference[MARKER].sha256)!);
   }
 
   /** Returns the data of all messages that have been read. */
@@ -263,8 +286,9 @@ export class Store {
   }
 
   /** Returns the message that a wait received, or `null`. */
-  messageOf({ receives }: HistoryRecord): JobMessage | null {
+  messageOf({ receives, body }: HistoryRecord): JobMessage | null {
     const message = receives ? this.#messages.get(receives)! : undefined;
+    if (message && body.stored) return { topic: message.topic, data: this.storedValue(body.stored) };
     return message ? { topic: message.topic, data: structuredClone(message.data) } : null;
   }
 
@@ -279,7 +303,15 @@ export class Store {
     // Unless it is an agent, a job must not fail because of the notes on its open waits.
     if (!this.isAgent) this.#discardOpenNotes();
     if (this.#fits(records, characters)) return;
-    throw fullError(`it has ${this.#count} records of ${this.#bytes} bytes, and needs ${characters} more`);
+    const cause = `it has ${this.#count} records of ${this.#bytes} bytes, and needs ${characters} more`;
+    throw fullError(cause, this.#storeAdvice());
+  }
+
+  /** Returns a sentence on the payload store, if that would have saved room. */
+  #storeAdvice(): string {
+    if (!this.#hasLargeResult || (this.isAgent && hasStore(this.#delivery.space))) return '';
+    const agent = this.isAgent ? '' : 'define the queue with `runstate.agent`, and ';
+    return ` To keep results over 64 KiB out of a history, ${agent}set a payload store with ${STORE_SETTING}.`;
   }
 
   #discardOpenNotes(): void {
@@ -354,6 +386,7 @@ export class Store {
     const number = this.#lastRecord + 1;
     const [first, ...rest] = text.match(new RegExp(`.{1,${PART_CHARACTERS}}`, 'g'))!;
     const bytes = text.length + ('question' in fields ? Buffer.byteLength(stringify(fields.question, 'question')) : 0);
+    this.#hasLargeResult ||= isLargeResult(body);
     this.requireRoom(1 + rest.length, bytes);
     const name = wellFormed([...(fields.name ?? '')].slice(0, NAME_CHARACTERS).join('')) || undefined;
     const head = { ...fields, name, number, body: first };
@@ -435,7 +468,8 @@ export class Store {
       try {
         if (this.#failure === undefined) await this.#write(batch); // otherwise the numbers have a gap
       } catch (error) {
-        this.#failure = isRunstateError(error) && error.details.historyFull ? fullError(error.message) : error;
+        this.#failure =
+          isRunstateError(error) && error.details.historyFull ? fullError(error.message, this.#storeAdvice()) : error;
         if (error === this.#delivery.lease.lostError) this.#late = Promise.resolve(true);
       }
       if (this.#late) this.#late = this.#writeLate(this.#late, batch);
@@ -556,10 +590,14 @@ export function decode(text: string): Body | undefined {
   }
 }
 
-function fullError(cause: string): NonRetryableError {
+function isLargeResult({ value }: Body): boolean {
+  return typeof value === 'string' && Buffer.byteLength(value) > PAYLOAD_BYTES;
+}
+
+function fullError(cause: string, advice: string): NonRetryableError {
   return new NonRetryableError(
     `the job's history is full: ${cause}. The limits are ${RECORDS_MAX} records and 16 MiB. Model responses count ` +
       'too, also inside a finished step, unless a `once` function or another job makes the call. Return references to ' +
-      'large data from steps, or split the work into several jobs.',
+      `large data from steps, or split the work into several jobs.${advice}`,
   );
 }

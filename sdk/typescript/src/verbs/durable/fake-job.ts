@@ -8,7 +8,7 @@ import { CallTracker } from '../../operations/call-tracking.js';
 import { toJson } from '../../operations/durable/exceptions.js';
 import { endsAttempt, type Step } from '../../operations/durable/flows.js';
 import type { JobMessage } from '../../operations/durable/store.js';
-import { copyPayload } from '../../operations/payloads.js';
+import { copyJson } from '../../operations/payloads.js';
 import { callStorage } from '../../runtime/call-state.js';
 import { describeError } from '../../runtime/log.js';
 import { context, contexts, type RunContext } from '../context.js';
@@ -121,7 +121,7 @@ function parseMessages(messages: unknown): JobMessage[] {
       throw new ConfigError(`messages: topic '${topic}' needs an array of messages; pass [${show(values)}]`);
     }
     return Array.from(values, (value: unknown) => {
-      if (value !== undefined && value !== null) return { topic, data: copyPayload(value, 'message') };
+      if (value !== undefined && value !== null) return { topic, data: copyJson(value, 'message') };
       throw new ConfigError(
         `messages: topic '${topic}' has ${value}, but receive returns null at a timeout; to test one, omit it`,
       );
@@ -229,7 +229,7 @@ class FakeRoutine {
       if (answer === null && ms === Infinity) {
         throw new ConfigError(`ask: the answer to ${show(data)} is null, but that question has no timeout`);
       }
-      outcomes.set(key, toJson(copyPayload(answer, 'message')));
+      outcomes.set(key, toJson(copyJson(answer, 'message')));
     }
     return parse(outcomes.get(key)!);
   }

@@ -20,9 +20,10 @@ import { runHandler } from '../../operations/durable/flows.js';
 import { openHistory } from '../../operations/durable/identity.js';
 import { Execution } from '../../operations/durable/routines.js';
 import { Store } from '../../operations/durable/store.js';
+import { loadRecorded } from '../../operations/durable/stored-values.js';
 import type { JobContext } from '../../operations/job-context.js';
 import { getByName, withBudget } from '../../operations/lookup.js';
-import { copyPayload, pack, unpack } from '../../operations/payloads.js';
+import { isReference, needsUpload, pack, unescaped, unpack, upload } from '../../operations/payloads.js';
 import { startTimer } from '../../runtime/clock.js';
 import { describeError, errorReport } from '../../runtime/log.js';
 import { abortable, LinkedController, onAbort } from '../../runtime/signals.js';
@@ -98,8 +99,8 @@ export class Attempt {
       call.onStart = () => (cancelTimer = startTimer(retries.timeoutMs, expire));
     }
     try {
+      let input = unescaped(message.payload);
       const invoke = (): Promise<unknown> => {
-        const input = unpack(message.payload, 'the input');
         durable?.dates.noteSource(input);
         return call.invoke(handler!, undefined, [input]);
       };
@@ -108,6 +109,10 @@ export class Attempt {
         return check ? check(value) : value;
       };
       const work = async (): Promise<unknown> => {
+        if (isReference(message.payload)) {
+          input = await unpack(this.#job.space, message.payload, { signal: call.signal, waitsOutOutage: true });
+        }
+        if (durable) await loadRecorded(durable);
         const value = await this.#received.start(durable ? runDurably : invoke);
         this.#checkCap();
         return value;
@@ -169,7 +174,10 @@ export class Attempt {
 
   async #record(value: unknown): Promise<void> {
     try {
-      await this.#job.complete({ payload: pack(copyPayload(value, 'result'), 'result') });
+      const { space, signal } = this.#job;
+      const { sent } = pack(space, value, 'result');
+      if (needsUpload(sent)) await upload(space, sent, { signal, waitsOutOutage: true });
+      await this.#job.complete({ payload: sent });
     } catch (error) {
       if (!(error instanceof ConfigError || error instanceof ValidationError)) throw error;
       this.#call.unstorable = true;

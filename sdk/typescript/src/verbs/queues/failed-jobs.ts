@@ -46,7 +46,7 @@ export async function listFailed(queue: Source, options: FailedOptions): Promise
     const query = { ...selection, limit: PAGE_SIZE, cursor };
     const page = await space.call('GET /failed-tasks', { query, signal });
     const reads = page.tasks.map(({ id }) => space.call('GET /tasks/{taskId}', { params: { taskId: id }, signal }));
-    errors.push(...(await Promise.all(reads)).map((task) => jobError(space, task)));
+    errors.push(...(await Promise.all(reads.map(async (read) => jobError(space, await read, signal)))));
     cursor = page.nextCursor ?? undefined;
   } while (cursor !== undefined);
   return errors.filter((error) => error instanceof TaskFailedError);

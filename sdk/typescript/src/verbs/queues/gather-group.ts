@@ -13,6 +13,7 @@ import type { TraceFields } from '../../operations/consuming/tracing.js';
 import type { WaitTarget } from '../../operations/deadlocks/reports.js';
 import { block, TARGETS_MAX } from '../../operations/durable/other-jobs/job-waits.js';
 import type { JobWait, Target } from '../../operations/durable/routines.js';
+import { writePrepared } from '../../operations/durable/stored-values.js';
 import { callingJob, currentJob, type JobContext } from '../../operations/job-context.js';
 import { HOLD_MS, retryTransient } from '../../operations/long-poll.js';
 import { isOldFailure, reopen } from '../../operations/reopening.js';
@@ -138,6 +139,7 @@ export class GatherGroup {
   /** Joins the group and submits all jobs, because an earlier caller may have died halfway. */
   async submit(address: Address, trace: TraceFields): Promise<void> {
     const { members, incremental, priority } = this.#plan;
+    for (const { request } of members) await writePrepared(this.#space, request.input, this.#signal);
     await this.join(address);
     if (incremental && !this.#finalized) await this.#watch(); // get a cursor before any job can end
     const submitted = await this.#submitTasks(

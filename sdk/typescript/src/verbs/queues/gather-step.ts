@@ -13,9 +13,10 @@ import { interruptible, regions } from '../../operations/durable/regions.js';
 import { type JobWait, type Routine, routines } from '../../operations/durable/routines.js';
 import { isStart } from '../../operations/durable/rules.js';
 import { retryTransient } from '../../operations/long-poll.js';
+import { unpack } from '../../operations/payloads.js';
 import type { Task } from '../../operations/tasks.js';
 import type { Space } from '../../session/space.js';
-import { Job, jobResult, TaskFailedError } from '../jobs.js';
+import { Job, TaskFailedError } from '../jobs.js';
 import { PAGE_SIZE } from './gather-group.js';
 
 type Item = { result: unknown } | { error: Description };
@@ -126,9 +127,11 @@ async function resolve(routine: Routine, call: GatherCall, reference: Reference,
       'have been purged since. To run its jobs again, retry this job with --from-step.';
     throw routine.interrupt(new NonRetryableError(message));
   }
-  return reference.items.map((item) =>
-    'input' in item ? { result: jobResult(jobs.get(call.keys[item.input]!)!) } : item,
+  const wait = { signal: job.signal, waitsOutOutage: true };
+  const items = reference.items.map(async (item) =>
+    'input' in item ? { result: await unpack(call.space, jobs.get(call.keys[item.input]!)!.outcome, wait) } : item,
   );
+  return routine.guard(Promise.all(items));
 }
 
 /** Returns the generation that has succeeded of each member with one of the keys. */

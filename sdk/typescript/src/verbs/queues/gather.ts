@@ -11,12 +11,13 @@ import { watchingOwnTimer } from '../../operations/durable/other-jobs/own-timers
 import { regions } from '../../operations/durable/regions.js';
 import type { JobWait } from '../../operations/durable/routines.js';
 import { currentJob, type JobContext, waitingForQueue } from '../../operations/job-context.js';
+import { isReference, unescaped, unpack } from '../../operations/payloads.js';
 import type { Task } from '../../operations/tasks.js';
 import { now, startTimer } from '../../runtime/clock.js';
 import { abortable, type LinkedController, withController } from '../../runtime/signals.js';
 import type { Space } from '../../session/space.js';
 import { isOwnSignal } from '../context.js';
-import { type Address, jobResult, taskFailed, TaskFailedError } from '../jobs.js';
+import { type Address, taskFailed, TaskFailedError } from '../jobs.js';
 import type { Run } from '../runs.js';
 import { GatherGroup, type GroupPlan, type Member, type Outcome } from './gather-group.js';
 import { type Collected, gatherAsStep, isReplaying, lastCallBeforePause } from './gather-step.js';
@@ -75,7 +76,7 @@ export async function gather(queue: Source, given: Iterable<unknown>, options: G
 
   const byKey = new Map<string, Member>();
   const keys = inputs.map((input, index) => {
-    const request = queue.jobs.request(input);
+    const request = queue.jobs.request(queue.run.space, input);
     if (!byKey.has(request.taskKey)) byKey.set(request.taskKey, { request, indexes: [] });
     byKey.get(request.taskKey)!.indexes.push(index);
     return request.taskKey;
@@ -269,7 +270,8 @@ class Tally {
 
   async #count(job: Task, indexes: readonly number[]): Promise<void> {
     const [{ accept, progress }, total, succeeded] = [this.options, this.inputs.length, job.state === 'SUCCEEDED'];
-    const result = succeeded ? jobResult(job) : undefined;
+    const wait = { signal: this.signal, waitsOutOutage: true };
+    const result = isReference(job.outcome) ? await unpack(this.space, job.outcome, wait) : unescaped(job.outcome);
     const good = succeeded && (accept === undefined || Boolean(await accept(result, this.inputs[indexes[0]!])));
     const { need, group } = this;
     if (!good && need !== undefined && total - this.#unusable.size - indexes.length < need) {

@@ -10,7 +10,7 @@ import { ConfigError } from '../../errors.js';
 import { wellFormed } from '../../json.js';
 import { checkKey, hashArguments } from '../../keys.js';
 import type { LeasedMessage, Message } from '../../operations/consuming/deliveries.js';
-import { copyPayload, isReference, pack, unpack } from '../../operations/payloads.js';
+import { isReference, pack, type Packed, payloadText, unescaped } from '../../operations/payloads.js';
 import type { Space } from '../../session/space.js';
 import { ttlMs } from '../declarations.js';
 
@@ -112,18 +112,18 @@ export class JobSettings {
   }
 
   /** Returns a job's key and a copy of its input, which later changes to the input do not affect. */
-  request(given: unknown): JobRequest {
+  request(space: Space, given: unknown): JobRequest {
     const { key } = this.#options;
-    const copy = copyPayload(given, 'input');
-    const id = key ? checkKey(key(given)) : hashArguments([copy]);
-    return { taskKey: `${this.#queue}:${id}`, ...this.#content(given, copy) };
+    const packed = pack(space, given, 'input');
+    const id = key ? checkKey(key(given)) : hashArguments([packed.data]);
+    return { taskKey: `${this.#queue}:${id}`, ...this.#content(given, packed) };
   }
 
   /** Returns the fields of a schedule's jobs. Without an input, the schedule's name is their partition. */
-  scheduled(name: string, given: unknown): Partial<JobContent> & { ttlMs: number | undefined } {
+  scheduled(space: Space, name: string, given: unknown): Partial<JobContent> & { ttlMs: number | undefined } {
     const [{ partition, perPartition }, { ttlMs }] = [this.#options, this];
     if (given === undefined) return { partition: partition && name, perPartition, ttlMs };
-    return { ...this.#content(given, copyPayload(given, 'input')), ttlMs };
+    return { ...this.#content(given, pack(space, given, 'input')), ttlMs };
   }
 
   /** Warns about each declared option that a job's producer omitted, and keeps what `label` should hide out of the log. */
@@ -139,25 +139,26 @@ export class JobSettings {
     }
   }
 
-  #content(given: unknown, copy: unknown): JobContent {
+  #content(given: unknown, { data, sent }: Packed): JobContent {
     const { label, partition, perPartition } = this.#options;
+    const preview = isReference(sent) ? checkLabel(payloadText(data, 'input')) : undefined; // the cluster cannot derive it
     return {
       partition: partition && checkPartition(partition(given)),
       perPartition,
-      input: pack(copy, 'input'),
-      label: label && checkLabel(label(given)),
+      input: sent,
+      label: label ? checkLabel(label(given)) : preview,
     };
   }
 }
 
-/** Below feature level 4, the cluster does not say whether it derived a label. Python derives that of a stored payload. */
+/** Below feature level 4, the cluster does not say whether it derived a label. The SDK derives that of a stored input. */
 function mayPreviewInput({ originId, omitted = [], payload }: Message): boolean {
   return originId === undefined || omitted.includes('label') || isReference(payload);
 }
 
 function hasDefaultKey({ taskKey = '', payload }: Message, queue: string): boolean {
   if (!/:[0-9a-f]{32}$/.test(taskKey) || isReference(payload)) return false;
-  return taskKey === `${queue}:${hashArguments([unpack(payload, 'the input')])}`;
+  return taskKey === `${queue}:${hashArguments([unescaped(payload)])}`;
 }
 
 export function checkPriority(priority: number | undefined): void {

@@ -16,6 +16,7 @@ import { rename } from '../../operations/durable/other-jobs/children.js';
 import { interruptible } from '../../operations/durable/regions.js';
 import { routines } from '../../operations/durable/routines.js';
 import type { ExecutionSettings } from '../../operations/durable/routines.js';
+import { writePrepared } from '../../operations/durable/stored-values.js';
 import { toolPattern } from '../../operations/durable/warnings/tools.js';
 import { callingJob, duringAttempt } from '../../operations/job-context.js';
 import { retryWhileBusy } from '../../session/batch.js';
@@ -174,7 +175,7 @@ export interface Queue<I = unknown, R = unknown> {
   /**
    * Sends a job without waiting for its result. If the queue is full, this retries for up to the client's `timeout`.
    *
-   * @param input JSON of at most 64 KiB.
+   * @param input Any JSON. Over 64 KiB, it needs a payload store.
    */
   send(input: I, options?: SendOptions): Promise<Job<R>>;
 
@@ -341,13 +342,14 @@ export class QueueDefinition {
   }
 
   async send(input: unknown, { priority, delay, signal }: SendOptions): Promise<Job> {
-    const request = this.jobs.request(input);
+    const request = this.jobs.request(this.run.space, input);
     const space = this.run.space.pin();
     checkPriority(priority);
     const ms = delay === undefined ? 0 : delayMs(delay, 'delay');
     let hadFailed = false;
     const submit = (address: Address, submissionId: string): Promise<[string, string]> =>
       traceSend(this.name, async (trace, span) => {
+        await writePrepared(space, request.input, signal);
         const [{ scopeId, mailboxId }, { ttlMs }] = [address, this.jobs];
         const fields = jobFields(request, address, await space.featureLevel(signal), callingJob(space), trace);
         const expiry = ttlMs !== undefined && { ttlMs, submissionId };

@@ -11,7 +11,7 @@ import { Check, type Finding } from '../../operations/durable/check.js';
 import { shorten } from '../../operations/durable/content.js';
 import { runHandler } from '../../operations/durable/flows.js';
 import type { CheckMode } from '../../operations/durable/routines.js';
-import { copyPayload, unpack } from '../../operations/payloads.js';
+import { copyJson, unpack } from '../../operations/payloads.js';
 import type { Task } from '../../operations/tasks.js';
 import { outsideCalls } from '../../runtime/call-state.js';
 import { now } from '../../runtime/clock.js';
@@ -62,7 +62,7 @@ export interface ReplayReport {
 }
 
 /** Runs a check in a context like that of a worker. `run` must be a new object, which no handler has finished. */
-function replay(
+async function replay(
   { handler }: QueueDefinition,
   check: Check,
   mode: CheckMode,
@@ -70,12 +70,17 @@ function replay(
   payload: unknown,
 ): Promise<Finding> {
   watchRequests();
+  let input: unknown;
+  try {
+    input = await unpack(run.space, payload);
+  } catch (error) {
+    return { cause: (error as Error).message, isUncertain: true };
+  }
   return outsideCalls(() =>
     check.run(mode, (execution) => {
       const call = new CallTracker();
       const { attempt, taskKey: key } = execution.job.delivery.message;
-      const invoke = (): Promise<unknown> =>
-        call.invoke(handler!, undefined, [unpack(structuredClone(payload), 'the input')]);
+      const invoke = (): Promise<unknown> => call.invoke(handler!, undefined, [structuredClone(input)]);
       const begin = (): Promise<object> => Promise.resolve({ attempt, key });
       return usedRun.run(run, () => runCall(run, call, begin, () => runHandler(execution, invoke)));
     }),
@@ -92,7 +97,7 @@ export function resultCheck(
   return async (value) => {
     let expected;
     try {
-      expected = canonicalJson(copyPayload(value, 'result'));
+      expected = canonicalJson(copyJson(value, 'result'));
     } catch {
       return value; // storing it fails the job with the cause
     }
@@ -106,7 +111,7 @@ export function resultCheck(
       return value;
     }
     if (cause === undefined) {
-      const again = canonicalJson(copyPayload(finding.result, 'result'));
+      const again = canonicalJson(copyJson(finding.result, 'result'));
       if (again === expected) return value;
       cause = `it returns ${shorten(again, RESULT_CHARACTERS)} instead of ${shorten(expected, RESULT_CHARACTERS)}.`;
     }

@@ -3,6 +3,7 @@
 import { type Abortable, checkName, checkOptions, show } from '../../arguments.js';
 import { type Duration, durationMs } from '../../durations.js';
 import { ConfigError } from '../../errors.js';
+import { writePrepared } from '../../operations/durable/stored-values.js';
 import type { Space } from '../../session/space.js';
 import { currentRun } from '../current-run.js';
 import type { Address } from '../jobs.js';
@@ -36,10 +37,11 @@ export async function schedule(queue: Source, name: string, options: ScheduleOpt
   checkName(name, 'schedule');
   const { input, signal } = checkOptions(options, ['cron', 'every', 'timeZone', 'input', 'signal'], 'schedule');
   const [fields, space] = [
-    { ...recurrence(options), ...queue.jobs.scheduled(name, input), name },
+    { ...recurrence(options), ...queue.jobs.scheduled(queue.run.space, name, input), name },
     queue.run.space.pin(),
   ];
   await space.requireLevel(3, 'schedule', signal);
+  await writePrepared(space, fields.input, signal);
   await queue.submitting(signal, ({ scopeId, mailboxId, requirements, useRun }) =>
     space.call('POST /schedules', { body: { ...fields, scopeId, mailboxId, requirements, useRun }, signal }),
   );

@@ -42,7 +42,7 @@ export interface WaitingJob<R = unknown> {
    *
    * Unlike with `job.send`, a late or repeated answer cannot reach the job's next wait on the same topic.
    *
-   * @param data JSON of at most 64 KiB, except `null`.
+   * @param data Any JSON except `null`. Over 64 KiB, it needs a payload store.
    * @throws ConfigError The job has several waits or topics, and `topic` does not select one.
    * @throws ConflictError The wait is no longer open.
    */

@@ -17,6 +17,7 @@ import { toJson } from '../exceptions.js';
 import { regions } from '../regions.js';
 import { type JobWait, NOTE_STALL_SHARE, OTHER_JOBS, type Routine } from '../routines.js';
 import type { Body, HistoryRecord } from '../rules.js';
+import { load } from '../stored-values.js';
 
 const POLL_MS = 100; // between the checks of whether an ending must still be withheld
 const TIMEOUT_MARGIN_MS = 1000; // by which a caller's timeout may fire later than it did the first time
@@ -66,6 +67,7 @@ class ResultCall {
     try {
       if (!note || !isFinal) {
         const task = await this.#wait(number, note);
+        if (task && this.#needsRead(task)) await this.#loadResult(task);
         if (!task || !note || !this.#describes(note, task))
           return await this.#region.track(this.#keep(task, number, note));
       }
@@ -77,9 +79,20 @@ class ResultCall {
     }
     const noted = note.body.task as Task;
     const task = note.body.isReference ? await this.#region.track(this.#readAgain(noted)) : structuredClone(noted);
+    if (this.#needsRead(task)) await this.#loadResult(task);
     await this.#region.track(this.#play(note));
     children.noteEnded(this.child.id);
     return task;
+  }
+
+  /** An agent reads a result from the payload store before the ending takes its turn. */
+  #needsRead({ outcome }: Task): boolean {
+    const { store } = this.routine.execution;
+    return store.isAgent && store.needsRead(outcome);
+  }
+
+  #loadResult({ outcome }: Task): Promise<void> {
+    return this.#region.track(this.routine.guard(load(this.routine.execution, this.child.space, outcome)));
   }
 
   /** Returns the job that a note refers to. The first run met no error here, so the handler must not get one. */
