@@ -16,6 +16,8 @@ Both also run under `runstate.agent`. In `team`, the request and the jobs that i
 So they are in `asking`, where a sub-agent asks in its handler, and then its lead in a step. `app.notify(name)` returns
 a `notify` that has the model write a mail about the question's ID, and then sends the link.
 
+The request of `large` is an agent, whose step's result and message have so much `PADDING` that they need the store.
+
 `app.tool` is a paid call without a meter, so it can end while the cluster is away. The programs `tool`, `once_tool` and
 `step_tool` make it in a plain job, under `once` and in a durable step.
 """
@@ -30,6 +32,7 @@ import runstate
 
 # The seconds that it takes to prepare each approver's question. Finance is asked after the wait for legal has begun.
 APPROVERS = {"legal": 0, "finance": 0.3, "audit": 0.1}
+PADDING = "é" * 50_000
 
 
 def by_text(job):
@@ -157,6 +160,16 @@ class Sync:
         checkers = app.agent("steps", lambda plan: app.ask("check", runstate.ask(plan, notify=app.notify("mail"))))
         confirm = app.step("confirm", lambda text: runstate.ask(text, timeout="30d", notify=app.notify("remind")))
         return lambda question: app.ask("write", confirm(*checkers.gather([app.ask("plan", question)])))
+
+    @staticmethod
+    def large(app):
+        capture = app.step("capture", lambda question: app.ask("capture", question) + PADDING)
+
+        def request(question):
+            texts = [capture(question), runstate.receive("document")]
+            return app.ask("write", *(text.removesuffix(PADDING) for text in texts))
+
+        return request
 
     @staticmethod
     def tool(app):
@@ -307,6 +320,17 @@ class Async:
         async def request(question):
             [checked] = await checkers.agather([await app.ask("plan", question)])
             return await app.ask("write", await confirm(checked))
+
+        return request
+
+    @staticmethod
+    def large(app):
+        async def capture(question):
+            return await app.ask("capture", question) + PADDING
+
+        async def request(question):
+            texts = [await app.step("capture", capture)(question), await runstate.areceive("document")]
+            return await app.ask("write", *(text.removesuffix(PADDING) for text in texts))
 
         return request
 

@@ -16,11 +16,12 @@ import runstate.testing
 from chaos.harness import http
 from chaos.harness.waiting import HANG_SECONDS, eventually
 from chaos.testbed.llm_provider import Provider
+from tests.incidents.programs import PADDING
 
 STALL_SECONDS = 30  # the default lease, unless it is stretched
 POLL_SECONDS = 0.5
 PROGRESS_POLL_SECONDS = 3
-NEED_APPROVAL = ("approval", "durable", "waiting", "asking")  # only these programs are polled often
+NEED_APPROVAL = ("approval", "durable", "waiting", "asking", "large")  # only these programs are polled often
 FEE = Decimal("0.25")  # what a finished request of `waiting` costs, besides its model calls
 # The options of a program's queue of requests. With one attempt, a job fails if anything uses that up.
 # A request that paused for a slow child job would seem to wait for its approval.
@@ -33,6 +34,7 @@ REQUEST_OPTIONS = {
 }
 TEAMS = ("team", "asking")  # their request is an agent that gathers agents
 DURABLE_QUEUES = {"durable": ["requests"], "waiting": ["requests"]} | {name: ["requests", "steps"] for name in TEAMS}
+DURABLE_QUEUES["large"] = ["requests"]
 # Test servers change the environment and visit all clients of the process, so rows take turns to use either.
 _shared = threading.Lock()
 
@@ -143,7 +145,7 @@ class Scene(ExitStack):
         with ExitStack() as closing, _shared:
             server = closing.enter_context(runstate.testing.server())
             self.callback(_close_server, closing.pop_all())
-            client = server.client(run="service")
+            client = server.client(run="service", payload_store=self.folder / "store")
         self.connect(server, client)
 
     def connect(self, server, client):
@@ -197,6 +199,8 @@ class Scene(ExitStack):
             return False
         if self.row.program == "durable":
             job.send("approval", customer)
+        elif self.row.program == "large":
+            job.send("document", customer + PADDING, key="only")
         elif self.row.program == "asking":
             questions = [question for question in job.questions() if question.id in self.links(customer)]
             for question in questions:

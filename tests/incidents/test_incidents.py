@@ -66,6 +66,7 @@ PROGRAMS = {
         "write(yes(check(yes(plan(@)))))",
         [Step("mail", "steps"), Step("check", "steps"), Step("remind"), Step("write")],
     ),
+    "large": ("write(capture(@) @)", [Step("write")]),
     # Only test_cluster_faults.py strikes these.
     "tool": ("search(@)", []),
     "once_tool": ("search(@)", []),
@@ -342,7 +343,7 @@ def rows():
         if applies(incident, program, step) and not (takes_turns and (s + i) % len(KINDS) != k):
             variants = INCIDENTS[incident]
             # Unlike the variant, this does not change with every kind, so that the two vary independently.
-            is_agent = program in TEAMS or (program in DURABLE_QUEUES and (s + i + k // 2) % 2 == 0)
+            is_agent = program in ("large", *TEAMS) or (program in DURABLE_QUEUES and (s + i + k // 2) % 2 == 0)
             row = Row(program, step, incident, kind, is_agent=is_agent, **variants[(s + i + k) % len(variants)])
             yield pytest.param(row, id=str(row), marks=() if str(row).startswith(SAMPLE) else pytest.mark.slow)
 
@@ -422,6 +423,8 @@ def play(row, folder, start_worker):
             check_charges(scene)
             if row.program == "durable":
                 check_history_explains_the_result(scene)
+            if row.program == "large":
+                assert len(list(folder.glob("store/*.json"))) == 4, "a result and a message of each customer"
             if row.program == "asking":
                 check_questions_kept_their_ids(scene, "acme")
         except Exception as error:

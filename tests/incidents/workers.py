@@ -55,7 +55,7 @@ class App:
     def __init__(self, settings):
         self.settings, self.folder = settings, Path(settings["folder"])
         self.version = settings["request_options"].get("version", 1)
-        self.rs = runstate.Runstate(**settings["server"], run="service")
+        self.rs = runstate.Runstate(**settings["server"], run="service", payload_store=self.folder / "store")
         prices = {"gpt-4o": {"input": "2.50", "output": "10"}}
         self.meter = runstate.llm.Meter(
             "openai", budgets={"per-customer": {}}, prices=prices, stopped_streams="reservation", runstate=self.rs

@@ -25,6 +25,7 @@ import { renewLeases, timeOut } from './incident-clock.js';
 import { report } from './output.js';
 
 const APPROVERS = { legal: 0, finance: 300, audit: 100 }; // milliseconds
+const PADDING = 'é'.repeat(50_000);
 
 const byText = (job) => job[1];
 const prompt = (app, question) => (app.version >= 2 && jobVersion() === 2 ? `${question} briefly` : question);
@@ -127,6 +128,14 @@ const PROGRAMS = {
     };
   },
 
+  large(app) {
+    const capture = app.step('capture', async (question) => (await app.ask('capture', question)) + PADDING);
+    return async (question) => {
+      const texts = [await capture(question), await receive('document')];
+      return app.ask('write', ...texts.map((text) => text.replace(PADDING, '')));
+    };
+  },
+
   tool: (app) => (question) => app.tool('search', question),
   once_tool: (app) => app.rs.once((question) => app.tool('search', question), { name: 'search' }),
   step_tool: (app) => app.step('search', (question) => app.tool('search', question)),
@@ -142,7 +151,15 @@ function start({ server, provider, folder, program, options, bug, is_agent: isAg
   const { request_options: given, shutdown_timeout: shutdownTimeout, check_replay: checkReplay } = settings;
   const { keep_history: keepHistory, pause_after: pauseAfter, ...requestOptions } = given;
   const { api_key: apiKey, space_id: spaceId, endpoints } = server;
-  const rs = new Runstate({ apiKey, spaceId, endpoints, proxy: 'none', run: 'service', logger: { warn() {} } });
+  const rs = new Runstate({
+    apiKey,
+    spaceId,
+    endpoints,
+    proxy: 'none',
+    run: 'service',
+    payloadStore: `${folder}/store`,
+    logger: { warn() {} },
+  });
   const prices = { 'gpt-4o': { input: '2.50', output: '10' } };
   const budgets = { 'per-customer': {} };
   const meter = new Meter('openai', { budgets, prices, stoppedStreams: 'reservation', runstate: rs });
