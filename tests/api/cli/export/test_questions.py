@@ -164,6 +164,22 @@ async def test_an_answer_still_belongs_to_its_plain_wait(api, move):
 
 
 @served
+async def test_an_answer_in_the_payload_store_still_needs_a_worker_that_reads_it(api, move):
+    taken = await start_wait(api, "booking", name="approval")
+    reference = {"$runstate.message": {"sha256": "ab" * 32, "bytes": 100_000}}
+    await post(api, f"/tasks/{taken['taskId']}/send", {"topic": "approval", "step": 1, "data": reference})
+    await end(api, taken, "postpone", delayMs=HOUR_MS)
+    await move(api, format_=7)
+
+    task = (await tasks(api))["booking"]
+    taken = await post(api, "/tasks/admit", await locate(api) | HOLDER, mailboxId=task["mailboxId"], historyFormat=4)
+    receipt = {"number": 2, "kind": "outcome", "body": "b", "ends": 1, "receives": 1}
+    for format_, code in ((3, "CONFLICT"), (4, "")):
+        body = {"token": taken["token"], "format": format_, "records": [receipt]}
+        assert (await api.call("POST", f"/messages/{taken['messageId']}/steps", body)).code == code
+
+
+@served
 async def test_import_below_level_7_fails_before_it_creates_anything(api, move, tmp_path, monkeypatch):
     await start_wait(api, "refund", name="qst_1", question="Refund 5?")
     await move(api, format_=7)
