@@ -150,6 +150,8 @@ def s3_environ():
             }
         finally:
             server.kill()
+            for part in ("s3", "master", "volume", "filer"):  # no flag moves these sockets
+                Path(f"/tmp/seaweedfs-{part}-grpc-{flags[f'{part}.port.grpc']}.sock").unlink(missing_ok=True)
 
 
 def test_the_recipe_for_s3_stores_an_agents_values_and_reports_a_missing_one(tmp_path, s3_environ):
