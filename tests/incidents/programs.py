@@ -17,6 +17,7 @@ So they are in `asking`, where a sub-agent asks in its handler, and then its lea
 a `notify` that has the model write a mail about the question's ID, and then sends the link.
 
 The request of `large` is an agent, whose step's result and message have so much `PADDING` that they need the store.
+It then reads its follow-ups, and closes their topic.
 
 `app.tool` is a paid call without a meter, so it can end while the cluster is away. The programs `tool`, `once_tool` and
 `step_tool` make it in a plain job, under `once` and in a durable step.
@@ -167,6 +168,8 @@ class Sync:
 
         def request(question):
             texts = [capture(question), runstate.receive("document")]
+            while follow_up := runstate.receive("follow-up", timeout=0, close=True):
+                texts.append(follow_up)
             return app.ask("write", *(text.removesuffix(PADDING) for text in texts))
 
         return request
@@ -330,6 +333,8 @@ class Async:
 
         async def request(question):
             texts = [await app.step("capture", capture)(question), await runstate.areceive("document")]
+            while follow_up := await runstate.areceive("follow-up", timeout=0, close=True):
+                texts.append(follow_up)
             return await app.ask("write", *(text.removesuffix(PADDING) for text in texts))
 
         return request

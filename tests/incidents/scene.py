@@ -200,6 +200,7 @@ class Scene(ExitStack):
         if self.row.program == "durable":
             job.send("approval", customer)
         elif self.row.program == "large":
+            job.send("follow-up", "briefly", key="only")
             job.send("document", customer + PADDING, key="only")
         elif self.row.program == "asking":
             questions = [question for question in job.questions() if question.id in self.links(customer)]

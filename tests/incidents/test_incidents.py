@@ -66,7 +66,7 @@ PROGRAMS = {
         "write(yes(check(yes(plan(@)))))",
         [Step("mail", "steps"), Step("check", "steps"), Step("remind"), Step("write")],
     ),
-    "large": ("write(capture(@) @)", [Step("write")]),
+    "large": ("write(capture(@) @ briefly)", [Step("write")]),
     # Only test_cluster_faults.py strikes these.
     "tool": ("search(@)", []),
     "once_tool": ("search(@)", []),

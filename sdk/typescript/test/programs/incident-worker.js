@@ -132,6 +132,7 @@ const PROGRAMS = {
     const capture = app.step('capture', async (question) => (await app.ask('capture', question)) + PADDING);
     return async (question) => {
       const texts = [await capture(question), await receive('document')];
+      for (let text; (text = await receive('follow-up', { timeout: 0, close: true }));) texts.push(text);
       return app.ask('write', ...texts.map((text) => text.replace(PADDING, '')));
     };
   },
