@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import cache, partial
-from typing import Any, TypeAlias
+from typing import Any, NamedTuple, TypeAlias
 
 import msgspec
 from msgspec import Raw
@@ -59,25 +59,35 @@ _EMPTY_VALUES = {ord('"'): ERASED, ord("{"): {}, ord("["): []}  # by the first b
 _decode_fields = msgspec.json.Decoder(dict[str, Raw]).decode
 
 IsErased: TypeAlias = Callable[[str | None], bool]  # takes the ID of a run
-Examined: TypeAlias = tuple[Any, int] | None  # the position of a record and the work that it took, or None at the end
 
 
-def step(context: Context, erasure: Erasure) -> None:
-    """Examine the next records, and delete the erasure after the last."""
+class Examined(NamedTuple):
+    """One record of a scan: its position, the work that it took, and how many of its events were erased."""
+
+    position: Any
+    work: int
+    events: int = 0
+
+
+def step(context: Context, erasure: Erasure) -> int:
+    """Examine the next records, and delete the erasure after the last. Return the number of events that it erased."""
     is_erased = cache(partial(_is_erased, context, erasure))
     spent = 0
+    erased_events = 0
     while spent < STEP_RECORDS and erasure.scan < len(_SCANS):
         examined = _SCANS[erasure.scan](context, erasure, is_erased)
         if examined is None:
             erasure = replace(erasure, scan=erasure.scan + 1, position=None)
         else:
-            erasure = replace(erasure, position=examined[0])
-            spent += examined[1]
+            erasure = replace(erasure, position=examined.position)
+            spent += examined.work
+            erased_events += examined.events
     context.examine(spent)
     if erasure.scan < len(_SCANS):
         context.rows(ERASURES).put(erasure)
     else:
         context.rows(ERASURES).delete(erasure.purge_id)
+    return erased_events
 
 
 def _is_erased(view: View, erasure: Erasure, scope_id: str | None) -> bool:
@@ -87,7 +97,7 @@ def _is_erased(view: View, erasure: Erasure, scope_id: str | None) -> bool:
     return owners.of_run(view, scope_id).issuperset(erasure.owners)
 
 
-def _next_response(context: Context, erasure: Erasure, is_erased: IsErased) -> Examined:
+def _next_response(context: Context, erasure: Erasure, is_erased: IsErased) -> Examined | None:
     rows = context.rows(idempotency.RESPONSES)
     stored = next(rows.backwards(idempotency.OLDEST, 0, before=erasure.position), None)
     if stored is None:
@@ -95,10 +105,10 @@ def _next_response(context: Context, erasure: Erasure, is_erased: IsErased) -> E
     scope_ids = stored.scope_ids or ()
     if stored.space == erasure.space and any(map(is_erased, scope_ids)):
         idempotency.erase(context, stored)
-    return idempotency.OLDEST.order(stored), len(scope_ids) or 1
+    return Examined(idempotency.OLDEST.order(stored), len(scope_ids) or 1)
 
 
-def _next_audit_row(context: Context, erasure: Erasure, _: IsErased) -> Examined:
+def _next_audit_row(context: Context, erasure: Erasure, _: IsErased) -> Examined | None:
     rows = context.rows(audit.AUDIT)
     row = next(rows.ordered(audit.NEWEST_OF_SPACE, erasure.space, after=erasure.position), None)
     if row is None:
@@ -106,17 +116,22 @@ def _next_audit_row(context: Context, erasure: Erasure, _: IsErased) -> Examined
     runs = row.runs or ()
     if any(scope_id not in context.rows(RUNS) and set(found).issuperset(erasure.owners) for scope_id, found in runs):
         rows.put(replace(row, request=_without_text(row.request), answer=b"null", runs=msgspec.UNSET))
-    return audit.NEWEST_OF_SPACE.order(row), (len(runs) or 1) + audit.AUDIT.size(row) // BYTES_PER_RECORD
+    return Examined(audit.NEWEST_OF_SPACE.order(row), (len(runs) or 1) + audit.AUDIT.size(row) // BYTES_PER_RECORD)
 
 
-def _next_chunk(context: Context, erasure: Erasure, is_erased: IsErased) -> Examined:
+def _next_chunk(context: Context, erasure: Erasure, is_erased: IsErased) -> Examined | None:
+    changed = 0
+
     def edit(event: PackedEvent) -> PackedEvent:
-        return _erased_event(event) if is_erased(event[4]) else event
+        nonlocal changed
+        edited = _erased_event(event) if is_erased(event[4]) else event
+        changed += edited != event
+        return edited
 
     chunk = events.edit_chunk_before(context.store, erasure.space, erasure.position, edit)
     if chunk is None or chunk.position <= erasure.first_event:
         return None
-    return chunk.position, chunk.count
+    return Examined(chunk.position, chunk.count, changed)
 
 
 def _erased_event(event: PackedEvent) -> PackedEvent:
@@ -125,14 +140,14 @@ def _erased_event(event: PackedEvent) -> PackedEvent:
         type_ = ERASED_TYPE  # a reader of its own type would miss the fields that it expects
     if kind in ("claim", "once"):
         id_ = ERASED  # which is the key
-    return number, type_, kind, id_, scope_id, _without_text(payload)
+    return number, type_, kind, id_, scope_id, _without_text(payload, keeps_name=kind == "budget")
 
 
-def _without_text(data: bytes) -> bytes:
+def _without_text(data: bytes, *, keeps_name: bool = False) -> bytes:
     """Return a JSON object with the same fields and types, so that its readers keep working."""
     fields: dict[str, object] = {}
     for name, value in _decode_fields(data).items():
-        if name in _KEPT_FIELDS:
+        if name in _KEPT_FIELDS or (keeps_name and name == "name"):
             fields[name] = value
         elif name == "observation":  # any JSON value of the client's
             fields[name] = None

@@ -1,6 +1,7 @@
 """Say whose text a record holds, so that an erasure can find it. From feature level 7.
 
-The *owners* of a run are its ID, its ancestors' IDs and its tags. An erasure selects the runs that have all of its own.
+The *owners* of a run are the IDs, key digests and tags of the run and its ancestors. An erasure selects the runs that
+have all of its own.
 """
 
 from __future__ import annotations
@@ -23,11 +24,11 @@ def of_run(view: View, scope_id: str) -> set[str]:
     found = {scope_id}
     while (tombstone := view.rows(TOMBSTONES).get(scope_id)) is not None:
         scope_id = tombstone.ancestor_id
-        found.update([scope_id, *of_tags(tombstone.tags or ())])
+        found.update([scope_id, tombstone.key_digest or "", *of_tags(tombstone.tags or ())])
     if (run := view.rows(RUNS).get(scope_id)) is not None:
         for ancestor in runs.lineage(view, run):
-            found.update([ancestor.id, *of_tags(ancestor.tags or ())])
-    return found
+            found.update([ancestor.id, ancestor.key_digest or "", *of_tags(ancestor.tags or ())])
+    return found - {""}
 
 
 def runs_of_operation(context: Context, request: Request, mark: int, event_mark: int) -> tuple[str, ...]:

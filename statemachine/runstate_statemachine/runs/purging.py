@@ -72,6 +72,7 @@ class Purge(Record, frozen=True):
         records_max: For low memory, the size to which the automatic purge shrinks its space. It is dropped when the
             purge sleeps, because the leader then turns to other spaces.
         tags: For a purge by tags, those that a run must have, as `name=value`.
+        erased_events: The number of events that its erasure has changed.
     """
 
     id: str
@@ -92,6 +93,7 @@ class Purge(Record, frozen=True):
     results_after: cleanup_hooks.Position | UnsetType = UNSET
     records_max: int | UnsetType = UNSET
     tags: tuple[str, ...] | UnsetType = UNSET
+    erased_events: int | UnsetType = UNSET
 
     @property
     def automatic(self) -> bool:
@@ -116,8 +118,12 @@ def start_for_tags(context: Context, tags: Mapping[str, str]) -> Purge:
 def add_erasure(context: Context, purge: Purge) -> None:
     """Make a new purge of one run, or by tags, also erase the text of its runs."""
     selected = (purge.tags or ()) if purge.scope_id is None else (purge.scope_id,)
+    oldest_id = purge.scope_id
+    if (run := context.rows(RUNS).get(purge.scope_id)) is not None and run.key_digest is not UNSET:
+        selected = (run.key_digest,)  # after an earlier purge, the key has given its caller a new, empty run
+        oldest_id = run.parent_id
     assert selected, purge
-    first_event = 0 if purge.scope_id is None else int(purge.scope_id.removeprefix("scp_"), 16)
+    first_event = 0 if oldest_id is None else int(oldest_id.removeprefix("scp_"), 16)
     waits_until_ms = context.lease_now_ms + ERASURE_WAIT_MS
     context.rows(ERASURES).put(Erasure(purge.id, purge.space, context.number(), selected, first_event, waits_until_ms))
 
@@ -189,8 +195,8 @@ def _step(context: Context, purge: Purge) -> None:
         context.rows(PURGES).delete(purge.id)
         return
     if (started := context.rows(ERASURES).get(purge.id)) is not None and started.is_scanning:
-        erasure.step(context, started)
-        _finish(context, purge, space)
+        erased_events = (purge.erased_events or 0) + erasure.step(context, started)
+        _finish(context, replace(purge, erased_events=erased_events), space)
         return
     grace_ms = space.settings.purge_grace_ms if purge.automatic else 0
     if purge.records_max is not UNSET:

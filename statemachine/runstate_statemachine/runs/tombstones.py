@@ -32,6 +32,7 @@ class Tombstone(Record, frozen=True):
         forget_at_ms: The wall time by which those events are too old to be retained.
         keyed_id: The run's `runs.nearest_keyed`, from feature level 3. With `tags`, it directs late charges.
         tags: The run's tags, with those that it inherited.
+        key_digest: From feature level 7, that of the run.
     """
 
     id: str
@@ -41,6 +42,7 @@ class Tombstone(Record, frozen=True):
     forget_at_ms: int
     keyed_id: str | UnsetType = UNSET
     tags: tuple[tuple[str, str], ...] | UnsetType = UNSET
+    key_digest: str | UnsetType = UNSET
 
 
 class Erasure(Record, frozen=True):
@@ -87,6 +89,8 @@ def _leave(context: Context, scope_id: str, budget: int) -> int:
     if context.feature_level >= 3:
         tags = tuple(runs.tags_of(context, run).items()) or UNSET
         tombstone = replace(tombstone, keyed_id=runs.nearest_keyed(context, run).id, tags=tags)
+    if context.feature_level >= 7:
+        tombstone = replace(tombstone, key_digest=run.key_digest)
     rows.put(tombstone)
     changed, floor = 1, events.floor(context.store, run.space)
     while changed < min(budget, 1 + DROPPED_MAX) and (oldest := rows.first(IN_SPACE, run.space)):

@@ -139,7 +139,7 @@ def test_no_record_keeps_the_text_and_all_else_stays(service, monkeypatch, by_ta
     assert service.money()[0] == "1.0139"
 
 
-@pytest.mark.parametrize("selection", ["itself", "parent", "tag"])
+@pytest.mark.parametrize("selection", ["itself", "parent", "key", "tag"])
 def test_plain_purge_keeps_the_text_until_a_later_erasure(service, selection):
     acme = service.customer("acme", "customer")
     turn = service.fill(acme, SECRET)
@@ -147,6 +147,8 @@ def test_plain_purge_keeps_the_text_until_a_later_erasure(service, selection):
     assert service.found(SECRET).keys() == {"audit", "events", "idempotency"}
     if selection == "parent":
         service.erase(acme)
+    elif selection == "key":
+        service.erase(service.do("scopes.create", parent_id=acme, key=SECRET)["id"])
     else:
         service.purge(erase=True, **{"scope_id": turn} if selection == "itself" else {"tags": {"customer": "acme"}})
     assert service.found(SECRET) == {}
@@ -215,6 +217,15 @@ def test_tags_select_only_the_ended_runs_that_have_all_of_them(service):
     others = service.found(OTHER)
     assert service.purge(tags={"region": "eu", "customer": "acme"}, erase=True)["purged"] == 1
     assert (service.found(SECRET), service.found(OTHER)) == ({}, others)
+
+
+def test_key_does_not_select_a_purged_run_of_another_parent(service):
+    other = service.do("scopes.create", parent_id=service.customer("globex", "customer"), key="chat", name=OTHER)["id"]
+    service.do("scopes.cancel", scope_id=other)
+    service.purge(scope_id=other)
+    before = service.found(OTHER)
+    service.erase(service.do("scopes.create", parent_id=service.run, key="chat")["id"])
+    assert service.found(OTHER) == before
 
 
 def test_another_space_cannot_erase_a_purged_run(service):

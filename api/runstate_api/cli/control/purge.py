@@ -11,6 +11,7 @@ from runstate_api.cli.control.changes import add_confirmation_option, configure_
 from runstate_api.cli.control.tagged_runs import add_tag_option, describe_tags, find_tagged, show_runs
 from runstate_api.cli.core.durations import format_duration, whole_seconds
 from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
+from runstate_statemachine.schema.plurals import pluralize
 
 if TYPE_CHECKING:
     from runstate_api.cli.core.types import Commands
@@ -98,8 +99,10 @@ def _freed(purge: dict[str, Any]) -> str:
 def _run(arguments: argparse.Namespace) -> int:
     if arguments.tag or arguments.erase:
         by_age = arguments.all or arguments.older_than is not None or arguments.results_older_than is not None
-        if by_age or (arguments.of_run is None) == (arguments.tag is None):
-            raise CommandError("with --erase or --tag, pass either RUN or --tag, and no --all or age", EXIT_USAGE)
+        if by_age:
+            raise CommandError("--erase and --tag do not work with --all or an age; pass RUN or --tag", EXIT_USAGE)
+        if (arguments.of_run is None) == (arguments.tag is None):
+            raise CommandError("pass either RUN to select one run, or --tag to select many", EXIT_USAGE)
         return _purge_tagged(arguments) if arguments.tag else _erase_run(arguments)
     if arguments.results_older_than is not None:
         return _purge_results(arguments)
@@ -160,11 +163,12 @@ def _erase(space: SpaceWriter, arguments: argparse.Namespace, body: dict[str, ob
     if purge["skipped"]:
         raise CommandError(
             f"failed to erase {_runs(purge['skipped'])}: {IN_USE} there, or a job elsewhere waits for a result. "
-            "Repeat the command when that has ended; `runstate holders` lists the leases"
+            "Repeat the command when the lease has expired, the reservation is settled or voided, or that job has ended"
         )
-    if not purge["purged"]:
-        return report(arguments, purge, "found no run to purge; erased the text of any that was purged earlier")
-    return report(arguments, purge, f"purged and erased {_runs(purge['purged'])}; {_freed(purge)}")
+    summary = f"purged {_runs(purge['purged'])} and erased {pluralize(purge['erasedEvents'], 'event')}"
+    if not (purge["purged"] or purge["erasedEvents"]):
+        summary += "; check the spelling. The events of a top-level run that was purged earlier cannot be found"
+    return report(arguments, purge, summary)
 
 
 def _purge_results(arguments: argparse.Namespace) -> int:

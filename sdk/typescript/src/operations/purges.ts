@@ -29,7 +29,7 @@ export async function purgeRun(space: Space, scopeId: string, options: PurgeOpti
     (options as unknown) === true ||
     (isPlainObject(options) && Object.keys(options).some((key) => key !== 'erase'))
   ) {
-    space.session.warnOnce('purge: its only option is erase, as in purge({ erase: true }), and it ignores all else');
+    space.session.warn(`purge: ignoring an unknown option. It erases run ${scopeId} only with { erase: true }.`);
   }
   if (erase) await space.requireLevel(7, 'purge({ erase: true })');
   let started: Purge;

@@ -1409,6 +1409,7 @@ export interface components {
             skipped: number;
             freedRecords: number;
             freedBytes: number;
+            erasedEvents?: number;
         };
         PurgesCreateRequest: {
             scopeId?: string | null;

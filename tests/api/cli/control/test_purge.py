@@ -90,11 +90,15 @@ def test_runs_with_a_tag_are_shown_stopped_and_erased_after_confirmation(space):
     other = tagged(space, root, "other", customer="globex")
     erase = ("purge", "--tag", "customer=acme", "--erase")
     assert "use `runstate stop --tag` first" in space.run(*erase, "--yes").err
-    for command, summary in [(("stop", "--tag", "customer=acme"), "stopped 2 runs"), (erase, "and erased 2 runs")]:
+    for command, summary in [
+        (("stop", "--tag", "customer=acme"), "stopped 2 runs"),
+        (erase, "purged 2 runs and erased 5 events"),
+    ]:
         asked = space.run(*command)
         assert (asked.status, re.findall(r"scp_\w+", asked.err)) == (64, [first, second])
         assert summary in space.run(*command, "--yes").out
     assert remaining(space) == [root, other]
+    assert "purged 0 runs and erased 0 events; check the spelling" in space.run(*erase, "--yes").out
     assert "secret" not in str(space.do("GET", "/events"))
 
 
