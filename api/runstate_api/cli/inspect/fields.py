@@ -62,7 +62,7 @@ _KINDS = {
 _HISTORY_NAMES = """
 appender cost cuts delivery delivery_floor discard discarded ended_by ending ends failed format from_step history_format
 key last_message last_record messages_cut parent received_by received_bytes receives rewound sizes swept topic until
-first_arrival keep kept_until topics worker_format answer is_question step
+first_arrival keep kept_until topics worker_format answer is_question step closes
 """
 _HISTORY_KINDS = {
     **dict.fromkeys(_HISTORY_NAMES.split(), Kind.PUBLIC),
@@ -87,6 +87,8 @@ _KINDS_BY_SOURCE = {
         "from_step": Kind.PUBLIC,
         "step": Kind.PUBLIC,
         "by": Kind.PAYLOAD,
+        "erase": Kind.PUBLIC,
+        "runs": Kind.PAYLOAD,
     },
     "barrier_arrivals": {"key": Kind.PUBLIC},
     "budget_keys": {"key": Kind.PUBLIC, "of_run": Kind.PUBLIC, "cap": Kind.PUBLIC},
@@ -96,6 +98,7 @@ _KINDS_BY_SOURCE = {
     "calls": {"key": Kind.PUBLIC},
     "claims": {"key": Kind.PUBLIC},
     "ended_waiters": {"result": Kind.PUBLIC},
+    "erasures": {"owners": Kind.PAYLOAD} | dict.fromkeys(("first_event", "is_scanning", "scan"), Kind.PUBLIC),
     "events": {"milestones": Kind.EVENTS, "others": Kind.EVENTS, "key": Kind.PUBLIC},
     "group_cancellations": {"owner": Kind.PUBLIC, "reached_through": Kind.PUBLIC},
     "groups": {"outcome": Kind.PUBLIC, "cancel_with_owner": Kind.PUBLIC},
@@ -103,7 +106,7 @@ _KINDS_BY_SOURCE = {
     "history_messages": _HISTORY_KINDS,
     "history_records": _HISTORY_KINDS,
     "holds": {"key": Kind.PUBLIC, "run_purged": Kind.PUBLIC},
-    "idempotency": {"body": Kind.JSON, "duplicate": Kind.PUBLIC},
+    "idempotency": {"body": Kind.JSON, "duplicate": Kind.PUBLIC, "scope_ids": Kind.PUBLIC},
     "idempotency_acknowledged": {"bits": Kind.BINARY, "session": Kind.SECRET},
     "idempotency_fences": {"retry_from": Kind.PUBLIC},
     "job_wait_progress": {"reached": Kind.PUBLIC},
@@ -117,13 +120,15 @@ _KINDS_BY_SOURCE = {
     "once": {"key": Kind.PUBLIC},
     "paces": {"by_format": Kind.PUBLIC},
     "permits": {"key": Kind.PUBLIC},
-    "purges": {"records_max": Kind.PUBLIC, "space_records": Kind.PUBLIC, "used_permille": Kind.PUBLIC},
+    "purges": dict.fromkeys(("erase", "erased_events", "records_max", "space_records", "used_permille"), Kind.PUBLIC),
     "reservations": {"charge_key": Kind.PUBLIC, "key": Kind.PUBLIC},
     "scopes": {"key": Kind.PUBLIC},
     "settings_histories": {"setting": Kind.PUBLIC, "values": Kind.PUBLIC},
     "stream_chunks": _STREAM_KINDS,
+    "stream_copies": {"chunk": Kind.PUBLIC},
     "streams": _STREAM_KINDS,
     "tasks": _HISTORY_KINDS,
+    "tombstones": {"key_digest": Kind.PUBLIC},
     "unparkings": {"until": Kind.PUBLIC},
     "wait_reports": {"key": Kind.PUBLIC},
     "waits": {"key": Kind.PUBLIC},
