@@ -410,3 +410,13 @@ def test_waits_that_can_never_close_or_receive_are_reported(scene, caplog):
     scene.pause()
     assert warned(caplog, "the wait has no timeout")
     assert warned(caplog, "'more', which it has closed")
+
+
+def test_sender_is_warned_if_a_retry_has_discarded_the_message_with_its_key(scene, caplog):
+    scene.start(partial(areceive, "ok"))
+    scene.pause()
+    scene.job.send("more", "first", key="1")
+    scene.job.cancel()
+    scene.job.retry(from_step=1)
+    scene.job.send("more", "first", key="1")
+    assert len(warned(caplog, "send it with a new key")) == 1

@@ -58,6 +58,9 @@ def _send(arguments: argparse.Namespace) -> int:
     body["data"] = _store_if_large(space, data)
     sent = space.change("POST", f"/tasks/{task['id']}/send", body)
     message = f"message {sent['number']} on {arguments.topic!r}"
+    if sent.get("discarded"):
+        cause = f"a retry from a step has discarded {message}, which has this key"
+        return report(arguments, sent, f"nothing was sent: {cause}; to deliver it again, pass a new --key")
     if sent["duplicate"]:
         return report(arguments, sent, f"{describe_task(task)} already has {message} with this key; nothing was sent")
     kept = "" if task["state"] in UNFINISHED else "; it has ended, and keeps the message for `runstate retry`"

@@ -106,7 +106,7 @@ _KINDS_BY_SOURCE = {
     "history_messages": _HISTORY_KINDS,
     "history_records": _HISTORY_KINDS,
     "holds": {"key": Kind.PUBLIC, "run_purged": Kind.PUBLIC},
-    "idempotency": {"body": Kind.JSON, "duplicate": Kind.PUBLIC, "scope_ids": Kind.PUBLIC},
+    "idempotency": {"body": Kind.JSON} | dict.fromkeys(("discarded", "duplicate", "scope_ids"), Kind.PUBLIC),
     "idempotency_acknowledged": {"bits": Kind.BINARY, "session": Kind.SECRET},
     "idempotency_fences": {"retry_from": Kind.PUBLIC},
     "job_wait_progress": {"reached": Kind.PUBLIC},

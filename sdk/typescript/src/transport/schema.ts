@@ -1752,6 +1752,7 @@ export interface components {
         SentToTask: {
             number: number;
             duplicate: boolean;
+            discarded?: boolean;
         };
         SentView: {
             number: number;

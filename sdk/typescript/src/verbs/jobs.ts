@@ -297,7 +297,13 @@ export class Job<R = unknown> {
         await writePrepared(space, packed.sent, signal);
       }
       const body = { ...message, data: packed.sent, key: fields.key ?? defaultKey };
-      await space.call('POST /tasks/{taskId}/send', { params: { taskId: this.id }, body, signal });
+      const sent = await space.call('POST /tasks/{taskId}/send', { params: { taskId: this.id }, body, signal });
+      if (sent.discarded) {
+        space.session.warn(
+          `job ${this.id} will not receive this message on '${topic}': a retry from a step has discarded the earlier ` +
+            'one with its key. To deliver it again, send it with a new key.',
+        );
+      }
     });
   }
 

@@ -219,3 +219,13 @@ describe('a wait that closes its topic', () => {
     assert.match(scene.server.warnings.join(), /the wait has no timeout.*'more', which it has closed/);
   });
 });
+
+test('a sender is warned if a retry has discarded the message with its key', async (scene) => {
+  await scene.start(() => receive('ok'));
+  await scene.pause();
+  await scene.job.send('more', 'first', { key: '1' });
+  await scene.job.cancel();
+  await scene.job.retry({ fromStep: 1 });
+  await scene.job.send('more', 'first', { key: '1' });
+  assert.equal(scene.warned('send it with a new key'), 1);
+});

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Literal, TypeAlias
 
-from msgspec import UNSET
+from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
 from runstate_statemachine.core.context import Context, View
@@ -12,7 +12,7 @@ from runstate_statemachine.core.declarations import Audit, operation
 from runstate_statemachine.primitives.groups import resumption
 from runstate_statemachine.primitives.histories import state as histories
 from runstate_statemachine.primitives.histories import waits
-from runstate_statemachine.primitives.histories.records import QUESTION_BY_ID, RECORDS, History, HistoryRecord
+from runstate_statemachine.primitives.histories.records import OPEN, QUESTION_BY_ID, RECORDS, History, HistoryRecord
 from runstate_statemachine.primitives.histories.waits import WaitState, WaitStates
 from runstate_statemachine.primitives.queues import lifecycle
 from runstate_statemachine.primitives.queues.records import DELAYED, LEASED, UNSETTLED, Message
@@ -37,10 +37,15 @@ class SendToTask(Request, frozen=True):
 
 
 class SentToTask(Response, frozen=True):
-    """A message in a task's history. `duplicate` is true if the topic already had a message with this key."""
+    """A message in a task's history. `duplicate` is true if the topic already had a message with this key.
+
+    From feature level 7, `discarded` is true if a retry from a step has discarded that message, unless the task has
+    since succeeded.
+    """
 
     number: int
     duplicate: bool
+    discarded: bool | UnsetType = UNSET
 
 
 @operation(
@@ -72,7 +77,7 @@ def send(context: Context, request: SendToTask) -> SentToTask:
     *_, task = task_histories.generations(context, lifecycle.find_task(context, request.task_id))
     known = histories.find(context, task.history_id)
     if known is not None and (number := task_histories.find_key(context, known, request.topic, request.key)):
-        return SentToTask(number, duplicate=True)
+        return SentToTask(number, duplicate=True, discarded=_was_discarded(context, known, number) or UNSET)
     task = lifecycle.catch_up(context, task)
     wait = _find_answered_wait(context, task, known, request)
     if task.state not in UNSETTLED and not resumption.can_run_again(context, task):
@@ -98,6 +103,14 @@ def send(context: Context, request: SendToTask) -> SentToTask:
     elif task.state == LEASED and task.first_arrival is UNSET:  # its postponement then checks the messages
         context.rows(lifecycle.MESSAGES).put(replace(task, first_arrival=message.number))
     return SentToTask(message.number, duplicate=False)
+
+
+def _was_discarded(view: View, history: History, number: int) -> bool:
+    """A task's success discards its pending messages too, but sending one of those again would not help."""
+    if view.feature_level < 7 or history.state != OPEN:
+        return False
+    message = histories.find_message(view, history, number)
+    return message is not None and message.state == "discarded"
 
 
 def _is_paused(task: Message) -> bool:

@@ -41,6 +41,10 @@ def test_a_key_sends_once(space, job):
     _, again = (space.run("send", job.id, "approval", "true", "--key", "click-1") for _ in range(2))
     assert again.out.endswith("already has message 1 on 'approval' with this key; nothing was sent\n")
     assert len(job.messages()) == 1
+    job.model()
+    job.fail()
+    space.run("retry", job.id, "--from-step", "1", "--yes")
+    assert "pass a new --key" in space.run("send", job.id, "approval", "true", "--key", "click-1").out
 
 
 @pytest.mark.parametrize("text", ["yes", "", "NaN", "1e999", '"\udcff"'], ids=ascii)

@@ -47,3 +47,16 @@ def test_only_a_retry_from_an_earlier_step_opens_the_topic(jobs, task, monkeypat
     assert send(jobs, task).code == code
     jobs.settle()
     assert send(jobs, task).code == code
+
+
+@pytest.mark.parametrize(("level", "from_step", "is_reported"), [(7, 1, True), (7, None, False), (6, 1, False)])
+def test_repeated_key_reports_that_a_retry_has_discarded_its_message(level, from_step, is_reported):
+    jobs = Askers(feature_level=level)
+    task = jobs.start("turn", input=1)
+    jobs.append(task, 1, "step")
+    send(jobs, task, key="first")
+    jobs.fail(task)
+    jobs.do("tasks.retry", task_id=task, from_step=from_step)
+    assert send(jobs, task, key="first").body.get("discarded", False) is is_reported
+    jobs.complete(jobs.admit())
+    assert send(jobs, task, key="first").body == {"number": 1, "duplicate": True}
