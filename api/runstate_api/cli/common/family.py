@@ -56,9 +56,10 @@ def _cost_lines(cost: Row) -> Iterator[str]:
     amount = f"{'at least ' if cost['partial'] else ''}{cost['cost']} USD"
     yield f"Cost with sub-agents: {amount}{estimated}"
     if cost["partial"]:
-        yield "This total is partial, because the family is too large for one read; see `runstate spending`"
+        yield "This total is partial, because the family is too large for one read"
     if cost["withoutHistory"]:
         yield f"It omits any model calls of {pluralize(cost['withoutHistory'], 'job')} without a history"
+    yield "A call that a kill or a stop cuts off is counted only by `runstate spending`"
 
 
 def _name(task: Row) -> str:

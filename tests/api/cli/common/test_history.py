@@ -138,6 +138,7 @@ def test_explain_adds_the_cost_of_sub_agents_and_says_what_it_lacks(space, job):
     DurableJob(job.do, "acme", parentId=job.id).start().model(estimated=True)
     out = space.run("explain", job.id).out
     assert "Cost with sub-agents: 0.0008 USD, including 0.0004 estimated\nIt omits any model calls of 1 job" in out
+    assert "a stop cuts off is counted only by `runstate spending`" in out
     job.append("note", READS_MAX)
     assert "at least 0.0004 USD\nThis total is partial" in space.run("explain", job.id).out
 

@@ -71,7 +71,8 @@ function costNote(cost) {
   const omitted = cost.withoutHistory > 0 &&
     ` It omits any model calls of ${pluralize(cost.withoutHistory, 'job')} without a history.`;
   return h`<p class="note">Cost with sub-agents: ${cost.partial && 'at least '}<b>${
-    amountOf(cost, 'cost')} USD</b>${estimated}.${partial}${omitted}</p>`;
+    amountOf(cost, 'cost')} USD</b>${estimated}.${partial}${omitted}
+    A call that a kill or a stop cuts off is counted only in the run's spending.</p>`;
 }
 
 /** The section is omitted if the task has no children. */
