@@ -98,9 +98,11 @@ def test_next_turn_answers_the_messages_of_a_stopped_one(service, client):
     eventually(lambda: service.requests, what="the model call")
     assert [service.call("post", "acme", "trip", "2", "Tuesday") for _ in range(2)] == [first, first]
     service.call("stop", "trip")
+    second = service.call("post", "acme", "trip", "3", "Monday")
+    service.db["query"]("UPDATE messages SET job = NULL WHERE id = '3'")  # as if the web server had died
     service.is_answering.set()
-    remote(client, "turns").job(service.call("post", "acme", "trip", "3", "Monday")).result(HANG_SECONDS)
-    assert service.replies() == ["Book Tuesday Monday"]
+    remote(client, "turns").job(second).result(HANG_SECONDS)
+    assert (service.replies(), service.db["last_job"]("trip")) == (["Book Tuesday Monday"], second)
 
 
 def places_with_secret(service, cluster, ids):
