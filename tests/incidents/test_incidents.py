@@ -163,7 +163,9 @@ def stopped_worker(scene):
 def cancelled_request(scene):
     scene.start()
     attempts = scene.running("acme requests")
-    members = scene.running("acme steps") if scene.row.program in TEAMS else set()  # their lead has paused
+    # An unnamed gather ends with its caller. Without a wait for their signals, its jobs could keep their results.
+    has_members = scene.row.program in TEAMS or (scene.row.program, scene.row.step.name) == ("durable", "x")
+    members = scene.running("acme steps") if has_members else set()
     scene.job("acme").cancel("wrong question")
     scene.expect_end(members, "its gather no longer needs it")
     scene.expect_end(attempts, "the job was cancelled: wrong question")
