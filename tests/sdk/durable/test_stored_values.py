@@ -250,7 +250,7 @@ def test_a_worker_without_a_store_leaves_the_message_for_one_that_has_it(scene, 
     assert scene.finish() == [True, LARGE]
 
 
-def test_a_sender_without_a_store_is_told_to_set_one(storeless):
+def test_error_of_a_large_message_names_the_payload_store(storeless):
     storeless.start(fetch_and_wait)
     with pytest.raises(ResultTooLargeError, match=r"the message: .*RUNSTATE_PAYLOAD_STORE"):
         storeless.job.send("ok", LARGE)
