@@ -130,6 +130,8 @@ def convert(option: Option, given: RawValue) -> object:
             raise ValueError("lists a member twice")
     elif isinstance(value, str) and kind in (list, tuple):
         value = [part.strip() for part in value.split(",") if part.strip()]
+    elif isinstance(value, str) and kind is Literal:
+        value = value.lower()
     if isinstance(value, bool) and kind is not bool:
         raise ValueError(f"expected {_expected(option)}")
     try:

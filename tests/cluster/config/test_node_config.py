@@ -57,6 +57,11 @@ def test_precedence_is_flag_then_environment_then_file(file: Path) -> None:
     assert load(file, environ, {"heartbeat_ms": "40", "log_level": None}).log_level == "debug"
 
 
+def test_a_choice_is_accepted_in_any_case(file: Path) -> None:
+    config = load(file, {"RUNSTATE_NODE_LOG_FORMAT": "Json"}, {"log_level": "INFO"})
+    assert (config.log_level, config.log_format) == ("info", "json")
+
+
 def test_every_option_can_be_set_in_the_environment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     for name in ("ca", "certificate", "key", "operator", "metrics"):
