@@ -39,6 +39,10 @@ class InvariantViolation(Exception):
     """A safety invariant does not hold. Never catch this exception: it must reach `fatal`."""
 
 
+class AddressSpaceError(MemoryError):
+    """A file could not be mapped. More memory would not help, so `fatal` reports this message instead."""
+
+
 class Fatal(Protocol):
     """Stops the node. Tests inject an implementation that raises, so that several nodes can share a process."""
 
@@ -52,7 +56,11 @@ def fatal(reason: str, error: BaseException | None = None) -> NoReturn:
     """
     try:
         _reserve.clear()
-        log.critical("this node stops: %s", OUT_OF_MEMORY if is_out_of_memory(error) else reason, exc_info=error)
+        if isinstance(error, AddressSpaceError):
+            reason = str(error)
+        elif is_out_of_memory(error):
+            reason = OUT_OF_MEMORY
+        log.critical("this node stops: %s", reason, exc_info=error)
         for handler in logging.getLogger().handlers:
             handler.flush()
     except MemoryError:

@@ -21,7 +21,7 @@ from contextlib import contextmanager
 import lmdb
 from lmdb.verify import VerifyError, verify
 
-from runstate_cluster.runtime.fatal import is_out_of_memory
+from runstate_cluster.runtime.fatal import AddressSpaceError, is_out_of_memory
 from runstate_cluster.runtime.filesystem import flush_drive_cache
 from runstate_cluster.runtime.interfaces import SnapshotReader, SnapshotTransaction
 from runstate_cluster.storage.snapshot_format import FIRST_NAME, META_KEY, SnapshotError
@@ -102,9 +102,9 @@ class LmdbFile:
         try:
             self._env = lmdb.open(path, map_size=map_size_bytes, mode=0o700, sync=not draft, max_spare_txns=1)
         except lmdb.MemoryError as error:
-            raise MemoryError(
+            raise AddressSpaceError(
                 f"failed to map the snapshot in {path}: each snapshot needs {map_size_bytes >> 30} GiB of address "
-                "space, so limit memory with a cgroup or RLIMIT_DATA instead of RLIMIT_AS"
+                "space, so limit memory with a cgroup or RLIMIT_DATA (`ulimit -d`) instead of RLIMIT_AS (`ulimit -v`)"
             ) from error
         except (lmdb.Error, OSError) as error:
             raise _failure(error, f"failed to open the snapshot in {path}: {error}") from error

@@ -141,5 +141,6 @@ def test_a_small_address_space_is_not_reported_as_a_damaged_snapshot(tmp_path: P
         limit(node, "RLIMIT_AS", 4096)
         node.start()
         assert node.program.wait(WITHIN_S) == 70
-        assert "needs 64 GiB of address space" in node.program.output()
+        reason = node.program.output().partition("this node stops")[2].splitlines()[0]
+        assert "needs 64 GiB of address space" in reason
         assert "data directory" not in node.program.output().partition("this node stops")[2]
