@@ -14,11 +14,13 @@ from typing import Any
 import msgspec
 from msgspec import UNSET, Raw
 
+from runstate_api.core.limits import BODY_BYTES
 from runstate_api.http.urls import parameters
 from runstate_api.validation.error_messages import bounds, decode_body, format_validation_error
 from runstate_api.validation.payloads import compact_payload
 from runstate_api.validation.request_types import WAITS, Path, base_types, partial_struct, payload_paths
 from runstate_statemachine.core.declarations import Operation, Query
+from runstate_statemachine.primitives.tasks import application_events
 from runstate_statemachine.schema.errors import VALIDATION_FAILED, ApiError
 from runstate_statemachine.schema.types import NULL, PAYLOAD_BYTES_MAX
 
@@ -60,6 +62,7 @@ class OperationDecoder:
         self._decode = msgspec.json.Decoder(self.body_type).decode
         self._decode_request = msgspec.json.Decoder(declared.request).decode
         self._payloads = payload_paths(self.body_type)
+        self._is_event = declared.request is application_events.EmitEvent
         self.has_payload = bool(self._payloads)
         self._waits = [(name, most) for name, most in WAITS.items() if name in self.body_type.__struct_fields__]
         optional = {field.encode_name for field in msgspec.structs.fields(declared.request) if not field.required}
@@ -77,7 +80,10 @@ class OperationDecoder:
         decoded = decode_body(self._decode, body, self._bounds)
         if not body.isascii():
             _require_utf_8(body)
-        if self._payloads:
+        if self._is_event and decoded.payload is not UNSET:  # the general limit of payloads would mislead
+            self._compact(decoded, BODY_BYTES)
+            application_events.require_small(bytes(decoded.payload))
+        elif self._payloads:
             self._compact(decoded, payload_bytes_max)
         wait_ms = self._clamp(decoded) if self._waits else 0
         arguments = _encode(decoded)

@@ -152,6 +152,7 @@ def test_cancelled_job_cannot_emit(client, name):
         ("progress", [1], ConfigError, "mapping or a model"),
         ("progress", {"read": object()}, ConfigError, "data of the event"),
         ("progress", {"text": "x" * 4096}, ValidationError, "4,?096"),
+        ("progress", {"text": "x" * 900_000}, ValidationError, "has 900011 bytes, and the limit is 4096"),
     ],
 )
 def test_rejects_invalid_events(client, type, data, error, message):

@@ -40,6 +40,16 @@ class EventEmitted(Response, frozen=True):
     event_id: str
 
 
+def require_small(data: bytes) -> None:
+    """Raise VALIDATION_FAILED if an event's compact data exceeds its limit."""
+    if len(data) > DATA_BYTES_MAX:
+        raise ApiError(
+            VALIDATION_FAILED,
+            f"payload: the event's data has {len(data)} bytes, and the limit is {DATA_BYTES_MAX}; store large output "
+            "elsewhere and emit a reference to it",
+        )
+
+
 @operation(
     "events.emit",
     "POST /events",
@@ -58,12 +68,7 @@ def emit(context: Context, request: EmitEvent) -> EventEmitted:
     data = b"{}" if request.payload is UNSET or request.payload == NULL else bytes(request.payload)
     if not data.startswith(b"{"):
         raise ApiError(VALIDATION_FAILED, 'payload: must be a JSON object, such as {"done": 3}')
-    if len(data) > DATA_BYTES_MAX:
-        raise ApiError(
-            VALIDATION_FAILED,
-            f"payload: the event's data has {len(data)} bytes, and the limit is {DATA_BYTES_MAX}; store large output "
-            "elsewhere and emit a reference to it",
-        )
+    require_small(data)
     if (request.message_id is None) != (request.token is None):
         raise ApiError(VALIDATION_FAILED, "token: must be given together with messageId")
     run, message = runs.require_active(context, request.scope_id), None
