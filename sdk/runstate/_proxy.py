@@ -85,11 +85,12 @@ def _is_host(text: str) -> bool:
 
 
 def is_exempt(endpoint: str, no_proxy: str) -> bool:
-    """Return whether a value of NO_PROXY lists the server of a URL."""
+    """Return whether a value of NO_PROXY lists the server of a URL. An entry may begin with that URL's scheme."""
     url = urlsplit(endpoint)
     host = (url.hostname or "").rstrip(".")
     port = url.port or (443 if url.scheme == "https" else 80)
-    return any(_exempts(entry, host, port) for entry in no_proxy.lower().replace(",", " ").split())
+    entries = no_proxy.lower().replace(",", " ").split()
+    return any(_exempts(re.sub(f"^{url.scheme}://([^/]+)/?$", r"\1", entry), host, port) for entry in entries)
 
 
 def _from_environment(endpoint: str) -> Proxy | None:

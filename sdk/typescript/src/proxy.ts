@@ -73,7 +73,8 @@ function fromEnvironment({ protocol, hostname, port }: URL): Proxy | undefined {
   const host = hostname.replace(/^\[|[\].]$/g, '');
   const entries = variable('no_proxy')
     .value.toLowerCase()
-    .match(/[^\s,]+/g);
+    .match(/[^\s,]+/g)
+    ?.map((entry) => entry.replace(new RegExp(`^${protocol}//([^/]+)/?$`), '$1')); // it may have the URL's scheme
   if (entries?.some((entry) => exempts(entry, host, Number(port || (protocol === 'https:' ? 443 : 80))))) return;
   const found = [variable(`${protocol.slice(0, -1)}_proxy`), variable('all_proxy')].find(({ value }) => value);
   return found && parseProxy(found.value.includes('://') ? found.value : `http://${found.value}`, found.name);
