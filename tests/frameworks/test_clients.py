@@ -228,6 +228,37 @@ def test_boto3_pauses_after_throttling(boto, cloud):
     client.close()
 
 
+def test_boto3_is_refused_under_a_strict_meter_unless_it_is_attached(boto, cloud, warns):
+    from botocore.config import Config
+
+    warns.append("cannot meter requests, urllib or boto3")
+    once = Config(retries={"total_max_attempts": 1})
+    plain, recording = (boto.boto3.client("bedrock-runtime", config=once) for _ in range(2))
+    boto.meter.instrument(cloud.url, strict=True)
+    try:
+        boto.client.converse(**CONVERSE)
+        boto.meter.attach(recording, record=True).converse(**CONVERSE)
+        with pytest.raises(Exception, match="refused under strict=True") as raised:
+            plain.converse(**CONVERSE)
+    finally:
+        boto.meter.uninstrument()
+        recording.close()
+    assert (isinstance(runstate.llm.refusal_of(raised.value), runstate.ConfigError), len(cloud.paths)) == (True, 2)
+
+
+def test_boto3_with_record_raises_for_a_truncated_body(boto, cloud):
+    from botocore.config import Config
+    from botocore.exceptions import IncompleteReadError
+
+    once = boto.boto3.client("bedrock-runtime", config=Config(retries={"total_max_attempts": 1}))
+    client = boto.meter.attach(once, record=True)
+    cloud.queued.append((200, {"content-length": 500, "connection": "close"}, clouds.plain({"content": []})))
+    body = json.dumps({"anthropic_version": "bedrock-2023-05-31", "messages": MESSAGES, "max_tokens": 200})
+    with pytest.raises(IncompleteReadError):
+        client.invoke_model(modelId=BEDROCK_CLAUDE, body=body)["body"].read()
+    client.close()
+
+
 def test_boto3_with_record_replays_responses_streams_and_errors(boto, cloud, warns):
     from botocore.config import Config
     from botocore.exceptions import EndpointConnectionError

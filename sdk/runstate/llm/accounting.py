@@ -14,6 +14,7 @@ from runstate import _native
 from runstate._operations.billing.holds import Hold, acquire_hold
 from runstate._operations.billing.refusals import note_refusal
 from runstate._operations.durable.routines import ROUTINE
+from runstate._operations.durable.warnings.idle_meters import IDLE_METERS
 from runstate._operations.job_context import confirm_attempt, raise_if_attempt_ended
 from runstate._operations.lookup import Resource, forget, put_by_name
 from runstate._runtime import clock, money
@@ -21,7 +22,8 @@ from runstate._runtime.checking import refuse_in_check
 from runstate._runtime.loop import private_loop, run_async, run_sync, spawn_threadsafe
 from runstate._runtime.reporting import report
 from runstate._transport.encoding import drop_none
-from runstate.errors import BudgetExceededError, ConfigError, NotFoundError, ValidationError
+from runstate.errors import AuthError, BudgetExceededError, ConfigError, NotFoundError, ValidationError
+from runstate.llm import pauses
 from runstate.llm.bypass import BypassCheck
 from runstate.llm.estimates import Estimator
 from runstate.llm.limits import SHARED_COOLDOWN, Limit, Limits
@@ -58,6 +60,11 @@ class Account:
             self.warned.add(key)
             report(f"{self.label}: {message}")
 
+    def lacks_price(self, demand: Demand) -> bool:
+        """Return whether a call would be refused because its model has no price."""
+        has_budget = any(limit.option == "budget" for limit in self.limits.of(demand.model))
+        return has_budget and self.prices is not None and not self.prices.has_price(demand)
+
     def warn_if_unrecorded(self, what: str, alternative: str = "") -> None:
         """Warn if a durable job makes a call that its history cannot record, unless a step's result covers it.
 
@@ -93,6 +100,7 @@ class Ticket:
 
     def __init__(self, account: Account, demand: Demand, tokens: tuple[int, int] | None = None) -> None:
         """Compute what to acquire. `tokens` replaces the estimate. Raises ConfigError if the model has no price."""
+        IDLE_METERS.clear()
         self.account = account
         self._run = account.run.current().check_thread(account.label)
         self.demand = demand
@@ -277,8 +285,32 @@ class Ticket:
         if len(self._of("budgets")) > LEVEL_2_BUDGETS:
             await space.require_feature_level(3, f"{label} with more than {LEVEL_2_BUDGETS} budgets")
         self._level = await space.feature_level()
-        self._limits = [await self._cooldown(limit) if limit.option == "cooldown" else limit for limit in self._limits]
+        declared = self.account.limits.of(self.demand.model)
+        self._limits = [await self._cooldown(limit) if limit.option == "cooldown" else limit for limit in declared]
+        if self.demand.server is not None and (keys := await self._pause_keys()):
+            self._limits = pauses.with_keys(self._limits, keys)
         return [await self._declare_limit(limit) for limit in self._limits]
+
+    async def _pause_keys(self) -> list[Limit]:
+        """Return the keys that carry the call's pauses, or none if the API key may not create their quotas."""
+        space = self._run.space
+        limits = self.account.limits
+        has_own_quota = limits.has_own_quota(self.demand.model)
+        keys = pauses.keys_for(limits.pause_owner, space.id, self.demand, has_own_quota=has_own_quota)
+
+        async def can_declare(limit: Limit) -> bool:
+            try:
+                await self._declare_limit(limit)
+            except AuthError as error:
+                if error.code != "FORBIDDEN":
+                    raise
+                return False
+            return True
+
+        for key in keys:
+            if not await space.session.cache.get((space.id, "pauses", key.name), functools.partial(can_declare, key)):
+                return []
+        return keys
 
     async def _cooldown(self, limit: Limit) -> Limit:
         """Prefer a key of the shared quota, which is deleted when idle, unless earlier releases use the meter's own."""

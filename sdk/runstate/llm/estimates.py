@@ -80,6 +80,7 @@ class Estimator:
             cache_read_tokens=tokens * sum(usage.cache_read_tokens for usage in recent) // total,
             cache_write_tokens=written,
             cache_write_1h_tokens=written if demand.long_cache else 0,
+            cache_write_12h_tokens=written if demand.cache_12h and not demand.long_cache else 0,
             variant=demand.variant,
         )
 

@@ -53,7 +53,7 @@ def own_prices(entry: str) -> str:
 def remedy_for(name: str, model: str) -> str | None:
     """Return the sentence that says how to price `name` in a call of `model`, or None if no option can."""
     what, _, value = name.partition("=")
-    if what in ("cache_read", "cache_write", "cache_write_1h"):
+    if what in ("cache_read", "cache_write", "cache_write_1h", "cache_write_12h", "long_context"):
         return f'Add "{what}" to the model\'s entry in prices='
     entry = value if what == "model" else f"{model} {name}" if what in OPTIONS else model
     own = own_prices(entry)

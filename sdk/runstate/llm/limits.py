@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import Any, Literal
 
 from runstate._runtime import money
 from runstate.errors import ConfigError
@@ -21,6 +21,9 @@ BUDGET_OPTIONS = ("limit", "per", "by", "warn_at")
 BUDGETS_PER_CALL = 4
 SHARED_COOLDOWN = "llm:cooldown"
 
+Pause = Literal["short", "long"]
+ALL_PAUSES: tuple[Pause, ...] = ("short", "long")
+
 
 @dataclass(frozen=True)
 class Limit:
@@ -31,7 +34,7 @@ class Limit:
         kind: Its collection in the HTTP API.
         name: Its name in the space.
         settings: The request fields that declare it.
-        pauses: A 429 starts a cooldown on it.
+        pauses: The pauses after a 429 that start a cooldown on it.
         key: The key of the quota that calls use.
     """
 
@@ -39,12 +42,16 @@ class Limit:
     kind: str
     name: str
     settings: Mapping[str, Any]
-    pauses: bool = False
+    pauses: tuple[Pause, ...] = ()
     key: str | None = None
 
 
 class Limits:
-    """The resources of one meter, by model."""
+    """The resources of one meter, by model.
+
+    Attributes:
+        pause_owner: Meters with the same one share their pauses. One without quotas bypasses those of the others.
+    """
 
     def __init__(
         self,
@@ -58,22 +65,30 @@ class Limits:
         named = _parse_budgets(budgets)
         if models is not None and not isinstance(models, Mapping):
             raise ConfigError(f"models: must be a dict that maps each model to its limits, not {models!r:.80}")
-        self._shared = _checked(named + _parse(name, options, "", pauses=True))
-        if not any(limit.pauses for limit in self._shared):  # never runs short; it only carries cooldowns
-            self._shared.append(_quota("cooldown", name, 1_000_000, 1, pauses=True))
+        self._shared = _checked(named + _parse(name, options, "", pauses=ALL_PAUSES))
+        self.pause_owner = name
+        if not any(limit.pauses for limit in self._shared):
+            self.pause_owner = _name(name, "cooldown")
+            self._shared.append(cooldown_quota(self.pause_owner, None, ALL_PAUSES))
         self._by_model = {}
+        self._has_own_quota = {}
         for model, own in (models or {}).items():
             what = f"models[{check_name(model, 'models')!r}]"
             if not isinstance(own, Mapping) or not set(own) <= set(OPTIONS):
                 raise ConfigError(f"{what}: must be a dict with any of {', '.join(OPTIONS)}, not {own!r:.80}")
-            limits = _parse(f"{name}:{model}", own, f"{what}: ", pauses=True)
+            limits = _parse(f"{name}:{model}", own, f"{what}: ", pauses=ALL_PAUSES)
             has_quota = any(limit.pauses for limit in limits)
-            shared = named + _parse(name, options, "", pauses=False) if has_quota else self._shared
+            shared = named + _parse(name, options, "", pauses=()) if has_quota else self._shared
             self._by_model[model] = _checked(limits + shared)
+            self._has_own_quota[model] = has_quota
 
     def of(self, model: str) -> list[Limit]:
         """Return the resources that a call of this model acquires."""
         return find_entry(self._by_model, model) or self._shared
+
+    def has_own_quota(self, model: str) -> bool:
+        """Return whether `models=` gives this model a quota."""
+        return bool(find_entry(self._has_own_quota, model))
 
     def shared_cooldown(self, own: Limit) -> Limit:
         """Return the meter's key of the quota that all meters share, in place of a cooldown quota of its own."""
@@ -84,10 +99,15 @@ class Limits:
         return any(limit.option == "budget" for each in (self._shared, *self._by_model.values()) for limit in each)
 
 
-def _parse(prefix: str, options: Mapping[str, Any], where: str, *, pauses: bool) -> list[Limit]:
+def cooldown_quota(name: str, key: str | None, pauses: tuple[Pause, ...]) -> Limit:
+    """Return a quota that never runs short, and only carries cooldowns."""
+    return Limit("cooldown", "allowances", name, _bucket(1_000_000, 1), pauses, key)
+
+
+def _parse(prefix: str, options: Mapping[str, Any], where: str, *, pauses: tuple[Pause, ...]) -> list[Limit]:
     """`where` precedes the name of an option in error messages."""
     limits = [
-        _quota(option, prefix, check_count(options[option], where + option), 60, pauses=pauses)
+        _quota(option, prefix, check_count(options[option], where + option), pauses)
         for option in QUOTAS
         if options.get(option) is not None
     ]
@@ -143,9 +163,12 @@ def _whole_cents(budget: Amount, what: str) -> str:
     )
 
 
-def _quota(option: str, prefix: str, units: int, seconds: int, *, pauses: bool) -> Limit:
-    settings = {"unitsLimit": units, "windowSeconds": seconds, "mode": "TOKEN_BUCKET"}
-    return Limit(option, "allowances", _name(prefix, option), settings, pauses)
+def _quota(option: str, prefix: str, units: int, pauses: tuple[Pause, ...]) -> Limit:
+    return Limit(option, "allowances", _name(prefix, option), _bucket(units, 60), pauses)
+
+
+def _bucket(units: int, seconds: int) -> dict[str, Any]:
+    return {"unitsLimit": units, "windowSeconds": seconds, "mode": "TOKEN_BUCKET"}
 
 
 def _name(prefix: str, option: str) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from typing import Any, Literal, TypeVar, overload
 
 import runstate as sdk
@@ -31,11 +32,11 @@ class Meter:
     """Shares an LLM provider's limits and a dollar budget among all workers that use the same name and options.
 
     Each request waits until the limits have room for it, and is charged the usage that the provider reports. A 429
-    pauses the meter's quotas for all workers. Creating a meter sends no request. The cluster must be at feature
-    level 2.
+    pauses the calls that share its limit, on all workers. Creating a meter sends no request. The cluster must be at
+    feature level 2.
 
-    A meter uses only the limits that it is given. One that omits a limit bypasses it, and any pause on it, even if
-    other meters of the same name set it. Give them all the same options.
+    A meter uses only the limits that it is given. One that omits a limit bypasses it, even if other meters of the
+    same name set it. Give them all the same options.
 
     A call that cannot start raises the SDK's error through the provider's client: `BudgetExceededError`,
     `TimeoutError`, `StoppedError`, `UnavailableError`, or `ConfigError` for a model without a price.
@@ -59,14 +60,15 @@ class Meter:
         models: Maps a model, as requests name it, to further limits from `rpm` to `budget`. An entry here or in
             `prices` also covers the dated snapshots of its model, such as `gpt-4o-2024-08-06`, that have none.
         prices: Maps a model to its `input` and `output` prices in dollars per million tokens, and optionally
-            `cache_read`, `cache_write` and `cache_write_1h`. Other models are priced by genai-prices. A service tier
-            has its own entry, such as `"gpt-4o service_tier=priority"`.
+            `cache_read`, `cache_write`, `cache_write_1h` and `cache_write_12h`. Its `long_context` has the rates for
+            a call with more input tokens than `above`. Other models are priced by genai-prices. A service tier has
+            its own entry, such as `"gpt-4o service_tier=priority"`.
         provider: The genai-prices ID of the provider, such as `"groq"`. By default, the URL selects it.
             If only the model's name suggests one, as behind a gateway, the charge is an estimate.
         estimate: Computes `(input_tokens, output_tokens)` to take from the quotas, given the request's JSON body.
         refund: Whether unused tokens return to the quotas. Pass False if the provider counts `max_tokens`.
-        stream_usage: Whether to add `stream_options.include_usage` to chat streams. Pass False if the server
-            rejects it.
+        stream_usage: Whether to add `stream_options.include_usage` to chat streams. If the server rejects it, the
+            meter sends the original request too. Pass False to send only that.
         unmetered: `"error"` refuses a request that the meter cannot account for, such as one to an unknown endpoint
             or with a price that it would have to guess. `"warn"` sends it, and logs one warning.
         timeout: The maximum wait for capacity, which the provider client's timeout does not include. Defaults to 10
@@ -96,7 +98,7 @@ class Meter:
         reserve: Literal["strict", "estimate"] = "strict",
         stopped_streams: Literal["estimate", "reservation"] = "estimate",
         models: Mapping[str, Mapping[str, Any]] | None = None,
-        prices: Mapping[str, Mapping[str, Amount]] | None = None,
+        prices: Mapping[str, Mapping[str, Any]] | None = None,
         provider: str | None = None,
         estimate: Callable[[Mapping[str, Any]], tuple[int, int]] | None = None,
         refund: bool = True,
@@ -135,17 +137,19 @@ class Meter:
         )
         self._metering = Metering(self._account, estimate, stream_usage, unmetered == "error")
 
-    def instrument(self, *urls: str) -> None:
+    def instrument(self, *urls: str, strict: bool = False) -> None:
         """Meter all calls of this process to some providers through httpx2 or httpx, and record those of durable jobs.
 
         This includes the clients that a framework builds, and those that exist already. It never changes where a
         request goes. A call through a metered client, an endpoint or a `call` block is left to that meter.
 
-        It cannot see aiohttp, requests, urllib, boto3, gRPC, WebSockets or other processes.
+        It warns of a model call that it sees but cannot charge, such as one through aiohttp, requests, urllib or
+        boto3. It cannot see gRPC, WebSockets or other processes.
 
         Args:
             *urls: The base URLs of the providers. By default, it covers the known public providers, and the URLs in
                 variables such as OPENAI_BASE_URL. It then warns of a model call to any other server.
+            strict: Whether a model call that it cannot charge raises `ConfigError`, whatever its server.
 
         Raises:
             ConfigError: A URL is invalid, another meter instruments one of the servers, or the installed version of
@@ -154,7 +158,9 @@ class Meter:
         Example:
             runstate.llm.Meter("openai", rpm=500, budget="50").instrument()
         """
-        instrument(self._metering, urls)
+        if not isinstance(strict, bool):
+            raise ConfigError(f"strict: must be True or False, not {strict!r:.80}")
+        instrument(replace(self._metering, strict=strict), urls)
 
     def uninstrument(self) -> None:
         """Undo every `instrument` of the meters with this name in this process, as at the end of a test."""

@@ -6,8 +6,9 @@ import re
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from decimal import Decimal
 from functools import cache, lru_cache, partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from runstate._runtime import money
 from runstate.errors import ConfigError
@@ -15,19 +16,23 @@ from runstate.llm import guesses
 from runstate.llm.model_names import find_entry, undated
 from runstate.llm.requests import deployment_of
 from runstate.llm.usage import Demand, Usage
-from runstate.units import Amount
+from runstate.units import check_count
 
 if TYPE_CHECKING:
     from genai_prices.data_snapshot import DataSnapshot
     from genai_prices.types import ModelInfo, Provider
 
-_FIELDS = ("input", "output", "cache_read", "cache_write", "cache_write_1h")
+_FIELDS = ("input", "output", "cache_read", "cache_write", "cache_write_1h", "cache_write_12h")
 _EXAMPLE = '{"input": "0.15", "output": "0.60"}'
 _OPTION = re.compile(f" (?=(?:{'|'.join(guesses.OPTIONS)})=)")
 _INSTALL = "install genai-prices (the `llm` extra, which needs Python 3.11)"
 _FEES = {"web_searches": "web_searches_kcount", "storage_searches": "storage_searches_kcount"}
 _REPORTS_COST = ("openrouter", "x-ai")
 _REPORTS_COST_URL = re.compile(r"https://((api\.)?openrouter\.ai|api\.x\.ai)/")
+# genai-prices has no rate for these writes. Others list 2.5 times the input price, or 2 for some models.
+_CACHE_12H_FACTOR = Decimal("2.5")
+# A request need not name its model. Until the response does, it has the prices of an expensive one.
+_UNNAMED_MODEL = {"input": 10, "output": 50, "cache_read": 1, "cache_write": "12.5"}
 
 
 @dataclass(frozen=True)
@@ -46,7 +51,15 @@ class Price:
 
 
 Pricing = Callable[[Usage], Price]
-Rates = Mapping[str, int]
+
+
+@dataclass(frozen=True)
+class Rates:
+    """An entry of `prices=`. A call with more than `above` input tokens has the rates `long`, if there are any."""
+
+    base: Mapping[str, int]
+    long: Mapping[str, int] | None = None
+    above: int = 0
 
 
 @dataclass(frozen=True)
@@ -72,7 +85,7 @@ def _bundled() -> DataSnapshot | None:
 class Prices:
     """The prices of one meter. Amounts are integers, as in `runstate._runtime.money`."""
 
-    def __init__(self, prices: Mapping[str, Mapping[str, Amount]] | None, provider: str | None, name: str = "") -> None:
+    def __init__(self, prices: Mapping[str, Mapping[str, Any]] | None, provider: str | None, name: str = "") -> None:
         """Validate the arguments of `Meter`, and load the data now so that no call has to. Raises ConfigError."""
         if prices is not None and not isinstance(prices, Mapping):
             raise ConfigError(f"prices: must be a dict that maps each model to its prices, not {prices!r:.80}")
@@ -89,12 +102,17 @@ class Prices:
             if provider not in known:
                 raise ConfigError(f"provider: genai-prices has no {provider!r}; use one of {', '.join(known)}")
 
+    def has_price(self, demand: Demand) -> bool:
+        return self._of_model(demand, demand.model) is not None
+
     def worst(self, demand: Demand, input_tokens: int, output_tokens: int) -> Price:
         """Return the most that these tokens can cost. Raises ConfigError if the model has no price."""
         price = self._find(demand, None)
         plain = Usage(input_tokens, output_tokens, variant=demand.variant)
         long = input_tokens if demand.long_cache else 0
         cases = [plain, replace(plain, cache_write_tokens=input_tokens, cache_write_1h_tokens=long)]
+        if demand.cache_12h:
+            cases.append(replace(plain, cache_write_tokens=input_tokens, cache_write_12h_tokens=input_tokens))
         if demand.api in ("gemini", "interactions"):  # images and speech are output tokens with a higher price
             cases += [
                 replace(plain, output_image_tokens=output_tokens),
@@ -123,7 +141,7 @@ class Prices:
                 unpriced.append(guesses.options_of(usage.variant))
         prices = [price(usage)]
         for part in usage.parts:
-            own = self._of_tool(demand, part.model) if part.model else None
+            own = self._of_model(demand, part.model) if part.model else None
             prices.append(own(part) if own else price(replace(part, variant=usage.variant)))
             unpriced += [*part.unpriced, *([f"model={part.model}"] if part.model and not own else [])]
         unpriced += [name for priced in prices for name in priced.unpriced]
@@ -146,7 +164,7 @@ class Prices:
         )
         return list(self.price_of(demand, trial).unpriced)
 
-    def _of_tool(self, demand: Demand, model: str) -> Pricing | None:
+    def _of_model(self, demand: Demand, model: str) -> Pricing | None:
         with suppress(ConfigError):
             return self._find(replace(demand, model=model), None)
         return None
@@ -170,7 +188,10 @@ class Prices:
 
         def price(usage: Usage) -> Price:
             rates = self._own(usage.variant, billed, demand.model)
-            priced = standard(usage) if rates is None else _custom_cost(rates, replace(usage, variant={}))
+            if rates is None:
+                priced = standard(usage)
+            else:
+                priced = self._own_cost(rates, demand, billed, replace(usage, variant={}))
             return replace(priced, unpriced=(*priced.unpriced, f"model={billed}")) if substituted else priced
 
         return price
@@ -180,16 +201,29 @@ class Prices:
         own, requested = self._rates[""], demand.model
         renamed = billed != requested and undated(billed) != undated(requested)
         if (rates := find_entry(own, billed, requested)) is not None:
+            price = partial(self._own_cost, rates, demand, billed)
             # An entry may be for an alias, such as a deployment. Only the list can show that the models differ.
             if renamed and find_entry(own, billed) is None:
                 first, second = self._listed(demand, requested), self._listed(demand, billed)
-                return partial(_custom_cost, rates), bool(first and second and first.model is not second.model)
-            return partial(_custom_cost, rates), False
+                return price, bool(first and second and first.model is not second.model)
+            return price, False
         if listing := self._listed(demand, billed):
             return partial(_bundled_cost, listing, demand.url), False
         if listing := self._listed(demand, requested):
             return partial(_bundled_cost, listing, demand.url), renamed
+        if not requested:
+            return partial(_custom_cost, _parse_rates(_UNNAMED_MODEL, "prices")), True
         raise _unknown_price(demand, self._provider)
+
+    def _own_cost(self, rates: Rates, demand: Demand, billed: str, usage: Usage) -> Price:
+        """Price usage with the user's entry. That is a guess if only the list has other rates for so long an input."""
+        if rates.long is not None:
+            return _custom_cost(rates.long if usage.input_tokens > rates.above else rates.base, usage)
+        priced = _custom_cost(rates.base, usage)
+        listing = self._listed(demand, billed)
+        if listing is not None and _input_rate(listing, usage) != _input_rate(listing, replace(usage, input_tokens=0)):
+            return replace(priced, unpriced=(*priced.unpriced, "long_context"))
+        return priced
 
 
 def _unknown_price(demand: Demand, provider: str | None) -> ConfigError:
@@ -222,7 +256,22 @@ def _look_up(given: str | None, url: str | None, cloud: str | None, api: str | N
     return None
 
 
-def _parse(rates: object, what: str) -> Rates:
+def _parse(entry: object, what: str) -> Rates:
+    if not isinstance(entry, Mapping) or "long_context" not in entry:
+        return Rates(_parse_rates(entry, what))
+    base = dict(entry)
+    long = base.pop("long_context")
+    where = f"{what}['long_context']"
+    if not isinstance(long, Mapping) or "above" not in long:
+        raise ConfigError(
+            f"{where}: must be a dict with the rates for a long input, and the input tokens that it is `above`, not "
+            f"{long!r:.80}"
+        )
+    rates = {name: rate for name, rate in long.items() if name != "above"}
+    return Rates(_parse_rates(base, what), _parse_rates(rates, where), check_count(long["above"], f"{where}['above']"))
+
+
+def _parse_rates(rates: object, what: str) -> dict[str, int]:
     if not isinstance(rates, Mapping) or not {"input", "output"} <= set(rates) <= set(_FIELDS):
         raise ConfigError(
             f"{what}: must be a dict such as {_EXAMPLE}, in dollars per million tokens, not {rates!r:.80}; "
@@ -231,16 +280,23 @@ def _parse(rates: object, what: str) -> Rates:
     return {name: money.parse(rate, f"{what}[{name!r}]") for name, rate in rates.items()}
 
 
-def _custom_cost(given: Rates, usage: Usage) -> Price:
+def _custom_cost(given: Mapping[str, int], usage: Usage) -> Price:
     tokens = {
         "input": usage.input_tokens - usage.cache_read_tokens - usage.cache_write_tokens,
         "output": usage.output_tokens,
         "cache_read": usage.cache_read_tokens,
-        "cache_write": usage.cache_write_tokens - usage.cache_write_1h_tokens,
+        "cache_write": usage.cache_write_tokens - usage.cache_write_1h_tokens - usage.cache_write_12h_tokens,
         "cache_write_1h": usage.cache_write_1h_tokens,
+        "cache_write_12h": usage.cache_write_12h_tokens,
     }
     plain = given["input"]
-    rates = {"cache_read": plain, "cache_write": plain, "cache_write_1h": given.get("cache_write", plain), **given}
+    rates = {
+        "cache_read": plain,
+        "cache_write": plain,
+        "cache_write_1h": given.get("cache_write", plain),
+        "cache_write_12h": int(plain * _CACHE_12H_FACTOR),
+        **given,
+    }
     amount = -(-sum(count * rates[name] for name, count in tokens.items()) // 1_000_000)
     unpriced = [name for name, count in tokens.items() if count and name not in given and rates[name]]  # else free
     for name, count in usage.counts().items():
@@ -253,11 +309,25 @@ def _custom_cost(given: Rates, usage: Usage) -> Price:
     return Price(amount, tuple(unpriced))
 
 
+def _input_rate(listing: _Listing, usage: Usage) -> Decimal:
+    """Return the list's price of a million input tokens, in a call with this input and these options."""
+    import genai_prices
+
+    found = listing.model.calc_price(genai_prices.Usage(), listing.provider, price_context=usage.variant)
+    rate = found.model_price.input_mtok or Decimal(0)
+    if isinstance(rate, Decimal):
+        return rate
+    reached = [tier for tier in rate.tiers if usage.input_tokens > tier.start]
+    return max(reached, key=lambda tier: tier.start).price if reached else rate.base
+
+
 def _bundled_cost(listing: _Listing, url: str | None, usage: Usage) -> Price:
     import genai_prices
 
     provider, model = listing.provider, listing.model
     counts = {"input_tokens": 0, "output_tokens": 0, **usage.counts()}
+    if written_12h := counts.pop("cache_write_12h_tokens", 0):  # these count as plain input, and get a surcharge
+        counts["cache_write_tokens"] -= written_12h
     found = model.calc_price(genai_prices.Usage(**counts), provider, price_context=usage.variant)
     unpriced = [name for name, rate in _FEES.items() if name in counts and getattr(found.model_price, rate) is None]
     if options := guesses.options_of(usage.variant):
@@ -272,6 +342,8 @@ def _bundled_cost(listing: _Listing, url: str | None, usage: Usage) -> Price:
             unpriced.append(options)
     surcharges = guesses.surcharges(url or "", provider.id, model.id, audio="input_audio_tokens" in counts)
     unpriced += surcharges or ([guesses.host_of(url)] if listing.inferred else [])
-    return Price(
-        money.parse(found.total_price, "price"), tuple(unpriced), f"genai-prices {genai_prices.__version__[:40]} (PyPI)"
-    )
+    total = found.total_price
+    if written_12h:
+        total += (_CACHE_12H_FACTOR - 1) * _input_rate(listing, usage) * written_12h / 1_000_000
+        unpriced.append("cache_write_12h")
+    return Price(money.parse(total, "price"), tuple(unpriced), f"genai-prices {genai_prices.__version__[:40]} (PyPI)")

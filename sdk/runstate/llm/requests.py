@@ -41,10 +41,17 @@ _FREE = re.compile(
     r"|/(files|uploads|conversations|assistants)"
     r"(?!.*/(completions|responses|compact|embeddings|interactions|v1/messages)/?$|.*/models?/)(/|$)"
 )
+# The model APIs of Ollama, Cohere and Vercel's gateway, which the meter does not understand.
+_GATEWAY = re.compile(r"/ai/(language|embedding|image|video|reranking)-model/?$")
+_FOREIGN = re.compile(r"/(api/(chat|generate|embed)|v[12]/(chat|generate|embed|rerank))/?$")
+_UNMISTAKABLE = re.compile(r"/(chat/completions|v1/(responses|embeddings))/?$")
+_MISTRAL_CONVERSATION = re.compile(r"mistral.*/conversations(/|$)")  # which runs a model, unlike OpenAI's
 _ID = re.compile(r"(?<=/)(?=[^/]*[0-9])[^/:]{12,}")
+_CACHE_12H = re.compile(rb'"ttl": ?"12h"')
 _DEPLOYMENT = re.compile(r"/deployments/([^/]+)/")
 _MODEL_ARN = re.compile(r"^arn:[^/]*:(foundation-model|inference-profile)/")
 _INPUT_FIELDS = ("messages", "input", "prompt", "contents", "content", "requests", "instances")
+_FOREIGN_INPUT_FIELDS = (*_INPUT_FIELDS, "message", "texts", "query")
 _TIER_HEADERS = ("x-vertex-ai-llm-shared-request-type", "x-amzn-bedrock-service-tier")
 
 
@@ -58,14 +65,27 @@ def api_of(path: str, content: bytes | None = None) -> Api | None:
     return None if _FREE.search(path) else _route(path)[0]
 
 
-def is_model_call(path: str, content: bytes) -> bool:
-    """Return whether a POST to an unknown server calls a model. Other services have paths such as `/messages` too."""
+def is_model_call(path: str, content: bytes | None) -> bool:
+    """Return whether a POST to an unknown server calls a model. Other services have paths such as `/messages` too.
+
+    If the `content` cannot be seen, only a path that no other service has counts.
+    """
     if api_of(path) is None:
         return False
     _, _, model = _route(path)
+    if content is None:
+        return bool(model or _UNMISTAKABLE.search(path))
     body = object_at(parse(content))
     names_model = bool(model or deployment_of(path) or text_at(body, "model"))
     return names_model and not body.keys().isdisjoint(_INPUT_FIELDS)
+
+
+def is_foreign_call(path: str, content: bytes | None) -> bool:
+    """Return whether a POST calls a model through an API that the meter does not understand."""
+    if content is None or not _FOREIGN.search(path):
+        return _GATEWAY.search(path) is not None
+    body = object_at(parse(content))
+    return bool(text_at(body, "model")) and not body.keys().isdisjoint(_FOREIGN_INPUT_FIELDS)
 
 
 def _route(path: str) -> tuple[Api | None, str | None, str]:
@@ -76,9 +96,10 @@ def _route(path: str) -> tuple[Api | None, str | None, str]:
     return None, None, ""
 
 
-def paid_endpoint(path: str) -> str | None:
+def paid_endpoint(host: str, path: str) -> str | None:
     """Return an unmetered path without its IDs, or None if a POST to it is known to be free."""
-    return None if _FREE.search(path) else _ID.sub("{id}", path)
+    is_free = _FREE.search(path) and not _MISTRAL_CONVERSATION.search(host + path)
+    return None if is_free else _ID.sub("{id}", path)
 
 
 def effect_of(method: str, path: str) -> str | None:
@@ -103,6 +124,7 @@ def measure(api: Api, url: str, body: Json, content: bytes, headers: Mapping[str
         choices=shape.choices,
         opaque=shape.opaque or bool(shape.media),
         long_cache=b'"1h"' in content,
+        cache_12h=_CACHE_12H.search(content) is not None,
         marks_cache=b'"cache_control"' in content or b'"cachePoint"' in content,
         variant={**price_variant(*tiers), **shape.variant},
         tools=tuple(shape.tools),
@@ -130,6 +152,11 @@ def with_stream_usage(api: Api, body: Json) -> bytes | None:
     if not lacks_stream_usage(api, body) or not isinstance(options, dict):
         return None
     return encode({**body, "stream_options": {**options, "include_usage": True}})
+
+
+def rejects_stream_usage(content: bytes) -> bool:
+    """Return whether the body of an error blames the field that `with_stream_usage` has added."""
+    return b"stream_options" in content or b"include_usage" in content
 
 
 def encode(body: Json) -> bytes:

@@ -13,7 +13,7 @@ from runstate.errors import ConfigError
 
 Server = tuple[str, int]  # a host and a port
 
-# `sdk/fixtures/llm_servers.json` specifies these two for both SDKs.
+# `sdk/fixtures/llm_servers.json` specifies these four for both SDKs.
 _PUBLIC_HOST = re.compile(
     r"(\w+\.)?api\.openai\.com|api\.(anthropic|deepseek|groq)\.com|openrouter\.ai|api\.together\.xyz"
     r"|api\.(cerebras|fireworks|mistral|perplexity|together|x)\.ai"
@@ -35,6 +35,20 @@ VARIABLES = (
     "OPENAI_BASE_URL",
     "OPENAI_API_BASE",
 )
+# SDK 0.4.0 let the calls to these pass. They are metered in a way that refuses no call that worked there, and that lets
+# its jobs resume, so they are not part of a `Coverage`.
+_FURTHER_HOST = re.compile(
+    r"[\w-]+\.cognitiveservices\.azure\.com|mtls-\w+\.api\.openai\.com"
+    r"|(claude|aiplatform\.\w+\.rep)\.googleapis\.com"
+    r"|(bedrock-mantle|aws-external-anthropic)\.[\w-]+\.api\.aws|bedrock-runtime-fips\.[\w-]+\.amazonaws\.com"
+)
+FURTHER_VARIABLES = (
+    "ANTHROPIC_AWS_BASE_URL",
+    "ANTHROPIC_BEDROCK_MANTLE_BASE_URL",
+    "ANTHROPIC_FOUNDRY_BASE_URL",
+    "ANTHROPIC_GOOGLE_CLOUD_BASE_URL",
+    "AWS_BEDROCK_BASE_URL",
+)
 
 ENDPOINTS: set[Server] = set()  # the open endpoints of this process, which meter their own calls
 
@@ -53,10 +67,16 @@ def check_url(url: object, what: str) -> str:
     return str(url).rstrip("/")
 
 
-def _server_of(url: str) -> Server:
+def server_of(url: str) -> Server:
     """Return the server of a URL. Raises ValueError if its port is invalid."""
     parts = urlsplit(url)
     return parts.hostname or "", parts.port or (443 if parts.scheme == "https" else 80)
+
+
+def is_further_server(server: Server) -> bool:
+    """Return whether a server is one of the further ones, whose model calls go to the meter that names no server."""
+    named = Coverage(tuple(filter(None, map(os.environ.get, FURTHER_VARIABLES))))
+    return bool(_FURTHER_HOST.fullmatch(server[0]) or (named.urls and named.paths_on(server)))
 
 
 @dataclass(frozen=True)
@@ -82,4 +102,4 @@ class Coverage:
         """Read the variables each time, because many frameworks load a `.env` file only when they are imported."""
         for url in self.urls or filter(None, map(os.environ.get, VARIABLES)):
             with suppress(ValueError):  # no request can go to such a URL
-                yield _server_of(url.strip()), urlsplit(url.strip()).path.rstrip("/") + "/"
+                yield server_of(url.strip()), urlsplit(url.strip()).path.rstrip("/") + "/"

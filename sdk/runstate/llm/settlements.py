@@ -12,6 +12,7 @@ from runstate._transport.encoding import drop_none
 from runstate.llm.estimates import Estimator
 from runstate.llm.guesses import remedy_for
 from runstate.llm.limits import Limit
+from runstate.llm.pauses import length_of
 from runstate.llm.prices import Price, Prices
 from runstate.llm.usage import Demand, Outcome, PartialUsage, Usage
 
@@ -88,10 +89,9 @@ class Terms:
             self.estimator.record(self.demand, usage)
         priced = self.prices.price_of(self.demand, billed, cost) if self.prices and ran else Price(cost or 0)
         for name in priced.unpriced:
-            message = (
-                f"{name!r} in a call of model {self.demand.model!r} has no known price; such charges are estimates"
-            )
-            remedy = remedy_for(name, self.demand.model)
+            model = self.demand.model or billed.model or "unknown"
+            message = f"{name!r} in a call of model {model!r} has no known price; such charges are estimates"
+            remedy = remedy_for(name, model)
             self.warn_once(("unpriced", name), f"{message}. {remedy}." if remedy else message)
         inputs, quotas = self.demand.counted_input(usage), []
         for limit in self._of("allowances"):
@@ -117,9 +117,10 @@ class Terms:
     def _with_pause(self, fields: Fields, seconds: float) -> Fields:
         if seconds <= 0:
             return fields
-        quotas = {quota["name"]: quota for quota in fields.get("quotas", ())}
-        for name in (limit.name for limit in self.limits if limit.pauses):
-            quotas.setdefault(name, {"name": name, "units": self.taken[name]})["cooldownMs"] = math.ceil(1000 * seconds)
+        quotas: dict[str, Fields] = {name: {"name": name, "units": taken} for name, taken in self.taken.items()}
+        quotas |= {quota["name"]: quota for quota in fields.get("quotas", ())}
+        for name in (limit.name for limit in self.limits if length_of(seconds) in limit.pauses):
+            quotas[name]["cooldownMs"] = math.ceil(1000 * seconds)
         return {**fields, "quotas": list(quotas.values())}
 
     def _of(self, kind: str) -> list[Limit]:

@@ -21,6 +21,7 @@ class Demand:
         choices: The number of completions requested.
         opaque: The provider adds input of unknown size, such as an image or a stored conversation.
         long_cache: The request may write to the one-hour prompt cache, which costs more.
+        cache_12h: The same for OpenAI's 12-hour cache.
         variant: The fields that select other prices, such as `service_tier`.
         tools: The tools with a fee, whose use the response shows. Searches have the names of their counts in `Usage`.
         tool_models: The models that tools may call.
@@ -29,6 +30,8 @@ class Demand:
         url: The provider's URL, which selects its prices.
         cloud: The genai-prices ID of the cloud whose kind of path the URL has, whatever its host.
         marks_cache: The request marks a part of its input for the prompt cache.
+        server: The host and any port of its URL, or None for a call that is metered by hand.
+        credential: What identifies the caller to that server. Only a salted hash of it leaves the process.
     """
 
     model: str
@@ -38,6 +41,7 @@ class Demand:
     choices: int = 1
     opaque: bool = False
     long_cache: bool = False
+    cache_12h: bool = False
     variant: Mapping[str, str] = field(default_factory=dict)
     tools: tuple[str, ...] = ()
     tool_models: tuple[str, ...] = ()
@@ -46,6 +50,8 @@ class Demand:
     url: str | None = None
     cloud: str | None = None
     marks_cache: bool = False
+    server: str | None = None
+    credential: str = field(default="", repr=False)
 
     def counted_input(self, usage: Usage) -> int:
         """Return the input tokens that count against the provider's limits. Anthropic and Bedrock omit cache reads."""
@@ -57,7 +63,8 @@ class Usage:
     """The billed amounts of a call. `input_tokens` and `output_tokens` include the other token counts.
 
     The counts have the names that genai-prices uses, and overlap as they do there: cached audio is part of both
-    `cache_read_tokens` and `input_audio_tokens`.
+    `cache_read_tokens` and `input_audio_tokens`. It lacks `cache_write_12h_tokens`, which are part of
+    `cache_write_tokens`.
 
     Attributes:
         model: As in `Demand`, but from the response.
@@ -71,6 +78,7 @@ class Usage:
     cache_read_tokens: int = 0
     cache_write_tokens: int = 0
     cache_write_1h_tokens: int = 0
+    cache_write_12h_tokens: int = 0
     input_audio_tokens: int = 0
     input_image_tokens: int = 0
     input_video_tokens: int = 0

@@ -101,7 +101,7 @@ export type { PerCall } from './verbs/wrapper.js';
 export type { MeteredCall, MeteredCallOptions, UsageReport } from './llm/calls.js';
 export type { TokenEstimate } from './llm/estimates.js';
 export type { MeterBudget, MeterLimits } from './llm/limits.js';
-export { Meter, type MeterOptions } from './llm/meter.js';
+export { type InstrumentOptions, Meter, type MeterOptions } from './llm/meter.js';
 export type { ModelPrices } from './llm/prices.js';
 export { refusalOf } from './codes.js';
 

@@ -120,6 +120,12 @@ def test_only_a_credential_is_a_secret(case):
     assert bool(secrets_of(request)) == case["isSecret"]
 
 
+def test_the_headers_that_a_signature_names_are_no_secrets():
+    signature = "AWS4-HMAC-SHA256 Credential=AKIAEXAMPLE, SignedHeaders=host;x-amz-date, Signature=0123456789"
+    secrets = secrets_of(httpx2.Request("POST", "http://provider.test", headers={"authorization": signature}))
+    assert secrets == {"AWS4-HMAC-SHA256", "Credential=AKIAEXAMPLE", "Signature=0123456789"}
+
+
 def test_an_error_keeps_its_tuples_names_and_numbers_but_no_secret():
     error = KeyError(("order", 17))
     error.notes = ({"role": "exit", "quoted": ["key 12345678", ()]},)

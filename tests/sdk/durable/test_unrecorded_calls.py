@@ -1,9 +1,12 @@
 """Model calls that a history lacks: what the first run, a check and a divergence say about them."""
 
+import http.client
+
 import httpx2
 import pytest
 
 from runstate import areceive, step
+from runstate._runtime.checking import is_checking
 from runstate.llm import Meter
 from runstate.llm.adapters import instrument
 from tests.sdk.durable.scene import STUCK
@@ -18,10 +21,11 @@ def meter(scene, monkeypatch):
     monkeypatch.setattr(instrument, "_instrumented", {})
     monkeypatch.setattr(instrument, "_handed_out", set())
     scene.http = httpx2.AsyncClient(transport=httpx2.MockTransport(scene._provide))
-    return Meter(scene.name, runstate=scene.client)
+    yield (made := Meter(scene.name, runstate=scene.client))
+    made.uninstrument()
 
 
-def park(scene):
+def park(scene, **options):
     """Start a job that posts to another service's `/messages`, calls a model and acts on its reply."""
     chat = httpx2.AsyncClient(transport=httpx2.MockTransport(lambda _: httpx2.Response(204)))
 
@@ -30,7 +34,7 @@ def park(scene):
         await scene.act(await scene.ask("draft"))
         return await areceive("ok")
 
-    scene.start(program, **STUCK)
+    scene.start(program, **STUCK, **options)
     scene.pause()
     scene.job.send("ok", True)
 
@@ -68,3 +72,38 @@ def test_an_endpoint_in_a_step_is_reported_if_a_step_or_a_wait_follows(scene, me
 
     assert scene.run(step(agent)) is None
     assert sum("does not record meter.endpoint" in text for text in warned()) == (then != "returns")
+
+
+def test_a_check_refuses_a_model_call_through_another_library(scene, meter):
+    async def program():
+        if is_checking():
+            http.client.HTTPConnection("provider.test").putrequest("POST", "/v1/chat/completions")
+        await scene.act("refund")
+        await areceive("ok")
+
+    scene.start(program, **STUCK)
+    scene.pause()
+    (problem,) = scene.client.check_replay(progress=False).unchecked
+    assert "model call to provider.test that no meter records" in problem.cause
+
+
+@pytest.mark.parametrize("agent", [False, True])
+def test_only_an_agent_records_a_call_to_a_further_server(scene, meter, warned, monkeypatch, agent):
+    monkeypatch.setenv("ANTHROPIC_FOUNDRY_BASE_URL", "http://provider.test")
+    meter.instrument()
+    park(scene, agent=agent)
+    assert [each.kind for each in scene.job.steps()].count("model") == agent
+    assert sum("or pass its server's URL to instrument()" in text for text in warned()) == (not agent)
+
+
+@pytest.mark.parametrize("work", ["no call", "a call", "a sub-agent"])
+def test_a_job_that_succeeds_before_any_call_has_reached_a_meter_is_reported(scene, agents, meter, warned, work):
+    async def program():
+        if work == "a call":
+            await scene.ask("draft")
+        elif work == "a sub-agent":
+            await agents.queue("researcher")
+
+    meter.instrument("http://provider.test")
+    assert scene.run(program) is None
+    assert sum("no model call of this process has reached a meter" in text for text in warned()) == (work == "no call")

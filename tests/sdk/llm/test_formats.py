@@ -5,6 +5,7 @@ from urllib.parse import urlsplit
 
 import pytest
 
+from runstate import ConfigError
 from runstate._runtime import money
 from runstate.llm import readers, requests
 from runstate.llm.prices import Prices
@@ -72,3 +73,14 @@ def test_the_end_of_a_converse_message_waits_for_its_usage():
 def test_malformed_frames_pass_and_are_charged_the_reservation(body):
     reader = readers.FrameReader("converse")
     assert (read(reader, body, 5), reader.outcome) == (body, UNKNOWN)
+
+
+def test_the_reservation_covers_a_cache_write_for_12_hours():
+    demand = demand_of("http://h/v1/responses", {"model": "m", "prompt_cache_options": {"ttl": "12h"}})
+    assert money.text(Prices(OWN_PRICES, None).worst(demand, 200_000, 0).amount) == "1"
+
+
+@pytest.mark.parametrize("long", [5, {"input": 1, "output": 1}, {"above": 0, "input": 1, "output": 1}, {"above": 9}])
+def test_incomplete_prices_for_a_long_context_are_rejected(long):
+    with pytest.raises(ConfigError, match=r"prices\['m'\]\['long_context'\]"):
+        Prices({"m": {"input": 1, "output": 1, "long_context": long}}, None)

@@ -22,9 +22,10 @@ REQUEST = {"model": "gpt-4o", "max_tokens": 50, "messages": [{"role": "user", "c
 def meter(cluster, monkeypatch):
     monkeypatch.setattr(instrument, "_instrumented", {})
     monkeypatch.setattr(instrument, "_handed_out", set())
-    for name in servers.VARIABLES:
+    for name in (*servers.VARIABLES, *servers.FURTHER_VARIABLES):
         monkeypatch.delenv(name, raising=False)
-    return cluster.meter(provider="openai", concurrency=1, timeout=0)  # so a second charge would fail at once
+    yield (made := cluster.meter(provider="openai", concurrency=1, timeout=0))  # so a second charge would fail at once
+    made.uninstrument()
 
 
 def ask(url, client=None):
@@ -126,14 +127,18 @@ def test_a_bad_url_or_an_unknown_version_of_a_library_is_named(meter, monkeypatc
 
 
 def test_the_default_servers_are_those_of_the_fixture():
-    hosts = cases("llm_servers", "providers") + cases("llm_servers", "others")
+    hosts = cases("llm_servers", "providers") + cases("llm_servers", "further") + cases("llm_servers", "others")
+    assert [host for host in hosts if servers.is_further_server((host, 443))] == cases("llm_servers", "further")
+    assert list(servers.FURTHER_VARIABLES) == cases("llm_servers", "furtherVariables")
     assert [host for host in hosts if servers.Coverage(()).paths_on((host, 443))] == cases("llm_servers", "providers")
     assert list(servers.VARIABLES) == cases("llm_servers", "variables")
 
 
 @pytest.mark.parametrize("case", cases("llm_servers", "requests"), ids=lambda case: case["path"])
 def test_a_model_call_is_recognized_by_its_path_and_its_body(case):
-    assert requests.is_model_call(case["path"], json.dumps(case["body"]).encode()) == case["callsModel"]
+    content = case["body"] and json.dumps(case["body"]).encode()
+    assert requests.is_model_call(case["path"], content) == case["callsModel"]
+    assert requests.is_foreign_call(case["path"], content) == case.get("isForeign", False)
 
 
 TRACED = """

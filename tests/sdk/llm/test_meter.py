@@ -45,7 +45,8 @@ def open_stream(client, provider):
 
 
 def units(fields):
-    return {quota["name"].removeprefix("llm:"): quota["units"] for quota in fields["quotas"]}
+    quotas = (quota for quota in fields["quotas"] if not quota["name"].endswith(":cooldown"))
+    return {quota["name"].removeprefix("llm:"): quota["units"] for quota in quotas}
 
 
 @both
@@ -108,7 +109,7 @@ def test_a_model_has_its_own_limits_and_cooldown(cluster, provider):
     assert cluster.money("llm:gpt-4o") == cluster.money() == (provider.bill, 0)
     provider.enqueue(status=429, retry_after="600")
     post(meter, provider.url, chat("gpt-4o"))
-    with pytest.raises(runstate.TimeoutError, match="llm:gpt-4o:rpm"):
+    with pytest.raises(runstate.TimeoutError, match="llm:model:cooldown"):
         post(meter, provider.url, chat("gpt-4o"))
     assert post(meter, provider.url, chat("gpt-4o-mini")).status_code == 200
 
@@ -138,8 +139,10 @@ def test_a_meter_bypasses_the_limits_that_it_omits(cluster, provider):
 def test_a_cooldown_lasts_at_most_an_hour(cluster, provider):
     provider.enqueue(status=429, retry_after="86400")
     post(cluster.meter(rpm=10), provider.url, chat())
-    quota = cluster.quota("rpm")
-    pause = datetime.fromisoformat(quota["cooldownUntil"]) - datetime.fromisoformat(quota["createdAt"])
+    with pytest.raises(runstate.TimeoutError) as waited:
+        post(cluster.meter(rpm=10, timeout=0), provider.url, chat())
+    until = datetime.fromisoformat(waited.value.details["cooldownUntil"])
+    pause = until - datetime.fromisoformat(cluster.quota("rpm")["createdAt"])
     assert 3600 <= pause.total_seconds() < 3700
 
 

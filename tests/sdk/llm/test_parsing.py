@@ -27,7 +27,7 @@ def described(outcome):
 
 @pytest.mark.parametrize(("path", "kind"), cases("llm", "paths"))
 def test_a_path_is_metered_free_or_unmetered(path, kind):
-    assert (requests.api_of(path) or ("unmetered" if requests.paid_endpoint(path) else "free")) == kind
+    assert (requests.api_of(path) or ("unmetered" if requests.paid_endpoint("", path) else "free")) == kind
 
 
 @pytest.mark.parametrize("case", cases("llm", "requests"), ids=lambda case: case["name"])

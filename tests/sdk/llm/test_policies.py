@@ -13,7 +13,7 @@ from chaos.harness.waiting import eventually
 from runstate.llm import Meter, refusal_of
 from runstate.llm.adapters import exchanges
 from runstate.testing import server
-from tests.sdk.llm.test_meter import CHAT, OUTPUT_PRICE, chat
+from tests.sdk.llm.test_meter import CHAT, OUTPUT_PRICE, RESERVATION, both, chat
 
 USAGE = {"prompt_tokens": 10, "completion_tokens": 20}  # 0.02 dollars at `OUTPUT_PRICE`
 LOCAL = chat("local-model")
@@ -121,7 +121,8 @@ def test_a_charge_says_whether_it_is_an_estimate_and_which_list_priced_it(cluste
 def test_a_meter_without_quotas_pauses_only_its_own_name(cluster, earlier):
     if earlier:
         cluster.rs.setup(limits={"a:cooldown": {"max": 1_000_000, "per": "second", "mode": "TOKEN_BUCKET"}})
-    post(Meter("a", runstate=cluster.rs), provider=replying(status=429, headers={"retry-after": "60"}))
+    with Meter("a", runstate=cluster.rs).call("local-model", input_tokens=1) as call:
+        call.report_rejection(retry_after=60)
     with pytest.raises(runstate.TimeoutError, match="a:cooldown" if earlier else "llm:cooldown"):
         post(Meter("a", timeout=0, runstate=cluster.server.client()))
     assert post(Meter("b", timeout=0, runstate=cluster.rs)).status_code == 200
@@ -211,3 +212,44 @@ def test_a_refusal_is_found_in_a_chain_of_errors(cluster):
     assert refusal_of(outer) is info.value
     middle.__context__ = runstate.ConfigError("not from a meter")
     assert refusal_of(outer) is None
+
+
+@both
+@pytest.mark.parametrize("unmetered", ["warn", "error"])
+def test_a_stream_is_sent_unchanged_after_its_server_has_rejected_stream_options(cluster, caplog, sync, unmetered):
+    sent = []
+
+    def respond(request):
+        sent.append(json.loads(request.content))
+        if "stream_options" in sent[-1]:
+            return httpx2.Response(400, json={"error": {"message": "#/stream_options: Extra inputs are not permitted"}})
+        events = f"data: {json.dumps({'choices': [], 'usage': USAGE})}\n\ndata: [DONE]\n\n"
+        return httpx2.Response(200, headers={"content-type": "text/event-stream"}, text=events)
+
+    meter = cluster.meter(prices=OUTPUT_PRICE, unmetered=unmetered)
+    request = chat("local-model", stream=True)
+    client = (meter.client if sync else meter.async_client)(transport=httpx2.MockTransport(respond))
+    sending = client.post("http://azure.test" + CHAT, json=request)
+    response = sending if sync else asyncio.run(sending)
+    expected = (200, [request], Decimal("0.02")) if unmetered == "warn" else (400, [], 0)
+    assert (response.status_code, sent[1:], cluster.settled()) == expected
+    assert ("usage" in response.text, caplog.text.count("azure.test rejects")) == (unmetered == "warn", 1)
+
+
+def test_a_stream_with_another_error_is_sent_once(cluster):
+    sent = []
+    response = post(cluster.meter(), chat(stream=True), replying(status=400, sent=sent))
+    assert (response.status_code, response.json(), len(sent)) == (400, {"usage": USAGE}, 1)
+
+
+def test_a_result_behind_a_303_is_charged_the_reservation(cluster):
+    post(cluster.meter(prices=OUTPUT_PRICE), provider=replying(status=303))
+    assert cluster.money() == (RESERVATION, 0)
+
+
+def test_a_request_without_a_model_is_capped_or_refused_with_its_cause(cluster):
+    request = {"prompt": {"id": "pmpt_1"}, "max_output_tokens": 100_000}
+    with pytest.raises(runstate.BudgetExceededError):
+        post(cluster.meter(), request, path="/v1/responses")
+    with pytest.raises(runstate.ConfigError, match="the request names no model"):
+        post(cluster.meter(unmetered="error"), request, path="/v1/responses")

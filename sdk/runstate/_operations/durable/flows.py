@@ -25,6 +25,7 @@ from runstate._operations.durable.routines import RUNNING, Execution, Phase, Rou
 from runstate._operations.durable.rules import HANDLER, STARTS, Record
 from runstate._operations.durable.step_keys import key_fields, step_key
 from runstate._operations.durable.warnings.divergence import Made, describe
+from runstate._operations.durable.warnings.idle_meters import warn_of_idle_meters
 from runstate._runtime.reporting import report, report_once
 from runstate.errors import DivergedError, NonRetryableError, RunstateError
 from runstate.keys import canonical_json, hash_args
@@ -103,6 +104,7 @@ async def _conclude(call: DurableCall, work: Awaitable[T]) -> T:
         execution.advance(Phase.CLOSED)
         await call.drain()
         if not interrupted:
+            warn_of_idle_meters(execution)
             return value
         job_waits.prepare_postponement(execution)
     raise await _final_interrupt(call)

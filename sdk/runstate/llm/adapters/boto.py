@@ -12,6 +12,7 @@ from runstate._runtime import clock
 from runstate.errors import ConfigError
 from runstate.llm.accounting import Ticket
 from runstate.llm.adapters.metering import Metering
+from runstate.llm.adapters.other_libraries import expect_attached_request
 from runstate.llm.adapters.recorded_boto import RecordingSender, never_connected
 from runstate.llm.formats import FORMATS
 from runstate.llm.formats.base import Format
@@ -79,18 +80,18 @@ class _Hooks:
         if hasattr(content, "read"):
             content = request.data = content.read()
         with before_sending():
-            api = self._metering.api_of(unquote(url.path), content)
+            api = self._metering.api_of(url.netloc, unquote(url.path), content)
             if api is None:
                 return
             self._metering.account.warn_if_unrecorded("a call of a boto3 client", "pass record=True to meter.attach")
             headers = {name.lower(): value for name, value in request.headers.items()}
-            plain_url = f"{url.scheme}://{url.hostname}{url.path}"
-            ticket = self._metering.ticket(api, plain_url, object_at(parse(content)), content, headers)
+            ticket = self._metering.ticket(api, request.url, object_at(parse(content)), content, headers)
             ticket.acquire()
         ticket.outcome = NOT_SENT  # signing can fail
         request.context[self.key] = _Exchange(ticket, FORMATS[api])
 
     def note_sending(self, request: Any, **_: Any) -> None:
+        expect_attached_request(request.url)
         if exchange := request.context.get(self.key):
             exchange.ticket.outcome = UNKNOWN
 

@@ -14,7 +14,7 @@ from runstate.llm.formats import rate_limits
 from runstate.llm.formats.fields import Json
 from runstate.llm.readers import BodyReader, reader_for
 from runstate.llm.refusals import was_not_sent
-from runstate.llm.usage import NOT_SENT, REJECTED, Api
+from runstate.llm.usage import NOT_SENT, REJECTED, UNKNOWN, Api
 
 SIGNED_TIMEOUT_MS = 240_000  # AWS rejects a signature after five minutes
 
@@ -39,9 +39,10 @@ class Exchange:
                 f"{metering.account.label}: failed to read the body of POST {request.url.path}, so it was not sent; "
                 "send an uncompressed JSON object"
             )
-        url = f"{request.url.scheme}://{request.url.host}{request.url.path}"
-        self.ticket = metering.ticket(api, url, body, request.content, request.headers)
+        self.ticket = metering.ticket(api, str(request.url), body, request.content, request.headers)
         self.request = request
+        self._original = request
+        self._metering = metering
         self.on_event: Callable[[Json], None] | None = None
         self._http, self._api, self._streams = http, api, bool(body.get("stream"))
         signed = requests.is_signed(request.headers, request.url.query.decode("latin-1"))
@@ -57,14 +58,36 @@ class Exchange:
                 "POST", request.url, headers=headers, content=content, extensions=request.extensions
             )
 
+    def may_reject_change(self, response: Any) -> bool:
+        """Return whether the meter has changed the request, and the server has found it invalid."""
+        return self._hide_usage and response.status_code in (400, 422)
+
+    def undo_change(self, rejection: bytes) -> bool:
+        """If the change has caused this rejection, report that, and return whether to send the original `request`."""
+        if not requests.rejects_stream_usage(rejection):
+            return False
+        is_refused = self._metering.refuse_unmetered
+        outcome = 'fails under unmetered="error"' if is_refused else "is sent again without it"
+        message = (
+            f"{self.ticket.demand.server} rejects `stream_options`, which the meter adds to learn a stream's usage, so "
+            f"each such stream {outcome}. To send only the original request, pass stream_usage=False."
+        )
+        self._metering.account.warn_once(message, message)
+        if not is_refused:
+            self.request = self._original
+            self._hide_usage = False
+        return not is_refused
+
     def note_error(self, error: BaseException) -> None:
         """`error` comes from the wrapped transport, which may be another meter's."""
         if was_not_sent(error) or isinstance(error, tuple(getattr(self._http, name) for name in _NOT_SENT)):
             self.ticket.outcome = NOT_SENT
 
     def note_rejection(self, response: Any, content: bytes = b"") -> None:
-        limited = response.status_code == 429
-        self.ticket.outcome = rate_limits.rate_limited(response.headers, content) if limited else REJECTED
+        if response.status_code == 429:
+            self.ticket.outcome = rate_limits.rate_limited(response.headers, content)
+        else:  # a 303 says that the work was done, and that its result is elsewhere
+            self.ticket.outcome = UNKNOWN if response.status_code == 303 else REJECTED
 
     def observe(self, response: Any, stream_class: Any) -> Any:
         """Return the response with a decompressed body that settles the ticket when it ends."""

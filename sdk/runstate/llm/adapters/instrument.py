@@ -1,29 +1,37 @@
 """Intercept the requests of all httpx2 and httpx clients, for `Meter.instrument` and for replay checks.
 
-This is the only place where the SDK patches a library. The hook is a client's private choice of a transport, because
-some libraries, such as LiteLLM, bring their own transports. It is never removed, since a tracer may have wrapped it.
+The hook is a client's private choice of a transport, because some libraries, such as LiteLLM, bring their own
+transports. It is never removed, since a tracer may have wrapped it. A model call that gets no meter is reported.
 """
 
 from __future__ import annotations
 
 import importlib
-from collections.abc import Sequence
-from functools import cache, wraps
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from functools import cache, partial, wraps
 from typing import Any
 from weakref import WeakSet
 
+from runstate._operations.durable.warnings.idle_meters import IDLE_METERS
 from runstate._runtime.checking import is_checking, refuse_in_check
 from runstate._runtime.reporting import report_once
 from runstate.errors import ConfigError
 from runstate.llm import requests
+from runstate.llm.adapters import other_libraries
 from runstate.llm.adapters.clients import LIBRARIES
-from runstate.llm.adapters.metering import Metering
+from runstate.llm.adapters.metering import Metering, demand_of
 from runstate.llm.adapters.transports import AsyncMeteredTransport, MeteredTransport
+from runstate.llm.formats.fields import object_at, parse
+from runstate.llm.guesses import own_prices
 from runstate.llm.nesting import is_metered
 from runstate.llm.refusals import before_sending
-from runstate.llm.servers import ENDPOINTS, Coverage, check_url
+from runstate.llm.servers import ENDPOINTS, Coverage, Server, check_url, is_further_server
 
 _HOOK = "_transport_for_url"
+_DEFAULT = Coverage(())
+_FURTHER_FORMAT = 4  # a history that began in an earlier one may lack the calls to the further servers
+_CLUSTER_PATHS = "/v1/spaces/"  # the SDK's own requests use aiohttp, and some of them end in `/messages`
 
 _instrumented: dict[Coverage, Metering] = {}  # other threads may change it, so iterate over a copy
 _handed_out: WeakSet[Any] = WeakSet()
@@ -33,11 +41,12 @@ def instrument(metering: Metering, urls: Sequence[str]) -> None:
     """Meter the requests to some servers, as described in `Meter.instrument`."""
     coverage = Coverage(tuple(check_url(url, "instrument") for url in urls))
     for covered, other in _instrumented.copy().items():
-        if other is not metering and (shared := coverage.shared_with(covered)):
+        if other.account is not metering.account and (shared := coverage.shared_with(covered)):
             raise _conflict(other, shared)
     if not _install():
         raise ConfigError("instrument: failed to import httpx2 or httpx; install the provider's client, or httpx2")
     _instrumented[coverage] = metering
+    IDLE_METERS.add(metering.account.label)
 
 
 def uninstrument(metering: Metering) -> None:
@@ -45,6 +54,7 @@ def uninstrument(metering: Metering) -> None:
     for covered, other in _instrumented.copy().items():
         if other.account.label == metering.account.label:
             del _instrumented[covered]
+    IDLE_METERS.discard(metering.account.label)
 
 
 def _conflict(other: Metering, server: str) -> ConfigError:
@@ -70,6 +80,7 @@ def guard_checks() -> None:
 
 def _install() -> bool:
     """Hook the libraries that are installed, and return whether there are any."""
+    other_libraries.observe(_observe_other_library)
     found = False
     for name in LIBRARIES:
         try:
@@ -123,44 +134,94 @@ class _Interceptor:
         return metered_class(self._http, metering, self._inner, is_instrumented=True)
 
     def _find_meter(self, request: Any) -> Metering | None:
+        """Return the meter of a request. If it has none although it calls a model, report that."""
         url = request.url
         server = (url.host, url.port or (443 if url.scheme == "https" else 80))
-        if server in ENDPOINTS:
-            self._refuse_in_check(request)
+        content = self._content(request)
+        if server not in ENDPOINTS:
+            found = _covering(server, url.path, lambda: bool(content and requests.is_model_call(url.path, content)))
+            if found is not None or self._may_hide_a_meter():
+                return found
+        if request.method != "POST":
             return None
-        found = None
-        for coverage, metering in _instrumented.copy().items():
-            paths = coverage.paths_on(server)
-            # Outside its base URL, a gateway may have other services, but also the APIs of further providers.
-            if paths and (url.path.startswith(paths) or self._is_model_call(request)):
-                if found is not None and found is not metering:  # a variable has changed since `instrument`
-                    raise _conflict(found, url.host)
-                found = metering
-        if found is None and not self._may_hide_a_meter():
-            self._refuse_in_check(request)
-            self._warn_if_missed(request)
-        return found
+        if content and (further := _further_meter(server)) and requests.is_model_call(url.path, content):
+            return _if_priced(further, server, request)
+        _report_if_model_call(server, url.path, content)
+        return None
 
-    def _is_model_call(self, request: Any) -> bool:
-        """A body that is still a stream is left alone, because it may be another service's upload."""
-        path = request.url.path
+    def _content(self, request: Any) -> bytes | None:
+        """Return the body of a POST. One that is still a stream is left alone, because it may be an upload."""
         is_read = isinstance(request.stream, self._http.ByteStream)
-        return request.method == "POST" and is_read and requests.is_model_call(path, request.read())
+        return request.read() if request.method == "POST" and is_read else None
 
     def _may_hide_a_meter(self) -> bool:
         is_plain = type(self._inner) in (self._http.HTTPTransport, self._http.AsyncHTTPTransport)
         return bool(_handed_out) and not is_plain
 
-    def _refuse_in_check(self, request: Any) -> None:
-        if is_checking() and self._is_model_call(request):
-            refuse_in_check(f"makes a model call to {request.url.host} that no meter records")
 
-    def _warn_if_missed(self, request: Any) -> None:
-        """A program that names no server expects all its model calls to be metered."""
-        if (metering := _instrumented.get(Coverage(()))) is not None and self._is_model_call(request):
-            server = request.url.netloc.decode()
-            metering.account.warn_once(
-                ("missed", server),
-                f"the model calls to {server} are neither limited nor charged, because instrument() does not know that "
-                "server. Pass it the URLs of all the servers that it should meter.",
-            )
+def _covering(server: Server, path: str, calls_model: Callable[[], bool]) -> Metering | None:
+    """Outside its base URL, a gateway may have other services, but also the APIs of further providers."""
+    found = None
+    for coverage, metering in _instrumented.copy().items():
+        paths = coverage.paths_on(server)
+        if paths and (path.startswith(paths) or calls_model()):
+            if found is not None and found.account is not metering.account:  # a variable has changed since `instrument`
+                raise _conflict(found, server[0])
+            found = found if found is not None and found.strict else metering
+    return found
+
+
+def _further_meter(server: Server) -> Metering | None:
+    """Return the meter for a model call to one of the further servers, which no meter covers."""
+    metering = _instrumented.get(_DEFAULT)
+    if metering is None or server in ENDPOINTS or not is_further_server(server):
+        return None
+    refuse_unmetered = metering.refuse_unmetered and metering.strict
+    return replace(metering, refuse_unmetered=refuse_unmetered, least_format=_FURTHER_FORMAT)
+
+
+def _if_priced(metering: Metering, server: Server, request: Any) -> Metering | None:
+    """Return the meter, unless it would refuse the call for lack of a price."""
+    api = requests.api_of(request.url.path)
+    assert api is not None
+    demand = demand_of(api, str(request.url), object_at(parse(request.content)), request.content, request.headers)
+    if not metering.account.lacks_price(demand):
+        return metering
+    _report(metering, server, f"model {demand.model!r} has no known price", f"Pass {own_prices(demand.model)}")
+    return None
+
+
+def _observe_other_library(server: Server, path: str, library: str, remedy: str) -> None:
+    """Report a model call that cannot be intercepted. Only its path is known."""
+    if not (_instrumented or is_checking()) or is_metered() or _CLUSTER_PATHS in path:
+        return
+    with before_sending():
+        if requests.api_of(path) is not None and server not in ENDPOINTS:
+            found = _covering(server, path, partial(requests.is_model_call, path, None)) or _further_meter(server)
+            if found is not None or (is_checking() and _DEFAULT.paths_on(server)):
+                _report(found, server, f"instrument() cannot meter {library}", remedy)
+                return
+        _report_if_model_call(server, path, None)
+
+
+def _report_if_model_call(server: Server, path: str, content: bytes | None) -> None:
+    """Report a POST that has no meter. A program that is strict or names no server expects to meter all model calls."""
+    meters = _instrumented.copy()
+    expecting = next((each for each in meters.values() if each.strict), meters.get(_DEFAULT))
+    if server in ENDPOINTS:
+        expecting = None
+    if expecting is None and not is_checking():
+        return
+    if requests.is_foreign_call(path, content):
+        cause = f"the meter does not understand POST {path}"
+        _report(expecting, server, cause, "Use that server's OpenAI-compatible API, or wrap them in meter.call(...)")
+    elif requests.is_model_call(path, content):
+        remedy = "Pass it the URLs of all the servers that it should meter"
+        _report(expecting, server, "instrument() does not know that server", remedy)
+
+
+def _report(metering: Metering | None, server: Server, cause: str, remedy: str) -> None:
+    host, port = server
+    refuse_in_check(f"makes a model call to {host} that no meter records")
+    if metering is not None:
+        metering.report_missed(host if port in (80, 443) else f"{host}:{port}", cause, remedy)

@@ -3,33 +3,53 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
+from urllib.parse import unquote, urlsplit
 
+from runstate._operations.durable.warnings.idle_meters import IDLE_METERS
 from runstate.errors import ConfigError
 from runstate.llm import requests
 from runstate.llm.accounting import Account, Ticket
 from runstate.llm.formats.fields import Json
 from runstate.llm.guesses import remedy_for
-from runstate.llm.usage import Api
+from runstate.llm.pauses import credential_of
+from runstate.llm.usage import Api, Demand
 from runstate.units import check_count
 
 Estimate = Callable[[Mapping[str, Any]], tuple[int, int]]
 
 
+def demand_of(api: Api, url: str, body: Json, content: bytes, headers: Mapping[str, str]) -> Demand:
+    """Return the demand of a request to a whole URL."""
+    parts = urlsplit(url)
+    demand = requests.measure(api, f"{parts.scheme}://{parts.hostname}{unquote(parts.path)}", body, content, headers)
+    return replace(demand, server=parts.netloc.rpartition("@")[2], credential=credential_of(headers, parts.query))
+
+
 @dataclass(frozen=True)
 class Metering:
-    """The options of a meter that concern HTTP requests."""
+    """The options of a meter that concern HTTP requests.
+
+    Attributes:
+        strict: Whether `instrument(strict=True)` has passed the request on, so that it must be charged or refused.
+        least_format: The call is recorded only in a history that began in this format or a later one.
+    """
 
     account: Account
     estimate: Estimate | None
     stream_usage: bool
     refuse_unmetered: bool
+    strict: bool = False
+    least_format: int = 1
 
-    def api_of(self, path: str, content: bytes | None) -> Api | None:
+    def api_of(self, host: str, path: str, content: bytes | None) -> Api | None:
         """Return the API of a POST, or None if it is not metered. If that may cost money, warn or raise ConfigError."""
         api = requests.api_of(path, content)
-        if api is None and (paid := requests.paid_endpoint(path)):
+        if api is None and (paid := requests.paid_endpoint(host, path)):
+            IDLE_METERS.clear()
+            if self.strict:
+                self.report_missed(host, f"the meter does not understand POST {paid}", "Wrap them in meter.call(...)")
             if self.refuse_unmetered:
                 raise self.refusal(f"POST {paid} is not metered", "Send it with another client, in meter.call(...)")
             message = f"POST {paid} is not metered, so its usage is not limited or charged; wrap it in meter.call(...)"
@@ -37,16 +57,28 @@ class Metering:
         return api
 
     def ticket(self, api: Api, url: str, body: Json, content: bytes, headers: Mapping[str, str]) -> Ticket:
-        """Return the ticket for a request, with the arguments of `requests.measure`. Raises ConfigError."""
-        ticket = Ticket(self.account, requests.measure(api, url, body, content, headers), self._tokens(body))
+        """Return the ticket for a request. `content` is the encoded `body`. Raises ConfigError."""
+        demand = demand_of(api, url, body, content, headers)
+        ticket = Ticket(self.account, demand, self._tokens(body))
         ticket.background = bool(body.get("background"))
         if self.refuse_unmetered:
             if ticket.background and not body.get("stream"):
                 raise self.refusal("a background response reports its usage only if retrieved", "Remove `background`")
             if unpriced := ticket.unpriced():
+                if not demand.model:
+                    raise self.refusal("the request names no model, so its price is unknown", "Add `model` to it")
                 cause = f"{unpriced[0]!r} has no known price for model {ticket.demand.model!r}"
                 raise self.refusal(cause, remedy_for(unpriced[0], ticket.demand.model) or "Remove it from the request")
         return ticket
+
+    def report_missed(self, server: str, cause: str, remedy: str) -> None:
+        """Warn of a model call that the meter cannot charge. If `strict`, also raise ConfigError."""
+        IDLE_METERS.clear()
+        outcome = "are refused under strict=True" if self.strict else "are neither limited nor charged"
+        message = f"the model calls to {server} {outcome}, because {cause}. {remedy}."
+        self.account.warn_once(message, message)  # a client may hide the error
+        if self.strict:
+            raise ConfigError(f"{self.account.label}: {message}")
 
     def refusal(self, cause: str, remedy: str) -> ConfigError:
         """Return the error for a request that `unmetered="error"` refuses."""

@@ -64,7 +64,7 @@ class RecordingSender:
                     raise
             raise
         if request.stream_output:
-            body = derive(_Download, self._http.SyncByteStream)(reply.raw)
+            body = derive(_Download, self._http.SyncByteStream)(reply.raw, reply.headers.get("content-length"))
         else:
             body = self._http.ByteStream(reply.content)
         return self._http.Response(reply.status_code, headers=dict(reply.headers), stream=body)
@@ -73,11 +73,16 @@ class RecordingSender:
 class _Download:
     """A urllib3 response as the body of an httpx one."""
 
-    def __init__(self, raw: Any) -> None:
+    def __init__(self, raw: Any, length: str | None) -> None:
         self._raw = raw
+        self._length = length
 
     def __iter__(self) -> Iterator[bytes]:
         yield from self._raw.stream()
+        # botocore turns urllib3's check off, and its own check does not see this body.
+        if self._length is not None and self._raw.tell() < int(self._length):
+            errors = importlib.import_module("botocore.exceptions")
+            raise errors.IncompleteReadError(actual_bytes=self._raw.tell(), expected_bytes=int(self._length))
 
     def close(self) -> None:
         self._raw.close()

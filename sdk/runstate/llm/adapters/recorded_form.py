@@ -16,6 +16,7 @@ _CREDENTIALS = ("set-cookie", "authorization", "proxy-authorization", "api-key",
 _SECRET_NAME = re.compile("auth|key|token|secret|cookie|service-account")
 # These words only contain one of those. Portkey's `config` is not among them, because it can hold the providers' keys.
 _HARMLESS_WORD = re.compile(r"\bportkey(?!-config)|keyword|idempotency-key|\bauthor\b")
+_SIGNED_HEADERS = re.compile(r"SignedHeaders=[^,\s]*")  # the part of an AWS signature that only names headers
 _SECRET = re.compile(r"[\w.~+/=-]{8,}", re.ASCII)  # these characters look the same in JSON and in a quoted header
 
 
@@ -23,7 +24,8 @@ def secrets_of(request: Any) -> frozenset[str]:
     """Return the secrets in a request's headers and query. HTTP libraries and gateways quote them in errors."""
     spelled = (pair.partition("=")[::2] for pair in request.url.query.decode("latin-1").split("&"))
     fields = [*request.headers.multi_items(), *request.url.params.multi_items(), *spelled]
-    return frozenset(word for name, value in fields if _is_secret(name) for word in _SECRET.findall(value))
+    values = (_SIGNED_HEADERS.sub("", value) for name, value in fields if _is_secret(name))
+    return frozenset(word for value in values for word in _SECRET.findall(value))
 
 
 def _is_secret(name: str) -> bool:

@@ -43,6 +43,8 @@ class _Transport:
         stray_threads.warn_if_unrecorded(f"a call of {self._metering.account.label}")
         if (routine := ROUTINE.get()) is None or (api := requests.api_of(request.url.path, request.content)) is None:
             return None
+        if routine.execution.store.first_format < self._metering.least_format:
+            return None
         body = object_at(parse(request.content))
         identity = identify(api, request.url.path, body)
         prepare = partial(Exchange, self._http, self._metering, api)
@@ -52,13 +54,15 @@ class _Transport:
 
     def _note_unrecorded(self, request: Any) -> None:
         if ROUTINE.get() is not None and (effect := requests.effect_of(request.method, request.url.path)):
-            self._metering.account.warn_if_unrecorded(effect)
+            alternative = "pass its server's URL to instrument()" if self._metering.least_format > 1 else ""
+            self._metering.account.warn_if_unrecorded(effect, alternative)
 
     def _exchange(self, request: Any) -> Exchange | None:
         if request.method != "POST":
             return None
         with before_sending():
-            api = self._metering.api_of(request.url.path, request.content if _may_be_metered(request) else None)
+            content = request.content if _may_be_metered(request) else None
+            api = self._metering.api_of(request.url.host, request.url.path, content)
             if api is None:
                 return None
             return Exchange(self._http, self._metering, api, request, object_at(parse(request.content)))
@@ -94,6 +98,8 @@ class MeteredTransport(_Transport):
             exchange.ticket.acquire()
         try:
             response = self._forward(exchange.request)
+            if exchange.may_reject_change(response) and exchange.undo_change(response.read()):
+                response = self._forward(exchange.request)
             if response.is_success:
                 return exchange.observe(response, derive(SyncBody, self._http.SyncByteStream))
             exchange.note_rejection(response)
@@ -141,6 +147,8 @@ class AsyncMeteredTransport(_Transport):
             await exchange.ticket.aacquire()
         try:
             response = await self._forward(exchange.request)
+            if exchange.may_reject_change(response) and exchange.undo_change(await response.aread()):
+                response = await self._forward(exchange.request)
             if response.is_success:
                 return exchange.observe(response, derive(AsyncBody, self._http.AsyncByteStream))
             exchange.note_rejection(response)

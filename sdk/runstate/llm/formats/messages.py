@@ -13,8 +13,8 @@ from runstate.llm.usage import Outcome, Usage
 
 # The caller runs these tools, or they cost only their tokens. A tool's type ends with the date of its version.
 _NO_FEE = re.compile(
-    r"(|custom|bash|text_editor|memory|computer|web_fetch|advisor|tool_search_tool_\w+?|(mcp|computer|browser)_toolset)"
-    r"(_[0-9]{8})?"
+    r"(|custom|bash|text_editor|memory|computer|web_fetch|advisor|tool_search_tool_\w+?|(mcp|computer|browser)_toolset"
+    r"|wait)(_[0-9]{8})?"
 )
 _KNOWN = re.compile(
     r"(input|output|total|cache_read_input|cache_creation_input)_tokens|cache_creation\.ephemeral_(5m|1h)_input_tokens"

@@ -19,6 +19,7 @@ _KNOWN = re.compile(
     r"|cache_(read|creation)_input_tokens"
     r"|(prompt|completion|input|output)_tokens_details"
     r"\.(text|audio|image|video|reasoning|cached|cache_write|cache_creation|(accepted|rejected)_prediction)_tokens"
+    r"|(prompt|input)_tokens_details\.cache_write_tokens_details\.ttl_(30m|12h)_tokens"
     r"|(estimated_)?cost(_details|_in_usd_ticks)?|.*(_time|_ms|_per_sec|_per_second)|time_.*"
 )
 
@@ -41,6 +42,7 @@ def read_usage(usage: Json, **fields: Any) -> Usage:
         output_tokens=outputs,
         cache_read_tokens=read,
         cache_write_tokens=written,
+        cache_write_12h_tokens=min(written, count_at(given, "cache_write_tokens_details", "ttl_12h_tokens")),
         input_audio_tokens=audio_in,
         input_image_tokens=min(inputs - read - written - audio_in, count_at(given, "image_tokens")),
         output_audio_tokens=audio_out,

@@ -50,6 +50,8 @@ def _fee(kind: str, tool: Json) -> str | None:
         return "storage_searches"
     if kind == "shell":
         return kind if text_at(tool, "environment", "type").startswith("container") else None
+    if kind in ("video_read", "video_metadata"):
+        return kind if tool.get("execution") == "server" else None
     return None if _NO_FEE.fullmatch(kind) else kind
 
 

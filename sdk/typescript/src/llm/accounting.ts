@@ -1,9 +1,10 @@
 /** Decides what each call needs, and acquires it in one hold. */
 
-import { BudgetExceededError } from '../errors.js';
+import { BudgetExceededError, ConfigError } from '../errors.js';
 import { formatAmount, parseAmount } from '../money.js';
 import type { Hold } from '../operations/billing/holds.js';
 import { routines } from '../operations/durable/routines.js';
+import { idleMeters } from '../operations/durable/warnings/idle-meters.js';
 import { currentJob } from '../operations/job-context.js';
 import { getByName } from '../operations/lookup.js';
 import { refuseInCheck } from '../runtime/checking.js';
@@ -64,6 +65,20 @@ export class Accountant {
     this.#run.space.session.warnOnce(`${this.label}: ${message}`, `${this.label}: ${key}`);
   }
 
+  /** Warns of a model call that the meter cannot charge. If `strict`, throws `ConfigError` too, which a client may hide. */
+  reportMissed(server: string, cause: string, remedy: string, strict: boolean): void {
+    idleMeters.clear();
+    const outcome = strict ? 'are refused under strict: true' : 'are neither limited nor charged';
+    const message = `the model calls to ${server} ${outcome}, because ${cause}. ${remedy}.`;
+    this.warnOnce(message);
+    if (strict) throw new ConfigError(`${this.label}: ${message}`);
+  }
+
+  /** Returns whether a call would be refused because its model has no price. */
+  async lacksPrice(demand: Demand): Promise<boolean> {
+    return this.#limits.hasBudget(demand.model) && !(await this.#prices.hasPrice(demand));
+  }
+
   /**
    * Warns if a durable job makes a call that its history cannot record, unless a step's result covers it.
    *
@@ -84,6 +99,7 @@ export class Accountant {
 
   /** Waits until the call may start. */
   async admit(demand: Demand, { tokens, timeoutMs, signal }: Admission): Promise<Ticket> {
+    idleMeters.clear();
     currentJob()?.throwIfEnded();
     const run = currentRun(this.#run);
     const { label } = this;
@@ -106,7 +122,7 @@ export class Accountant {
     return run.monitor(async () => {
       const { id: scopeId } = await run.join(signal);
       const space = run.space.pin();
-      const resources = await this.#limits.resolve(space, demand.model, label, signal);
+      const resources = await this.#limits.resolve(space, demand, label, signal);
       this.#warnIfBudgetIsBypassed(space, demand.model);
       const quotas = resources.quotas.map((quota) => ({ ...quota, units: unitsOf(quota, expected) }));
       const model = [...demand.model].slice(0, MODEL_CHARACTERS).join('') || undefined;

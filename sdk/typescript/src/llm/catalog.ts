@@ -23,6 +23,13 @@ export type Itemize = (usage: Usage) => { items: Items; unpriced: string[]; pric
 export interface Listing {
   id: string;
   itemize: Itemize;
+  /** Returns whether a call with this input has other rates than a short one. */
+  isLong(inputTokens: number): boolean;
+}
+
+/** genai-prices has no rate for 12-hour cache writes. Others list 2.5 times the input price, or 2 for some models. */
+export function rateOf12hWrite(inputRate: bigint): bigint {
+  return (inputRate * 5n) / 2n;
 }
 
 export interface Catalog {
@@ -75,19 +82,28 @@ function catalogOf(library: Library, priceList: string): Catalog {
         cloud ??
         library.findProvider({ modelId: model.toLowerCase() })?.id ??
         (api === 'messages' ? 'anthropic' : 'openai');
-      const id = library.calcPrice({}, model, { providerId })?.model.id;
-      if (id === undefined) return undefined;
+      const standard = library.calcPrice({}, model, { providerId });
+      if (!standard) return undefined;
+      const { id } = standard.model;
       // A call by hand has no URL that could contradict the meter's name.
       const inferred = named === undefined && (url !== undefined || providerId !== meterName);
       return {
         id,
+        isLong: (inputTokens) => inputRate(standard, inputTokens) !== inputRate(standard, 0),
         itemize(usage) {
           const found = library.calcPrice({}, model, { providerId, priceContext: usage.variant })!;
-          const counts = totalCounts({ counts: usage.counts });
+          const { cache_write_12h_tokens: written12h = 0, ...counts } = totalCounts({ counts: usage.counts });
+          if (written12h > 0) counts.cache_write_tokens! -= written12h; // these count as plain input, and get a surcharge
           const guessed = surcharges(url ?? '', found.provider.id, id, 'input_audio_tokens' in counts);
           if (guessed.length === 0 && inferred) guessed.push(hostOf(url));
           const unpriced = [...lacking(found, usage), ...guessed];
-          return { items: itemize(library, found.model_price, counts), unpriced, priceList };
+          const items = itemize(library, found.model_price, counts);
+          if (written12h > 0) {
+            const rate = inputRate(found, counts.input_tokens);
+            items.push([rateOf12hWrite(rate) - rate, written12h]);
+            unpriced.push('cache_write_12h');
+          }
+          return { items, unpriced, priceList };
         },
       };
     },
@@ -123,6 +139,10 @@ function itemize(library: Library, prices: GenaiPrices.ModelPrice, counts: Count
     const amount = Math.round(library.calcPrice(counts, model.id, { provider })!.total_price);
     return [parseAmount(String(rateFor(price, counts.input_tokens)), 'price'), amount];
   });
+}
+
+function inputRate({ model_price: rates }: GenaiPrices.PriceCalculation, inputTokens: number): bigint {
+  return parseAmount(String(rateFor(rates.input_mtok ?? 0, inputTokens)), 'price');
 }
 
 /** The size of the whole input selects the tier. */

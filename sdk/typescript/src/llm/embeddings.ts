@@ -5,7 +5,7 @@ import { keepingBusy, outsideHistory, type Routine } from '../operations/durable
 import { HANDLER } from '../operations/durable/rules.js';
 import { refuseInCheck } from '../runtime/checking.js';
 import { withBody } from './bodies.js';
-import { recordedHeaders } from './recorded-form.js';
+import { recordedHeaders, withAge } from './recorded-form.js';
 import type { Identity } from './request-identity.js';
 import type { Api } from './usage.js';
 
@@ -19,11 +19,15 @@ export async function embedInStep(
   { embeddings, replay, execution: { job } }: Routine,
   { request }: Identity,
   secrets: readonly string[],
+  isSigned: boolean,
   send: () => Promise<Response>,
 ): Promise<Response> {
   const kept = embeddings.take(request);
   traceModelCall({ isReplayed: kept !== undefined });
-  if (kept) return new Response(Buffer.from(kept.content, 'latin1'), kept);
+  if (kept) {
+    const head = { status: kept.status, headers: withAge(kept.headers, isSigned) };
+    return new Response(Buffer.from(kept.content, 'latin1'), head);
+  }
   refuseInCheck('requests embeddings that have no record');
   if (replay.awaited) {
     job.space.session.warnOnce(

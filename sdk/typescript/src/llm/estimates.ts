@@ -89,6 +89,7 @@ export class Estimator {
       cache_read_tokens: share('cache_read_tokens'),
       cache_write_tokens: written,
       cache_write_1h_tokens: demand.longCache ? written : 0,
+      cache_write_12h_tokens: demand.cache12h && !demand.longCache ? written : 0,
     };
   }
 

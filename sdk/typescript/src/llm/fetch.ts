@@ -5,6 +5,7 @@ import { checkCount } from '../arguments.js';
 import { ConfigError, RunstateError } from '../errors.js';
 import { interruptible } from '../operations/durable/regions.js';
 import { type Routine, routines } from '../operations/durable/routines.js';
+import { idleMeters } from '../operations/durable/warnings/idle-meters.js';
 import { currentJob } from '../operations/job-context.js';
 import { describeError } from '../runtime/log.js';
 import type { Accountant } from './accounting.js';
@@ -17,12 +18,22 @@ import { exhaustedSeconds, rateLimited } from './formats/rate-limits.js';
 import { NotConnected } from './forwarding.js';
 import { remedyFor } from './guesses.js';
 import { currentSender, sendingFor } from './nesting.js';
+import { credentialOf } from './pauses.js';
 import { readerFor } from './readers.js';
 import { secretsOf } from './recorded-form.js';
 import { refuse, unsent, wasNotSent } from './refusals.js';
 import { type ModelRequest, RecordedCall, type Recorder } from './replay.js';
 import { identify } from './request-identity.js';
-import { apiOf, effectOf, isSigned, lacksStreamUsage, measure, paidEndpoint, withStreamUsage } from './requests.js';
+import {
+  apiOf,
+  effectOf,
+  isSigned,
+  lacksStreamUsage,
+  measure,
+  paidEndpoint,
+  rejectsStreamUsage,
+  withStreamUsage,
+} from './requests.js';
 import type { Ticket } from './ticket.js';
 import { type Api, type Demand, NOT_SENT, type Outcome, REJECTED, UNKNOWN } from './usage.js';
 
@@ -30,12 +41,17 @@ import { type Api, type Demand, NOT_SENT, type Outcome, REJECTED, UNKNOWN } from
 const CLIENT_TIMEOUT_SECONDS = 600;
 const CLIENT_TIMEOUT_HEADER = 'x-stainless-timeout';
 const SIGNED_TIMEOUT_MS = 240_000; // AWS rejects a signature after five minutes
-const NOT_CONNECTED = /^(UND_ERR_CONNECT_TIMEOUT|ERR_SSL_WRONG_VERSION_NUMBER)$|CERT|^UNABLE_TO_VERIFY/;
+const NOT_CONNECTED =
+  /^(UND_ERR_CONNECT_TIMEOUT|UND_ERR_INVALID_ARG|ERR_SSL_WRONG_VERSION_NUMBER)$|CERT|^UNABLE_TO_VERIFY/;
 
 export interface FetchSettings {
   send: typeof fetch | undefined;
   /** Whether the requests come from the hook of `instrument`. */
   isInstrumented?: boolean;
+  /** Whether that is strict, so that a request must be charged or refused. */
+  strict?: boolean;
+  /** A call is recorded only in a history that began in this format or a later one. */
+  leastFormat?: number;
   estimate: ((body: Json) => TokenEstimate) | undefined;
   streamUsage: boolean;
   refuseUnmetered: boolean;
@@ -84,9 +100,9 @@ function forward(accountant: Accountant, settings: FetchSettings, input: Input, 
   return sendingFor({ accountant, isInstrumented: settings.isInstrumented ?? false }, () => send(input, init));
 }
 
-function noteUnrecorded(accountant: Accountant, method: string, path: string): void {
+function noteUnrecorded(accountant: Accountant, method: string, path: string, alternative?: string): void {
   const effect = effectOf(method, path);
-  if (effect !== undefined) accountant.warnIfUnrecorded(effect);
+  if (effect !== undefined) accountant.warnIfUnrecorded(effect, alternative);
 }
 
 /** The response to an interrupted call has a body that never arrives. Without one, a client's timer would keep running. */
@@ -156,6 +172,10 @@ class Exchange {
 
   /** Like `run`, unless the history of a durable job has the response. */
   async runRecorded(routine: Routine, secrets: string[]): Promise<Response> {
+    if (routine.execution.store.firstFormat < (this.settings.leastFormat ?? 1)) {
+      noteUnrecorded(this.accountant, 'POST', this.#path, "pass its server's URL to instrument()");
+      return this.run();
+    }
     const content = await this.#readContent();
     const api = apiOf(this.#path, content);
     const body = (this.#body = objectAt(parse(content)));
@@ -164,7 +184,9 @@ class Exchange {
       noteUnrecorded(this.accountant, 'POST', this.#path);
       return this.run();
     }
-    if (isStepEmbedding(routine, api, identity)) return embedInStep(routine, identity, secrets, () => this.run());
+    if (isStepEmbedding(routine, api, identity)) {
+      return embedInStep(routine, identity, secrets, isSigned(this.#headers, this.#url), () => this.run());
+    }
     const send: ModelRequest['send'] = (signal, recorder, changes) => {
       [this.#signal, this.#recorder, this.init] = [signal, recorder, { ...this.init, ...changes, signal }];
       if (changes) [this.#headers, this.#content, this.#body] = [changes.headers, changes.body, undefined];
@@ -193,7 +215,11 @@ class Exchange {
     this.#recorder?.onAdmitted(ticket);
     try {
       this.#signal?.throwIfAborted();
-      const response = await this.#send(changed ?? this.#content);
+      let response = await this.#send(changed ?? this.#content);
+      if (changed !== undefined && (await this.#mustUndoChange(response))) {
+        admitted.changed = undefined;
+        response = await this.#send(this.#content);
+      }
       if (response.ok) return await this.#observe(response, admitted);
       await ticket.settle(await rejection(response)); // before the client gets it, so that its retry waits for a cooldown
       return response;
@@ -201,6 +227,19 @@ class Exchange {
       await ticket.settle(this.sent ? UNKNOWN : NOT_SENT);
       throw error;
     }
+  }
+
+  /** If the meter's change has caused this response, reports that, and returns whether to send the original request. */
+  async #mustUndoChange(response: Response): Promise<boolean> {
+    if (![400, 422].includes(response.status) || wasNotSent(response)) return false;
+    if (!rejectsStreamUsage(await textOf(response))) return false;
+    const isRefused = this.settings.refuseUnmetered;
+    const outcome = isRefused ? "fails under unmetered: 'error'" : 'is sent again without it';
+    this.accountant.warnOnce(
+      `${this.#url.host} rejects \`stream_options\`, which the meter adds to learn a stream's usage, so each such ` +
+        `stream ${outcome}. To send only the original request, pass streamUsage: false.`,
+    );
+    return !isRefused;
   }
 
   /** Waits until the call may start. Returns `undefined` for a request that is not metered. */
@@ -215,7 +254,7 @@ class Exchange {
       const failure = `failed to read the body of POST ${path}, so it was not sent`;
       throw new ConfigError(`${accountant.label}: ${failure}; send an uncompressed JSON object`);
     }
-    const demand = measure(api, `${url.protocol}//${url.hostname}${path}`, body, content, headers);
+    const demand = demandOf(api, url, body, content, headers);
     const signed = isSigned(headers, url);
     const changed = settings.streamUsage && !signed ? withStreamUsage(api, body, content) : undefined;
     if (settings.refuseUnmetered) await this.#checkAccountable(demand, body, !changed && lacksStreamUsage(api, body));
@@ -230,9 +269,14 @@ class Exchange {
   }
 
   #checkUnmetered(): void {
-    const path = paidEndpoint(this.#path);
+    const path = paidEndpoint(this.#url.hostname, this.#path);
     if (path === undefined) return;
+    idleMeters.clear();
     currentJob()?.throwIfEnded();
+    if (this.settings.strict) {
+      const cause = `the meter does not understand POST ${path}`;
+      this.accountant.reportMissed(this.#url.hostname, cause, 'Wrap them in meter.call', true);
+    }
     const cause = `POST ${path} is not metered`;
     if (this.settings.refuseUnmetered) throw this.#refusal(cause, 'Send it with another client, in meter.call');
     this.accountant.warnOnce(`${cause}, so its usage is not limited or charged; use meter.call`);
@@ -245,6 +289,8 @@ class Exchange {
     if (lacksUsage) throw this.#refusal('the stream would not report its usage', 'Set `stream_options.include_usage`');
     const [unpriced] = await this.accountant.unpriced(demand);
     if (unpriced !== undefined) {
+      if (!demand.model)
+        throw this.#refusal('the request names no model, so its price is unknown', 'Add `model` to it');
       const remedy = remedyFor(unpriced, demand.model) ?? 'Remove it from the request';
       throw this.#refusal(`'${unpriced}' has no known price for model '${demand.model}'`, remedy);
     }
@@ -295,6 +341,12 @@ class Exchange {
   }
 }
 
+/** Returns the demand of a request to a whole URL. */
+export function demandOf(api: Api, url: URL, body: Json, content: string, headers: Headers): Demand {
+  const demand = measure(api, `${url.protocol}//${url.hostname}${unescape(url.pathname)}`, body, content, headers);
+  return { ...demand, server: url.host, credential: credentialOf(headers, url) };
+}
+
 export function defaultTimeoutMs(headers?: Headers): number {
   const announced = Number(headers?.get(CLIENT_TIMEOUT_HEADER));
   return ((announced > 0 ? announced : CLIENT_TIMEOUT_SECONDS) * 1000) / 2;
@@ -320,9 +372,14 @@ function checkEstimate(estimate: (body: Json) => TokenEstimate, body: Json): Tok
 /** Returns the outcome of a response with an error status. */
 async function rejection(response: Response): Promise<Outcome> {
   if (wasNotSent(response)) return NOT_SENT;
-  if (response.status !== 429) return REJECTED;
+  if (response.status === 303) return UNKNOWN; // the work was done, and its result is elsewhere
+  return response.status === 429 ? rateLimited(response.headers, await textOf(response)) : REJECTED;
+}
+
+/** Reads the body of an error, and leaves it for the caller too. */
+function textOf(response: Response): Promise<string> {
   const copy = response.clone();
-  return rateLimited(response.headers, await copy.text().catch(() => ''));
+  return copy.text().catch(() => '');
 }
 
 /** Returns whether the cause of a failed `fetch` shows that the provider got no request. */

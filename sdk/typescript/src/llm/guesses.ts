@@ -19,10 +19,12 @@ const STANDARD = [
   'global',
   'not_available',
 ];
-const CACHE_FIELDS = new Map([
+const ENTRY_FIELDS = new Map([
   ['cache_read', 'cacheRead'],
   ['cache_write', 'cacheWrite'],
   ['cache_write_1h', 'cacheWrite1h'],
+  ['cache_write_12h', 'cacheWrite12h'],
+  ['long_context', 'longContext'],
 ]);
 const OPENAI_REGION = /^https:\/\/([^./]+)\.api\.openai\.com\//;
 const VERTEX_LOCATION = /\/locations\/([^/]+)\//;
@@ -61,7 +63,7 @@ export function ownPrices(entry: string): string {
 
 /** Returns the sentence that says how to price `name` in a call of `model`, or `undefined` if no option can. */
 export function remedyFor(name: string, model: string): string | undefined {
-  if (CACHE_FIELDS.has(name)) return `Add ${CACHE_FIELDS.get(name)} to the model's entry in prices`;
+  if (ENTRY_FIELDS.has(name)) return `Add ${ENTRY_FIELDS.get(name)} to the model's entry in prices`;
   const [, what, value] = /^(\w+)=(.+)$/.exec(name) ?? [];
   if (what === undefined) return undefined;
   const entry = what === 'model' ? value! : OPTIONS.includes(what) ? `${model} ${name}` : model;

@@ -1,8 +1,8 @@
 /**
- * Intercepts the global `fetch`, for `Meter.instrument` and for replay checks. No other module patches anything.
+ * Intercepts the global `fetch`, for `Meter.instrument` and for replay checks. A model call that gets no meter is reported.
  *
  * Many clients keep the `fetch` that they found when they were created. Node's diagnostics channel still shows their
- * requests, which is enough to warn of them, and to refuse them in a check.
+ * requests, which is enough to warn of them, and to refuse them.
  */
 
 import { AsyncResource } from 'node:async_hooks';
@@ -10,19 +10,27 @@ import { subscribe } from 'node:diagnostics_channel';
 import { unescape } from 'node:querystring';
 import { buffer } from 'node:stream/consumers';
 import { ConfigError } from '../errors.js';
-import { refusals } from '../runtime/checking.js';
+import { idleMeters } from '../operations/durable/warnings/idle-meters.js';
+import { callStorage } from '../runtime/call-state.js';
+import { isChecking, refuseInCheck } from '../runtime/checking.js';
 import type { Accountant } from './accounting.js';
+import { demandOf, type FetchSettings, meteredFetch } from './fetch.js';
+import { objectAt, parse } from './formats/fields.js';
+import { ownPrices } from './guesses.js';
 import { currentSender } from './nesting.js';
+import { observe } from './other-libraries.js';
 import { refuse } from './refusals.js';
-import { apiOf, isModelCall } from './requests.js';
-import { checkUrl, Coverage, endpoints } from './servers.js';
+import { apiOf, isForeignCall, isModelCall, mayCallModel } from './requests.js';
+import { checkUrl, Coverage, endpoints, isFurtherServer } from './servers.js';
+
+const FURTHER_FORMAT = 4; // a history that began in an earlier one may lack the calls to the further servers
+const CLUSTER_PATHS = '/v1/spaces/'; // the SDK's own requests use `node:http`, and some of them end in `/messages`
 
 /** One call of `instrument`. */
 interface Entry {
   accountant: Accountant;
   coverage: Coverage;
-  /** Returns a `fetch` that meters the requests to `send`. */
-  meter(send: typeof fetch): typeof fetch;
+  settings: Omit<FetchSettings, 'send'>;
 }
 
 /** A request of Node's HTTP client undici, before it is sent. */
@@ -35,10 +43,12 @@ interface Outgoing {
 
 /** The function that each hook has replaced. */
 const replaced = new WeakMap<typeof fetch, typeof fetch>();
+/** The URL that the hook has inspected, and that the diagnostics channel is about to show. */
+const inspected = callStorage<string>();
 let entries: Entry[] = [];
 let isWatching = false;
 
-export function instrument(accountant: Accountant, meter: Entry['meter'], urls: readonly string[]): void {
+export function instrument(accountant: Accountant, settings: Entry['settings'], urls: readonly unknown[]): void {
   const coverage = new Coverage(urls.map((url) => checkUrl(url, 'instrument')));
   for (const other of entries.filter((each) => each.accountant !== accountant)) {
     const shared = coverage.sharedWith(other.coverage);
@@ -50,16 +60,19 @@ export function instrument(accountant: Accountant, meter: Entry['meter'], urls: 
   }
   if (!replaced.has(inner)) {
     // A tracer may have marked its own wrapper, so that it is not installed twice.
-    globalThis.fetch = Object.assign((...args: Parameters<typeof fetch>) => route(inner, ...args)(...args), inner);
+    globalThis.fetch = Object.assign((...args: Parameters<typeof fetch>) => route(inner, ...args), inner);
     replaced.set(globalThis.fetch, inner);
   }
-  entries.push({ accountant, coverage, meter });
+  entries = entries.filter((each) => each.coverage.urls.join(' ') !== coverage.urls.join(' '));
+  entries.push({ accountant, coverage, settings });
+  idleMeters.add(accountant.label);
   watchRequests();
 }
 
 /** Undoes `instrument` for all meters of one name. A hook that a tracer has wrapped stays, and passes everything on. */
 export function uninstrument({ label }: Accountant): void {
   entries = entries.filter(({ accountant }) => accountant.label !== label);
+  idleMeters.delete(label);
   if (entries.length === 0) globalThis.fetch = unhookedFetch();
 }
 
@@ -75,20 +88,30 @@ function conflict({ accountant }: Entry, server: string): ConfigError {
   );
 }
 
-/** Returns the function that sends a request. */
-function route(inner: typeof fetch, ...[input, init]: Parameters<typeof fetch>): typeof fetch {
-  const href = (input as Request | undefined)?.url ?? (input as string);
-  if (entries.length === 0 || currentSender() || !URL.canParse(href)) return inner;
+/** Sends a request, through its meter if it has one. */
+function route(inner: typeof fetch, ...args: Parameters<typeof fetch>): Promise<Response> {
+  const [input, init] = args;
+  const request = input as Partial<Request> | undefined;
+  const href = request?.url ?? (input as string);
+  if (entries.length === 0 || currentSender() || !URL.canParse(href)) return inner(...args);
   const url = new URL(href);
-  if (endpoints.has(url.origin)) return inner;
-  const callsModel = (): boolean => typeof init?.body === 'string' && isModelCall(unescape(url.pathname), init.body);
-  const [found, ...others] = covering(url, callsModel);
-  if (found === undefined) {
-    warnIfMissed(url, callsModel);
-    return inner;
+  if (endpoints.has(url.origin)) return inner(...args);
+  const path = unescape(url.pathname);
+  const found = covering(url, () => typeof init?.body === 'string' && isModelCall(path, init.body));
+  if (found.some(({ accountant }) => accountant !== found[0]!.accountant)) {
+    return Promise.resolve(refuse(conflict(found[0]!, url.hostname), undefined)); // a variable has changed
   }
-  if (others.every(({ accountant }) => accountant === found.accountant)) return found.meter(inner);
-  return () => Promise.resolve(refuse(conflict(found, url.hostname), undefined)); // a variable has changed
+  if (found.length > 0) return meter(strictest(found)!, inner)(...args);
+  const isPost = (init?.method ?? request?.method)?.toUpperCase() === 'POST';
+  return isPost && mayCallModel(path) ? sendUncovered(inner, url, args) : inner(...args);
+}
+
+function meter({ accountant, settings }: Entry, send: typeof fetch): typeof fetch {
+  return meteredFetch(accountant, { ...settings, send, isInstrumented: true });
+}
+
+function strictest(found: readonly Entry[]): Entry | undefined {
+  return found.find(({ settings }) => settings.strict) ?? found[0];
 }
 
 /** Outside its base URL, a gateway may have other services, but also the APIs of further providers. */
@@ -98,46 +121,119 @@ function covering(url: URL, callsModel: () => boolean): Entry[] {
   );
 }
 
-/** A program that names no server expects all its model calls to be metered. */
-function warnIfMissed({ host }: URL, callsModel: () => boolean): void {
+/** Sends a POST that no meter covers, and that may call a model. */
+async function sendUncovered(inner: typeof fetch, url: URL, args: Parameters<typeof fetch>): Promise<Response> {
+  const path = unescape(url.pathname);
+  const content = await contentOf(...args);
+  const further = furtherMeter(url);
+  try {
+    if (further === undefined || content === undefined || !isModelCall(path, content)) reportIfModelCall(url, content);
+    else if (await isPriced(further, url, content)) return meter(further, inner)(...args);
+  } catch (error) {
+    if (error instanceof ConfigError) return refuse(error, apiOf(path));
+    throw error;
+  }
+  return inspected.run(url.href, () => inner(...args));
+}
+
+/** Returns the body of a request. A stream in the options is left alone, because it can be read only once. */
+async function contentOf(input: Parameters<typeof fetch>[0], init?: RequestInit): Promise<string | undefined> {
+  const body = init?.body;
+  if (typeof body === 'string') return body;
+  if (body instanceof Uint8Array) return new TextDecoder().decode(body);
+  return !body && input instanceof Request ? input.clone().text() : undefined;
+}
+
+/** Returns the meter for a model call to one of the further servers, which no meter covers. */
+function furtherMeter(url: URL): Entry | undefined {
   const entry = entries.find(({ coverage }) => coverage.isDefault);
-  if (entry === undefined || !callsModel()) return;
-  entry.accountant.warnOnce(
-    `the model calls to ${host} are neither limited nor charged, because instrument() does not know that server. ` +
-      'Pass it the URLs of all the servers that it should meter.',
-  );
+  if (entry === undefined || !isFurtherServer(url)) return undefined;
+  const refuseUnmetered = entry.settings.refuseUnmetered && entry.settings.strict === true;
+  return { ...entry, settings: { ...entry.settings, refuseUnmetered, leastFormat: FURTHER_FORMAT } };
+}
+
+/** Returns whether the meter would not refuse a call for lack of a price. Otherwise reports the call. */
+async function isPriced(entry: Entry, url: URL, content: string): Promise<boolean> {
+  const demand = demandOf(apiOf(unescape(url.pathname))!, url, objectAt(parse(content)), content, new Headers());
+  if (!(await entry.accountant.lacksPrice(demand))) return true;
+  report(entry, url, `model '${demand.model}' has no known price`, `Pass ${ownPrices(demand.model)}`);
+  return false;
+}
+
+/** Reports a POST that has no meter. A program that is strict or names no server expects to meter every model call. */
+function reportIfModelCall(url: URL, content: string | undefined): void {
+  const path = unescape(url.pathname);
+  const candidates = entries.filter(({ coverage, settings }) => coverage.isDefault || settings.strict);
+  const expecting = endpoints.has(url.origin) ? undefined : strictest(candidates);
+  if (isForeignCall(path, content)) {
+    const remedy = "Use that server's OpenAI-compatible API, or wrap them in meter.call";
+    report(expecting, url, `the meter does not understand POST ${path}`, remedy);
+  } else if (isModelCall(path, content)) {
+    const remedy = 'Pass it the URLs of all the servers that it should meter';
+    report(expecting, url, 'instrument() does not know that server', remedy);
+  }
+}
+
+/** Reports a POST that has not passed the hook, if it calls a model. */
+function reportBypass(url: URL, content: string | undefined, cause: string, remedy: string): void {
+  const path = unescape(url.pathname);
+  if (apiOf(path) !== undefined && !endpoints.has(url.origin)) {
+    const found = strictest(covering(url, () => isModelCall(path, content))) ?? furtherMeter(url);
+    const isPublic = isChecking() && new Coverage([]).pathsOn(url).length > 0;
+    if (found !== undefined || isPublic) return report(found, url, cause, remedy);
+  }
+  reportIfModelCall(url, content);
+}
+
+function report(entry: Entry | undefined, url: URL, cause: string, remedy: string): void {
+  refuseInCheck(`makes a model call to ${url.hostname} that no meter records`);
+  entry?.accountant.reportMissed(url.host, cause, remedy, entry.settings.strict === true);
 }
 
 /** Starts to look for the model calls that have passed no meter. */
 export function watchRequests(): void {
-  if (!isWatching) subscribe('undici:request:create', (message) => inspect((message as { request: Outgoing }).request));
+  if (isWatching) return;
   isWatching = true;
+  subscribe('undici:request:create', (message) => inspect((message as { request: Outgoing }).request));
+  observe((url, library) => {
+    if (!isUnmetered(url)) return;
+    const remedy = 'Pass their client meter.fetch, or send them to meter.endpoint';
+    reportBypass(url, undefined, `instrument() cannot meter ${library}`, remedy);
+  });
+}
+
+/** Returns whether a POST may be a model call that is neither metered nor reported, although someone expects that. */
+function isUnmetered(url: URL): boolean {
+  if ((entries.length === 0 && !isChecking()) || url.pathname.includes(CLUSTER_PATHS)) return false;
+  return !currentSender() && inspected.getStore() !== url.href && mayCallModel(unescape(url.pathname));
 }
 
 function inspect(request: Outgoing): void {
-  if (request.method !== 'POST' || currentSender() || !URL.canParse(request.path, request.origin)) return;
+  if (request.method !== 'POST' || !URL.canParse(request.path, request.origin)) return;
   const url = new URL(request.path, request.origin);
-  if (apiOf(unescape(url.pathname)) === undefined) return;
-  const endCheck = refusals.getStore();
-  if (endCheck !== undefined && request.body?.[Symbol.asyncIterator]) {
-    request.body = unlessModelCall(url, request.body as AsyncIterable<Uint8Array>, AsyncResource.bind(endCheck));
-  } else if (!endpoints.has(url.origin)) {
-    covering(url, () => false)[0]?.accountant.warnOnce(
-      `a model call to ${url.host} was neither limited nor charged, because its client does not use the instrumented ` +
-        'fetch. Call instrument() before the client is created, in a module that you import first, or pass it meter.fetch.',
-    );
+  if (!isUnmetered(url)) return;
+  const cause = 'their client does not use the instrumented fetch';
+  const remedy =
+    'Call instrument() before the client is created, in a module that you import first, or pass it meter.fetch';
+  const check = AsyncResource.bind((content?: string) => reportBypass(url, content, cause, remedy));
+  if (isChecking() && request.body?.[Symbol.asyncIterator]) {
+    request.body = checked(request.body as AsyncIterable<Uint8Array>, check);
+    return;
+  }
+  try {
+    check();
+  } catch (error) {
+    request.body = failing(error); // a subscriber cannot throw
   }
 }
 
-/** Passes a body on. A request is sent with its first chunk, so the server sees nothing of one that this refuses. */
-async function* unlessModelCall(
-  url: URL,
-  body: AsyncIterable<Uint8Array>,
-  endCheck: (action: string) => Error,
-): AsyncGenerator<Uint8Array> {
+/** Passes a body on. A request is sent with its first chunk, so the server sees nothing of one that `check` refuses. */
+async function* checked(body: AsyncIterable<Uint8Array>, check: (content: string) => void): AsyncGenerator<Uint8Array> {
   const content = await buffer(body);
-  if (isModelCall(unescape(url.pathname), content.toString())) {
-    throw endCheck(`makes a model call to ${url.hostname} that no meter records`);
-  }
+  check(content.toString());
   yield content;
+}
+
+function failing(error: unknown): AsyncIterable<Uint8Array> {
+  return { [Symbol.asyncIterator]: () => ({ next: () => Promise.reject(error as Error) }) };
 }

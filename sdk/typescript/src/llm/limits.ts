@@ -1,7 +1,7 @@
 /** The quotas, pools and budgets behind a meter's options. Python's meter uses the same names and settings. */
 
 import { checkCount, checkName, checkOptions, show } from '../arguments.js';
-import { ConfigError, NotFoundError } from '../errors.js';
+import { AuthError, ConfigError, NotFoundError } from '../errors.js';
 import { isPlainObject } from '../json.js';
 import { type Amount, formatAmount, minorUnit, parseAmount } from '../money.js';
 import { budgetFields } from '../operations/billing/settings.js';
@@ -12,12 +12,15 @@ import { declare } from '../verbs/declarations.js';
 import type { Named } from '../verbs/holds.js';
 import type { TokenEstimate } from './estimates.js';
 import { findEntry } from './model-names.js';
+import { ALL_PAUSES, keysFor, type Pause } from './pauses.js';
+import type { Demand } from './usage.js';
 
 // A hold waits for the first quota that is short, so the narrowest come first.
 const QUOTAS = { outputTpm: 'output_tpm', inputTpm: 'input_tpm', tpm: 'tpm', rpm: 'rpm' } as const;
 export const LIMIT_OPTIONS = ['rpm', 'tpm', 'inputTpm', 'outputTpm', 'concurrency', 'budget'] as const;
 const SHARED_COOLDOWN = 'llm:cooldown';
 const BUDGETS_PER_CALL = { level2: 2, level3: 4 };
+const QUOTAS_PER_HOLD = 8;
 
 /** A budget in dollars. Without `limit`, it must exist. */
 export type MeterBudget = Omit<OptionalBudget, 'currency' | 'scale'>;
@@ -39,8 +42,8 @@ export interface MeterLimits {
 
 export interface Quota extends Named<'allowances'> {
   option: keyof typeof QUOTAS;
-  /** Whether a 429 starts a cooldown on it. */
-  pauses: boolean;
+  /** The pauses after a 429 that start a cooldown on it. */
+  pauses: readonly Pause[];
   key?: string;
 }
 
@@ -73,10 +76,10 @@ export class Limits {
     }
     const shared = (this.#shared = parse(space, name, limits, ''));
     this.#name = name;
-    if (shared.quotas.length === 0) this.#cooldown = quota('rpm', resourceName(name, 'cooldown'), 1_000_000, 1);
+    if (shared.quotas.length === 0) this.#cooldown = cooldownQuota(resourceName(name, 'cooldown'));
     shared.budgets = checkBudgets([...parseBudgets(space, budgets === undefined ? {} : budgets), ...shared.budgets]);
     this.#omitsOnPurpose = budgets !== undefined && Object.keys(budgets).length === 0;
-    const unpaused = shared.quotas.map((each) => ({ ...each, pauses: false }));
+    const unpaused = shared.quotas.map((each) => ({ ...each, pauses: [] }));
     for (const [model, options] of Object.entries(models)) {
       const what = `models[${show(checkName(model, 'models'))}]`;
       const own = parse(space, `${name}:${model}`, checkOptions(options, LIMIT_OPTIONS, what), `${what}.`);
@@ -100,9 +103,9 @@ export class Limits {
       : this.#name;
   }
 
-  /** Returns the resources that a call of this model acquires. Throws `ConfigError` if the cluster cannot provide them. */
-  async resolve(space: Space, model: string, label: string, signal: AbortSignal | undefined): Promise<Resources> {
-    const resources = this.#declared(model);
+  /** Returns the resources that a call acquires. Throws `ConfigError` if the cluster cannot provide them. */
+  async resolve(space: Space, demand: Demand, label: string, signal: AbortSignal | undefined): Promise<Resources> {
+    const resources = this.#declared(demand.model);
     await space.requireLevel(2, label, signal);
     if (resources.budgets.length > BUDGETS_PER_CALL.level2) {
       await space.requireLevel(3, `${label} with more than ${BUDGETS_PER_CALL.level2} budgets`, signal);
@@ -113,9 +116,24 @@ export class Limits {
         throw new ConfigError(`budgets: '${name}' is in ${currency}, but a meter charges dollars; use a budget in USD`);
       }
     }
-    return resources.quotas.length > 0
-      ? resources
-      : { ...resources, quotas: [await this.#findCooldown(space, signal)] };
+    const quotas = resources.quotas.length > 0 ? resources.quotas : [await this.#findCooldown(space, signal)];
+    const hasOwnQuota = resources.quotas.length > this.#shared.quotas.length;
+    const keys = demand.server === undefined ? [] : await this.#pauseKeys(space, demand, hasOwnQuota, signal);
+    if (keys.length === 0 || quotas.length + keys.length > QUOTAS_PER_HOLD) return { ...resources, quotas };
+    return { ...resources, quotas: [...quotas.map((each) => ({ ...each, pauses: [] })), ...keys] };
+  }
+
+  /** Returns the keys that carry a call's pauses, or none if the API key may not create their quotas. */
+  async #pauseKeys(space: Space, demand: Demand, hasOwnQuota: boolean, signal?: AbortSignal): Promise<Quota[]> {
+    const owner = this.#cooldown?.name ?? this.#name; // a meter without quotas bypasses the pauses of the others
+    const keys = keysFor(owner, space.id, demand, hasOwnQuota).map((key) => ({
+      ...cooldownQuota(key.name),
+      ...key,
+    }));
+    for (const key of keys) {
+      if (!(await canDeclare(space, key, signal))) return [];
+    }
+    return keys;
   }
 
   #declared(model: string): Resources {
@@ -212,7 +230,26 @@ function wholeCents(budget: Amount, what: string): string {
 }
 
 function quota(option: Quota['option'], name: string, unitsLimit: number, windowSeconds: number): Quota {
-  return { option, name, settings: { unitsLimit, windowSeconds, mode: 'TOKEN_BUCKET' }, pauses: true };
+  return { option, name, settings: { unitsLimit, windowSeconds, mode: 'TOKEN_BUCKET' }, pauses: ALL_PAUSES };
+}
+
+/** Returns a quota that never runs short, and only carries cooldowns. */
+function cooldownQuota(name: string): Quota {
+  return quota('rpm', name, 1_000_000, 1);
+}
+
+/** Returns whether a quota exists, or the API key may create it. */
+function canDeclare(space: Space, { name, settings }: Quota, signal: AbortSignal | undefined): Promise<boolean> {
+  const tryOnce = async (): Promise<boolean> => {
+    try {
+      await declare(space, 'allowances', name, settings, undefined);
+      return true;
+    } catch (error) {
+      if (error instanceof AuthError && error.code === 'FORBIDDEN') return false;
+      throw error;
+    }
+  };
+  return space.cached(['pauses', name], tryOnce, signal);
 }
 
 function resourceName(prefix: string, suffix: string): string {

@@ -4,6 +4,7 @@ import { checkCallback, checkCount, checkName, checkOptions, checkWork, show } f
 import { defaultClient, Runstate } from '../client.js';
 import { type Duration, timeoutMs } from '../durations.js';
 import { ConfigError, RunstateError, StoppedError } from '../errors.js';
+import { isPlainObject } from '../json.js';
 import type { Amount } from '../money.js';
 import { interruptible } from '../operations/durable/regions.js';
 import { currentJob } from '../operations/job-context.js';
@@ -11,7 +12,7 @@ import { Accountant } from './accounting.js';
 import { type MeteredCall, type MeteredCallOptions, runMetered } from './calls.js';
 import { type ProviderUrls, withEndpoint } from './endpoint.js';
 import type { TokenEstimate } from './estimates.js';
-import { defaultTimeoutMs, meteredFetch } from './fetch.js';
+import { defaultTimeoutMs, type FetchSettings, meteredFetch } from './fetch.js';
 import { forwardingFetch } from './forwarding.js';
 import { instrument, uninstrument } from './instrument.js';
 import { LIMIT_OPTIONS, Limits, type MeterBudget, type MeterLimits } from './limits.js';
@@ -62,7 +63,10 @@ export interface MeterOptions extends MeterLimits {
   estimate?: ((body: Record<string, unknown>) => TokenEstimate) | undefined;
   /** Whether unused tokens return to the quotas. Pass false if the provider counts `max_tokens`. */
   refund?: boolean | undefined;
-  /** Whether to add `stream_options.include_usage` to chat streams. Pass false if the server rejects it. */
+  /**
+   * Whether to add `stream_options.include_usage` to chat streams. If the server rejects it, the meter sends the original
+   * request too. Pass false to send only that.
+   */
   streamUsage?: boolean | undefined;
   /**
    * `'error'` refuses a request that the meter cannot account for, such as one to an unknown endpoint or with a tool that
@@ -81,15 +85,20 @@ export interface MeterOptions extends MeterLimits {
   runstate?: Runstate | undefined;
 }
 
+export interface InstrumentOptions {
+  /** Whether a model call that the meter cannot charge is refused with `ConfigError`, whatever its server. */
+  strict?: boolean | undefined;
+}
+
 /**
  * Shares an LLM provider's limits and a dollar budget among all workers with the same name and options, also in Python.
  *
  * Each request waits until the limits have room for it, and is charged the usage that the provider reports. A 429
- * pauses the meter's quotas for all workers. The cluster receives amounts and model names, never prompts or provider
+ * pauses the calls that share its limit, on all workers. The cluster receives amounts and model names, never prompts or provider
  * keys. Only a durable job stores the responses. The cluster must be at feature level 2. Creating a meter sends no request.
  *
- * A meter uses only the limits that it is given. One that omits a limit bypasses it, and any pause on it, even if other
- * meters of the same name set it. Give them all the same options.
+ * A meter uses only the limits that it is given. One that omits a limit bypasses it, even if other meters of the same
+ * name set it. Give them all the same options.
  *
  * @example
  * const meter = new Meter('openai', { rpm: 500, tpm: 200_000, budget: '50' });
@@ -102,7 +111,7 @@ export class Meter {
   readonly fetch: typeof fetch;
   readonly #accountant: Accountant;
   readonly #forward: typeof fetch;
-  readonly #intercept: (send: typeof fetch) => typeof fetch;
+  readonly #settings: Omit<FetchSettings, 'send'>;
   readonly #timeoutMs: number | undefined;
 
   constructor(name: string, options: MeterOptions = {}) {
@@ -130,7 +139,7 @@ export class Meter {
     this.fetch = meteredFetch(this.#accountant, { ...settings, send: options.fetch });
     const send = options.fetch ?? forwardingFetch((message) => this.#accountant.warnOnce(message));
     this.#forward = meteredFetch(this.#accountant, { ...settings, send });
-    this.#intercept = (send) => meteredFetch(this.#accountant, { ...settings, send, isInstrumented: true });
+    this.#settings = settings;
   }
 
   /**
@@ -139,18 +148,22 @@ export class Meter {
    * Call it before the providers' clients are created, because many keep the `fetch` that they find. It never changes
    * where a request goes. A call through a meter's `fetch`, `endpoint` or `call` is left to that meter.
    *
-   * It cannot see `node:http`, which axios, node-fetch and the AWS SDK use, nor gRPC, WebSockets, other threads or other
-   * processes.
+   * It warns of a model call that it sees but cannot charge, such as one through axios, node-fetch or the AWS SDK. It
+   * cannot see gRPC, WebSockets, other threads or other processes.
    *
-   * @param urls The base URLs of the providers. By default, it covers the known public providers, and the URLs in
-   * variables such as OPENAI_BASE_URL. It then warns of a model call to any other server.
+   * @param args The base URLs of the providers, and then any options. By default, it covers the known public providers,
+   * and the URLs in variables such as OPENAI_BASE_URL. It then warns of a model call to any other server.
    * @throws ConfigError A URL is invalid, or another meter instruments one of the servers.
    *
    * @example
    * new Meter('openai', { rpm: 500, budget: '50' }).instrument();
    */
-  instrument(...urls: string[]): void {
-    instrument(this.#accountant, this.#intercept, urls);
+  instrument(...args: string[] | [...urls: string[], options: InstrumentOptions]): void {
+    const last = args.at(-1);
+    const hasOptions = isPlainObject(last);
+    const { strict = false } = checkOptions(hasOptions ? last : {}, ['strict'], 'instrument') as InstrumentOptions;
+    if (typeof strict !== 'boolean') throw new ConfigError(`strict: must be true or false, not ${show(strict)}`);
+    instrument(this.#accountant, { ...this.#settings, strict }, hasOptions ? args.slice(0, -1) : args);
   }
 
   /** Undoes every `instrument` of the meters with this name in this process, as at the end of a test. */

@@ -1,10 +1,10 @@
 /** Prices usage exactly, with the user's `prices` or with genai-prices. Amounts are integers, as in `money.ts`. */
 
-import { checkOptions, show } from '../arguments.js';
+import { checkCount, checkOptions, show } from '../arguments.js';
 import { ConfigError } from '../errors.js';
 import { isPlainObject } from '../json.js';
 import { type Amount, parseAmount } from '../money.js';
-import { type Catalog, FEES, type Itemize, type Listing, openCatalog } from './catalog.js';
+import { type Catalog, FEES, type Itemize, type Listing, openCatalog, rateOf12hWrite } from './catalog.js';
 import type { TokenEstimate } from './estimates.js';
 import { OPTIONS, optionsOf, ownPrices } from './guesses.js';
 import { findEntry, undated } from './model-names.js';
@@ -15,6 +15,9 @@ const MILLION = 1_000_000n;
 const OPTION = new RegExp(` (?=(?:${OPTIONS.join('|')})=)`);
 const REPORTS_COST = ['openrouter', 'x-ai'];
 const REPORTS_COST_URL = /^https:\/\/((api\.)?openrouter\.ai|api\.x\.ai)\//;
+const RATES = ['input', 'output', 'cacheRead', 'cacheWrite', 'cacheWrite1h', 'cacheWrite12h'] as const;
+// A request need not name its model. Until the response does, it has the prices of an expensive one.
+const UNNAMED_MODEL = { input: 10, output: 50, cacheRead: 1, cacheWrite: '12.5' };
 
 /** The prices of a model, in dollars per million tokens. */
 export interface ModelPrices {
@@ -26,7 +29,14 @@ export interface ModelPrices {
   cacheWrite?: Amount | undefined;
   /** Writing to the one-hour cache. Defaults to `cacheWrite`. */
   cacheWrite1h?: Amount | undefined;
+  /** Writing to OpenAI's 12-hour cache. Defaults to 2.5 times `input`. */
+  cacheWrite12h?: Amount | undefined;
+  /** The prices of a call with more input tokens than `above`. */
+  longContext?: (Omit<ModelPrices, 'longContext'> & { above: number }) | undefined;
 }
+
+/** An entry of `prices`. It gets the list's entry of its model, which may know of higher rates for a long input. */
+type Entry = (listed: () => Listing | undefined) => Itemize;
 
 /** The price of some usage. */
 export interface Price {
@@ -47,7 +57,7 @@ type Find = (billed: string, requested?: string) => Priced | undefined;
 /** The prices of one meter. */
 export class Prices {
   /** By `optionsOf`, and then by model. */
-  readonly #own = new Map([['', new Map<string, Itemize>()]]);
+  readonly #own = new Map([['', new Map<string, Entry>()]]);
   readonly #provider: string | undefined;
   readonly #name: string | undefined;
 
@@ -58,11 +68,15 @@ export class Prices {
     for (const [entry, rates] of Object.entries(prices)) {
       const [model, ...options] = entry.split(OPTION);
       const key = options.sort().join(' ');
-      const models = this.#own.get(key) ?? new Map<string, Itemize>();
+      const models = this.#own.get(key) ?? new Map<string, Entry>();
       this.#own.set(key, models.set(model!, parse(rates, `prices[${show(entry)}]`)));
     }
     this.#provider = provider;
     this.#name = name;
+  }
+
+  async hasPrice(demand: Demand): Promise<boolean> {
+    return this.#find(await openCatalog(), demand, demand.model, demand.model) !== undefined;
   }
 
   /** Throws `ConfigError` if the model has no price. */
@@ -83,7 +97,8 @@ export class Prices {
     if (standard === undefined) return undefined;
     const own = (options: string): Itemize | undefined => {
       const entries = this.#own.get(options);
-      return entries && findEntry(entries, billed, requested);
+      const entry = entries && findEntry(entries, billed, requested);
+      return entry?.(() => catalog?.find(demand, billed, this.#provider, this.#name));
     };
     const itemize: Itemize = (usage) => {
       const found = own(optionsOf(usage.variant))?.({ counts: usage.counts }) ?? standard(usage);
@@ -101,10 +116,11 @@ export class Prices {
   ): [Itemize | undefined, boolean] {
     const listed = (model: string): Listing | undefined => catalog?.find(demand, model, this.#provider, this.#name);
     const [entries, renamed] = [this.#own.get('')!, undated(billed) !== undated(requested)];
-    const own = findEntry(entries, billed, requested);
+    const own = findEntry(entries, billed, requested)?.(() => listed(billed));
     if (own === undefined) {
       const listing = listed(billed);
-      return listing ? [listing.itemize, false] : [listed(requested)?.itemize, renamed];
+      if (listing) return [listing.itemize, false];
+      return requested ? [listed(requested)?.itemize, renamed] : [parseRates(UNNAMED_MODEL, 'prices'), true];
     }
     // An entry may be for an alias, such as a deployment. Only the list can show that the models differ.
     const first = renamed && findEntry(entries, billed) === undefined ? listed(requested) : undefined;
@@ -123,12 +139,13 @@ export class Quote {
 
   /** Returns the most that these tokens can cost. */
   worst({ inputTokens, outputTokens }: TokenEstimate): Price {
-    const { api, longCache, variant = {} } = this.demand;
+    const { api, longCache, cache12h, variant = {} } = this.demand;
     const plain = { input_tokens: inputTokens, output_tokens: outputTokens };
     const cases: Counts[] = [
       plain,
       { ...plain, cache_write_tokens: inputTokens, cache_write_1h_tokens: longCache ? inputTokens : 0 },
     ];
+    if (cache12h) cases.push({ ...plain, cache_write_tokens: inputTokens, cache_write_12h_tokens: inputTokens });
     // Images and speech are output tokens with a higher price.
     if (api === 'gemini' || api === 'interactions')
       cases.push({ ...plain, output_image_tokens: outputTokens }, { ...plain, output_audio_tokens: outputTokens });
@@ -199,21 +216,40 @@ function price({ itemize }: Priced, usage: Usage): Price {
   return { amount: (millionths + MILLION - 1n) / MILLION, ...basis };
 }
 
-function parse(prices: ModelPrices, what: string): Itemize {
-  checkOptions(prices, ['input', 'output', 'cacheRead', 'cacheWrite', 'cacheWrite1h'], what);
+function parse(prices: ModelPrices, what: string): Entry {
+  const { longContext } = checkOptions(prices, [...RATES, 'longContext'], what);
+  const base = parseRates(prices, what);
+  if (longContext === undefined) {
+    return (listed) => (usage) => {
+      const found = base(usage);
+      const isGuess = listed()?.isLong(usage.counts.input_tokens);
+      return isGuess ? { ...found, unpriced: [...found.unpriced, 'long_context'] } : found;
+    };
+  }
+  checkOptions(longContext, [...RATES, 'above'], `${what}.longContext`);
+  const above = checkCount(longContext.above, `${what}.longContext.above`);
+  const long = parseRates(longContext, `${what}.longContext`);
+  return () => (usage) => (usage.counts.input_tokens > above ? long : base)(usage);
+}
+
+function parseRates(prices: ModelPrices, what: string): Itemize {
   const [input, output] = [parseAmount(prices.input, `${what}.input`), parseAmount(prices.output, `${what}.output`)];
-  const optional = (name: keyof ModelPrices, otherwise: bigint): bigint =>
+  const optional = (name: (typeof RATES)[number], otherwise: bigint): bigint =>
     prices[name] === undefined ? otherwise : parseAmount(prices[name], `${what}.${name}`);
   const [cacheRead, cacheWrite] = [optional('cacheRead', input), optional('cacheWrite', input)];
   const cacheWrite1h = optional('cacheWrite1h', cacheWrite);
+  const cacheWrite12h = optional('cacheWrite12h', rateOf12hWrite(input));
   return ({ counts, variant }) => {
     const { cache_read_tokens: read = 0, cache_write_tokens: written = 0, cache_write_1h_tokens: long = 0 } = counts;
+    const written12h = counts.cache_write_12h_tokens ?? 0;
+    const short = written - long - written12h;
     const items = [
       [input, counts.input_tokens - read - written],
       [output, counts.output_tokens],
       [cacheRead, read],
-      [cacheWrite, written - long],
+      [cacheWrite, short],
       [cacheWrite1h, long],
+      [cacheWrite12h, written12h],
     ] as const;
     const unpriced = Object.entries(totalCounts({ counts })).flatMap(([name, count]) => {
       // One rate cannot be right for both text and pictures.
@@ -222,8 +258,9 @@ function parse(prices: ModelPrices, what: string): Itemize {
     });
     // A model whose input is free has a free cache.
     if (read > 0 && prices.cacheRead === undefined && cacheRead) unpriced.push('cache_read');
-    if (written > long && prices.cacheWrite === undefined && cacheWrite) unpriced.push('cache_write');
+    if (short > 0 && prices.cacheWrite === undefined && cacheWrite) unpriced.push('cache_write');
     if (long > 0 && prices.cacheWrite1h === undefined && cacheWrite1h) unpriced.push('cache_write_1h');
+    if (written12h > 0 && prices.cacheWrite12h === undefined && cacheWrite12h) unpriced.push('cache_write_12h');
     if (optionsOf(variant)) unpriced.push(optionsOf(variant));
     return { items: [...items], unpriced };
   };

@@ -10,6 +10,7 @@ const CREDENTIALS = ['set-cookie', 'authorization', 'proxy-authorization', 'api-
 const SECRET_NAME = /auth|key|token|secret|cookie|service-account/i;
 // These words only contain one of those. Portkey's `config` is not among them, because it can hold the providers' keys.
 const HARMLESS_WORD = /\bportkey(?!-config)|keyword|idempotency-key|\bauthor\b/gi;
+const SIGNED_HEADERS = /SignedHeaders=[^,\s]*/; // the part of an AWS signature that only names headers
 const SECRET = /[\w.~+/=-]{8,}/g; // these characters look the same in JSON and in a quoted header
 
 /**
@@ -25,7 +26,9 @@ export function secretsOf(url: string, headers: RequestInit['headers']): string[
     ...new URLSearchParams(query.replace(/[%+]/g, encodeURIComponent)), // as the URL spells them
     ['auth', /\/\/([^/?#]*)@/.exec(url)?.[1] ?? ''],
   ] as [string, unknown][];
-  return fields.flatMap(([name, value]) => (isSecret(name) && String(value).match(SECRET)) || []);
+  return fields.flatMap(
+    ([name, value]) => (isSecret(name) && String(value).replace(SIGNED_HEADERS, '').match(SECRET)) || [],
+  );
 }
 
 function isSecret(name: unknown): boolean {
@@ -38,6 +41,11 @@ export function recordedHeaders(headers: Headers, secrets: readonly string[]): R
     ([name, text]) => !(FRAMING.includes(name) || CREDENTIALS.includes(name) || /\P{ASCII}/u.test(text)),
   );
   return Object.fromEntries(kept.map(([name, text]) => [name, redact(text, secrets)]));
+}
+
+/** The AWS SDK sets its clock by a response's `date`, unless an `age` shows that the response is not fresh. */
+export function withAge(headers: Record<string, string>, isSigned: boolean): Record<string, string> {
+  return isSigned ? { age: '0', ...headers } : headers;
 }
 
 /**

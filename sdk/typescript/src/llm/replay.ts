@@ -26,9 +26,10 @@ import { withBody } from './bodies.js';
 import { type Json, textAt } from './formats/fields.js';
 import { Summary } from './formats/summaries.js';
 import type { Reader } from './readers.js';
-import { recordedHeaders, replayedHeaders } from './recorded-form.js';
+import { recordedHeaders, replayedHeaders, withAge } from './recorded-form.js';
 import { refuse } from './refusals.js';
 import type { Identity } from './request-identity.js';
+import { isSigned } from './requests.js';
 import { type Changes, withoutStaleThinking } from './thinking.js';
 import type { Ticket } from './ticket.js';
 import type { Api } from './usage.js';
@@ -156,7 +157,7 @@ export class RecordedCall implements Recorder, OpenStream {
     if (body.status === undefined) return this.#withoutResponse(body);
     const headers = replayedHeaders(
       body.status,
-      body.headers as Record<string, string>,
+      withAge(body.headers as Record<string, string>, isSigned(this.#request.headers, this.#request.url)),
       routine.replay.isRepeated(record),
     );
     const content = Buffer.from(body.content as string, 'latin1');

@@ -33,10 +33,16 @@ const FREE = [
   // A deployment or a gateway's prefix can have one of these names.
   /\/(files|uploads|conversations|assistants)(?!.*\/(completions|responses|compact|embeddings|interactions|v1\/messages)\/?$|.*\/models?\/)(\/|$)/,
 ];
+// The model APIs of Ollama, Cohere and Vercel's gateway, which the meter does not understand.
+const GATEWAY = /\/ai\/(language|embedding|image|video|reranking)-model\/?$/;
+const FOREIGN = /\/(api\/(chat|generate|embed)|v[12]\/(chat|generate|embed|rerank))\/?$/;
+const UNMISTAKABLE = /\/(chat\/completions|v1\/(responses|embeddings))\/?$/;
+const MISTRAL_CONVERSATION = /mistral.*\/conversations(\/|$)/; // which runs a model, unlike OpenAI's
 const ID = /(?<=\/)(?=[^/]*[0-9])[^/:]{12,}/g;
 const DEPLOYMENT = /\/deployments\/([^/]+)\//;
 const MODEL_ARN = /^arn:[^/]*:(foundation-model|inference-profile)\//;
 const INPUT_FIELDS = ['messages', 'input', 'prompt', 'contents', 'content', 'requests', 'instances'];
+const FOREIGN_INPUT_FIELDS = [...INPUT_FIELDS, 'message', 'texts', 'query'];
 const TIER_HEADERS = ['x-vertex-ai-llm-shared-request-type', 'x-amzn-bedrock-service-tier'];
 
 /** Returns a request without its IDs, or `undefined` if it is known to change nothing at the provider. */
@@ -59,12 +65,29 @@ export function apiOf(path: string, content?: string): Api | undefined {
   return isFree(path) ? undefined : route(path).api;
 }
 
-/** Returns whether a POST to an unknown server calls a model. Other services have paths such as `/messages` too. */
-export function isModelCall(path: string, content: string): boolean {
+/** Returns whether the body of a POST to this path can show that it calls a model. */
+export function mayCallModel(path: string): boolean {
+  return apiOf(path) !== undefined || FOREIGN.test(path) || GATEWAY.test(path);
+}
+
+/**
+ * Returns whether a POST to an unknown server calls a model. Other services have paths such as `/messages` too.
+ *
+ * If the `content` cannot be seen, only a path that no other service has counts.
+ */
+export function isModelCall(path: string, content: string | undefined): boolean {
   if (apiOf(path) === undefined) return false;
+  if (content === undefined) return Boolean(route(path).model) || UNMISTAKABLE.test(path);
   const body = objectAt(parse(content));
   const namesModel = Boolean(route(path).model || DEPLOYMENT.test(path) || textAt(body, 'model'));
   return namesModel && INPUT_FIELDS.some((field) => field in body);
+}
+
+/** Returns whether a POST calls a model through an API that the meter does not understand. */
+export function isForeignCall(path: string, content: string | undefined): boolean {
+  if (content === undefined || !FOREIGN.test(path)) return GATEWAY.test(path);
+  const body = objectAt(parse(content));
+  return textAt(body, 'model') !== '' && FOREIGN_INPUT_FIELDS.some((field) => field in body);
 }
 
 /** Returns the API, the cloud and the model that a path names. */
@@ -77,8 +100,8 @@ function route(path: string): { api?: Api; cloud?: string | undefined; model?: s
 }
 
 /** Returns an unmetered path without its IDs, or `undefined` if a POST to it is known to be free. */
-export function paidEndpoint(path: string): string | undefined {
-  return isFree(path) ? undefined : path.replace(ID, '{id}');
+export function paidEndpoint(host: string, path: string): string | undefined {
+  return isFree(path) && !MISTRAL_CONVERSATION.test(host + path) ? undefined : path.replace(ID, '{id}');
 }
 
 /** Returns the demand of a request. `url` has no query, and `content` is the JSON text of `body`. */
@@ -96,6 +119,7 @@ export function measure(api: Api, url: string, body: Json, content: string, head
     choices,
     opaque: shape.opaque === true || media.length > 0,
     longCache: content.includes('"1h"'),
+    cache12h: /"ttl": ?"12h"/.test(content),
     marksCache: content.includes('"cache_control"') || content.includes('"cachePoint"'),
     variant: { ...priceVariant(...tiers), ...shape.variant },
     api,
@@ -120,6 +144,11 @@ export function withStreamUsage(api: Api, body: Json, content: string): string |
   if (!lacksStreamUsage(api, body) || !isObject(options)) return undefined;
   if ('stream_options' in body) return JSON.stringify({ ...body, stream_options: { ...options, include_usage: true } });
   return `${content.slice(0, content.lastIndexOf('}'))},"stream_options":{"include_usage":true}}`;
+}
+
+/** Returns whether the body of an error blames the field that `withStreamUsage` has added. */
+export function rejectsStreamUsage(content: string): boolean {
+  return /stream_options|include_usage/.test(content);
 }
 
 /** Returns the name of the Azure deployment that a URL addresses. */

@@ -2,7 +2,7 @@
 
 import { ConfigError } from '../errors.js';
 
-// sdk/fixtures/llm_servers.json specifies these two for both SDKs.
+// sdk/fixtures/llm_servers.json specifies these four for both SDKs.
 const PUBLIC_HOSTS = [
   /^((\w+\.)?api\.openai\.com|api\.(anthropic|deepseek|groq)\.com|openrouter\.ai|api\.together\.xyz)$/,
   /^api\.(cerebras|fireworks|mistral|perplexity|together|x)\.ai$/,
@@ -25,6 +25,21 @@ export const VARIABLES = [
   'OPENAI_BASE_URL',
   'OPENAI_API_BASE',
 ];
+// SDK 0.4.0 let the calls to these pass. They are metered in a way that refuses no call that worked there, and that lets
+// its jobs resume, so they are not part of a `Coverage`.
+const FURTHER_HOSTS = [
+  /^([\w-]+\.cognitiveservices\.azure\.com|mtls-\w+\.api\.openai\.com)$/,
+  /^(claude|aiplatform\.\w+\.rep)\.googleapis\.com$/,
+  /^(bedrock-mantle|aws-external-anthropic)\.[\w-]+\.api\.aws$/,
+  /^bedrock-runtime-fips\.[\w-]+\.amazonaws\.com$/,
+];
+export const FURTHER_VARIABLES = [
+  'ANTHROPIC_AWS_BASE_URL',
+  'ANTHROPIC_BEDROCK_MANTLE_BASE_URL',
+  'ANTHROPIC_FOUNDRY_BASE_URL',
+  'ANTHROPIC_GOOGLE_CLOUD_BASE_URL',
+  'AWS_BEDROCK_BASE_URL',
+];
 
 /** The origins of the open endpoints of this process, which meter their own calls. */
 export const endpoints = new Set<string>();
@@ -39,9 +54,15 @@ export function checkUrl(url: unknown, what: string): string {
   );
 }
 
+/** Returns whether a URL is on one of the further servers, whose model calls go to the meter that names no server. */
+export function isFurtherServer({ origin, hostname }: URL): boolean {
+  const named = FURTHER_VARIABLES.map((name) => process.env[name] ?? '').filter((url) => URL.canParse(url));
+  return FURTHER_HOSTS.some((host) => host.test(hostname)) || named.some((url) => new URL(url).origin === origin);
+}
+
 /** The servers of some base URLs or, without any, the public providers and the URLs in their variables. */
 export class Coverage {
-  constructor(private readonly urls: readonly string[]) {}
+  constructor(readonly urls: readonly string[]) {}
 
   get isDefault(): boolean {
     return this.urls.length === 0;

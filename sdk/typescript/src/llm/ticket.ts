@@ -8,6 +8,7 @@ import { describeError } from '../runtime/log.js';
 import type { Estimator, TokenEstimate } from './estimates.js';
 import { remedyFor } from './guesses.js';
 import { type Resources, unitsOf } from './limits.js';
+import { lengthOf } from './pauses.js';
 import type { Price, Quote } from './prices.js';
 import {
   type Billed,
@@ -174,8 +175,9 @@ export class Ticket {
     if (ran && !estimated) estimator.record(demand, counts);
     const priced = ran && quote ? quote.priceOf(usage, cost) : { amount: cost ?? 0n, unpriced: [] };
     for (const name of priced.unpriced) {
-      const message = `'${name}' in a call of model '${demand.model}' has no known price; such charges are estimates`;
-      const remedy = remedyFor(name, demand.model);
+      const model = demand.model || (usage.model ?? 'unknown');
+      const message = `'${name}' in a call of model '${model}' has no known price; such charges are estimates`;
+      const remedy = remedyFor(name, model);
       warnOnce(remedy ? `${message}. ${remedy}.` : message, `unpriced ${name}`);
     }
     const counted = { inputTokens: countedInput(demand, counts), outputTokens };
@@ -206,7 +208,7 @@ export class Ticket {
     const quotas = this.#terms.resources.quotas.map(({ name, pauses }, index) => ({
       name,
       units: used.quotas?.[index]!.units ?? this.#taken[index]!,
-      cooldownMs: pauses ? cooldownMs : undefined,
+      cooldownMs: pauses.includes(lengthOf(cooldownMs)) ? cooldownMs : undefined,
     }));
     return { ...used, quotas };
   }

@@ -21,6 +21,8 @@ export interface Demand {
   marksCache?: boolean;
   /** Whether the request may write to the one-hour prompt cache, which costs more. */
   longCache?: boolean;
+  /** The same for OpenAI's 12-hour cache. */
+  cache12h?: boolean;
   variant?: Variant;
   /** The tools with a fee, whose use the response shows. Searches have the names of their `Counts`. */
   tools?: string[];
@@ -33,6 +35,10 @@ export interface Demand {
   url?: string;
   /** The genai-prices ID of the cloud whose kind of path the URL has, whatever its host. */
   cloud?: string | undefined;
+  /** The host and any port of its URL. A call that is metered by hand has none. */
+  server?: string;
+  /** What identifies the caller to that server. Only a salted hash of it leaves the process. */
+  credential?: string;
 }
 
 export type Medium = 'audio' | 'image' | 'video';
@@ -41,7 +47,8 @@ export type Medium = 'audio' | 'image' | 'video';
  * Billed amounts. `input_tokens` and `output_tokens` include the other token counts.
  *
  * They have the names that genai-prices uses, and overlap as they do there: cached audio is part of both
- * `cache_read_tokens` and `input_audio_tokens`.
+ * `cache_read_tokens` and `input_audio_tokens`. It lacks `cache_write_12h_tokens`, which are part of
+ * `cache_write_tokens`.
  */
 export type Counts = {
   input_tokens: number;
@@ -49,6 +56,7 @@ export type Counts = {
   cache_read_tokens?: number;
   cache_write_tokens?: number;
   cache_write_1h_tokens?: number;
+  cache_write_12h_tokens?: number;
   web_searches?: number;
   storage_searches?: number;
 } & { [Name in `${'input' | 'output'}_${Medium}_tokens` | `cache_${Medium}_read_tokens`]?: number };

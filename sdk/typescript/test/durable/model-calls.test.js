@@ -152,6 +152,21 @@ describe('the head of a replayed response', () => {
     });
   }
 
+  test('has an age if its request is signed, so that the AWS SDK does not set its clock by the old date', async (scene) => {
+    const date = 'Mon, 04 Jan 2027 03:00:00 GMT';
+    const post = connect(scene, () => Response.json(REPLY, { headers: { date } }));
+    const seen = [];
+    const program = async () => {
+      const { headers } = await post(REQUEST, { headers: { authorization: 'AWS4-HMAC-SHA256 Credential=test' } });
+      if (seen.push([headers.get('date'), headers.get('age')]) === 1) throw new RetryLater(0);
+    };
+    await scene.run(program);
+    assert.deepEqual(seen, [
+      [date, null],
+      [date, '0'],
+    ]);
+  });
+
   test("has the type of Bedrock's error, and a long delay that led to a fallback", async (scene) => {
     const headers = { 'retry-after': '600', 'x-amzn-errortype': 'ThrottlingException' };
     const refuse = () => Response.json({ error: { code: 'insufficient_quota' } }, { status: 429, headers });

@@ -124,6 +124,12 @@ it('only a credential is a secret', () => {
   }
 });
 
+it('the headers that a signature names are no secrets', () => {
+  const authorization = 'AWS4-HMAC-SHA256 Credential=AKIAEXAMPLE, SignedHeaders=host;x-amz-date, Signature=0123456789';
+  const secrets = secretsOf('http://provider.test', { authorization });
+  assert.deepEqual(secrets, ['AWS4-HMAC-SHA256', 'Credential=AKIAEXAMPLE', 'Signature=0123456789']);
+});
+
 it('an error keeps its names and numbers, but no secret', () => {
   const error = Object.assign(new Error(), { data: { customer: 12345678, id: 2n ** 63n, quoted: ['key 12345678'] } });
   const { data } = exceptions.rebuild(exceptions.describe(error, [], ['12345678', 'customer']));

@@ -34,9 +34,13 @@ async function start(t, { name = 'llm', featureLevel, ...options } = {}) {
     proxy,
     post: (fields, init) =>
       meter.fetch(URL, { method: 'POST', body: JSON.stringify({ ...REQUEST, ...fields }), ...init }),
-    acquired: () => sent(/holds$/).at(-1).requirements,
-    settled: () => sent(/settle$/).at(-1),
+    acquired: () => withoutPauseKeys(sent(/holds$/).at(-1).requirements),
+    settled: () => withoutPauseKeys(sent(/settle$/).at(-1)),
   };
+}
+
+function withoutPauseKeys(fields) {
+  return { ...fields, quotas: fields.quotas?.filter(({ name }) => !/^llm:(host|model):cooldown$/.test(name)) };
 }
 
 /** Makes the provider respond with a stream that has one event so far, and returns its controller. */
@@ -249,8 +253,37 @@ describe('meter.fetch', { concurrency: true }, () => {
     const headers = { 'x-ratelimit-remaining-tokens': '0', 'x-ratelimit-reset-tokens': '50s' };
     provider.respond = () => Response.json({ usage: USAGE }, { headers });
     await (await post()).text();
-    assert.match(refusalOf(await post()).message, /'llm:tpm' is in a cooldown/);
+    assert.match(refusalOf(await post()).message, /'llm:model:cooldown' is in a cooldown/);
     assert.deepEqual(await balance(), { spent: COST, reserved: 0 });
+  });
+
+  for (const unmetered of ['warn', 'error']) {
+    it(`sends a stream unchanged after its server has rejected stream_options, under ${unmetered}`, async (t) => {
+      const { post, provider, server, balance } = await start(t, { unmetered });
+      provider.respond = (_, { body }) =>
+        body.includes('stream_options')
+          ? Response.json({ message: '#/stream_options: Extra inputs are not permitted' }, { status: 422 })
+          : new Response(TEXT + END, { headers: { 'content-type': 'text/event-stream' } });
+      const response = await post({ stream: true });
+      const seen = [response.status, (await response.text()) === TEXT + END, provider.calls, (await balance()).spent];
+      assert.deepEqual(seen, unmetered === 'warn' ? [200, true, 2, COST] : [422, false, 1, 0]);
+      assert.match(server.warnings.join(), /provider.test rejects `stream_options`/);
+    });
+  }
+
+  it('charges the reservation for a result behind a 303, and nothing for a request that fetch finds invalid', async (t) => {
+    const { post, provider, balance } = await start(t);
+    provider.respond = () => new Response(null, { status: 303 });
+    await post();
+    provider.respond = () => Promise.reject(new TypeError('fetch failed', { cause: { code: 'UND_ERR_INVALID_ARG' } }));
+    await assert.rejects(post());
+    assert.deepEqual(await balance(), { spent: RESERVATION, reserved: 0 });
+  });
+
+  it('caps a request without a model, or refuses it with its cause', async (t) => {
+    const fields = { model: undefined, max_tokens: 100_000 };
+    assert.equal(refusalOf(await (await start(t)).post(fields)).name, 'BudgetExceededError');
+    assert.match(refusalOf(await (await start(t, { unmetered: 'error' })).post(fields)).message, /names no model/);
   });
 
   it('leaves the bytes of a signed request and of an unknown Bedrock model unchanged', async (t) => {

@@ -32,7 +32,8 @@ function described(outcome) {
 
 function camelCase(rates) {
   const rename = (name) => name.replace(/_(.)/g, (_, letter) => letter.toUpperCase());
-  return Object.fromEntries(Object.entries(rates).map(([name, rate]) => [rename(name), rate]));
+  const convert = ([name, rate]) => [rename(name), name === 'long_context' ? camelCase(rate) : rate];
+  return Object.fromEntries(Object.entries(rates).map(convert));
 }
 
 function demandOf(url, request, headers) {
@@ -67,6 +68,20 @@ describe('calls', () => {
     });
   }
 
+  it('reserve the price of a cache write for 12 hours', async () => {
+    const demand = demandOf('http://h/v1/responses', { model: 'm', prompt_cache_options: { ttl: '12h' } });
+    assert.equal(
+      formatAmount((await prices.quote(demand)).worst({ inputTokens: 200_000, outputTokens: 0 }).amount),
+      '1',
+    );
+  });
+
+  it('need complete prices for a long context', () => {
+    for (const longContext of [5, { input: 1, output: 1 }, { above: 9 }]) {
+      assert.throws(() => new Prices({ m: { input: 1, output: 1, longContext } }), /prices\['m'\]\.longContext/);
+    }
+  });
+
   it('show in their request what has no price', async () => {
     for (const [url, request, unpriced] of cases('llm', 'unaccountable')) {
       assert.deepEqual((await prices.quote(demandOf(url, request))).unpriced(), unpriced, JSON.stringify(request));
@@ -85,7 +100,7 @@ describe('calls', () => {
 describe('requests', () => {
   it('are metered, free or unmetered by their path', () => {
     for (const [path, kind] of cases('llm', 'paths')) {
-      assert.equal(apiOf(path) ?? (paidEndpoint(path) ? 'unmetered' : 'free'), kind, path);
+      assert.equal(apiOf(path) ?? (paidEndpoint('', path) ? 'unmetered' : 'free'), kind, path);
     }
   });
 

@@ -2,15 +2,17 @@
 
 import assert from 'node:assert/strict';
 import { once } from 'node:events';
-import { createServer } from 'node:http';
+import { createServer, request as httpRequest } from 'node:http';
+import http2 from 'node:http2';
 import { text } from 'node:stream/consumers';
 import { it } from 'node:test';
+import { BedrockRuntimeClient, ConverseCommand } from '@aws-sdk/client-bedrock-runtime';
 import { trace } from '@opentelemetry/api';
 import { addFetchInstrumentationHandler } from '@sentry/core';
 import OpenAI from 'openai';
 import { BudgetExceededError, Meter, receive, refusalOf } from 'runstate-cluster-sdk';
-import { isModelCall } from '../../dist/llm/requests.js';
-import { Coverage, VARIABLES } from '../../dist/llm/servers.js';
+import { isForeignCall, isModelCall } from '../../dist/llm/requests.js';
+import { Coverage, FURTHER_VARIABLES, isFurtherServer, VARIABLES } from '../../dist/llm/servers.js';
 import { STUCK, test } from '../durable/scene.js';
 import { cases } from '../support/fixtures.js';
 import { recordSpans } from '../support/tracing.js';
@@ -32,7 +34,7 @@ async function start({ rs }, t, budget = '50') {
   await once(server.listen(0, '127.0.0.1'), 'listening');
   const prices = { small: { input: 1, output: 1 } };
   const meter = new Meter('paid', { budget, prices, concurrency: 1, timeout: 0, runstate: rs });
-  VARIABLES.forEach((name) => delete process.env[name]);
+  [...VARIABLES, ...FURTHER_VARIABLES].forEach((name) => delete process.env[name]);
   t.after(() => {
     meter.uninstrument();
     globalThis.fetch = original;
@@ -103,6 +105,94 @@ test('reports an unknown server, and a client that has kept the earlier fetch', 
   assert.deepEqual([s.warned('does not know that server'), s.warned('before the client is created')], [1, 1]);
 });
 
+/** Posts as axios does. The connection stays open for the next request. */
+async function askWithHttp(url) {
+  const request = httpRequest(`${url}/chat/completions`, { method: 'POST' });
+  request.write(JSON.stringify(REQUEST));
+  const [response] = await once(request.end(), 'response');
+  await text(response);
+}
+
+test('reports node:http once, and refuses it and an earlier fetch if strict', async (s, t) => {
+  const { url, calls, meter } = await start(s, t);
+  meter.instrument(url);
+  await askWithHttp(url);
+  await askWithHttp(url);
+  assert.deepEqual(
+    [s.warned('neither limited nor charged, because instrument() cannot meter node:http'), calls.length],
+    [1, 2],
+  );
+  meter.instrument(url, { strict: true });
+  await meter.call('small', () => askWithHttp(url), { inputTokens: 1 });
+  await meter.endpoint(url, askWithHttp);
+  await assert.rejects(askWithHttp(url), /refused under strict: true/);
+  await assert.rejects(ask(url, original), (error) => /does not use the instrumented/.test(error.cause.cause.message));
+  assert.equal(calls.length, 4);
+  assert.throws(() => meter.instrument({ strict: 'yes' }), /strict: must be true or false/);
+});
+
+test("reports the AWS SDK's own client, and refuses it if strict", async (s, t) => {
+  const { meter } = await start(s, t);
+  let calls = 0;
+  const server = http2.createServer((_, response) => (calls++, response.end('{}')));
+  await once(server.listen(0, '127.0.0.1'), 'listening');
+  const endpoint = `http://127.0.0.1:${server.address().port}`;
+  const credentials = { accessKeyId: 'test', secretAccessKey: 'test' };
+  const client = new BedrockRuntimeClient({ region: 'us-east-1', endpoint, credentials });
+  t.after(() => (client.destroy(), server.close()));
+  const converse = () => client.send(new ConverseCommand({ modelId: 'small', messages: [] }));
+  meter.instrument(endpoint);
+  await converse();
+  assert.equal(s.warned('cannot meter node:http2'), 1);
+  meter.instrument(endpoint, { strict: true });
+  await assert.rejects(converse(), /refused under strict: true/);
+  assert.equal(calls, 1);
+});
+
+const AZURE = 'https://acme.cognitiveservices.azure.com';
+
+/** Lets a function stand for every server. Returns one that posts a `Request` to it. */
+function mockServers() {
+  globalThis.fetch = async () => Response.json({ usage: USAGE });
+  return async (url, body = REQUEST) => {
+    const response = await fetch(new Request(url, { method: 'POST', body: JSON.stringify(body) }));
+    await response.text();
+    return refusalOf(response)?.message;
+  };
+}
+
+for (const [url, body, cause] of [
+  ['https://llm.example.test/v1/messages', REQUEST, 'does not know that server'],
+  ['https://ai-gateway.vercel.sh/v3/ai/language-model', {}, 'does not understand POST /v3/ai/language-model'],
+  ['https://api.mistral.ai/v1/conversations', { inputs: 'Hi' }, 'POST /v1/conversations'],
+  [`${AZURE}/v1/chat/completions`, { ...REQUEST, model: 'private' }, "model 'private' has no known price"],
+]) {
+  test(`reports a call that it cannot charge, and refuses it if strict: ${url}`, async (s, t) => {
+    const { meter } = await start(s, t);
+    const post = mockServers();
+    meter.instrument();
+    assert.deepEqual([await post(url, body), s.warned(cause), s.server.warnings.length], [undefined, 1, 1]);
+    meter.instrument({ strict: true });
+    assert.ok((await post(url, body)).includes(cause));
+  });
+}
+
+test('charges a further server without refusing what passed before', async (s, t) => {
+  const { spent } = await start(s, t);
+  const post = mockServers();
+  const prices = { small: { input: 1, output: 1 } };
+  new Meter('paid', { budget: '50', prices, unmetered: 'error', runstate: s.rs }).instrument();
+  const refusals = [
+    await post(`${AZURE}/v1/chat/completions`),
+    await post(`${AZURE}/v1/chat/completions`, { ...REQUEST, model: 'private' }),
+    await post(`${AZURE}/speechtotext/transcriptions:transcribe`, {}),
+  ];
+  t.after(() => s.meter.uninstrument());
+  s.meter.instrument(AZURE);
+  refusals.push(await post(`${AZURE}/v1/chat/completions`));
+  assert.deepEqual([refusals.filter(Boolean), await spent()], [[], 1]);
+});
+
 test("works above and below Sentry's wrapper of fetch", async (s, t) => {
   const { url, meter, spent } = await start(s, t);
   let traced = 0;
@@ -117,14 +207,14 @@ test("works above and below Sentry's wrapper of fetch", async (s, t) => {
 });
 
 /** Starts a job that posts to another service's `/messages`, calls a model and acts on its reply. */
-async function park(s, url, fetch) {
+async function park(s, url, fetch, options) {
   const program = async () => {
     await postMessage(url);
     const chat = (span) => ask(url, fetch).finally(() => span.end());
     await s.act((await trace.getTracer('agent').startActiveSpan(url, chat)).id);
     return receive('ok');
   };
-  await s.start(program, STUCK);
+  await s.start(program, { ...STUCK, ...options });
   await s.pause();
   await s.job.send('ok', true);
 }
@@ -159,12 +249,56 @@ test('a check reports a job that was parked before instrument', async (s, t) => 
   assert.deepEqual([(await s.rs.checkReplay({ progress: false })).diverged.length, calls.length], [1, 1]);
 });
 
+test('a check refuses a model call through node:http', async (s, t) => {
+  const { url, calls } = await start(s, t);
+  await s.start(
+    () =>
+      askWithHttp(url)
+        .then(() => s.act('refund'))
+        .then(() => receive('ok')),
+    STUCK,
+  );
+  await s.pause();
+  const { unchecked } = await s.rs.checkReplay({ progress: false });
+  assert.deepEqual([/model call to 127.0.0.1 that no meter records/.test(unchecked[0].cause), calls.length], [true, 1]);
+});
+
+for (const isAgent of [false, true]) {
+  test(`only an agent records a call to a further server: ${isAgent}`, async (s, t) => {
+    const { url, meter } = await start(s, t);
+    process.env.ANTHROPIC_FOUNDRY_BASE_URL = url;
+    meter.instrument();
+    await park(s, url, undefined, { isAgent });
+    const recorded = (await s.job.steps()).filter(({ kind }) => kind === 'model');
+    assert.deepEqual(
+      [recorded.length, s.warned("or pass its server's URL to instrument()")],
+      isAgent ? [1, 0] : [0, 1],
+    );
+  });
+}
+
+for (const work of ['no call', 'a call', 'a sub-agent']) {
+  test(`reports a job that succeeds before any call has reached a meter: ${work}`, async (s, t) => {
+    const { url, meter } = await start(s, t);
+    const researcher = s.rs.queue('researchers', () => 'notes');
+    const programs = { 'no call': () => null, 'a call': () => ask(url), 'a sub-agent': () => researcher('tides') };
+    meter.instrument(url);
+    await s.run(programs[work]);
+    assert.equal(s.warned('no model call of this process has reached a meter'), Number(work === 'no call'));
+  });
+}
+
 it('knows the servers and the model calls of the fixture', () => {
   const providers = cases('llm_servers', 'providers');
   const isCovered = (host) => new Coverage([]).pathsOn(new URL(`https://${host}`)).length > 0;
   assert.deepEqual([...providers, ...cases('llm_servers', 'others')].filter(isCovered), providers);
   assert.deepEqual(VARIABLES, cases('llm_servers', 'variables'));
-  for (const { path, body, callsModel } of cases('llm_servers', 'requests')) {
-    assert.equal(isModelCall(path, JSON.stringify(body)), callsModel, path);
+  const further = cases('llm_servers', 'further');
+  const isFurther = (host) => isFurtherServer(new URL(`https://${host}`));
+  assert.deepEqual([...providers, ...further, ...cases('llm_servers', 'others')].filter(isFurther), further);
+  assert.deepEqual(FURTHER_VARIABLES, cases('llm_servers', 'furtherVariables'));
+  for (const { path, body, callsModel, isForeign = false } of cases('llm_servers', 'requests')) {
+    const content = body === null ? undefined : JSON.stringify(body);
+    assert.deepEqual([isModelCall(path, content), isForeignCall(path, content)], [callsModel, isForeign], path);
   }
 });

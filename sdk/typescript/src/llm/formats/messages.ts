@@ -8,7 +8,7 @@ import { reportedCost } from './openai-usage.js';
 
 // The caller runs these tools, or they cost only their tokens. A tool's type ends with the date of its version.
 const NO_FEE = anyOf(
-  /(|custom|bash|text_editor|memory|computer|web_fetch|advisor|tool_search_tool_\w+?|(mcp|computer|browser)_toolset)(_\d{8})?/,
+  /(|custom|bash|text_editor|memory|computer|web_fetch|advisor|tool_search_tool_\w+?|(mcp|computer|browser)_toolset|wait)(_\d{8})?/,
 );
 const KNOWN = anyOf(
   /(input|output|total|cache_read_input|cache_creation_input)_tokens|cache_creation\.ephemeral_(5m|1h)_input_tokens/,

@@ -11,6 +11,7 @@ const KNOWN = anyOf(
   /(prompt|completion|input|output|total|reasoning|cached|num_cached|prompt_cache_(hit|miss))_tokens/,
   /cache_(read|creation)_input_tokens/,
   /(prompt|completion|input|output)_tokens_details\.(text|audio|image|video|reasoning|cached|cache_write|cache_creation|(accepted|rejected)_prediction)_tokens/,
+  /(prompt|input)_tokens_details\.cache_write_tokens_details\.ttl_(30m|12h)_tokens/,
   /(estimated_)?cost(_details|_in_usd_ticks)?|.*(_time|_ms|_per_sec|_per_second)|time_.*/,
 );
 const CACHE_READS = ['cached_tokens', 'num_cached_tokens', 'prompt_cache_hit_tokens', 'cache_read_input_tokens'];
@@ -38,6 +39,7 @@ export function readUsage(usage: Json): Required<Pick<Usage, 'counts' | 'unprice
     output_tokens: outputs,
     cache_read_tokens: read,
     cache_write_tokens: written,
+    cache_write_12h_tokens: Math.min(written, countAt(given, 'cache_write_tokens_details', 'ttl_12h_tokens')),
     input_audio_tokens: audioIn,
     input_image_tokens: Math.min(inputs - read - written - audioIn, countAt(given, 'image_tokens')),
     output_audio_tokens: audioOut,

@@ -51,6 +51,7 @@ function feesOf(kind: string, tool: Json): string[] {
   if (kind.startsWith('web_search')) return ['web_searches'];
   if (kind === 'file_search') return ['storage_searches'];
   if (kind === 'shell') return textAt(tool, 'environment', 'type').startsWith('container') ? [kind] : [];
+  if (kind === 'video_read' || kind === 'video_metadata') return tool.execution === 'server' ? [kind] : [];
   return NO_FEE.test(kind) ? [] : [kind];
 }
 

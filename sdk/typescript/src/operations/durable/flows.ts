@@ -13,6 +13,7 @@ import { classify, followsFailedJob } from '../consuming/verdicts.js';
 import type { Task } from '../tasks.js';
 import { shorten } from './content.js';
 import { describe as describeCall, type Made } from './warnings/divergence.js';
+import { warnOfIdleMeters } from './warnings/idle-meters.js';
 import { findUnread, forgetRestart, reportUnread, restartAfter } from './early-errors.js';
 import { describe, type Description, listedErrors, rebuild, toJson } from './exceptions.js';
 import { nextTry, reportTry } from './identity.js';
@@ -66,7 +67,10 @@ export async function runHandler(execution: Execution, handler: () => Promise<un
   pauser.stop();
   if (!succeeded && !hasFailed) preparePostponement(execution);
   if (!job.signal.aborted) await store.flushed;
-  if (succeeded) return outcome.value;
+  if (succeeded) {
+    warnOfIdleMeters(execution);
+    return outcome.value;
+  }
   job.signal.throwIfAborted();
   // The handler's error is not recorded, so it needs a restart only if another version may follow.
   const mayTryVersion = execution.interrupt === undefined && !routine.children.hasDeviated;

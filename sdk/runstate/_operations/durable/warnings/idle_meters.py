@@ -1,0 +1,30 @@
+"""Warn if a durable job succeeds although the meter that instruments its process has never seen a model call.
+
+That is the only sign of a call that no hook can see, such as one in a subprocess or over gRPC.
+"""
+
+from __future__ import annotations
+
+from runstate._operations.durable.routines import Execution
+from runstate._runtime.reporting import report
+
+IDLE_METERS: set[str] = set()  # the labels of those that instrument this process, until any meter sees a call
+
+
+def warn_of_idle_meters(execution: Execution) -> None:
+    """Look at a job that has succeeded. One that has waited for other jobs may have left its model calls to them."""
+    if not IDLE_METERS or execution.check:
+        return
+    with execution.store.lock:
+        history = execution.store.history
+        has_model_call = any(record.kind == "model" for record in history.records_with("key"))
+        has_children = bool(history.records_with("child"))
+    if has_model_call or has_children:
+        return
+    for label in sorted(IDLE_METERS):
+        report(
+            f"{label}: job {execution.job_id} has succeeded, but no model call of this process has reached a meter. If "
+            "the job calls a model, as in a subprocess or over gRPC, that is neither limited nor charged. Use "
+            "meter.endpoint() or meter.call() for it."
+        )
+    IDLE_METERS.clear()

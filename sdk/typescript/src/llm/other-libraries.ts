@@ -1,0 +1,62 @@
+/**
+ * Shows an observer the POST requests of `node:http` and `node:http2`, which the meter cannot charge, before they are sent.
+ *
+ * axios and node-fetch use the former, and the AWS SDK's client for Bedrock the latter. Node's diagnostics channels show a
+ * request only once it is on its way. The hooks are never removed, since a tracer may have wrapped them.
+ */
+
+import { ClientRequest } from 'node:http';
+import http2 from 'node:http2';
+import { syncBuiltinESMExports } from 'node:module';
+
+/** An error that it throws stops the request. */
+export type Observer = (url: URL, library: string) => void;
+
+export function observe(observer: Observer): void {
+  hookHttp(observer);
+  hookHttp2(observer);
+}
+
+function notify(observer: Observer, path: string, origin: string, library: string): void {
+  // The path is a whole URL if a proxy relays the request.
+  if (URL.canParse(path, origin)) observer(new URL(path, origin), library);
+}
+
+/** A request is looked at with the first piece of its body, which is written by its caller. */
+function hookHttp(observer: Observer): void {
+  const seen = new WeakSet<ClientRequest>();
+  const inspect = (request: ClientRequest): void => {
+    if (request.method !== 'POST' || seen.has(request)) return;
+    seen.add(request);
+    try {
+      notify(observer, request.path, `${request.protocol}//${String(request.getHeader('host'))}`, 'node:http');
+    } catch (error) {
+      request.destroy(error as Error);
+    }
+  };
+  for (const method of ['write', 'end'] as const) {
+    const original = Reflect.get(ClientRequest.prototype, method) as (...args: unknown[]) => unknown;
+    Reflect.set(ClientRequest.prototype, method, function (this: ClientRequest, ...args: unknown[]) {
+      inspect(this);
+      return original.apply(this, args);
+    });
+  }
+}
+
+function hookHttp2(observer: Observer): void {
+  const { connect } = http2;
+  const connectObserved = (...args: Parameters<typeof connect>): http2.ClientHttp2Session => {
+    const session = connect(...args);
+    const origin = (args[0] as Partial<URL>).origin ?? (args[0] as string);
+    const request = session.request.bind(session);
+    session.request = (headers, options) => {
+      const { ':method': method, ':path': path } = (headers ?? {}) as http2.OutgoingHttpHeaders;
+      if (method === 'POST') notify(observer, String(path), origin, 'node:http2');
+      return request(headers, options);
+    };
+    return session;
+  };
+  // It keeps the function's properties, such as the form for `util.promisify`.
+  http2.connect = Object.defineProperties(connectObserved, Object.getOwnPropertyDescriptors(connect)) as typeof connect;
+  syncBuiltinESMExports();
+}

@@ -1,0 +1,107 @@
+"""The model calls that `Meter.instrument` sees but cannot charge, and those to its further servers."""
+
+import asyncio
+import json
+import urllib.request
+from decimal import Decimal
+
+import aiohttp
+import httpx2
+import pytest
+
+from runstate import ConfigError
+from runstate.llm import Meter, refusal_of
+from tests.sdk.llm.test_instrument import CHAT, REQUEST
+from tests.sdk.llm.test_instrument import meter as meter
+
+AZURE = "https://acme.cognitiveservices.azure.com"
+USAGE = {"prompt_tokens": 0, "completion_tokens": 1000}  # one cent with gpt-4o
+
+
+def with_urllib(url, proxies=None):
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler(proxies or {}))
+    opener.open(url + CHAT, json.dumps(REQUEST).encode()).close()
+
+
+def with_aiohttp(url):
+    async def post():
+        async with aiohttp.ClientSession() as session, session.post(url + CHAT, json=REQUEST) as reply:
+            await reply.read()
+
+    asyncio.run(post())
+
+
+def post(url, body=REQUEST):
+    """Send a request to a function that stands for every server."""
+    with httpx2.Client(transport=httpx2.MockTransport(lambda _: httpx2.Response(200, json={"usage": USAGE}))) as http:
+        http.post(url, json=body)
+
+
+@pytest.mark.parametrize(("library", "call"), [("requests, urllib or boto3", with_urllib), ("aiohttp", with_aiohttp)])
+def test_another_library_is_reported_once_and_refused_if_strict(provider, meter, caplog, library, call):
+    meter.instrument(provider.url)
+    call(provider.url)
+    call(provider.url)
+    (warning,) = caplog.messages
+    server = provider.url.removeprefix("http://")
+    assert f"calls to {server} are neither limited nor charged, because instrument() cannot meter {library}" in warning
+    meter.instrument(provider.url, strict=True)
+    with pytest.raises(ConfigError, match=f"refused under strict=True.*{library}") as refused:
+        call(provider.url)
+    assert (refusal_of(refused.value), len(provider.requests)) == (refused.value, 2)
+
+
+@pytest.mark.parametrize("scheme", ["http", "https"])
+def test_the_server_behind_a_proxy_is_recognized(provider, meter, scheme):
+    meter.instrument(f"{scheme}://gateway.test", strict=True)
+    with pytest.raises(ConfigError, match=r"calls to gateway\.test are refused.*cannot meter requests"):
+        with_urllib(f"{scheme}://gateway.test", {scheme: provider.url})
+
+
+def test_another_library_passes_quietly_if_a_meter_charges_it(cluster, provider, meter, caplog):
+    meter.instrument(provider.url, strict=True)
+    with meter.call("gpt-4o", input_tokens=100):
+        with_urllib(provider.url)
+    with meter.endpoint(provider.url) as url:
+        with_aiohttp(url)
+    assert (len(provider.requests), caplog.text) == (2, "")
+
+
+@pytest.mark.parametrize(
+    ("url", "body", "cause"),
+    [
+        ("https://llm.example.test" + CHAT, REQUEST, "does not know that server"),
+        ("https://ollama.com/api/chat", REQUEST, "does not understand POST /api/chat"),
+        ("https://api.mistral.ai/v1/conversations", {"inputs": "Hi"}, "POST /v1/conversations"),
+        (AZURE + CHAT, {**REQUEST, "model": "private"}, "model 'private' has no known price"),
+    ],
+)
+def test_a_call_that_cannot_be_charged_is_reported_and_refused_if_strict(meter, caplog, url, body, cause):
+    meter.instrument()
+    post(url, body)
+    assert [cause in message for message in caplog.messages] == [True]
+    meter.instrument(strict=True)
+    with pytest.raises(ConfigError, match=cause):
+        post(url, body)
+
+
+def test_a_strict_meter_refuses_other_servers_unless_they_have_a_meter(cluster, meter):
+    meter.instrument("https://a.test", strict=True)
+    with pytest.raises(ConfigError, match="does not know that server"):
+        post("https://b.test" + CHAT)
+    (other := Meter("other", runstate=cluster.rs)).instrument("https://b.test")
+    post("https://b.test" + CHAT)
+    other.uninstrument()
+
+
+def test_a_further_server_is_charged_without_refusing_what_passed_before(cluster, meter, monkeypatch):
+    monkeypatch.setenv("ANTHROPIC_FOUNDRY_BASE_URL", "https://foundry.test/anthropic")
+    cluster.meter(unmetered="error").instrument()
+    post(AZURE + CHAT)
+    post("https://foundry.test" + CHAT)  # at a guessed price
+    post(AZURE + CHAT, {**REQUEST, "model": "private"})
+    post(AZURE + "/speechtotext/transcriptions:transcribe", {})
+    (other := Meter("other", runstate=cluster.rs)).instrument(AZURE)
+    post(AZURE + CHAT)
+    other.uninstrument()
+    assert cluster.settled() == Decimal("0.02")
