@@ -115,20 +115,15 @@ describe('the first run', { concurrency: true }, () => {
     'the Agents SDK': (data) => [new RunContext(data), { toolCall: { callId: `${Math.random()}` } }],
     LangChain: (data) => [{ toolCall: { id: `${Math.random()}` }, writer() {}, context: data }],
     LangGraph: (data) => [{ writer() {}, configurable: data }],
-    'the AI SDK': (data) => [{ toolCallId: `${Math.random()}`, messages: [], experimental_context: data }],
+    'AI SDK 6': (data) => [{ toolCallId: `${Math.random()}`, messages: [], experimental_context: data }],
+    'AI SDK 7': (data) => [{ toolCallId: `${Math.random()}`, messages: [], context: data }],
+    Mastra: (data) => [{ requestContext: new Map([['data', data]]), agent: { toolCallId: `${Math.random()}` } }],
   };
+  const dataOf = (given) =>
+    given.context ?? given.configurable ?? given.experimental_context ?? given.requestContext.get('data');
   for (const [framework, contextOf] of Object.entries(FRAMEWORKS)) {
     test(`leaves the context of ${framework} out of a step's identity, and reports a change of it`, async (s) => {
-      const tool = (name, change) =>
-        step(
-          (_, { context, configurable = context, experimental_context: data = configurable }) => (
-            s.effects.push(name),
-            void change(data)
-          ),
-          {
-            name,
-          },
-        );
+      const tool = (name, change) => step((_, given) => (s.effects.push(name), void change(dataOf(given))), { name });
       const tools = [
         tool('read', () => {}),
         tool('use_client', (data) => data.client.requests++),
@@ -145,6 +140,40 @@ describe('the first run', { concurrency: true }, () => {
         s.server.warnings.map((text) => /has changed while step '(\w+)' ran/.exec(text)?.[1]),
         ['hold_seat'],
       );
+    });
+  }
+
+  test('leaves out an unknown second argument that the function cannot read', async (s) => {
+    const note = (text) => s.effects.push(text);
+    const tools = [
+      ({ text }) => note(text),
+      async (input) => note(input.text),
+      () => note('none'),
+      function notify({ text: renamed }) {
+        return note(renamed);
+      },
+    ];
+    const program = async () => {
+      for (const each of tools) await step(each, { name: 'notify' })({ text: 'a' }, new Client(), Math.random());
+      return receive('ok');
+    };
+    assert.equal(await s.restart(program, { approve: true }), true);
+    assert.deepEqual(s.effects, ['a', 'a', 'none', 'a', '|']);
+  });
+
+  const READERS = {
+    'a parameter': (_, client) => client.requests++,
+    'a parameter with a default': (_, client = new Client()) => client.requests++,
+    'a rest parameter': (_, ...others) => others[0].requests++,
+    'a bound function': ((_, client) => client.requests++).bind(null),
+    arguments: function () {
+      return arguments[1].requests++;
+    },
+  };
+  for (const [way, tool] of Object.entries(READERS)) {
+    test(`refuses an unknown second argument that is read through ${way}, and says what a key loses`, async (s) => {
+      const result = await s.run(() => step(tool, { name: 'tool' })('a', new Client()));
+      assert.match(result, /set the key option\. A replay skips the step, and with it any change to an argument/);
     });
   }
 

@@ -3,39 +3,69 @@
 import { ConfigError } from '../../errors.js';
 import { isPlainObject } from '../../json.js';
 import { hashArguments } from '../../keys.js';
+import type { AnyFunction } from '../../operations/call-tracking.js';
 import type { Session } from '../../session/session.js';
 import { keyArguments } from '../wrapper.js';
 
 const VALUES_MAX = 10_000; // that are compared, nearest first
-/** A property that marks the context of the Agents SDK, LangChain or the AI SDK, and those that have the program's data. */
+/** The path of a property that marks a framework's context, and the paths of those that have the program's data. */
 const CONTEXTS: readonly [mark: string, ...data: string[]][] = [
-  ['isToolApproved', 'context'],
-  ['toolCall', 'context', 'configurable'],
-  ['configurable', 'context', 'configurable'],
-  ['toolCallId', 'experimental_context'],
+  ['isToolApproved', 'context'], // the Agents SDK
+  ['toolCall', 'context', 'configurable'], // LangChain
+  ['configurable', 'context', 'configurable'], // LangGraph
+  ['toolCallId', 'experimental_context', 'context'], // the AI SDK, which has renamed the property in version 7
+  // The marks below are methods, which the caller's own data does not have.
+  ['requestContext.get', 'requestContext'], // Mastra
 ];
+/** The start of a function with at most one parameter: a name, or a flat pattern without defaults. */
+const ONE_PARAMETER = /^(async\s+)?([\w$]+\s*=>|(function\s+)?[\w$]*\s*\(\s*([\w$]*|\{[\w$\s,:]*\})[\s,]*\))/;
 
-function dataProperties(value: unknown): string[] {
-  return (typeof value === 'object' && value !== null && CONTEXTS.find(([mark]) => mark in value)?.slice(1)) || [];
+function isObject(value: unknown): value is object {
+  return typeof value === 'object' && value !== null;
+}
+
+function follow(root: unknown, names: readonly string[]): unknown {
+  return names.reduce((value, name): unknown => (isObject(value) ? Reflect.get(value, name) : undefined), root);
+}
+
+/** Returns the paths of the program's data in a framework's context, or `undefined` for any other value. */
+function dataPaths(value: unknown): string[] | undefined {
+  const entry = CONTEXTS.find(([mark]) => {
+    const names = mark.split('.');
+    const owner = follow(value, names.slice(0, -1));
+    return isObject(owner) && names.at(-1)! in owner;
+  });
+  return entry?.slice(1);
+}
+
+/**
+ * Returns whether a function cannot read its further arguments, so that they neither affect its result nor change in it.
+ * Its `length` does not show that, because it omits defaults and rest parameters, and a wrapper may have copied it.
+ */
+function readsOnlyInput(fn: AnyFunction): boolean {
+  const source = Function.prototype.toString.call(fn);
+  return ONE_PARAMETER.test(source) && !/\barguments\b|\[native code]/.test(source);
 }
 
 /**
  * Returns the arguments that identify a step's call, and their hash. Throws `ConfigError`.
  *
  * A second argument that is plain data may be the caller's, so it counts unless it has LangChain's `recursionLimit` too.
- * SDK 0.2.0 counted even that one, so it does if the history has the resulting hash.
+ * SDK 0.2.0 counted even that one, so it does if the history has the resulting hash. One that is no plain data is left
+ * out if it is a known context, or if the function cannot read it.
  */
 export function identifyCall(
+  fn: AnyFunction,
   args: readonly unknown[],
   isRecorded: (id: string) => boolean,
 ): { id: string; given: readonly unknown[] } {
-  const hasContext = dataProperties(args[1]).length > 0;
+  const hasContext = dataPaths(args[1]) !== undefined;
   let given = keyArguments(args);
   try {
     const id = hashArguments(given);
     if (!(hasContext && 'recursionLimit' in (args[1] as object)) || isRecorded(id)) return { id, given };
   } catch (error) {
-    if (!(error instanceof ConfigError && hasContext)) throw error;
+    if (!(error instanceof ConfigError && (hasContext || readsOnlyInput(fn)))) throw error;
   }
   given = args.slice(0, 1);
   return { id: hashArguments(given), given };
@@ -48,14 +78,14 @@ export async function warningOfChanges<T>(
   [, context]: unknown[],
   run: () => Promise<T>,
 ): Promise<T> {
-  const read = (property: string): unknown[] => snapshot(Reflect.get(context as object, property));
-  const watched = dataProperties(context).map((property) => [property, read(property)] as const);
+  const read = (path: string): unknown[] => snapshot(follow(context, path.split('.')));
+  const watched = (dataPaths(context) ?? []).map((path) => [path, read(path)] as const);
   const result = await run();
-  for (const [property, before] of watched) {
-    const after = read(property);
+  for (const [path, before] of watched) {
+    const after = read(path);
     if (before.length === after.length && before.every((value, at) => Object.is(value, after[at]))) continue;
     session.warnOnce(
-      `the agent's ${property} has changed while step '${step}' ran. A replay skips the step, so it loses a change that ` +
+      `the agent's ${path} has changed while step '${step}' ran. A replay skips the step, so it loses a change that ` +
         'the step has made. Return the value from the step, and assign it in a tool that calls the step.',
     );
   }
@@ -66,7 +96,7 @@ export async function warningOfChanges<T>(
 function snapshot(root: unknown): unknown[] {
   const values = [root];
   for (const [at, value] of values.entries()) {
-    if (typeof value !== 'object' || value === null) continue;
+    if (!isObject(value)) continue;
     values[at] = Object.getPrototypeOf(value);
     for (const member of membersOf(value, at === 0)) if (values.push(member) > VALUES_MAX) return values.slice(0, at);
   }

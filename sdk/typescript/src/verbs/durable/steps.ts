@@ -23,6 +23,8 @@ import { fakeRoutine } from './fake-job.js';
 
 const NAMED_PARTS_MAX = 16;
 const TOPICS_MAX = 64; // the cluster's limit
+const LOST_CHANGES =
+  'A replay skips the step, and with it any change to an argument that the key leaves out, so only read such an argument.';
 const IDENTIFIER = /^[\p{ID_Start}$_][\p{ID_Continue}$]*$/u;
 
 export interface StepOptions<This = unknown, Args extends unknown[] = unknown[]> {
@@ -84,11 +86,15 @@ export function step(fn: AnyFunction, options: StepOptions<never, never>): AnyFu
         id = checkKey(Reflect.apply(key, receiver, args));
         given = [];
       } else
-        ({ id, given } = identifyCall(args, (each) => routine !== undefined && hasStep(routine, `${name}:${each}`)));
+        ({ id, given } = identifyCall(
+          fn,
+          args,
+          (each) => routine !== undefined && hasStep(routine, `${name}:${each}`),
+        ));
     } catch (cause) {
       // A framework would pass the error of a tool only to the model.
       const problem = cause instanceof ConfigError ? cause.message : `its key function threw ${describeError(cause)}`;
-      const refusal = new NonRetryableError(`step '${name}': ${problem}`, { cause });
+      const refusal = new NonRetryableError(`step '${name}': ${problem}${key ? '' : `. ${LOST_CHANGES}`}`, { cause });
       throw routine ? routine.interrupt(refusal) : refusal;
     }
     const work = (): Promise<unknown> => call.invoke(fn, receiver, args);
