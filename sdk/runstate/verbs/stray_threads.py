@@ -30,5 +30,6 @@ def warn_if_unrecorded(what: str) -> None:
     if RUNNING:
         warn_if_stray(
             f"{what} is not recorded, because its thread belongs to no job. If a durable job started that thread, a "
-            f"restart repeats the call. {REMEDY} If a framework starts it for a tool, define the tool with `async def`."
+            f"restart repeats the call. {REMEDY} If a framework starts it for a tool, pass thread_pools=True to the "
+            "queue or agent, or define the tool with `async def`."
         )

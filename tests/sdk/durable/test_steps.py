@@ -312,6 +312,7 @@ def test_a_step_warns_in_a_thread_without_the_handlers_context(client, name, cap
     with ThreadPoolExecutor() as pool:
         finish(client, start(client, name, lambda _: pool.submit(step(str), 1).result()))
     assert "step 'str' is not recorded" in caplog.text
+    assert "thread_pools=True" in caplog.text
 
 
 def test_a_full_space_refuses_a_start_but_takes_the_results_after_it(client, name, monkeypatch):

@@ -89,6 +89,7 @@ class ExecutionSettings:
         pause_seconds: After how long a job that only waits for other jobs pauses, or None.
         is_agent: Whether new jobs follow the rules of `agent`.
         streams: Whether its jobs stream their text.
+        thread_pools: Whether the work that a job submits to any thread pool belongs to that job.
     """
 
     stall_seconds: float
@@ -99,6 +100,7 @@ class ExecutionSettings:
     pause_seconds: float | None = None
     is_agent: bool = False
     streams: bool = False
+    thread_pools: bool = False
 
 
 @dataclass(eq=False)

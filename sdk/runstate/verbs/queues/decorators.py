@@ -21,7 +21,7 @@ from runstate.errors import ConfigError
 from runstate.signals import Flag
 from runstate.units import Duration, check_count, parse_duration
 from runstate.verbs.declarations import check_attempts, lease_seconds, parse_ttl_ms
-from runstate.verbs.queues.executor import install_executor
+from runstate.verbs.queues.executor import hook_thread_pools, install_executor
 from runstate.verbs.queues.options import JobOptions
 from runstate.verbs.queues.queue import AsyncQueue, BlockingQueue, OpenQueue, Queue, Settings, with_handler
 from runstate.verbs.queues.redefinitions import ServedQueue
@@ -64,6 +64,7 @@ if TYPE_CHECKING:
         repeatable_tools: Collection[str]
         outage_grace: Duration | None
         stream: bool
+        thread_pools: bool
 
     class _Options(_AgentOptions[I], total=False):
         durable: bool
@@ -111,6 +112,7 @@ class QueueVerbs(Verbs):
         repeatable_tools: Collection[str] = (),
         outage_grace: Duration | None = None,
         stream: bool = False,
+        thread_pools: bool = False,
     ) -> Any:
         """Define a job queue. Workers run its handler with `serve`, and producers call the returned `Queue`.
 
@@ -169,6 +171,9 @@ class QueueVerbs(Verbs):
                 none.
             stream: Whether a durable job passes the text of its model calls, its `part` blocks and its open questions
                 to the readers of `Job.stream`. Only workers need to declare it. Requires feature level 7.
+            thread_pools: Whether the work that a durable job submits to any `ThreadPoolExecutor` belongs to that job,
+                for frameworks that run tools in their own pool. The SDK then patches that class's `submit`.
+                Background work that outlives its job gets `Interrupted` at its next step or model call.
 
         Raises:
             ConfigError: An argument is invalid, `handler` is a generator function, or it cannot be called with
@@ -195,7 +200,15 @@ class QueueVerbs(Verbs):
             retries,
             JobOptions(key, label, parse_ttl_ms(ttl), partition, per_partition),
             _durable_settings(
-                durable, replay_timeout, pause_after, version, keep_history, repeatable_tools, retries, stream
+                durable,
+                replay_timeout,
+                pause_after,
+                version,
+                keep_history,
+                repeatable_tools,
+                retries,
+                stream,
+                thread_pools,
             ),
             fail_at_cap,
             grace_seconds,
@@ -433,11 +446,11 @@ def _durable_settings(
     tools: Collection[str],
     retries: RetryPolicy,
     stream: bool,
+    thread_pools: bool,
 ) -> ExecutionSettings | None:
-    if not isinstance(stream, bool):
-        raise ConfigError(f"stream: must be True or False, not {stream!r:.80}")
-    if not isinstance(durable, bool):
-        raise ConfigError(f"durable: must be True or False, not {durable!r:.80}")
+    for option, value in {"stream": stream, "thread_pools": thread_pools, "durable": durable}.items():
+        if not isinstance(value, bool):
+            raise ConfigError(f"{option}: must be True or False, not {value!r:.80}")
     if isinstance(tools, str) or not isinstance(tools, Collection) or not all(isinstance(one, str) for one in tools):
         raise ConfigError(f'repeatable_tools: must be a list of names, such as ["search"], not {tools!r:.80}')
     given = {
@@ -447,6 +460,7 @@ def _durable_settings(
         "keep_history": keep is not None,
         "repeatable_tools": bool(tools),
         "stream": stream,
+        "thread_pools": thread_pools,
     }
     if not durable:
         if name := next(filter(given.get, given), None):
@@ -456,6 +470,15 @@ def _durable_settings(
         raise ConfigError("replay_timeout: must be more than 0")
     keep_ms = None if keep is None else math.ceil(1000 * parse_delay(keep, "keep_history"))
     pause_seconds = None if pause_after is None else parse_duration(pause_after, "pause_after")
+    if thread_pools:
+        hook_thread_pools()
     return ExecutionSettings(
-        seconds, version, keep_ms or None, retries.non_retryable, tuple(tools), pause_seconds, streams=stream
+        seconds,
+        version,
+        keep_ms or None,
+        retries.non_retryable,
+        tuple(tools),
+        pause_seconds,
+        streams=stream,
+        thread_pools=thread_pools,
     )

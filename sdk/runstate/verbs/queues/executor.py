@@ -1,4 +1,4 @@
-"""The default executor of an event loop that `serve` or `check_replay` has created for durable jobs."""
+"""Pass a durable job's context to thread pools: the default executor of the SDK's loop, and on request all others."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextvars import copy_context
-from functools import partial
+from functools import cache, partial, wraps
 from typing import Any, TypeVar
 
 from runstate._operations.durable.routines import ROUTINE
@@ -35,6 +35,25 @@ class _ContextExecutor(ThreadPoolExecutor):
             if "shutdown" not in str(error) or not threading.current_thread().daemon:
                 raise
             return _fail_unless_exited(error)
+
+
+@cache
+def hook_thread_pools() -> None:
+    """Make every `ThreadPoolExecutor` pass on the context of a job whose queue has `thread_pools`.
+
+    A framework's own pool is out of the program's reach, so this patches the class, once. `threading.Thread` stays as
+    it is, because a long-lived thread would keep the job that happened to start it.
+    """
+    submit = ThreadPoolExecutor.submit
+
+    @wraps(submit)
+    def submit_in_job(pool: ThreadPoolExecutor, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
+        routine = ROUTINE.get()
+        if routine is not None and routine.execution.settings.thread_pools:
+            return submit(pool, partial(copy_context().run, function, *args, **kwargs))
+        return submit(pool, function, *args, **kwargs)
+
+    ThreadPoolExecutor.submit = submit_in_job  # type: ignore[method-assign,assignment]
 
 
 def _fail_unless_exited(error: RuntimeError) -> Future[Any]:
