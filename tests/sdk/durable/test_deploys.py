@@ -9,6 +9,7 @@ import pytest
 import runstate
 from runstate import ConfigError, TaskFailedError, step
 from runstate._operations.durable import identity
+from runstate._operations.durable.warnings.divergence import NO_MODEL_CALL
 from tests.sdk.durable.scene import PATIENT, STUCK, opening, wait_for
 from tests.sdk.durable.test_steps import finish, pause
 
@@ -300,4 +301,4 @@ def test_a_divergence_names_a_blocked_event_loop(scene):
         await runstate.areceive("ok")
 
     result = scene.restart(program, approve=True, **STUCK)
-    assert "It came to step 'clock' instead. The waiting call is synchronous, so it blocks the event loop" in result
+    assert f"It came to step 'clock' instead. {NO_MODEL_CALL} The waiting call is synchronous, so it blocks" in result

@@ -200,13 +200,12 @@ class DurableCall:
             return Restart(UNFIT_RESULT)
         replay, job_id = self.routine.replay, self.execution.job_id
         cause = explain(awaited, self.routine.unmatched, self._made)
-        if self.blocking and in_a_loop() and not is_certain:
-            cause += f" {BLOCKED_LOOP}"
+        blocked = f" {BLOCKED_LOOP}" if self.blocking and in_a_loop() and not is_certain else ""
         if self.execution.check != "result" and (tail := replay.to_discard_if_stuck()):
             self.store.discard(tail)
             report(
                 f"job {job_id} restarts and pays again from {describe(tail[0])} on, because its handler did not "
-                f"repeat that call. {cause}"
+                f"repeat that call. {cause}{blocked}"
             )
             return Restart(f"it did not repeat {describe(tail[0])}")
         then = replay.next_start(awaited.number)
@@ -216,6 +215,7 @@ class DurableCall:
         has_model_call = any(each.kind == "model" for each in self.store.history.records_with("key"))
         if not (has_model_call or cause == CHANGED_QUESTION):
             problem += f" {NO_MODEL_CALL}"
+        problem += blocked  # last, because an unmetered model is the likelier cause
         if self.execution.check is not None:
             return DivergedError(problem)
         return DivergedError(
