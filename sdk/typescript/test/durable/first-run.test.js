@@ -118,9 +118,16 @@ describe('the first run', { concurrency: true }, () => {
     'AI SDK 6': (data) => [{ toolCallId: `${Math.random()}`, messages: [], experimental_context: data }],
     'AI SDK 7': (data) => [{ toolCallId: `${Math.random()}`, messages: [], context: data }],
     Mastra: (data) => [{ requestContext: new Map([['data', data]]), agent: { toolCallId: `${Math.random()}` } }],
+    ADK: (data) => [{ invocationContext: new Client(), actions: { stateDelta: data } }],
+    Strands: (data) => [{ toolUse: { toolUseId: `${Math.random()}` }, agent: { appState: { getAll: () => data } } }],
   };
   const dataOf = (given) =>
-    given.context ?? given.configurable ?? given.experimental_context ?? given.requestContext.get('data');
+    given.context ??
+    given.configurable ??
+    given.experimental_context ??
+    given.requestContext?.get('data') ??
+    given.actions?.stateDelta ??
+    given.agent.appState.getAll();
   for (const [framework, contextOf] of Object.entries(FRAMEWORKS)) {
     test(`leaves the context of ${framework} out of a step's identity, and reports a change of it`, async (s) => {
       const tool = (name, change) => step((_, given) => (s.effects.push(name), void change(dataOf(given))), { name });
@@ -142,6 +149,23 @@ describe('the first run', { concurrency: true }, () => {
       );
     });
   }
+
+  test('does not report what Mastra writes to its context for a sub-agent', async (s) => {
+    const delegate = step((_, { requestContext }) => void requestContext.set('MastraMemory', {}), { name: 'delegate' });
+    assert.equal(await s.run(() => delegate('a', { requestContext: new Map() })), null);
+    assert.deepEqual(s.server.warnings, []);
+  });
+
+  test("leaves the context of an MCP server out of a step's identity", async (s) => {
+    const { signal } = new AbortController();
+    const tool = step((note, extra) => extra && s.effects.push(note), { name: 'tool' });
+    const program = async () => {
+      await tool('a', { signal, requestId: Math.random(), sendNotification() {}, sendRequest() {} });
+      await tool('b', { mcpReq: { id: Math.random(), signal } });
+      return receive('ok');
+    };
+    assert.deepEqual([await s.restart(program, { approve: true }), s.effects], [true, ['a', 'b', '|']]);
+  });
 
   test('leaves out an unknown second argument that the function cannot read', async (s) => {
     const note = (text) => s.effects.push(text);

@@ -8,15 +8,23 @@ import type { Session } from '../../session/session.js';
 import { keyArguments } from '../wrapper.js';
 
 const VALUES_MAX = 10_000; // that are compared, nearest first
-/** The path of a property that marks a framework's context, and the paths of those that have the program's data. */
-const CONTEXTS: readonly [mark: string, ...data: string[]][] = [
-  ['isToolApproved', 'context'], // the Agents SDK
-  ['toolCall', 'context', 'configurable'], // LangChain
-  ['configurable', 'context', 'configurable'], // LangGraph
-  ['toolCallId', 'experimental_context', 'context'], // the AI SDK, which has renamed the property in version 7
-  // The marks below are methods, which the caller's own data does not have.
-  ['requestContext.get', 'requestContext'], // Mastra
+/** The paths of the properties that mark a framework's context, and of those that have the program's data. */
+const CONTEXTS: readonly { marks: string[]; data: string[] }[] = [
+  { marks: ['isToolApproved'], data: ['context'] }, // the Agents SDK
+  { marks: ['toolCall'], data: ['context', 'configurable'] }, // LangChain
+  { marks: ['configurable'], data: ['context', 'configurable'] }, // LangGraph
+  { marks: ['toolCallId'], data: ['experimental_context', 'context'] }, // AI SDK 6 and 7
+  { marks: ['requestContext.get', 'requestContext.entries'], data: ['requestContext', 'workflow.state'] }, // Mastra
+  { marks: ['invocationContext', 'actions.stateDelta'], data: ['actions'] }, // ADK collects a call's changes there
+  { marks: ['toolUse', 'agent.appState.getAll'], data: ['agent.appState', 'invocationState'] }, // Strands
+  { marks: ['requestId', 'sendNotification', 'sendRequest'], data: [] }, // MCP 1
+  { marks: ['mcpReq.signal'], data: [] }, // MCP 2
 ];
+/** Returns the program's data in a store that hides it, or that the framework also writes to. */
+const VIEWS: Readonly<Record<string, (store: unknown) => unknown>> = {
+  requestContext: (store) => [...(store as Map<string, unknown>).entries()].filter(([key]) => !/^_*mastra/i.test(key)),
+  'agent.appState': (store) => (store as { getAll(): unknown }).getAll(),
+};
 /** The start of a function with at most one parameter: a name, or a flat pattern without defaults. */
 const ONE_PARAMETER = /^(async\s+)?([\w$]+\s*=>|(function\s+)?[\w$]*\s*\(\s*([\w$]*|\{[\w$\s,:]*\})[\s,]*\))/;
 
@@ -30,12 +38,12 @@ function follow(root: unknown, names: readonly string[]): unknown {
 
 /** Returns the paths of the program's data in a framework's context, or `undefined` for any other value. */
 function dataPaths(value: unknown): string[] | undefined {
-  const entry = CONTEXTS.find(([mark]) => {
-    const names = mark.split('.');
+  const has = (path: string): boolean => {
+    const names = path.split('.');
     const owner = follow(value, names.slice(0, -1));
     return isObject(owner) && names.at(-1)! in owner;
-  });
-  return entry?.slice(1);
+  };
+  return CONTEXTS.find(({ marks }) => marks.every(has))?.data;
 }
 
 /**
@@ -78,7 +86,10 @@ export async function warningOfChanges<T>(
   [, context]: unknown[],
   run: () => Promise<T>,
 ): Promise<T> {
-  const read = (path: string): unknown[] => snapshot(follow(context, path.split('.')));
+  const read = (path: string): unknown[] => {
+ const data = follow(context, path.split('.'));
+ return snapshot(VIEWS[path]?.(data) ?? data);
+};
   const watched = (dataPaths(context) ?? []).map((path) => [path, read(path)] as const);
   const result = await run();
   for (const [path, before] of watched) {
