@@ -13,7 +13,9 @@ import pytest
 
 import runstate
 from runstate import ConfigError, areceive, step
+from runstate.keys import work_key
 from runstate.llm.adapters.request_identity import identify
+from runstate.verbs.once.call_keys import KeyMaker
 from tests.sdk.durable.scene import opening
 from tests.sdk.support.fixtures import cases
 
@@ -157,6 +159,92 @@ def test_the_usage_of_pydantic_ai_and_the_actions_of_adk_count_as_context(scene,
         "RunContext.usage.requests",
         "ReadonlyContext.actions.state_delta",
     ]
+
+
+def strands_context(state, invocation_state):
+    agent = SimpleNamespace(state=SimpleNamespace(get=lambda: state))
+    return framework_context("strands", "ToolContext", agent=agent, invocation_state=invocation_state)
+
+
+def langchain_config(configurable):
+    return {"callbacks": Plain(), "configurable": configurable, "recursion_limit": 25}
+
+
+# The contexts that only `step` leaves out, each around the program's data.
+STEP_CONTEXTS = {
+    "ToolContext.agent.state": lambda data: strands_context(data, {}),
+    "ToolContext.invocation_state": lambda data: strands_context({}, data),
+    "RunContext.session_state": lambda data: framework_context("agno", "RunContext", session_state=data),
+    "RunContext.dependencies": lambda data: framework_context("agno", "RunContext", dependencies=data),
+    "FunctionInvocationContext.session.state": lambda data: framework_context(
+        "agent_framework", "FunctionInvocationContext", session=SimpleNamespace(state=data)
+    ),
+    "FunctionInvocationContext.kwargs": lambda data: framework_context(
+        "agent_framework", "FunctionInvocationContext", session=None, kwargs=data
+    ),
+    "State.data": lambda data: framework_context("haystack", "State", data=data),
+    "RunnableConfig": langchain_config,
+}
+
+
+@pytest.mark.parametrize("part", STEP_CONTEXTS)
+def test_step_accepts_a_context_and_reports_only_a_write_to_it(scene, warned, part):
+    data = {"cart": []}
+
+    @step
+    async def look(ctx):
+        return data["cart"]
+
+    @step
+    async def reserve(ctx):
+        data["cart"].append("book")
+
+    async def program():
+        await look(STEP_CONTEXTS[part](data))
+        await reserve(STEP_CONTEXTS[part](data))
+
+    assert scene.run(program) is None
+    assert [text.split(". ")[0] for text in warned()] == [f"{part} has changed while step 'reserve' ran"]
+
+
+@pytest.mark.parametrize("part", STEP_CONTEXTS)
+def test_once_refuses_a_context_that_only_step_leaves_out(client, name, part):
+    with pytest.raises(ConfigError, match="cannot compute a key") as refusal:
+        client.once(lambda ctx: "private", name=name)(STEP_CONTEXTS[part]({"tenant": "acme"}))
+    assert "replay" not in str(refusal.value)
+
+
+@pytest.mark.parametrize(
+    ("context_of", "name"),
+    [
+        (langchain_config, "scratch"),
+        (langchain_config, "__pregel_scratchpad"),
+        (lambda data: strands_context({}, data), "event_loop_cycle_id"),
+    ],
+    ids=["the call's own copy", "LangGraph's values", "Strands' values"],
+)
+def test_a_write_that_no_later_tool_misses_is_not_reported(scene, warned, context_of, name):
+    data = {"__pregel_scratchpad": []}
+
+    @step
+    async def delegate(ctx):
+        data.setdefault(name, []).append(1)
+
+    assert scene.run(lambda: delegate(context_of(data))) is None
+    assert warned() == []
+
+
+def test_a_context_that_is_plain_data_keeps_its_place_in_the_key_of_a_step():
+    kind = dataclasses.make_dataclass("RunContext", ["run_id", "session_id"])
+    kind.__module__ = "agno"
+    context = kind("run-1", "chat-7")
+    identity, _ = KeyMaker(lambda ctx: None, "tool", None, verb="step").identity((context,), {})
+    assert identity == work_key("tool", [{"ctx": {"run_id": "run-1", "session_id": "chat-7"}}])
+
+
+def test_the_advice_to_ignore_an_argument_says_what_a_replay_loses(scene):
+    result = scene.run(lambda: scene.act(Plain()))
+    assert 'ignore=["db"]. A replay skips the step, and with it any change to an argument that the key leaves' in result
 
 
 @pytest.mark.parametrize("case", cases("first-run", "unrecorded"), ids=lambda case: " ".join(case["request"]))

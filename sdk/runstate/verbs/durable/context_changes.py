@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import dataclasses
 import itertools
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from operator import attrgetter
+from functools import cache, partial
 from types import SimpleNamespace
 from typing import Any
 
@@ -21,25 +21,34 @@ _SCALARS = (str, bytes, int, float, type(None))
 @contextmanager
 def warning_of_changes(step: str, arguments: Iterable[object]) -> Iterator[None]:
     """Surround the function of a step, and warn if the data of a context among its arguments differs afterwards."""
-    watched = [(each, path, _snapshot(each, path)) for each in arguments for path in frameworks.writable(each)]
+    watched = [(each, data, _watch(each, data)) for each in arguments for data in frameworks.writable(each)]
     yield
-    for context, path, before in watched:
-        if before is not None and _snapshot(context, path) not in (before, None):
+    for context, data, has_changed in watched:
+        if has_changed():
             report_once(
-                f"{type(context).__name__}.{path} has changed while step {step!r} ran. A replay skips the step, so it "
-                "loses a change that the step has made. Return the value from the step, and assign it in a tool that "
-                "calls the step."
+                f"{frameworks.describe(context, data)} has changed while step {step!r} ran. A replay skips the "
+                "step, so it loses a change that the step has made. Return the value from the step, and assign it in a "
+                "tool that calls the step."
             )
             return
 
 
-def _snapshot(context: object, path: str) -> list[object] | None:
-    """Return the plain data in an attribute, breadth first, or None if it cannot be read.
+def _watch(context: object, data: frameworks.Data) -> Callable[[], bool]:
+    """Return a function that tells whether a part of a context has changed since now."""
+    read: Callable[[], object] = partial(data.read, context)
+    if data.is_copy:
+        read = cache(read)  # a value that the step adds or replaces is its own
+    before = _snapshot(read)
+    return lambda: before is not None and _snapshot(read) not in (before, None)
+
+
+def _snapshot(read: Callable[[], object]) -> list[object] | None:
+    """Return the plain data in a part of a context, breadth first, or None if it cannot be read.
 
     Of a nested object such as a client, only the class counts. Its own state changes whenever it is used.
     """
     try:
-        root = attrgetter(path)(context)
+        root = read()
         is_plain = isinstance(root, _SCALARS) or _members(root) is not None
         values, found = [root if is_plain else _public(root)], list[object]()
         for value in values:

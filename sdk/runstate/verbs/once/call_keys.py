@@ -84,9 +84,15 @@ class KeyMaker:
             elif name not in ("self", "cls") and not _is_default(value, parameter.default):
                 kept[name] = value
         given = {
-            name: each for name, each in kept.items() if not (name in self._ignored or frameworks.is_context(each))
+            name: each for name, each in kept.items() if not (name in self._ignored or frameworks.is_step_context(each))
         }
-        return work_key(self.name, [given]), given
+        try:
+            return work_key(self.name, [given]), given
+        except ConfigError as error:
+            raise ConfigError(
+                f"{error}. A replay skips the step, and with it any change to an argument that the key leaves out, so "
+                "only read such an argument."
+            ) from None
 
     def _key_without(self, omitted: frozenset[str], args: tuple[Any, ...], kwargs: dict[str, Any]) -> CallKey:
         """Return the key that the call would have if the function lacked some parameters."""

@@ -6,6 +6,50 @@ Classes are matched by their name and top-level package, so no framework is impo
 from __future__ import annotations
 
 import re
+from collections.abc import Callable, Mapping
+from operator import attrgetter
+from typing import Any, NamedTuple
+
+from runstate.keys import canonical_json
+
+
+class Data(NamedTuple):
+    """A part of a context through which a tool can change its agent's run.
+
+    Attributes:
+        path: The attributes that lead to it, or nothing if it is the context itself.
+        view: Returns the plain data in it.
+        is_copy: Whether each call gets a shallow copy, so that only changes inside its values reach other tools.
+    """
+
+    path: str
+    view: Callable[[Any], object] = lambda value: value
+    is_copy: bool = False
+
+    def read(self, context: object) -> object:
+        return self.view(attrgetter(self.path)(context) if self.path else context)
+
+
+def _workflow_state(store: Any) -> object:
+    """Return the state in LlamaIndex's store. Its public methods are async, or fail on values that are not JSON."""
+    state = store._storage._record.data
+    return [state, getattr(state, "_data", None)]  # an untyped state has its values in `_data`
+
+
+def _invocation_state(state: Mapping[str, object]) -> object:
+    """Leave out what Strands itself writes, also for a sub-agent that a tool passes the state to."""
+    own = ("agent", "model", "messages", "system_prompt", "tool_config")
+    return {name: each for name, each in state.items() if not (name in own or name.startswith("event_loop_"))}
+
+
+def _configurable(config: Mapping[str, Any]) -> object:
+    """Return the program's values in LangChain's config. LangGraph's own have names that begin with two underscores."""
+    return [each for name, each in config["configurable"].items() if not name.startswith("__")]
+
+
+def _values(mapping: Mapping[str, object]) -> object:
+    return list(mapping.values())
+
 
 # Each class, with the attribute that holds the application's own data, if it has one.
 _CONTEXTS = {
@@ -19,10 +63,28 @@ _CONTEXTS = {
     ("langchain_core", "BaseCallbackManager"): "",
     ("langchain_core", "BaseRunManager"): "",
 }
-# What a tool may write to, if that is not just its data. ADK collects the changes of each call in `actions`.
+_CONFIG = ("langchain_core", "RunnableConfig")
+# Only `step` leaves these out. Under `once`, that would share a result between the users whom they identify.
+_STEP_CONTEXTS: dict[tuple[str, str], tuple[Data, ...]] = {
+    ("workflows", "Context"): (Data("store", _workflow_state),),  # LlamaIndex
+    ("strands", "ToolContext"): (Data("agent.state", lambda state: state.get()), Data("invocation_state", _invocation_state),),
+    ("agno", "RunContext"): (Data("session_state"), Data("dependencies")),
+    ("agent_framework", "FunctionInvocationContext"): (Data("session.state"), Data("kwargs", _values, is_copy=True)),
+    ("haystack", "State"): (Data("data"),),
+    ("autogen_core", "CancellationToken"): (),
+    ("semantic_kernel", "Kernel"): (),
+    _CONFIG: (Data("", _configurable, is_copy=True),),
+}
+# What a tool may write to. ADK collects the changes of each call in `actions`.
 _WRITABLE = {
-    ("pydantic_ai", "RunContext"): ("deps", "usage.requests"),
-    ("google", "ReadonlyContext"): ("actions.state_delta", "actions"),
+    **{kind: (Data(name),) for kind, name in _CONTEXTS.items() if name},
+    **_STEP_CONTEXTS,
+    ("pydantic_ai", "RunContext"): (Data("deps"), Data("usage.requests")),
+    ("google", "ReadonlyContext"): (Data("actions.state_delta"), Data("actions")),
+    # These stay in the key. The first holds the call's own arguments, and the others have a constant key.
+    ("semantic_kernel", "KernelArguments"): (Data("", _values, is_copy=True),),
+    ("fastmcp", "Context"): (Data("lifespan_context"),),
+    ("mcp", "Context"): (Data("request_context.lifespan_context"),),
 }
 # These pause or finish the agent, or hand over to another one.
 _PAUSES = {
@@ -45,16 +107,35 @@ def is_context(value: object) -> bool:
     return any(each in _CONTEXTS for each in _classes(value))
 
 
+def is_step_context(value: object) -> bool:
+    """Return whether an argument is a framework's context, and so does not identify the call of a step."""
+    # One that is plain data has always been part of the key, and jobs in progress have recorded it so.
+    return is_context(value) or (any(each in _STEP_CONTEXTS for each in _classes(value)) and not _has_key(value))
+
+
+def _has_key(value: object) -> bool:
+    try:
+        canonical_json(value)
+    except Exception:  # also from the `model_dump` of a framework's class
+        return False
+    return True
+
+
 def data_attribute(context: object) -> str | None:
     """Return the name of the attribute in which a context carries the application's data, or None if it has none."""
     names = (_CONTEXTS.get(each) for each in _classes(context))
     return next((name for name in names if name and getattr(context, name, None) is not None), None)
 
 
-def writable(value: object) -> tuple[str, ...]:
-    """Return the paths of the attributes through which a tool can change its agent's run, if it is given this value."""
-    kind = next((each for each in _classes(value) if _CONTEXTS.get(each)), None)
-    return () if kind is None else _WRITABLE.get(kind, (_CONTEXTS[kind],))
+def writable(value: object) -> tuple[Data, ...]:
+    """Return the parts through which a tool can change its agent's run, if it is given this value."""
+    return next((_WRITABLE[each] for each in _classes(value) if each in _WRITABLE), ())
+
+
+def describe(context: object, data: Data) -> str:
+    """Return the name of a part of a context, as the program would write it."""
+    _, name = _classes(context)[0]
+    return f"{name}.{data.path}" if data.path else name
 
 
 def names_context(annotation: object) -> bool:
@@ -73,4 +154,6 @@ def is_pause(error: BaseException) -> bool:
 
 
 def _classes(value: object) -> list[tuple[str, str]]:
+    if type(value) is dict and value.keys() >= {"callbacks", "configurable", "recursion_limit"}:
+        return [_CONFIG]  # a TypedDict has no class at run time
     return [(str(kind.__module__).partition(".")[0], kind.__name__) for kind in type(value).__mro__]
