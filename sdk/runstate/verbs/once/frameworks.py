@@ -67,7 +67,10 @@ _CONFIG = ("langchain_core", "RunnableConfig")
 # Only `step` leaves these out. Under `once`, that would share a result between the users whom they identify.
 _STEP_CONTEXTS: dict[tuple[str, str], tuple[Data, ...]] = {
     ("workflows", "Context"): (Data("store", _workflow_state),),  # LlamaIndex
-    ("strands", "ToolContext"): (Data("agent.state", lambda state: state.get()), Data("invocation_state", _invocation_state),),
+    ("strands", "ToolContext"): (
+        Data("agent.state", lambda state: state.get()),
+        Data("invocation_state", _invocation_state),
+    ),
     ("agno", "RunContext"): (Data("session_state"), Data("dependencies")),
     ("agent_framework", "FunctionInvocationContext"): (Data("session.state"), Data("kwargs", _values, is_copy=True)),
     ("haystack", "State"): (Data("data"),),

@@ -173,7 +173,7 @@ class QueueVerbs(Verbs):
                 to the readers of `Job.stream`. Only workers need to declare it. Requires feature level 7.
             thread_pools: Whether the work that a durable job submits to any `ThreadPoolExecutor` belongs to that job,
                 for frameworks that run tools in their own pool. The SDK then patches that class's `submit`.
-                Background work that outlives its job gets `Interrupted` at its next step or model call.
+                Background work that outlives its job is interrupted at its next step or model call.
 
         Raises:
             ConfigError: An argument is invalid, `handler` is a generator function, or it cannot be called with

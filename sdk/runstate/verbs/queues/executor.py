@@ -44,7 +44,7 @@ def hook_thread_pools() -> None:
     A framework's own pool is out of the program's reach, so this patches the class, once. `threading.Thread` stays as
     it is, because a long-lived thread would keep the job that happened to start it.
     """
-    submit = ThreadPoolExecutor.submit
+    submit: Callable[..., Future[Any]] = ThreadPoolExecutor.submit
 
     @wraps(submit)
     def submit_in_job(pool: ThreadPoolExecutor, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:

@@ -87,9 +87,9 @@ export async function warningOfChanges<T>(
   run: () => Promise<T>,
 ): Promise<T> {
   const read = (path: string): unknown[] => {
- const data = follow(context, path.split('.'));
- return snapshot(VIEWS[path]?.(data) ?? data);
-};
+    const data = follow(context, path.split('.'));
+    return snapshot(VIEWS[path]?.(data) ?? data);
+  };
   const watched = (dataPaths(context) ?? []).map((path) => [path, read(path)] as const);
   const result = await run();
   for (const [path, before] of watched) {
