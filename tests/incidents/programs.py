@@ -137,9 +137,8 @@ class Sync:
         def request(question):
             facts = look_up(app.ask("draft", prompt(app, question)))
             with ThreadPoolExecutor() as threads:
-                answers = [
-                    threads.submit(copy_context().run, consult, approver, started_at()) for approver in APPROVERS
-                ]
+                # Its queue has `thread_pools`.
+                answers = [threads.submit(consult, approver, started_at()) for approver in APPROVERS]
             for answer in answers:
                 answer.result()
             return app.step("publish")(facts)

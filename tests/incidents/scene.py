@@ -136,6 +136,8 @@ class Scene(ExitStack):
         self.durable_queues = DURABLE_QUEUES.get(row.program, [])
         if self.durable_queues and not row.is_agent:
             self._request_options = self._request_options | {"durable": True}
+        if (row.program, row.kind) == ("waiting", "sync"):
+            self._request_options = self._request_options | {"thread_pools": True}
         self._poll_seconds = POLL_SECONDS if row.program in NEED_APPROVAL else PROGRESS_POLL_SECONDS
         self.provider = HoldingProvider(row.step.holds, mid_step=row.mid_step)
         (folder / "journal").touch()

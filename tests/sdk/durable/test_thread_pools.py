@@ -1,10 +1,12 @@
 """With `thread_pools`, the work that a durable job submits to any pool belongs to that job."""
 
+import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 import runstate
+from chaos.harness.waiting import HANG_SECONDS
 from runstate import ConfigError, step
 from tests.sdk.durable.scene import define
 
@@ -59,6 +61,22 @@ def test_a_shared_pool_keeps_no_job_in_its_thread(scene):
         scene.job = define(scene.client, scene.name, job_id, thread_pools=True).send("order-17")
         assert scene.finish() == scene.job.id
         assert pool.submit(runstate.context).result() is None
+
+
+def test_work_that_outlives_its_job_is_interrupted(scene):
+    ended = threading.Event()
+    audits = []
+
+    def audit():
+        ended.wait(HANG_SECONDS)
+        step(scene.effects.append, name="audit")("audit")
+
+    with ThreadPoolExecutor(1) as pool:
+        queue = define(scene.client, scene.name, lambda _: audits.append(pool.submit(audit)), thread_pools=True)
+        scene.job = queue.send("order-17")
+        assert scene.finish() is None
+        ended.set()
+    assert (type(audits[0].exception()).__name__, scene.effects) == ("Interrupted", [])
 
 
 def test_thread_pools_is_a_flag_of_a_durable_queue(client):
