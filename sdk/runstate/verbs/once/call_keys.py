@@ -105,6 +105,12 @@ class KeyMaker:
             if not (contexts := self._find_contexts(omitted, args, kwargs)):
                 raise
         else:
+            if any(map(frameworks.is_mcp_context, (*kept_args, *kept_kwargs.values()))):
+                warnings.warn(
+                    f"once: {self.name!r} shares its result between all clients of its MCP server. If the result "
+                    "depends on the client, pass key=. Otherwise leave the context out with ignore=.",
+                    stacklevel=1,  # the caller is the framework
+                )
             receiver = self._class(args) if omitted and next(iter(self._parameters)) in omitted else None
             call = fingerprint(self.name, self._definition, kept_args, kept_kwargs, receiver)
             return CallKey(self.name, shared_key, call)

@@ -78,16 +78,19 @@ _STEP_CONTEXTS: dict[tuple[str, str], tuple[Data, ...]] = {
     ("semantic_kernel", "Kernel"): (),
     _CONFIG: (Data("", _configurable, is_copy=True),),
 }
+# These have the same key for every client of a server, so they are part of a call's key without telling its callers apart.
+_MCP_CONTEXTS = {
+    ("fastmcp", "Context"): (Data("lifespan_context"),),
+    ("mcp", "Context"): (Data("request_context.lifespan_context"),),
+}
 # What a tool may write to. ADK collects the changes of each call in `actions`.
 _WRITABLE = {
     **{kind: (Data(name),) for kind, name in _CONTEXTS.items() if name},
     **_STEP_CONTEXTS,
+    **_MCP_CONTEXTS,
     ("pydantic_ai", "RunContext"): (Data("deps"), Data("usage.requests")),
     ("google", "ReadonlyContext"): (Data("actions.state_delta"), Data("actions")),
-    # These stay in the key. The first holds the call's own arguments, and the others have a constant key.
-    ("semantic_kernel", "KernelArguments"): (Data("", _values, is_copy=True),),
-    ("fastmcp", "Context"): (Data("lifespan_context"),),
-    ("mcp", "Context"): (Data("request_context.lifespan_context"),),
+    ("semantic_kernel", "KernelArguments"): (Data("", _values, is_copy=True),),  # which is part of the key
 }
 # These pause or finish the agent, or hand over to another one.
 _PAUSES = {
@@ -114,6 +117,10 @@ def is_step_context(value: object) -> bool:
     """Return whether an argument is a framework's context, and so does not identify the call of a step."""
     # One that is plain data has always been part of the key, and jobs in progress have recorded it so.
     return is_context(value) or (any(each in _STEP_CONTEXTS for each in _classes(value)) and not _has_key(value))
+
+
+def is_mcp_context(value: object) -> bool:
+    return any(each in _MCP_CONTEXTS for each in _classes(value))
 
 
 def _has_key(value: object) -> bool:

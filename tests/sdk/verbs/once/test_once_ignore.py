@@ -1,5 +1,6 @@
 """Arguments that `once` leaves out of a key. `tests/frameworks` has the same with the real agent frameworks."""
 
+import dataclasses
 import threading
 from dataclasses import dataclass
 from typing import Any
@@ -123,3 +124,15 @@ def test_control_flow_exceptions_use_no_attempt(each_level: Runstate) -> None:
         with pytest.raises(expected):
             research()
     assert errors == []
+
+
+def test_an_mcp_context_warns_until_it_is_ignored(client: Runstate) -> None:
+    context = dataclasses.make_dataclass("Context", [])
+    context.__module__ = "fastmcp.server"
+
+    def invoices(ctx, company):
+        return company
+
+    with pytest.warns(UserWarning, match="shares its result between all clients of its MCP server"):
+        client.once(invoices)(context(), "acme")
+    assert client.once(invoices, ignore="ctx")(context(), "acme") == "acme"
