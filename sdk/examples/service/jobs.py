@@ -19,7 +19,8 @@ meter = runstate.llm.Meter(
         "per-customer": {"limit": "100", "per": "month", "by": "customer", "warn_at": "80"},
     },
 )
-provider = OpenAIProvider(http_client=meter.async_client())
+meter.instrument()
+provider = OpenAIProvider()
 model = OpenAIResponsesModel("gpt-4o", provider=provider, settings={"max_tokens": 500})
 reader = Agent(model, instructions="Take notes on the article.")
 

@@ -81,7 +81,7 @@ class Meter:
 
     Example:
         meter = runstate.llm.Meter("openai", rpm=500, tpm=200_000, budget="50")
-        client = AsyncOpenAI(http_client=meter.async_client())
+        meter.instrument()
     """
 
     def __init__(

@@ -34,7 +34,8 @@ import runstate
 from openai import AsyncOpenAI
 
 meter = runstate.llm.Meter("openai", rpm=500, tpm=200_000, budget="50")
-client = AsyncOpenAI(http_client=meter.async_client())
+meter.instrument()
+client = AsyncOpenAI()
 
 
 async def main() -> None:

@@ -102,7 +102,7 @@ export interface InstrumentOptions {
  *
  * @example
  * const meter = new Meter('openai', { rpm: 500, tpm: 200_000, budget: '50' });
- * const client = new OpenAI({ fetch: meter.fetch });
+ * meter.instrument();
  */
 export class Meter {
   /** The name of the budget, and the prefix of the quotas and the pool, such as `openai:tpm`. */
