@@ -1,6 +1,6 @@
 """A loopback LLM provider for tests and benchmarks, with its own rate limits, token count and bill.
 
-It serves OpenAI's chat completions, responses and embeddings, and Anthropic's messages:
+It serves OpenAI's chat completions, responses and embeddings, Anthropic's messages, and Gemini's `generateContent`:
 
     with Provider(tpm=200_000) as provider:
         client = OpenAI(base_url=provider.url + "/v1", api_key="test")  # Anthropic takes `provider.url`

@@ -15,6 +15,7 @@ PRICES = {
     "text-embedding-3-small": ("0.02", "0", "0", "0"),
     "claude-sonnet-4-5": ("3", "15", "0.3", "3.75"),  # up to 200,000 input tokens
     "claude-haiku-4-5": ("1", "5", "0.1", "1.25"),
+    "gemini-2.5-flash": ("0.3", "2.5", "0.03", "0"),
     "local-model": ("1", "2", "0.5", "0"),  # in no public price list
 }
 

@@ -150,11 +150,47 @@ def messages(_request: Json, reply: Reply) -> Rendered:
     ]
 
 
+def generate_content(_request: Json, reply: Reply) -> Rendered:
+    """Gemini's reply. It has no events, because Gemini streams under another path."""
+    usage = {
+        "promptTokenCount": reply.usage.input,
+        "cachedContentTokenCount": reply.usage.cached,
+        "candidatesTokenCount": reply.usage.output,
+        "totalTokenCount": reply.usage.total,
+    }
+    part: Json = {"text": reply.content}
+    if reply.tool:
+        part = {"functionCall": {"name": reply.tool, "args": json.loads(reply.content)}}
+    reason = "MAX_TOKENS" if reply.truncated else "STOP"
+    candidate = {"content": {"role": "model", "parts": [part]}, "finishReason": reason}
+    body: Json = {"responseId": reply.id, "modelVersion": reply.model, "candidates": [candidate]}
+    return body | ({"usageMetadata": usage} if reply.reports_usage else {}), []
+
+
+def translate_gemini_request(model: str, request: Json) -> Json:
+    """Return a request to Gemini with the field names that `compose_reply` reads."""
+    turns: list[Json] = []
+    for content in request["contents"]:
+        for part in content["parts"]:
+            if result := part.get("functionResponse"):
+                turns.append({"role": "tool", "content": " ".join(map(str, result["response"].values()))})
+            else:
+                turns.append({"role": content.get("role"), "content": [part]})
+    return {
+        "model": model,
+        "system": request.get("systemInstruction"),
+        "messages": turns,
+        "tools": [function for tool in request.get("tools", []) for function in tool["functionDeclarations"]],
+        "max_tokens": request.get("generationConfig", {}).get("maxOutputTokens"),
+    }
+
+
 FORMATS = {
     "/v1/chat/completions": chat_completions,
     "/v1/responses": responses,
     "/v1/embeddings": embeddings,
     "/v1/messages": messages,
+    "/v1beta/models/{model}:generateContent": generate_content,
 }
 
 

@@ -10,6 +10,7 @@ from collections import defaultdict, deque
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from decimal import Decimal
+from functools import partial
 from typing import Any, Self
 
 from aiohttp import web
@@ -17,7 +18,7 @@ from aiohttp import web
 from chaos.testbed.background_loop import HOST, BackgroundLoop
 from chaos.testbed.llm_provider.behavior import BEHAVIOR_HEADER, Behavior
 from chaos.testbed.llm_provider.billing import PRICES, Account, TokenBucket
-from chaos.testbed.llm_provider.formats import FORMATS, embeddings, encode_event
+from chaos.testbed.llm_provider.formats import FORMATS, embeddings, encode_event, translate_gemini_request
 from chaos.testbed.llm_provider.replies import Json, compose_reply
 
 Pace = Callable[[Behavior, int], Awaitable[None]]
@@ -105,7 +106,7 @@ class Provider:
 
     async def _start(self) -> web.AppRunner:
         app = web.Application(client_max_size=32 * 2**20)
-        app.add_routes([web.post(path, self._handle_call) for path in FORMATS])
+        app.add_routes([web.post(path, partial(self._handle_call, path)) for path in FORMATS])
         app.router.add_get("/{report:stats|requests}", self._handle_report)
         app.router.add_post("/{command:reset|configure|enqueue}", self._handle_command)
         runner = web.AppRunner(app, access_log=None, handler_cancellation=True, shutdown_timeout=0.1)
@@ -123,13 +124,15 @@ class Provider:
             return _error(400, str(error))
         return web.json_response({})
 
-    async def _handle_call(self, request: web.Request) -> web.StreamResponse:
+    async def _handle_call(self, route: str, request: web.Request) -> web.StreamResponse:
         self._total.requests += 1
-        render = FORMATS[request.path]
+        render = FORMATS[route]
         try:
             body = await request.json()
             headers = {name.lower(): value for name, value in request.headers.items()}
             self.requests.append({"path": request.path, "headers": headers, "body": body})
+            if model := request.match_info.get("model"):
+                body = translate_gemini_request(model, body)
             fields = json.loads(request.headers.get(BEHAVIOR_HEADER, "{}"))
             behavior = replace(self._default, **fields | (self._enqueued.popleft() if self._enqueued else {}))
             behavior = self.behavior_for(body, behavior)
