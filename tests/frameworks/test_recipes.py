@@ -11,7 +11,7 @@ import pytest
 import runstate
 from chaos.harness.waiting import eventually
 from tests.frameworks.conftest import BLOCKS
-from tests.frameworks.test_adoption import PACKAGES
+from tests.frameworks.environments import NODE_PACKAGES, PYTHON_PACKAGES
 
 AGENTS, PYDANTIC, LANGGRAPH = "OpenAI Agents SDK", "pydantic-ai", "LangGraph"
 QUESTION, ANSWER = "How large is acme?", "acme has 120 employees"
@@ -119,7 +119,7 @@ def test_every_block_of_the_pages_is_run() -> None:
     # Their Python blocks run in test_durable_recipes.py.
     mcp = ("MCP in the Agents SDK", "MCP in pydantic-ai", "MCP in the AI SDK")
     in_both_languages = ("A tool that writes to the context", "Sessions")
-    single = dict.fromkeys((*agents, *clients, *others, *mcp, "More frameworks", *PACKAGES), 1)
+    single = dict.fromkeys((*agents, *clients, *others, *mcp, "More frameworks", *PYTHON_PACKAGES, *NODE_PACKAGES), 1)
     assert counts == single | dict.fromkeys((*in_both_languages, "AI SDK"), 2)
 
 

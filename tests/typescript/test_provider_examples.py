@@ -11,7 +11,7 @@ import runstate.testing
 from chaos.harness.node_sdk import PACKAGE
 from chaos.testbed.llm_provider import Provider
 from ops.docgen.pages import DOCS
-from tests.frameworks import mcp_server
+from tests.frameworks import environments, mcp_server
 from tests.integration.support.doc_examples import Block, blocks, compile_typescript, reader, run
 from tests.quiet import MOCK_HOST
 
@@ -20,6 +20,7 @@ pytestmark = pytest.mark.slow
 NOTE = "runs: by tests/typescript/test_provider_examples.py"
 ANSWER = "The Nile."
 CHECKED = ("runstate.serve()", "runstate.serve({ checkReplay: true })")
+FOR_VERSION_6 = ("result.responseMessages", "result.response.messages")
 STAND_IN_FOR_CLAUDE = """#!/usr/bin/env node
 const body = JSON.stringify({ model: 'claude-haiku-4-5', max_tokens: 128_000, messages: [] });
 fetch(`${process.env.ANTHROPIC_BASE_URL}/v1/messages`, { method: 'POST', body })
@@ -53,8 +54,9 @@ EXTENSIONS = {
     ),
     "context": (
         """async function handle(prompt: string) {
-          const [booking, tools] = [{}, { holdSeat } as ToolSet];
-          await generateText({ model, tools, prompt, stopWhen, experimental_context: booking });
+          const booking = {};
+          const tools: ToolSet = { holdSeat: holdSeat(booking) };
+          await generateText({ model, tools, prompt, stopWhen });
           return Object.values(booking).join();
         }
         const use = () => solve('Seat 12A.');""",
@@ -64,9 +66,9 @@ EXTENSIONS = {
         """const handle = (text: string) => answer({ chat: 'acme', text });
         async function use() {
           for (const text of ['Hello', 'And then?']) await solve(text);
-          return load('acme').flatMap(({ role, content }) => (role === 'user' ? [content] : [])).join();
+          return load('acme').map(({ role, content }) => (role === 'user' ? content : role)).join();
         }""",
-        "Hello,And then?",
+        "Hello,assistant,tool,assistant,And then?,assistant",
     ),
 }
 
@@ -91,11 +93,19 @@ def extended(recipe: Block, extension: Block, program: str, printed: str) -> Blo
     return replace(recipe, text="\n".join([definitions, extension.text, program, serving + rest]), printed=printed)
 
 
+@pytest.fixture(scope="module", params=["pinned", "newest"] if environments.DIRECTORY else ["pinned"])
+def ai_sdk(request: pytest.FixtureRequest) -> str:
+    """The release of the AI SDK. The pinned one is version 6, because version 7 needs Node 22."""
+    return request.param
+
+
 @pytest.fixture(scope="module")
-def programs() -> dict[str, list[Block]]:
+def programs(ai_sdk: str) -> dict[str, list[Block]]:
     """The programs of each test, by the name of their folder in `project`."""
     recipe, *others = examples_in("frameworks.md")
     extensions = dict(zip(EXTENSIONS, others, strict=True))
+    if ai_sdk == "pinned":
+        extensions["session"].text = extensions["session"].text.replace(*FOR_VERSION_6)
     answering = [*examples_in("llm.md"), recipe]
     (endpoint,) = examples_in("endpoint.md")
     (prices,) = examples_in("reference/llm.md")
@@ -109,12 +119,14 @@ def programs() -> dict[str, list[Block]]:
 
 
 @pytest.fixture(scope="module")
-def project(programs: dict[str, list[Block]], tmp_path_factory: pytest.TempPathFactory) -> Path:
+def project(ai_sdk: str, programs: dict[str, list[Block]], tmp_path_factory: pytest.TempPathFactory) -> Path:
     """All programs are compiled together, because tsc spends most of its time on the packages' declarations."""
     folder = tmp_path_factory.mktemp("examples")
+    pinned = PACKAGE / "node_modules"
+    chosen = environments.folder_of("AI SDK") / "node_modules" if ai_sdk == "newest" else pinned
     (folder / "node_modules").mkdir()
-    for name in ("openai", "ai", "@ai-sdk", "@pydantic"):
-        (folder / "node_modules" / name).symlink_to(PACKAGE / "node_modules" / name)
+    for name, source in {"openai": pinned, "@pydantic": pinned, "ai": chosen, "@ai-sdk": chosen}.items():
+        (folder / "node_modules" / name).symlink_to(source / name)
     compile_typescript(programs, folder)
     return folder
 

@@ -1,0 +1,101 @@
+"""Install the newest release of each framework of `frameworks.md`, in an environment of its own.
+
+    python -m tests.frameworks.environments node      exit with status 1 unless the Node on PATH is new enough
+    python -m tests.frameworks.environments install   replace the environments in the directory FRAMEWORKS
+
+The frameworks conflict with each other and with the pins. The tests use these environments if the variable FRAMEWORKS
+is set, as in `make test-frameworks`. The environments lack the SDKs, which the tests take from the source tree.
+"""
+
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+from chaos.harness import node_sdk
+from tests.source_files import ROOT
+
+# The keys are the titles of the recipes.
+PYTHON_PACKAGES = {
+    "OpenAI Agents SDK": "openai-agents",
+    "pydantic-ai": "pydantic-ai-slim[openai]",
+    "LangGraph": "langgraph langchain-openai",
+    "LiteLLM": "litellm",
+    "CrewAI": "crewai",
+    "Agno": "agno openai",
+    "DSPy": "dspy litellm",
+    "AutoGen": "autogen-agentchat autogen-ext[openai]",
+    "Strands": "strands-agents[openai]",
+    "smolagents": "smolagents[openai]",
+    "LlamaIndex": "llama-index-core llama-index-llms-openai",
+    "Google ADK": "google-adk",
+    "mini-swe-agent": "mini-swe-agent",
+}
+NODE_PACKAGES = {
+    "AI SDK": "ai @ai-sdk/openai @ai-sdk/mcp zod",
+    "Mastra": "@mastra/core zod",
+}
+OLDEST_NODE = (22, 13)  # for Mastra; the AI SDK needs 22.0
+DIRECTORY = os.environ.get("FRAMEWORKS", "")
+
+
+def folder_of(title: str) -> Path:
+    return Path(DIRECTORY, title.lower().replace(" ", "-")).absolute()
+
+
+def node_problem() -> str | None:
+    """Return why the Node on PATH cannot run the frameworks, or None if it can. npm would only warn."""
+    version = subprocess.check_output(["node", "--version"], text=True).strip() if shutil.which("node") else "missing"
+    if tuple(map(int, re.findall(r"\d+", version))) >= OLDEST_NODE:
+        return None
+    needed = ".".join(map(str, OLDEST_NODE))
+    return f"The newest TypeScript frameworks need Node {needed}+, but node is {version}. Put a newer one on PATH."
+
+
+def install_python(folder: Path, packages: list[str]) -> dict[str, str]:
+    """Create a virtual environment, and return the versions of the packages."""
+    uv = [sys.executable, "-m", "uv"]
+    target = ["--python", str(folder)]
+    sdk_dependencies = ["--requirements", str(ROOT / "sdk/pyproject.toml"), "--extra", "llm"]
+    subprocess.run([*uv, "venv", "--quiet", "--python", sys.executable, str(folder)], check=True)
+    subprocess.run([*uv, "pip", "install", "--quiet", *target, *sdk_dependencies, *packages], check=True)
+    installed = json.loads(subprocess.check_output([*uv, "pip", "list", "--quiet", *target, "--format", "json"]))
+    names = [package.partition("[")[0] for package in packages]
+    return {each["name"]: each["version"] for each in installed if each["name"] in names}
+
+
+def install_node(folder: Path, packages: list[str]) -> dict[str, str]:
+    """Create an npm project, and return the versions of the packages."""
+    folder.mkdir(parents=True)
+    (folder / "package.json").write_text('{ "private": true }\n')
+    node_sdk.npm("install", "--ignore-scripts", *packages, cwd=folder)
+    installed = json.loads(node_sdk.npm("ls", "--json", cwd=folder))["dependencies"]
+    return {name: installed[name]["version"] for name in packages}
+
+
+def install_all() -> None:
+    for install, frameworks in ((install_python, PYTHON_PACKAGES), (install_node, NODE_PACKAGES)):
+        for title, packages in frameworks.items():
+            folder = folder_of(title)
+            shutil.rmtree(folder, ignore_errors=True)
+            versions = install(folder, packages.split())
+            print(f"{title}:", ", ".join(f"{name} {version}" for name, version in versions.items()), flush=True)
+
+
+def main(task: str) -> str | None:
+    """Run a task, and return the error message if it cannot run."""
+    if task == "node":
+        return node_problem()
+    if task != "install" or not DIRECTORY:
+        return __doc__
+    if problem := node_problem():
+        return problem
+    install_all()
+    return None
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1]) if len(sys.argv) == 2 else __doc__)
