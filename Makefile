@@ -28,6 +28,8 @@ SEED_FROM ?= 1
 CHAOS ?=
 # Duration of the soak test.
 MINUTES ?= 20
+# Where `make test-frameworks` installs the agent frameworks.
+FRAMEWORKS_DIR ?= build/frameworks
 # UNPINNED=1 installs the newest Python packages that pyproject.toml allows. tests/pins.py reads it too.
 UNPINNED ?=
 # What `make pins` upgrades. With UPGRADE="", it keeps every pin that pyproject.toml still allows.
@@ -54,8 +56,9 @@ endif
 PYTEST = $(BIN)/python -m pytest --dist loadfile --no-loadscope-reorder $(CI_OPTIONS)
 # Runs a task of sdk/typescript, after `npm ci` if the lock file is newer than node_modules.
 TYPESCRIPT := $(BIN)/python -m chaos.harness.node_sdk
+ENVIRONMENTS := FRAMEWORKS=$(FRAMEWORKS_DIR) $(BIN)/python -m tests.frameworks.environments
 
-.PHONY: help install install-typescript install-dev demo up service test test-commit test-slow test-pauses check check-python check-release check-typescript build-typescript simulate fuzz chaos chaos-long soak format generate docs docs-links bench bench-publish bench-llm pins release clean
+.PHONY: help install install-typescript install-dev install-frameworks demo up service test test-commit test-slow test-pauses test-frameworks check check-python check-release check-typescript build-typescript simulate fuzz chaos chaos-long soak format generate docs docs-links bench bench-publish bench-llm pins release clean
 .DEFAULT_GOAL := help
 
 help:
@@ -67,6 +70,8 @@ help:
 	@echo "make test-slow that lint and the other tests: faults, released clients, browser, packaging, upgrades (CONTRIBUTING.md)"
 	@echo "make test-commit  the part of make test-slow that .ci/run includes for each commit"
 	@echo "make test-pauses  find races: pause the processes of the SDK and API tests at random (TESTS=tests/sdk/llm)"
+	@echo "make test-frameworks  test the recipes for agent frameworks on their newest releases; needs Node 22.13+"
+	@echo "make install-frameworks  only install those releases, or upgrade them"
 	@echo "make check     format, lint, types, import contracts, generated files"
 	@echo "make simulate  inject faults into simulated clusters under virtual time (SEEDS=1000 SEED_FROM=1 JOBS=2)"
 	@echo "make fuzz      interrupt generated durable programs and 504 trees of agents, and compare them with an oracle (SEEDS=7 SEED_FROM=1)"
@@ -91,6 +96,16 @@ install-typescript: $(VENV)/.made
 
 install-dev: $(VENV)/.made
 	@$(MAKE) --no-print-directory --silent -j 2 $(VENV)/.installed-dev install-typescript
+
+install-frameworks: $(VENV)/.installed-dev $(VENV)/.installed-test-slow
+	@rm -f $(FRAMEWORKS_DIR)/.installed
+	@$(ENVIRONMENTS) install
+	@$(TYPESCRIPT) install
+	@touch $(FRAMEWORKS_DIR)/.installed
+
+# This has no prerequisites, so that a checkout does not start an installation in a test run without a network.
+$(FRAMEWORKS_DIR)/.installed:
+	@$(MAKE) --no-print-directory install-frameworks
 
 demo: $(VENV)/.installed
 	@exec $(BIN)/runstate demo
@@ -119,6 +134,12 @@ test-commit test-slow: test-%: $(VENV)/.installed-dev
 test-pauses: $(VENV)/.installed-dev $(VENV)/.installed-test-slow
 	$(PYTEST) -n 12 --pauses $(PAUSES) \
 		$(or $(TESTS),tests/typescript/test_suite.py tests/api tests/generator tests/sdk --ignore tests/sdk/test_pythons.py)
+
+# After `make install-frameworks`, this needs no network.
+test-frameworks: $(FRAMEWORKS_DIR)/.installed $(VENV)/.installed-dev $(VENV)/.installed-test-slow
+	@$(ENVIRONMENTS) node
+	FRAMEWORKS=$(FRAMEWORKS_DIR) $(BIN)/python -m pytest -n 2 --verbose \
+		tests/frameworks/test_adoption.py tests/typescript/test_provider_examples.py $(TESTS)
 
 check: $(VENV)/.installed-dev
 	@$(MAKE) --no-print-directory -j 2 check-python check-typescript

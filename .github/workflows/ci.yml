@@ -7,7 +7,7 @@ on:
   pull_request:
   schedule:
     - cron: "17 2 * * *"
-    - cron: "17 4 * * 1" # with unpinned packages
+    - cron: "17 4 * * 1" # with unpinned packages, and the newest agent frameworks
   workflow_dispatch:
     inputs:
       full:
@@ -15,7 +15,7 @@ on:
         type: boolean
         default: true
       unpinned:
-        description: Install the newest Python packages instead of the pinned ones
+        description: Install the newest Python packages instead of the pinned ones, and test the newest agent frameworks
         type: boolean
 
 permissions:
@@ -51,3 +51,19 @@ jobs:
         env:
           PYTHON: python3.11
           UNPINNED: ${{ (github.event.schedule == '17 4 * * 1' || inputs.unpinned) && '1' || '' }}
+
+  frameworks:
+    if: github.event.schedule == '17 4 * * 1' || inputs.unpinned
+    runs-on: ubuntu-24.04
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - uses: actions/setup-node@v5
+        with:
+          node-version: 22
+      - run: make test-frameworks
