@@ -78,7 +78,7 @@ _STEP_CONTEXTS: dict[tuple[str, str], tuple[Data, ...]] = {
     ("semantic_kernel", "Kernel"): (),
     _CONFIG: (Data("", _configurable, is_copy=True),),
 }
-# These have the same key for every client of a server, so they are part of a call's key without telling its callers apart.
+# These are part of a call's key, but that part is the same for every client of a server.
 _MCP_CONTEXTS = {
     ("fastmcp", "Context"): (Data("lifespan_context"),),
     ("mcp", "Context"): (Data("request_context.lifespan_context"),),
