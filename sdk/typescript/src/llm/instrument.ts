@@ -126,14 +126,15 @@ async function sendUncovered(inner: typeof fetch, url: URL, args: Parameters<typ
   const path = unescape(url.pathname);
   const content = await contentOf(...args);
   const further = furtherMeter(url);
+  let send = inner;
   try {
     if (further === undefined || content === undefined || !isModelCall(path, content)) reportIfModelCall(url, content);
-    else if (await isPriced(further, url, content)) return meter(further, inner)(...args);
+    else if (await isPriced(further, url, content)) send = meter(further, inner);
   } catch (error) {
     if (error instanceof ConfigError) return refuse(error, apiOf(path));
     throw error;
   }
-  return inspected.run(url.href, () => inner(...args));
+  return inspected.run(url.href, () => send(...args));
 }
 
 /** Returns the body of a request. A stream in the options is left alone, because it can be read only once. */

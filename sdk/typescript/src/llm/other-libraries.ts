@@ -50,7 +50,7 @@ function hookHttp2(observer: Observer): void {
     const origin = (args[0] as Partial<URL>).origin ?? (args[0] as string);
     const request = session.request.bind(session);
     session.request = (headers, options) => {
-      const { ':method': method, ':path': path } = (headers ?? {}) as http2.OutgoingHttpHeaders;
+      const { ':method': method, ':path': path } = headers ?? {};
       if (method === 'POST') notify(observer, String(path), origin, 'node:http2');
       return request(headers, options);
     };
