@@ -77,7 +77,7 @@ class OperationDecoder:
         """
         if query:
             _reject_parameters(query)
-        decoded = decode_body(self._decode, body, self._bounds)
+        decoded: Any = decode_body(self._decode, body, self._bounds)
         if not body.isascii():
             _require_utf_8(body)
         if self._is_event and decoded.payload is not UNSET:  # the general limit of payloads would mislead
