@@ -3,7 +3,7 @@
     meter = runstate.llm.Meter("openai", rpm=500, tpm=200_000, budget="50")
     client = AsyncOpenAI(http_client=meter.async_client())
 
-The meter runs in the calling process. The cluster receives amounts and model names, never prompts or provider keys.
+The meter runs in the calling process. The cluster never receives prompts or provider keys.
 """
 
 from runstate.llm.calls import MeteredCall

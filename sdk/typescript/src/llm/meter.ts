@@ -94,7 +94,7 @@ export interface InstrumentOptions {
  * Shares an LLM provider's limits and a dollar budget among all workers with the same name and options, also in Python.
  *
  * Each request waits until the limits have room for it, and is charged the usage that the provider reports. A 429
- * pauses the calls that share its limit, on all workers. The cluster receives amounts and model names, never prompts or provider
+ * pauses the calls that share its limit, on all workers. The cluster never receives prompts or provider
  * keys. Only a durable job stores the responses. The cluster must be at feature level 2. Creating a meter sends no request.
  *
  * A meter uses only the limits that it is given. One that omits a limit bypasses it, even if other meters of the same
