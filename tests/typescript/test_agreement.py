@@ -81,6 +81,8 @@ PYTHON_ONLY = {
     "SseBody",
     # Threads for synchronous handlers.
     *("Runstate.serve(reuse_threads)", "MailboxRef.consume(reuse_threads)"),
+    # In Node, a context follows all asynchronous work of a thread.
+    "Runstate.queue(thread_pools)",
     # Internals that released Python clients exported.
     *("Config", "map_error", "resolve_config"),
     # Internals that `gather` uses, and the awaitable form of calling a queue.
