@@ -86,6 +86,9 @@ class Limits:
         """Return the resources that a call of this model acquires."""
         return find_entry(self._by_model, model) or self._shared
 
+    def has_models(self) -> bool:
+        return bool(self._by_model)
+
     def has_own_quota(self, model: str) -> bool:
         """Return whether `models=` gives this model a quota."""
         return bool(find_entry(self._has_own_quota, model))

@@ -149,7 +149,8 @@ class Meter:
         Args:
             *urls: The base URLs of the providers. By default, it covers the known public providers, and the URLs in
                 variables such as OPENAI_BASE_URL. It then warns of a model call to any other server.
-            strict: Whether a model call that it cannot charge raises `ConfigError`, whatever its server.
+            strict: Whether a model call that it sees but cannot charge raises `ConfigError`, also on other servers.
+                A durable job then fails without a retry. The meter stays strict until `uninstrument`.
 
         Raises:
             ConfigError: A URL is invalid, another meter instruments one of the servers, or the installed version of

@@ -31,7 +31,7 @@ _REPORTS_COST = ("openrouter", "x-ai")
 _REPORTS_COST_URL = re.compile(r"https://((api\.)?openrouter\.ai|api\.x\.ai)/")
 # genai-prices has no rate for these writes. Others list 2.5 times the input price, or 2 for some models.
 _CACHE_12H_FACTOR = Decimal("2.5")
-# A request need not name its model. Until the response does, it has the prices of an expensive one.
+# A stored prompt or agent names no model. Until the response does, it has the prices of an expensive one.
 _UNNAMED_MODEL = {"input": 10, "output": 50, "cache_read": 1, "cache_write": "12.5"}
 
 
@@ -187,7 +187,7 @@ class Prices:
             return standard
 
         def price(usage: Usage) -> Price:
-            rates = self._own(usage.variant, billed, demand.model)
+            rates = self._own(usage.variant, *_entry_names(billed, demand.model))
             if rates is None:
                 priced = standard(usage)
             else:
@@ -200,7 +200,7 @@ class Prices:
         """Return the price of the billed model, or else of the requested one, and whether that is another model."""
         own, requested = self._rates[""], demand.model
         renamed = billed != requested and undated(billed) != undated(requested)
-        if (rates := find_entry(own, billed, requested)) is not None:
+        if (rates := find_entry(own, *_entry_names(billed, requested))) is not None:
             price = partial(self._own_cost, rates, demand, billed)
             # An entry may be for an alias, such as a deployment. Only the list can show that the models differ.
             if renamed and find_entry(own, billed) is None:
@@ -211,7 +211,7 @@ class Prices:
             return partial(_bundled_cost, listing, demand.url), False
         if listing := self._listed(demand, requested):
             return partial(_bundled_cost, listing, demand.url), renamed
-        if not requested:
+        if not requested and demand.api in ("responses", "chat"):
             return partial(_custom_cost, _parse_rates(_UNNAMED_MODEL, "prices")), True
         raise _unknown_price(demand, self._provider)
 
@@ -226,7 +226,17 @@ class Prices:
         return priced
 
 
+def _entry_names(billed: str, requested: str) -> tuple[str, ...]:
+    """Return the names whose entries can price a call. That for a request without a model is a last resort."""
+    return (billed, requested) if requested else (billed, undated(billed), "")
+
+
 def _unknown_price(demand: Demand, provider: str | None) -> ConfigError:
+    if not demand.model:
+        return ConfigError(
+            f"the request to {demand.url} names no model, so it has no price and was not sent. If it is for another "
+            "service on that server, pass instrument() a base URL that does not include it."
+        )
     own = f"Pass {guesses.own_prices(demand.model)}"
     if demand.model == deployment_of(demand.url or ""):
         return ConfigError(

@@ -41,8 +41,12 @@ _FREE = re.compile(
     r"|/(files|uploads|conversations|assistants)"
     r"(?!.*/(completions|responses|compact|embeddings|interactions|v1/messages)/?$|.*/models?/)(/|$)"
 )
-# The model APIs of Ollama, Cohere and Vercel's gateway, which the meter does not understand.
-_GATEWAY = re.compile(r"/ai/(language|embedding|image|video|reranking)-model/?$")
+# The meter does not understand these model APIs. Those of Vercel's gateway, images and audio have paths that no other
+# service has, unlike those of Ollama and Cohere.
+_UNMISTAKABLY_FOREIGN = re.compile(
+    r"/(ai/(language|embedding|image|video|reranking)-model|v1/images/(generations|edits)"
+    r"|v1/audio/(speech|transcriptions|translations))/?$"
+)
 _FOREIGN = re.compile(r"/(api/(chat|generate|embed)|v[12]/(chat|generate|embed|rerank))/?$")
 _UNMISTAKABLE = re.compile(r"/(chat/completions|v1/(responses|embeddings))/?$")
 _MISTRAL_CONVERSATION = re.compile(r"mistral.*/conversations(/|$)")  # which runs a model, unlike OpenAI's
@@ -80,10 +84,15 @@ def is_model_call(path: str, content: bytes | None) -> bool:
     return names_model and not body.keys().isdisjoint(_INPUT_FIELDS)
 
 
+def is_model_path(path: str) -> bool:
+    """Return whether a POST to a provider's server calls a supported API, and not a chat service on that server."""
+    return api_of(path) is not None and not re.search(r"(?<!/v1)/messages/?$", path)
+
+
 def is_foreign_call(path: str, content: bytes | None) -> bool:
     """Return whether a POST calls a model through an API that the meter does not understand."""
     if content is None or not _FOREIGN.search(path):
-        return _GATEWAY.search(path) is not None
+        return _UNMISTAKABLY_FOREIGN.search(path) is not None
     body = object_at(parse(content))
     return bool(text_at(body, "model")) and not body.keys().isdisjoint(_FOREIGN_INPUT_FIELDS)
 

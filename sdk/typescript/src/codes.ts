@@ -69,7 +69,10 @@ export function isTransient(error: unknown): boolean {
   );
 }
 
-/** The errors behind a meter's refusals, by the `Headers` of their responses, which a provider client's error keeps. */
+/**
+ * The errors behind a meter's refusals, by the `Headers` of their responses, which a provider client's error keeps. A
+ * refusal that is thrown is its own key.
+ */
 export const refusals = new WeakMap<object, errors.RunstateError>();
 
 type Thrown = Record<string, unknown>;
@@ -98,7 +101,7 @@ export function causeChain(error: unknown): Thrown[] {
 export function refusalOf(error: unknown): errors.RunstateError | undefined {
   return causeChain(error)
     .flatMap((each) => [each, ...causeChain(each.lastError)]) // the AI SDK's error after retries
-    .map((each) => refusals.get(each.headers as object) ?? rebuildRefusal(each))
+    .map((each) => refusals.get(each) ?? refusals.get(each.headers as object) ?? rebuildRefusal(each))
     .find((refusal) => refusal !== undefined);
 }
 

@@ -1,11 +1,12 @@
 """Model calls that a history lacks: what the first run, a check and a divergence say about them."""
 
 import http.client
+from contextlib import suppress
 
 import httpx2
 import pytest
 
-from runstate import areceive, step
+from runstate import ConfigError, areceive, step
 from runstate._runtime.checking import is_checking
 from runstate.llm import Meter
 from runstate.llm.adapters import instrument
@@ -107,3 +108,15 @@ def test_a_job_that_succeeds_before_any_call_has_reached_a_meter_is_reported(sce
     meter.instrument("http://provider.test")
     assert scene.run(program) is None
     assert sum("no model call of this process has reached a meter" in text for text in warned()) == (work == "no call")
+
+
+def test_a_strict_refusal_fails_the_job_at_once_although_its_handler_hides_it(scene, meter):
+    async def program():
+        scene.effects.append("attempt")
+        with suppress(ConfigError):
+            await scene.ask("draft")
+        return ""
+
+    meter.instrument(strict=True)
+    assert "calls to provider.test are refused under strict=True" in scene.run(program)
+    assert (scene.effects, scene.paid) == (["attempt"], [0, 0])

@@ -9,7 +9,7 @@ from runstate import ConfigError
 from runstate._runtime import money
 from runstate.llm import readers, requests
 from runstate.llm.prices import Prices
-from runstate.llm.usage import UNKNOWN
+from runstate.llm.usage import UNKNOWN, Usage
 from tests.sdk.llm import frames
 from tests.sdk.llm.test_parsing import read
 from tests.sdk.support.fixtures import cases
@@ -84,3 +84,10 @@ def test_the_reservation_covers_a_cache_write_for_12_hours():
 def test_incomplete_prices_for_a_long_context_are_rejected(long):
     with pytest.raises(ConfigError, match=r"prices\['m'\]\['long_context'\]"):
         Prices({"m": {"input": 1, "output": 1, "long_context": long}}, None)
+
+
+def test_the_entry_for_a_request_without_a_model_yields_to_that_of_the_billed_model():
+    prices = Prices({"": {"input": 1, "output": 1}, "m": {"input": 3, "output": 3}}, None)
+    demand = demand_of("http://h/v1/responses", {"prompt": {"id": "pmpt_1"}})
+    charges = [prices.price_of(demand, Usage(1_000_000, model=model)).amount for model in ("m-2026-10-20", "other")]
+    assert list(map(money.text, charges)) == ["3", "1"]

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import urllib.error
 import urllib.request
 from decimal import Decimal
 
@@ -18,9 +19,9 @@ AZURE = "https://acme.cognitiveservices.azure.com"
 USAGE = {"prompt_tokens": 0, "completion_tokens": 1000}  # one cent with gpt-4o
 
 
-def with_urllib(url, proxies=None):
+def with_urllib(url, proxies=None, path=CHAT):
     opener = urllib.request.build_opener(urllib.request.ProxyHandler(proxies or {}))
-    opener.open(url + CHAT, json.dumps(REQUEST).encode()).close()
+    opener.open(url + path, json.dumps(REQUEST).encode()).close()
 
 
 def with_aiohttp(url):
@@ -64,13 +65,14 @@ def test_another_library_passes_quietly_if_a_meter_charges_it(cluster, provider,
         with_urllib(provider.url)
     with meter.endpoint(provider.url) as url:
         with_aiohttp(url)
-    assert (len(provider.requests), caplog.text) == (2, "")
+    assert (len(provider.requests), "WARNING" in caplog.text) == (2, False)
 
 
 @pytest.mark.parametrize(
     ("url", "body", "cause"),
     [
         ("https://llm.example.test" + CHAT, REQUEST, "does not know that server"),
+        ("https://llm.example.test/v1/responses", {"prompt": {"id": "pmpt_1"}}, "does not know that server"),
         ("https://ollama.com/api/chat", REQUEST, "does not understand POST /api/chat"),
         ("https://api.mistral.ai/v1/conversations", {"inputs": "Hi"}, "POST /v1/conversations"),
         (AZURE + CHAT, {**REQUEST, "model": "private"}, "model 'private' has no known price"),
@@ -83,6 +85,33 @@ def test_a_call_that_cannot_be_charged_is_reported_and_refused_if_strict(meter, 
     meter.instrument(strict=True)
     with pytest.raises(ConfigError, match=cause):
         post(url, body)
+
+
+def test_another_library_is_named_on_an_unknown_server_and_a_later_url_stays_strict(provider, meter):
+    meter.instrument(strict=True)
+    for _ in range(2):
+        with pytest.raises(ConfigError, match="cannot meter requests"):
+            with_urllib(provider.url)
+        meter.instrument(provider.url)
+
+
+def test_a_chat_service_on_an_instrumented_server_is_no_model(provider, meter):
+    meter.instrument(provider.url, strict=True)
+    with pytest.raises(urllib.error.HTTPError, match="404") as sent:
+        with_urllib(provider.url, path="/channels/17/messages")
+    sent.value.close()
+    with pytest.raises(ConfigError, match="/channels/17/messages names no model, so it has no price"):
+        post(provider.url + "/channels/17/messages", {"text": "Hi"})
+
+
+def test_a_request_without_a_model_is_reported_if_models_have_limits(cluster, meter, caplog):
+    limited = cluster.meter(models={"gpt-4o": {"budget": 1}}, prices={"": {"input": 1, "output": 1}})
+    limited.instrument("https://a.test")
+    post("https://a.test/v1/responses", {"prompt": {"id": "pmpt_1"}})
+    assert ["bypasses models=" in message for message in caplog.messages] == [True]
+    limited.instrument("https://a.test", strict=True)
+    with pytest.raises(ConfigError, match="bypasses models="):
+        post("https://a.test/v1/responses", {"prompt": {"id": "pmpt_1"}})
 
 
 def test_a_strict_meter_refuses_other_servers_unless_they_have_a_meter(cluster, meter):

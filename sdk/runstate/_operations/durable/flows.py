@@ -104,7 +104,8 @@ async def _conclude(call: DurableCall, work: Awaitable[T]) -> T:
         execution.advance(Phase.CLOSED)
         await call.drain()
         if not interrupted:
-            warn_of_idle_meters(execution)
+            if not execution.check:
+                warn_of_idle_meters(call.store, execution.job_id)
             return value
         job_waits.prepare_postponement(execution)
     raise await _final_interrupt(call)

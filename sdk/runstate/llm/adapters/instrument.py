@@ -45,7 +45,9 @@ def instrument(metering: Metering, urls: Sequence[str]) -> None:
             raise _conflict(other, shared)
     if not _install():
         raise ConfigError("instrument: failed to import httpx2 or httpx; install the provider's client, or httpx2")
-    _instrumented[coverage] = metering
+    own = {covered: other for covered, other in _instrumented.copy().items() if other.account is metering.account}
+    metering = replace(metering, strict=any(each.strict for each in (metering, *own.values())))
+    _instrumented.update(dict.fromkeys((*own, coverage), metering))
     IDLE_METERS.add(metering.account.label)
 
 
@@ -146,7 +148,9 @@ class _Interceptor:
             return None
         if content and (further := _further_meter(server)) and requests.is_model_call(url.path, content):
             return _if_priced(further, server, request)
-        _report_if_model_call(server, url.path, content)
+        cause = "instrument() does not know that server"
+        remedy = "Pass it the URLs of all the servers that it should meter"
+        _report_if_model_call(_expecting(server), server, url.path, content, cause, remedy)
         return None
 
     def _content(self, request: Any) -> bytes | None:
@@ -165,9 +169,9 @@ def _covering(server: Server, path: str, calls_model: Callable[[], bool]) -> Met
     for coverage, metering in _instrumented.copy().items():
         paths = coverage.paths_on(server)
         if paths and (path.startswith(paths) or calls_model()):
-            if found is not None and found.account is not metering.account:  # a variable has changed since `instrument`
+            if found is not None and found is not metering:  # a variable has changed since `instrument`
                 raise _conflict(found, server[0])
-            found = found if found is not None and found.strict else metering
+            found = metering
     return found
 
 
@@ -195,29 +199,37 @@ def _observe_other_library(server: Server, path: str, library: str, remedy: str)
     """Report a model call that cannot be intercepted. Only its path is known."""
     if not (_instrumented or is_checking()) or is_metered() or _CLUSTER_PATHS in path:
         return
+    cause = f"instrument() cannot meter {library}"
     with before_sending():
-        if requests.api_of(path) is not None and server not in ENDPOINTS:
+        found = None
+        if server not in ENDPOINTS:
             found = _covering(server, path, partial(requests.is_model_call, path, None)) or _further_meter(server)
-            if found is not None or (is_checking() and _DEFAULT.paths_on(server)):
-                _report(found, server, f"instrument() cannot meter {library}", remedy)
-                return
-        _report_if_model_call(server, path, None)
+        is_provider = found is not None or (is_checking() and _DEFAULT.paths_on(server))
+        if is_provider and requests.is_model_path(path):
+            _report(found, server, cause, remedy)
+        else:
+            _report_if_model_call(found or _expecting(server), server, path, None, cause, remedy)
 
 
-def _report_if_model_call(server: Server, path: str, content: bytes | None) -> None:
-    """Report a POST that has no meter. A program that is strict or names no server expects to meter all model calls."""
-    meters = _instrumented.copy()
-    expecting = next((each for each in meters.values() if each.strict), meters.get(_DEFAULT))
+def _expecting(server: Server) -> Metering | None:
+    """Return the meter that expects every model call to be metered, because it is strict or names no server."""
     if server in ENDPOINTS:
-        expecting = None
-    if expecting is None and not is_checking():
+        return None
+    meters = _instrumented.copy()
+    return next((each for each in meters.values() if each.strict), meters.get(_DEFAULT))
+
+
+def _report_if_model_call(
+    metering: Metering | None, server: Server, path: str, content: bytes | None, cause: str, remedy: str
+) -> None:
+    """Report a POST that has no meter, if it calls a model. `cause` and `remedy` apply to a supported API."""
+    if metering is None and not is_checking():
         return
     if requests.is_foreign_call(path, content):
         cause = f"the meter does not understand POST {path}"
-        _report(expecting, server, cause, "Use that server's OpenAI-compatible API, or wrap them in meter.call(...)")
-    elif requests.is_model_call(path, content):
-        remedy = "Pass it the URLs of all the servers that it should meter"
-        _report(expecting, server, "instrument() does not know that server", remedy)
+        _report(metering, server, cause, "Wrap them in meter.call(...), or use an API that the meter supports")
+    elif requests.is_model_call(path, None) or requests.is_model_call(path, content):
+        _report(metering, server, cause, remedy)
 
 
 def _report(metering: Metering | None, server: Server, cause: str, remedy: str) -> None:

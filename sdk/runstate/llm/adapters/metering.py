@@ -7,8 +7,9 @@ from dataclasses import dataclass, replace
 from typing import Any
 from urllib.parse import unquote, urlsplit
 
+from runstate._operations.durable.routines import ROUTINE
 from runstate._operations.durable.warnings.idle_meters import IDLE_METERS
-from runstate.errors import ConfigError
+from runstate.errors import ConfigError, NonRetryableError
 from runstate.llm import requests
 from runstate.llm.accounting import Account, Ticket
 from runstate.llm.formats.fields import Json
@@ -61,6 +62,11 @@ class Metering:
         demand = demand_of(api, url, body, content, headers)
         ticket = Ticket(self.account, demand, self._tokens(body))
         ticket.background = bool(body.get("background"))
+        if not demand.model and self.account.limits.has_models():
+            message = "a request that names no model, such as a stored prompt, bypasses models=; add `model` to it"
+            if self.strict:
+                raise ConfigError(f"{self.account.label}: {message}")
+            self.account.warn_once(message, message)
         if self.refuse_unmetered:
             if ticket.background and not body.get("stream"):
                 raise self.refusal("a background response reports its usage only if retrieved", "Remove `background`")
@@ -72,13 +78,16 @@ class Metering:
         return ticket
 
     def report_missed(self, server: str, cause: str, remedy: str) -> None:
-        """Warn of a model call that the meter cannot charge. If `strict`, also raise ConfigError."""
+        """Warn of a model call that the meter cannot charge. If `strict`, also raise ConfigError and fail the job."""
         IDLE_METERS.clear()
         outcome = "are refused under strict=True" if self.strict else "are neither limited nor charged"
         message = f"the model calls to {server} {outcome}, because {cause}. {remedy}."
         self.account.warn_once(message, message)  # a client may hide the error
         if self.strict:
-            raise ConfigError(f"{self.account.label}: {message}")
+            refusal = f"{self.account.label}: {message}"
+            if (routine := ROUTINE.get()) is not None:  # no retry helps, and the job must not succeed without the call
+                routine.execution.stop(NonRetryableError(refusal))
+            raise ConfigError(refusal)
 
     def refusal(self, cause: str, remedy: str) -> ConfigError:
         """Return the error for a request that `unmetered="error"` refuses."""

@@ -1,6 +1,7 @@
 /** Decides what each call needs, and acquires it in one hold. */
 
-import { BudgetExceededError, ConfigError } from '../errors.js';
+import { refusals } from '../codes.js';
+import { BudgetExceededError, ConfigError, NonRetryableError } from '../errors.js';
 import { formatAmount, parseAmount } from '../money.js';
 import type { Hold } from '../operations/billing/holds.js';
 import { routines } from '../operations/durable/routines.js';
@@ -65,13 +66,27 @@ export class Accountant {
     this.#run.space.session.warnOnce(`${this.label}: ${message}`, `${this.label}: ${key}`);
   }
 
-  /** Warns of a model call that the meter cannot charge. If `strict`, throws `ConfigError` too, which a client may hide. */
+  /** Warns of a model call that the meter cannot charge. If `strict`, also throws `ConfigError` and fails the job. */
   reportMissed(server: string, cause: string, remedy: string, strict: boolean): void {
     idleMeters.clear();
     const outcome = strict ? 'are refused under strict: true' : 'are neither limited nor charged';
     const message = `the model calls to ${server} ${outcome}, because ${cause}. ${remedy}.`;
-    this.warnOnce(message);
+    this.warnOnce(message); // a client may hide the error
+    if (!strict) return;
+    const refusal = new ConfigError(`${this.label}: ${message}`);
+    refusals.set(refusal, refusal);
+    // No retry helps, and the job must not succeed without the call.
+    routines.getStore()?.execution.stop(new NonRetryableError(refusal.message));
+    throw refusal;
+  }
+
+  /** Warns if a call bypasses the limits of its model because it names none. If `strict`, throws `ConfigError` instead. */
+  checkNamed({ model }: Demand, strict: boolean): void {
+    if (model || !this.#limits.hasModels) return;
+    const message =
+      'a request that names no model, such as a stored prompt, bypasses the option models; add `model` to it';
     if (strict) throw new ConfigError(`${this.label}: ${message}`);
+    this.warnOnce(message);
   }
 
   /** Returns whether a call would be refused because its model has no price. */

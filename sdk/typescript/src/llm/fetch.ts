@@ -15,13 +15,12 @@ import { embedInStep, isStepEmbedding } from './embeddings.js';
 import type { TokenEstimate } from './estimates.js';
 import { at, isSet, type Json, objectAt, parse } from './formats/fields.js';
 import { exhaustedSeconds, rateLimited } from './formats/rate-limits.js';
-import { NotConnected } from './forwarding.js';
 import { remedyFor } from './guesses.js';
 import { currentSender, sendingFor } from './nesting.js';
 import { credentialOf } from './pauses.js';
 import { readerFor } from './readers.js';
 import { secretsOf } from './recorded-form.js';
-import { refuse, unsent, wasNotSent } from './refusals.js';
+import { NotConnected, refuse, unsent, wasNotSent } from './refusals.js';
 import { type ModelRequest, RecordedCall, type Recorder } from './replay.js';
 import { identify } from './request-identity.js';
 import {
@@ -255,6 +254,7 @@ class Exchange {
       throw new ConfigError(`${accountant.label}: ${failure}; send an uncompressed JSON object`);
     }
     const demand = demandOf(api, url, body, content, headers);
+    accountant.checkNamed(demand, settings.strict === true);
     const signed = isSigned(headers, url);
     const changed = settings.streamUsage && !signed ? withStreamUsage(api, body, content) : undefined;
     if (settings.refuseUnmetered) await this.#checkAccountable(demand, body, !changed && lacksStreamUsage(api, body));

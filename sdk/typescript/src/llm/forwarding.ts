@@ -10,6 +10,7 @@ import { chooseProxies, type Proxy } from '../proxy.js';
 import { startIoTimer } from '../runtime/clock.js';
 import { proxyCredentials, requestTunnel, TunnelAgent, type TunnelOptions } from '../transport/tunnel.js';
 import { unhookedFetch } from './instrument.js';
+import { NotConnected } from './refusals.js';
 
 const CONNECT_MS = 10_000; // the agent's own timeout covers the rest of a call
 const KEEP_ALIVE_MS = 60_000; // probes stop a NAT gateway from dropping the connection of a long, silent call
@@ -21,13 +22,6 @@ const DECODERS = new Map<string, () => Transform>([
   ['br', zlib.createBrotliDecompress],
 ]);
 const originalFetch = globalThis.fetch;
-
-/** A failure before any of the request was sent. Its `code` is safe to show. */
-export class NotConnected extends Error {
-  constructor(readonly code: string) {
-    super(code);
-  }
-}
 
 /** Returns a `fetch` for a URL, headers and a complete body. It uses the global one if the program has replaced that. */
 export function forwardingFetch(warn: (message: string) => void): typeof fetch {

@@ -20,11 +20,26 @@ import { ownPrices } from './guesses.js';
 import { currentSender } from './nesting.js';
 import { observe } from './other-libraries.js';
 import { refuse } from './refusals.js';
-import { apiOf, isForeignCall, isModelCall, mayCallModel } from './requests.js';
+import { apiOf, isForeignCall, isModelCall, isModelPath, mayCallModel } from './requests.js';
 import { checkUrl, Coverage, endpoints, isFurtherServer } from './servers.js';
 
 const FURTHER_FORMAT = 4; // a history that began in an earlier one may lack the calls to the further servers
 const CLUSTER_PATHS = '/v1/spaces/'; // the SDK's own requests use `node:http`, and some of them end in `/messages`
+
+/** Why a model call is not charged, and what to do about it. */
+interface Why {
+  cause: string;
+  remedy: string;
+}
+
+const UNKNOWN_SERVER: Why = {
+  cause: 'instrument() does not know that server',
+  remedy: 'Pass it the URLs of all the servers that it should meter',
+};
+const EARLIER_FETCH: Why = {
+  cause: 'their client does not use the instrumented fetch',
+  remedy: 'Call instrument() before the client is created, in a module that you import first, or pass it meter.fetch',
+};
 
 /** One call of `instrument`. */
 interface Entry {
@@ -63,8 +78,10 @@ export function instrument(accountant: Accountant, settings: Entry['settings'], 
     globalThis.fetch = Object.assign((...args: Parameters<typeof fetch>) => route(inner, ...args), inner);
     replaced.set(globalThis.fetch, inner);
   }
-  entries = entries.filter((each) => each.coverage.urls.join(' ') !== coverage.urls.join(' '));
   entries.push({ accountant, coverage, settings });
+  const own = entries.filter((each) => each.accountant === accountant);
+  const strict = own.some((each) => each.settings.strict);
+  own.forEach((each) => (each.settings = { ...settings, strict }));
   idleMeters.add(accountant.label);
   watchRequests();
 }
@@ -101,17 +118,13 @@ function route(inner: typeof fetch, ...args: Parameters<typeof fetch>): Promise<
   if (found.some(({ accountant }) => accountant !== found[0]!.accountant)) {
     return Promise.resolve(refuse(conflict(found[0]!, url.hostname), undefined)); // a variable has changed
   }
-  if (found.length > 0) return meter(strictest(found)!, inner)(...args);
+  if (found.length > 0) return meter(found[0]!, inner)(...args);
   const isPost = (init?.method ?? request?.method)?.toUpperCase() === 'POST';
   return isPost && mayCallModel(path) ? sendUncovered(inner, url, args) : inner(...args);
 }
 
 function meter({ accountant, settings }: Entry, send: typeof fetch): typeof fetch {
   return meteredFetch(accountant, { ...settings, send, isInstrumented: true });
-}
-
-function strictest(found: readonly Entry[]): Entry | undefined {
-  return found.find(({ settings }) => settings.strict) ?? found[0];
 }
 
 /** Outside its base URL, a gateway may have other services, but also the APIs of further providers. */
@@ -128,8 +141,9 @@ async function sendUncovered(inner: typeof fetch, url: URL, args: Parameters<typ
   const further = furtherMeter(url);
   let send = inner;
   try {
-    if (further === undefined || content === undefined || !isModelCall(path, content)) reportIfModelCall(url, content);
-    else if (await isPriced(further, url, content)) send = meter(further, inner);
+    if (further === undefined || content === undefined || !isModelCall(path, content)) {
+      reportIfModelCall(expecting(url), url, content, UNKNOWN_SERVER);
+    } else if (await isPriced(further, url, content)) send = meter(further, inner);
   } catch (error) {
     if (error instanceof ConfigError) return refuse(error, apiOf(path));
     throw error;
@@ -157,36 +171,39 @@ function furtherMeter(url: URL): Entry | undefined {
 async function isPriced(entry: Entry, url: URL, content: string): Promise<boolean> {
   const demand = demandOf(apiOf(unescape(url.pathname))!, url, objectAt(parse(content)), content, new Headers());
   if (!(await entry.accountant.lacksPrice(demand))) return true;
-  report(entry, url, `model '${demand.model}' has no known price`, `Pass ${ownPrices(demand.model)}`);
+  report(entry, url, {
+    cause: `model '${demand.model}' has no known price`,
+    remedy: `Pass ${ownPrices(demand.model)}`,
+  });
   return false;
 }
 
-/** Reports a POST that has no meter. A program that is strict or names no server expects to meter every model call. */
-function reportIfModelCall(url: URL, content: string | undefined): void {
+/** Returns the meter that expects every model call to be metered, because it is strict or names no server. */
+function expecting({ origin }: URL): Entry | undefined {
+  if (endpoints.has(origin)) return undefined;
+  return entries.find(({ settings }) => settings.strict) ?? entries.find(({ coverage }) => coverage.isDefault);
+}
+
+/** Reports a POST that has no meter, if it calls a model. `why` applies to a supported API. */
+function reportIfModelCall(entry: Entry | undefined, url: URL, content: string | undefined, why: Why): void {
   const path = unescape(url.pathname);
-  const candidates = entries.filter(({ coverage, settings }) => coverage.isDefault || settings.strict);
-  const expecting = endpoints.has(url.origin) ? undefined : strictest(candidates);
   if (isForeignCall(path, content)) {
-    const remedy = "Use that server's OpenAI-compatible API, or wrap them in meter.call";
-    report(expecting, url, `the meter does not understand POST ${path}`, remedy);
-  } else if (isModelCall(path, content)) {
-    const remedy = 'Pass it the URLs of all the servers that it should meter';
-    report(expecting, url, 'instrument() does not know that server', remedy);
-  }
+    const remedy = 'Wrap them in meter.call, or use an API that the meter supports';
+    report(entry, url, { cause: `the meter does not understand POST ${path}`, remedy });
+  } else if (isModelCall(path, undefined) || isModelCall(path, content)) report(entry, url, why);
 }
 
 /** Reports a POST that has not passed the hook, if it calls a model. */
-function reportBypass(url: URL, content: string | undefined, cause: string, remedy: string): void {
+function reportBypass(url: URL, content: string | undefined, why: Why): void {
   const path = unescape(url.pathname);
-  if (apiOf(path) !== undefined && !endpoints.has(url.origin)) {
-    const found = strictest(covering(url, () => isModelCall(path, content))) ?? furtherMeter(url);
-    const isPublic = isChecking() && new Coverage([]).pathsOn(url).length > 0;
-    if (found !== undefined || isPublic) return report(found, url, cause, remedy);
-  }
-  reportIfModelCall(url, content);
+  const covered = covering(url, () => isModelCall(path, content))[0] ?? furtherMeter(url);
+  const found = endpoints.has(url.origin) ? undefined : covered;
+  const isProvider = found !== undefined || (isChecking() && new Coverage([]).pathsOn(url).length > 0);
+  if (isProvider && isModelPath(path)) report(found, url, why);
+  else reportIfModelCall(found ?? expecting(url), url, content, why);
 }
 
-function report(entry: Entry | undefined, url: URL, cause: string, remedy: string): void {
+function report(entry: Entry | undefined, url: URL, { cause, remedy }: Why): void {
   refuseInCheck(`makes a model call to ${url.hostname} that no meter records`);
   entry?.accountant.reportMissed(url.host, cause, remedy, entry.settings.strict === true);
 }
@@ -199,7 +216,7 @@ export function watchRequests(): void {
   observe((url, library) => {
     if (!isUnmetered(url)) return;
     const remedy = 'Pass their client meter.fetch, or send them to meter.endpoint';
-    reportBypass(url, undefined, `instrument() cannot meter ${library}`, remedy);
+    reportBypass(url, undefined, { cause: `instrument() cannot meter ${library}`, remedy });
   });
 }
 
@@ -213,10 +230,7 @@ function inspect(request: Outgoing): void {
   if (request.method !== 'POST' || !URL.canParse(request.path, request.origin)) return;
   const url = new URL(request.path, request.origin);
   if (!isUnmetered(url)) return;
-  const cause = 'their client does not use the instrumented fetch';
-  const remedy =
-    'Call instrument() before the client is created, in a module that you import first, or pass it meter.fetch';
-  const check = AsyncResource.bind((content?: string) => reportBypass(url, content, cause, remedy));
+  const check = AsyncResource.bind((content?: string) => reportBypass(url, content, EARLIER_FETCH));
   if (isChecking() && request.body?.[Symbol.asyncIterator]) {
     request.body = checked(request.body as AsyncIterable<Uint8Array>, check);
     return;

@@ -96,6 +96,10 @@ export class Limits {
     return this.#declared(model).budgets.length > 0;
   }
 
+  get hasModels(): boolean {
+    return this.#byModel.size > 0;
+  }
+
   /** The meter's name, unless its calls are charged to the budget of that name, or it was given empty `budgets`. */
   get unchargedName(): string | undefined {
     return this.#omitsOnPurpose || this.#shared.budgets.some(({ name }) => name === this.#name)

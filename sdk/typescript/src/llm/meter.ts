@@ -86,7 +86,10 @@ export interface MeterOptions extends MeterLimits {
 }
 
 export interface InstrumentOptions {
-  /** Whether a model call that the meter cannot charge is refused with `ConfigError`, whatever its server. */
+  /**
+   * Whether a model call that the meter sees but cannot charge is refused with `ConfigError`, also on other servers. A
+   * durable job then fails without a retry. The meter stays strict until `uninstrument`.
+   */
   strict?: boolean | undefined;
 }
 

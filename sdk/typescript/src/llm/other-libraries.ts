@@ -8,6 +8,7 @@
 import { ClientRequest } from 'node:http';
 import http2 from 'node:http2';
 import { syncBuiltinESMExports } from 'node:module';
+import type { Writable } from 'node:stream';
 
 /** An error that it throws stops the request. */
 export type Observer = (url: URL, library: string) => void;
@@ -17,9 +18,14 @@ export function observe(observer: Observer): void {
   hookHttp2(observer);
 }
 
-function notify(observer: Observer, path: string, origin: string, library: string): void {
-  // The path is a whole URL if a proxy relays the request.
-  if (URL.canParse(path, origin)) observer(new URL(path, origin), library);
+/** A refusal destroys the request before any of its body is written. If it were thrown, clients would leak connections. */
+function notify(observer: Observer, request: Writable, path: string, origin: string, library: string): void {
+  try {
+    // The path is a whole URL if a proxy relays the request.
+    if (URL.canParse(path, origin)) observer(new URL(path, origin), library);
+  } catch (error) {
+    request.destroy(error as Error);
+  }
 }
 
 /** A request is looked at with the first piece of its body, which is written by its caller. */
@@ -28,11 +34,7 @@ function hookHttp(observer: Observer): void {
   const inspect = (request: ClientRequest): void => {
     if (request.method !== 'POST' || seen.has(request)) return;
     seen.add(request);
-    try {
-      notify(observer, request.path, `${request.protocol}//${String(request.getHeader('host'))}`, 'node:http');
-    } catch (error) {
-      request.destroy(error as Error);
-    }
+    notify(observer, request, request.path, `${request.protocol}//${String(request.getHeader('host'))}`, 'node:http');
   };
   for (const method of ['write', 'end'] as const) {
     const original = Reflect.get(ClientRequest.prototype, method) as (...args: unknown[]) => unknown;
@@ -51,8 +53,9 @@ function hookHttp2(observer: Observer): void {
     const request = session.request.bind(session);
     session.request = (headers, options) => {
       const { ':method': method, ':path': path } = headers ?? {};
-      if (method === 'POST') notify(observer, String(path), origin, 'node:http2');
-      return request(headers, options);
+      const stream = request(headers, options);
+      if (method === 'POST') notify(observer, stream, String(path), origin, 'node:http2');
+      return stream;
     };
     return session;
   };

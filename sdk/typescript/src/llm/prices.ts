@@ -16,7 +16,7 @@ const OPTION = new RegExp(` (?=(?:${OPTIONS.join('|')})=)`);
 const REPORTS_COST = ['openrouter', 'x-ai'];
 const REPORTS_COST_URL = /^https:\/\/((api\.)?openrouter\.ai|api\.x\.ai)\//;
 const RATES = ['input', 'output', 'cacheRead', 'cacheWrite', 'cacheWrite1h', 'cacheWrite12h'] as const;
-// A request need not name its model. Until the response does, it has the prices of an expensive one.
+// A stored prompt or agent names no model. Until the response does, it has the prices of an expensive one.
 const UNNAMED_MODEL = { input: 10, output: 50, cacheRead: 1, cacheWrite: '12.5' };
 
 /** The prices of a model, in dollars per million tokens. */
@@ -97,7 +97,7 @@ export class Prices {
     if (standard === undefined) return undefined;
     const own = (options: string): Itemize | undefined => {
       const entries = this.#own.get(options);
-      const entry = entries && findEntry(entries, billed, requested);
+      const entry = entries && findEntry(entries, ...entryNames(billed, requested));
       return entry?.(() => catalog?.find(demand, billed, this.#provider, this.#name));
     };
     const itemize: Itemize = (usage) => {
@@ -116,11 +116,12 @@ export class Prices {
   ): [Itemize | undefined, boolean] {
     const listed = (model: string): Listing | undefined => catalog?.find(demand, model, this.#provider, this.#name);
     const [entries, renamed] = [this.#own.get('')!, undated(billed) !== undated(requested)];
-    const own = findEntry(entries, billed, requested)?.(() => listed(billed));
+    const own = findEntry(entries, ...entryNames(billed, requested))?.(() => listed(billed));
     if (own === undefined) {
       const listing = listed(billed);
       if (listing) return [listing.itemize, false];
-      return requested ? [listed(requested)?.itemize, renamed] : [parseRates(UNNAMED_MODEL, 'prices'), true];
+      const isUnnamed = !requested && (demand.api === 'responses' || demand.api === 'chat');
+      return isUnnamed ? [parseRates(UNNAMED_MODEL, 'prices'), true] : [listed(requested)?.itemize, renamed];
     }
     // An entry may be for an alias, such as a deployment. Only the list can show that the models differ.
     const first = renamed && findEntry(entries, billed) === undefined ? listed(requested) : undefined;
@@ -201,7 +202,18 @@ export class Quote {
   }
 }
 
+/** Returns the names whose entries can price a call. That for a request without a model is a last resort. */
+function entryNames(billed: string, requested: string): string[] {
+  return requested ? [billed, requested] : [billed, undated(billed), ''];
+}
+
 function unknownPrice({ model, url = '' }: Demand, hasCatalog: boolean, provider: string | undefined): ConfigError {
+  if (!model) {
+    return new ConfigError(
+      `the request to ${url} names no model, so it has no price and was not sent. If it is for another service on ` +
+        'that server, pass instrument() a base URL that does not include it.',
+    );
+  }
   const failure = `has no known price, so the call was not sent. Pass ${ownPrices(model)}`;
   if (model === deploymentOf(url)) return new ConfigError(`${show(model)} is the name of a deployment and ${failure}.`);
   const other = provider === undefined ? 'set provider' : `check that provider ${show(provider)} offers it`;

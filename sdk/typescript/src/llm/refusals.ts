@@ -18,6 +18,13 @@ import type { Api } from './usage.js';
  */
 export const unsent = new WeakSet<object>();
 
+/** A failure before any of the request was sent. Its `code` is safe to show. */
+export class NotConnected extends Error {
+  constructor(readonly code: string) {
+    super(code);
+  }
+}
+
 /** Returns whether an error or a response shows that a meter did not send a call. */
 export function wasNotSent(ending: unknown): boolean {
   return unsent.has(ending as object) || refusalOf(ending) !== undefined;

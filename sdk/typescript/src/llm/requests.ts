@@ -33,8 +33,10 @@ const FREE = [
   // A deployment or a gateway's prefix can have one of these names.
   /\/(files|uploads|conversations|assistants)(?!.*\/(completions|responses|compact|embeddings|interactions|v1\/messages)\/?$|.*\/models?\/)(\/|$)/,
 ];
-// The model APIs of Ollama, Cohere and Vercel's gateway, which the meter does not understand.
-const GATEWAY = /\/ai\/(language|embedding|image|video|reranking)-model\/?$/;
+// The meter does not understand these model APIs. Those of Vercel's gateway, images and audio have paths that no other
+// service has, unlike those of Ollama and Cohere.
+const UNMISTAKABLY_FOREIGN =
+  /\/(ai\/(language|embedding|image|video|reranking)-model|v1\/images\/(generations|edits)|v1\/audio\/(speech|transcriptions|translations))\/?$/;
 const FOREIGN = /\/(api\/(chat|generate|embed)|v[12]\/(chat|generate|embed|rerank))\/?$/;
 const UNMISTAKABLE = /\/(chat\/completions|v1\/(responses|embeddings))\/?$/;
 const MISTRAL_CONVERSATION = /mistral.*\/conversations(\/|$)/; // which runs a model, unlike OpenAI's
@@ -67,7 +69,7 @@ export function apiOf(path: string, content?: string): Api | undefined {
 
 /** Returns whether the body of a POST to this path can show that it calls a model. */
 export function mayCallModel(path: string): boolean {
-  return apiOf(path) !== undefined || FOREIGN.test(path) || GATEWAY.test(path);
+  return apiOf(path) !== undefined || FOREIGN.test(path) || UNMISTAKABLY_FOREIGN.test(path);
 }
 
 /**
@@ -83,9 +85,14 @@ export function isModelCall(path: string, content: string | undefined): boolean 
   return namesModel && INPUT_FIELDS.some((field) => field in body);
 }
 
+/** Returns whether a POST to a provider's server calls a supported API, and not a chat service on that server. */
+export function isModelPath(path: string): boolean {
+  return apiOf(path) !== undefined && !/(?<!\/v1)\/messages\/?$/.test(path);
+}
+
 /** Returns whether a POST calls a model through an API that the meter does not understand. */
 export function isForeignCall(path: string, content: string | undefined): boolean {
-  if (content === undefined || !FOREIGN.test(path)) return GATEWAY.test(path);
+  if (content === undefined || !FOREIGN.test(path)) return UNMISTAKABLY_FOREIGN.test(path);
   const body = objectAt(parse(content));
   return textAt(body, 'model') !== '' && FOREIGN_INPUT_FIELDS.some((field) => field in body);
 }

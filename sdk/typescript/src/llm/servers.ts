@@ -62,7 +62,7 @@ export function isFurtherServer({ origin, hostname }: URL): boolean {
 
 /** The servers of some base URLs or, without any, the public providers and the URLs in their variables. */
 export class Coverage {
-  constructor(readonly urls: readonly string[]) {}
+  constructor(private readonly urls: readonly string[]) {}
 
   get isDefault(): boolean {
     return this.urls.length === 0;

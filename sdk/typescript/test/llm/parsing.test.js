@@ -76,6 +76,13 @@ describe('calls', () => {
     );
   });
 
+  it('without a model have the entry of the billed model before their own', async () => {
+    const own = new Prices({ '': { input: 1, output: 1 }, m: { input: 3, output: 3 } });
+    const quote = await own.quote(demandOf('http://h/v1/responses', { prompt: { id: 'pmpt_1' } }));
+    const charge = (model) => quote.priceOf({ counts: { input_tokens: 1_000_000, output_tokens: 0 }, model }).amount;
+    assert.deepEqual(['m-2026-10-20', 'other'].map(charge).map(formatAmount), ['3', '1']);
+  });
+
   it('need complete prices for a long context', () => {
     for (const longContext of [5, { input: 1, output: 1 }, { above: 9 }]) {
       assert.throws(() => new Prices({ m: { input: 1, output: 1, longContext } }), /prices\['m'\]\.longContext/);

@@ -106,8 +106,8 @@ test('reports an unknown server, and a client that has kept the earlier fetch', 
 });
 
 /** Posts as axios does. The connection stays open for the next request. */
-async function askWithHttp(url) {
-  const request = httpRequest(`${url}/chat/completions`, { method: 'POST' });
+async function askWithHttp(url, path = '/chat/completions') {
+  const request = httpRequest(url + path, { method: 'POST' });
   request.write(JSON.stringify(REQUEST));
   const [response] = await once(request.end(), 'response');
   await text(response);
@@ -125,8 +125,10 @@ test('reports node:http once, and refuses it and an earlier fetch if strict', as
   meter.instrument(url, { strict: true });
   await meter.call('small', () => askWithHttp(url), { inputTokens: 1 });
   await meter.endpoint(url, askWithHttp);
-  await assert.rejects(askWithHttp(url), /refused under strict: true/);
-  await assert.rejects(ask(url, original), (error) => /does not use the instrumented/.test(error.cause.cause.message));
+  meter.instrument(url); // it stays strict
+  await assert.rejects(askWithHttp(url), (error) => /refused under strict: true/.test(refusalOf(error).message));
+  await askWithHttp(url, '/channels/17/messages');
+  await assert.rejects(ask(url, original), (error) => /does not use the instrumented/.test(refusalOf(error).message));
   assert.equal(calls.length, 4);
   assert.throws(() => meter.instrument({ strict: 'yes' }), /strict: must be true or false/);
 });
@@ -134,7 +136,7 @@ test('reports node:http once, and refuses it and an earlier fetch if strict', as
 test("reports the AWS SDK's own client, and refuses it if strict", async (s, t) => {
   const { meter } = await start(s, t);
   let calls = 0;
-  const server = http2.createServer((_, response) => (calls++, response.end('{}')));
+  const server = http2.createServer((request, response) => request.once('data', () => (calls++, response.end('{}'))));
   await once(server.listen(0, '127.0.0.1'), 'listening');
   const endpoint = `http://127.0.0.1:${server.address().port}`;
   const credentials = { accessKeyId: 'test', secretAccessKey: 'test' };
@@ -174,6 +176,34 @@ for (const [url, body, cause] of [
     assert.deepEqual([await post(url, body), s.warned(cause), s.server.warnings.length], [undefined, 1, 1]);
     meter.instrument({ strict: true });
     assert.ok((await post(url, body)).includes(cause));
+  });
+}
+
+test('reports a request without a model if models have limits, and refuses one of a chat service', async (s, t) => {
+  await start(s, t);
+  const post = mockServers();
+  const meter = new Meter('paid', { budget: '50', models: { small: { budget: 1 } }, runstate: s.rs });
+  meter.instrument('https://a.test');
+  assert.match(await post('https://a.test/channels/17/messages', { text: 'Hi' }), /names no model, so it has no price/);
+  assert.deepEqual(
+    [await post('https://a.test/v1/responses', { prompt: {} }), s.warned('bypasses the option')],
+    [undefined, 1],
+  );
+  meter.instrument({ strict: true });
+  assert.match(await post('https://a.test/v1/responses', { prompt: {} }), /bypasses the option models/);
+});
+
+for (const [way, call] of Object.entries({
+  fetch: ask,
+  'an earlier fetch': (url) => ask(url, original),
+  'node:http': askWithHttp,
+})) {
+  test(`a strict refusal fails the job at once although its handler hides it: ${way}`, async (s, t) => {
+    const { url, calls, meter } = await start(s, t);
+    meter.instrument({ strict: true });
+    const result = await s.run(() => (s.effects.push('attempt'), call(url).catch(() => '')));
+    assert.match(result, /refused under strict: true/);
+    assert.deepEqual([s.effects, calls], [['attempt'], []]);
   });
 }
 

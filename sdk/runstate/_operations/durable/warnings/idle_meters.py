@@ -5,26 +5,26 @@ That is the only sign of a call that no hook can see, such as one in a subproces
 
 from __future__ import annotations
 
-from runstate._operations.durable.routines import Execution
+from runstate._operations.durable.store import Store
 from runstate._runtime.reporting import report
 
 IDLE_METERS: set[str] = set()  # the labels of those that instrument this process, until any meter sees a call
 
 
-def warn_of_idle_meters(execution: Execution) -> None:
+def warn_of_idle_meters(store: Store, job_id: str) -> None:
     """Look at a job that has succeeded. One that has waited for other jobs may have left its model calls to them."""
-    if not IDLE_METERS or execution.check:
+    if not IDLE_METERS:
         return
-    with execution.store.lock:
-        history = execution.store.history
+    with store.lock:
+        history = store.history
         has_model_call = any(record.kind == "model" for record in history.records_with("key"))
         has_children = bool(history.records_with("child"))
     if has_model_call or has_children:
         return
     for label in sorted(IDLE_METERS):
         report(
-            f"{label}: job {execution.job_id} has succeeded, but no model call of this process has reached a meter. If "
-            "the job calls a model, as in a subprocess or over gRPC, that is neither limited nor charged. Use "
-            "meter.endpoint() or meter.call() for it."
+            f"{label}: job {job_id} has succeeded, but no model call of this process has reached a meter. If "
+            "the job calls a model in a subprocess, over gRPC or through a library with its own HTTP code, that is "
+            "neither limited nor charged. Use meter.endpoint() or meter.call() for it."
         )
     IDLE_METERS.clear()

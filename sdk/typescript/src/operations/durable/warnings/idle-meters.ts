@@ -17,8 +17,8 @@ export function warnOfIdleMeters({ job, store: { history }, check }: Execution):
   for (const label of idleMeters) {
     job.space.session.warn(
       `${label}: job ${job.taskId} has succeeded, but no model call of this process has reached a meter. If the job ` +
-        'calls a model, as in a subprocess or over gRPC, that is neither limited nor charged. Use meter.endpoint or ' +
-        'meter.call for it.',
+        'calls a model in a subprocess, over gRPC or through a library with its own HTTP code, that is neither ' +
+        'limited nor charged. Use meter.endpoint or meter.call for it.',
     );
   }
   idleMeters.clear();
