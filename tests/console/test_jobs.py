@@ -69,6 +69,7 @@ def test_a_paused_job_is_woken_cancelled_and_retried(console: Screen, swarm: Swa
     console.button("Wake…").click()
     console.dialog_button("Wake job").click()
     console.expect_toast("Job approval is ready.")
+    expect(console.main).to_contain_text("Waiting to run again:")
     console.heading.hover()  # a list under the pointer would keep its order
     swarm.admit("worker-2", "reports", "service")
     expect(console.main.locator(".entry")).to_contain_text(

@@ -15,6 +15,11 @@ def is_paused(task: Row) -> bool:
     return bool(task.get("postponed")) or ("waitsFor" in task and "delayedUntil" in task and not task["attempt"])
 
 
+def has_started(work: Row) -> bool:
+    """Return whether a worker has run a task or message. A pause uses no attempt, so that count is not enough."""
+    return bool(work.get("attempt") or "startedAt" in work or work.get("steps"))
+
+
 def state_text(task: Row) -> str:
     """Return a task's state for people. The API counts a paused task as PENDING."""
     return "PAUSED" if is_paused(task) else str(task["state"])

@@ -21,7 +21,7 @@ from runstate_api.cli.common.queue_details import fetch_queue, notify_omitted, q
 from runstate_api.cli.common.run_lookup import NoSuchRunError, find_run
 from runstate_api.cli.common.task_details import detail_lines, fetch_attempts, reported_error
 from runstate_api.cli.common.task_lookup import NoSuchFailureError, NoSuchTaskError, find_failed_task, find_task
-from runstate_api.cli.common.task_status import count_text, is_paused
+from runstate_api.cli.common.task_status import count_text, has_started, is_paused
 from runstate_api.cli.core.durations import age, relative, with_relative_times
 from runstate_api.cli.core.errors import CommandError
 from runstate_api.cli.core.table import sanitize, table, terminal_width
@@ -35,10 +35,12 @@ if TYPE_CHECKING:
 
 # Maps the API's waiter kinds to the resource that the waiter needs.
 WAITER_RESOURCES = {"permit": "the pool", "allowance": "the quota", "claim": "the key", "budget": "the budget"}
+WORK_KINDS = ("task", "message")
 HOLDERS_MAX = 10
 FAILURES_SHOWN = 5
 
 CHILDREN_SEARCHED = 20
+PENDING_TASKS_SEARCHED = 1_000
 
 
 def explain_one(
@@ -52,10 +54,11 @@ def explain_one(
     """
     response = space.get(f"/ops/explain/{segment(id_)}")
     now, reasons = space.now, response["reasons"]
-    lines = [_summary(response, now)]
+    work = space.get(f"/{response['kind']}s/{segment(response['id'])}") if response["kind"] in WORK_KINDS else {}
+    lines = [_summary(response, work, now)]
     lines += [f"Also: {with_relative_times(reason['message'], now)}" for reason in reasons[1:]]
     if response["kind"] == "task":
-        task = space.get(f"/tasks/{segment(response['id'])}")
+        task = work
         response |= {"task": task, "attempts": fetch_attempts(space, task)}
         if task["state"] == "FAILED" and reported_error(task.get("outcomeReason", "")):  # it has its own section
             count = pluralize(task["attempt"], "attempt")
@@ -68,7 +71,7 @@ def explain_one(
             lines.append("Its older events are no longer retained")
         if latest is not None:
             response["latestRetry"] = latest
-            summary = _summary(space.get(f"/ops/explain/{latest['id']}"), now)
+            summary = _summary(space.get(f"/ops/explain/{latest['id']}"), latest, now)
             lines += ["", f"Its latest retry, {latest['id']} (generation {latest['generation']}):", summary]
         if is_paused(current) and "waitsFor" in current:  # later lines name its waits
             waits = current["waitsFor"]["messages"]
@@ -105,7 +108,8 @@ def _latest_retry(space: SpaceReader, task: Row) -> Row | None:
     return None if latest is task else latest
 
 
-def _summary(response: Row, now: datetime) -> str:
+def _summary(response: Row, work: Row, now: datetime) -> str:
+    """Summarize an `/ops/explain` response. `work` is its task or message, or empty if it is about something else."""
     reasons = [with_relative_times(first_line(reason["message"]), now) for reason in response["reasons"]]
     why = reasons[0] if reasons else f"it is {response['state']}"
     position, since = response["position"], age(response["since"], now)
@@ -128,7 +132,8 @@ def _summary(response: Row, now: datetime) -> str:
     if code == "ENDED":
         return f"{what} has ended: {why}"
     within = "partition" if any(reason["code"] == "PARTITION" for reason in response["reasons"]) else "queue"
-    return f"{what} has not started: {why}" + (
+    state = "is waiting to run again" if has_started(work) else "has not started"
+    return f"{what} {state}: {why}" + (
         f"\nIt is {ordinal(position)} in its {within} and has waited {since}" if position else ""
     )
 
@@ -198,7 +203,7 @@ def _next_task(space: SpaceReader, run_id: str) -> Row | None:
 
 
 def explain_queue(space: SpaceReader, queue_id: str) -> tuple[Row, list[str]]:
-    """Explain a queue. Return the result of `fetch_queue` and the lines to print."""
+    """Explain a queue. Return the result of `fetch_queue`, with any task that is `retrying`, and the lines to print."""
     queue = fetch_queue(space, queue_id)
     now = space.now
     why = blocked_by(queue, now)
@@ -208,6 +213,11 @@ def explain_queue(space: SpaceReader, queue_id: str) -> tuple[Row, list[str]]:
         lines.append(f"The oldest message has been ready for {age(queue['oldestReadyAt'], now)}")
     if queue["delayed"]:
         lines.append(f"Delayed messages, including paused jobs: {queue['delayed']}")
+        if (task := _retrying_task(space, queue_id)) is not None:
+            queue["retrying"] = task
+            job = f"The job {task.get('label') or task['taskKey']!r} ({task['id']})"
+            when = relative(task["delayedUntil"], now)
+            lines.append(f"{job} is retried {when}, after this error: {first_line(task['lastError'])}")
     if "waiting" in queue:
         lines.append(f"Jobs that await a message: {count_text(queue['waiting'])}; see `runstate jobs --waiting`")
     if queue.get("failed"):
@@ -215,6 +225,14 @@ def explain_queue(space: SpaceReader, queue_id: str) -> tuple[Row, list[str]]:
     if queue["dead"]:
         lines.append(f"Dead letters: {queue['dead']}; requeue or discard them before their retention ends")
     return queue, [*map(sanitize, lines), *queue_tables(space, queue)]
+
+
+def _retrying_task(space: SpaceReader, queue_id: str) -> Row | None:
+    """Return the queue's oldest task that waits for a backoff, or None. The error of a paused task is outdated."""
+    for task in space.rows("/tasks", "tasks", PENDING_TASKS_SEARCHED, state="PENDING", mailboxId=queue_id):
+        if "lastError" in task and "delayedUntil" in task and not is_paused(task):
+            return task
+    return None
 
 
 def _workers(workers: list[Row], now: datetime) -> list[str]:
@@ -242,7 +260,8 @@ def register(commands: "Commands") -> None:
         "its partition, attempts, last error and latest application event, and if it "
         "failed, its input, traceback and latest retry. For a durable job, list its model calls, steps and waits "
         "with their costs, and its pending messages. For a run or queue, show its status and what blocks its next "
-        "job. For a run, also show the errors of its first failed jobs.",
+        "job. For a run, also show the errors of its first failed jobs. For a queue, also show the error of a job that "
+        "waits for a retry, if that is among its 1,000 oldest pending jobs.",
     )
     explain.add_argument(
         "what",

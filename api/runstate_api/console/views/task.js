@@ -159,7 +159,9 @@ function statusBanner({ work, why, alert, queue }, onlyWaits) {
       ? h`Its handler paused it until ${time(until)}, or until it is woken. `
       : h`${capitalize(message)}. `);
   if (onlyWaits && !reasons?.length) return null; // each wait has its own banner
-  const title = isPaused(work) ? 'Job paused' : 'Not started';
+  const hasStarted = work.attempt || work.startedAt || work.steps; // a pause uses no attempt
+  const idle = hasStarted ? 'Waiting to run again' : 'Not started';
+  const title = isPaused(work) ? 'Job paused' : idle;
   return banner(
     h`<b>${title}:</b> ${reasons?.length ? reasons : 'Ready for the next worker that polls the queue.'}`,
     'wait',

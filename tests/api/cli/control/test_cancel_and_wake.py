@@ -40,7 +40,11 @@ def test_only_a_job_that_has_freed_its_worker_is_shown_as_paused(space):
     states = dict(line.split()[:2] for line in space.run("jobs").out.splitlines()[1:])
     assert states == {paused: "PAUSED"} | dict.fromkeys(others, "PENDING")
     assert {task["state"] for task in json.loads(space.run("jobs", "--json").out)} == {"PENDING"}
-    assert all("has not started" in space.run("explain", task).out for task in others)
+    assert [space.run("explain", task).out.partition(":")[0] for task in others] == [
+        "The job 'backs-off' is waiting to run again",
+        "The job 'later' has not started",
+        "The job 'ready' has not started",
+    ]
 
 
 def test_wakes_a_paused_task_whose_deliveries_use_no_attempt(space):

@@ -36,8 +36,43 @@ def test_task_awaiting_retry_shows_its_delay_and_last_error(space: Space) -> Non
         "POST", f"/messages/{work['messageId']}/nack", {"token": work["token"], "retry": True, "error": "no\x1b[2J"}
     )
     shown = space.run("explain", task).out
-    assert shown.startswith("The job 't' has not started: it is delayed and becomes ready in ")
+    assert shown.startswith("The job 't' is waiting to run again: it is delayed and becomes ready in ")
     assert "\nLast error:\n  no�[2J\n" in shown
+
+
+def test_a_task_that_was_woken_from_a_pause_has_started(space):
+    run, queue = space.scope(), space.queue()
+    task = space.submit(run, queue)
+    work = space.admit(run, queue)
+    space.do("POST", f"/messages/{work['messageId']}/postpone", {"token": work["token"], "delayMs": 60_000})
+    space.do("POST", f"/tasks/{task}/wake", {})
+    assert space.run("explain", task).out.startswith("The job 't' is waiting to run again: it is ready")
+
+
+def test_a_message_has_started_once_it_was_delivered(space):
+    run, queue = space.scope(), space.queue(retryDelaySeconds=3600)
+    message = space.do("POST", f"/mailboxes/{queue}/messages", {"scopeId": run, "payload": 1})["messageId"]
+    assert " has not started: it is ready" in space.run("explain", message).out
+    work = space.do("POST", f"/mailboxes/{queue}/recv", {"scopeId": run, "holder": "w", "holderSession": "s"})
+    space.do("POST", f"/messages/{message}/nack", {"token": work["token"], "retry": True})
+    assert " is waiting to run again: it is delayed" in space.run("explain", message).out
+
+
+def test_a_queue_shows_the_error_of_a_job_in_backoff_but_not_of_a_paused_one(space):
+    run, queue = space.scope(), space.queue(retryDelaySeconds=3600)
+    paused = space.submit(run, queue, "lead")
+    space.fail_next(run, queue, retry=True, error="overcome")
+    space.do("POST", f"/tasks/{paused}/wake", {})
+    work = space.admit(run, queue)
+    space.do("POST", f"/messages/{work['messageId']}/postpone", {"token": work["token"], "delayMs": 60_000})
+    assert space.run("explain", "q").out.endswith("including paused jobs: 1\n")
+
+    task = space.submit(run, queue, "reader")
+    space.fail_next(run, queue, retry=True, error="APIError: 503\x1b[2J\nsee above")
+    line = space.run("explain", "q").out.splitlines()[-1]
+    assert line.startswith(f"The job 'reader' ({task}) is retried in ")
+    assert line.endswith(", after this error: APIError: 503�[2J …")
+    assert json.loads(space.run("explain", "q", "--json").out)["retrying"]["id"] == task
 
 
 def test_a_failed_task_shows_its_input_error_traceback_and_every_attempt(space: Space) -> None:
