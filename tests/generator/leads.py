@@ -127,7 +127,7 @@ class Lead:
     async def call(self):
         [agent] = self.children
         try:
-            return mix(await self.mode.verb(self.queue(agent), "call", self.task(agent)))
+            return mix(self.tag, await self.mode.verb(self.queue(agent), "call", self.task(agent)))
         except runstate.TaskFailedError:
             if not agent["is_doomed"]:
                 raise

@@ -129,8 +129,8 @@ class Oracle:
             return _mix(tag, choice, *used)
 
         match node["kind"]:
-            case "call":
-                return mix(tag, "failed") if children[0]["is_doomed"] else _mix(*collect(*results))
+            case "call":  # a shared job has one result, so without the tag, two rounds of a loop would look alike
+                return mix(tag, "failed") if children[0]["is_doomed"] else _mix(tag, *collect(*results))
             case "timeout":
                 is_legal = choice == "in-time" or (choice == "late" and may_time_out(node))
                 value = commit(is_legal, *(results if choice == "in-time" or node["then"] == "wait-on" else ()))

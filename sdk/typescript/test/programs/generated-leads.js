@@ -137,7 +137,7 @@ export class Lead {
   async call() {
     const [agent] = this.children;
     try {
-      return mix(await this.queue(agent)(this.task(agent)));
+      return mix(this.tag, await this.queue(agent)(this.task(agent)));
     } catch (error) {
       if (!(error instanceof TaskFailedError && agent.is_doomed)) throw error;
       return mix(this.tag, 'failed');
