@@ -12,6 +12,7 @@ from chaos.harness.waiting import HANG_SECONDS
 from runstate import step
 from runstate._operations.durable.other_jobs import pauses
 from runstate._operations.durable.routines import ROUTINE
+from runstate._operations.durable.store import Store
 from runstate._operations.job_context import JOB
 from runstate.testing import server
 from tests.sdk.durable.scene import Agents, Scene, until, wait_for
@@ -52,6 +53,32 @@ def test_a_paused_lead_frees_its_worker_and_replays_once(client, name, agents, h
     assert starts == ["large"]
     assert len(agents.started) == len(set(agents.started))
     assert not caplog.messages
+
+
+def test_a_pause_while_a_steps_outcome_is_being_written_uses_no_attempt(scene, agents, monkeypatch):
+    write = Store._write
+    losers = []
+
+    async def write_after_the_interrupt(store, batch):
+        if losers:
+            await until(losers[0].done)
+        await write(store, batch)
+
+    @step
+    async def race(job_id):
+        losers.append(asyncio.ensure_future(agents.queue.job(job_id).aresult()))
+        return "winner"
+
+    async def lead():
+        return await race((await agents.queue.asend("slow")).id)
+
+    monkeypatch.setattr(Store, "_write", write_after_the_interrupt)
+    scene.start(lead, pause_after=0.05, attempts=1)
+    with serving(scene.client):
+        wait_for(lambda: scene.job.status().state in ("delayed", "failed"))
+        agents.finish("slow")
+        assert scene.job.result(HANG_SECONDS) == "winner"
+    assert len(losers) == 1
 
 
 def test_a_paused_gather_wakes_for_a_retried_member(scene, agents):

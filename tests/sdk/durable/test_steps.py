@@ -4,6 +4,7 @@ import asyncio
 import dataclasses
 import os
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
 from decimal import Decimal
@@ -17,7 +18,7 @@ from runstate._operations.consuming import refusals
 from runstate._operations.durable import store
 from runstate._session.session import Space
 from runstate.testing import server
-from tests.sdk.durable.scene import PATIENT, wait_for
+from tests.sdk.durable.scene import PATIENT, until, wait_for
 from tests.sdk.support.proxy import Proxy
 from tests.sdk.support.settings import options
 from tests.sdk.support.workers import serving
@@ -453,6 +454,52 @@ def test_a_wait_lets_its_siblings_finish_although_a_framework_cancels_them(clien
     pause(client, job)
     job.send("ok", True)
     assert (finish(client, job), effects) == ([None, True], ["began", "ended"])
+
+
+@pytest.mark.parametrize("blocking", [False, True], ids=["task", "thread"])
+def test_an_error_beside_a_step_whose_start_is_being_written_lets_it_finish(client, name, monkeypatch, blocking):
+    write = store.Store._write
+    is_writing = threading.Event()
+    has_raised = threading.Event()
+    refunds = []
+
+    async def write_after_the_error(self, batch):
+        is_writing.set()
+        await until(has_raised.is_set)
+        await asyncio.sleep(0.1)
+        await write(self, batch)
+
+    def fail_once():
+        if not has_raised.is_set():
+            has_raised.set()
+            raise OSError("the other tool is down")
+
+    @step
+    def refund():
+        refunds.append(runstate.context().attempt)
+        time.sleep(0.2)
+
+    @step
+    async def arefund():
+        refunds.append(runstate.context().attempt)
+        await asyncio.sleep(0.2)
+
+    def with_thread(_):
+        sibling = pool.submit(copy_context().run, refund)
+        is_writing.wait(HANG_SECONDS)
+        fail_once()
+        sibling.result()
+
+    async def with_task(_):
+        sibling = asyncio.ensure_future(arefund())
+        await until(is_writing.is_set)
+        fail_once()
+        await sibling
+
+    monkeypatch.setattr(store.Store, "_write", write_after_the_error)
+    with ThreadPoolExecutor(2) as pool:
+        finish(client, start(client, name, with_thread if blocking else with_task))
+    assert refunds == [1]
 
 
 def test_a_wait_in_a_thread_of_an_async_handler_looks_like_a_cancellation(client, name):

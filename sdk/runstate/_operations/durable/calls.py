@@ -11,8 +11,8 @@ import copy
 import logging
 import math
 import sys
-from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
-from contextlib import nullcontext
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
+from contextlib import contextmanager, nullcontext
 from typing import Any, NoReturn, TypeVar
 
 from runstate._operations.billing.charges import note_paused
@@ -83,6 +83,7 @@ class DurableCall:
         self._began_at = clock.monotonic()
         self._is_own = current_runner() is routine.runner
         self._made: Made | None = None
+        self._starting: Flag | None = None
 
     async def wait(self, signal: Signal, seconds: float | None = None) -> None:
         """Wait for a signal, but no longer than the attempt lasts."""
@@ -359,6 +360,24 @@ class DurableCall:
         await self.wait(written)
         return bool(doubtful)
 
+    @contextmanager
+    def starting(self) -> Iterator[None]:
+        """Count the call as running from now until `start` takes over.
+
+        Otherwise a sibling's error could end the attempt in between, and the work would run without being recorded.
+        """
+        self._starting = self.routine.track(None if self.blocking else asyncio.current_task())
+        try:
+            if self.routine.is_closed:  # another thread has closed it since `go_live`
+                raise self.interrupt()
+            yield
+        finally:
+            self._end_starting()
+
+    def _end_starting(self) -> None:
+        if self._starting is not None:
+            self._starting.set()
+
     async def start(self, work: Coroutine[Any, Any, T], *, cancellable: bool = False) -> T:
         """Run a step or a model call. It outlives a cancelled caller, or the next attempt would repeat it.
 
@@ -366,11 +385,14 @@ class DurableCall:
         """
         if self.blocking:
             ended = self.routine.track()
+            self._end_starting()
             try:
                 return await work
             finally:
                 ended.set()
-        self.routine.track(task := asyncio.ensure_future(work))
+        task = asyncio.ensure_future(work)
+        self.routine.track_task(task)
+        self._end_starting()
         try:
             await asyncio.wait([task])
         except asyncio.CancelledError:
@@ -483,6 +505,9 @@ class DurableCall:
             self.routine.advance(RoutineState.LEFT)
             if (task := self.routine.task) is None:
                 raise
-            if self.blocking or task is not asyncio.current_task():
-                call_in(task.get_loop(), task.cancel)  # a framework may run the call in a task that nobody awaits
+            # A framework may run the call in a task that nobody awaits. But once a step's function has ended, its task
+            # records the outcome, and its caller would mistake a cancellation for a failure.
+            is_running = self.routine in self.execution.routines
+            if is_running and (self.blocking or task is not asyncio.current_task()):
+                call_in(task.get_loop(), task.cancel)
         raise asyncio.CancelledError  # in a thread too, because frameworks log any other BaseException of a tool

@@ -260,14 +260,15 @@ async def replay_or_run(call: DurableCall, step: Step) -> tuple[Record, Exceptio
         if "abandonedAfter" in outcome.body:
             await call.outlast(outcome.body["abandonedAfter"])
         return outcome, None
-    if start is None:
-        body |= key_fields(call.routine, body["key"])
-        if call.store.keep_ms and (preview := _preview(step, call.execution.secrets)):
-            body["arguments"] = preview
-        start = await call.append("step", body, name=step.name)
-    if step.is_obsolete is not None and await step.is_obsolete():
-        return await _end(call, start, {"value": "null"}), None
-    return await call.start(_run(call, step, start))
+    with call.starting():
+        if start is None:
+            body |= key_fields(call.routine, body["key"])
+            if call.store.keep_ms and (preview := _preview(step, call.execution.secrets)):
+                body["arguments"] = preview
+            start = await call.append("step", body, name=step.name)
+        if step.is_obsolete is not None and await step.is_obsolete():
+            return await _end(call, start, {"value": "null"}), None
+        return await call.start(_run(call, step, start))
 
 
 def _preview(step: Step, secrets: frozenset[str]) -> str:

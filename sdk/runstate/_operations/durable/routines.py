@@ -432,9 +432,9 @@ class Routine:
             self.tools.note_work(name)
 
     def track(self, task: asyncio.Task[Any] | None = None, *, is_unread: Callable[[], bool] | None = None) -> Flag:
-        """Count work as running until its task ends or, without one, until the returned flag is set.
+        """Count work as running until the returned flag is set.
 
-        Pass `is_unread` if the work reads a response.
+        Pass the `task` that does it, unless a thread does, and `is_unread` if it reads a response.
         """
         ended = Flag()
 
@@ -448,8 +448,12 @@ class Routine:
         if is_unread is not None:
             self.responses[ended] = is_unread
         ended.add_callback(forget)
-        if task is not None:  # this also retrieves the exception of a task whose caller is gone
-            task.add_done_callback(lambda done: ended.set(None if done.cancelled() else done.exception()))
+        return ended
+
+    def track_task(self, task: asyncio.Task[Any], *, is_unread: Callable[[], bool] | None = None) -> Flag:
+        """Count a task as running until it ends. This also retrieves its exception, in case its caller is gone."""
+        ended = self.track(task, is_unread=is_unread)
+        task.add_done_callback(lambda done: ended.set(None if done.cancelled() else done.exception()))
         return ended
 
     def cancel_running(self) -> None:

@@ -103,7 +103,8 @@ class RecordedCall:
         await call.prepare(match)
         if match.record is None:
             await call.go_live()
-            return await call.start(self._send(send), cancellable=True)
+            with call.starting():
+                return await call.start(self._send(send), cancellable=True)
         with call.store.lock:
             is_early = "readEarly" in match.record.body and not call.routine.replay.is_next(match.record)
             if is_early:
@@ -213,7 +214,7 @@ class RecordedCall:
         body = queued_body(self._http, self._call, items, partial(self._on_close, response, reader))
         reading = self._read_stream(response, reader, items.put_nowait)
         if not self._call.blocking:
-            self._reading = routine.track(asyncio.ensure_future(reading), is_unread=body.is_unread)
+            self._reading = routine.track_task(asyncio.ensure_future(reading), is_unread=body.is_unread)
             return body
         self._reading = routine.track(is_unread=body.is_unread)
 
