@@ -234,9 +234,9 @@ def outage_grace(space: Space) -> float:
     return space.session.config.outage_grace or 0.0
 
 
-async def confirm_attempt() -> None:
-    """If the calling attempt is in its grace period, ask the cluster whether it has been replaced, and raise if so."""
-    if (job := JOB.get()) is not None and job.delivery.lease.is_in_grace:
+async def confirm_attempt(*, is_in_doubt: bool = False) -> None:
+    """Raise if the calling attempt has ended. If it is in doubt or in its grace period, ask the cluster first."""
+    if (job := JOB.get()) is not None and (is_in_doubt or job.delivery.lease.is_in_grace):
         with suppress(LeaseLostError):
             await job.delivery.space.leases.renew(job.delivery.lease)
     raise_if_attempt_ended()

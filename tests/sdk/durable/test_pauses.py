@@ -15,6 +15,7 @@ from runstate._operations.durable.routines import ROUTINE
 from runstate._operations.durable.store import Store
 from runstate._operations.job_context import JOB
 from runstate.testing import server
+from runstate.verbs.queues.gather_group import Group
 from tests.sdk.durable.scene import Agents, Scene, until, wait_for
 from tests.sdk.support.workers import serving
 
@@ -351,6 +352,29 @@ def test_cancelling_a_lead_stops_its_gather_and_a_retry_reopens_it(scene, agents
         agents.released.add("slow")
         assert scene.job.retry().result(HANG_SECONDS) == ["fast", "slow"]
     assert sorted(agents.started) == ["fast", "slow", "slow"]
+
+
+def test_a_lead_that_is_cancelled_just_before_its_group_exists_sends_no_jobs(scene, agents, monkeypatch):
+    join = Group.join
+
+    async def cancel_and_join(group, *arguments):
+        monkeypatch.setattr(Group, "join", join)
+        await group.space.request("POST", f"/tasks/{scene.job.id}/cancel")
+        return await join(group, *arguments)
+
+    async def lead():
+        try:
+            return await agents.queue.agather(["member"])
+        finally:
+            scene.effects.append("ended")
+
+    monkeypatch.setattr(Group, "join", cancel_and_join)
+    scene.start(lead)
+    with serving(scene.client):
+        wait_for(lambda: scene.effects)
+        agents.finish("later")
+        assert agents.started == ["later"]
+        assert scene.job.retry().result(HANG_SECONDS) == ["member"]
 
 
 # ---------------------------------------------------------------------- interrupts that are held up

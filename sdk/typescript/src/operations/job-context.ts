@@ -123,10 +123,10 @@ export class JobContext {
     this.throwIfLost();
   }
 
-  /** Like `throwIfEnded`, but first asks the cluster whether an attempt in its grace period has been replaced. */
-  async confirm(signal: AbortSignal | undefined): Promise<void> {
+  /** Like `throwIfEnded`, but first asks the cluster if the attempt is in doubt or in its grace period. */
+  async confirm(signal: AbortSignal | undefined, { isInDoubt = false } = {}): Promise<void> {
     const { lease } = this.delivery;
-    if (lease.isInGrace) await abortable(ignoreLoss(lease.renew()), signal);
+    if (isInDoubt || lease.isInGrace) await abortable(ignoreLoss(lease.renew()), signal);
     this.throwIfEnded();
   }
 

@@ -6,6 +6,7 @@ import { describe } from 'node:test';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { context, LeaseLostError, receive, RetryLater, step, TimeoutError } from 'runstate-cluster-sdk';
 import { routines } from '../../dist/operations/durable/routines.js';
+import { GatherGroup } from '../../dist/verbs/queues/gather-group.js';
 import { eventually, HANG_SECONDS } from '../support/server.js';
 import { paused, reaches, result, serve, subAgents, warned } from './agents.js';
 import { STUCK, test } from './scene.js';
@@ -350,6 +351,21 @@ describe('a gather', { concurrency: true }, () => {
       assert.deepEqual(started.sort(), ['fast', 'slow', 'slow']);
     });
   }
+});
+
+test('a lead that is cancelled just before its group exists sends no jobs', async (scene, t) => {
+  const { queue, started } = subAgents(scene, { cancellationPollMs: 1500 });
+  const submitting = t.mock.method(GatherGroup.prototype, 'submit', async function (...args) {
+    submitting.mock.restore();
+    await scene.job.cancel();
+    return this.submit(...args).finally(() => scene.effects.push('ended'));
+  });
+  await serve(scene, () => queue.gather(['member']));
+  await eventually(() => scene.effects.length);
+  await queue('later');
+  assert.deepEqual(started, ['later']);
+  await scene.job.retry();
+  assert.deepEqual(await result(scene), ['member']);
 });
 
 describe('a lead', { concurrency: true }, () => {

@@ -141,6 +141,7 @@ export class GatherGroup {
     const { members, incremental, priority } = this.#plan;
     for (const { request } of members) await writePrepared(this.#space, request.input, this.#signal);
     await this.join(address);
+    await this.#confirmOwner();
     if (incremental && !this.#finalized) await this.#watch(); // get a cursor before any job can end
     const submitted = await this.#submitTasks(
       members.map(({ request }) => ({ ...jobFields(request, address, this.#level, this.#caller, trace), priority })),
@@ -149,6 +150,14 @@ export class GatherGroup {
       this.#pending.set(taskId, members[index]!);
       if (!created && (incremental || this.#finalized || this.#retriedAt)) this.#unread.add(taskId);
     });
+  }
+
+  /** Throws if the calling job has ended. A cancellation reaches only the groups that a job had by then. */
+  async #confirmOwner(): Promise<void> {
+    const owner = this.#caller;
+    if (!this.#plan.isPrivate || this.#level < 6 || owner?.taskId === undefined) return;
+    const { state } = await this.#readTask(owner.taskId);
+    await owner.confirm(this.#signal, { isInDoubt: state !== 'RUNNING' });
   }
 
   /**
