@@ -122,6 +122,7 @@ export interface Question<Data = unknown> extends QuestionFields<Data> {
 export class Job<R = unknown> {
   /** The ID of the job's task. It changes when the handle finds that the job was retried. */
   id: string;
+  readonly #firstId: string;
   readonly #space: Space;
   /** A name, until the job is known to be in that queue. */
   #queue: ResourceRef;
@@ -133,6 +134,7 @@ export class Job<R = unknown> {
     this.#failedId = hadFailed ? id : undefined;
     this.#space = space;
     this.id = id;
+    this.#firstId = id;
     this.#queue = queue;
   }
 
@@ -187,14 +189,15 @@ export class Job<R = unknown> {
     const routine = routines.getStore();
     const followDurably = async (signal: AbortSignal | undefined): Promise<Task> => {
       const read = (): Promise<Task> => this.#mailboxId(signal).then(() => latest({ until: now(), signal }));
+      const latestId = this.id;
       const child: Child = {
         space,
-        id: this.id,
+        id: routine!.children.idFor(this.#firstId, latestId),
         read: () => retryTransient(space, read, { until, signal }),
         poll: (wait, signal) => follow(signal, wait),
       };
       const task = await endingOf(routine!, child, ms, signal);
-      this.id = task?.id ?? child.id; // as in a replay
+      this.id = task?.id ?? latestId; // as in a replay
       if (task === undefined) throw timedOut();
       return task;
     };

@@ -227,6 +227,26 @@ describe('a replay', { concurrency: true }, () => {
     assert.deepEqual(new Set(scene.effects), new Set(['fast']));
   });
 
+  test('has the failure of a job although a step has moved its handle to a retry', async (scene) => {
+    const { queue, failing, ids } = subAgents(scene);
+    const lead = async () => {
+      const job = await queue.send('draft');
+      const tryAgain = async () => {
+        await reaches(job, 'failed');
+        await job.retry();
+      };
+      await step(tryAgain, { name: 'try again' })();
+      return [await job.result().catch(() => 'fallback'), await receive('ok')];
+    };
+    failing.add('draft');
+    await serve(scene, lead);
+    await paused(scene);
+    failing.clear();
+    await (await queue.job(ids.draft).retry()).result();
+    await scene.job.send('ok', true);
+    assert.deepEqual(await result(scene), ['fallback', true]);
+  });
+
   test('does not wait for the failure of a reopened job that has timed out', async (scene) => {
     const agents = subAgents(scene);
     const lead = async () => {

@@ -96,6 +96,15 @@ class ChildNotes:
 
     # ------------------------------------------------------------------ what a replay learns
 
+    def id_for(self, first_id: str, latest_id: str) -> str:
+        """Return the ID under which the waits of a handle are noted, given its first ID and its present one.
+
+        The present one can differ in a replay, which skips the steps that have moved the handle to a retry. It counts
+        only if it has notes already, because SDK 0.4.0 always used it.
+        """
+        has_notes = latest_id in self._store.children or (False, latest_id) in self._notes
+        return latest_id if has_notes else first_id
+
     def count(self, job_id: str) -> int:
         """Return the number of a wait for a job that begins now."""
         self._calls[job_id] += 1

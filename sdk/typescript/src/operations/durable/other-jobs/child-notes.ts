@@ -101,6 +101,17 @@ export class ChildNotes {
 
   // ------------------------------------------------------------------ what a replay learns
 
+  /**
+   * Returns the ID under which the waits of a handle are noted, given its first ID and its present one.
+   *
+   * The present one can differ in a replay, which skips the steps that have moved the handle to a retry. It counts only
+   * if it has notes already, because SDK 0.4.0 always used it.
+   */
+  idFor(firstId: string, latestId: string): string {
+    const hasNotes = this.store.children.has(latestId) || this.#notes.has(`false ${latestId}`);
+    return hasNotes ? latestId : firstId;
+  }
+
   /** Returns the number of a wait for a job that begins now. */
   count(jobId: string): number {
     const call = (this.#calls.get(jobId) ?? 0) + 1;
