@@ -234,6 +234,29 @@ def test_a_retry_reopens_only_the_failures_that_no_step_or_wait_has_followed(sce
     assert scene.finish() == ("own draft" if is_handled else "buggy")
 
 
+def test_a_retry_keeps_a_handled_failure_that_a_step_had_seen_first(scene, agents):
+    async def lead():
+        job = await agents.queue.asend("buggy")
+
+        @runstate.step
+        async def look():
+            await asyncio.gather(job.aresult(), return_exceptions=True)
+
+        await look()
+        [draft] = await asyncio.gather(job.aresult(), return_exceptions=True)
+        await scene.act("show")
+        if not scene.again:
+            raise runstate.NonRetryableError("the database is down")
+        return draft if isinstance(draft, str) else "own draft"
+
+    agents.failing.add("buggy")
+    assert "the database is down" in scene.run(lead, agent=True)
+    agents.failing.clear()
+    scene.again = True
+    scene.job.retry()
+    assert scene.finish() == "own draft"
+
+
 def test_a_retry_reopens_a_failure_that_was_raised_after_a_step_of_another_branch(scene, agents):
     async def lead():
         draft = asyncio.ensure_future(agents.queue("buggy"))

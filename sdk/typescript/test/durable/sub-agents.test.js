@@ -4,7 +4,15 @@ import assert from 'node:assert/strict';
 import { randomBytes } from 'node:crypto';
 import { describe } from 'node:test';
 import { setTimeout as sleep } from 'node:timers/promises';
-import { context, LeaseLostError, receive, RetryLater, step, TimeoutError } from 'runstate-cluster-sdk';
+import {
+  context,
+  LeaseLostError,
+  NonRetryableError,
+  receive,
+  RetryLater,
+  step,
+  TimeoutError,
+} from 'runstate-cluster-sdk';
 import { routines } from '../../dist/operations/durable/routines.js';
 import { GatherGroup } from '../../dist/verbs/queues/gather-group.js';
 import { eventually, HANG_SECONDS } from '../support/server.js';
@@ -245,6 +253,24 @@ describe('a replay', { concurrency: true }, () => {
     await (await queue.job(ids.draft).retry()).result();
     await scene.job.send('ok', true);
     assert.deepEqual(await result(scene), ['fallback', true]);
+  });
+
+  test('of a retried agent keeps a handled failure that a step had seen first', async (scene) => {
+    const { queue, failing } = subAgents(scene);
+    const lead = async () => {
+      const job = await queue.send('buggy');
+      await step(() => job.result().catch(() => {}), { name: 'look' })();
+      const draft = await job.result().catch(() => 'own draft');
+      await scene.act('show');
+      if (scene.firstTime('outage')) throw new NonRetryableError('the database is down');
+      return draft;
+    };
+    failing.add('buggy');
+    await serve(scene, lead, { isAgent: true });
+    await reaches(scene.job, 'failed');
+    failing.clear();
+    await scene.job.retry();
+    assert.equal(await result(scene), 'own draft');
   });
 
   test('does not wait for the failure of a reopened job that has timed out', async (scene) => {

@@ -134,7 +134,14 @@ class _ResultCall:
             raise
         await self._play(note)
         self._note_ended()
+        if self._needs_own_note(note, task):
+            await self._append(task, ordered=False)
         return task
+
+    def _needs_own_note(self, note: Record, task: Task) -> bool:
+        """A retry of an agent keeps a handled failure only if the routine itself has noted it, and not just a step."""
+        is_foreign_failure = note.parent != self._routine.number and task["state"] != "SUCCEEDED"
+        return self._store.is_agent and is_foreign_failure and self._routine.replay.awaited is None
 
     async def _load_result(self, task: Task | None) -> None:
         """An agent reads a result from the payload store before the ending takes its turn."""

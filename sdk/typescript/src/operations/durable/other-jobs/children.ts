@@ -83,7 +83,15 @@ class ResultCall {
     if (this.#needsRead(task)) await this.#loadResult(task);
     await this.#region.track(this.#play(note));
     children.noteEnded(this.child.id);
+    if (this.#needsOwnNote(note, task)) await this.#append(task, false);
     return task;
+  }
+
+  /** A retry of an agent keeps a handled failure only if the routine itself has noted it, and not just a step. */
+  #needsOwnNote(note: HistoryRecord, { state }: Task): boolean {
+    const { execution, number, replay } = this.routine;
+    const isForeignFailure = note.parent !== number && state !== 'SUCCEEDED';
+    return execution.store.isAgent && isForeignFailure && replay.awaited === undefined;
   }
 
   /** An agent reads a result from the payload store before the ending takes its turn. */
