@@ -13,6 +13,7 @@ import { remember, retrievalOf } from './background.js';
 import { observeBody, withBody } from './bodies.js';
 import { embedInStep, isStepEmbedding } from './embeddings.js';
 import type { TokenEstimate } from './estimates.js';
+import { copyOf } from './fetch-arguments.js';
 import { at, isSet, type Json, objectAt, parse } from './formats/fields.js';
 import { exhaustedSeconds, rateLimited } from './formats/rate-limits.js';
 import { remedyFor } from './guesses.js';
@@ -148,10 +149,12 @@ class Exchange {
   sent = false;
   readonly #url: URL;
   readonly #path: string;
+  /** Whether its path is that of a supported API. Any other request is sent at once, with the caller's arguments. */
+  readonly #mayBeMetered: boolean;
   #headers: Headers;
   #signal: AbortSignal | undefined;
   #api: Api | undefined;
-  /** The body, if it was read. That of another endpoint, such as an upload, is never buffered. */
+  /** The body, if it was read. */
   #content: string | Buffer<ArrayBuffer> | undefined;
   #body: Json | undefined;
   #recorder: Recorder | undefined;
@@ -159,13 +162,15 @@ class Exchange {
   constructor(
     private readonly accountant: Accountant,
     private readonly settings: FetchSettings,
-    private readonly input: Input,
+    private input: Input,
     private init: RequestInit | undefined,
     private readonly request: Request | undefined,
   ) {
     this.#url = new URL(request?.url ?? input);
     this.#path = unescape(this.#url.pathname);
-    this.#headers = new Headers(init?.headers ?? request?.headers);
+    this.#mayBeMetered = apiOf(this.#path) !== undefined;
+    if (this.#mayBeMetered) [this.input, this.init] = copyOf(input, init);
+    this.#headers = new Headers(this.init?.headers ?? request?.headers);
     this.#signal = signalOf(init, request);
   }
 
@@ -175,7 +180,7 @@ class Exchange {
       noteUnrecorded(this.accountant, 'POST', this.#path, "pass its server's URL to instrument()");
       return this.run();
     }
-    const content = await this.#readContent();
+    const content = this.#mayBeMetered ? await this.#readContent() : '';
     const api = apiOf(this.#path, content);
     const body = (this.#body = objectAt(parse(content)));
     const identity = api !== undefined && isSet(body) ? identify(api, this.#path, body) : undefined;
@@ -196,14 +201,15 @@ class Exchange {
   }
 
   async #readContent(): Promise<string> {
-    if (apiOf(this.#path) !== undefined) this.#content ??= await readBody(this.init?.body ?? this.request?.body);
-    return this.#content?.toString() ?? '';
+    this.#content ??= await readBody(this.init?.body ?? this.request?.body);
+    return this.#content.toString();
   }
 
   async run(): Promise<Response> {
     let admitted: Admitted | undefined;
     try {
-      admitted = await this.#admit();
+      if (this.#mayBeMetered) admitted = await this.#admit();
+      else this.#checkUnmetered();
     } catch (error) {
       this.#signal?.throwIfAborted();
       if (error instanceof RunstateError) return refuse(error, this.#api);

@@ -18,6 +18,7 @@ import { callStorage } from '../runtime/call-state.js';
 import { isChecking, refuseInCheck } from '../runtime/checking.js';
 import type { Accountant } from './accounting.js';
 import { demandOf, type FetchSettings, meteredFetch } from './fetch.js';
+import { contentOf, copyOf, type FetchArguments } from './fetch-arguments.js';
 import { objectAt, parse } from './formats/fields.js';
 import { ownPrices } from './guesses.js';
 import { currentSender } from './nesting.js';
@@ -78,7 +79,7 @@ export function instrument(accountant: Accountant, settings: Entry['settings'], 
   }
   if (!replaced.has(inner)) {
     // A tracer may have marked its own wrapper, so that it is not installed twice.
-    globalThis.fetch = Object.assign((...args: Parameters<typeof fetch>) => route(inner, ...args), inner);
+    globalThis.fetch = Object.assign((...args: FetchArguments) => route(inner, ...args), inner);
     replaced.set(globalThis.fetch, inner);
   }
   entries.push({ accountant, coverage, settings });
@@ -113,7 +114,7 @@ function conflict({ accountant }: Entry, server: string): ConfigError {
 }
 
 /** Sends a request, through its meter if it has one. */
-function route(inner: typeof fetch, ...args: Parameters<typeof fetch>): Promise<Response> {
+function route(inner: typeof fetch, ...args: FetchArguments): Promise<Response> {
   const [input, init] = args;
   const request = input as Partial<Request> | undefined;
   const href = request?.url ?? (input as string);
@@ -142,28 +143,27 @@ function covering(url: URL, callsModel: () => boolean): Entry[] {
 }
 
 /** Sends a POST that no meter covers, and that may call a model. */
-async function sendUncovered(inner: typeof fetch, url: URL, args: Parameters<typeof fetch>): Promise<Response> {
+async function sendUncovered(inner: typeof fetch, url: URL, args: FetchArguments): Promise<Response> {
   const path = unescape(url.pathname);
-  const content = await contentOf(...args);
   const further = furtherMeter(url);
+  let content = contentOf(...args);
+  if (content instanceof Promise) {
+    args = copyOf(...args);
+    content = await content;
+  }
   let send = inner;
   try {
     if (further === undefined || content === undefined || !isModelCall(path, content)) {
       reportIfModelCall(expecting(url), url, content, UNKNOWN_SERVER);
-    } else if (await isPriced(further, url, content)) send = meter(further, inner);
+    } else {
+      args = copyOf(...args);
+      if (await isPriced(further, url, content)) send = meter(further, inner);
+    }
   } catch (error) {
     if (error instanceof ConfigError) return refuse(error, apiOf(path));
     throw error;
   }
   return inspected.run(url.href, () => send(...args));
-}
-
-/** Returns the body of a request. A stream in the options is left alone, because it can be read only once. */
-async function contentOf(input: Parameters<typeof fetch>[0], init?: RequestInit): Promise<string | undefined> {
-  const body = init?.body;
-  if (typeof body === 'string') return body;
-  if (body instanceof Uint8Array) return new TextDecoder().decode(body);
-  return !body && input instanceof Request ? input.clone().text() : undefined;
 }
 
 /** Returns the meter for a model call to one of the further servers, which no meter covers. */
