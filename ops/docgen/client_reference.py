@@ -19,7 +19,8 @@ from ops.docgen.markdown import GENERATED_NOTE
 # `Blocking*` classes are omitted because they mirror the async ones.
 SECTIONS = {
     "Context, jobs and status": (
-        "context use RunInfo RunContext BudgetContext LimitContext Signal OnceFunction Queue Backoff RetryLater "
+        "context use call_through acall_through "
+        "RunInfo RunContext BudgetContext LimitContext Signal OnceFunction Queue Backoff RetryLater "
         "step ask aask Question receive areceive receive_any areceive_any job_version job_started_at "
         "ReplayReport ReplayProblem "
         "Job JobStatus WaitsFor WaitingJob part Piece sse SseBody "

@@ -81,6 +81,7 @@ from runstate.units import Amount, Duration, Per
 from runstate.units import from_minor as minor_to_decimal
 from runstate.units import to_minor as decimal_to_minor
 from runstate.verbs.budget import BudgetContext
+from runstate.verbs.calls.through import acall_through, call_through
 from runstate.verbs.capacity.limit import LimitContext
 from runstate.verbs.context import RunContext, RunInfo, context
 from runstate.verbs.durable.asking import aask, ask
@@ -265,6 +266,7 @@ __all__ = [
     "WorkerStatus",
     "__version__",
     "aask",
+    "acall_through",
     "acheck_replay",
     "aemit",
     "aevents",
@@ -286,6 +288,7 @@ __all__ = [
     "atake",
     "atogether",
     "budget",
+    "call_through",
     "check_replay",
     "child",
     "configure",

@@ -9,7 +9,6 @@ from __future__ import annotations
 import threading
 from contextvars import ContextVar
 
-from runstate._operations.durable.routines import RUNNING
 from runstate._operations.job_context import JOB
 from runstate._runtime.reporting import report_once
 
@@ -19,17 +18,12 @@ _INHERITED = ContextVar("runstate_inherited", default=False)
 _INHERITED.set(True)
 
 
+def is_stray() -> bool:
+    """Return whether this thread started with an empty context."""
+    return not _INHERITED.get() and JOB.get() is None and threading.current_thread() is not threading.main_thread()
+
+
 def warn_if_stray(message: str) -> None:
     """Log a warning, once, if this thread started with an empty context."""
-    if not _INHERITED.get() and JOB.get() is None and threading.current_thread() is not threading.main_thread():
+    if is_stray():
         report_once(message)
-
-
-def warn_if_unrecorded(what: str) -> None:
-    """Warn of a call without a history, if the caller may be a thread of a durable job."""
-    if RUNNING:
-        warn_if_stray(
-            f"{what} is not recorded, because its thread belongs to no job. If a durable job started that thread, a "
-            f"restart repeats the call. {REMEDY} If a framework starts it for a tool, pass thread_pools=True to the "
-            "queue or agent, or define the tool with `async def`."
-        )

@@ -15,6 +15,7 @@ import { isPlainObject } from './json.js';
 import type { Amount } from './money.js';
 import { reportCost, reportUnits } from './operations/billing/charges.js';
 import { readRunTotal } from './operations/billing/spending.js';
+import { callThrough } from './operations/bound-work.js';
 import type { AnyFunction } from './operations/call-tracking.js';
 import { interruptible } from './operations/durable/regions.js';
 import type { PurgeOptions } from './operations/purges.js';
@@ -530,6 +531,22 @@ export class Runstate implements AsyncDisposable {
   /** Returns the run, signal, attempt and key of the calling work, or `undefined` outside any such work. */
   context(): RunContext | undefined {
     return context();
+  }
+
+  /**
+   * Runs work through a queue or a limiter that several jobs share, and returns its result.
+   *
+   * The work belongs to the caller's job and run, wherever the queue starts it. If a pause, a spent budget or a
+   * cancellation interrupts it, the queue gets its slot back.
+   *
+   * @param enqueue Gets a task, which the queue must call once and await. The task passes on neither the work's result
+   * nor its error. If `enqueue` throws or rejects, so does this call.
+   *
+   * @example
+   * const reply = await runstate.callThrough((task) => limiter.schedule(task), () => client.responses.create(request));
+   */
+  callThrough<T>(enqueue: (task: () => Promise<void>) => unknown, work: () => T): Promise<Awaited<T>> {
+    return callThrough(enqueue, work);
   }
 
   /**

@@ -33,6 +33,7 @@ export const setup: Runstate['setup'] = runstate.setup.bind(runstate);
 export const run: Runstate['run'] = runstate.run.bind(runstate);
 export const child: Runstate['child'] = runstate.child.bind(runstate);
 export const use: Runstate['use'] = runstate.use.bind(runstate);
+export const callThrough: Runstate['callThrough'] = runstate.callThrough.bind(runstate);
 export const runId: Runstate['runId'] = runstate.runId.bind(runstate);
 export const spent: Runstate['spent'] = runstate.spent.bind(runstate);
 export const stop: Runstate['stop'] = runstate.stop.bind(runstate);

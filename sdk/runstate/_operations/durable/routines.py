@@ -162,6 +162,7 @@ class Execution:
         replays: The passes through the routines that have begun, by their numbers.
         progress_at: When a record was last returned, or will be, by `clock.monotonic`.
         routines: Those whose functions are running.
+        model_callers: The tasks and threads that have made its model calls.
         job_waits: The waits for other jobs that are open or were cut off, as an ordered set.
         kept_groups: The IDs of the groups from which a replay must read results.
         targets: The `waits` of the postponement that ends the attempt, or None.
@@ -197,6 +198,7 @@ class Execution:
         self.replays: dict[int, Replay] = {}
         self.progress_at = clock.monotonic()
         self.routines: set[Routine] = set()
+        self.model_callers: WeakSet[Any] = WeakSet()
         self.job_waits: dict[JobWait, None] = {}
         self.kept_groups: list[str] = []
         self.targets: list[Mapping[str, Any]] | None = None

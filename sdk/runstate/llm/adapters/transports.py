@@ -10,7 +10,7 @@ from functools import partial
 from typing import Any
 
 from runstate._operations.durable.calls import run_blocking
-from runstate._operations.durable.routines import ROUTINE
+from runstate._operations.durable.routines import ROUTINE, current_runner
 from runstate.llm import requests
 from runstate.llm.adapters.background import retrieval_of
 from runstate.llm.adapters.bodies import AsyncBody, SyncBody, derive, with_body
@@ -23,7 +23,7 @@ from runstate.llm.formats.fields import object_at, parse
 from runstate.llm.nesting import is_instrumented_by, sending_for
 from runstate.llm.readers import reader_for
 from runstate.llm.refusals import before_sending
-from runstate.verbs import stray_threads
+from runstate.verbs.lost_jobs import warn_if_unrecorded
 
 
 def _may_be_metered(request: Any) -> bool:
@@ -40,11 +40,12 @@ class _Transport:
 
     def _recorded(self, request: Any, *, blocking: bool) -> RecordedCall | EmbeddingCall | None:
         """Return the call that a durable job records, for a request whose body has been read."""
-        stray_threads.warn_if_unrecorded(f"a call of {self._metering.account.label}")
+        warn_if_unrecorded(f"a call of {self._metering.account.label}")
         if (routine := ROUTINE.get()) is None or (api := requests.api_of(request.url.path, request.content)) is None:
             return None
         if routine.execution.store.first_format < self._metering.least_format:
             return None
+        routine.execution.model_callers.add(current_runner())
         body = object_at(parse(request.content))
         identity = identify(api, request.url.path, body)
         prepare = partial(Exchange, self._http, self._metering, api)

@@ -26,6 +26,7 @@ from runstate.units import Duration
 from runstate.verbs.context import context, use_context
 from runstate.verbs.durable.fake_job import FakeRoutine, fake_routine
 from runstate.verbs.jobs import Job, asking_job
+from runstate.verbs.lost_jobs import refuse_wait
 from runstate.verbs.questions import Question, list_questions, read_question, with_job
 from runstate.verbs.runs import Run, Verbs
 
@@ -66,10 +67,11 @@ async def aask(question: Any, *, timeout: Duration | None = None, notify: Notify
 
 async def _ask(question: Any, timeout: Duration | None, notify: Notify | None, *, blocking: bool) -> Any:
     if (routine := ROUTINE.get() or fake_routine()) is None:
-        raise ConfigError(
+        raise refuse_wait(
+            "ask",
             "ask: only the handler of a durable job can ask a question. Define its queue with `runstate.agent`. Do not "
-            "call this in a `once` function, or in a thread that lacks the handler's context. In a test, use "
-            "`runstate.testing.job(answers=[...])`."
+            "call this in a `once` function, or in a thread or task that lacks the handler's context. In a test, use "
+            "`runstate.testing.job(answers=[...])`.",
         )
     data = _encode(question)
     seconds = None if timeout is None else parse_delay(timeout, "timeout")

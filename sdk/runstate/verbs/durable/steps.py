@@ -22,11 +22,11 @@ from runstate._values.codec import result_codec
 from runstate.errors import ConfigError, NonRetryableError, ValidationError
 from runstate.keys import check_name
 from runstate.units import Duration
-from runstate.verbs import stray_threads
 from runstate.verbs.context import context, use_context
 from runstate.verbs.declarations import check_attempts
 from runstate.verbs.durable.context_changes import warning_of_changes
 from runstate.verbs.durable.fake_job import FakeRoutine, fake_routine
+from runstate.verbs.lost_jobs import refuse_wait, warn_if_unrecorded
 from runstate.verbs.once import frameworks
 from runstate.verbs.once.call_keys import KeyMaker
 from runstate.verbs.queues.retries import DEFAULT_BACKOFF, Backoff, parse_backoff
@@ -131,9 +131,10 @@ class _Steps:
         tools.declare(keys.name, getattr(function, "__name__", ""))
 
     def routine(self) -> Routine | FakeRoutine | None:
-        """Return the routine that records a call. Warn if a handler's thread seems to have lost it."""
-        stray_threads.warn_if_unrecorded(f"step {self._keys.name!r}")
-        return ROUTINE.get() or fake_routine()
+        """Return the routine that records a call. Warn if a handler's thread or task seems to have lost it."""
+        if (routine := ROUTINE.get() or fake_routine()) is None:
+            warn_if_unrecorded(f"step {self._keys.name!r}")
+        return routine
 
     async def call(self, routine: Routine | FakeRoutine, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         outer = context()
@@ -236,7 +237,7 @@ def job_started_at() -> datetime:
     if (routine := ROUTINE.get()) is None:
         if (fake := fake_routine()) is not None:
             return fake.execution.started_at
-        stray_threads.warn_if_unrecorded("job_started_at()")
+        warn_if_unrecorded("job_started_at()")
         return datetime.now(timezone.utc)
     with routine.execution.store.lock:
         return datetime.fromtimestamp(routine.execution.store.started_at_ms() / 1000, timezone.utc)
@@ -300,9 +301,11 @@ async def _receive(
     verb: str, topics: Collection[str], timeout: Duration | None, *, blocking: bool, close: bool = False
 ) -> tuple[str, Any] | None:
     if (routine := ROUTINE.get() or fake_routine()) is None:
-        raise ConfigError(
+        raise refuse_wait(
+            verb,
             f"{verb}: only the handler of a durable job can wait for a message. Pass durable=True to its queue or use "
-            "`runstate.agent`. Do not call this in a `once` function, or in a thread that lacks the handler's context."
+            "`runstate.agent`. Do not call this in a `once` function, or in a thread or task that lacks the handler's "
+            "context.",
         )
     if isinstance(topics, str) or not isinstance(topics, Collection) or not 1 <= len(topics) <= TOPICS_MAX:
         raise ConfigError(f"topics: must be a list of 1 to {TOPICS_MAX} names, not {topics!r:.80}")

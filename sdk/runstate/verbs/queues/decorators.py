@@ -172,8 +172,8 @@ class QueueVerbs(Verbs):
             stream: Whether a durable job passes the text of its model calls, its `part` blocks and its open questions
                 to the readers of `Job.stream`. Only workers need to declare it. Requires feature level 7.
             thread_pools: Whether the work that a durable job submits to any `ThreadPoolExecutor` belongs to that job,
-                for frameworks that run tools in their own pool. The SDK then patches that class's `submit`.
-                Background work that outlives its job is interrupted at its next step or model call.
+                for frameworks that run tools in their own pool. Background work that outlives its job is interrupted at
+                its next step or model call.
 
         Raises:
             ConfigError: An argument is invalid, `handler` is a generator function, or it cannot be called with
@@ -274,6 +274,7 @@ class QueueVerbs(Verbs):
             **options,
         ).settings
         assert settings.durable is not None
+        hook_thread_pools()
         queue = OpenQueue(self._run, name, replace(settings, durable=replace(settings.durable, is_agent=True)))
         return queue if handler is None else with_handler(queue, handler)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import concurrent.futures
 import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -12,6 +13,7 @@ from typing import Any, TypeVar
 from runstate._operations.durable.routines import ROUTINE
 from runstate._runtime.loop import running_loop
 from runstate.units import check_count
+from runstate.verbs.lost_jobs import with_submitter, works_for_job
 from runstate.verbs.queues.queue import Queue
 
 T = TypeVar("T")
@@ -41,17 +43,23 @@ class _ContextExecutor(ThreadPoolExecutor):
 def hook_thread_pools() -> None:
     """Make every `ThreadPoolExecutor` pass on the context of a job whose queue has `thread_pools`.
 
+    The work of any other durable job only learns who has submitted it, so that a refused wait can fail an agent.
+
     A framework's own pool is out of the program's reach, so this patches the class, once. `threading.Thread` stays as
     it is, because a long-lived thread would keep the job that happened to start it.
     """
     submit: Callable[..., Future[Any]] = ThreadPoolExecutor.submit
+    pickling_pool = getattr(concurrent.futures, "InterpreterPoolExecutor", ())  # a subclass from Python 3.14
 
     @wraps(submit)
     def submit_in_job(pool: ThreadPoolExecutor, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
+        if not works_for_job() or isinstance(pool, pickling_pool):
+            return submit(pool, function, *args, **kwargs)
+        work = partial(function, *args, **kwargs)
         routine = ROUTINE.get()
         if routine is not None and routine.execution.settings.thread_pools:
-            return submit(pool, partial(copy_context().run, function, *args, **kwargs))
-        return submit(pool, function, *args, **kwargs)
+            return submit(pool, partial(copy_context().run, work))
+        return submit(pool, with_submitter(work))
 
     ThreadPoolExecutor.submit = submit_in_job  # type: ignore[method-assign,assignment]
 

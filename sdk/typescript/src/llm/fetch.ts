@@ -6,8 +6,11 @@ import { ConfigError, RunstateError } from '../errors.js';
 import { interruptible } from '../operations/durable/regions.js';
 import { type Routine, routines } from '../operations/durable/routines.js';
 import { idleMeters } from '../operations/durable/warnings/idle-meters.js';
+import { noteUnsettledCall } from '../operations/durable/warnings/lost-slots.js';
 import { currentJob } from '../operations/job-context.js';
 import { describeError } from '../runtime/log.js';
+import { warnIfUnrecorded } from '../verbs/durable/lost-jobs.js';
+import { usedRun } from '../verbs/runs.js';
 import type { Accountant } from './accounting.js';
 import { remember, retrievalOf } from './background.js';
 import { observeBody, withBody } from './bodies.js';
@@ -17,6 +20,7 @@ import { copyOf } from './fetch-arguments.js';
 import { at, isSet, type Json, objectAt, parse } from './formats/fields.js';
 import { exhaustedSeconds, rateLimited } from './formats/rate-limits.js';
 import { remedyFor } from './guesses.js';
+import { isUnboundLangChainCall, UNBOUND } from './langchain.js';
 import { currentSender, sendingFor } from './nesting.js';
 import { credentialOf } from './pauses.js';
 import { readerFor } from './readers.js';
@@ -107,6 +111,7 @@ function noteUnrecorded(accountant: Accountant, method: string, path: string, al
 
 /** The response to an interrupted call has a body that never arrives. Without one, a client's timer would keep running. */
 function stalled(): Response {
+  noteUnsettledCall();
   return new Response(new ReadableStream());
 }
 
@@ -259,6 +264,8 @@ class Exchange {
       const failure = `failed to read the body of POST ${path}, so it was not sent`;
       throw new ConfigError(`${accountant.label}: ${failure}; send an uncompressed JSON object`);
     }
+    warnIfUnrecorded(`a call of ${accountant.label}`);
+    if ((currentJob() ?? usedRun.getStore()) && isUnboundLangChainCall(headers)) accountant.warnOnce(UNBOUND);
     const demand = demandOf(api, url, body, content, headers);
     accountant.checkNamed(demand, settings.strict === true);
     const signed = isSigned(headers, url);

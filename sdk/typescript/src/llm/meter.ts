@@ -15,6 +15,7 @@ import type { TokenEstimate } from './estimates.js';
 import { defaultTimeoutMs, type FetchSettings, meteredFetch } from './fetch.js';
 import { forwardingFetch } from './forwarding.js';
 import { instrument, uninstrument } from './instrument.js';
+import { hookLangChain } from './langchain.js';
 import { LIMIT_OPTIONS, Limits, type MeterBudget, type MeterLimits } from './limits.js';
 import { sendingFor } from './nesting.js';
 import { type ModelPrices, Prices } from './prices.js';
@@ -143,6 +144,7 @@ export class Meter {
     const send = options.fetch ?? forwardingFetch((message) => this.#accountant.warnOnce(message));
     this.#forward = meteredFetch(this.#accountant, { ...settings, send });
     this.#settings = settings;
+    hookLangChain();
   }
 
   /**

@@ -30,6 +30,8 @@ export const timings = {
   replayIdleMs: 100,
   /** How long a stream that nobody reads may hold up a step or a wait before the worker warns. */
   unreadStreamMs: 3000,
+  /** How long a handler may make no call before the worker suspects that a limiter has lost its slots. */
+  idleHandlerMs: 60_000,
   /** The longest interval between renewals of a lease, however long it is. */
   renewalMs: Infinity,
   /** A slower renewal suggests that the cluster is overloaded, so the client stretches its leases. */

@@ -14,6 +14,7 @@ import type { Task } from '../tasks.js';
 import { shorten } from './content.js';
 import { describe as describeCall, type Made } from './warnings/divergence.js';
 import { warnOfIdleMeters } from './warnings/idle-meters.js';
+import { watchForLostSlot } from './warnings/lost-slots.js';
 import { findUnread, forgetRestart, reportUnread, restartAfter } from './early-errors.js';
 import { describe, type Description, listedErrors, rebuild, toJson } from './exceptions.js';
 import { nextTry, reportTry } from './identity.js';
@@ -22,7 +23,7 @@ import { Pauser } from './other-jobs/pauses.js';
 import { afterError } from './other-jobs/polling.js';
 import { Interrupted, Region, regions } from './regions.js';
 import { limitRestart, Restart } from './restarts.js';
-import { type Execution, type NotedCall, Phase, Routine } from './routines.js';
+import { type Execution, type NotedCall, Phase, Routine, runningAttempts } from './routines.js';
 import { type Body, type CallMatch, HANDLER, type HistoryRecord, isStart } from './rules.js';
 import { keyFields, stepKey } from './step-keys.js';
 import type { Fields, JobMessage } from './store.js';
@@ -50,6 +51,9 @@ export async function runHandler(execution: Execution, handler: () => Promise<un
   const cancelWarning = warnIfHeldUp(execution);
   const pauser = new Pauser(routine, region);
   job.resources = []; // a pause releases those of the queue
+  watchForLostSlot(execution, region);
+  runningAttempts.add(execution);
+  onAbort(execution.closed.signal, () => runningAttempts.delete(execution));
   const [outcome] = await Promise.allSettled([regions.run(region, () => routine.run(handler))]);
   if (outcome.status === 'fulfilled' && execution.phase === Phase.OPEN && !execution.check) writeLastNotes(routine);
   const succeeded = outcome.status === 'fulfilled' && execution.phase === Phase.OPEN;

@@ -42,6 +42,8 @@ export const NOTE_STALL_SHARE = 0.5;
 export const OTHER_JOBS = 'other jobs';
 
 export const routines = callStorage<Routine>();
+/** The attempts of this process that are not closed yet. */
+export const runningAttempts = new Set<Execution>();
 
 /** Runs `task` so that its calls are not recorded. */
 export function outsideHistory<T>(task: () => T): T {

@@ -16,6 +16,7 @@ import { type Question, questionOf, withJob } from '../jobs.js';
 import { listQuestions, type QuestionsOptions, readQuestion } from '../questions.js';
 import type { Run } from '../runs.js';
 import { fakeRoutine } from './fake-job.js';
+import { refuseWait } from './lost-jobs.js';
 
 export interface AskOptions {
   /** The maximum wait, up to 365 days. By default, there is no limit. */
@@ -33,7 +34,8 @@ export function ask(question: unknown, options: AskOptions): Promise<unknown> {
     const fake = fakeRoutine();
     const { timeout = Infinity, notify } = checkOptions(options, ['timeout', 'notify'], 'ask');
     if (routine === undefined && fake === undefined) {
-      throw new ConfigError(
+      throw refuseWait(
+        'ask',
         'ask: only the handler of a durable job can ask a question. Define its queue with `runstate.agent`, and do ' +
           'not call this in a `once` function. In a test, use `testing.job({ answers: [...] }, fn)`.',
       );

@@ -20,6 +20,7 @@ import { type Backoff, type ErrorClass, isErrorClass, parseBackoff } from '../qu
 import { checkFunction } from '../wrapper.js';
 import { identifyCall, warningOfChanges } from './context-changes.js';
 import { fakeRoutine } from './fake-job.js';
+import { refuseWait, warnIfUnrecorded } from './lost-jobs.js';
 
 const NAMED_PARTS_MAX = 16;
 const TOPICS_MAX = 64; // the cluster's limit
@@ -79,7 +80,10 @@ export function step(fn: AnyFunction, options: StepOptions<never, never>): AnyFu
     const routine = routines.getStore();
     const outer = contexts.getStore()!;
     const fake = fakeRoutine();
-    if (routine === undefined && fake === undefined) return call.invoke(fn, receiver, args);
+    if (routine === undefined && fake === undefined) {
+      warnIfUnrecorded(`step '${name}'`);
+      return call.invoke(fn, receiver, args);
+    }
     let id: string, given: readonly unknown[];
     try {
       if (key) {
@@ -164,7 +168,8 @@ function waitFor(verb: string, topics: readonly string[], options: ReceiveTopicO
   );
   const fake = fakeRoutine();
   if (routine === undefined && fake === undefined) {
-    throw new ConfigError(
+    throw refuseWait(
+      verb,
       `${verb}: only the handler of a durable job can wait for a message. Pass durable: true to its queue or ` +
         'define it with `runstate.agent`, and do not call this in a `once` function.',
     );

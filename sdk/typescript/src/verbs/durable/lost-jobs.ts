@@ -1,0 +1,42 @@
+/**
+ * Reports the calls that may work for a durable job, but have lost its context.
+ *
+ * A framework shows a tool's error only to the model, so the job could otherwise succeed without its approval.
+ */
+
+import { ConfigError, NonRetryableError } from '../../errors.js';
+import { runningAttempts } from '../../operations/durable/routines.js';
+import { currentJob } from '../../operations/job-context.js';
+import { usedRun } from '../runs.js';
+
+const REMEDY =
+  "If a queue or a framework's runtime does this work for a job, create that inside the handler, or pass it the work " +
+  'with `runstate.callThrough`.';
+
+/** Warns of a call that has neither a job nor a run from `use`, while this process runs a durable job. */
+export function warnIfUnrecorded(what: string): void {
+  const [attempt] = runningAttempts;
+  if (attempt === undefined || currentJob() !== undefined || usedRun.getStore() !== undefined) return;
+  attempt.job.space.session.warnOnce(
+    `${what} is not recorded, because its caller belongs to no job. ${REMEDY} If it is meant for no job, as in a web ` +
+      'route, make the call under `runstate.use`.',
+  );
+}
+
+/** Returns the error for a wait without a history. Fails the agent that the caller works for, if that is known. */
+export function refuseWait(verb: string, message: string): ConfigError {
+  const job = currentJob();
+  const attempts = [...runningAttempts];
+  const owner = attempts.find((attempt) => attempt.job === job);
+  if (owner?.store.isAgent) {
+    const cause = `${verb} was called in a \`once\` function, which cannot wait. Make that function a step.`;
+    owner.stop(new NonRetryableError(cause));
+  } else if (owner !== undefined) {
+    job!.space.session.warn(`job ${job!.taskId} may continue without its answer. ${message}`);
+  } else if (job === undefined) {
+    attempts[0]?.job.space.session.warn(
+      `${verb} was refused, because its caller belongs to no job. A job may now continue without its answer. ${REMEDY}`,
+    );
+  }
+  return new ConfigError(message);
+}

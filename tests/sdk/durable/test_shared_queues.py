@@ -1,0 +1,237 @@
+"""Work in a queue, a pool or a task that jobs share: `call_through` keeps it in its job, or the worker reports it."""
+
+import asyncio
+import threading
+from concurrent.futures import CancelledError, ThreadPoolExecutor
+from contextlib import suppress
+from contextvars import copy_context
+
+import pytest
+
+import runstate
+from chaos.harness.waiting import HANG_SECONDS
+from runstate import ConfigError, acall_through, call_through, step
+from runstate._runtime import reporting
+from tests.sdk.durable.scene import define, wait_for
+from tests.sdk.durable.test_thread_pools import run_tool
+from tests.sdk.support.workers import serving
+
+CUSTOMERS = ["ann", "bob", "cy"]
+
+
+@pytest.fixture(autouse=True)
+def first_warnings(monkeypatch):
+    monkeypatch.setattr(reporting, "_reported", set())
+
+
+class Runtime:
+    """One task that runs everything that it is given, in the context of its first caller or in `context`."""
+
+    def __init__(self, context=None):
+        self.tasks = asyncio.Queue()
+        self._context = context
+        self._worker = None
+
+    def put(self, task):
+        self._worker = self._worker or asyncio.create_task(self.serve(), context=self._context)
+        self.tasks.put_nowait(task)
+
+    async def serve(self):
+        while True:
+            await (await self.tasks.get())()
+
+    async def run_tool(self, tool):
+        """Act like a framework, which knows nothing of jobs and shows errors only to the model."""
+
+        async def task():
+            try:
+                reply.set_result(await tool())
+            except Exception as error:
+                reply.set_result(f"error: {type(error).__name__}")
+
+        reply = asyncio.Future()
+        self.put(task)
+        return await reply
+
+
+def test_each_job_gets_its_own_model_call_and_question_from_a_shared_task(scene, caplog):
+    runtime = Runtime()
+
+    async def answer(customer):
+        draft = await acall_through(runtime.put, lambda: scene.ask(customer))
+        return await acall_through(runtime.put, lambda: runstate.aask(draft))
+
+    queue = define(scene.client, scene.name, answer, agent=True, stream=True)
+    jobs = [queue.send(customer) for customer in CUSTOMERS]
+    with serving(scene.client):
+        for customer, job in zip(CUSTOMERS, jobs, strict=True):
+            [question] = wait_for(job.questions)
+            question.answer(customer)
+            assert job.result(HANG_SECONDS) == customer
+            assert question.data.startswith(customer)
+            assert "".join(piece.text for piece in job.stream() if piece.kind == "model") == question.data
+    assert (scene.paid, caplog.text) == ([3, 0], "")
+
+
+def test_a_job_that_pauses_in_a_shared_pool_frees_its_thread(scene, caplog):
+    with ThreadPoolExecutor(1) as pool:
+
+        def answer(customer):
+            return call_through(pool.submit, lambda: runstate.ask(customer))
+
+        queue = define(scene.client, scene.name, answer, agent=True)
+        jobs = [queue.send(customer) for customer in CUSTOMERS]
+        with serving(scene.client):
+            for [question] in [wait_for(job.questions) for job in jobs]:
+                question.answer(question.data.upper())
+            assert [job.result(HANG_SECONDS) for job in jobs] == ["ANN", "BOB", "CY"]
+    assert caplog.text == ""
+
+
+def test_work_runs_only_while_it_has_the_limiters_slot_and_a_cancelled_caller_returns_it():
+    async def main():
+        slot = asyncio.Semaphore(1)
+        started = []
+
+        async def limit(task):
+            async with slot:
+                await task()
+
+        async def work(name):
+            started.append(name)
+            if name == "stuck":
+                await asyncio.Event().wait()
+            raise LookupError(name)
+
+        stuck, withdrawn, last = (
+            asyncio.create_task(acall_through(limit, lambda name=name: work(name)))
+            for name in ("stuck", "withdrawn", "last")
+        )
+        for _ in range(20):
+            await asyncio.sleep(0)
+        assert started == ["stuck"]
+        withdrawn.cancel()
+        stuck.cancel()
+        with pytest.raises(LookupError, match="last"):
+            await last
+        assert (started, len(asyncio.all_tasks())) == (["stuck", "last"], 1)
+
+    asyncio.run(main())
+
+
+def test_the_caller_learns_that_a_pool_has_dropped_its_work():
+    busy = threading.Event()
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(busy.wait, HANG_SECONDS)
+
+        def submit_and_shut_down(task):
+            queued = pool.submit(task)
+            pool.shutdown(wait=False, cancel_futures=True)
+            busy.set()
+            return queued
+
+        with pytest.raises(CancelledError):
+            call_through(submit_and_shut_down, print)
+
+
+def test_the_work_must_be_a_function_of_the_right_kind():
+    with pytest.raises(ConfigError, match="expected a function, not 'reply'; write `lambda:`"):
+        call_through(print, "reply")
+    with pytest.raises(ConfigError, match=r"the work is asynchronous; use .*acall_through"):
+        call_through(print, asyncio.sleep)
+
+
+@pytest.mark.parametrize("is_shared", [True, False], ids=["shared", "ended"])
+def test_a_task_that_has_called_a_model_is_reported_if_it_outlives_its_job(scene, caplog, is_shared):
+    runtime = Runtime()
+    has_waited = threading.Event()
+
+    async def program():
+        await runtime.run_tool(lambda: scene.ask("ann"))
+        if not is_shared:
+            runtime._worker.cancel()
+        asyncio.get_running_loop().call_later(0.5, asyncio.get_running_loop().call_later, 0.2, has_waited.set)
+
+    scene.start(program, agent=True, replay_timeout=0.1)
+    with serving(scene.client):
+        wait_for(lambda: has_waited.is_set() and (caplog.text or not is_shared))
+    warning = f"the task of 'Runtime.serve' has called a model for job {scene.job.id}, and has outlived"
+    assert (warning in caplog.text, len(caplog.records)) == (is_shared, is_shared)
+
+
+# ---------------------------------------------------------------------- calls that have lost their job
+
+WAITS = {
+    "ask": lambda: runstate.ask("Refund?"),
+    "receive": lambda: runstate.receive("approval"),
+    "receive_any": lambda: runstate.receive_any(["approval"]),
+}
+
+
+@pytest.mark.parametrize("verb", WAITS)
+@pytest.mark.parametrize("place", ["pool", "nested pool", "once"])
+def test_an_agent_fails_for_good_if_its_own_work_cannot_wait(scene, verb, place):
+    tools = {
+        "pool": lambda: run_tool(WAITS[verb]),
+        "nested pool": lambda: run_tool(lambda: run_tool(WAITS[verb])),
+        "once": scene.client.once(WAITS[verb], name="refund"),
+    }
+
+    def solve(_):
+        scene.effects.append("attempt")
+        with suppress(ConfigError):
+            tools[place]()
+        step(scene.effects.append, name="reply")("refunded")
+
+    scene.job = define(scene.client, scene.name, solve, agent=True).send("order-17")
+    remedy = "Make that function a step" if place == "once" else "pass thread_pools=True"
+    failure = scene.finish()
+    assert (f"{verb} was called in a" in failure, remedy in failure, scene.effects) == (True, True, ["attempt"])
+
+
+def test_another_durable_job_is_only_reported_if_its_pool_cannot_wait(scene, caplog):
+    scene.client.agent(f"{scene.name} other")
+    scene.job = define(scene.client, scene.name, lambda _: run_tool(WAITS["ask"])).send("order-17")
+    assert scene.finish().startswith("error: ask: only the handler")
+    assert f"job {scene.job.id} may continue without its answer" in caplog.text
+
+
+def test_a_shared_pool_blames_no_agent_for_the_work_of_another_caller(scene, caplog):
+    has_used_pool = threading.Event()
+    was_refused = threading.Event()
+    with ThreadPoolExecutor(1) as pool:
+
+        def solve(_):
+            pool.submit(has_used_pool.set)
+            return was_refused.wait(HANG_SECONDS)
+
+        job = define(scene.client, scene.name, solve, agent=True).send("order-17")
+        with serving(scene.client):
+            assert has_used_pool.wait(HANG_SECONDS)
+            assert isinstance(pool.submit(WAITS["ask"]).exception(), ConfigError)
+            was_refused.set()
+            assert job.result(HANG_SECONDS) is True
+    assert "ask was refused, because its caller belongs to no job" in caplog.text
+
+
+@pytest.mark.parametrize("call", ["step", "model", "ask"])
+def test_a_call_in_a_task_without_a_job_is_reported_unless_it_is_meant_for_a_run(scene, caplog, call):
+    tool, warning = {
+        "step": (lambda: scene.act("refund"), "step 'act' is not recorded, because its task belongs to no job"),
+        "model": (lambda: scene.ask("ann"), "is not recorded, because its task belongs to no job"),
+        "ask": (lambda: runstate.aask("Refund?"), "ask was refused, because its caller belongs to no job"),
+    }[call]
+    runtime = Runtime(copy_context())
+
+    async def route():
+        with runstate.use(scene.client):
+            return [await scene.act("visit"), await scene.ask("bob")]
+
+    async def program():
+        await runtime.run_tool(route)
+        assert caplog.text == ""
+        await runtime.run_tool(tool)
+        runtime._worker.cancel()
+
+    assert scene.run(program, agent=True) is None
+    assert (warning in caplog.text, len(caplog.records)) == (True, 1)
