@@ -81,9 +81,8 @@ class _Chunks(Stream):
         self._generating |= bool(choices)
         for choice in choices:
             delta = object_at(choice, "delta")
-            self._count(
-                choice.get("text"), delta.get("content"), delta.get("reasoning_content") or delta.get("reasoning")
-            )
+            text = delta.get("content") if delta else choice.get("text")  # some servers repeat a delta in `text`
+            self._count(text, delta.get("reasoning_content") or delta.get("reasoning"))
             for call in objects_at(delta, "tool_calls"):
                 self._count(at(call, "function", "arguments"))
         if not event.get("usage"):

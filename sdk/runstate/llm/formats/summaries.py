@@ -34,7 +34,11 @@ class _ToolCall:
 
 
 class Summary:
-    """Collects what one response says. `part` gets the text of its first choice as that arrives."""
+    """Collects what one response says. `part` gets the text of its first choice as that arrives.
+
+    Attributes:
+        streamed_choices: The choices of a chat completion that have had text or a tool call in a delta.
+    """
 
     def __init__(self, api: Api, part: Part | None = None) -> None:
         self._read = _READERS[api]
@@ -67,6 +71,7 @@ class Summary:
         self._texts: dict[int, list[str]] = {}  # by choice
         self._calls: list[_ToolCall] = []
         self._latest: dict[Hashable, _ToolCall] = {}  # by their position in the response
+        self.streamed_choices: set[int] = set()
         if self._part is not None:
             self._part.rewind()
 
@@ -88,9 +93,13 @@ class Summary:
             self._latest[position] = _ToolCall(name, arguments, call_id, is_hosted)
             self._calls.append(self._latest[position])
 
-    def add_arguments(self, position: Hashable, text: Any) -> None:
-        if isinstance(text, str) and position in self._latest:
-            self._latest[position].pieces.append(text)
+    def add_arguments(self, position: Hashable, arguments: Any) -> None:
+        """Add the next piece of a call's arguments, or all of them as an object."""
+        call = self._latest.get(position)
+        if call and isinstance(arguments, str):
+            call.pieces.append(arguments)
+        elif call and isinstance(arguments, dict):
+            call.arguments = arguments
 
 
 def _arguments(call: _ToolCall) -> str:
@@ -113,19 +122,29 @@ def _add_blocks(summary: Summary, blocks: Any, position: int = 0) -> None:
 
 
 def _read_chat(summary: Summary, event: Json) -> None:
+    """Read one field of each choice, because some servers repeat a delta in `text`, or all of them in `message`."""
     for choice in objects_at(event, "choices"):
-        number, message = count_at(choice, "index"), object_at(choice, "message") or object_at(choice, "delta")
-        for part in (choice.get("text"), *listed(message.get("content")), message.get("refusal")):
+        number = count_at(choice, "index")
+        delta = object_at(choice, "delta")
+        if any(map(delta.get, ("content", "refusal", "tool_calls", "function_call"))):
+            summary.streamed_choices.add(number)
+        is_streamed = number in summary.streamed_choices
+        message = delta if is_streamed else object_at(choice, "message")
+        if not message and not delta:
+            summary.add_text(choice.get("text"), number)  # a legacy completion
+        for part in (*listed(message.get("content")), message.get("refusal")):
             summary.add_text(at(part, "text") or part, number)
         for call in listed(message.get("tool_calls")) + listed(message.get("function_call")):
             called = object_at(call, "function") or object_at(call, "custom") or object_at(call)
             position, arguments = (number, count_at(call, "index")), called.get("arguments") or called.get("input")
-            call_id = text_at(call, "id") if "delta" in choice else ""
+            call_id = text_at(call, "id") if is_streamed else ""
             summary.add_call(position, text_at(called, "name"), arguments, call_id)
             summary.add_arguments(position, arguments)
 
 
 def _read_responses(summary: Summary, event: Json) -> None:
+    if event.get("object") == "response.compaction":  # its output repeats earlier messages, such as the user's
+        return
     kind, position = text_at(event, "type"), count_at(event, "output_index")
     if output := objects_at(event, "output") or objects_at(event, "response", "output"):
         summary.clear()  # the last event of a stream repeats everything
@@ -140,7 +159,8 @@ def _read_responses(summary: Summary, event: Json) -> None:
 
 def _read_messages(summary: Summary, event: Json) -> None:
     position = count_at(event, "index")
-    _add_blocks(summary, event.get("content") or event.get("content_block"), position)
+    blocks = event.get("content") or at(event, "message", "content") or event.get("content_block")
+    _add_blocks(summary, blocks, position)
     summary.add_text(at(event, "delta", "text"))
     summary.add_arguments(position, at(event, "delta", "partial_json"))
 
@@ -164,7 +184,8 @@ def _read_interactions(summary: Summary, event: Json) -> None:
 def _read_converse(summary: Summary, event: Json) -> None:
     position = count_at(event, "contentBlockIndex")
     for block in (*objects_at(event, "output", "message", "content"), object_at(event, "start")):
-        summary.add_text(block.get("text"))
+        for part in (block, *objects_at(block, "citationsContent", "content")):
+            summary.add_text(part.get("text"))
         summary.add_call(position, text_at(block, "toolUse", "name"), at(block, "toolUse", "input"))
     summary.add_text(at(event, "delta", "text"))
     summary.add_arguments(position, at(event, "delta", "toolUse", "input"))

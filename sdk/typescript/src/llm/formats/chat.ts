@@ -70,7 +70,8 @@ class Chunks extends Stream {
     this.generating ||= choices.length > 0;
     for (const choice of choices) {
       const delta = objectAt(choice, 'delta');
-      this.count(choice.text, delta.content, delta.reasoning_content || delta.reasoning);
+      const text = isSet(delta) ? delta.content : choice.text; // some servers repeat a delta in `text`
+      this.count(text, delta.reasoning_content || delta.reasoning);
       for (const call of objectsAt(delta, 'tool_calls')) this.count(at(call, 'function', 'arguments'));
     }
     if (!isSet(event.usage)) return finishes ? 'wait' : 'pass';

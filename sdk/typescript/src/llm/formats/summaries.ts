@@ -10,7 +10,7 @@ import { tryJson } from '../../operations/durable/exceptions.js';
 import type { Part } from '../../operations/streams/parts.js';
 import type { Api } from '../usage.js';
 import { listed } from './conversations.js';
-import { at, countAt, isSet, type Json, objectAt, objectsAt, sum, textAt } from './fields.js';
+import { at, countAt, isObject, isSet, type Json, objectAt, objectsAt, sum, textAt } from './fields.js';
 
 const TEXT_CHARACTERS = 4000;
 const ARGUMENT_CHARACTERS = 2000;
@@ -35,6 +35,8 @@ export class Summary {
   #calls: ToolCall[] = [];
   /** By their position in the response. */
   #latest = new Map<number | string, ToolCall>();
+  /** The choices of a chat completion that have had text or a tool call in a delta. */
+  readonly streamedChoices = new Set<number>();
 
   constructor(api: Api, part?: Part) {
     this.#api = api;
@@ -77,6 +79,7 @@ export class Summary {
     this.#texts = new Map();
     this.#calls = [];
     this.#latest = new Map();
+    this.streamedChoices.clear();
     this.#part?.rewind();
   }
 
@@ -94,9 +97,11 @@ export class Summary {
     this.#calls.push(call);
   }
 
-  addArguments(position: number | string, text: unknown): void {
+  /** Adds the next piece of a call's arguments, or all of them as an object. */
+  addArguments(position: number | string, given: unknown): void {
     const call = this.#latest.get(position);
-    if (call && typeof text === 'string') call.streamed += text;
+    if (call && typeof given === 'string') call.streamed += given;
+    else if (call && isObject(given)) call.given = given;
   }
 }
 
@@ -124,22 +129,31 @@ function addBlocks(summary: Summary, blocks: unknown, position = 0): void {
   }
 }
 
+/** Reads one field of each choice, because some servers repeat a delta in `text`, or all of them in `message`. */
 function readChat(summary: Summary, event: Json): void {
   for (const choice of objectsAt(event, 'choices')) {
-    const [number, message] = [countAt(choice, 'index'), objectAt(firstSet(choice.message, choice.delta))];
-    for (const part of [choice.text, ...listed(message.content), message.refusal]) {
+    const number = countAt(choice, 'index');
+    const delta = objectAt(choice, 'delta');
+    if ([delta.content, delta.refusal, delta.tool_calls, delta.function_call].some(isSet)) {
+      summary.streamedChoices.add(number);
+    }
+    const isStreamed = summary.streamedChoices.has(number);
+    const message = isStreamed ? delta : objectAt(choice, 'message');
+    if (!isSet(message) && !isSet(delta)) summary.addText(choice.text, number); // a legacy completion
+    for (const part of [...listed(message.content), message.refusal]) {
       summary.addText(at(part, 'text') ?? part, number);
     }
     for (const call of [...listed(message.tool_calls), ...listed(message.function_call)]) {
       const called = objectAt(firstSet(at(call, 'function'), at(call, 'custom'), call));
       const [position, given] = [`${number} ${countAt(call, 'index')}`, firstSet(called.arguments, called.input)];
-      summary.addCall(position, textAt(called, 'name'), given, 'delta' in choice ? textAt(call, 'id') : '');
+      summary.addCall(position, textAt(called, 'name'), given, isStreamed ? textAt(call, 'id') : '');
       summary.addArguments(position, given);
     }
   }
 }
 
 function readResponses(summary: Summary, event: Json): void {
+  if (event.object === 'response.compaction') return; // its output repeats earlier messages, such as the user's
   const [kind, position] = [textAt(event, 'type'), countAt(event, 'output_index')];
   const output = firstSet(objectsAt(event, 'output'), objectsAt(event, 'response', 'output'));
   if (output) {
@@ -156,7 +170,7 @@ function readResponses(summary: Summary, event: Json): void {
 
 function readMessages(summary: Summary, event: Json): void {
   const position = countAt(event, 'index');
-  addBlocks(summary, firstSet(event.content, event.content_block), position);
+  addBlocks(summary, firstSet(event.content, at(event, 'message', 'content'), event.content_block), position);
   summary.addText(at(event, 'delta', 'text'));
   summary.addArguments(position, at(event, 'delta', 'partial_json'));
 }
@@ -180,7 +194,7 @@ function readInteractions(summary: Summary, event: Json): void {
 function readConverse(summary: Summary, event: Json): void {
   const position = countAt(event, 'contentBlockIndex');
   for (const block of [...objectsAt(event, 'output', 'message', 'content'), objectAt(event, 'start')]) {
-    summary.addText(block.text);
+    for (const part of [block, ...objectsAt(block, 'citationsContent', 'content')]) summary.addText(part.text);
     summary.addCall(position, textAt(block, 'toolUse', 'name'), at(block, 'toolUse', 'input'));
   }
   summary.addText(at(event, 'delta', 'text'));
