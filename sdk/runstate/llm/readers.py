@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import codecs
 import re
 from collections.abc import Callable
 from contextlib import suppress
@@ -16,7 +17,7 @@ from runstate.llm.usage import Api, Outcome, PartialUsage
 _LINE_END = rb"(?:\r\n|\n|\r(?!\n))"
 _EVENT_END = re.compile(_LINE_END + _LINE_END)  # with `{2}`, a search would not skip ahead to the next line break
 _JSON_MARK = re.compile(rb'\\.?|["{}]', re.DOTALL)
-_ARRAY_START = re.compile(rb"\s*\[")
+_ARRAY_START = re.compile(rb"(?:\xef\xbb\xbf)?\s*\[")  # after an optional byte order mark
 _PRELUDE_BYTES, _CHECKSUM_BYTES, _LARGEST_FRAME_BYTES = 12, 4, 2**25
 _HEADER_VALUE_BYTES = {0: 0, 1: 0, 2: 1, 3: 2, 4: 4, 5: 8, 8: 8, 9: 16}  # by type; the others start with their length
 
@@ -187,7 +188,8 @@ class EventReader(_StreamReader):
         return self._read_event(self._take(len(self._buffer))) + self._pass(b"", {})
 
     def _read_event(self, raw: bytes) -> bytes:
-        text = b"\n".join(line[5:] for line in raw.splitlines() if line.startswith(b"data:")).strip()
+        lines = raw.removeprefix(codecs.BOM_UTF8).splitlines()
+        text = b"\n".join(line[5:] for line in lines if line.startswith(b"data:")).strip()
         if text == b"[DONE]":
             self._stream.end()
         return self._pass(raw, object_at(parse(text)))

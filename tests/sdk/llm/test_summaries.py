@@ -1,5 +1,6 @@
 """What a response says, with the values that the TypeScript SDK is tested with."""
 
+import codecs
 import json
 from unittest.mock import Mock
 
@@ -23,8 +24,9 @@ def summarize(api, *events):
     return summary.stored()
 
 
+@pytest.mark.parametrize("has_bom", [False, True], ids=["plain", "after a split byte order mark"])
 @pytest.mark.parametrize("case", SUMMARIES, ids=lambda case: case["name"])
-def test_a_response_shows_its_text_and_tool_calls(case):
+def test_a_response_shows_its_text_and_tool_calls(case, has_bom):
     outbox = Mock()
     is_whole, summary = "json" in case, Summary(case["api"], Part(outbox, PartId("call")))
     content_type, chunks = (
@@ -32,7 +34,8 @@ def test_a_response_shows_its_text_and_tool_calls(case):
     )
     reader = reader_for(case["api"], content_type, streams=not is_whole, hide_usage=False)
     reader.on_event = summary.add
-    for chunk in [*chunks, b"]" * ("array" in case)]:
+    start = [codecs.BOM_UTF8[:1], codecs.BOM_UTF8[1:]] if has_bom and "frames" not in case else []
+    for chunk in [*start, *chunks, b"]" * ("array" in case)]:
         reader.feed(chunk)
     reader.finish()
     assert summary.stored() == case["summary"]

@@ -7,6 +7,7 @@ import { failure } from './formats/rate-limits.js';
 import type { Api, Outcome, PartialUsage } from './usage.js';
 
 const EVENT_END = /(?:\r\n|\n|\r(?!\n)){2}/;
+const BYTE_ORDER_MARK = /^\xef\xbb\xbf/;
 const JSON_MARK = /\\.?|["{}]/gs;
 const [PRELUDE_BYTES, CHECKSUM_BYTES, LARGEST_FRAME_BYTES] = [12, 4, 2 ** 25];
 /** By type. The others start with their length. */
@@ -192,7 +193,10 @@ export class EventReader extends StreamReader {
   }
 
   #readEvent(raw: string): string {
-    const lines = raw.split(/[\r\n]/).filter((line) => line.startsWith('data:'));
+    const lines = raw
+      .replace(BYTE_ORDER_MARK, '')
+      .split(/[\r\n]/)
+      .filter((line) => line.startsWith('data:'));
     const text = bytesOf(lines.map((line) => line.slice('data:'.length)).join('\n'))
       .toString()
       .trim();

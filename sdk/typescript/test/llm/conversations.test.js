@@ -79,14 +79,16 @@ describe("a response's summary", () => {
   };
 
   for (const { name, api, json, summary: expected, ...streamed } of summaries) {
-    it(name, () => {
+    const check = (...start) => {
       const [type, chunks] = json ? ['application/json', [JSON.stringify(json)]] : encodedEvents(streamed);
       const [summary, reader] = [new Summary(api), readerFor(api, type, !json, false)];
       reader.onEvent = (event) => summary.add(event);
-      for (const chunk of [...chunks, streamed.array ? ']' : '']) reader.feed(Buffer.from(chunk));
+      for (const chunk of [...start, ...chunks, streamed.array ? ']' : '']) reader.feed(Buffer.from(chunk));
       reader.finish();
       assert.deepEqual(summary.stored() ?? null, expected);
-    });
+    };
+    it(name, () => check());
+    if (!streamed.frames) it(`${name}, after a split byte order mark`, () => check([0xef], [0xbb, 0xbf]));
   }
 
   it('has only texts although a value has the wrong type', () => {
