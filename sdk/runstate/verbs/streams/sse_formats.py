@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import math
+import re
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
@@ -19,6 +20,8 @@ Chunk = Mapping[str, Any]  # of the AI SDK's UI message stream
 
 COMMENT = ": keep-alive\n\n"
 COMMENT_SECONDS = 15
+# JSON allows these in a string, but some readers end a line at them, such as `iter_lines` of httpx.
+_LINE_SEPARATORS = re.compile("[\x85\u2028\u2029]")
 # EventSource reconnects whenever a response ends. This delay of 23 days stops a page that does not close it.
 NEVER_MS = 2_000_000_000
 # Each update of a data part repeats its text. Waiting until it has grown by an eighth keeps the total linear.
@@ -193,7 +196,9 @@ def _update(id: str, part: _Part) -> Iterator[Chunk]:
 
 def _event(data: Mapping[str, Any]) -> str:
     """JSON escapes line breaks, so an agent's text cannot forge an event."""
-    return f"data: {json.dumps(data, ensure_ascii=False, separators=(',', ':'))}\n\n"
+    text = json.dumps(data, ensure_ascii=False, separators=(",", ":"))
+    escaped = _LINE_SEPARATORS.sub(lambda found: f"\\u{ord(found[0]):04x}", text)
+    return f"data: {escaped}\n\n"
 
 
 ENCODERS: Mapping[str, type[PiecesEncoder | AiSdkEncoder]] = {"pieces": PiecesEncoder, "ai-sdk": AiSdkEncoder}

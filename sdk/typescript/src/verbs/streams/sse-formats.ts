@@ -179,9 +179,13 @@ function* update(part: Part): Iterable<string> {
   part.isWithdrawn = false;
 }
 
+/** JSON allows these in a string, but some readers end a line at them, such as `iter_lines` of Python's httpx. */
+const LINE_SEPARATORS = /[\x85\u2028\u2029]/g;
+
 /** JSON escapes line breaks, so an agent's text cannot forge an event. */
 function event(data: object): string {
-  return `data: ${JSON.stringify(data)}\n\n`;
+  const escape = (found: string): string => `\\u${found.charCodeAt(0).toString(16).padStart(4, '0')}`;
+  return `data: ${JSON.stringify(data).replace(LINE_SEPARATORS, escape)}\n\n`;
 }
 
 export const ENCODERS = { pieces: PiecesEncoder, 'ai-sdk': AiSdkEncoder };
