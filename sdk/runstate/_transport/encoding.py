@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from typing import Any
 from urllib.parse import quote
 
+from runstate._runtime.surrogates import encode_utf8
 from runstate.errors import ValidationError
 
 _ENCODER = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"), allow_nan=False)
@@ -15,7 +16,7 @@ _ENCODER = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"), allow_nan
 def quote_segment(text: str) -> str:
     """Percent-encode a name or key as one path segment. Raises ValidationError if it is not valid Unicode."""
     try:
-        return quote(text, safe="")
+        return quote(encode_utf8(text), safe="")
     except UnicodeEncodeError:
         raise ValidationError(f"{text!r:.80} is not valid Unicode: it contains a lone surrogate") from None
 
@@ -28,7 +29,7 @@ def drop_none(**fields: Any) -> dict[str, Any]:
 def encode_json(body: Mapping[str, Any]) -> bytes:
     """Serialize a request body. Raises ValidationError if it is not JSON-serializable."""
     try:
-        return _ENCODER.encode(body).encode()
+        return encode_utf8(_ENCODER.encode(body))
     except UnicodeEncodeError:
         raise ValidationError("failed to encode the request as JSON: a string contains a lone surrogate") from None
     except (TypeError, ValueError, RecursionError) as error:

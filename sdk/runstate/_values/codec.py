@@ -34,10 +34,17 @@ class Codec:
     """Converts the results or the inputs of one function. It is thread-safe and can be pickled."""
 
     def __init__(
-        self, role: Literal["result", "input"], function: Callable[..., Any] | None, annotation: Any, noun: str = ""
+        self,
+        role: Literal["result", "input"],
+        function: Callable[..., Any] | None,
+        annotation: Any,
+        noun: str = "",
+        *,
+        allows_lone_surrogates: bool = False,
     ) -> None:
         """`noun` replaces the role in messages about values that belong to no function."""
         self._role = role
+        self._allows_lone_surrogates = allows_lone_surrogates
         self._subject = f"the {noun or role}" if function is None else f"the {role} of {function_name(function)}()"
         self._annotation = _describe(annotation)
         self._shape: Shape = ANY
@@ -69,7 +76,7 @@ class Codec:
         """
         self.check()
         try:
-            data = json.loads(serialize(value))
+            data = json.loads(self._serialize(value))
         except (TypeError, ValueError, RecursionError):
             pass
         else:
@@ -107,12 +114,16 @@ class Codec:
         report_dropped(value, data, self._shape)
         return value
 
+    def _serialize(self, data: Any) -> bytes:
+        return serialize(data, allows_lone_surrogates=self._allows_lone_surrogates)
+
     def _encode_typed(self, value: Any) -> Any:
         # A worker may restore an input from an annotation that the producer does not know.
-        encoder = Encoder(lossless=self._shape is not ANY or self._role == "input")
+        lossless = self._shape is not ANY or self._role == "input"
+        encoder = Encoder(lossless, self._allows_lone_surrogates)
         data = encoder.encode(value, "$")
         try:
-            serialize(data)
+            self._serialize(data)
         except ValueError as error:  # an integer with too many digits
             raise Mismatch(f"it is not JSON-serializable ({error})") from None
         untyped = encoder.typed if self._shape is ANY else self._compare(value, self._restore(data))
@@ -137,7 +148,7 @@ class Codec:
     def _restore(self, data: Any) -> Any:
         try:
             # A constructor may modify the lists and dicts that it receives.
-            return _LOADER.load(self._shape, json.loads(serialize(data)), "$")
+            return _LOADER.load(self._shape, json.loads(self._serialize(data)), "$")
         except Mismatch as problem:
             remedy = f"Correct the value or the annotation {self._annotation}"
             raise Mismatch(f"{problem}. {remedy}") from problem.__cause__
@@ -182,9 +193,9 @@ class Codec:
         return {**vars(self), "_shape": ANY, "_warned": False, "_left_behind": local.__name__}
 
 
-def result_codec(function: Callable[..., Any]) -> Codec:
-    """Return the codec for a function's results."""
-    return Codec("result", function, result_annotation(function))
+def result_codec(function: Callable[..., Any], *, allows_lone_surrogates: bool = False) -> Codec:
+    """Return the codec for a function's results. The cluster rejects lone surrogates, except in a history's bodies."""
+    return Codec("result", function, result_annotation(function), allows_lone_surrogates=allows_lone_surrogates)
 
 
 def input_codec(handler: Callable[..., Any]) -> Codec:

@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from datetime import datetime, time
 from typing import Any
 
+from runstate._runtime.surrogates import join_surrogates
 from runstate._values import shapes
 from runstate._values.models import field_values, generic_origin, is_model, is_secret, model_fields
 from runstate._values.scalars import format_scalar, is_scalar
@@ -147,7 +148,11 @@ def _is_same_scalar(value: Any, restored: Any) -> bool:
         return False
     if is_scalar(type(restored)):
         return is_scalar(type(value)) and _is_equal(value, restored)
-    return type(restored) in (bool, int, float, str) and isinstance(value, (int, float, str)) and value == restored
+    return (
+        type(restored) in (bool, int, float, str)
+        and isinstance(value, (int, float, str))
+        and _is_equal(value, restored)
+    )
 
 
 def _is_equal(value: Any, restored: Any) -> bool:
@@ -156,6 +161,8 @@ def _is_equal(value: Any, restored: Any) -> bool:
     try:
         if value is restored or value == restored:
             return True
+        if isinstance(value, str) and isinstance(restored, str):
+            return join_surrogates(value) == restored
         if not any("__eq__" in vars(base) for base in type(value).__mro__[:-1]):
             return type(value) is type(restored) and getattr(value, "__dict__", 0) == getattr(restored, "__dict__", 0)
         return bool(value != value and restored != restored)  # NaN

@@ -11,6 +11,7 @@ from collections import deque
 from collections.abc import Mapping
 from typing import Any
 
+from runstate._runtime.surrogates import encode_utf8
 from runstate._values import models
 from runstate._values.annotations import Namespace, compile_annotation
 from runstate._values.comparison import Comparison, SecretMismatch
@@ -22,9 +23,9 @@ _ENCODER = json.JSONEncoder(separators=(",", ":"), ensure_ascii=False, allow_nan
 _SUPPORTED = "JSON types, dataclasses, pydantic models, dates and times, UUIDs, decimals, enums, paths, sets or bytes"
 
 
-def serialize(data: Any) -> bytes:
+def serialize(data: Any, *, allows_lone_surrogates: bool = False) -> bytes:
     """Return compact JSON text. Raises TypeError, ValueError or RecursionError if `data` is not JSON."""
-    return _ENCODER.encode(data).encode()
+    return encode_utf8(_ENCODER.encode(data), "backslashreplace" if allows_lone_surrogates else "strict")
 
 
 def is_form(value: Any, data: Any) -> bool:
@@ -41,11 +42,13 @@ class Encoder:
 
     Attributes:
         lossless: Whether to refuse a model that cannot be restored from its JSON form.
+        allows_lone_surrogates: Whether to accept a string that has no UTF-8 form.
         typed: The first part that `json.dumps` does not accept, with its path.
     """
 
-    def __init__(self, lossless: bool) -> None:
+    def __init__(self, lossless: bool, allows_lone_surrogates: bool = True) -> None:
         self.lossless = lossless
+        self.allows_lone_surrogates = allows_lone_surrogates
         self.typed: tuple[str, type] | None = None
 
     def encode(self, value: Any, path: str) -> Any:
@@ -54,7 +57,7 @@ class Encoder:
         if value is None or kind in (bool, int):
             return value
         if isinstance(value, (str, int, float)):
-            return _primitive(value, path)
+            return self._encode_primitive(value, path)
         if isinstance(value, (list, tuple)):
             return [self.encode(item, f"{path}[{index}]") for index, item in enumerate(value)]
         if isinstance(value, dict):
@@ -63,7 +66,7 @@ class Encoder:
         if isinstance(value, enum.Enum):
             return self.encode(value.value, path)
         if is_scalar(kind):
-            return _primitive(format_scalar(value), path)
+            return self._encode_primitive(format_scalar(value), path)
         if models.is_model(kind):
             return self._encode_model(value, path)
         if dataclasses.is_dataclass(kind):
@@ -76,6 +79,19 @@ class Encoder:
         if isinstance(value, Mapping):
             return self._encode_mapping(value, path)
         raise Mismatch(f"{path}: a value of type {kind.__name__} is not JSON-serializable. Use {_SUPPORTED}")
+
+    def _encode_primitive(self, value: Any, path: str) -> Any:
+        if isinstance(value, int):
+            return int.__index__(value)
+        if isinstance(value, float):
+            if not math.isfinite(value):
+                raise Mismatch(f"{path}: {value} is not JSON-serializable. Use a finite number or None")
+            return float.__float__(value)
+        errors = "surrogatepass" if self.allows_lone_surrogates else "strict"
+        try:
+            return encode_utf8(value, errors).decode(errors=errors)
+        except UnicodeEncodeError:
+            raise Mismatch(f"{path}: a string with a lone surrogate is not JSON-serializable. Use bytes") from None
 
     def _encode_mapping(self, value: Mapping[Any, Any], path: str) -> dict[str, Any]:
         data = {}
@@ -100,7 +116,7 @@ class Encoder:
                     "Change the field's type, or give it a serializer"
                 ) from error
             _sort_sets(value, data)
-            forms.append(Encoder(self.lossless).encode(data, path))
+            forms.append(Encoder(self.lossless, self.allows_lone_surrogates).encode(data, path))
             try:
                 _check_model(value, forms[-1], path)
                 return forms[-1]
@@ -131,19 +147,6 @@ def _model_shape(kind: type) -> Shape:
         return compile_annotation(kind, Namespace({}, {}))
     except Mismatch:
         return ANY  # the comparison finds the field
-
-
-def _primitive(value: Any, path: str) -> Any:
-    if isinstance(value, int):
-        return int.__index__(value)
-    if isinstance(value, float):
-        if not math.isfinite(value):
-            raise Mismatch(f"{path}: {value} is not JSON-serializable. Use a finite number or None")
-        return float.__float__(value)
-    try:
-        return str.encode(value).decode()
-    except UnicodeEncodeError:
-        raise Mismatch(f"{path}: a string with a lone surrogate is not JSON-serializable. Use bytes") from None
 
 
 def _order(data: Any) -> tuple[bool, Any]:

@@ -90,6 +90,20 @@ def test_equal_calls_run_twice_with_their_own_keys_and_typed_results(client, nam
     assert len(keys) == len(set(keys)) == 2
 
 
+def test_a_result_keeps_half_of_a_surrogate_pair(client, name):
+    @dataclasses.dataclass
+    class Excerpt:
+        text: str
+
+    @step
+    def read() -> Excerpt | Refund:
+        return Excerpt("Done \ud83d")
+
+    echo = step(lambda text: text, name="echo")
+    seen = seen_twice(client, name, lambda: [read(), echo("\ude00"), echo("\ud83d\ude00")])
+    assert seen == [[Excerpt("Done \ud83d"), "\ude00", "😀"]] * 2
+
+
 def test_a_call_is_identified_without_ignored_and_default_arguments(client, name):
     calls = []
 

@@ -203,6 +203,17 @@ def test_surrogate_pair_that_two_events_split_arrives_whole(chat):
     assert page_of(stream_of_run(chat, program)) == ["wave 🌊, half \ufffd"]
 
 
+def test_job_returns_an_answer_whose_surrogate_pair_two_events_split(chat):
+    async def program():
+        pieces = ["Done ", "\ud83d", "\ude00"]
+        await chat.say(*pieces)
+        return "".join(pieces)
+
+    job = chat.start(program)
+    with serving(chat.client):
+        assert [job.result(HANG_SECONDS)] == page_of(job.stream()) == ["Done 😀"]
+
+
 # ---------------------------------------------------------------------- parts of the program's own
 
 

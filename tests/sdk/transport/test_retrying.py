@@ -127,6 +127,11 @@ def test_attempt_timeout_of_a_long_poll_includes_its_wait(shared_space: Space) -
         lease.release()
 
 
+def test_a_surrogate_pair_is_sent_as_its_character() -> None:
+    assert encode_json({"reason": "\ud83d\ude00"}) == '{"reason":"😀"}'.encode()
+    assert quote_segment("\ud83d\ude00") == quote_segment("😀")
+
+
 def test_unencodable_values_are_rejected_before_sending() -> None:
     for wrong in ({"a": object()}, {"a": float("nan")}, {"a": "\ud800"}):
         with pytest.raises(ValidationError, match="failed to encode the request as JSON"):

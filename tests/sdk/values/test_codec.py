@@ -227,6 +227,21 @@ def test_job_keys_do_not_depend_on_the_python_form_of_the_input():
     assert PLAIN.encode(Box[Page](item=Page(url="https://example.com", tags=set(tags))))["item"]["tags"] == tags
 
 
+@pytest.mark.parametrize(
+    ("annotation", "make"),
+    [
+        (Any, lambda text: {text: [text]}),
+        (str | date, str),
+        (Tree[str], Tree),
+        (Shelter, lambda text: Shelter(since=text)),
+        (set[str], lambda text: {text}),
+        (dict[str, date], lambda text: {text: NOON.date()}),
+    ],
+)
+def test_the_halves_of_a_surrogate_pair_come_back_as_one_character(annotation, make):
+    assert round_trip(annotation, make("Done \ud83d\ude00")) == make("Done 😀")
+
+
 CYCLE: list = []
 CYCLE.append(CYCLE)
 
@@ -237,6 +252,7 @@ CYCLE.append(CYCLE)
         (Any, {"a": [1j]}, r"work\(\): \$\.a\[0\]: .* complex .* Use JSON types"),
         (Any, [float("nan")], r"\$\[0\]: nan"),
         (Any, "\ud800", "surrogate"),
+        (Tree[str], Tree("\ude00\ud83d"), r"\$\.value: .* lone surrogate"),
         (Any, CYCLE, "contains itself"),
         (Any, {ID: 1, str(ID): 2}, "two keys"),
         (Any, Login(token="secret"), r"\$\.token: JSON masks"),

@@ -23,6 +23,7 @@ from runstate._operations.consuming.verdicts import classify
 from runstate._operations.job_context import State
 from runstate._runtime.loop import private_loop
 from runstate._runtime.reporting import report, user_frames
+from runstate._runtime.surrogates import encode_utf8
 from runstate._session.lease import Lease
 from runstate._session.lease_renewer import is_due
 from runstate._session.session import Space
@@ -238,7 +239,7 @@ def format_traceback(error: BaseException) -> str:
 
 
 def _escape_surrogates(text: str) -> str:
-    return text.encode("utf-8", "backslashreplace").decode()
+    return encode_utf8(text, "backslashreplace").decode()
 
 
 @dataclass(frozen=True)

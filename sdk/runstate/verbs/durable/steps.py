@@ -125,7 +125,7 @@ class _Steps:
         self.blocking = not is_async(function)
         self._function = function
         self._keys = keys
-        self._codec = result_codec(function)
+        self._codec = result_codec(function, allows_lone_surrogates=True)
         self._attempts = attempts
         self._backoff = backoff
         tools.declare(keys.name, getattr(function, "__name__", ""))
