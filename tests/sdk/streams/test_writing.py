@@ -277,6 +277,22 @@ def test_open_question_is_a_part_until_it_is_answered(chat):
         assert (asked.kind, asked.data, page_of([asked, *pieces])) == ("question", {"pay": 5}, [])
 
 
+def test_part_can_have_a_name_with_a_no_break_space_or_a_joiner(chat):
+    names = ["Étape\u00a01", "👩\u200d💻", "می\u200cخوانم"]
+
+    async def program():
+        for name in [*names, "\ud83d\ude00"]:
+            say_own(name, "Searching")
+
+    assert [piece.name for piece in stream_of_run(chat, program)] == [*names, "😀"]
+
+
+@pytest.mark.parametrize("part_name", ["two\nlines", "two\u2028lines", "half \ud83c"], ids=ascii)
+def test_part_rejects_an_unprintable_name(part_name):
+    with pytest.raises(ConfigError, match="must be a printable name"):
+        say_own(part_name)
+
+
 def test_part_does_nothing_outside_a_job_or_without_the_option(chat):
     async def program():
         say_own("status", "Searching")

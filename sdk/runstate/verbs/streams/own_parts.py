@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
@@ -9,9 +10,12 @@ from runstate._operations.durable.routines import ROUTINE, RUNNING, Routine
 from runstate._operations.job_context import JOB
 from runstate._operations.streams.parts import Part
 from runstate._runtime.reporting import report_once
+from runstate._runtime.surrogates import join_surrogates
 from runstate.errors import ConfigError
 from runstate.keys import check_name
 from runstate.verbs import stray_threads
+
+_UNPRINTABLE = re.compile("[\x00-\x1f\x7f-\x9f\u2028\u2029\ud800-\udfff]")  # controls, line breaks, lone surrogates
 
 
 @contextmanager
@@ -32,7 +36,8 @@ def part(name: str) -> Iterator[Callable[[str], None]]:
         with runstate.part("status") as write:
             write("Searching…")
     """
-    if not check_name(name, "part").isprintable():
+    name = join_surrogates(check_name(name, "part"))
+    if _UNPRINTABLE.search(name):
         raise ConfigError(f"part: must be a printable name, not {name!r:.80}")
     owner = ROUTINE.get()
     if owner is None:

@@ -27,6 +27,15 @@ test('replaces a part that a replay changes or shortens, and resets one that it 
   );
 });
 
+test('accepts a name with a no-break space or a joiner', async (s) => {
+  const names = ['Étape\u00a01', '👩\u200d💻', 'می\u200cخوانم'];
+  const pieces = await runAgent(s, () => names.forEach((name) => part(name, (write) => write('Searching'))));
+  assert.deepEqual(
+    pieces.map(({ name }) => name),
+    names,
+  );
+});
+
 test('has only the last try of a step that is retried', async (s) => {
   const search = () =>
     part('status', async (write) => {

@@ -6,7 +6,7 @@ import { type Routine, routines } from '../../operations/durable/routines.js';
 import { currentJob } from '../../operations/job-context.js';
 import type { Part } from '../../operations/streams/parts.js';
 
-const UNPRINTABLE = /(?! )[\p{C}\p{Z}]/u; // as for Python's `str.isprintable`
+const UNPRINTABLE = /[\p{Cc}\p{Zl}\p{Zp}\p{Cs}]/u; // controls, line breaks, lone surrogates
 
 export function part(name: string, fn: (write: (text: string) => void) => unknown): unknown {
   checkName(name, 'part');
