@@ -51,7 +51,7 @@ _FOREIGN = re.compile(r"/(api/(chat|generate|embed)|v[12]/(chat|generate|embed|r
 _UNMISTAKABLE = re.compile(r"/(chat/completions|v1/(responses|embeddings))/?$")
 _MISTRAL_CONVERSATION = re.compile(r"mistral.*/conversations(/|$)")  # which runs a model, unlike OpenAI's
 _ID = re.compile(r"(?<=/)(?=[^/]*[0-9])[^/:]{12,}")
-_CACHE_12H = re.compile(rb'"ttl": ?"12h"')
+_CACHE_SETTING = re.compile("cache|caching", re.IGNORECASE)
 _DEPLOYMENT = re.compile(r"/deployments/([^/]+)/")
 _MODEL_ARN = re.compile(r"^arn:[^/]*:(foundation-model|inference-profile)/")
 _INPUT_FIELDS = ("messages", "input", "prompt", "contents", "content", "requests", "instances")
@@ -132,8 +132,8 @@ def measure(api: Api, url: str, body: Json, content: bytes, headers: Mapping[str
         output_limit=shape.output_limit,
         choices=shape.choices,
         opaque=shape.opaque or bool(shape.media),
-        long_cache=b'"1h"' in content,
-        cache_12h=_CACHE_12H.search(content) is not None,
+        long_cache=b'"1h"' in content and _asks_for_long_cache(body),
+        cache_12h=at(body, "prompt_cache_options", "ttl") == "12h",
         marks_cache=b'"cache_control"' in content or b'"cachePoint"' in content,
         variant={**price_variant(*tiers), **shape.variant},
         tools=tuple(shape.tools),
@@ -143,6 +143,20 @@ def measure(api: Api, url: str, body: Json, content: bytes, headers: Mapping[str
         url=url,
         cloud=cloud,
     )
+
+
+def _asks_for_long_cache(body: Json) -> bool:
+    """Return whether a cache setting has the value "1h". Providers and gateways differ in its name and position."""
+    pending: list[tuple[Any, bool]] = [(dict(body), False)]
+    while pending:
+        value, is_setting = pending.pop()
+        if isinstance(value, dict):
+            pending += [(item, is_setting or bool(_CACHE_SETTING.search(name))) for name, item in value.items()]
+        elif isinstance(value, list):
+            pending += [(item, is_setting) for item in value]
+        elif is_setting and value == "1h":
+            return True
+    return False
 
 
 def is_signed(headers: Mapping[str, str], query: str = "") -> bool:

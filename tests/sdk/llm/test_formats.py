@@ -75,9 +75,10 @@ def test_malformed_frames_pass_and_are_charged_the_reservation(body):
     assert (read(reader, body, 5), reader.outcome) == (body, UNKNOWN)
 
 
-def test_the_reservation_covers_a_cache_write_for_12_hours():
-    demand = demand_of("http://h/v1/responses", {"model": "m", "prompt_cache_options": {"ttl": "12h"}})
-    assert money.text(Prices(OWN_PRICES, None).worst(demand, 200_000, 0).amount) == "1"
+@pytest.mark.parametrize(("path", "body", "dollars"), cases("llm", "cacheWrites"))
+def test_the_reservation_covers_the_cache_write_that_a_request_asks_for(path, body, dollars):
+    demand = demand_of(f"http://h{path}", {"model": "m", **body})
+    assert money.text(Prices(OWN_PRICES, None).worst(demand, 200_000, 0).amount) == dollars
 
 
 @pytest.mark.parametrize("long", [5, {"input": 1, "output": 1}, {"above": 0, "input": 1, "output": 1}, {"above": 9}])

@@ -10,6 +10,7 @@ import type { Api, Demand } from './usage.js';
 const TEMPLATE_TOKENS = 256; // the most that a chat template adds, beyond what the JSON syntax of each message covers
 const TOOL_PROMPT_TOKENS = 1024; // the most that a provider's instructions for tools or structured output add
 
+const CACHE_SETTING = /cache|caching/i;
 const INVOKE = /\/model\/(.+)\/invoke(?:-with-response-stream)?\/?$/;
 /** The end of a path, its API, and its cloud. A group in the path is the model. */
 const ROUTES: [RegExp, Api, string?][] = [
@@ -125,14 +126,20 @@ export function measure(api: Api, url: string, body: Json, content: string, head
     inputBound: textBytes + added,
     choices,
     opaque: shape.opaque === true || media.length > 0,
-    longCache: content.includes('"1h"'),
-    cache12h: /"ttl": ?"12h"/.test(content),
+    longCache: content.includes('"1h"') && asksForLongCache(body),
+    cache12h: at(body, 'prompt_cache_options', 'ttl') === '12h',
     marksCache: content.includes('"cache_control"') || content.includes('"cachePoint"'),
     variant: { ...priceVariant(...tiers), ...shape.variant },
     api,
     url,
     cloud,
   };
+}
+
+/** Returns whether a cache setting has the value "1h". Providers and gateways differ in its name and position. */
+function asksForLongCache(value: unknown, isSetting = false): boolean {
+  if (typeof value !== 'object' || value === null) return isSetting && value === '1h';
+  return Object.entries(value).some(([name, item]) => asksForLongCache(item, isSetting || CACHE_SETTING.test(name)));
 }
 
 /** Returns whether a request has an AWS signature, which covers its body and expires. */

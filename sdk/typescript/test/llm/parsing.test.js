@@ -68,12 +68,12 @@ describe('calls', () => {
     });
   }
 
-  it('reserve the price of a cache write for 12 hours', async () => {
-    const demand = demandOf('http://h/v1/responses', { model: 'm', prompt_cache_options: { ttl: '12h' } });
-    assert.equal(
-      formatAmount((await prices.quote(demand)).worst({ inputTokens: 200_000, outputTokens: 0 }).amount),
-      '1',
-    );
+  it('reserve the price of the cache write that a request asks for', async () => {
+    for (const [path, body, dollars] of cases('llm', 'cacheWrites')) {
+      const quote = await prices.quote(demandOf(`http://h${path}`, { model: 'm', ...body }));
+      const { amount } = quote.worst({ inputTokens: 200_000, outputTokens: 0 });
+      assert.equal(formatAmount(amount), dollars, JSON.stringify(body));
+    }
   });
 
   it('without a model have the entry of the billed model before their own', async () => {
