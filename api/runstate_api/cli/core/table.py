@@ -9,7 +9,7 @@ import sys
 import unicodedata
 from collections.abc import Collection, Sequence
 
-from runstate_api.core.unsafe_text import UNSAFE_CHARACTERS
+from runstate_api.core.unsafe_text import UNSAFE_CHARACTERS, escape_invisible
 
 MIN_COLUMN_WIDTH = 6  # columns are never truncated below this width
 
@@ -34,8 +34,8 @@ def table(
 
 
 def sanitize(text: str) -> str:
-    """Replace each character that is unsafe to print with U+FFFD."""
-    return UNSAFE_CHARACTERS.sub("\N{REPLACEMENT CHARACTER}", text)
+    """Replace each character that is unsafe to print with U+FFFD, and spell out the invisible ones."""
+    return UNSAFE_CHARACTERS.sub("\N{REPLACEMENT CHARACTER}", escape_invisible(text))
 
 
 def sanitize_lines(text: str) -> str:

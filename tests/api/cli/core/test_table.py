@@ -1,6 +1,6 @@
 """Plain text tables."""
 
-from runstate_api.cli.core.table import display_width, table, truncate
+from runstate_api.cli.core.table import display_width, sanitize, table, truncate
 
 
 def test_columns_are_as_wide_as_their_widest_cell() -> None:
@@ -10,6 +10,13 @@ def test_columns_are_as_wide_as_their_widest_cell() -> None:
         "n1      -      http://a",
         "node-2  12345",
     ]
+
+
+def test_invisible_characters_are_spelled_out_unless_a_script_needs_them() -> None:
+    hidden = "1\u200b5 a\u200db\xad\ufeff\u3164\U000e0041 é\u200c\u200c"
+    assert sanitize(hidden) == r"1\u200b5 a\u200db\u00ad\ufeff\u3164\udb40\udc41 " + "é\u200c" + r"\u200c"
+    needed = "👩\u200d💻 🏳\ufe0f\u200d🌈 می\u200cخوانم 15\u00a0€"
+    assert sanitize(needed) == needed
 
 
 def test_empty_table_has_headings() -> None:

@@ -127,6 +127,14 @@ def test_a_question_its_label_and_its_answerer_cannot_control_the_terminal(space
         assert [line for line in lines if UNSAFE_CHARACTERS.search(line) or line.startswith("forged")] == [], command
 
 
+def test_commands_spell_out_the_invisible_characters_of_a_question(space, job):
+    id_ = job.ask({"text": "Pay 1\u200b5", "to": "ada\U000e0041"})
+    for command in (("questions",), ("questions", id_), ("explain", job.id, "--content")):
+        shown = space.run(*command).out
+        assert r"Pay 1\u200b5" in shown, command
+        assert r'"to": "ada\udb40\udc41"' in shown, command
+
+
 def test_other_commands_describe_a_question_and_lead_to_its_answer(space, job):
     id_ = job.ask({"text": "Refund 5?"}, until=in_three_days())
     job.settle("postpone", delayMs=86_400_000)
