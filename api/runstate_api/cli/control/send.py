@@ -11,6 +11,7 @@ from runstate_api.cli.client.space_writer import SpaceWriter
 from runstate_api.cli.common.task_lookup import TASK_HELP, UNFINISHED, describe_task, find_task
 from runstate_api.cli.control.changes import configure_command, report
 from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
+from runstate_cluster.runtime.text_files import EncodingError, decode_text
 
 if TYPE_CHECKING:
     from runstate_api.cli.core.types import Commands
@@ -101,6 +102,9 @@ def _store_if_large(space: SpaceWriter, data: object) -> object:
 
 def _read_data(argument: str, what: str, examples: str) -> object:
     try:
-        return msgspec.json.decode(sys.stdin.buffer.read() if argument == "-" else argument)
+        text = decode_text(sys.stdin.buffer.read()) if argument == "-" else argument.removeprefix("\ufeff")
+        return msgspec.json.decode(text)
+    except EncodingError as error:
+        raise CommandError(f"failed to read the {what}: standard input {error}", EXIT_USAGE) from None
     except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
         raise CommandError(f"failed to read the {what}: {error}. Pass JSON, such as {examples}", EXIT_USAGE) from None

@@ -106,6 +106,20 @@ def test_an_invalid_answer_is_a_usage_error(space, job, value, error):
     assert (result.status, error in result.err, job.messages()) == (64, True, [])
 
 
+@pytest.mark.parametrize("argument", ["-", '\ufeff"Grüße"'], ids=["standard input", "argument"])
+def test_an_answer_can_begin_with_a_byte_order_mark(space, job, monkeypatch, argument):
+    monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO('"Grüße"\r\n'.encode("utf-8-sig"))))
+    space.run("answer", job.ask("Which greeting?"), argument)
+    assert [message["data"] for message in job.messages()] == ["Grüße"]
+
+
+@pytest.mark.parametrize(("encoding", "cause"), [("utf-16", "is encoded as UTF-16"), ("cp1252", "is not UTF-8 text")])
+def test_an_answer_in_another_encoding_is_refused_with_the_cause(space, job, monkeypatch, encoding, cause):
+    monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO('"Grüße"'.encode(encoding))))
+    result = space.run("answer", job.ask("Which greeting?"), "-")
+    assert (result.status, f"standard input {cause}" in result.err, job.messages()) == (64, True, [])
+
+
 @pytest.mark.parametrize("command", [("questions", "qst_1"), ("answer", "qst_1", "true")])
 def test_an_unknown_id_and_a_lower_level_are_errors(space, command):
     unknown = space.run(*command)
