@@ -11,13 +11,13 @@ from runstate_api.cli.client.space_reader import SpaceReader
 from runstate_api.cli.common.listing import Row, add_list_options, add_run_option, find_queue, notify, show
 from runstate_api.cli.common.run_lookup import find_run
 from runstate_api.cli.common.task_lookup import UNFINISHED, find_task
-from runstate_api.cli.common.task_status import QUESTION_HINT, state_text, status_details, topics_text
+from runstate_api.cli.common.task_status import QUESTION_HINT, is_paused, state_text, status_details, topics_text
 from runstate_api.cli.core.durations import age, relative
 
 if TYPE_CHECKING:
     from runstate_api.cli.core.types import Commands
 
-STATES = ("UNFINISHED", *UNFINISHED, "SUCCEEDED", "FAILED", "CANCELLED", "EXPIRED", "ALL")
+STATES = ("UNFINISHED", *UNFINISHED, "PAUSED", "SUCCEEDED", "FAILED", "CANCELLED", "EXPIRED", "ALL")
 WAITING_HEADINGS = ("ID", "QUEUE", "LABEL", "TOPIC", "WAITED", "DEADLINE")
 
 
@@ -103,7 +103,11 @@ def _rows(space: SpaceReader, arguments: argparse.Namespace, run_id: str | None,
         filters["parentId"] = find_task(space, arguments.parent)["id"]
     try:
         for state in states:
-            yield from space.rows("/tasks", "tasks", arguments.limit + 1, state=state, **filters)
+            if state == "PAUSED":  # the API counts a paused job as PENDING
+                pending = space.rows("/tasks", "tasks", limit=None, state="PENDING", **filters)
+                yield from (task for task in pending if is_paused(task))
+            else:
+                yield from space.rows("/tasks", "tasks", arguments.limit + 1, state=state, **filters)
     except ApiResponseError as error:
         if arguments.waiting and error.code == "VALIDATION_FAILED":  # a node of an earlier release lacks the filter
             space.require_feature_level(6, "`runstate jobs --waiting`")

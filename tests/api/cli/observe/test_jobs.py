@@ -23,6 +23,22 @@ def test_lists_running_jobs_before_pending_ones(space: Space) -> None:
     assert "handler_error: no" in space.run("jobs", "--state", "failed").out
 
 
+def test_paused_jobs_are_found_behind_other_pending_ones(space, monkeypatch):
+    monkeypatch.setattr("runstate_api.cli.client.space_reader.PAGE_ROWS", 2)
+    run = space.scope()
+    queue = space.queue()
+    delayed = [space.submit(run, queue, f"later-{number}", delaySeconds=9_000) for number in range(3)]
+    paused = space.submit(run, queue, "polls")
+    work = space.admit(run, queue, "ann")
+    space.do("POST", f"/messages/{work['messageId']}/postpone", {"token": work["token"], "delayMs": 9_000_000})
+
+    def listed(*flags):
+        return [job["id"] for job in json.loads(space.run("jobs", "--json", "--state", *flags).out)]
+
+    assert listed("paused", "--limit", "1") == [paused]
+    assert listed("PENDING") == [*delayed, paused]
+
+
 def test_filters_by_queue_and_run(space: Space) -> None:
     first, second, queue, other = space.scope("a"), space.scope("b"), space.queue("q"), space.queue("other")
     wanted = space.submit(first, queue)
