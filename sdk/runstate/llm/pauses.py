@@ -8,12 +8,15 @@ daily limit or the plan of one model and credential. Each call therefore acquire
 
 from __future__ import annotations
 
+import base64
 import hashlib
 import re
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
-from urllib.parse import parse_qs
+from urllib.parse import SplitResult, parse_qs
 
+from runstate.llm.formats.fields import object_at, parse, text_at
 from runstate.llm.limits import ALL_PAUSES, Limit, Pause, cooldown_quota
 from runstate.llm.usage import Demand
 
@@ -25,16 +28,36 @@ QUOTAS_PER_HOLD = 8
 _READABLE_CHARACTERS = 400  # of a key, which can have 512
 _CREDENTIAL_HEADERS = ("x-api-key", "api-key", "x-goog-api-key", "authorization")
 _AWS_KEY_ID = re.compile(r"AWS4-.*?Credential=([^/]+)")  # the rest of a signature differs in each request
+_JWT_CLAIMS = re.compile(r"Bearer [\w-]+\.([\w-]+)\.[\w-]+", re.ASCII)
+_GOOGLE_TOKEN = "Bearer ya29."
+_PROJECT = re.compile(r"/projects/[^/]+/")
 
 
 def length_of(seconds: float) -> Pause:
     return "long" if seconds > SHORT_SECONDS else "short"
 
 
-def credential_of(headers: Mapping[str, str], query: str) -> str:
-    """Return what identifies the caller of a request to its provider, or ""."""
-    found = next(filter(None, map(headers.get, _CREDENTIAL_HEADERS)), "") or parse_qs(query).get("key", [""])[0]
-    return key_id[1] if (key_id := _AWS_KEY_ID.match(found)) else found
+def credential_of(headers: Mapping[str, str], url: SplitResult) -> str:
+    """Return what identifies the caller of a request to its provider, or "".
+
+    Each process has its own short-lived token, so a token itself would let no two workers share a pause.
+    """
+    found = next(filter(None, map(headers.get, _CREDENTIAL_HEADERS)), "") or parse_qs(url.query).get("key", [""])[0]
+    if key_id := _AWS_KEY_ID.match(found):
+        return key_id[1]
+    if found.startswith(_GOOGLE_TOKEN) and (project := _PROJECT.search(url.path)):
+        return project[0]
+    return _subject_of(found) or found
+
+
+def _subject_of(authorization: str) -> str:
+    """Return the issuer and the subject of a JWT, or ""."""
+    if token := _JWT_CLAIMS.fullmatch(authorization):
+        with suppress(ValueError):
+            claims = object_at(parse(base64.urlsafe_b64decode(token[1] + "==")))
+            if text_at(claims, "iss") and text_at(claims, "sub"):
+                return f"{claims['iss']} {claims['sub']}"
+    return ""
 
 
 def keys_for(meter: str, space_id: str, demand: Demand, *, has_own_quota: bool) -> list[Limit]:

@@ -9,7 +9,13 @@ from runstate.llm import pauses
 from runstate.llm.adapters.metering import demand_of
 from tests.sdk.support.fixtures import cases
 
-FIRST = {"server": "a.test", "query": "", "model": "large", "headers": {"authorization": "Bearer sk-first"}}
+FIRST = {
+    "server": "a.test",
+    "prefix": "",
+    "query": "",
+    "model": "large",
+    "headers": {"authorization": "Bearer sk-first"},
+}
 QUOTAS = {"rpm": 100, "tpm": 90_000, "input_tpm": 90_000, "output_tpm": 90_000}
 OPTIONS = {**QUOTAS, "models": {"limited": {"rpm": 50}, "full": QUOTAS}, "budget": None, "timeout": 0}
 
@@ -19,7 +25,7 @@ def waits(meter, call, retry_after=None):
     response = httpx2.Response(429, headers={"retry-after": str(retry_after)}) if retry_after else httpx2.Response(500)
     meter.instrument(f"http://{call['server']}")
     with httpx2.Client(transport=httpx2.MockTransport(lambda _: response)) as client:
-        url = f"http://{call['server']}/v1/chat/completions{call['query']}"
+        url = f"http://{call['server']}{call['prefix']}/v1/chat/completions{call['query']}"
         try:
             client.post(url, json={"model": call["model"]}, headers=call["headers"])
         except runstate.TimeoutError as error:

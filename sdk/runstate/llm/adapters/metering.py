@@ -25,7 +25,7 @@ def demand_of(api: Api, url: str, body: Json, content: bytes, headers: Mapping[s
     """Return the demand of a request to a whole URL."""
     parts = urlsplit(url)
     demand = requests.measure(api, f"{parts.scheme}://{parts.hostname}{unquote(parts.path)}", body, content, headers)
-    return replace(demand, server=parts.netloc.rpartition("@")[2], credential=credential_of(headers, parts.query))
+    return replace(demand, server=parts.netloc.rpartition("@")[2], credential=credential_of(headers, parts))
 
 
 @dataclass(frozen=True)

@@ -8,6 +8,7 @@
  */
 
 import { createHash } from 'node:crypto';
+import { objectAt, parse, textAt } from './formats/fields.js';
 import type { Demand } from './usage.js';
 
 export type Pause = 'short' | 'long';
@@ -27,15 +28,32 @@ const SHORT_MS = 30_000;
 const READABLE_CHARACTERS = 400; // of a key, which can have 512
 const CREDENTIAL_HEADERS = ['x-api-key', 'api-key', 'x-goog-api-key', 'authorization'];
 const AWS_KEY_ID = /^AWS4-.*?Credential=([^/]+)/; // the rest of a signature differs in each request
+const JWT_CLAIMS = /^Bearer [\w-]+\.([\w-]+)\.[\w-]+$/;
+const GOOGLE_TOKEN = 'Bearer ya29.';
+const PROJECT = /\/projects\/[^/]+\//;
 
 export function lengthOf(ms: number): Pause {
   return ms > SHORT_MS ? 'long' : 'short';
 }
 
-/** Returns what identifies the caller of a request to its provider, or `''`. */
+/**
+ * Returns what identifies the caller of a request to its provider, or `''`.
+ *
+ * Each process has its own short-lived token, so a token itself would let no two workers share a pause.
+ */
 export function credentialOf(headers: Headers, url: URL): string {
   const found = CREDENTIAL_HEADERS.map((name) => headers.get(name)).find(Boolean) ?? url.searchParams.get('key') ?? '';
-  return AWS_KEY_ID.exec(found)?.[1] ?? found;
+  const project = found.startsWith(GOOGLE_TOKEN) ? PROJECT.exec(url.pathname)?.[0] : undefined;
+  return AWS_KEY_ID.exec(found)?.[1] ?? project ?? subjectOf(found) ?? found;
+}
+
+/** Returns the issuer and the subject of a JWT. */
+function subjectOf(authorization: string): string | undefined {
+  const encoded = JWT_CLAIMS.exec(authorization)?.[1];
+  if (encoded === undefined) return undefined;
+  const claims = objectAt(parse(Buffer.from(encoded, 'base64url').toString()));
+  const names = [textAt(claims, 'iss'), textAt(claims, 'sub')];
+  return names.every(Boolean) ? names.join(' ') : undefined;
 }
 
 /** Returns the keys of a call to a server, the narrowest first. A model with its own quota shares no pause. */

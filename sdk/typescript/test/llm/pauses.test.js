@@ -8,12 +8,18 @@ import { keysFor } from '../../dist/llm/pauses.js';
 import { cases } from '../support/fixtures.js';
 import { startClient } from '../support/verbs.js';
 
-const FIRST = { server: 'a.test', query: '', model: 'large', headers: { authorization: 'Bearer sk-first' } };
+const FIRST = {
+  server: 'a.test',
+  prefix: '',
+  query: '',
+  model: 'large',
+  headers: { authorization: 'Bearer sk-first' },
+};
 const QUOTAS = { rpm: 100, tpm: 90_000, inputTpm: 90_000, outputTpm: 90_000 };
 const OPTIONS = { ...QUOTAS, models: { limited: { rpm: 50 }, full: QUOTAS } };
 
 /** Makes a call with a new instrumented meter, and returns whether a pause has held it back. */
-async function waits(options, { server, query, model, headers }, retryAfter) {
+async function waits(options, { server, prefix, query, model, headers }, retryAfter) {
   const head = retryAfter ? { status: 429, headers: { 'retry-after': retryAfter } } : { status: 500 };
   const meter = new Meter('llm', { ...options, timeout: 0 });
   const init = { method: 'POST', headers, body: JSON.stringify({ model }) };
@@ -21,7 +27,7 @@ async function waits(options, { server, query, model, headers }, retryAfter) {
   globalThis.fetch = async () => new Response('', head);
   meter.instrument(`http://${server}`);
   try {
-    const response = await fetch(`http://${server}/v1/chat/completions${query}`, init);
+    const response = await fetch(`http://${server}${prefix}/v1/chat/completions${query}`, init);
     return /is in a cooldown/.test(refusalOf(response)?.message);
   } finally {
     meter.uninstrument();
