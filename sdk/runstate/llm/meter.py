@@ -141,7 +141,8 @@ class Meter:
         """Meter all calls of this process to some providers through httpx2 or httpx, and record those of durable jobs.
 
         This includes the clients that a framework builds, and those that exist already. It never changes where a
-        request goes. A call through a metered client, an endpoint or a `call` block is left to that meter.
+        request goes. A call through a metered client, an endpoint or a `call` block is left to that meter. If a meter
+        of the same name instruments one of the servers, as after a reload, this one takes over all of its servers.
 
         A 429 then pauses only this meter's calls to the same host, instead of its quotas. A delay of more than 30
         seconds pauses only those with the same model and credential.
@@ -156,8 +157,8 @@ class Meter:
                 A durable job then fails without a retry. The meter stays strict until `uninstrument`.
 
         Raises:
-            ConfigError: A URL is invalid, another meter instruments one of the servers, or the installed version of
-                httpx2 or httpx cannot be intercepted.
+            ConfigError: A URL is invalid, a meter of another name instruments one of the servers, or the installed
+                version of httpx2 or httpx cannot be intercepted.
 
         Example:
             runstate.llm.Meter("openai", rpm=500, budget="50").instrument()

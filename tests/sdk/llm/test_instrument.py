@@ -4,6 +4,7 @@ import asyncio
 import json
 import subprocess
 import sys
+from decimal import Decimal
 
 import httpx
 import httpx2
@@ -80,6 +81,18 @@ def test_a_call_that_already_has_a_meter_is_charged_once(cluster, provider, mete
         call.report_usage(input_tokens=usage["prompt_tokens"], output_tokens=usage["completion_tokens"])
     ask(provider.url)
     assert (cluster.settled(), len(provider.requests), caplog.text) == (provider.bill, 7, "")
+
+
+def test_a_meter_takes_over_the_servers_of_one_with_its_name(cluster, provider, meter):
+    meter.instrument(provider.url, strict=True)
+    meter.instrument("http://a.test")
+    reloaded = cluster.meter(prices={"gpt-4o": {"input": 0, "output": 1000}}, concurrency=1, timeout=0)
+    reloaded.instrument("http://a.test")
+    provider.configure(output_tokens=10)
+    ask(provider.url)
+    assert cluster.settled() == Decimal("0.01")
+    with pytest.raises(ConfigError, match="refused under strict=True"):
+        ask("http://b.test", httpx2.Client(transport=httpx2.MockTransport(pytest.fail)))
 
 
 def test_a_server_has_one_meter(cluster, provider, meter, monkeypatch):

@@ -4,13 +4,15 @@ import asyncio
 import json
 import urllib.error
 import urllib.request
+from contextlib import nullcontext
 from decimal import Decimal
 
 import aiohttp
 import httpx2
 import pytest
 
-from runstate import ConfigError
+import runstate
+from runstate import ConfigError, TaskFailedError
 from runstate.llm import Meter, refusal_of
 from tests.sdk.llm.test_instrument import CHAT, REQUEST
 from tests.sdk.llm.test_instrument import meter as meter
@@ -135,6 +137,53 @@ def test_a_further_server_is_charged_without_refusing_what_passed_before(cluster
     post(AZURE + CHAT)
     other.uninstrument()
     assert cluster.settled() == Decimal("0.02")
+
+
+@pytest.mark.parametrize("place", ["plain", "agent", "strict"])
+@pytest.mark.parametrize("obstacle", ["tag", "slot", "slot of the job"])
+def test_a_call_to_a_further_server_bypasses_only_a_limit_that_its_caller_cannot_meet(
+    cluster, meter, caplog, obstacle, place
+):
+    def ask(_):
+        with rs.slots("llm:concurrency") if obstacle == "slot" else nullcontext():
+            post(AZURE + CHAT)
+
+    rs = cluster.rs
+    rs.setup(slots={"llm:concurrency": {"max": 1}})
+    budgets = {"customers": {"limit": "5", "by": "customer"}} if obstacle == "tag" else None
+    cluster.meter(provider="openai", concurrency=1, timeout=0, budgets=budgets).instrument(strict=place == "strict")
+    slots = {"slots": "llm:concurrency"} if obstacle == "slot of the job" else {}
+    queue = (rs.agent if place == "agent" else rs.queue)("asks", ask, attempts=1, **slots)
+    refusal = "has no such tag" if obstacle == "tag" else "llm:concurrency"
+    with serving(rs), nullcontext() if place == "plain" else pytest.raises(TaskFailedError, match=refusal):
+        queue(None)
+    bypassed = "bypass budget 'customers'" if obstacle == "tag" else "bypass pool 'llm:concurrency'"
+    assert (cluster.settled(), bypassed in caplog.text) == ((Decimal("0.01"), True) if place == "plain" else (0, False))
+
+
+def test_a_call_to_a_further_server_needs_no_budget_and_takes_a_slot_while_one_is_free(cluster, meter, caplog):
+    budgets = {"customers": {"limit": "5", "by": "customer"}}
+    cluster.meter(provider="openai", concurrency=2, budget=None, budgets=budgets).instrument()
+    with cluster.rs.slots("llm:concurrency", max=2):
+        post(AZURE + CHAT)
+    with runstate.use(cluster.rs.child("request", tags={"customer": "acme"})):
+        post(AZURE + CHAT)
+    [warning] = caplog.messages
+    assert ("their run lacks the tag 'customer'" in warning, cluster.rs.spent("customers")) == (True, Decimal("0.01"))
+
+
+def test_a_handle_that_charges_the_budget_of_a_further_server_is_reported(cluster, meter, caplog):
+    def charge():
+        reservation = cluster.rs.scope(cluster.rs.run_id()).budget("llm").reserve(amount="0.01")
+        reservation.settle(amount="0.01", usage_key="call")
+
+    meter.instrument()
+    post("https://api.openai.com" + CHAT)
+    charge()
+    assert caplog.text == ""
+    post(AZURE + CHAT)
+    charge()
+    assert "If these are the same calls, they are charged twice" in caplog.text
 
 
 @pytest.mark.parametrize(

@@ -27,13 +27,13 @@ async def find_cycle(space: Space, lease: Lease, chain: Sequence[Lease], target:
         target: What the wait is for.
     """
     if "permitId" in target:
-        if not _grant_ids(lease):
+        if not grant_ids(lease):
             return None
         pool = (await space.request("GET", f"/permits/{target['permitId']}")).body
-        blocked = {id_ for each in chain for id_ in _grant_ids(each)}
+        blocked = {id_ for each in chain for id_ in grant_ids(each)}
         units = {grant["id"]: grant["units"] for grant in pool["grants"] if grant["id"] in blocked}
         full = target["units"] <= pool["units"] < sum(units.values()) + target["units"]
-        return [f"pool {pool['name']!r}"] if full and units.keys() & _grant_ids(lease) else None
+        return [f"pool {pool['name']!r}"] if full and units.keys() & grant_ids(lease) else None
     if "taskId" in target:
         stuck = lease.path == f"/messages/msg{target['taskId'][3:]}/renew"
     else:
@@ -43,7 +43,8 @@ async def find_cycle(space: Space, lease: Lease, chain: Sequence[Lease], target:
     return [lease.label] if stuck else None
 
 
-def _grant_ids(lease: Lease) -> set[str]:
+def grant_ids(lease: Lease) -> set[str]:
+    """Return the IDs of the pool grants that a lease holds."""
     return {lease.identity[0]} if lease.path.startswith("/grants/") else set(lease.grant_ids)
 
 

@@ -33,7 +33,6 @@ from runstate.llm.servers import ENDPOINTS, Coverage, Server, check_url, is_furt
 
 _HOOK = "_transport_for_url"
 _DEFAULT = Coverage(())
-_FURTHER_FORMAT = 4  # a history that began in an earlier one may lack the calls to the further servers
 _CLUSTER_PATHS = "/v1/spaces/"  # the SDK's own requests use aiohttp, and some of them end in `/messages`
 
 _instrumented: dict[Coverage, Metering] = {}  # other threads may change it, so iterate over a copy
@@ -43,15 +42,19 @@ _handed_out: WeakSet[Any] = WeakSet()
 def instrument(metering: Metering, urls: Sequence[str]) -> None:
     """Meter the requests to some servers, as described in `Meter.instrument`."""
     coverage = Coverage(tuple(check_url(url, "instrument") for url in urls))
+    accounts = [metering.account]  # with those that it replaces, as when a module is evaluated again
     for covered, other in _instrumented.copy().items():
         if other.account is not metering.account and (shared := coverage.shared_with(covered)):
-            raise _conflict(other, shared)
+            if other.account.label != metering.account.label:
+                raise _conflict(other, shared)
+            accounts.append(other.account)
     if not _install():
         raise ConfigError("instrument: failed to import httpx2 or httpx; install the provider's client, or httpx2")
-    own = {covered: other for covered, other in _instrumented.copy().items() if other.account is metering.account}
+    own = {covered: other for covered, other in _instrumented.copy().items() if other.account in accounts}
     metering = replace(metering, strict=any(each.strict for each in (metering, *own.values())))
     _instrumented.update(dict.fromkeys((*own, coverage), metering))
-    metering.account.separates_pauses = True
+    for account in accounts:
+        account.separates_pauses = account is metering.account
     IDLE_METERS.add(metering.account.label)
 
 
@@ -183,20 +186,23 @@ def _covering(server: Server, path: str, calls_model: Callable[[], bool]) -> Met
 def _further_meter(server: Server) -> Metering | None:
     """Return the meter for a model call to one of the further servers, which no meter covers."""
     metering = _instrumented.get(_DEFAULT)
-    if metering is None or server in ENDPOINTS or not is_further_server(server) or _is_left_to_budget():
+    if metering is None or server in ENDPOINTS or not is_further_server(server):
+        return None
+    is_lenient = _is_lenient()
+    if is_lenient and is_under_budget():  # the caller may charge the call itself
         return None
     refuse_unmetered = metering.refuse_unmetered and metering.strict
-    return replace(metering, refuse_unmetered=refuse_unmetered, least_format=_FURTHER_FORMAT)
+    return replace(metering, refuse_unmetered=refuse_unmetered, further="lenient" if is_lenient else "enforced")
 
 
-def _is_left_to_budget() -> bool:
-    """Return whether the caller may charge its call to a further server itself, as it had to with SDK 0.4.0."""
+def _is_lenient() -> bool:
+    """Return whether the caller may be written for SDK 0.4.0, which had neither agents nor `strict`."""
     if (routine := ROUTINE.get()) is not None:
         is_agent = routine.execution.store.is_agent
     else:  # the work under `once` has no history
         is_agent = (job := JOB.get()) is not None and job.is_agent
     is_strict = any(each.strict for each in _instrumented.copy().values())
-    return is_under_budget() and not (is_agent or is_strict)
+    return not (is_agent or is_strict)
 
 
 def _if_priced(metering: Metering, server: Server, request: Any) -> Metering | None:

@@ -13,6 +13,7 @@ from runstate.errors import ConfigError, NonRetryableError
 from runstate.llm import requests
 from runstate.llm.accounting import Account, Ticket
 from runstate.llm.formats.fields import Json
+from runstate.llm.further import Further
 from runstate.llm.guesses import remedy_for
 from runstate.llm.pauses import credential_of
 from runstate.llm.usage import Api, Demand
@@ -34,7 +35,7 @@ class Metering:
 
     Attributes:
         strict: Whether `instrument(strict=True)` has passed the request on, so that it must be charged or refused.
-        least_format: The call is recorded only in a history that began in this format or a later one.
+        further: Which rules apply if the request goes to a further server, and otherwise None.
     """
 
     account: Account
@@ -42,7 +43,7 @@ class Metering:
     stream_usage: bool
     refuse_unmetered: bool
     strict: bool = False
-    least_format: int = 1
+    further: Further | None = None
 
     def api_of(self, host: str, path: str, content: bytes | None) -> Api | None:
         """Return the API of a POST, or None if it is not metered. If that may cost money, warn or raise ConfigError."""
@@ -62,6 +63,7 @@ class Metering:
         demand = demand_of(api, url, body, content, headers)
         ticket = Ticket(self.account, demand, self._tokens(body))
         ticket.background = bool(body.get("background"))
+        ticket.further = self.further
         if not demand.model and self.account.limits.has_models():
             message = "a request that names no model, such as a stored prompt, bypasses models=; add `model` to it"
             if self.strict:

@@ -20,6 +20,7 @@ from runstate.llm.adapters.metering import Metering
 from runstate.llm.adapters.replay import RecordedCall
 from runstate.llm.adapters.request_identity import identify
 from runstate.llm.formats.fields import object_at, parse
+from runstate.llm.further import FURTHER_FORMAT
 from runstate.llm.nesting import is_instrumented_by, sending_for
 from runstate.llm.readers import reader_for
 from runstate.llm.refusals import before_sending
@@ -43,7 +44,7 @@ class _Transport:
         warn_if_unrecorded(f"a call of {self._metering.account.label}")
         if (routine := ROUTINE.get()) is None or (api := requests.api_of(request.url.path, request.content)) is None:
             return None
-        if routine.execution.store.first_format < self._metering.least_format:
+        if self._metering.further and routine.execution.store.first_format < FURTHER_FORMAT:
             return None
         routine.execution.model_callers.add(current_runner())
         body = object_at(parse(request.content))
@@ -55,7 +56,7 @@ class _Transport:
 
     def _note_unrecorded(self, request: Any) -> None:
         if ROUTINE.get() is not None and (effect := requests.effect_of(request.method, request.url.path)):
-            alternative = "pass its server's URL to instrument()" if self._metering.least_format > 1 else ""
+            alternative = "pass its server's URL to instrument()" if self._metering.further else ""
             self._metering.account.warn_if_unrecorded(effect, alternative)
 
     def _exchange(self, request: Any) -> Exchange | None:

@@ -12,6 +12,7 @@ import { type Abortable, checkCount, checkName, checkOptions, type Moment, show,
 import { ConfigError, NotFoundError } from '../errors.js';
 import { type Amount, minorToDecimal, parseAmount } from '../money.js';
 import { amountField, type Budget, type Exact, isSplit, reserve, withExact } from '../operations/billing/budgets.js';
+import { warnIfMetered } from '../operations/billing/double-charges.js';
 import {
   BUDGET_OPTIONS,
   type BudgetChanges,
@@ -246,6 +247,7 @@ export class BudgetReservation {
     const fields = { reservationId: this.id, workKey, allowOverrun, final: final || undefined };
     const body = { ...fields, ...(await amountField(space, budget, amount)) };
     const response = await space.call('POST /budgets/{budgetId}/settle', { params: { budgetId: budget.id }, body });
+    warnIfMetered(space, budget.name);
     const settled = withExact(response, budget.scale);
     [this.state, this.reserved, this.reservedMinor] = [settled.state, settled.remaining, settled.remainingMinor];
     return settled;

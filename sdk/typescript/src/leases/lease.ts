@@ -57,6 +57,7 @@ export interface LeaseOwner {
 
 export class Lease {
   readonly label: string;
+  readonly identity: string;
   readonly spaceId: string;
   readonly proof: Proof;
   readonly #owner: LeaseOwner;
@@ -77,6 +78,7 @@ export class Lease {
     const { spaceId, renewal, seconds, automatic } = grant;
     const sentAt = provisional ? instant() : grant.sentAt;
     this.label = grant.label;
+    this.identity = grant.identity;
     this.spaceId = spaceId;
     this.proof = grant.proof;
     this.#owner = owner;

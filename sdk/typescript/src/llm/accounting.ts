@@ -3,6 +3,7 @@
 import { refusals } from '../codes.js';
 import { BudgetExceededError, ConfigError, NonRetryableError } from '../errors.js';
 import { formatAmount, parseAmount } from '../money.js';
+import { noteFurtherCharge } from '../operations/billing/double-charges.js';
 import type { Hold } from '../operations/billing/holds.js';
 import { routines } from '../operations/durable/routines.js';
 import { idleMeters } from '../operations/durable/warnings/idle-meters.js';
@@ -16,6 +17,7 @@ import { currentRun } from '../verbs/current-run.js';
 import { holdDeclared } from '../verbs/holds.js';
 import type { Run } from '../verbs/runs.js';
 import { Estimator, type TokenEstimate } from './estimates.js';
+import { type Further, withoutObstacles } from './further.js';
 import { type Limits, unitsOf } from './limits.js';
 import { undated } from './model-names.js';
 import type { Price, Prices } from './prices.js';
@@ -31,6 +33,8 @@ export interface Admission {
   tokens?: TokenEstimate | undefined;
   timeoutMs: number;
   signal: AbortSignal | undefined;
+  /** Which rules apply if the call goes to a further server. */
+  further?: Further | undefined;
 }
 
 export interface Policy {
@@ -115,13 +119,13 @@ export class Accountant {
   }
 
   /** Waits until the call may start. */
-  async admit(demand: Demand, { tokens, timeoutMs, signal }: Admission): Promise<Ticket> {
+  async admit(demand: Demand, { tokens, timeoutMs, signal, further }: Admission): Promise<Ticket> {
     idleMeters.clear();
     currentJob()?.throwIfEnded();
     const run = currentRun(this.#run);
     const { label } = this;
     const { refund, estimateStopped } = this.#policy;
-    const quote = this.#limits.hasBudget(demand.model) ? await this.#prices.quote(demand) : undefined;
+    let quote = this.#limits.hasBudget(demand.model) ? await this.#prices.quote(demand) : undefined;
     const estimator = this.#estimators.get(demand.model) ?? new Estimator();
     this.#estimators.set(demand.model, estimator);
     const expected = tokens ?? estimator.expected(demand, refund);
@@ -139,7 +143,16 @@ export class Accountant {
     return run.monitor(async () => {
       const { id: scopeId } = await run.join(signal);
       const space = run.space.pin();
-      const resources = await this.#limits.resolve(space, demand, this.separatesPauses, label, signal);
+      let resources = await this.#limits.resolve(space, demand, this.separatesPauses, label, signal);
+      if (further === 'lenient') {
+        resources = await withoutObstacles(
+          run,
+          resources,
+          (obstacle) => this.#warnOfObstacle(demand, obstacle),
+          signal,
+        );
+        if (resources.budgets.length === 0) quote = undefined;
+      }
       this.#warnIfBudgetIsBypassed(space, demand.model);
       const quotas = resources.quotas.map((quota) => ({ ...quota, units: unitsOf(quota, expected) }));
       const model = [...demand.model].slice(0, MODEL_CHARACTERS).join('') || undefined;
@@ -151,6 +164,7 @@ export class Accountant {
         try {
           const hold = await holdDeclared(space, { quotas, pools: resources.pools, budgets }, options);
           await confirmAttempt(hold, signal);
+          if (further) budgets.forEach(({ name }) => noteFurtherCharge(space, name, demand.server!));
           const warnOnce = this.warnOnce.bind(this);
           return new Ticket(hold, {
             demand,
@@ -176,6 +190,11 @@ export class Accountant {
       };
       return acquire(price(estimator), true);
     });
+  }
+
+  #warnOfObstacle({ server }: Demand, obstacle: string): void {
+    const remedy = "To enforce it, pass that server's URL to instrument()";
+    this.warnOnce(`some model calls to ${server} bypass ${obstacle}. ${remedy}.`);
   }
 
   /** Looks for a budget that the meter omits. The lookups become rarer, but another meter may start at any time. */

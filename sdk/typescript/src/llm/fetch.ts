@@ -19,6 +19,7 @@ import type { TokenEstimate } from './estimates.js';
 import { copyOf } from './fetch-arguments.js';
 import { at, isSet, type Json, objectAt, parse } from './formats/fields.js';
 import { exhaustedSeconds, rateLimited } from './formats/rate-limits.js';
+import { type Further, FURTHER_FORMAT } from './further.js';
 import { remedyFor } from './guesses.js';
 import { isUnboundLangChainCall, UNBOUND } from './langchain.js';
 import { currentSender, sendingFor } from './nesting.js';
@@ -54,8 +55,8 @@ export interface FetchSettings {
   isInstrumented?: boolean;
   /** Whether that is strict, so that a request must be charged or refused. */
   strict?: boolean;
-  /** A call is recorded only in a history that began in this format or a later one. */
-  leastFormat?: number;
+  /** Which rules apply if the requests go to a further server. */
+  further?: Further;
   estimate: ((body: Json) => TokenEstimate) | undefined;
   streamUsage: boolean;
   refuseUnmetered: boolean;
@@ -181,7 +182,7 @@ class Exchange {
 
   /** Like `run`, unless the history of a durable job has the response. */
   async runRecorded(routine: Routine, secrets: string[]): Promise<Response> {
-    if (routine.execution.store.firstFormat < (this.settings.leastFormat ?? 1)) {
+    if (this.settings.further && routine.execution.store.firstFormat < FURTHER_FORMAT) {
       noteUnrecorded(this.accountant, 'POST', this.#path, "pass its server's URL to instrument()");
       return this.run();
     }
@@ -275,6 +276,7 @@ class Exchange {
       tokens: settings.estimate && checkEstimate(settings.estimate, body),
       timeoutMs: Math.min(settings.timeoutMs ?? defaultTimeoutMs(headers), signed ? SIGNED_TIMEOUT_MS : Infinity),
       signal: this.#signal,
+      further: settings.further,
     });
     ticket.background = Boolean(body.background);
     const streams = Boolean(body.stream) || url.searchParams.get('alt') === 'sse';

@@ -16,7 +16,9 @@ import { idleMeters } from '../operations/durable/warnings/idle-meters.js';
 import { currentJob } from '../operations/job-context.js';
 import { callStorage } from '../runtime/call-state.js';
 import { isChecking, refuseInCheck } from '../runtime/checking.js';
+import { usedRun } from '../verbs/runs.js';
 import type { Accountant } from './accounting.js';
+import { copies, type Copy } from './copies.js';
 import { demandOf, type FetchSettings, meteredFetch } from './fetch.js';
 import { contentOf, copyOf, type FetchArguments } from './fetch-arguments.js';
 import { objectAt, parse } from './formats/fields.js';
@@ -27,7 +29,6 @@ import { refuse } from './refusals.js';
 import { apiOf, isForeignCall, isModelCall, isModelPath, mayCallModel } from './requests.js';
 import { checkUrl, Coverage, endpoints, isFurtherServer } from './servers.js';
 
-const FURTHER_FORMAT = 4; // a history that began in an earlier one may lack the calls to the further servers
 const CLUSTER_PATHS = '/v1/spaces/'; // the SDK's own requests use `node:http`, and some of them end in `/messages`
 
 /** Why a model call is not charged, and what to do about it. */
@@ -67,11 +68,20 @@ const inspected = callStorage<string>();
 let entries: Entry[] = [];
 let isWatching = false;
 
+const THIS_COPY: Copy = {
+  ownsCall: (label) =>
+    (currentJob() ?? usedRun.getStore()) !== undefined && entries.some(({ accountant }) => accountant.label === label),
+  route,
+};
+
 export function instrument(accountant: Accountant, settings: Entry['settings'], urls: readonly unknown[]): void {
   const coverage = new Coverage(urls.map((url) => checkUrl(url, 'instrument')));
+  const accountants = [accountant]; // with those that it replaces, as when a module is evaluated again
   for (const other of entries.filter((each) => each.accountant !== accountant)) {
     const shared = coverage.sharedWith(other.coverage);
-    if (shared !== undefined) throw conflict(other, shared);
+    if (shared === undefined) continue;
+    if (other.accountant.label !== accountant.label) throw conflict(other, shared);
+    accountants.push(other.accountant);
   }
   const inner = globalThis.fetch;
   if (typeof inner !== 'function') {
@@ -83,10 +93,11 @@ export function instrument(accountant: Accountant, settings: Entry['settings'], 
     replaced.set(globalThis.fetch, inner);
   }
   entries.push({ accountant, coverage, settings });
-  const own = entries.filter((each) => each.accountant === accountant);
+  const own = entries.filter((each) => accountants.includes(each.accountant));
   const strict = own.some((each) => each.settings.strict);
-  own.forEach((each) => (each.settings = { ...settings, strict }));
-  accountant.separatesPauses = true;
+  own.forEach((each) => Object.assign(each, { accountant, settings: { ...settings, strict } }));
+  accountants.forEach((each) => (each.separatesPauses = each === accountant));
+  copies.add(THIS_COPY);
   idleMeters.add(accountant.label);
   watchRequests();
 }
@@ -119,6 +130,10 @@ function route(inner: typeof fetch, ...args: FetchArguments): Promise<Response> 
   const request = input as Partial<Request> | undefined;
   const href = request?.url ?? (input as string);
   if (entries.length === 0 || currentSender() || !URL.canParse(href)) return inner(...args);
+  const owner = [THIS_COPY, ...copies].find((copy) =>
+    entries.some(({ accountant }) => copy.ownsCall(accountant.label)),
+  );
+  if (owner !== undefined && owner !== THIS_COPY) return owner.route(inner, ...args);
   const url = new URL(href);
   if (endpoints.has(url.origin)) return inner(...args);
   const path = unescape(url.pathname);
@@ -169,16 +184,18 @@ async function sendUncovered(inner: typeof fetch, url: URL, args: FetchArguments
 /** Returns the meter for a model call to one of the further servers, which no meter covers. */
 function furtherMeter(url: URL): Entry | undefined {
   const entry = entries.find(({ coverage }) => coverage.isDefault);
-  if (entry === undefined || !isFurtherServer(url) || isLeftToBudget()) return undefined;
+  if (entry === undefined || !isFurtherServer(url)) return undefined;
+  const further = isLenient() ? 'lenient' : 'enforced';
+  if (further === 'lenient' && isUnderBudget()) return undefined; // the caller may charge the call itself
   const refuseUnmetered = entry.settings.refuseUnmetered && entry.settings.strict === true;
-  return { ...entry, settings: { ...entry.settings, refuseUnmetered, leastFormat: FURTHER_FORMAT } };
+  return { ...entry, settings: { ...entry.settings, refuseUnmetered, further } };
 }
 
-/** Returns whether the caller may charge its call to a further server itself, as it had to with SDK 0.4.0. */
-function isLeftToBudget(): boolean {
+/** Returns whether the caller may be written for SDK 0.4.0, which had neither agents nor `strict`. */
+function isLenient(): boolean {
   const job = routines.getStore()?.execution.store ?? currentJob(); // the work under `once` has no history
   const isStrict = entries.some(({ settings }) => settings.strict);
-  return isUnderBudget() && !(job?.isAgent || isStrict);
+  return !(job?.isAgent || isStrict);
 }
 
 /** Returns whether the meter would not refuse a call for lack of a price. Otherwise reports the call. */

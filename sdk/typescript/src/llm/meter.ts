@@ -151,7 +151,8 @@ export class Meter {
    * Meters all calls of this process to some providers through the global `fetch`, and records those of durable jobs.
    *
    * Call it before the providers' clients are created, because many keep the `fetch` that they find. It never changes
-   * where a request goes. A call through a meter's `fetch`, `endpoint` or `call` is left to that meter.
+   * where a request goes. A call through a meter's `fetch`, `endpoint` or `call` is left to that meter. If a meter of the
+   * same name instruments one of the servers, as after a reload, this one takes over all of its servers.
    *
    * A 429 then pauses only this meter's calls to the same host, instead of its quotas. A delay of more than 30 seconds
    * pauses only those with the same model and credential.
@@ -161,7 +162,7 @@ export class Meter {
    *
    * @param args The base URLs of the providers, and then any options. By default, it covers the known public providers,
    * and the URLs in variables such as OPENAI_BASE_URL. It then warns of a model call to any other server.
-   * @throws ConfigError A URL is invalid, or another meter instruments one of the servers.
+   * @throws ConfigError A URL is invalid, or a meter of another name instruments one of the servers.
    *
    * @example
    * new Meter('openai', { rpm: 500, budget: '50' }).instrument();

@@ -1,5 +1,6 @@
 /** Marks the code that sends a call for a meter, so that `Meter.instrument` does not charge that call again. */
 
+import type { AsyncLocalStorage } from 'node:async_hooks';
 import { callStorage } from '../runtime/call-state.js';
 import type { Accountant } from './accounting.js';
 
@@ -9,7 +10,9 @@ export interface Sender {
   isInstrumented: boolean;
 }
 
-const marks = callStorage<{ sender?: Sender }>();
+/** All copies of the SDK in this process share the marks, so keep their form. See `copies.ts`. */
+const marks = ((globalThis as Record<symbol, unknown>)[Symbol.for('runstate.senders')] ??=
+  callStorage()) as AsyncLocalStorage<{ sender?: Sender }>;
 
 /** Sends a call that a meter has admitted. */
 export async function sendingFor<T>(sender: Sender, send: () => Promise<T>): Promise<T> {

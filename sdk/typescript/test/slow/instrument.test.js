@@ -4,13 +4,14 @@ import assert from 'node:assert/strict';
 import { once } from 'node:events';
 import { createServer, request as httpRequest } from 'node:http';
 import http2 from 'node:http2';
+import { createRequire } from 'node:module';
 import { text } from 'node:stream/consumers';
 import { it } from 'node:test';
 import { BedrockRuntimeClient, ConverseCommand } from '@aws-sdk/client-bedrock-runtime';
 import { trace } from '@opentelemetry/api';
 import { addFetchInstrumentationHandler } from '@sentry/core';
 import OpenAI from 'openai';
-import { BudgetExceededError, Meter, receive, refusalOf } from 'runstate-cluster-sdk';
+import { BudgetExceededError, Meter, receive, refusalOf, use } from 'runstate-cluster-sdk';
 import { isForeignCall, isModelCall } from '../../dist/llm/requests.js';
 import { Coverage, FURTHER_VARIABLES, isFurtherServer, VARIABLES } from '../../dist/llm/servers.js';
 import { STUCK, test } from '../durable/scene.js';
@@ -82,6 +83,38 @@ test('charges a call that already has a meter once', async (s, t) => {
   await ask(url);
   assert.deepEqual([calls.length, await spent(), s.server.warnings], [4, 4, []]);
 });
+
+test('a meter takes over the servers of one with its name', async (s, t) => {
+  const { url, meter, spent } = await start(s, t);
+  meter.instrument(url, { strict: true });
+  meter.instrument('http://a.test');
+  const prices = { small: { input: 2, output: 2 } };
+  new Meter('paid', { budget: '50', prices, concurrency: 1, timeout: 0, runstate: s.rs }).instrument('http://a.test');
+  await ask(url);
+  assert.equal(await spent(), 2);
+  await assert.rejects(ask(url, original), (error) => /refused under strict: true/.test(refusalOf(error).message));
+});
+
+for (const order of ['first', 'last']) {
+  test(`two copies of the SDK charge each call once, and the one with the job records it: ${order}`, async (s, t) => {
+    const { url, calls, meter, spent } = await start(s, t);
+    const copy = createRequire(import.meta.url)('../../dist/index.cjs');
+    const { RUNSTATE_API_KEY: apiKey, RUNSTATE_SPACE_ID: spaceId } = s.server.env;
+    const logger = { warn: (message) => s.server.warnings.push(message) };
+    const runstate = new copy.Runstate({ apiKey, spaceId, endpoints: s.server.url, logger });
+    const prices = { small: { input: 1, output: 1 } };
+    const twin = new copy.Meter('paid', { budget: '50', prices, concurrency: 1, timeout: 0, runstate });
+    t.after(() => twin.uninstrument());
+    const [earlier, later] = order === 'first' ? [meter, twin] : [twin, meter];
+    earlier.instrument(url);
+    const earlierFetch = fetch;
+    later.instrument(url);
+    await ask(url);
+    await s.runTwice(async () => [(await ask(url)).id, (await ask(url, earlierFetch)).id]);
+    assert.deepEqual([calls.length, await spent(), s.server.warnings], [3, 3, []]);
+    await runstate.close();
+  });
+}
 
 test('allows one meter for a server', async (s, t) => {
   const { url, calls, meter } = await start(s, t);
@@ -221,6 +254,56 @@ test('charges a further server without refusing what passed before', async (s, t
   s.meter.instrument(AZURE);
   refusals.push(await post(`${AZURE}/v1/chat/completions`));
   assert.deepEqual([refusals.filter(Boolean), await spent()], [[], 1]);
+});
+
+for (const obstacle of ['tag', 'slot', 'slot of the job']) {
+  for (const place of ['plain', 'agent', 'strict']) {
+    test(`a call to a further server bypasses only a limit that its caller cannot meet: ${obstacle}, ${place}`, async (s, t) => {
+      const { spent } = await start(s, t);
+      const post = mockServers();
+      await s.rs.setup({ slots: { 'paid:concurrency': { max: 1 } } });
+      const budgets = obstacle === 'tag' ? { customers: { limit: '5', by: 'customer' } } : undefined;
+      const prices = { small: { input: 1, output: 1 } };
+      const meter = new Meter('paid', { budget: '50', budgets, prices, concurrency: 1, timeout: 0, runstate: s.rs });
+      meter.instrument({ strict: place === 'strict' });
+      const call = async () => assert.equal(await post(`${AZURE}/v1/chat/completions`), undefined);
+      const slots = obstacle === 'slot of the job' ? 'paid:concurrency' : undefined;
+      const program = obstacle === 'slot' ? s.rs.slots('paid:concurrency', call) : call;
+      const outcome = await s.run(program, { isAgent: place === 'agent', attempts: 1, slots });
+      const bypassed = s.warned(obstacle === 'tag' ? "bypass budget 'customers'" : "bypass pool 'paid:concurrency'");
+      assert.deepEqual([await spent(), bypassed], place === 'plain' ? [1, 1] : [0, 0]);
+      assert.match(String(outcome), place === 'plain' ? /^null$/ : /has no such tag|paid:concurrency/);
+    });
+  }
+}
+
+test('a call to a further server needs no budget, and takes a slot while one is free', async (s, t) => {
+  await start(s, t);
+  const post = mockServers();
+  const budgets = { customers: { limit: '5', by: 'customer' } };
+  const prices = { small: { input: 1, output: 1 } };
+  new Meter('paid', { budgets, prices, concurrency: 2, runstate: s.rs }).instrument();
+  const call = () => post(`${AZURE}/v1/chat/completions`);
+  assert.equal(await s.rs.slots('paid:concurrency', call, { max: 2 })(), undefined);
+  await use(s.rs.child('request', { tags: { customer: 'acme' } }), call);
+  assert.deepEqual(
+    [s.warned("their run lacks the tag 'customer'"), s.server.warnings.length, Number(await s.rs.spent('customers'))],
+    [1, 1, 1],
+  );
+});
+
+test('reports a handle that charges the budget of a further server', async (s, t) => {
+  const { meter } = await start(s, t);
+  const post = mockServers();
+  const budget = s.rs.scope(await s.rs.runId()).budget('paid');
+  const charge = async () => (await budget.reserve({ amount: '1' })).settle({ amount: '1', usageKey: 'call' });
+  meter.instrument();
+  await post('https://api.openai.com/v1/chat/completions');
+  await charge();
+  assert.deepEqual(s.server.warnings, []);
+  await post(`${AZURE}/v1/chat/completions`);
+  await charge();
+  assert.equal(s.warned('If these are the same calls, they are charged twice'), 1);
 });
 
 for (const [place, dollars] of Object.entries({ budget: 0, queue: 0, agent: 1, once: 1, strict: 1 })) {
