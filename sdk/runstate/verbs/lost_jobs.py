@@ -1,4 +1,4 @@
-"""Report the calls that may work for a durable job, but have lost its context.
+"""Report the calls that may work for a durable job, but have lost its context or got that of another job.
 
 A framework shows a tool's error only to the model, so the job could otherwise succeed without its approval.
 """
@@ -63,6 +63,18 @@ def warn_if_unrecorded(what: str) -> None:
         report_once(
             f"{what} is not recorded, because its task belongs to no job. {_TASK_REMEDY} If it is meant for no job, as "
             "in a web route, make the call under `runstate.use`."
+        )
+
+
+def warn_if_late(execution: Execution) -> None:
+    """Warn of a model call in a task that has outlived its attempt. A task keeps the job that happened to start it."""
+    if execution.has_finished and isinstance(current_runner(), asyncio.Task):
+        report_once(
+            f"a model call was refused, because its task belongs to job {execution.job_id}, whose handler has ended. "
+            "If that task works for several jobs, their calls go to the stream, history and bill of the first. Give "
+            "each job its own task, or pass it work with `runstate.acall_through`. Otherwise await the call in the "
+            "handler.",
+            ("late call", execution.job.delivery.queue_id),
         )
 
 

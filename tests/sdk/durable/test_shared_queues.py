@@ -12,7 +12,7 @@ import runstate
 from chaos.harness.waiting import HANG_SECONDS
 from runstate import ConfigError, acall_through, call_through, step
 from runstate._runtime import reporting
-from tests.sdk.durable.scene import define, wait_for
+from tests.sdk.durable.scene import define, until, wait_for
 from tests.sdk.durable.test_thread_pools import run_tool
 from tests.sdk.support.workers import serving
 
@@ -141,22 +141,29 @@ def test_the_work_must_be_a_function_of_the_right_kind():
         call_through(print, asyncio.sleep)
 
 
-@pytest.mark.parametrize("is_shared", [True, False], ids=["shared", "ended"])
-def test_a_task_that_has_called_a_model_is_reported_if_it_outlives_its_job(scene, caplog, is_shared):
-    runtime = Runtime()
-    has_waited = threading.Event()
+@pytest.mark.parametrize("ending", ["success", "pause", "failure"])
+def test_a_model_call_of_a_task_that_has_outlived_its_job_is_reported_unless_that_failed(scene, caplog, ending):
+    has_ended = threading.Event()
+    tasks = []
+
+    async def work_for_the_next_job():
+        await until(has_ended.is_set)
+        await scene.ask("bob")
 
     async def program():
-        await runtime.run_tool(lambda: scene.ask("ann"))
-        if not is_shared:
-            runtime._worker.cancel()
-        asyncio.get_running_loop().call_later(0.5, asyncio.get_running_loop().call_later, 0.2, has_waited.set)
+        tasks.append(asyncio.create_task(work_for_the_next_job()))
+        if ending == "failure":
+            raise runstate.NonRetryableError("a bug")
+        if ending == "pause":
+            await runstate.aask("Refund?")
 
-    scene.start(program, agent=True, replay_timeout=0.1)
+    scene.start(program, agent=True)
     with serving(scene.client):
-        wait_for(lambda: has_waited.is_set() and (caplog.text or not is_shared))
-    warning = f"the task of 'Runtime.serve' has called a model for job {scene.job.id}, and has outlived"
-    assert (warning in caplog.text, len(caplog.records)) == (is_shared, is_shared)
+        wait_for(lambda: scene.job.status().state in ("succeeded", "delayed", "failed"))
+        has_ended.set()
+        wait_for(tasks[0].done)
+    warning = f"a model call was refused, because its task belongs to job {scene.job.id}"
+    assert (warning in caplog.text, scene.paid) == (ending != "failure", [0, 0])
 
 
 # ---------------------------------------------------------------------- calls that have lost their job

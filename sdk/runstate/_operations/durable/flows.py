@@ -26,7 +26,6 @@ from runstate._operations.durable.rules import HANDLER, STARTS, Record
 from runstate._operations.durable.step_keys import key_fields, step_key
 from runstate._operations.durable.warnings.divergence import Made, describe
 from runstate._operations.durable.warnings.idle_meters import warn_of_idle_meters
-from runstate._operations.durable.warnings.shared_tasks import watch_model_callers
 from runstate._runtime.reporting import report, report_once
 from runstate.errors import DivergedError, NonRetryableError, RunstateError, StoppedError
 from runstate.keys import canonical_json, hash_args
@@ -58,13 +57,16 @@ async def run_handler(execution: Execution, handler: Callable[[], Awaitable[T]],
     execution.job.resources.clear()  # a pause releases those of the queue
     try:
         # In a task of its own, which an interrupt can cancel.
-        return await _conclude(call, work if blocking else asyncio.ensure_future(work))
+        value = await _conclude(call, work if blocking else asyncio.ensure_future(work))
+        execution.has_finished = True
+        return value
+    except RetryLater:
+        execution.has_finished = True
+        raise
     finally:
         RUNNING.discard(execution)
         execution.advance(Phase.CLOSED)
         call.routine.cancel_running()
-        if execution.check is None:
-            watch_model_callers(execution.model_callers, execution.job_id, execution.stall_seconds)
 
 
 async def _conclude(call: DurableCall, work: Awaitable[T]) -> T:

@@ -154,6 +154,7 @@ class Execution:
         restart: What ends the attempt in place of a pause until that deadline, or None.
         idle_restarts: The number of consecutive restarts before this attempt that added nothing to the history.
         unanswered: Whether the last model call was cancelled before its response.
+        has_finished: Whether its handler has succeeded or paused, as opposed to failed, so that no work should be left.
         has_guessed: Whether a request has been matched by its conversation.
         has_read_version: Whether the handler has called `job_version`.
         has_dropped_thinking: Whether a request has been sent again without its stale thinking.
@@ -162,7 +163,6 @@ class Execution:
         replays: The passes through the routines that have begun, by their numbers.
         progress_at: When a record was last returned, or will be, by `clock.monotonic`.
         routines: Those whose functions are running.
-        model_callers: The tasks and threads that have made its model calls.
         job_waits: The waits for other jobs that are open or were cut off, as an ordered set.
         kept_groups: The IDs of the groups from which a replay must read results.
         targets: The `waits` of the postponement that ends the attempt, or None.
@@ -193,12 +193,12 @@ class Execution:
         self.restart: Restart | None = None
         self.idle_restarts = 0
         self.unanswered = self.has_guessed = self.has_read_version = self.has_dropped_thinking = False
+        self.has_finished = False
         self.dates = DateWatch(store)
         self.secrets = frozenset[str]()
         self.replays: dict[int, Replay] = {}
         self.progress_at = clock.monotonic()
         self.routines: set[Routine] = set()
-        self.model_callers: WeakSet[Any] = WeakSet()
         self.job_waits: dict[JobWait, None] = {}
         self.kept_groups: list[str] = []
         self.targets: list[Mapping[str, Any]] | None = None

@@ -10,7 +10,7 @@ from functools import partial
 from typing import Any
 
 from runstate._operations.durable.calls import run_blocking
-from runstate._operations.durable.routines import ROUTINE, current_runner
+from runstate._operations.durable.routines import ROUTINE
 from runstate.llm import requests
 from runstate.llm.adapters.background import retrieval_of
 from runstate.llm.adapters.bodies import AsyncBody, SyncBody, derive, with_body
@@ -24,7 +24,7 @@ from runstate.llm.further import FURTHER_FORMAT
 from runstate.llm.nesting import is_instrumented_by, sending_for
 from runstate.llm.readers import reader_for
 from runstate.llm.refusals import before_sending
-from runstate.verbs.lost_jobs import warn_if_unrecorded
+from runstate.verbs.lost_jobs import warn_if_late, warn_if_unrecorded
 
 
 def _may_be_metered(request: Any) -> bool:
@@ -46,7 +46,7 @@ class _Transport:
             return None
         if self._metering.further and routine.execution.store.first_format < FURTHER_FORMAT:
             return None
-        routine.execution.model_callers.add(current_runner())
+        warn_if_late(routine.execution)
         body = object_at(parse(request.content))
         identity = identify(api, request.url.path, body)
         prepare = partial(Exchange, self._http, self._metering, api)

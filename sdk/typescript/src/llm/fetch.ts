@@ -9,7 +9,7 @@ import { idleMeters } from '../operations/durable/warnings/idle-meters.js';
 import { noteUnsettledCall } from '../operations/durable/warnings/lost-slots.js';
 import { currentJob } from '../operations/job-context.js';
 import { describeError } from '../runtime/log.js';
-import { warnIfUnrecorded } from '../verbs/durable/lost-jobs.js';
+import { warnIfLate, warnIfUnrecorded } from '../verbs/durable/lost-jobs.js';
 import { usedRun } from '../verbs/runs.js';
 import type { Accountant } from './accounting.js';
 import { remember, retrievalOf } from './background.js';
@@ -194,6 +194,7 @@ class Exchange {
       noteUnrecorded(this.accountant, 'POST', this.#path);
       return this.run();
     }
+    warnIfLate(routine.execution);
     if (isStepEmbedding(routine, api, identity)) {
       return embedInStep(routine, identity, secrets, isSigned(this.#headers, this.#url), () => this.run());
     }

@@ -6,12 +6,13 @@ import { it } from 'node:test';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { consumeCallback } from '@langchain/core/callbacks/promises';
 import { AsyncCaller } from '@langchain/core/utils/async_caller';
-import { ask, callThrough, context, Meter, receive, receiveAny, use } from 'runstate-cluster-sdk';
+import { ask, callThrough, context, Meter, NonRetryableError, receive, receiveAny, use } from 'runstate-cluster-sdk';
 import { test } from '../durable/scene.js';
 import { forever } from '../queues/helpers.js';
 import { deferred, eventually, HANG_SECONDS } from '../support/server.js';
 import { useTimings } from '../support/timings.js';
 
+const CHAT = 'http://provider.test/v1/chat/completions';
 const CUSTOMERS = ['ann', 'bob', 'cy', 'di'];
 const commonJs = createRequire(import.meta.url)('@langchain/core/utils/async_caller');
 
@@ -35,6 +36,10 @@ const LIMITERS = {
   callThrough: () => callThrough.bind(undefined, ownLimiter()),
 };
 
+function post(content) {
+  return { method: 'POST', body: JSON.stringify({ model: 'm', max_tokens: 1, messages: [{ role: 'user', content }] }) };
+}
+
 /** Returns a function that calls a model for $1, with a cap of $1 for each customer. */
 function cappedModel({ rs }) {
   const fetch = async (_, { body }) => {
@@ -45,8 +50,7 @@ function cappedModel({ rs }) {
   const budgets = { paid: { limit: '1', by: 'customer' } };
   const meter = new Meter('paid', { budgets, prices: { m: { input: 0, output: 1_000_000 } }, fetch, runstate: rs });
   return async (content, headers) => {
-    const body = JSON.stringify({ model: 'm', max_tokens: 1, messages: [{ role: 'user', content }] });
-    const response = await meter.fetch('http://provider.test/v1/chat/completions', { method: 'POST', body, headers });
+    const response = await meter.fetch(CHAT, { ...post(content), headers });
     return (await response.json()).choices[0].message.content;
   };
 }
@@ -125,6 +129,20 @@ test('an idle job is reported only once an unbound model call has been interrupt
   for (const text of ['capped', 'idle again']) await run(text);
   assert.equal(s.warned('an interrupted model call may have kept the slot'), 1);
 });
+
+for (const hasSucceeded of [true, false]) {
+  test(`a model call in the context of an ended job is reported only if that has succeeded: ${hasSucceeded}`, async (s) => {
+    const hasEnded = deferred();
+    const wasRefused = deferred();
+    await s.run(() => {
+      void hasEnded.promise.then(() => s.meter.fetch(CHAT, post('bob'))).then(wasRefused.resolve);
+      if (!hasSucceeded) throw new NonRetryableError('a bug');
+    });
+    hasEnded.resolve();
+    await wasRefused.promise;
+    assert.deepEqual([s.warned(`it belongs to job ${s.job.id}`), s.paid], [Number(hasSucceeded), [0, 0]]);
+  });
+}
 
 const WAITS = { ask: () => ask('Refund?'), receive: () => receive('ok'), receiveAny: () => receiveAny(['ok']) };
 

@@ -72,6 +72,7 @@ export async function runHandler(execution: Execution, handler: () => Promise<un
   if (!succeeded && !hasFailed) preparePostponement(execution);
   if (!job.signal.aborted) await store.flushed;
   if (succeeded) {
+    execution.hasSucceeded = true;
     warnOfIdleMeters(execution);
     return outcome.value;
   }

@@ -160,6 +160,8 @@ export class Execution {
   restart: Restart | undefined;
   /** The number of consecutive restarts before this attempt that added nothing to the history. */
   idleRestarts = 0;
+  /** Whether the handler has returned the job's result. */
+  hasSucceeded = false;
   /** Whether a request has been matched by its conversation. */
   hasGuessed = false;
   /** Whether the handler has called `jobVersion`. */

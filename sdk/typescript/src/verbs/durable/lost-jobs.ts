@@ -1,11 +1,11 @@
 /**
- * Reports the calls that may work for a durable job, but have lost its context.
+ * Reports the calls that may work for a durable job, but have lost its context or got that of another job.
  *
  * A framework shows a tool's error only to the model, so the job could otherwise succeed without its approval.
  */
 
 import { ConfigError, NonRetryableError } from '../../errors.js';
-import { runningAttempts } from '../../operations/durable/routines.js';
+import { type Execution, runningAttempts } from '../../operations/durable/routines.js';
 import { currentJob } from '../../operations/job-context.js';
 import { usedRun } from '../runs.js';
 
@@ -20,6 +20,17 @@ export function warnIfUnrecorded(what: string): void {
   attempt.job.space.session.warnOnce(
     `${what} is not recorded, because its caller belongs to no job. ${REMEDY} If it is meant for no job, as in a web ` +
       'route, make the call under `runstate.use`.',
+  );
+}
+
+/** Warns of a model call after its job has succeeded. A shared queue may have given it the context of that job. */
+export function warnIfLate({ hasSucceeded, job }: Execution): void {
+  if (!hasSucceeded) return;
+  job.space.session.warnOnce(
+    `a model call was refused, because it belongs to job ${job.taskId}, whose handler has ended. If it has waited in a ` +
+      "queue that jobs share, one job's call can go to another's stream, history and bill. Pass work to that queue with " +
+      '`runstate.callThrough`. Otherwise await the call in the handler.',
+    `late call ${job.delivery.mailboxId}`,
   );
 }
 
