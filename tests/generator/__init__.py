@@ -19,6 +19,8 @@ An `ask` node calls `runstate.ask`, with or without `notify` and a timeout. Its 
 just as it times out (`answers`). The job must get the one answer that the cluster has accepted, and may time out only
 if there is none. All lists and notifications of a question must have one ID. A `receive` node waits for a message.
 
+Any node may pass through a queue of the program's own, which knows no job.
+
 Three of four programs run with `stream=True`, some only on a few of their queues. Any node may lie in a `part` block.
 When a trial ends, the streams of each root and each sub-agent must have the text of the live model calls, the parts of
 the last pass through each live routine, and no open question (`streams`). Before a kill or a cancellation, the trial

@@ -6,10 +6,12 @@ functions.
 
 import asyncio
 from concurrent.futures import FIRST_EXCEPTION, ThreadPoolExecutor, as_completed, wait
-from contextvars import copy_context
+from contextvars import Context, copy_context
+from threading import Thread
 
 import httpx2
 
+import runstate
 from runstate._operations.durable.calls import run_blocking
 
 
@@ -52,6 +54,10 @@ class Tasks:
 
     async def from_loop(self, coroutine):
         return await coroutine
+
+    async def through_queue(self, work):
+        """Run work in a queue that knows no job."""
+        return await runstate.acall_through(lambda task: asyncio.create_task(task(), context=Context()), work)
 
 
 class Threads:
@@ -103,3 +109,6 @@ class Threads:
     async def from_loop(self, coroutine):
         """Run the interpreter's code from a real coroutine, such as `accept`."""
         return await asyncio.to_thread(run_blocking, coroutine)
+
+    async def through_queue(self, work):
+        return runstate.call_through(lambda task: Thread(target=task).start(), lambda: run_blocking(work()))

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from itertools import count
 
 DEPTH = 2
+QUEUED_SHARE = 0.1
 NEVER_SECONDS = 30 * 86_400  # a timeout that no trial reaches
 
 # The kinds of node, with their weights.
@@ -143,6 +144,14 @@ def generate(style, seed, *, is_agent):
 
     body = [node("effect"), *(draw(DEPTH, style.leaves) for _ in range(3))]
     return node("agent", body) | {"queue": "keeping", "is_agent": is_agent}
+
+
+def add_queues(program, seed):
+    """Let some nodes pass through a queue of the program's own, with `call_through`."""
+    rng = random.Random(f"{seed}-queues")
+    for node in walk(program):
+        if node["kind"] != "agent" and rng.random() < QUEUED_SHARE:
+            node["queued"] = True
 
 
 def walk(node):

@@ -20,7 +20,7 @@ from chaos.harness.processes import Program
 from chaos.harness.waiting import HANG_SECONDS, eventually
 from tests.generator.checker import STEPS, Note, Trace, check_log
 from tests.generator.operators import Operator, call_api
-from tests.generator.programs import STYLES, generate, outline, walk
+from tests.generator.programs import STYLES, add_queues, generate, outline, walk
 from tests.generator.provider import GatedProvider
 from tests.generator.streams import add_streams
 from tests.generator.trees import generate_tree, shapes_of
@@ -74,6 +74,7 @@ class Trial(ExitStack):
                 else:
                     program = generate(style, name, is_agent=is_agent)
                 add_streams(program, f"{name}-{mode}")
+                add_queues(program, f"{name}-{mode}")
                 self._traces[name] = Trace(name, style, program)
         self._provider = GatedProvider(lambda call: self._traces[call.request].calls.append(call))
         self._operators = deque()  # of the programs that have been sent

@@ -116,6 +116,11 @@ class Interpreter:
             raise
 
     async def run(self, node, value):
+        if node.get("queued"):
+            return await self.mode.through_queue(lambda: self.run_in_part(node, value))
+        return await self.run_in_part(node, value)
+
+    async def run_in_part(self, node, value):
         """Run a node, inside its `part` block if it has one. Parts are named by kind, so that many share a name."""
         job = JOB.get()
         if not node["part"] or (node["part"] == "fleeting" and job.start % 2):

@@ -1,5 +1,6 @@
 // A worker that interprets generated programs. It is the TypeScript version of tests/generator/worker.py.
 
+import { AsyncResource } from 'node:async_hooks';
 import { writeFileSync } from 'node:fs';
 import { setTimeout as sleep } from 'node:timers/promises';
 import runstate, { BudgetExceededError, Meter } from 'runstate-cluster-sdk';
@@ -47,6 +48,8 @@ for (const [name, own] of Object.entries(variants)) {
   declare(`${name}-streaming`, { ...own, stream: true, keepHistory: own.ttl ? undefined : '30d' });
 }
 const interpreter = { queues, run, runEach, step, act, pay, ask };
+/** A queue that starts each task at once, in a context without a job. */
+const outsideJobs = AsyncResource.bind((task) => task());
 let starts = 0;
 
 /** The error of a `failing-effect` node. */
@@ -73,8 +76,12 @@ function handle(task) {
   });
 }
 
-/** Runs a node, inside its `part` block if it has one. */
 function run(node, value) {
+  return node.queued ? runstate.callThrough(outsideJobs, () => runInPart(node, value)) : runInPart(node, value);
+}
+
+/** Runs a node, inside its `part` block if it has one. */
+function runInPart(node, value) {
   const job = jobs.getStore();
   if (!node.part || (node.part === 'fleeting' && job.start % 2)) return interpret(node, value);
   let text = `${node.id}.${value} ${node.part === 'changing' ? `in ${job.worker}.${job.start} ` : ''}`;
