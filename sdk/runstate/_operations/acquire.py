@@ -23,6 +23,7 @@ from runstate._operations.background_retry import end_in_time, send_with_retries
 from runstate._operations.endings import send_end
 from runstate._operations.job_context import JOB, until_attempt_ends
 from runstate._operations.lease_guard import LeaseGuard
+from runstate._operations.overdue_leases import EXTENSION_MS, DefaultTimeout
 from runstate._runtime import clock
 from runstate._runtime.loop import private_loop, run_async, run_sync
 from runstate._session.lease import Lease, LeaseState
@@ -77,6 +78,8 @@ class AcquireRequest:
         target: Names the resource for `deadlocks.waiting`. Without it, the wait is not checked for deadlocks.
         withdraw_path: The operation that undoes the request, given its idempotency key.
         explain: Maps the details of the last `busy_code` error, which may be empty, to the cause of a timeout.
+        is_blocked_by_overdue: Fetches whether the resource will be free once its overdue leases have expired. While
+            that is so, a wait with a `DefaultTimeout` continues.
     """
 
     label: str
@@ -88,6 +91,7 @@ class AcquireRequest:
     target: Mapping[str, Any] | None = None
     withdraw_path: str | None = None
     explain: Callable[[Mapping[str, Any]], str] | None = None
+    is_blocked_by_overdue: Callable[[], Awaitable[bool]] | None = None
 
 
 @dataclass(frozen=True)
@@ -171,8 +175,18 @@ async def _wait_and_acquire(
             if error.code == request.busy_code:
                 shortage = error.details or shortage
             if time() >= deadline:
-                raise _timeout(request, timeout_ms, shortage) from error
+                if error.code != request.busy_code or not await _waits_on(request, timeout_ms):
+                    raise _timeout(request, timeout_ms, shortage) from error
+                deadline = time() + EXTENSION_MS / 1000
             await asyncio.sleep(_pause(error, until - time()))
+
+
+async def _waits_on(request: AcquireRequest, timeout_ms: float) -> bool:
+    """Return whether a wait continues after its timeout. It does not if the holders cannot be read promptly."""
+    if request.is_blocked_by_overdue is not None and isinstance(timeout_ms, DefaultTimeout):
+        with suppress(asyncio.TimeoutError, RunstateError):
+            return await asyncio.wait_for(request.is_blocked_by_overdue(), OVERTIME_SECONDS)
+    return False
 
 
 def _pause(error: RunstateError, early_seconds: float) -> float:

@@ -25,6 +25,7 @@ from runstate._operations.acquire import (
     release_in_background,
 )
 from runstate._operations.lease_guard import ContextStack
+from runstate._operations.overdue_leases import DefaultTimeout, is_overdue
 from runstate._runtime.loop import run_async, run_sync
 from runstate._runtime.sync_bridge import resolve_awaitable, run_coroutine
 from runstate._runtime.threads import invoke, is_async
@@ -34,7 +35,7 @@ from runstate.errors import ConflictError
 
 T = TypeVar("T")
 
-TIMEOUT_MS = 30_000
+TIMEOUT_MS = DefaultTimeout(30_000)
 
 
 def _claim_target(space: Space, scope_id: str, key: str) -> AcquireRequest:
@@ -42,11 +43,25 @@ def _claim_target(space: Space, scope_id: str, key: str) -> AcquireRequest:
         rows = (await space.request("GET", "/claims", query={"scopeId": scope_id, "key": key})).body["claims"]
         return [((row["claimId"], row["generation"]), row) for row in rows if row["state"] == "HELD"]
 
+    async def is_blocked_by_overdue() -> bool:
+        holders = await list_holders()
+        now = await space.now()
+        return any(is_overdue(row, now) for _, row in holders)
+
     def locate(response: Mapping[str, Any]) -> tuple[str, Identity]:
         return f"/claims/{quote_segment(key)}", (response["claimId"], response["generation"])
 
     body, target = {"key": key, "scopeId": scope_id}, {"scopeId": scope_id, "claimKey": key}
-    return AcquireRequest(f"claim {key!r}", "/claims", body, "CLAIM_HELD", locate, list_holders, target)
+    return AcquireRequest(
+        f"claim {key!r}",
+        "/claims",
+        body,
+        "CLAIM_HELD",
+        locate,
+        list_holders,
+        target,
+        is_blocked_by_overdue=is_blocked_by_overdue,
+    )
 
 
 class Busy(TypedDict):

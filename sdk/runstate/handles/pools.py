@@ -20,6 +20,7 @@ from runstate._operations.acquire import Acquisition, AsyncLease, BlockingLease,
 from runstate._operations.capacity.pools import PoolSettings, PoolStatus, acquire_slots, ensure_pool, pool_status
 from runstate._operations.lease_guard import ContextStack
 from runstate._operations.lookup import OMITTED, Key, ResourceRef
+from runstate._operations.overdue_leases import DefaultTimeout
 from runstate._runtime.loop import run_async, run_sync
 from runstate._runtime.sync_bridge import resolve_awaitable, run_coroutine
 from runstate._runtime.threads import invoke, is_async
@@ -28,7 +29,7 @@ from runstate.errors import ConflictError
 
 T = TypeVar("T")
 
-TIMEOUT_MS = 60_000
+TIMEOUT_MS = DefaultTimeout(60_000)
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack

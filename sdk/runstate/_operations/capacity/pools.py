@@ -7,6 +7,7 @@ from typing import Any, TypedDict, cast
 
 from runstate._operations.acquire import AcquireRequest, Acquisition, Identity, acquire, record_grant
 from runstate._operations.lookup import KeyCount, ResourceRef
+from runstate._operations.overdue_leases import is_overdue
 from runstate._session.session import Space
 from runstate._transport.encoding import drop_none, quote_segment
 
@@ -91,10 +92,23 @@ async def acquire_slots(
         rows = (await space.request("GET", path, query={"key": pool.key})).body["grants"]
         return [((row["id"], row["generation"]), row) for row in rows if row["scopeId"] == scope_id]
 
+    async def is_blocked_by_overdue() -> bool:
+        status = await pool_status(space, pool)
+        now = await space.now()
+        overdue = sum(grant["units"] for grant in status["grants"] if is_overdue(grant, now))
+        return overdue > 0 and overdue + status["unitsAvailable"] >= units
+
     body = drop_none(scopeId=scope_id, units=units, key=pool.key)
     target = drop_none(permitId=path.rpartition("/")[2], units=units, key=pool.key)
     request = AcquireRequest(
-        f"pool {pool}", f"{path}/acquire", body, "CAPACITY_UNAVAILABLE", _locate, list_holders, target
+        f"pool {pool}",
+        f"{path}/acquire",
+        body,
+        "CAPACITY_UNAVAILABLE",
+        _locate,
+        list_holders,
+        target,
+        is_blocked_by_overdue=is_blocked_by_overdue,
     )
     return await acquire(space, request, lease_seconds=lease_seconds, wait=wait, timeout_ms=timeout_ms)
 

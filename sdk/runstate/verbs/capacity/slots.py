@@ -171,7 +171,8 @@ class SlotsVerbs(Verbs):
                 arguments. Defaults to 1.
             key: Gives each tenant, host or model its own `max` slots: a string, integer or UUID, or a function that
                 computes one from the call's arguments. It cannot be `None`. Requires feature level 2.
-            timeout: The maximum wait for each call, in seconds or as a string such as `"5m"`. Defaults to 60 seconds.
+            timeout: The maximum wait for each call, in seconds or as a string such as `"5m"`. By default, it is 60
+                seconds, or until a dead holder's stretched lease has expired.
             lease: How long the slots stay held if this process dies, clamped to between 5 and 600 seconds. By default,
                 it is 30 seconds, or two minutes while the cluster is slow.
 

@@ -3,6 +3,7 @@
 import { type Abortable, checkMs, checkOptions, checkWork } from '../arguments.js';
 import { hasCode } from '../codes.js';
 import { acquire, type Acquisition, type Resource } from '../operations/acquire.js';
+import { isOverdue } from '../operations/overdue-leases.js';
 import type { Space } from '../session/space.js';
 import { operation, type Wire } from '../transport/routes.js';
 import { checkLeaseSeconds, checkWait, HeldLease, runAndRelease } from './leases.js';
@@ -55,6 +56,7 @@ export class ClaimRef {
       leaseSeconds: checkLeaseSeconds(options.leaseSeconds),
       wait: checkWait(options.wait ?? false),
       timeoutMs: checkMs(options.timeoutMs ?? 30_000, 'timeoutMs'),
+      isDefaultTimeout: options.timeoutMs === undefined,
       signal: options.signal,
     });
     return new ClaimLease(acquisition);
@@ -95,6 +97,11 @@ function claim(scopeId: string, key: string): Resource<Wire<'ClaimGranted'>> {
     async holders(space) {
       const { claims } = await space.call('GET /claims', { query: { scopeId, key } });
       return claims.filter(({ state }) => state === 'HELD').map((held) => ({ ...held, identity: identity(held) }));
+    },
+    async isBlockedByOverdue(space, signal) {
+      const { claims } = await space.call('GET /claims', { query: { scopeId, key }, signal });
+      const now = await space.connection.transport.clusterTime(signal);
+      return claims.some((held) => isOverdue(held, now));
     },
   };
 }

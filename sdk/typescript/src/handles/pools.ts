@@ -95,6 +95,7 @@ export class PoolRef {
       leaseSeconds: checkLeaseSeconds(options.leaseSeconds),
       wait: checkWait(options.wait ?? true),
       timeoutMs: checkMs(options.timeoutMs ?? 60_000, 'timeoutMs'),
+      isDefaultTimeout: options.timeoutMs === undefined,
       signal,
     };
     const key = keyOption(options);

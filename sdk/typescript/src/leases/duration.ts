@@ -7,7 +7,9 @@
 
 /** The duration that the cluster grants if a request names none. */
 export const DEFAULT_SECONDS = 30;
-const STRETCHED_SECONDS = 120;
+export const STRETCHED_SECONDS = 120;
+/** The fraction of a lease after which it is renewed. */
+export const RENEW_SHARE = 1 / 3;
 
 export class LeaseDuration {
   /** The duration that the program chose. Without one, the lease can be stretched. */

@@ -16,7 +16,7 @@ import { MemberExchange } from '../transport/members.js';
 import { batchResults, memberResponse, responseError } from '../transport/responses.js';
 import { inSpace, operation, type Operation, type Wire } from '../transport/routes.js';
 import { type Reply, Transport } from '../transport/transport.js';
-import { DEFAULT_SECONDS, LeaseDuration } from './duration.js';
+import { DEFAULT_SECONDS, LeaseDuration, RENEW_SHARE } from './duration.js';
 import {
   type Command,
   expiryError,
@@ -29,7 +29,6 @@ import {
 import { Heartbeat, SharedLease, SharedTrigger, VALID_SHARE } from './shared-state.js';
 import { startWatchdog } from './watchdog.js';
 
-const RENEW_SHARE = 1 / 3;
 const BATCH_WINDOW_SHARE = 1 / 30; // fraction of a lease by which a renewal may be early to join a batch
 const BATCH_OPERATIONS = 256;
 const ATTEMPT_MS = { min: 250, max: 2500 }; // the first attempt of a renewal that a caller waits for

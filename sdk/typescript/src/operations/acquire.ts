@@ -21,6 +21,7 @@ import type { WaitTarget } from './deadlocks/reports.js';
 import { waiting } from './deadlocks/waits.js';
 import { callGraceMs, currentJob, duringAttempt } from './job-context.js';
 import { HOLD_MS_MAX, pauseIfEarly } from './long-poll.js';
+import { EXTENSION_MS } from './overdue-leases.js';
 
 const WAITER_TTL_MS_MAX = 86_400_000; // how long a waiter can keep its position across long polls
 const STILL_WAITING = 202; // the long poll timed out, and the waiter keeps its position
@@ -54,6 +55,8 @@ export interface Resource<G extends Granted> {
   withdraw?(idempotencyKey: string): Operation;
   /** Returns the cause of a timeout. */
   explain?(shortage: Shortage): string;
+  /** Fetches whether the resource will be free once its overdue leases have expired. */
+  isBlockedByOverdue?(space: Space, signal: AbortSignal): Promise<boolean>;
 }
 
 export interface AcquireSettings {
@@ -61,6 +64,8 @@ export interface AcquireSettings {
   leaseSeconds: number | undefined;
   wait: boolean;
   timeoutMs: number;
+  /** Whether the program has not chosen `timeoutMs`. The wait then continues while `isBlockedByOverdue`. */
+  isDefaultTimeout?: boolean;
   signal: AbortSignal | undefined;
 }
 
@@ -130,18 +135,19 @@ export class Acquisition<G extends Granted = Wire<'ClaimGranted'> | Wire<'UnitsG
 export async function acquire<G extends Granted>(
   unpinned: Space,
   resource: Resource<G>,
-  { leaseSeconds, wait, timeoutMs, signal }: AcquireSettings,
+  { leaseSeconds, wait, timeoutMs, isDefaultTimeout, signal }: AcquireSettings,
 ): Promise<Acquisition<G>> {
   const space = unpinned.pin();
   await space.connection.leases.ready(signal);
   const fields = { ...space.identity, leaseSeconds };
   if (!wait) return acquireOnce(space, resource, fields, signal);
 
-  const until = now() + timeoutMs;
+  let until = now() + timeoutMs;
   let shortage: Shortage = {};
   const timeout = (cause?: unknown): TimeoutError => timeoutError(resource, timeoutMs, shortage, cause);
   const waitInQueue = async (controller: LinkedController): Promise<Acquisition<G>> => {
-    const cancel = startIoTimer(timeoutMs + timings.overtimeMs, () => controller.abort(timeout()));
+    const abortAfter = (ms: number) => startIoTimer(ms + timings.overtimeMs, () => controller.abort(timeout()));
+    let cancel = abortAfter(timeoutMs);
     try {
       for (;;) {
         const leftMs = clamp(until - now(), 0, WAITER_TTL_MS_MAX);
@@ -155,7 +161,16 @@ export async function acquire<G extends Granted>(
           if (!hasCode(error, resource.busyCode, 'CONCURRENCY_LIMITED')) throw error;
           const { code, details, retryAfterMs } = error as RunstateError;
           if (code === resource.busyCode && 'kind' in details) shortage = details;
-          if (now() >= until) throw timeout(error);
+          if (now() >= until) {
+            const mayWaitOn = isDefaultTimeout && code === resource.busyCode;
+            const waitsOn =
+              mayWaitOn && (await resource.isBlockedByOverdue?.(space, controller.signal).catch(() => false));
+            controller.signal.throwIfAborted();
+            if (!waitsOn) throw timeout(error);
+            until = now() + EXTENSION_MS;
+            cancel();
+            cancel = abortAfter(EXTENSION_MS);
+          }
           if (code === resource.busyCode) await pauseIfEarly(heldUntil, controller.signal);
           else await sleep((retryAfterMs || 1000) * uniform(0.75, 1.25), controller.signal);
         }

@@ -446,6 +446,7 @@ export interface components {
             generation: number;
             acquiredAt: string;
             leaseExpiresAt: string | null;
+            leaseSeconds: number;
             waiting: number;
             observation?: unknown;
         };
@@ -698,6 +699,7 @@ export interface components {
             generation: number;
             acquiredAt: string;
             leaseExpiresAt: string;
+            leaseSeconds: number;
         };
         GrantsReleaseRequest: {
             token: string;

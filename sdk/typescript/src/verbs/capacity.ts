@@ -195,6 +195,7 @@ export function slots(home: Run, name: string, fn: AnyFunction, options: SlotsOp
   const wait = {
     wait: true,
     timeoutMs: timeoutMs(options.timeout, TIMEOUT_MS),
+    isDefaultTimeout: options.timeout === undefined,
     leaseSeconds: leaseSeconds(options.lease),
   };
   return wrap(home, fn, {

@@ -332,6 +332,7 @@ class ClaimView(Response, frozen=True):
     """A claim and its current or last owner.
 
     - `state`: HELD, or how the last ownership ended: RELEASED, LAPSED (the lease expired) or REVOKED.
+    - `leaseSeconds`: The lease duration after each renewal.
     - `observation`: The value passed with the last release, if any.
     - `waiting`: The number of waiters.
     """
@@ -345,6 +346,7 @@ class ClaimView(Response, frozen=True):
     generation: int
     acquired_at: str
     lease_expires_at: str | None
+    lease_seconds: int
     waiting: int
     observation: Raw | UnsetType = UNSET
 
@@ -490,6 +492,7 @@ def _view(view: View, claim: Claim) -> ClaimView:
         generation=lease.generation,
         acquired_at=time_text(lease.since_ms),
         lease_expires_at=view.lease_text(lease.deadline_ms) if owned else None,
+        lease_seconds=lease.seconds,
         waiting=waiter_count
         - (claim.waiter in view.rows(wait_queue.WAITERS)),  # the owner stays in the wait queue until it takes its token
         observation=UNSET if claim.observation is None else Raw(claim.observation),

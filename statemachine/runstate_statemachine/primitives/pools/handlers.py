@@ -71,6 +71,8 @@ class PoolDeclared(Response, frozen=True):
 
 
 class GrantView(Response, frozen=True):
+    """Units that one client holds. `leaseSeconds` is the lease duration after each renewal."""
+
     id: str
     scope_id: str
     holder: str
@@ -79,6 +81,7 @@ class GrantView(Response, frozen=True):
     generation: int
     acquired_at: str
     lease_expires_at: str
+    lease_seconds: int
 
 
 class PoolView(Response, frozen=True):
@@ -258,4 +261,5 @@ def _grant_view(view: View, grant: Grant) -> GrantView:
         generation=lease.generation,
         acquired_at=time_text(lease.since_ms),
         lease_expires_at=view.lease_text(lease.deadline_ms),
+        lease_seconds=lease.seconds,
     )

@@ -3,6 +3,7 @@
 import { operation, type Wire } from '../../transport/routes.js';
 import type { Resource } from '../acquire.js';
 import { withKey } from '../limit-keys.js';
+import { isOverdue } from '../overdue-leases.js';
 
 /** Describes `units` slots of a pool for `acquire`. */
 export function poolSlots(
@@ -25,6 +26,12 @@ export function poolSlots(
     async holders(space) {
       const { grants } = await space.call('GET /permits/{permitId}', { params: { permitId }, query: { key } });
       return grants.filter((grant) => grant.scopeId === scopeId).map((grant) => ({ ...grant, identity: grant.id }));
+    },
+    async isBlockedByOverdue(space, signal) {
+      const pool = await space.call('GET /permits/{permitId}', { params: { permitId }, query: { key }, signal });
+      const now = await space.connection.transport.clusterTime(signal);
+      const overdue = pool.grants.reduce((sum, grant) => sum + (isOverdue(grant, now) ? grant.units : 0), 0);
+      return overdue > 0 && overdue + pool.unitsAvailable >= units;
     },
   };
 }

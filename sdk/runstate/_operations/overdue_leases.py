@@ -1,0 +1,31 @@
+"""Decide whether a waiter outlasts its default timeout, because a dead holder's lease was stretched.
+
+The default timeouts suit a lease of 30 seconds. A stretched one blocks its resource for up to two minutes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from datetime import datetime
+from typing import Any
+
+from runstate._runtime.timestamps import from_rfc3339
+from runstate._session.lease import STRETCHED_SECONDS
+from runstate._session.lease_renewer import RENEW_SHARE, SLOW_SECONDS
+
+EXTENSION_MS = 10_000  # how long such a waiter waits before it looks at the holders again
+
+
+class DefaultTimeout(int):
+    """A timeout in milliseconds that the program has not chosen."""
+
+
+def is_overdue(holder: Mapping[str, Any], now: datetime) -> bool:
+    """Return whether a claim or grant has a stretched lease that has missed its renewal.
+
+    Nodes up to 0.5.0 do not report `leaseSeconds`, so their waiters time out.
+    """
+    if holder.get("leaseSeconds") != STRETCHED_SECONDS:
+        return False
+    left_seconds = (from_rfc3339(holder["leaseExpiresAt"]) - now).total_seconds()
+    return left_seconds < STRETCHED_SECONDS * (1 - RENEW_SHARE) - SLOW_SECONDS
