@@ -8,6 +8,7 @@ from datetime import datetime
 from typing import Any, Literal
 
 from runstate._runtime.timestamps import from_rfc3339
+from runstate.errors import ConfigError
 from runstate.keys import OMIT_NONE
 from runstate.verbs.events import RunEvent, last_event
 
@@ -56,6 +57,28 @@ class JobStatus:
     parent_id: str | None = field(default=None, compare=False, metadata={OMIT_NONE: True})
     waits_for: WaitsFor | None = field(default=None, compare=False, metadata={OMIT_NONE: True})
 
+    # These two are not fields, because a status can be part of the key of a step that an earlier release has recorded.
+
+    @property
+    def run_id(self) -> str:
+        """The ID of the job's run. A job of a `gather` is in a child run that the call has created."""
+        run_id: str = self._attached("run_id")
+        return run_id
+
+    @property
+    def first_id(self) -> str | None:
+        """The job's ID before any retry. It is `None` if the job was last retried below feature level 4."""
+        first_id: str | None = self._attached("first_id")
+        return first_id
+
+    def _attached(self, name: str) -> Any:
+        if f"_{name}" not in vars(self):
+            raise ConfigError(
+                f"the status of job {self.id} has no {name}, because it is a copy, such as the result of a step. Read "
+                f"{name} from the status that the job's handle returns, and return that value from the step."
+            )
+        return vars(self)[f"_{name}"]
+
 
 def job_status(task: Mapping[str, Any]) -> JobStatus:
     until = from_rfc3339(task["delayedUntil"]) if "delayedUntil" in task else None
@@ -63,7 +86,7 @@ def job_status(task: Mapping[str, Any]) -> JobStatus:
     if state == "pending":
         state = "waiting" if until is None else "delayed"
     error = failure_text(task) if state == "failed" else task.get("outcomeReason") or task.get("lastError")
-    return JobStatus(
+    status = JobStatus(
         task["id"],
         state,
         task["attempt"],
@@ -74,6 +97,9 @@ def job_status(task: Mapping[str, Any]) -> JobStatus:
         task.get("parentId"),
         parse_waits(task["waitsFor"]) if "waitsFor" in task else None,
     )
+    vars(status)["_run_id"] = task["scopeId"]
+    vars(status)["_first_id"] = task.get("originId", None if "retryOf" in task else task["id"])
+    return status
 
 
 def failure_text(task: Mapping[str, Any]) -> str:

@@ -22,7 +22,12 @@ export interface WaitsFor {
   jobs: number;
 }
 
-/** The state of a job's latest generation. */
+/**
+ * The state of a job's latest generation.
+ *
+ * `runId` and `firstId` are not enumerable, so a copy lacks them, and so does the result of a step. `JSON.stringify`
+ * writes the `firstId` of a retried job.
+ */
 export interface JobStatus {
   id: string;
   /** `delayed` covers a paused job, a backoff and the `delay` of `send`. A `waiting` job is ready for a worker. */
@@ -39,6 +44,10 @@ export interface JobStatus {
   parentId?: string;
   /** Present while it waits for a message or for other jobs. Only `status` reports it. */
   waitsFor?: WaitsFor;
+  /** The ID of the job's run. A job of a `gather` is in a child run that the call has created. */
+  readonly runId?: string;
+  /** The job's ID before any retry. It is missing if the job was last retried below feature level 4. */
+  readonly firstId?: string;
 }
 
 /** Returns why a failed job has failed. */
@@ -49,7 +58,7 @@ export function failureText({ outcomeReason = 'failed', lastError }: Task): stri
 
 export function jobStatus(task: Task): JobStatus {
   const { id, state, attempt, partition = null, delayedUntil, lastError, outcomeReason, lastEvent } = task;
-  return {
+  const status: JobStatus = {
     id,
     state: delayedUntil === undefined ? STATES[state] : 'delayed',
     attempt,
@@ -62,6 +71,12 @@ export function jobStatus(task: Task): JobStatus {
     ...(task.parentId !== undefined && { parentId: task.parentId }),
     ...(task.waitsFor && { waitsFor: parseWaits(task.waitsFor) }),
   };
+  // Enumerable properties would change the key of a step that an earlier release has recorded with a status.
+  return Object.defineProperties(status, {
+    runId: { value: task.scopeId },
+    firstId: { value: task.originId ?? (task.retryOf === undefined ? id : undefined) },
+    ...(task.originId !== undefined && { toJSON: { value: () => ({ ...status, firstId: task.originId }) } }),
+  });
 }
 
 function parseWaits({ messages, tasks, groups }: NonNullable<Task['waitsFor']>): WaitsFor {

@@ -3,7 +3,7 @@
 import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
 import { setTimeout as sleep } from 'node:timers/promises';
-import { context, RetryLater } from 'runstate-cluster-sdk';
+import { context, NonRetryableError, RetryLater } from 'runstate-cluster-sdk';
 import { json, nextRequest, operations } from '../support/proxy.js';
 import { aborted, deferred, eventually } from '../support/server.js';
 import { DEFAULTS, FREQUENT_CHECKS, useTimings } from '../support/timings.js';
@@ -15,6 +15,25 @@ const postpone = () => Promise.reject(new RetryLater('3d'));
 const first = async (events) => (await events.next()).value;
 
 describe('job control', { concurrency: true }, () => {
+  it('the status of each failure event has the run and the first ID, which change no key', async (t) => {
+    const { rs, serve } = await start(t);
+    const turns = rs.queue('turns', () => Promise.reject(new NonRetryableError('broken')));
+    const echo = rs.once((status) => status, { name: 'echo' });
+    const job = await turns.send('book a slot');
+    const firstId = job.id;
+    const events = rs.events({ types: ['task.failed'], after: 'start' });
+    serve();
+    for (const isRetried of [false, true, true]) {
+      if (isRetried) await job.retry();
+      const status = await turns.job((await first(events)).jobId).status();
+      assert.deepEqual([status.id, status.firstId, status.runId], [job.id, firstId, await rs.runId()]);
+      assert.equal(JSON.parse(JSON.stringify(status)).firstId, isRetried ? firstId : undefined);
+      const released = ['id', 'state', 'attempt', 'partition', 'delayedUntil', 'error', 'event'];
+      assert.deepEqual(Object.keys(await echo(status)), released);
+    }
+    await events.return();
+  });
+
   it('RetryLater frees the worker and every wrapper, and uses no attempt', async (t) => {
     const { rs, server, serve } = await start(t);
     let [approved, link] = [false];

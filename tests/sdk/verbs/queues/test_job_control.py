@@ -3,13 +3,15 @@
 import asyncio
 import copy
 import threading
+from dataclasses import astuple
 
 import pytest
 
 from chaos.harness.waiting import BEFORE_EXPIRY_SECONDS, HANG_SECONDS, eventually
-from runstate import ConfigError, NotFoundError, RateLimitError, TaskFailedError, UnavailableError, context
+from runstate import ConfigError, JobStatus, NotFoundError, RateLimitError, TaskFailedError, UnavailableError, context
 from runstate._session import cancellations
 from runstate._transport.retrying import Transport
+from runstate.keys import hash_args
 from runstate.testing import server
 from tests.sdk.support.workers import serving
 
@@ -81,6 +83,26 @@ def test_handles_follow_a_retry_to_the_latest_generation(client, name):
         (job.id, "waiting", 1, "provider is down"),
         (job.id, "cancelled", 1, "obsolete"),
     ]
+
+
+def test_status_of_each_failure_event_has_the_run_and_the_first_id(client, name):
+    queue = client.queue(name)
+    job = queue.send("a")
+    first_id = job.id
+    events = client.events(types=["task.failed"], after="start")
+    for _ in range(3):
+        client.scope(client.run_id()).mailbox(name).admit().delivery.reject("bad input")
+        status = queue.job(next(events).job_id).status()
+        assert (status.id, status.first_id, status.run_id) == (job.id, first_id, client.run_id())
+        job.retry()
+
+
+def test_status_has_the_key_and_the_fields_of_one_without_a_run_and_a_first_id(client, name):
+    status = client.queue(name).send("a").status()
+    built = JobStatus(status.id, "waiting", 0, None, None, None, None)
+    assert (status, astuple(status), hash_args([status])) == (built, astuple(built), hash_args([built]))
+    with pytest.raises(ConfigError, match="has no first_id, because it is a copy"):
+        built.first_id  # noqa: B018
 
 
 def test_handle_rejects_an_unknown_job_and_one_of_another_queue(client, name):
