@@ -14,7 +14,7 @@ import logging
 import re
 import warnings
 from collections import Counter
-from collections.abc import Hashable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Hashable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, suppress
 from contextvars import ContextVar
 from datetime import datetime
@@ -259,6 +259,21 @@ class Run:
         check_name(budget, "budget")
         return await read_run_total(self.space, budget, (await self.info()).id)
 
+    async def has_id(self, id: str, read: Callable[[str], Awaitable[Mapping[str, Any]]]) -> bool:
+        """Return whether this is the run with that ID, without creating it. `read` fetches a run by its ID."""
+        info = self._cached().info or self._existing
+        if (own_id := self._id if info is None else info.id) is not None:
+            return id == own_id
+        found = await read(id)
+        if self.parent is None:
+            is_active_root = found["parentId"] is None and found["effective"] == "ACTIVE"
+            has_name = found["name"] == (self.name or self.space.session.config.run)
+            # Only joining tells the run of this name from one of `scopes.create` that has it as a label.
+            return is_active_root and has_name and (await self.info()).id == id
+        has_key = "key" in found and found["key"] == self._key_and_tags.get("key")
+        has_tags = self._key_and_tags.get("tags", {}).items() <= found.get("tags", {}).items()
+        return has_key and has_tags and await self.parent.has_id(found["parentId"], read)
+
     async def _join(self) -> RunInfo:
         if self._existing is not None:
             return self._existing
@@ -449,6 +464,9 @@ class _Borrowed(Run):
 
     async def _join(self) -> RunInfo:
         return await self._origin._join()
+
+    async def has_id(self, id: str, read: Callable[[str], Awaitable[Mapping[str, Any]]]) -> bool:
+        return await self._origin.has_id(id, read)
 
     def monitor(self) -> AbstractContextManager[None]:  # type: ignore[override]
         return self._origin.monitor()

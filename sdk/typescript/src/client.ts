@@ -216,13 +216,14 @@ export class Runstate implements AsyncDisposable {
   }
 
   #define(verb: QueueVerb, name: string, handler: object | undefined, options: object | undefined): Queue {
+    const runOf = (client: unknown): Run | undefined => (client instanceof Runstate ? client.#current : undefined);
     if (!isPlainObject(handler)) {
-      return register(queue(verb, this.#run, name, handler as AnyFunction | undefined, options ?? {}));
+      return register(queue(verb, this.#run, name, handler as AnyFunction | undefined, options ?? {}, runOf));
     }
     if (options !== undefined) {
       throw new ConfigError(`${verb}: the options must come last: ${verb}(name, handler, options)`);
     }
-    return queue(verb, this.#run, name, undefined, handler);
+    return queue(verb, this.#run, name, undefined, handler, runOf);
   }
 
   /**

@@ -53,7 +53,8 @@ from runstate.verbs.queues.retries import RetryPolicy, delay_fields
 from runstate.verbs.queues.tally import Need, OnFailure, Progress, Tally
 from runstate.verbs.queues.waiting_jobs import WaitingJob, list_waiting
 from runstate.verbs.requirements import JobRequirements
-from runstate.verbs.runs import Run
+from runstate.verbs.runs import Run, Verbs
+from runstate.verbs.within import Within
 from runstate.verbs.wrapper import check_function
 
 I = TypeVar("I")  # noqa: E741  the input of a job
@@ -172,15 +173,25 @@ class Queue(Generic[I, R]):
             job_id, queue_id = await self._sending(run, task, order, failed).asend()
         return Job(run.space, job_id, queue_id, self.codecs, had_failed=job_id in failed)
 
-    def job(self, id: str) -> Job[R]:
-        """Return a handle for the job with this ID, without sending a request. The job can be in any run.
+    def job(self, id: str, *, within: Verbs | Omitted = OMITTED) -> Job[R]:
+        """Return a handle for the job with this ID, without sending a request.
 
         The handle's methods raise `NotFoundError` if this queue has no such job.
 
         Args:
             id: The value of `Job.id` or `context().job_id`.
+            within: A `Runstate` from `child()` or `run()`. A job outside its run and that run's descendants then counts
+                as missing. Pass it whenever the ID comes from a client. By default, the job can be in any run.
+
+        Raises:
+            ConfigError: `within` is None, or anything else but a client of this queue's space.
+
+        Example:
+            job = answer.job(job_id, within=runstate.child("customer", key=customer))
         """
-        return Job(self.run.space, check_name(id, "job"), codecs=self.codecs, queue_name=self.name)
+        space = self.run.space
+        limit = None if within is OMITTED else Within(space, within)
+        return Job(space, check_name(id, "job"), codecs=self.codecs, queue_name=self.name, within=limit)
 
     def schedule(
         self,

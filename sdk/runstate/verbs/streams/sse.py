@@ -29,8 +29,8 @@ SSE_HEADERS: Mapping[str, str] = MappingProxyType(
 def sse(job: Job[Any], *, after: str | None = None, format: Literal["pieces", "ai-sdk"] = "pieces") -> SseBody:
     """Return the body of a response that sends a job's stream as server-sent events. Requires feature level 7.
 
-    Send it with the headers `runstate.SSE_HEADERS`, after you have checked that the user may read the job. A client's
-    disconnect does not cancel the job.
+    Send it with the headers `runstate.SSE_HEADERS`. If the job's ID comes from a client, get the job with `within`. A
+    client's disconnect does not cancel the job.
 
     The format `"pieces"` is for `EventSource`. Each `Piece` is an unnamed event, with its cursor as the ID and its
     fields as JSON in camelCase. The last event is named `end`, and has the job's `state`. If the stream cannot be read,
@@ -50,9 +50,9 @@ def sse(job: Job[Any], *, after: str | None = None, format: Literal["pieces", "a
 
     Example:
         @app.get("/answers/{job_id}")
-        async def read(job_id: str, last_event_id: str | None = Header(None)):
-            body = runstate.sse(answer.job(job_id), after=last_event_id)
-            return StreamingResponse(body, headers=runstate.SSE_HEADERS)
+        async def read(job_id: str, customer: str = Depends(log_in), last_event_id: str | None = Header(None)):
+            job = answer.job(job_id, within=runstate.child("customer", key=customer))
+            return StreamingResponse(runstate.sse(job, after=last_event_id), headers=runstate.SSE_HEADERS)
     """
     if not isinstance(job, Job):
         raise ConfigError(f"job: must be a Job, such as queue.job(id) returns, not {job!r:.80}")

@@ -42,6 +42,7 @@ import {
 import type { JobRequest } from './queues/options.js';
 import { usedRun } from './runs.js';
 import { iterate, type Piece, type StreamOptions } from './streams/pieces.js';
+import type { Within } from './within.js';
 
 /** The destination of a queue's jobs, and the resources that each requires. */
 export interface Address {
@@ -128,9 +129,11 @@ export class Job<R = unknown> {
   #queue: ResourceRef;
   /** The generation that `send` found failed, so that its error is from an earlier run. */
   readonly #failedId: string | undefined;
+  readonly #within: Within | undefined;
 
   /** @internal */
-  constructor(space: Space, id: string, queue: ResourceRef, hadFailed = false) {
+  constructor(space: Space, id: string, queue: ResourceRef, hadFailed = false, within?: Within) {
+    this.#within = within;
     this.#failedId = hadFailed ? id : undefined;
     this.#space = space;
     this.id = id;
@@ -195,6 +198,7 @@ export class Job<R = unknown> {
         id: routine!.children.idFor(this.#firstId, latestId),
         read: () => retryTransient(space, read, { until, signal }),
         poll: (wait, signal) => follow(signal, wait),
+        check: this.#within && (() => this.#within!.checkReplay(latestId)),
       };
       const task = await endingOf(routine!, child, ms, signal);
       this.id = task?.id ?? latestId; // as in a replay
@@ -208,7 +212,7 @@ export class Job<R = unknown> {
       if (routine?.execution.store.isAgent) return routine.execution.store.storedValue(task.outcome) as R;
       return (await unpack(space, task.outcome, { signal })) as R;
     }
-    const error = await jobError(space, task, signal);
+    const error = await jobError(space, task, signal, this.#within);
     // A durable job's replay does not send again, and must get the same error.
     if (task.id === this.#failedId && !routine) {
       error.cause = new Error(
@@ -277,7 +281,7 @@ export class Job<R = unknown> {
    *
    * @param data As for `send`.
    * @returns `false` if the job has ended or was deleted, its run has ended, or it has closed the topic.
-   * @throws NotFoundError The job belongs to another queue.
+   * @throws NotFoundError The job belongs to another queue, or is not found in the run of `within`.
    * @throws ResourceExhaustedError The job has 1,000 pending messages.
    *
    * @example
@@ -290,6 +294,7 @@ export class Job<R = unknown> {
     const packed = packMessage(space, topic, data, 'receive');
     return sendAsStep(`offer:${topic}`, { topic, data: packed.data, key }, async (defaultKey) => {
       await space.requireLevel(7, 'job.offer()', signal);
+      if (this.#within) await this.#mailboxId(signal); // here, a deleted job must not differ from another run's
       let task: Task;
       let isLive: boolean;
       try {
@@ -351,7 +356,7 @@ export class Job<R = unknown> {
   /**
    * Returns the open questions of the job and of the jobs below it, oldest job first. Needs feature level 7.
    *
-   * @throws NotFoundError The call is under `use`, and the job is not in that run or its child runs.
+   * @throws NotFoundError The job is not in the run of `within`, or else of an enclosing `use`, or in its child runs.
    * @throws AuthError The API key lacks the permission `read`.
    */
   async questions<Data = unknown>(options: QuestionsOptions = {}): Promise<Question<Data>[]> {
@@ -359,10 +364,11 @@ export class Job<R = unknown> {
     const run = usedRun.getStore();
     const rows = await listQuestions(space, options, async (signal) => {
       await this.#mailboxId(signal);
+      if (this.#within) return { taskId: this.id, scopeId: this.#within.runId };
       const scopeId = run && isSameSpace(run.space, space) ? (await run.info(signal)).id : undefined;
       return { taskId: this.id, scopeId };
     });
-    return rows.map((row) => questionOf(space, row) as Question<Data>);
+    return rows.map((row) => questionOf(space, row, row.taskId, this.#within) as Question<Data>);
   }
 
   /**
@@ -481,14 +487,16 @@ export class Job<R = unknown> {
     return jobStatus(await this.#follow(cancel));
   }
 
-  /** Returns the ID of the job's queue. Throws `NotFoundError` if the handle came from another queue. */
+  /** Returns the ID of the job's queue. Throws `NotFoundError` if the job is not in the handle's run and queue. */
   async #mailboxId(signal: AbortSignal | undefined): Promise<string> {
-    return 'id' in this.#queue ? this.#queue.id : (await this.#current(signal)).mailboxId;
+    const isInRun = this.#within?.hasPassed ?? true;
+    return isInRun && 'id' in this.#queue ? this.#queue.id : (await this.#current(signal)).mailboxId;
   }
 
-  /** Returns the latest generation without waiting. On first use, it checks the job's queue. */
+  /** Returns the latest generation without waiting. On first use, it checks the job's run and queue. */
   async #current(signal: AbortSignal | undefined): Promise<Task> {
-    const task = await this.#latest({ until: now(), busyUntil: Infinity, signal });
+    let task = this.#within && (await this.#within.check(this.id, signal));
+    if (!task || task.retriedAs !== undefined) task = await this.#latest({ until: now(), busyUntil: Infinity, signal });
     await this.#checkQueue(task, signal);
     return task;
   }
@@ -548,9 +556,10 @@ export function questionOf(
   space: Space,
   row: Omit<QuestionRow, 'taskState' | 'scopeId'>,
   jobId = row.taskId,
+  within?: Within,
 ): Question {
   const { id, data = null, state, label, step, since, until, answeredBy = null } = row;
-  const job = new Job(space, row.taskId, { id: row.mailboxId });
+  const job = new Job(space, row.taskId, { id: row.mailboxId }, false, within);
   return withJob({ id, data, state, jobId, label, step, since, until, answeredBy }, () => job);
 }
 
@@ -615,11 +624,12 @@ export async function jobError(
   space: Space,
   task: Task,
   signal?: AbortSignal,
+  within?: Within,
 ): Promise<StoppedError | TaskFailedError> {
   if (task.outcomeReason !== 'scope_cancelled') {
     // An input that cannot be read may be why the job failed.
     const input = await unpack(space, task.input, { signal }).catch(() => signal?.throwIfAborted());
-    return taskFailed(space, task, input);
+    return taskFailed(space, task, input, within);
   }
   return new StoppedError(`job ${task.id} was cancelled because its run ended; send it again in a new run`);
 }
@@ -629,9 +639,10 @@ export function taskFailed(
   space: Space,
   task: Task,
   input: unknown = isReference(task.input) ? undefined : unescaped(task.input),
+  within?: Within,
 ): TaskFailedError {
   const { id: jobId, state, outcomeReason, label, attempt: attempts, traceback } = task;
-  const fields = { jobId, job: new Job(space, jobId, { id: task.mailboxId }), input, label, attempts };
+  const fields = { jobId, job: new Job(space, jobId, { id: task.mailboxId }, false, within), input, label, attempts };
   if (state === 'SUCCEEDED') {
     return new TaskFailedError('accept rejected the result', { ...fields, reason: 'not_accepted' });
   }

@@ -118,6 +118,22 @@ export class Run {
     return isStable(this.#origin) ? this.info(signal) : this.join(signal);
   }
 
+  /** Returns whether this is the run with that ID, without creating it. `read` fetches a run by its ID. */
+  async hasId(id: string, read: (id: string) => Promise<Wire<'ScopeView'>>, signal?: AbortSignal): Promise<boolean> {
+    const origin = this.#origin;
+    if (origin.kind === 'id') return id === origin.id;
+    if (this.knownId !== undefined) return id === this.knownId;
+    const { name, parentId, effective, key, tags } = await read(id);
+    if (origin.kind === 'name') {
+      const hasName = name === (origin.name ?? this.#owner.#rootName);
+      // Only joining tells the run of this name from one of `scopes.create` that has it as a label.
+      return parentId === null && effective === 'ACTIVE' && hasName && (await this.info(signal)).id === id;
+    }
+    const hasKey = key !== undefined && key === origin.key;
+    const hasTags = Object.entries(origin.tags ?? {}).every(([tag, value]) => tags?.[tag] === value);
+    return hasKey && hasTags && this.#parent!.hasId(parentId!, read, signal);
+  }
+
   /** Ends the run, unless the client has already seen it end. A handler finishes its own when its attempt ends. */
   async end(how: 'cancel' | 'complete'): Promise<void> {
     const space = this.space.pin();

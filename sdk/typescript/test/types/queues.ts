@@ -77,6 +77,10 @@ queue('reviews', check, {
 
 queue('reviews', check, { partition: (path) => (typeOf(path).is<string>(), path.length), perPartition: 1 });
 typeOf(review.job(job.id)).is<Job<Verdict>>();
+typeOf(review.job(job.id, { within: runstate.child('customer', { key: 'acme' }) })).is<Job<Verdict>>();
+typeOf([job.id].map(review.job)).is<Job<Verdict>[]>();
+// @ts-expect-error A failed look-up of the customer's run must not turn the check off.
+review.job(job.id, { within: undefined });
 typeOf((await job.cancel('not needed')).delayedUntil).is<Date | null>();
 await runstate.emit('progress', await job.result());
 // @ts-expect-error: the input is a path

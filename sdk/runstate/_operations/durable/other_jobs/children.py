@@ -51,17 +51,19 @@ _OF_FAILURE = (
 
 @dataclass(frozen=True)
 class Child:
-    """A job that a routine waits for. Both functions take a timeout, and return the job's latest generation.
+    """A job that a routine waits for. `read` and `poll` take a timeout, and return the job's latest generation.
 
     Attributes:
         read: Returns at once.
         poll: Returns when the job has ended, or at the timeout.
+        check: Raises NotFoundError if the caller's handle may not see a recorded ending, which can be another handle's.
     """
 
     space: Space
     id: str
     read: Callable[[float], Coroutine[Any, Any, Task]]
     poll: Callable[[float, JobWait], Coroutine[Any, Any, Task]]
+    check: Callable[[], Coroutine[Any, Any, None]] | None = None
 
 
 async def ending_of(routine: Routine, child: Child, seconds: float, *, blocking: bool) -> Task | None:
@@ -111,6 +113,8 @@ class _ResultCall:
             self._skip_endings_before(timeout)  # the job has been retried since
             await self._play(timeout)
             return None
+        if self._child.check is not None and self._store.children.get(self._child.id):
+            await self._check(self._child.check())
         note, is_final = self._recall()
         try:
             if note is None or not is_final:
@@ -137,6 +141,15 @@ class _ResultCall:
         if self._needs_own_note(note, task):
             await self._append(task, ordered=False)
         return task
+
+    async def _check(self, check: Coroutine[Any, Any, None]) -> None:
+        try:
+            with self._routine.busy_with():
+                await self._call.run(check)
+        except NotFoundError:
+            raise
+        except RunstateError as error:  # the first run met none here, so the handler must not get it
+            raise self._call.interrupt(error) from None
 
     def _needs_own_note(self, note: Record, task: Task) -> bool:
         """A retry of an agent keeps a handled failure only if the routine itself has noted it, and not just a step."""

@@ -36,6 +36,7 @@ import {
 import { listQuestions, type QuestionsOptions } from '../questions.js';
 import { type RequirementOptions, Requirements } from '../requirements.js';
 import type { Run } from '../runs.js';
+import { type RunOf, Within } from '../within.js';
 import { checkFunction } from '../wrapper.js';
 import { type FailedOptions, listFailed, retryFailed } from './failed-jobs.js';
 import { gather, type GatherOptions } from './gather.js';
@@ -196,7 +197,18 @@ export interface Queue<I = unknown, R = unknown> {
   /** With `returnExceptions`, each input has one item: its result, or the error of its failed or rejected job. */
   gather(inputs: Iterable<I>, options: GatherOptions<I, R>): Promise<(R | TaskFailedError<I, R>)[]>;
 
-  /** Returns a handle for the job with this ID, without a request. Its methods reject a job of another queue. */
+  /**
+   * Returns a handle whose methods throw `NotFoundError` unless the job is in the run `within` or in a descendant. Use it
+   * whenever the ID comes from a client.
+   *
+   * @param options `within` is a client from `child` or `run`.
+   * @throws ConfigError `within` is missing, or anything else but a client of this queue's space.
+   *
+   * @example
+   * const job = answer.job(jobId, { within: runstate.child('customer', { key: customer }) });
+   */
+  job(id: string, options: { within: { runId(): Promise<string> } }): Job<R>;
+  /** Returns a handle for the job with this ID in any run, without a request. Its methods reject a job of another queue. */
   job(id: string): Job<R>;
 
   /**
@@ -457,6 +469,7 @@ export function queue(
   name: string,
   handler: AnyFunction | undefined,
   options: QueueOptions<never, never>,
+  runOf: RunOf,
 ): Queue {
   const definition = new QueueDefinition(verb, run, name, handler, options);
   // `inputs.map(queue)` passes an index in place of the options.
@@ -472,11 +485,13 @@ export function queue(
     send: async (input: unknown, given?: SendOptions) =>
       definition.send(input, checkOptions(orNone(given), ['priority', 'delay', 'signal'], 'send')),
     gather: (inputs: Iterable<unknown>, given: GatherOptions = {}) => gather(definition, inputs, given),
-    job(id: string) {
+    job(id: string, given?: unknown) {
       if (typeof id !== 'string' || id === '') {
         throw new ConfigError(`job: expected an ID, such as job.id or context().jobId, not ${show(id)}`);
       }
-      return new Job(run.space.pin(), id, { name });
+      const space = run.space.pin();
+      const within = given === undefined || typeof given === 'number' ? undefined : new Within(space, given, runOf);
+      return new Job(space, id, { name }, false, within);
     },
     schedule: (scheduleName: string, given: ScheduleOptions) => schedule(definition, scheduleName, given),
     unschedule: (scheduleName: string, given: Abortable = {}) => unschedule(definition, scheduleName, given),

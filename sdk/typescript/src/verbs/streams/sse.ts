@@ -27,8 +27,8 @@ export interface SseOptions extends Abortable {
 /**
  * Returns the body of a response that sends a job's stream as server-sent events. Needs feature level 7.
  *
- * Send it with `SSE_HEADERS`, after you have checked that the user may read the job. Cancelling the body or aborting
- * `signal` ends it without a last event, and does not cancel the job.
+ * Send it with `SSE_HEADERS`. If the job's ID comes from a client, get the job with `within`. Cancelling the body or
+ * aborting `signal` ends it without a last event, and does not cancel the job.
  *
  * In the format `pieces`, each piece is an unnamed event, with its cursor as the ID and its fields as JSON. The last
  * event is named `end`, and has the job's `state`. If the stream cannot be read, that state is `unavailable`, with a
@@ -42,7 +42,8 @@ export interface SseOptions extends Abortable {
  *
  * @example
  * const after = request.headers.get('last-event-id');
- * return new Response(sse(answer.job(id), { after }), { headers: SSE_HEADERS });
+ * const job = answer.job(id, { within: runstate.child('customer', { key: customer }) });
+ * return new Response(sse(job, { after }), { headers: SSE_HEADERS });
  *
  * @example
  * // With node:http or Express. Without `fromWeb`, `pipeline` notices a disconnect only at its next write.

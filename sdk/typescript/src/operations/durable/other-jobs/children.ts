@@ -27,7 +27,7 @@ const OF_REFERENCE = ['id', 'state'];
 const OF_SUCCESS = [...OF_REFERENCE, 'outcome'];
 const OF_FAILURE = 'id state mailboxId outcomeReason lastError cause label attempt traceback input'.split(' ');
 
-/** A job that a routine waits for. Both functions return its latest generation. */
+/** A job that a routine waits for. `read` and `poll` return its latest generation. */
 export interface Child {
   space: Space;
   id: string;
@@ -35,6 +35,8 @@ export interface Child {
   read(): Promise<Task>;
   /** Returns when the job has ended, or at the deadline of the wait. */
   poll(wait: JobWait, signal: AbortSignal): Promise<Task>;
+  /** Throws `NotFoundError` if the caller's handle may not see a recorded ending, which can be another handle's. */
+  check?: (() => Promise<void>) | undefined;
 }
 
 /** Returns how a job has ended, or `undefined` if it has not within `ms`. */
@@ -64,6 +66,8 @@ class ResultCall {
       await this.#region.track(this.#play(timeout));
       return undefined;
     }
+    const { check, id } = this.child;
+    if (check && this.routine.execution.store.children.has(id)) await this.#region.track(this.#check(check));
     const { note, isFinal } = this.#recall();
     try {
       if (!note || !isFinal) {
@@ -85,6 +89,15 @@ class ResultCall {
     children.noteEnded(this.child.id);
     if (this.#needsOwnNote(note, task)) await this.#append(task, false);
     return task;
+  }
+
+  /** The first run met no outage here, so the handler must not get one. */
+  async #check(check: () => Promise<void>): Promise<void> {
+    try {
+      await this.routine.execution.store.retry(check);
+    } catch (error) {
+      throw error instanceof NotFoundError ? error : this.routine.interrupt(error);
+    }
   }
 
   /** A retry of an agent keeps a handled failure only if the routine itself has noted it, and not just a step. */
