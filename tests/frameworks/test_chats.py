@@ -101,7 +101,7 @@ def test_next_turn_answers_the_messages_of_a_stopped_one(service, client):
     first = service.call("post", "acme", "trip", "1", "Book")
     eventually(lambda: service.requests, what="the model call")
     assert [service.call("post", "acme", "trip", "2", "Tuesday") for _ in range(2)] == [first, first]
-    service.call("stop", "trip")
+    service.call("stop", "acme", "trip")
     second = service.call("post", "acme", "trip", "3", "Monday")
     service.db["query"]("UPDATE messages SET job = NULL WHERE id = '3'")  # as if the web server had died
     service.is_answering.set()

@@ -85,8 +85,10 @@ def test_route_of_the_guide_resumes_after_the_last_event(loop, monkeypatch):
     async def read():
         stop = asyncio.Event()
         worker = asyncio.ensure_future(runstate.aserve(queues=[answer], signal=stop))
-        path = f"/answers/{(await answer.asend(['Do not', 'send it.'])).id}"
+        with runstate.use(names["customer_run"]("acme")):
+            path = f"/answers/{(await answer.asend(['Do not', 'send it.'])).id}"
         async with httpx.AsyncClient(transport=httpx.ASGITransport(names["app"]), base_url="http://web.test") as http:
+            http.cookies["customer"] = "acme"
             whole = await http.get(path)
             rest = await http.get(path, headers={"Last-Event-ID": re.findall("^id: (.*)", whole.text, re.M)[0]})
         stop.set()

@@ -40,7 +40,8 @@ from fastapi.responses import HTMLResponse
 app.get("/")(lambda: HTMLResponse(open("page.html").read()))
 threading.Thread(target=runstate.serve, daemon=True).start()
 listener = socket.create_server((sys.argv[1], 0))
-print(listener.getsockname()[1], answer.send("Do not.").id, flush=True)
+with runstate.use(customer_run("acme")):
+    print(listener.getsockname()[1], answer.send("Do not.").id, flush=True)
 uvicorn.Server(uvicorn.Config(app, log_level="error")).run([listener])
 """
 
@@ -83,7 +84,7 @@ def test_page_drops_a_wrong_answer_takes_an_approval_and_ends_with_the_state(mem
     (tmp_path / "chat.py").write_text(ASKING_AGENT)
     (tmp_path / "page.html").write_text(
         '<!doctype html><link rel="icon" href="data:,"><div id="answer"></div><div id="note"></div>'
-        f"<script>const jobId = location.hash.slice(1);{PAGE.text}</script>"
+        f"<script>document.cookie = 'customer=acme'; const jobId = location.hash.slice(1);{PAGE.text}</script>"
     )
     command = [sys.executable, "-c", ROUTES.text + SERVER, HOST]
     with ExitStack() as stack:

@@ -55,7 +55,7 @@ async def find(customer: str, id: str) -> tuple[str, runstate.Job[str]]:
     row = store.get(customer, id)
     if row is None or row["job"] is None:
         raise HTTPException(404, "no such request")
-    return row["run"], research.job(row["job"])
+    return row["run"], research.job(row["job"], within=chat_run(customer, row["chat"]))
 
 
 Found = Annotated[tuple[str, runstate.Job[str]], Depends(find)]
