@@ -1,0 +1,87 @@
+"""Run a recipe of `frameworks.md` as a worker process.
+
+`make test-frameworks` runs all recipes, in the environments of `environments.py`. Other runs use those in `PINNED`.
+"""
+
+import shutil
+import sys
+from contextlib import ExitStack, closing
+
+import pytest
+
+from chaos.harness.builds import tree_environ
+from tests.frameworks.conftest import GUIDE
+from tests.frameworks.environments import DIRECTORY, NODE_PACKAGES, PYTHON_PACKAGES, folder_of
+from tests.integration.support.doc_examples import Block, compile_typescript
+from tests.quiet import MOCK_HOST, showing_warnings
+from tests.source_files import ROOT
+from tests.typescript.peers import Peer
+
+PINNED = ("OpenAI Agents SDK", "pydantic-ai", "LangGraph", "LiteLLM")
+TITLES = (*PYTHON_PACKAGES, *NODE_PACKAGES) if DIRECTORY else PINNED
+OFFLINE = {
+    "AGNO_TELEMETRY": "false",
+    "CREWAI_DISABLE_TELEMETRY": "true",
+    "DO_NOT_TRACK": "1",
+    "HF_HUB_OFFLINE": "1",
+    "LITELLM_LOCAL_MODEL_COST_MAP": "True",
+    "MASTRA_OFFLINE": "true",
+    "MASTRA_TELEMETRY_DISABLED": "true",
+}
+EXPECTED_WARNINGS = (MOCK_HOST, "UserWarning: (Pydantic serializer|Resolved model)")
+
+
+def shell_turn(command):
+    return {"tool": "bash", "tool_arguments": {"command": command}, "repeat_tool": True}
+
+
+def recipe_of(title):
+    """Return a recipe's code. In Python, it also names its handler `handle`, and its agent's options `options`."""
+    recipe = GUIDE[title][0].text
+    if title in NODE_PACKAGES:
+        return recipe.partition("const solve =")[0]
+    if "import runstate" not in recipe:
+        recipe = GUIDE["More frameworks"][0].text + recipe
+    options = {"thread_pools": True} if "thread_pools=True" in recipe else {}
+    return f'{recipe}\nhandle = getattr(run_agent, "handler", run_agent)\noptions = {options}\n'
+
+
+def write_worker(title, program, folder):
+    """Write a program that runs in a framework's environment, and return its command."""
+    write = _write_node_worker if title in NODE_PACKAGES else _write_python_worker
+    return write(title, program, folder)
+
+
+def _write_python_worker(title, program, folder):
+    script = folder / "worker.py"
+    script.write_text(program)
+    return [str(folder_of(title) / "bin/python") if DIRECTORY else sys.executable, str(script)]
+
+
+def _write_node_worker(title, program, folder):
+    """Check the program's types too."""
+    (folder / "node_modules").mkdir()
+    for package in (folder_of(title) / "node_modules").iterdir():
+        (folder / "node_modules" / package.name).symlink_to(package)
+    compile_typescript({"recipe": [Block("ts", f"// worker.ts\n{program}")]}, folder)
+    return [shutil.which("node"), str(folder / "recipe/worker.js")]
+
+
+@pytest.fixture
+def start_worker(tmp_path, memory, provider):
+    settings = {
+        "HOME": str(tmp_path),
+        "PYTHONPATH": str(ROOT / "sdk"),
+        "OPENAI_API_BASE": f"{provider.url}/v1",  # for LlamaIndex
+        "GOOGLE_GEMINI_BASE_URL": provider.url,
+        "GOOGLE_API_KEY": "test",
+    }
+    environ = showing_warnings(tree_environ() | memory.environ() | OFFLINE | settings)
+    del environ["SSL_CERT_FILE"]  # google-genai rejects the empty one of `tree_environ`
+
+    def start(name, command):
+        worker = Peer(name, command, tmp_path / f"{name}.log", environ=environ, directory=tmp_path)
+        return stack.enter_context(closing(worker))
+
+    with ExitStack() as stack:
+        yield start
