@@ -87,7 +87,7 @@ async def arefund(order: str) -> str:
 
 def invoke(question: str) -> str:
     report("started")
-    return recipe.build_agent().invoke({"messages": [("user", question)]})["messages"][-1].text
+    return recipe.agent.invoke({"messages": [("user", question)]})["messages"][-1].text
 
 
 async def ask(question: str) -> str:
@@ -95,6 +95,10 @@ async def ask(question: str) -> str:
     return await recipe.run_agent(question)
 
 
-recipe.refund = recipe.tool(refund) if FRAMEWORK == "LangGraph" else arefund
+if FRAMEWORK == "LangGraph":
+    recipe.refund = recipe.tool(refund)
+    recipe.agent = recipe.build_agent()
+else:
+    recipe.agent = recipe.Agent(recipe.model, tools=[recipe.research, arefund])
 queues = [runstate.queue(each.__name__, each, durable=True, concurrency=6, backoff=0) for each in (ask, invoke)]
 runstate.serve(queues=queues)

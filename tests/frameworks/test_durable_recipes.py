@@ -88,7 +88,6 @@ def test_a_value_in_the_context_survives_only_by_the_recipe(load, resume, provid
 
 def test_each_turn_of_a_session_is_stored_once(load, resume, provider, loop, monkeypatch, tmp_path):
     recipe = load(AGENTS, "Sessions")
-    recipe.refund = recipe.research
     monkeypatch.chdir(tmp_path)
     resume(recipe.answer, {"chat": "acme", "text": "Hello"}, {"chat": "acme", "text": "And then?"})
     items = loop.run_until_complete(recipe.SQLiteSession("acme", "chats.db").get_items())

@@ -88,6 +88,10 @@ def recipe(load, framework, api):
         made.model = OpenAIChatModel("gpt-4o-mini")
     elif (framework, api) == (LANGGRAPH, "responses"):
         made.model.use_responses_api = True
+    if framework == LANGGRAPH:
+        made.agent = made.build_agent()
+    else:
+        made.agent.model = made.model
     return made
 
 
