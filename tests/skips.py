@@ -12,6 +12,8 @@ import pytest
 EXPECTED = [
     # `tests/sdk/test_pythons.py` runs this file on a newer Python.
     ("tests/sdk/values/test_lazy_annotations.py", "added in Python 3.14"),
+    # These frameworks are not pinned.
+    ("tests/frameworks/", "only `make test-frameworks` installs this framework"),
     # CI does not install the systems that the benchmarks compare with.
     ("tests/ops/bench/test_durable.py::test_steps_are_timed_on_both_systems", "could not import 'dbos'*"),
     ("tests/ops/bench/test_streams.py::test_answers_reach_their_readers_on_both_systems", "could not import 'dbos'*"),

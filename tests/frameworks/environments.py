@@ -36,6 +36,7 @@ PYTHON_PACKAGES = {
 }
 NODE_PACKAGES = {
     "AI SDK": "ai @ai-sdk/openai @ai-sdk/mcp zod",
+    "LangChain.js": "langchain @langchain/openai @langchain/core zod",
     "Mastra": "@mastra/core zod",
 }
 OLDEST_NODE = (22, 13)  # for Mastra; the AI SDK needs 22.0

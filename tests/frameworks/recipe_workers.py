@@ -10,6 +10,7 @@ from contextlib import ExitStack, closing
 import pytest
 
 from chaos.harness.builds import tree_environ
+from chaos.harness.node_sdk import NAME, PACKAGE
 from tests.frameworks.conftest import GUIDE
 from tests.frameworks.environments import DIRECTORY, NODE_PACKAGES, PYTHON_PACKAGES, folder_of
 from tests.integration.support.doc_examples import Block, compile_typescript
@@ -29,6 +30,8 @@ OFFLINE = {
     "MASTRA_TELEMETRY_DISABLED": "true",
 }
 EXPECTED_WARNINGS = (MOCK_HOST, "UserWarning: (Pydantic serializer|Resolved model)")
+
+needs_environments = pytest.mark.skipif(not DIRECTORY, reason="only `make test-frameworks` installs this framework")
 
 
 def shell_turn(command):
@@ -60,10 +63,15 @@ def _write_python_worker(title, program, folder):
 
 def _write_node_worker(title, program, folder):
     """Check the program's types too."""
-    (folder / "node_modules").mkdir()
-    for package in (folder_of(title) / "node_modules").iterdir():
-        (folder / "node_modules" / package.name).symlink_to(package)
+    modules = folder / "node_modules"
+    modules.mkdir()
+    for package in (*(folder_of(title) / "node_modules").iterdir(), PACKAGE / "node_modules/@pydantic"):
+        (modules / package.name).symlink_to(package)
     compile_typescript({"recipe": [Block("ts", f"// worker.ts\n{program}")]}, folder)
+    # Behind a link, the SDK would import its own development packages instead of the framework's.
+    (modules / NAME).unlink()
+    shutil.copytree(PACKAGE / "dist", modules / NAME / "dist")
+    shutil.copy(PACKAGE / "package.json", modules / NAME)
     return [shutil.which("node"), str(folder / "recipe/worker.js")]
 
 

@@ -5,7 +5,14 @@ import pytest
 import runstate
 from chaos.harness.waiting import HANG_SECONDS, eventually
 from tests.frameworks.environments import NODE_PACKAGES
-from tests.frameworks.recipe_workers import EXPECTED_WARNINGS, TITLES, recipe_of, shell_turn, write_worker
+from tests.frameworks.recipe_workers import (
+    EXPECTED_WARNINGS,
+    TITLES,
+    needs_environments,
+    recipe_of,
+    shell_turn,
+    write_worker,
+)
 from tests.frameworks.recipe_workers import start_worker as start_worker
 from tests.quiet import assert_quiet
 
@@ -20,6 +27,13 @@ const clerks = runstate.agent('clerks', runAgent, { attempts: 2, backoff: 0, lea
 const plain = runstate.queue('plain', runAgent, { failAtCap: true, attempts: 1, lease: '10m' });
 const leads = runstate.agent('leads', (tickets: string[]) => clerks.gather(tickets), { pauseAfter: 0, lease: '10m' });
 await runstate.serve({ queues: [clerks, plain, leads], checkReplay: true });
+"""
+FAILING_TOOL = """const errors = new Map([['17', new RetryLater(0)], ['18', new TypeError('bug')]]);
+async function fail({ order }: { order: string }): Promise<string> {
+  const error = errors.get(order);
+  if (errors.delete(order)) throw error;
+  return 'refunded';
+}
 """
 
 # The provider's first reply to an agent, and its later ones.
@@ -82,3 +96,14 @@ def test_sub_agents_resume_after_a_wait_and_a_kill_and_stop_at_a_cap(title, star
     with pytest.raises(runstate.TaskFailedError, match=f"budget '{budget}' has 0"):
         runstate.queue("plain").send("Say hello.").result(HANG_SECONDS)
     assert len(provider.requests) == 1
+
+
+@needs_environments
+@pytest.mark.parametrize("title", ["LangChain.js"])
+def test_the_error_of_a_tool_reaches_its_job(title, start_worker, provider, tmp_path):
+    recipe = recipe_of(title).replace("{ Meter }", "{ Meter, RetryLater }").replace("step(refund,", "step(fail,")
+    start_worker("worker", write_worker(title, recipe + FAILING_TOOL + NODE_WORKER, tmp_path))
+    # The plain queue has one attempt, so its job runs again only if the error is not wrapped.
+    for queue, order in (("plain", "17"), ("clerks", "18")):
+        provider.configure(tool_arguments={"order": order, "amount": 12})
+        assert runstate.queue(queue).send(f"Refund order {order}.").result(HANG_SECONDS) == "refunded"
