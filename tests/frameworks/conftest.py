@@ -34,9 +34,14 @@ def memory():
         yield made
 
 
+@pytest.fixture
+def provider_class():
+    return Provider
+
+
 @pytest.fixture(autouse=True)
-def provider(memory, monkeypatch):
-    with Provider() as made:
+def provider(provider_class, memory, monkeypatch):
+    with provider_class() as made:
         environ = {
             "OPENAI_BASE_URL": f"{made.url}/v1",
             "OPENAI_API_KEY": "test",

@@ -39,6 +39,8 @@ NODE_PACKAGES = {
     "LangChain.js": "langchain @langchain/openai @langchain/core zod",
     "Mastra": "@mastra/core zod",
 }
+# This recipe is in `endpoint.md`. Its package includes Claude Code.
+ENDPOINT_PACKAGES = {"Claude Agent SDK": "claude-agent-sdk"}
 OLDEST_NODE = (22, 13)  # for Mastra; the AI SDK needs 22.0
 DIRECTORY = os.environ.get("FRAMEWORKS", "")
 
@@ -78,7 +80,7 @@ def install_node(folder: Path, packages: list[str]) -> dict[str, str]:
 
 
 def install_all() -> None:
-    for install, frameworks in ((install_python, PYTHON_PACKAGES), (install_node, NODE_PACKAGES)):
+    for install, frameworks in ((install_python, PYTHON_PACKAGES | ENDPOINT_PACKAGES), (install_node, NODE_PACKAGES)):
         for title, packages in frameworks.items():
             folder = folder_of(title)
             shutil.rmtree(folder, ignore_errors=True)

@@ -22,6 +22,7 @@ PINNED = ("OpenAI Agents SDK", "pydantic-ai", "LangGraph", "LiteLLM")
 TITLES = (*PYTHON_PACKAGES, *NODE_PACKAGES) if DIRECTORY else PINNED
 OFFLINE = {
     "AGNO_TELEMETRY": "false",
+    "CLAUDE_CODE_DISABLE_NONESSENTIAL_TRAFFIC": "1",
     "CREWAI_DISABLE_TELEMETRY": "true",
     "DO_NOT_TRACK": "1",
     "HF_HUB_OFFLINE": "1",
@@ -83,6 +84,8 @@ def start_worker(tmp_path, memory, provider):
         "OPENAI_API_BASE": f"{provider.url}/v1",  # for LlamaIndex
         "GOOGLE_GEMINI_BASE_URL": provider.url,
         "GOOGLE_API_KEY": "test",
+        "CLAUDE_CODE_TMPDIR": str(tmp_path),
+        "ANTHROPIC_MODEL": "claude-haiku-4-5",
     }
     environ = showing_warnings(tree_environ() | memory.environ() | OFFLINE | settings)
     del environ["SSL_CERT_FILE"]  # google-genai rejects the empty one of `tree_environ`
