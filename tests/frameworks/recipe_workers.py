@@ -10,7 +10,7 @@ from contextlib import ExitStack, closing
 import pytest
 
 from chaos.harness.builds import tree_environ
-from chaos.harness.node_sdk import NAME, PACKAGE
+from chaos.harness.node_sdk import NAME, PACKAGE, ensure_built, node_problem
 from tests.frameworks.conftest import GUIDE
 from tests.frameworks.environments import DIRECTORY, NODE_PACKAGES, PYTHON_PACKAGES, folder_of
 from tests.integration.support.doc_examples import Block, compile_typescript
@@ -18,7 +18,7 @@ from tests.quiet import MOCK_HOST, showing_warnings
 from tests.source_files import ROOT
 from tests.typescript.peers import Peer
 
-PINNED = ("OpenAI Agents SDK", "pydantic-ai", "LangGraph", "LiteLLM")
+PINNED = ("OpenAI Agents SDK", "pydantic-ai", "LangGraph", "LiteLLM", "AI SDK")
 TITLES = (*PYTHON_PACKAGES, *NODE_PACKAGES) if DIRECTORY else PINNED
 OFFLINE = {
     "AGNO_TELEMETRY": "false",
@@ -64,9 +64,14 @@ def _write_python_worker(title, program, folder):
 
 def _write_node_worker(title, program, folder):
     """Check the program's types too."""
+    if problem := node_problem():
+        pytest.skip(problem)
+    ensure_built()
+    pinned = PACKAGE / "node_modules"
+    chosen = folder_of(title) / "node_modules" if DIRECTORY else pinned
     modules = folder / "node_modules"
     modules.mkdir()
-    for package in (*(folder_of(title) / "node_modules").iterdir(), PACKAGE / "node_modules/@pydantic"):
+    for package in {*chosen.iterdir(), pinned / "@pydantic"}:
         (modules / package.name).symlink_to(package)
     compile_typescript({"recipe": [Block("ts", f"// worker.ts\n{program}")]}, folder)
     # Behind a link, the SDK would import its own development packages instead of the framework's.
