@@ -52,7 +52,9 @@ export function openCatalog(): Promise<Catalog | undefined> {
 
 async function load(): Promise<Catalog | undefined> {
   try {
-    return catalogOf(await import('@pydantic/genai-prices'), listName());
+    const library = await import('@pydantic/genai-prices');
+    // With webpack, Next.js replaces an optional package that is not installed with an empty module.
+    return typeof library.findProvider === 'function' ? catalogOf(library, listName()) : undefined;
   } catch (error) {
     debug('failed to load genai-prices: %s', error);
     return undefined;
