@@ -34,6 +34,14 @@ def chat_run(customer: str, chat: str) -> runstate.Runstate:
     return runstate.child("chat", key=f"{customer}/chats/{chat}", tags={"customer": customer}, deadline="30d")
 
 
+async def offer(turn: store.Turn, question: Question) -> bool:
+    job = research.job(turn.job, within=chat_run(question.customer, question.chat))
+    try:
+        return await job.aoffer("follow-up", question, key=question.id)
+    except runstate.NotFoundError:  # the turn has been deleted
+        return False
+
+
 @app.put(REQUEST, status_code=202)
 async def submit(
     customer: str, id: str, text: Annotated[str, Body(embed=True, max_length=2000)], chat: str = ""
@@ -43,7 +51,7 @@ async def submit(
     if row["job"]:
         return  # the page has sent the message again
     turn = store.last_turn_before(question)
-    if not (turn and await research.job(turn.job).aoffer("follow-up", question, key=id)):
+    if not (turn and await offer(turn, question)):
         request = chat_run(customer, question.chat).child("research", key=f"{customer}/{id}")
         with runstate.use(request):
             job = await research.asend(question)
