@@ -139,7 +139,8 @@ test-pauses: $(VENV)/.installed-dev $(VENV)/.installed-test-slow
 test-frameworks: $(FRAMEWORKS_DIR)/.installed $(VENV)/.installed-dev $(VENV)/.installed-test-slow
 	@$(ENVIRONMENTS) node
 	FRAMEWORKS=$(FRAMEWORKS_DIR) $(BIN)/python -m pytest -n 2 --verbose \
-		tests/frameworks/test_adoption.py tests/frameworks/test_customers.py tests/typescript/test_provider_examples.py $(TESTS)
+		tests/frameworks/test_adoption.py tests/frameworks/test_customers.py tests/frameworks/test_limiters.py \
+		tests/typescript/test_provider_examples.py $(TESTS)
 
 check: $(VENV)/.installed-dev
 	@$(MAKE) --no-print-directory -j 2 check-python check-typescript

@@ -41,6 +41,8 @@ NODE_PACKAGES = {
 }
 # This recipe is in `endpoint.md`. Its package includes Claude Code.
 ENDPOINT_PACKAGES = {"Claude Agent SDK": "claude-agent-sdk"}
+# `test_limiters.py` loads and bundles these.
+LIMITER_PACKAGES = {"Limiters": "@langchain/openai @langchain/core p-limit p-queue bottleneck next react react-dom"}
 OLDEST_NODE = (22, 13)  # for Mastra; the AI SDK needs 22.0
 DIRECTORY = os.environ.get("FRAMEWORKS", "")
 
@@ -80,7 +82,8 @@ def install_node(folder: Path, packages: list[str]) -> dict[str, str]:
 
 
 def install_all() -> None:
-    for install, frameworks in ((install_python, PYTHON_PACKAGES | ENDPOINT_PACKAGES), (install_node, NODE_PACKAGES)):
+    installers = {install_python: PYTHON_PACKAGES | ENDPOINT_PACKAGES, install_node: NODE_PACKAGES | LIMITER_PACKAGES}
+    for install, frameworks in installers.items():
         for title, packages in frameworks.items():
             folder = folder_of(title)
             shutil.rmtree(folder, ignore_errors=True)

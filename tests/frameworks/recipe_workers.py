@@ -29,6 +29,7 @@ OFFLINE = {
     "LITELLM_LOCAL_MODEL_COST_MAP": "True",
     "MASTRA_OFFLINE": "true",
     "MASTRA_TELEMETRY_DISABLED": "true",
+    "NEXT_TELEMETRY_DISABLED": "1",
 }
 EXPECTED_WARNINGS = (MOCK_HOST, "UserWarning: (Pydantic serializer|Resolved model)")
 
@@ -74,11 +75,16 @@ def _write_node_worker(title, program, folder):
     for package in {*chosen.iterdir(), pinned / "@pydantic"}:
         (modules / package.name).symlink_to(package)
     compile_typescript({"recipe": [Block("ts", f"// worker.ts\n{program}")]}, folder)
-    # Behind a link, the SDK would import its own development packages instead of the framework's.
     (modules / NAME).unlink()
+    copy_sdk(modules)
+    return [shutil.which("node"), str(folder / "recipe/worker.js")]
+
+
+def copy_sdk(modules):
+    """Behind a link, the SDK would import its own development packages instead of the framework's."""
+    ensure_built()
     shutil.copytree(PACKAGE / "dist", modules / NAME / "dist")
     shutil.copy(PACKAGE / "package.json", modules / NAME)
-    return [shutil.which("node"), str(folder / "recipe/worker.js")]
 
 
 @pytest.fixture
