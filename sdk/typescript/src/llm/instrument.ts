@@ -161,7 +161,7 @@ function covering(url: URL, callsModel: () => boolean): Entry[] {
 async function sendUncovered(inner: typeof fetch, url: URL, args: FetchArguments): Promise<Response> {
   const path = unescape(url.pathname);
   const further = furtherMeter(url);
-  let content = contentOf(...args);
+  let content = contentOf(args, further !== undefined && isModelPath(path));
   if (content instanceof Promise) {
     args = copyOf(...args);
     content = await content;

@@ -256,6 +256,15 @@ test('charges a further server without refusing what passed before', async (s, t
   assert.deepEqual([refusals.filter(Boolean), await spent()], [[], 1]);
 });
 
+test('charges a call to a further server whose Request has a streamed body', async (s, t) => {
+  const { meter, spent } = await start(s, t);
+  mockServers();
+  meter.instrument();
+  const body = new Blob([JSON.stringify(REQUEST)]).stream();
+  await (await fetch(new Request(`${AZURE}/v1/chat/completions`, { method: 'POST', body, duplex: 'half' }))).text();
+  assert.deepEqual([await spent(), s.server.warnings], [1, []]);
+});
+
 for (const obstacle of ['tag', 'slot', 'slot of the job']) {
   for (const place of ['plain', 'agent', 'strict']) {
     test(`a call to a further server bypasses only a limit that its caller cannot meet: ${obstacle}, ${place}`, async (s, t) => {
