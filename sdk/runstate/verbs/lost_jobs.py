@@ -23,7 +23,7 @@ T = TypeVar("T")
 _POOL_REMEDY = "pass thread_pools=True to the queue or agent, or define the tool with `async def`"
 _TASK_REMEDY = (
     "If a queue or a framework's runtime does this work for a job, start that inside the handler, or pass it the work "
-    "with `runstate.acall_through`."
+    "with `runstate.call_through` or `acall_through`."
 )
 
 # The attempt that has submitted the running work to a thread pool. The work may outlive it by far.

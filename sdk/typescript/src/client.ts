@@ -535,19 +535,20 @@ export class Runstate implements AsyncDisposable {
   }
 
   /**
-   * Runs work through a queue or a limiter that several jobs share, and returns its result.
+   * Runs work when a queue or a limiter that several jobs share has a slot for it, and returns its result.
    *
-   * The work belongs to the caller's job and run, wherever the queue starts it. If a pause, a spent budget or a
-   * cancellation interrupts it, the queue gets its slot back.
+   * The work stays in the caller's job and run. The queue gets a task that lasts until the work has ended, or until a
+   * pause, a spent budget or a cancellation interrupts it. A replay takes no slot until the work makes a call that the
+   * history lacks.
    *
-   * @param enqueue Gets a task, which the queue must call once and await. The task passes on neither the work's result
-   * nor its error. If `enqueue` throws or rejects, so does this call.
+   * @param enqueue Gets the task, which the queue must call once and await. If it throws or rejects before the task has
+   * started, so does this call.
    *
    * @example
    * const reply = await runstate.callThrough((task) => limiter.schedule(task), () => client.responses.create(request));
    */
   callThrough<T>(enqueue: (task: () => Promise<void>) => unknown, work: () => T): Promise<Awaited<T>> {
-    return callThrough(enqueue, work);
+    return callThrough(enqueue, work, 'program') as Promise<Awaited<T>>;
   }
 
   /**

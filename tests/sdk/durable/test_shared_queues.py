@@ -5,6 +5,7 @@ import threading
 from concurrent.futures import CancelledError, ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import copy_context
+from functools import partial
 
 import pytest
 
@@ -88,6 +89,49 @@ def test_a_job_that_pauses_in_a_shared_pool_frees_its_thread(scene, caplog):
     assert caplog.text == ""
 
 
+@pytest.mark.parametrize("blocking", [False, True], ids=["task", "thread"])
+def test_a_replay_takes_a_slot_only_for_a_new_call(scene, blocking):
+    def work(name):
+        scene.effects.append(name)
+        return name
+
+    def note_slot(task):
+        scene.effects.append("slot")
+        return task()
+
+    async def through(name):
+        call = partial(step(work), name)
+        if blocking:
+            return await asyncio.to_thread(call_through, note_slot, call)
+        return await acall_through(note_slot, lambda: asyncio.to_thread(call))
+
+    async def program():
+        results = [await through("old")]
+        if scene.again:  # this branch is new, and begins during the replay
+            new = asyncio.create_task(through("new"))
+            await asyncio.sleep(0.1)
+        await runstate.areceive("ok")
+        return [*results, await new]
+
+    assert scene.restart(program, approve=True) == ["old", "new"]
+    assert scene.effects == ["slot", "old", "|", "slot", "new"]
+
+
+def test_a_call_that_pauses_gives_its_slot_to_a_parallel_step(scene):
+    runtime = Runtime()
+
+    @step
+    async def draft():
+        return await acall_through(runtime.put, lambda: scene.ask("ann"))
+
+    async def program():
+        await asyncio.gather(acall_through(runtime.put, lambda: runstate.aask("Refund?")), draft())
+
+    scene.start(program, agent=True)
+    scene.pause()
+    assert scene.paid == [1, 0]
+
+
 def test_work_runs_only_while_it_has_the_limiters_slot_and_a_cancelled_caller_returns_it():
     async def main():
         slot = asyncio.Semaphore(1)
@@ -114,7 +158,8 @@ def test_work_runs_only_while_it_has_the_limiters_slot_and_a_cancelled_caller_re
         stuck.cancel()
         with pytest.raises(LookupError, match="last"):
             await last
-        assert (started, len(asyncio.all_tasks())) == (["stuck", "last"], 1)
+        await asyncio.gather(*asyncio.all_tasks() - {asyncio.current_task()})
+        assert (started, slot.locked()) == (["stuck", "last"], False)
 
     asyncio.run(main())
 

@@ -21,6 +21,7 @@ from runstate._operations.durable import cut_off
 from runstate._operations.durable.branches import IDLE_SECONDS, let_siblings_continue
 from runstate._operations.durable.content import failure_text, shorten
 from runstate._operations.durable.exceptions import REDACTED
+from runstate._operations.durable.queue_slots import QUEUE_SLOTS
 from runstate._operations.durable.restarts import LEFT_BEHIND, UNFIT_RESULT, Restart
 from runstate._operations.durable.routines import OTHER_JOBS, Phase, Routine, RoutineState, current_runner
 from runstate._operations.durable.rules import HANDLER, STARTS, Kind, Match, Record
@@ -238,6 +239,9 @@ class DurableCall:
         await self._wait_for_turn(None)
         if self.execution.check is not None and not (start and self.store.history.has_calls(start.number)):
             await self.stop_checking()
+        for slot in QUEUE_SLOTS.get():
+            await self.wait(AnyOf([slot.request(), self.execution.closed]))
+            slot.raise_if_refused()
         if after_responses:
             await self._wait_for_responses()
         if self.routine.is_closed:
@@ -495,6 +499,8 @@ class DurableCall:
             self.routine.runner = None
             raise
         except Interrupted:
+            for slot in QUEUE_SLOTS.get():
+                slot.released.set()
             if not self.execution.job.has_ended:
                 note_paused()
             await let_siblings_continue(self.routine, self.wait, blocking=self.blocking)

@@ -1,33 +1,42 @@
-"""Keep work in its job while it passes through a queue or a pool that several jobs share.
+"""Keep work in its job while it takes its turn in a queue or a pool that several jobs share.
 
-Such a queue runs all work in one context: that of the job which happened to start its worker, or none. It would also
-get the interrupts that are meant for a job's handler, and its worker would end with them.
+Such a queue runs all tasks in one context: that of the job which happened to start its worker, or none. It would also
+get the interrupts that are meant for a job's handler. So the caller runs the work, and the queue's task only holds a
+slot meanwhile.
 """
 
 from __future__ import annotations
 
 import asyncio
 import inspect
+import threading
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
-from contextvars import copy_context
 from typing import Any, TypeVar
 
+from runstate._operations.durable.queue_slots import QueueSlot
+from runstate._operations.durable.routines import ROUTINE, keeping_busy
 from runstate._runtime.threads import is_async, wait_until_done
 from runstate.errors import ConfigError
-from runstate.signals import Flag, wait_async
+from runstate.signals import call_in, wait_async, wait_blocking
 
 T = TypeVar("T")
 
+_WAIT = "a wait in call_through"
+
+_enqueuing: set[asyncio.Task[None]] = set()  # an event loop has only weak references to its tasks
+
 
 def call_through(enqueue: Callable[[Callable[[], None]], object], work: Callable[[], T]) -> T:
-    """Run work through a queue or a pool that several jobs share, and return its result.
+    """Run work when a queue or a pool that several jobs share has a slot for it, and return its result.
 
-    The work belongs to the caller's job and run, in whichever thread the queue runs it. Its errors and interrupts go to
-    the caller, so the queue's worker continues.
+    The work runs in the caller's thread, so it stays in the caller's job and run. The queue gets a task that lasts as
+    long as the work does, or until that is interrupted. A replay takes no slot until the work makes a call that the
+    history lacks.
 
     Args:
-        enqueue: Gets a task, which the queue must call once. The task returns None.
+        enqueue: Gets the task, which the queue must call once. If the queue fails to start it, this call raises that
+            error.
         work: A function without arguments.
 
     Raises:
@@ -39,21 +48,27 @@ def call_through(enqueue: Callable[[Callable[[], None]], object], work: Callable
     _check_functions("call_through", enqueue, work)
     if is_async(work):
         raise ConfigError("call_through: the work is asynchronous; use `await runstate.acall_through(...)`")
-    context = copy_context()
-    outcome: Future[T] = Future()
 
     def task() -> None:
-        try:
-            outcome.set_result(context.run(work))
-        except BaseException as error:
-            outcome.set_exception(error)
+        slot.granted.set()
+        wait_blocking(slot.released, None)
 
-    queued = enqueue(task)
-    if isinstance(queued, Future):  # a pool that shuts down cancels the tasks that it has not started
-        wait_until_done(queued)
-        queued.result()
-    wait_until_done(outcome)
-    return outcome.result()
+    def add_task() -> None:
+        try:
+            if isinstance(queued := enqueue(task), Future):  # a pool that shuts down cancels its waiting tasks
+                wait_until_done(queued)
+                queued.result()
+        except BaseException as error:
+            slot.granted.set(error)
+
+    # A limiter may call the task before `enqueue` returns, so that needs a thread.
+    slot = QueueSlot(threading.Thread(target=add_task, daemon=True).start)
+    with slot.held():
+        if not _is_replaying():
+            with keeping_busy(_WAIT):
+                wait_blocking(slot.request(), None)
+            slot.raise_if_refused()
+        return work()
 
 
 async def acall_through(
@@ -61,31 +76,42 @@ async def acall_through(
 ) -> T:
     """Async version of `call_through`. The queue must await the task, and `enqueue` can be an async function.
 
-    The work runs on the caller's event loop while the queue awaits the task. Cancelling the caller cancels the work.
-
     Example:
         reply = await runstate.acall_through(tasks.put, lambda: client.responses.create(**request))
     """
     _check_functions("acall_through", enqueue, work)
-    started = Flag()
-    ended = Flag()
-
-    async def run_in_turn() -> T:
-        await wait_async(started, None)
-        return await work()
+    loop = asyncio.get_running_loop()
 
     async def task() -> None:
-        started.set()
-        await wait_async(ended, None)
+        slot.granted.set()
+        await wait_async(slot.released, None)
 
-    running = asyncio.ensure_future(run_in_turn())
-    running.add_done_callback(lambda _: ended.set())
-    try:
-        if inspect.isawaitable(queued := enqueue(task)):
-            await queued
-        return await running
-    finally:
-        running.cancel()
+    async def add_task() -> None:
+        try:
+            if inspect.isawaitable(queued := enqueue(task)):
+                await queued
+        except Exception as error:
+            slot.granted.set(error)
+
+    def start() -> None:
+        adding = loop.create_task(add_task())
+        _enqueuing.add(adding)
+        adding.add_done_callback(_enqueuing.discard)
+
+    slot = QueueSlot(lambda: call_in(loop, start))
+    with slot.held():
+        if not _is_replaying():
+            with keeping_busy(_WAIT):
+                await wait_async(slot.request(), None)
+            slot.raise_if_refused()
+        return await work()
+
+
+def _is_replaying() -> bool:
+    if (routine := ROUTINE.get()) is None:
+        return False
+    with routine.execution.store.lock:
+        return routine.replay.awaited is not None
 
 
 def _check_functions(verb: str, *functions: Any) -> None:

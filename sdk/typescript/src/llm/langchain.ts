@@ -6,11 +6,12 @@
  * hook in that class covers them all. It is never removed.
  */
 
-import { binders, bindWork, unlessInterrupted } from '../operations/bound-work.js';
+import { binders, bindWork, callThrough, unlessInterrupted } from '../operations/bound-work.js';
 import createLimiter from './langchain-limiter.cjs';
 
 interface Limiter {
-  add(this: void, work: () => unknown, ...options: unknown[]): Promise<unknown>;
+  timeout?: number;
+  add: (this: Limiter, work: () => unknown, options?: { throwOnTimeout?: boolean }) => Promise<unknown>;
 }
 
 export const UNBOUND =
@@ -26,8 +27,11 @@ export function hookLangChain(): void {
   const limiter = createLimiter() as Partial<Limiter> | undefined;
   if (typeof limiter?.add !== 'function') return;
   const { add } = limiter;
-  (Object.getPrototypeOf(limiter) as Limiter).add = function (work, ...options) {
-    return add.call(this, bindWork(work, 'langchain'), ...options).then(unlessInterrupted);
+  (Object.getPrototypeOf(limiter) as Limiter).add = function (work, options) {
+    // This is how the limiter of a model adds its calls. Any other queue must run its own work, also in a replay.
+    const isForModel = options?.throwOnTimeout === true && this.timeout === undefined;
+    if (isForModel) return callThrough((task) => add.call(this, task, options), work, 'langchain');
+    return add.call(this, bindWork(work, 'langchain'), options).then(unlessInterrupted);
   };
 }
 

@@ -1,9 +1,9 @@
 /**
- * Keeps work in its job while it passes through a queue or a limiter that several jobs share.
+ * Keeps work in its job while it takes its turn in a queue or a limiter that several jobs share.
  *
- * Such a queue causes two faults. It may start waiting work in the async context of the work that has just ended, so a
- * model call would go to another job's history, stream and bill. And an interrupted call never settles, so it would keep
- * its slot for the life of the process.
+ * Such a queue causes three faults. It may start waiting work in the async context of the work that has just ended, so a
+ * model call would go to another job's history, stream and bill. An interrupted call never settles, so it would keep its
+ * slot for the life of the process. And a replayed call waits for earlier records, whose calls may need its slot.
  */
 
 import { AsyncResource } from 'node:async_hooks';
@@ -11,18 +11,21 @@ import { checkWork } from '../arguments.js';
 import { callStorage } from '../runtime/call-state.js';
 import { onAbort } from '../runtime/signals.js';
 import { regions } from './durable/regions.js';
+import { deferredSlots, keepingBusy, routines } from './durable/routines.js';
 
 const INTERRUPTED = Symbol('interrupted');
 
+type Binder = 'langchain' | 'program';
+
 /** Who has bound the innermost work around the caller. */
-export const binders = callStorage<'langchain' | 'program'>();
+export const binders = callStorage<Binder>();
 
 /**
  * Returns a task that runs `work` in the caller's context, wherever it is called.
  *
  * The task also ends when a call in the work is interrupted. Pass its result to `unlessInterrupted`.
  */
-export function bindWork(work: () => unknown, binder: 'langchain' | 'program'): () => Promise<unknown> {
+export function bindWork(work: () => unknown, binder: Binder): () => Promise<unknown> {
   return AsyncResource.bind(() =>
     binders.run(binder, async () => {
       const region = regions.getStore()?.child();
@@ -38,13 +41,25 @@ export function unlessInterrupted(result: unknown): unknown {
   return result === INTERRUPTED ? new Promise(() => {}) : result;
 }
 
-/** See `Runstate.callThrough`. */
-export function callThrough<T>(enqueue: (task: () => Promise<void>) => unknown, work: () => T): Promise<Awaited<T>> {
-  const outcome = new Promise((resolve, reject) => {
-    checkWork(enqueue, 'callThrough');
-    checkWork(work, 'callThrough');
-    const task = bindWork(work, 'program');
-    Promise.resolve(enqueue(() => task().then(resolve, reject))).catch(reject);
-  });
-  return outcome.then(unlessInterrupted) as Promise<Awaited<T>>;
+/** See `Runstate.callThrough`. The queue's task only holds the slot, until the work has ended or is interrupted. */
+export async function callThrough(
+  enqueue: (task: () => Promise<void>) => unknown,
+  work: () => unknown,
+  binder: Binder,
+): Promise<unknown> {
+  checkWork(enqueue, 'callThrough');
+  checkWork(work, 'callThrough');
+  let release = (): void => {};
+  const released = new Promise<void>((resolve) => (release = resolve));
+  let granted: Promise<void> | undefined;
+  const request = (): Promise<void> =>
+    (granted ??= keepingBusy(
+      'a wait for a limiter',
+      new Promise((grant, refuse) => void Promise.resolve(enqueue(() => (grant(), released))).catch(refuse)),
+    ));
+  const run = async (): Promise<unknown> => {
+    if (!routines.getStore()?.replay.awaited) await request();
+    return deferredSlots.run([...(deferredSlots.getStore() ?? []), request], () => bindWork(work, binder)());
+  };
+  return run().finally(release).then(unlessInterrupted);
 }

@@ -100,6 +100,32 @@ for (const [name, createLimiter] of Object.entries(LIMITERS)) {
   });
 }
 
+for (const name of ["LangChain's ES module", 'callThrough']) {
+  test(`a replay takes a slot of ${name} only for a new call`, async (s) => {
+    const limit = LIMITERS[name]();
+    const otherJob = deferred();
+    const program = async () => {
+      const old = await limit(() => s.act('old'));
+      const added = s.again && limit(() => s.act('new')); // this branch begins during the replay
+      await receive('ok');
+      s.effects.push('replayed');
+      return [old, await added];
+    };
+    await s.start(program);
+    await s.pause();
+    s.again = true;
+    void limit(() => otherJob.promise);
+    await s.job.send('ok', true);
+    const result = s.finish();
+    await eventually(() => s.effects.includes('replayed'));
+    await sleep(100);
+    s.effects.push('freed');
+    otherJob.resolve();
+    assert.deepEqual(await result, ['did old', 'did new']);
+    assert.deepEqual(s.effects, ['old', 'replayed', 'freed', 'new']);
+  });
+}
+
 it('callThrough passes on the errors of the work and of the queue', async () => {
   const limit = ownLimiter();
   await assert.rejects(callThrough(limit, assert.fail), /Failed/);

@@ -6,7 +6,7 @@ import { DivergedError, isRunstateError } from '../../errors.js';
 import { callStorage } from '../../runtime/call-state.js';
 import { clamp, now, sleep, startTimer } from '../../runtime/clock.js';
 import { detach } from '../../runtime/detached.js';
-import { abortable, LinkedController, onAbort, withController } from '../../runtime/signals.js';
+import { abortable, LinkedController, onAbort, whenAborted, withController } from '../../runtime/signals.js';
 import { timings } from '../../runtime/timings.js';
 import type { Wire } from '../../transport/routes.js';
 import { Refusals, routineRefusals } from '../billing/refusals.js';
@@ -42,6 +42,8 @@ export const NOTE_STALL_SHARE = 0.5;
 export const OTHER_JOBS = 'other jobs';
 
 export const routines = callStorage<Routine>();
+/** Each requests a slot of a `callThrough` around the caller, and resolves once that is granted. */
+export const deferredSlots = callStorage<readonly (() => Promise<void>)[]>();
 /** The attempts of this process that are not closed yet. */
 export const runningAttempts = new Set<Execution>();
 
@@ -522,6 +524,9 @@ export class Routine {
     const { settings, store, check } = this.execution;
     await this.#waitForTurn(undefined, call);
     if (check && !resumes) throw this.stopChecking(call!);
+    for (const request of deferredSlots.getStore() ?? []) {
+      await Promise.race([request(), whenAborted(this.execution.closed.signal)]);
+    }
     if (afterResponses) {
       const ended = Promise.allSettled(this.responses.keys());
       if (this.responses.size > 0) this.#warnOfUnreadStreams(ended);

@@ -39,11 +39,11 @@ export function refuseWait(verb: string, message: string): ConfigError {
   const job = currentJob();
   const attempts = [...runningAttempts];
   const owner = attempts.find((attempt) => attempt.job === job);
+  const cause = `${verb} was called in a \`once\` function, which cannot wait. Make that function a step.`;
   if (owner?.store.isAgent) {
-    const cause = `${verb} was called in a \`once\` function, which cannot wait. Make that function a step.`;
     owner.stop(new NonRetryableError(cause));
   } else if (owner !== undefined) {
-    job!.space.session.warn(`job ${job!.taskId} may continue without its answer. ${message}`);
+    job!.space.session.warn(`job ${job!.taskId} may continue without its answer: ${cause}`);
   } else if (job === undefined) {
     attempts[0]?.job.space.session.warn(
       `${verb} was refused, because its caller belongs to no job. A job may now continue without its answer. ${REMEDY}`,
