@@ -109,6 +109,12 @@ def test_next_turn_answers_the_messages_of_a_stopped_one(service, client):
     assert (service.replies(), service.db["last_job"]("trip")) == (["Book Tuesday Monday"], second)
 
 
+def test_message_starts_a_turn_if_the_customer_has_no_such_previous_one(service):
+    service.is_answering.clear()
+    first = service.call("post", "acme", "trip", "1", "Book")
+    assert service.call("post", "globex", "trip", "2", "Tuesday") != first
+
+
 @pytest.mark.skipif(browser_path() is None, reason="no Chromium here; on Debian: apt-get install chromium")
 @pytest.mark.parametrize("service", ["ts"], indirect=True)
 def test_page_streams_a_chat_through_reloads_a_lost_connection_a_kill_a_question_and_a_stop(service):
