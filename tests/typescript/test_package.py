@@ -138,6 +138,8 @@ def test_the_tarball_has_the_compiled_modules_and_nothing_else(tarball: Path) ->
         module = f"dist/{path.relative_to(source)}".removesuffix(".ts")
         # A declaration file in src/ describes a module that the build generates.
         compiled |= {f"{module.removesuffix('.d')}.js"} if module.endswith(".d") else {f"{module}.js", f"{module}.d.ts"}
+    for path in source.rglob("*.cts"):
+        compiled |= {f"dist/{path.relative_to(source).with_suffix(suffix)}" for suffix in (".cjs", ".d.cts")}
     with tarfile.open(tarball) as archive:
         names = {name.removeprefix("package/") for name in archive.getnames()}
     assert names == compiled | {"dist/index.cjs", "LICENSE", "README.md", "package.json"}
