@@ -113,7 +113,7 @@ export class GatherGroup {
 
   /** Creates or rejoins the group. */
   async join(address: Address): Promise<void> {
-    const [space, signal, { members, name, threshold, ttlMs, isPrivate }] = [this.#space, this.#signal, this.#plan];
+    const [space, signal, { members, name, threshold, ttlMs }] = [this.#space, this.#signal, this.#plan];
     if (name !== undefined) await space.requireLevel(3, 'gather with name', signal);
     this.#level = await space.featureLevel(signal);
     this.#parentId = address.scopeId;
@@ -125,7 +125,7 @@ export class GatherGroup {
       condition: threshold === undefined ? 'ALL_TERMINAL' : 'N_ACCEPTED',
       threshold,
       callerTaskId: threshold === undefined && this.#level >= 2 ? currentJob()?.taskId : undefined,
-      cancelWithOwner: (isPrivate && this.#level >= 6 && this.#caller !== undefined) || undefined,
+      cancelWithOwner: this.#owner !== undefined || undefined,
     } as const;
     const undo = ({ scopeId }: Wire<'GroupCreated'>): Promise<unknown> =>
       space.call('POST /scopes/{scopeId}/cancel', { params: { scopeId } });
@@ -152,10 +152,15 @@ export class GatherGroup {
     });
   }
 
+  /** The calling job, if the group is cancelled with it. */
+  get #owner(): JobContext | undefined {
+    return this.#plan.isPrivate && this.#level >= 6 ? this.#caller : undefined;
+  }
+
   /** Throws if the calling job has ended. A cancellation reaches only the groups that a job had by then. */
   async #confirmOwner(): Promise<void> {
-    const owner = this.#caller;
-    if (!this.#plan.isPrivate || this.#level < 6 || owner?.taskId === undefined) return;
+    const owner = this.#owner;
+    if (owner?.taskId === undefined) return;
     const { state } = await this.#readTask(owner.taskId);
     await owner.confirm(this.#signal, { isInDoubt: state !== 'RUNNING' });
   }
