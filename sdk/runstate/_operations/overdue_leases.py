@@ -6,7 +6,6 @@ The default timeouts suit a lease of 30 seconds. A stretched one blocks its reso
 from __future__ import annotations
 
 from collections.abc import Mapping
-from datetime import datetime
 from typing import Any
 
 from runstate._runtime.timestamps import from_rfc3339
@@ -20,12 +19,12 @@ class DefaultTimeout(int):
     """A timeout in milliseconds that the program has not chosen."""
 
 
-def is_overdue(holder: Mapping[str, Any], now: datetime) -> bool:
+def is_overdue(holder: Mapping[str, Any], now: float) -> bool:
     """Return whether a claim or grant has a stretched lease that has missed its renewal.
 
     Nodes up to 0.5.0 do not report `leaseSeconds`, so their waiters time out.
     """
     if holder.get("leaseSeconds") != STRETCHED_SECONDS:
         return False
-    left_seconds = (from_rfc3339(holder["leaseExpiresAt"]) - now).total_seconds()
+    left_seconds = from_rfc3339(holder["leaseExpiresAt"]).timestamp() - now
     return left_seconds < STRETCHED_SECONDS * (1 - RENEW_SHARE) - SLOW_SECONDS

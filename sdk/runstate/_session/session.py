@@ -11,7 +11,7 @@ import secrets
 import weakref
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from datetime import datetime, timedelta
+from datetime import timedelta
 from typing import Any
 
 from runstate import _native
@@ -236,10 +236,6 @@ class Space:
     async def cluster_time(self) -> float:
         """Return the cluster's time in seconds since the epoch. See `Transport.now`."""
         return (await self._transport.now()).timestamp()
-
-    async def now(self) -> datetime:
-        """Estimate the cluster's time. The estimate can be up to a second late."""
-        return await self._transport.now()
 
     async def timestamp_after(self, seconds: float) -> str:
         """Return the RFC 3339 timestamp `seconds` from now, by the cluster's clock."""

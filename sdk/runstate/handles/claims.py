@@ -45,7 +45,7 @@ def _claim_target(space: Space, scope_id: str, key: str) -> AcquireRequest:
 
     async def is_blocked_by_overdue() -> bool:
         holders = await list_holders()
-        now = await space.now()
+        now = await space.cluster_time()
         return any(is_overdue(row, now) for _, row in holders)
 
     def locate(response: Mapping[str, Any]) -> tuple[str, Identity]:

@@ -94,7 +94,7 @@ async def acquire_slots(
 
     async def is_blocked_by_overdue() -> bool:
         status = await pool_status(space, pool)
-        now = await space.now()
+        now = await space.cluster_time()
         overdue = sum(grant["units"] for grant in status["grants"] if is_overdue(grant, now))
         return overdue > 0 and overdue + status["unitsAvailable"] >= units
 
