@@ -11,6 +11,7 @@ from collections.abc import Callable
 from contextvars import ContextVar
 from typing import TypeVar
 
+from runstate._operations.call_tracking import setting
 from runstate._operations.durable.routines import ROUTINE, RUNNING, Execution, current_runner
 from runstate._operations.job_context import JOB
 from runstate._runtime.reporting import report, report_once
@@ -36,11 +37,8 @@ def with_submitter(work: Callable[[], T]) -> Callable[[], T]:
     submitter = _SUBMITTER.get() if routine is None else weakref.ref(routine.execution)
 
     def run() -> T:
-        token = _SUBMITTER.set(submitter)
-        try:
+        with setting(_SUBMITTER, submitter):
             return work()
-        finally:
-            _SUBMITTER.reset(token)
 
     return run
 
