@@ -9,8 +9,8 @@ import { idleMeters } from '../operations/durable/warnings/idle-meters.js';
 import { noteUnsettledCall } from '../operations/durable/warnings/lost-slots.js';
 import { currentJob } from '../operations/job-context.js';
 import { describeError } from '../runtime/log.js';
+import { hasJobOrRun } from '../verbs/current-run.js';
 import { warnIfLate, warnIfUnrecorded } from '../verbs/durable/lost-jobs.js';
-import { usedRun } from '../verbs/runs.js';
 import type { Accountant } from './accounting.js';
 import { remember, retrievalOf } from './background.js';
 import { observeBody, withBody } from './bodies.js';
@@ -267,7 +267,7 @@ class Exchange {
       throw new ConfigError(`${accountant.label}: ${failure}; send an uncompressed JSON object`);
     }
     warnIfUnrecorded(`a call of ${accountant.label}`);
-    if ((currentJob() ?? usedRun.getStore()) && isUnboundLangChainCall(headers)) accountant.warnOnce(UNBOUND);
+    if (hasJobOrRun() && isUnboundLangChainCall(headers)) accountant.warnOnce(UNBOUND);
     const demand = demandOf(api, url, body, content, headers);
     accountant.checkNamed(demand, settings.strict === true);
     const signed = isSigned(headers, url);

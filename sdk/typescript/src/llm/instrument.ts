@@ -16,7 +16,7 @@ import { idleMeters } from '../operations/durable/warnings/idle-meters.js';
 import { currentJob } from '../operations/job-context.js';
 import { callStorage } from '../runtime/call-state.js';
 import { isChecking, refuseInCheck } from '../runtime/checking.js';
-import { usedRun } from '../verbs/runs.js';
+import { hasJobOrRun } from '../verbs/current-run.js';
 import type { Accountant } from './accounting.js';
 import { copies, type Copy } from './copies.js';
 import { demandOf, type FetchSettings, meteredFetch } from './fetch.js';
@@ -69,8 +69,7 @@ let entries: Entry[] = [];
 let isWatching = false;
 
 const THIS_COPY: Copy = {
-  ownsCall: (label) =>
-    (currentJob() ?? usedRun.getStore()) !== undefined && entries.some(({ accountant }) => accountant.label === label),
+  ownsCall: (label) => hasJobOrRun() && entries.some(({ accountant }) => accountant.label === label),
   route,
 };
 

@@ -1,9 +1,15 @@
 /** The current run, which `use` sets for the verbs of every client that is not bound to a run. */
 
 import { ConfigError } from '../errors.js';
+import { currentJob } from '../operations/job-context.js';
 import { outsideCalls } from '../runtime/call-state.js';
 import { isSameSpace, type Space } from '../session/space.js';
 import { type Run, usedRun } from './runs.js';
+
+/** Returns whether the caller is in a job or under `use`. */
+export function hasJobOrRun(): boolean {
+  return currentJob() !== undefined || usedRun.getStore() !== undefined;
+}
 
 /** Returns whether `use` selects the run for a client whose own run is `home`. */
 export function followsUse(home: Run): boolean {

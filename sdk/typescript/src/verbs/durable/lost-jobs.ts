@@ -7,7 +7,7 @@
 import { ConfigError, NonRetryableError } from '../../errors.js';
 import { type Execution, runningAttempts } from '../../operations/durable/routines.js';
 import { currentJob } from '../../operations/job-context.js';
-import { usedRun } from '../runs.js';
+import { hasJobOrRun } from '../current-run.js';
 
 const REMEDY =
   "If a queue or a framework's runtime does this work for a job, create that inside the handler, or pass it the work " +
@@ -16,7 +16,7 @@ const REMEDY =
 /** Warns of a call that has neither a job nor a run from `use`, while this process runs a durable job. */
 export function warnIfUnrecorded(what: string): void {
   const [attempt] = runningAttempts;
-  if (attempt === undefined || currentJob() !== undefined || usedRun.getStore() !== undefined) return;
+  if (attempt === undefined || hasJobOrRun()) return;
   attempt.job.space.session.warnOnce(
     `${what} is not recorded, because its caller belongs to no job. ${REMEDY} If it is meant for no job, as in a web ` +
       'route, make the call under `runstate.use`.',
