@@ -51,12 +51,16 @@ export async function callThrough(
   checkWork(work, 'callThrough');
   let release = (): void => {};
   const released = new Promise<void>((resolve) => (release = resolve));
+  const takeSlot = (): Promise<void> =>
+    new Promise((grant, refuse) => {
+      const holdSlot = (): Promise<void> => {
+        grant();
+        return released;
+      };
+      Promise.resolve(enqueue(holdSlot)).catch(refuse);
+    });
   let granted: Promise<void> | undefined;
-  const request = (): Promise<void> =>
-    (granted ??= keepingBusy(
-      'a wait for a limiter',
-      new Promise((grant, refuse) => void Promise.resolve(enqueue(() => (grant(), released))).catch(refuse)),
-    ));
+  const request = (): Promise<void> => (granted ??= keepingBusy('a wait for a limiter', takeSlot()));
   const run = async (): Promise<unknown> => {
     if (!routines.getStore()?.replay.awaited) await request();
     return deferredSlots.run([...(deferredSlots.getStore() ?? []), request], () => bindWork(work, binder)());
