@@ -1,7 +1,7 @@
 """How an operator finds the questions of `ask` nodes, and answers them."""
 
 import runstate
-from tests.generator.programs import label_of, may_time_out, queue_of, walk_own
+from tests.generator.language.programs import label_of, may_time_out, queue_of, walk_own
 
 
 def _asks(node):

@@ -5,9 +5,9 @@ from collections import Counter
 from dataclasses import dataclass, field
 from functools import cached_property
 
+from tests.generator.language.programs import Style, may_time_out, mix, walk, walk_own
+from tests.generator.language.trees import members_of, raises_by_default
 from tests.generator.oracle import Oracle
-from tests.generator.programs import Style, may_time_out, mix, walk, walk_own
-from tests.generator.trees import members_of, raises_by_default
 
 REPEATABLE = {"plain"}  # the kinds of effect that any replay may run again
 # Those that are steps.

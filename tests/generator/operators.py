@@ -7,7 +7,7 @@ from chaos.harness import http
 from chaos.harness.waiting import HANG_SECONDS
 from tests.generator.answers import Answerer
 from tests.generator.checker import check_abandoned, check_finished, check_running, check_sleeping
-from tests.generator.programs import label_of, mix, queue_of, walk
+from tests.generator.language.programs import label_of, mix, queue_of, walk
 from tests.generator.streams import check_streams
 
 # What the operator of a tree does, with the weights.

@@ -7,7 +7,7 @@ from concurrent.futures import Future
 from dataclasses import dataclass, field, replace
 
 from chaos.testbed.llm_provider import Provider
-from tests.generator.programs import mix
+from tests.generator.language.programs import mix
 
 EVENTS_WITH_TEXT = 2  # the role, and one word
 

@@ -14,10 +14,10 @@ from tests.generator.checker import (
     check_running,
     check_sleeping,
 )
-from tests.generator.programs import STYLES, mix
+from tests.generator.language.programs import STYLES, mix
+from tests.generator.language.trees import PLAIN_GATHER
 from tests.generator.provider import Call
 from tests.generator.streams import compare, expected_parts
-from tests.generator.trees import PLAIN_GATHER
 
 ASK = f"ask.{mix('refund', '1')}"
 PAY = f"pay.{mix(ASK, 'answer')}"

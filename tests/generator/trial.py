@@ -19,11 +19,11 @@ from chaos.harness.builds import ROOT, tree_environ
 from chaos.harness.processes import Program
 from chaos.harness.waiting import HANG_SECONDS, eventually
 from tests.generator.checker import STEPS, Note, Trace, check_log
+from tests.generator.language.programs import STYLES, add_queues, generate, outline, walk
+from tests.generator.language.trees import generate_tree, shapes_of
 from tests.generator.operators import Operator, call_api
-from tests.generator.programs import STYLES, add_queues, generate, outline, walk
 from tests.generator.provider import GatedProvider
 from tests.generator.streams import add_streams
-from tests.generator.trees import generate_tree, shapes_of
 
 MODES = ("async", "threads", "typescript")
 NODE_WORKER = node_sdk.PACKAGE / "test" / "programs" / "generated-worker.js"
@@ -290,7 +290,7 @@ class Trial(ExitStack):
         if self._mode == "typescript":
             command = [shutil.which("node"), str(NODE_WORKER), json.dumps(settings)]
         else:
-            command = [sys.executable, "-m", "tests.generator.worker", json.dumps(settings)]
+            command = [sys.executable, "-m", "tests.generator.interpreter.worker", json.dumps(settings)]
         environ = tree_environ() | self._server.environ()
         environ["PYTHONPATH"] += f":{ROOT / 'sdk'}"  # the installed SDK may be that of another clone
         worker = Program(f"worker {number}", command, self._folder / f"log-{number}", environ=environ)

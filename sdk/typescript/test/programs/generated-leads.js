@@ -1,4 +1,4 @@
-// The part of generated-worker.js that interprets trees. It is the TypeScript version of tests/generator/leads.py.
+// The part of generated-worker.js that interprets trees. It is the TypeScript version of tests/generator/interpreter/leads.py.
 
 import { AsyncLocalStorage } from 'node:async_hooks';
 import { createHash } from 'node:crypto';

@@ -1,4 +1,4 @@
-// A worker that interprets generated programs. It is the TypeScript version of tests/generator/worker.py.
+// A worker that interprets generated programs. It is the TypeScript version of tests/generator/interpreter/worker.py.
 
 import { AsyncResource } from 'node:async_hooks';
 import { writeFileSync } from 'node:fs';

@@ -1,4 +1,4 @@
-"""A worker that interprets generated programs: `python -m tests.generator.worker SETTINGS`, as `Trial` starts it.
+"""A worker that interprets generated programs: `python -m tests.generator.interpreter.worker SETTINGS`, as `Trial` starts it.
 
 A step or a model call is identified by its node alone, so the two rounds of a loop make equal calls with different
 results. For the same reason, a replay that has changed a value does not diverge, but ends with a wrong result.
@@ -16,9 +16,9 @@ from pathlib import Path
 import runstate
 import runstate.llm
 from runstate._operations.durable.store import Store
-from tests.generator.leads import JOB, Job, Lead, OutageError
-from tests.generator.modes import Tasks, Threads
-from tests.generator.programs import label_of, mix
+from tests.generator.interpreter.leads import JOB, Job, Lead, OutageError
+from tests.generator.interpreter.modes import Tasks, Threads
+from tests.generator.language.programs import label_of, mix
 
 TIMER_SECONDS = 2
 TIMEOUT_DELAY_SECONDS = 0.3

@@ -23,7 +23,7 @@ import random
 from dataclasses import dataclass, field, replace
 from itertools import count
 
-from tests.generator.programs import NEVER_SECONDS, draw_question, may_time_out, walk
+from tests.generator.language.programs import NEVER_SECONDS, draw_question, may_time_out, walk
 
 DEPTH = 3  # the levels of agents below the root
 NESTING = 2  # the levels of compound nodes in one agent

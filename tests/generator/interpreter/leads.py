@@ -8,7 +8,7 @@ from pathlib import Path
 
 import runstate
 from runstate._operations.durable.routines import ROUTINE
-from tests.generator.programs import mix, queue_of
+from tests.generator.language.programs import mix, queue_of
 
 JOB = ContextVar("generated_job")
 

@@ -1,0 +1,1 @@
+"""The Python worker, whose handlers interpret generated programs."""

@@ -1,0 +1,1 @@
+"""The language of generated programs: how they are drawn, enumerated, written and read."""
