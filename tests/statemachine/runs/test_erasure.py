@@ -219,6 +219,18 @@ def test_tags_select_only_the_ended_runs_that_have_all_of_them(service):
     assert (service.found(SECRET), service.found(OTHER)) == ({}, others)
 
 
+def test_tags_erase_no_purged_run_that_has_only_some_of_them(service):
+    for region, customer, text in [("eu", "acme", SECRET), ("eu", "globex", OTHER), ("us", "acme", OTHER)]:
+        run = service.do("scopes.create", parent_id=service.run, tags={"region": region, "customer": customer})["id"]
+        service.fill(run, text)
+        service.do("scopes.cancel", scope_id=run)
+        service.purge(scope_id=run)
+    others = service.found(OTHER)
+    assert others.keys() == {"audit", "events", "idempotency"}
+    service.purge(tags={"region": "eu", "customer": "acme"}, erase=True)
+    assert (service.found(SECRET), service.found(OTHER)) == ({}, others)
+
+
 def test_key_does_not_select_a_purged_run_of_another_parent(service):
     other = service.do("scopes.create", parent_id=service.customer("globex", "customer"), key="chat", name=OTHER)["id"]
     service.do("scopes.cancel", scope_id=other)
