@@ -261,6 +261,25 @@ def test_result_from_after_the_signal_is_not_recorded(client, memory_server, nam
         assert call("run") == "run 2"
 
 
+def test_completion_that_begins_after_the_signal_is_not_offered_late(client, memory_server, name, outage, caplog):
+    client.mailboxes.ensure(name)
+    queue = client.scopes.create().mailbox(name)
+    queue.send(1)
+    delivery = queue.receive()
+    outage.begin()
+    outage.last(180)
+    assert delivery.signal.wait(HANG_SECONDS)
+    with ThreadPoolExecutor() as pool:
+        completing = pool.submit(delivery.complete)
+        outage.wait_for("/complete")
+        outage.last(60)
+        assert isinstance(completing.exception(HANG_SECONDS), LeaseLostError)
+    assert "keeps trying to record the result" not in caplog.text
+    outage.end()
+    memory_server.advance(121)
+    assert eventually(queue.receive, what="the next delivery").attempt == 2
+
+
 # ---------------------------------------------------------------------- grace
 
 

@@ -154,6 +154,23 @@ describe('work that finishes after its signal', { concurrency: true }, () => {
       assert.equal(await job.result(), 'result 2');
     });
   }
+
+  it('does not keep offering the completion of a delivery', async (t) => {
+    const clock = useWallClock();
+    const scene = await startOutages(t, clock);
+    await scene.client.mailboxes.ensure('jobs');
+    const mailbox = (await scene.client.scopes.create()).mailbox('jobs');
+    await mailbox.send('a');
+    const delivery = await mailbox.receive();
+    scene.proxy.fault = () => 'reset';
+    clock.aheadMs = 40_000;
+    assert.ok(delivery.isLost);
+    await assert.rejects(delivery.complete(), { name: 'LeaseLostError' });
+    assert.equal(scene.warned('keeps trying'), 0);
+    scene.endOutage();
+    await scene.server.advance(121);
+    assert.equal((await eventually(() => mailbox.receive())).attempt, 2);
+  });
 });
 
 describe('outageGrace', { concurrency: true }, () => {
