@@ -215,6 +215,20 @@ def test_a_failed_notification_fails_the_attempt_and_is_repeated_unless_answered
     assert tries == [(question.id, tries[0][1])] * (2 if is_answered else 3)
 
 
+def test_a_failed_notification_is_not_repeated_after_its_question_has_expired(scene, memory_server):
+    tries = []
+
+    async def mail(question):
+        tries.append(question.id)
+        if len(tries) == 1:
+            raise ConnectionError("the mail service is down")
+
+    assert "the mail service is down" in scene.run(lambda: aask("Pay 5?", timeout="3d", notify=mail), attempts=1)
+    memory_server.advance("73h")
+    scene.job.retry()
+    assert (scene.finish(), len(tries)) == (None, 1)
+
+
 def test_a_repeated_notification_that_outlasts_a_pause_keeps_its_deadline(scene):
     async def mail(question):
         if scene.first_time("mail"):
