@@ -277,6 +277,17 @@ def test_open_question_is_a_part_until_it_is_answered(chat):
         assert (asked.kind, asked.data, page_of([asked, *pieces])) == ("question", {"pay": 5}, [])
 
 
+def test_question_of_a_cancelled_job_is_a_part_again_after_a_retry(chat):
+    job = chat.start(lambda: runstate.aask({"pay": 5}))
+    with serving(chat.client):
+        wait_for(lambda: job.status().state == "delayed")
+        job.cancel()
+        *_, closed = job.stream()
+        job.retry()
+        reopened = next(job.stream(after=closed.cursor))
+    assert (closed.data, reopened.part, reopened.data) == (None, closed.part, {"pay": 5})
+
+
 def test_part_can_have_a_name_with_a_no_break_space_or_a_joiner(chat):
     names = ["Étape\u00a01", "👩\u200d💻", "می\u200cخوانم"]
 
@@ -347,6 +358,22 @@ def test_text_is_whole_although_every_batch_is_shed(chat, shed_batches):
         await until(lambda: shed_batches)
 
     assert page_of(stream_of_run(chat, program, attempts=1)) == ["Do not.", "word " * 40_000]
+
+
+def test_text_that_exceeds_one_write_arrives_without_a_further_piece_or_record(chat):
+    async def program():
+        say_own("report", report)
+        await until(chat.resumed.is_set)
+
+    report = "word " * 40_000
+    job = chat.start(program, attempts=1)
+    live = []
+    with serving(chat.client):
+        for piece in job.stream():
+            live.append(piece)
+            if page_of(live) == [report]:
+                chat.resumed.set()
+        assert job.result(HANG_SECONDS) is None
 
 
 def test_long_part_names_do_not_make_the_write_of_a_record_too_large(chat, shed_batches):

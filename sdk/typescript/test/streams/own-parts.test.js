@@ -6,7 +6,7 @@ import { agent, ask, ConfigError, context, part, queue, receive, RetryLater, ste
 import { test } from '../durable/scene.js';
 import { start } from '../queues/helpers.js';
 import { aborted, eventually, HANG_SECONDS } from '../support/server.js';
-import { pageOf, runAgent, startAgent } from './pages.js';
+import { follow, pageOf, runAgent, startAgent } from './pages.js';
 
 test('replaces a part that a replay changes or shortens, and resets one that it omits', async (s) => {
   const pieces = await runAgent(s, async () => {
@@ -90,6 +90,20 @@ test('shows a question until it is answered', async (s) => {
   await (await s.rs.question(opened.part)).answer(true);
   const [, closed, ...rest] = await reader.ended;
   assert.deepEqual([closed.part, closed.data, closed.reset, rest], [opened.part, null, true, []]);
+});
+
+test('shows the question of a cancelled job again after a retry', async (s) => {
+  const reader = await startAgent(s, () => ask('Refund?'));
+  await eventually(async () => (await s.job.status()).state === 'delayed');
+  const { part: id } = await eventually(() => reader.pieces[0]);
+  await s.job.cancel();
+  const closed = (await reader.ended).at(-1);
+  await s.job.retry();
+  const again = follow(s.job, { after: closed.cursor });
+  const reopened = await eventually(() => again.pieces[0]);
+  assert.deepEqual([closed.data, reopened.part, reopened.data], [null, id, 'Refund?']);
+  await (await s.rs.question(id)).answer(true);
+  await again.ended;
 });
 
 test('warns of a part that the history does not cover', async (s) => {
