@@ -57,10 +57,16 @@ def warn_if_unrecorded(what: str) -> None:
             f"{what} is not recorded, because its thread belongs to no job. If a durable job started that thread, a "
             f"restart repeats the call. {stray_threads.REMEDY} If a framework starts it for a tool, {_POOL_REMEDY}."
         )
-    elif used_run() is None and isinstance(current_runner(), asyncio.Task):
+    else:
+        warn_if_stray_task(f"{what} is not recorded")
+
+
+def warn_if_stray_task(problem: str) -> None:
+    """Warn of a call without a job, if its caller is an asyncio task that has no run from `use` either."""
+    if used_run() is None and isinstance(current_runner(), asyncio.Task):
         report_once(
-            f"{what} is not recorded, because its task belongs to no job. {_TASK_REMEDY} If it is meant for no job, as "
-            "in a web route, make the call under `runstate.use`."
+            f"{problem}, because its task belongs to no job. {_TASK_REMEDY} If it is meant for no job, as in a web "
+            "route, make the call under `runstate.use`."
         )
 
 

@@ -4,6 +4,7 @@ import asyncio
 import secrets
 import threading
 from contextlib import aclosing, suppress
+from contextvars import copy_context
 
 import httpx2
 import pytest
@@ -336,6 +337,26 @@ def test_part_that_the_history_does_not_cover_is_reported(chat, caplog, where, w
 
     stream_of_run(chat, program)
     assert sum(warning in each for each in caplog.messages) == 1
+
+
+def test_part_in_a_task_without_a_job_is_reported_unless_it_is_meant_for_a_run(chat, caplog):
+    async def route():
+        with runstate.use(chat.client):
+            say_own("visit", "Hello")
+
+    async def tool(write):
+        write("Searching")  # this function knows its job
+        say_own("notes", "Found")
+
+    async def program():
+        with runstate.part("status") as write:
+            for work in (route(), tool(write)):
+                await outside.run(asyncio.create_task, work)
+
+    outside = copy_context()
+    assert page_of(stream_of_run(chat, program)) == ["Searching"]
+    (warning,) = caplog.messages
+    assert "part 'notes' is not streamed, because its task belongs to no job" in warning
 
 
 def test_replay_check_writes_nothing(chat):

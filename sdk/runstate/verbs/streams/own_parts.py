@@ -14,6 +14,7 @@ from runstate._runtime.surrogates import join_surrogates
 from runstate.errors import ConfigError
 from runstate.keys import check_name
 from runstate.verbs import stray_threads
+from runstate.verbs.lost_jobs import warn_if_stray_task
 
 _UNPRINTABLE = re.compile("[\x00-\x1f\x7f-\x9f\u2028\u2029\ud800-\udfff]")  # controls, line breaks, lone surrogates
 
@@ -82,7 +83,9 @@ def _warn_if_unrecorded(name: str) -> None:
             "not cover the code that writes it, as in a `once` function. Write it in the handler or in a step.",
             ("unrecorded part", job.delivery.queue_id),
         )
-    elif any(execution.job.streams for execution in RUNNING.copy()):
-        stray_threads.warn_if_stray(
-            f"part {name!r} is not streamed, because its thread belongs to no job. {stray_threads.REMEDY}"
-        )
+    elif job is None and any(execution.job.streams for execution in RUNNING.copy()):
+        problem = f"part {name!r} is not streamed"
+        if stray_threads.is_stray():
+            report_once(f"{problem}, because its thread belongs to no job. {stray_threads.REMEDY}")
+        else:
+            warn_if_stray_task(problem)

@@ -2,10 +2,10 @@
 
 import assert from 'node:assert/strict';
 import { it } from 'node:test';
-import { agent, ask, ConfigError, context, part, queue, receive, RetryLater, step } from 'runstate-cluster-sdk';
+import { agent, ask, ConfigError, context, part, queue, receive, RetryLater, step, use } from 'runstate-cluster-sdk';
 import { test } from '../durable/scene.js';
 import { start } from '../queues/helpers.js';
-import { aborted, eventually, HANG_SECONDS } from '../support/server.js';
+import { aborted, deferred, eventually, HANG_SECONDS } from '../support/server.js';
 import { follow, pageOf, runAgent, startAgent } from './pages.js';
 
 test('replaces a part that a replay changes or shortens, and resets one that it omits', async (s) => {
@@ -110,6 +110,20 @@ test('warns of a part that the history does not cover', async (s) => {
   const shared = s.rs.once(async () => part('status', (write) => write('Shared')), { name: 'shared' });
   assert.deepEqual(await runAgent(s, () => shared()), []);
   assert.equal(s.warned("part 'status' can be lost"), 1);
+});
+
+test('warns of a part without a job beside a job that streams, unless it is meant for a run', async (s) => {
+  const finish = deferred();
+  let writeStatus;
+  const reader = await startAgent(s, () => part('status', (write) => ((writeStatus = write), finish.promise)));
+  await eventually(() => writeStatus);
+  writeStatus('Searching'); // this function knows its job
+  await use(s.rs, () => part('visit', (write) => write('Hello')));
+  assert.deepEqual(s.server.warnings, []);
+  part('notes', (write) => write('Found'));
+  assert.equal(s.warned("part 'notes' is not streamed, because its caller belongs to no job"), 1);
+  finish.resolve();
+  assert.deepEqual(pageOf(await reader.ended), ['Searching']);
 });
 
 it('only calls the function of a part outside a job', async () => {

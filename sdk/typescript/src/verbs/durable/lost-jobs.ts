@@ -16,10 +16,20 @@ const REMEDY =
 /** Warns of a call that has neither a job nor a run from `use`, while this process runs a durable job. */
 export function warnIfUnrecorded(what: string): void {
   const [attempt] = runningAttempts;
+  warnIfStray(`${what} is not recorded`, attempt);
+}
+
+/** Warns of a part that has neither a job nor a run from `use`, while this process runs a job that streams. */
+export function warnIfUnstreamed(name: string): void {
+  const attempt = [...runningAttempts].find(({ job }) => job.streams);
+  warnIfStray(`part '${name}' is not streamed`, attempt);
+}
+
+function warnIfStray(problem: string, attempt: Execution | undefined): void {
   if (attempt === undefined || hasJobOrRun()) return;
   attempt.job.space.session.warnOnce(
-    `${what} is not recorded, because its caller belongs to no job. ${REMEDY} If it is meant for no job, as in a web ` +
-      'route, make the call under `runstate.use`.',
+    `${problem}, because its caller belongs to no job. ${REMEDY} If it is meant for no job, as in a web route, make ` +
+      'the call under `runstate.use`.',
   );
 }
 

@@ -5,6 +5,7 @@ import { ConfigError } from '../../errors.js';
 import { type Routine, routines } from '../../operations/durable/routines.js';
 import { currentJob } from '../../operations/job-context.js';
 import type { Part } from '../../operations/streams/parts.js';
+import { warnIfUnstreamed } from '../durable/lost-jobs.js';
 
 const UNPRINTABLE = /[\p{Cc}\p{Zl}\p{Zp}\p{Cs}]/u; // controls, line breaks, lone surrogates
 
@@ -13,7 +14,10 @@ export function part(name: string, fn: (write: (text: string) => void) => unknow
   if (UNPRINTABLE.test(name)) throw new ConfigError(`part: must be a printable name, not ${show(name)}`);
   checkWork(fn, 'part');
   const owner = routines.getStore();
-  if (owner === undefined) warnIfUnrecorded(name);
+  if (owner === undefined) {
+    warnIfUnrecorded(name);
+    warnIfUnstreamed(name);
+  }
   const opened = open(owner, name);
   const parts = new Map([[owner, opened]]);
   const write = (text: unknown): void => {
