@@ -27,10 +27,15 @@ class Answerer:
         self._events = events
         self._inbox = {}  # by ID
         self._clicks = 0
+        self._seen_notes = {}
         agents = [member.agent for member in trace.members.values()]
         names = sorted({queue_of(agent) for agent in agents if any(map(_asks, walk_own(agent)))})
         queues = [client.queue(name, label=label_of) for name in names]
         self._lists = queues if self.source == "queues" or not queues else [job]
+
+    def note_idle(self, agent):
+        """Note that an agent's jobs were not running after the trace had got all its present notes."""
+        self._seen_notes[agent] = len(self._trace.notes)
 
     def act(self, probability):
         """Answer each question with this probability. Yield the problems."""
@@ -72,3 +77,7 @@ class Answerer:
             self._events.append(("answer to a question", answer))
             if trace.answers.setdefault(tag, answer) != answer:
                 yield f"{tag} has accepted a second answer"
+            agent = trace.agent_of(tag)
+            trace.seen_before_answers[tag] = self._seen_notes.get(agent, 0)
+            if trace.members[agent].is_private and trace.is_discarded_question(tag):
+                yield f"{tag} has accepted an answer, although the retry from a step had discarded it"

@@ -1,169 +1,21 @@
 """Compare what a program did with the oracle."""
 
 import re
+import time
 from collections import Counter
-from dataclasses import dataclass, field
-from functools import cached_property
+from datetime import datetime
 
-from tests.generator.language.programs import Style, may_time_out, mix, walk, walk_own
-from tests.generator.language.trees import members_of, raises_by_default
-from tests.generator.oracle import Oracle
+from tests.generator.language.programs import may_time_out, walk
+from tests.generator.logs import TREE_ERRORS
 
 REPEATABLE = {"plain"}  # the kinds of effect that any replay may run again
 # Those that are steps.
-STEPS = {"effect", "failing-effect", "receive", "receive-any", "paid", "guarded-paid", "notify", "flaky-notify"}
-# Those that a failed attempt discards from its tail.
-DISCARDABLE = {"model", "down-model", "flaky-model", "stream", "cut-stream", "failing-effect"}
+STEPS = {"effect", "failing-effect", "flaky-effect", "receive", "receive-any", "paid", "guarded-paid"}
+STEPS |= {"notify", "flaky-notify"}
 STARTS_PER_GENERATION = 20  # allows for all attempts, and for the interruptions
 STARTS_PER_NODE = 3
-
-# The errors of a tree: an outage, a cap, a cancelled sub-agent, a swallowed model error, or a kill in the last attempt.
-TREE_ERRORS = (
-    r"the service is down|budget 'requests\[|is CANCELLED|results were not accepted|returned although its"
-    r"|no attempts are left; last error: the worker died"
-)
-# A worker may log only these. Any other warning is a fault, such as one of a limit, or of restarts without progress.
-EXPECTED_WARNINGS = [
-    rf"failed [io]n attempt \d+( and will (not )?be retried)?: .*({TREE_ERRORS})",  # neither, if it was cancelled
-    rf"(\(record \d+\) failed|The first error): .*({TREE_ERRORS})",
-    r"(be retried|\(record \d+\) failed): .*(must stop|was lost|no longer valid|run (has )?ended)",
-    r"step 'failing-effect' \(record \d+\) failed",
-    r"\(record \d+\) failed: (status (400|503)|TimeoutError: gather)",
-    r"was lost: the (token is no longer valid: the task was cancelled|task is no longer needed)",
-    r"failed after it had only replayed its history",  # a hint, if an outage follows a model call or a caught error
-    r"keeps its worker while it waits for other jobs",  # a hint after a minute
-    # A sub-agent's failure can leave a step before the step's other branch has replayed its records.
-    r"restarts once, because its replay failed before .*: TaskFailedError",
-    r"step 'step' \(record \d+\) has failed before it came back",
-    r"is stopping because it received SIGTERM",
-    r"because it waits for jobs that no worker has taken",
-    r"so it waits for a worker with at least that version",
-]
-
-
-@dataclass(frozen=True)
-class Note:
-    """What a handler has done besides its effects. The other attributes are those of a `provider.Call`.
-
-    Attributes:
-        kind: "started", "raised", "chose", or "followed" if a step or a wait is known to have followed the choice. Or
-            "got", if `ask` has returned. Its choice is then the answer, or "late". Or "entered" at the start of a
-            step, or "wrote" at the end of a `part` block, whose name is the tag and whose text is the choice.
-        routine: The number of the enclosing step's record, or 0 in the handler.
-    """
-
-    request: str
-    kind: str
-    tag: str
-    worker: int
-    start: int
-    choice: str | None = None
-    agent: str = ""
-    owner: str | None = None
-    routine: int = 0
-
-
-@dataclass
-class Trace:
-    """One program, and what a trial has seen of it. An agent is named by the ID of its node.
-
-    Attributes:
-        calls: The runs of its effects, in the order in which they began.
-        notes: The notes of its handlers.
-        tasks: Each generation of its agents' jobs by its ID, as last listed. Its `label` is the agent.
-        answered: The tags of the `receive` nodes that have been sent their message.
-        question_ids: Each ID that was listed for an `ask`, with its tag.
-        answers: The answer that the cluster has accepted, by the tag of its `ask`.
-        cancelled: The agents that the operator has cancelled.
-        retried: The agents that the operator has retried.
-        lost: The agents, each with a worker that could not record its work, because of a kill or a cancellation.
-        stopped_by: The workers that were shut down.
-    """
-
-    name: str
-    style: Style
-    program: dict
-    calls: list = field(default_factory=list)
-    notes: list[Note] = field(default_factory=list)
-    tasks: dict[str, dict] = field(default_factory=dict)
-    answered: set[str] = field(default_factory=set)
-    question_ids: dict[str, str] = field(default_factory=dict)
-    answers: dict[str, str] = field(default_factory=dict)
-    cancelled: set[str] = field(default_factory=set)
-    retried: set[str] = field(default_factory=set)
-    lost: set[tuple[str, int]] = field(default_factory=set)
-    stopped_by: set[int] = field(default_factory=set)
-
-    @cached_property
-    def members(self):
-        return members_of(self.program)
-
-    def node_of(self, tag):
-        return next(node for node in walk(self.program) if node["id"] == tag.partition(".")[0])
-
-    @property
-    def is_agent(self):
-        return self.program["is_agent"]
-
-    @property
-    def version(self):
-        """The version that its first effect saw, or None before that. A tree's effects do not show it."""
-        if not self.calls or self.style.is_tree:
-            return None
-        return 1 if self.calls[0].tag in Oracle(self.program, mix(self.name, "1")).effects else 2
-
-    def oracle(self, answered=None):
-        version = self.version or 1
-        failures = [task for task in self.tasks.values() if task["state"] == "FAILED"]
-        uncapped = self.cancelled | {task["label"] for task in failures if "cause" not in task}
-        failed = uncapped | {task["label"] for task in failures}
-        return Oracle(
-            self.program,
-            self.name if self.style.is_tree else mix(self.name, str(version)),
-            version=version,
-            answered=answered,
-            answers=self.answers,
-            choices={note.tag: note.choice for note in self.choices()},
-            failed=failed,
-            capped=failed - uncapped,
-        )
-
-    def choices(self):
-        """Return the notes of choices by the start of their handler, as a cancelled one can outlast its successor."""
-        return sorted((note for note in self.notes if note.kind in ("chose", "followed")), key=_start_of)
-
-    def keeps_worker(self, agent):
-        """Return whether an agent keeps its worker while it waits for sub-agents."""
-        is_lead = any(agent in member.leads for member in self.members.values())
-        return is_lead and self.members[agent].agent["queue"] == "keeping"
-
-    def is_first_run(self, call):
-        return call is next(each for each in self.calls if each.tag == call.tag)
-
-    def may_have_lost(self, call):
-        """Return whether a worker could not keep an effect. A shutdown waits only for steps and recorded calls."""
-        is_unrecorded = call.kind == "embedding" or (call.kind == "once" and self.style.bare_leaves is not None)
-        # A step's error is dropped if the shutdown has already interrupted a parallel branch.
-        is_unrecorded |= call.kind == "failing-effect"
-        return (call.agent, call.worker) in self.lost or (is_unrecorded and call.worker in self.stopped_by)
-
-    def may_have_discarded(self, call):
-        failures = (note for note in self.notes if note.kind == "raised" and note.agent == call.agent)
-        return call.kind in DISCARDABLE and any(_start_of(note) >= _start_of(call) for note in failures)
-
-    def is_checking_stream(self):
-        """Return whether a call about a stream may be recorded, although the stream is not."""
-        checked = {call.tag for call in self.calls if call.tag.endswith(".check") and call.released.done()}
-        return bool(checked - {call.tag.replace(".end", ".check") for call in self.calls if call.kind == "effect"})
-
-    def open_receives(self):
-        """Return a call of each `receive` node that has no message."""
-        calls = (call for call in self.calls if call.kind in ("receive", "receive-any"))
-        return list({call.tag: call for call in calls if call.tag not in self.answered}.values())
-
-
-def _start_of(event):
-    return event.worker, event.start
+SUPERSEDED_SECONDS = 35  # a little more than a default lease, within which a worker learns that it has lost its job
+FOREVER_SECONDS = 7 * 86_400
 
 
 def check_running(trace):
@@ -173,6 +25,8 @@ def check_running(trace):
     yield from _check_question_ids(trace)
     yield from _check_starts(trace)
     yield from _check_errors(trace)
+    yield from _check_waits(trace)
+    yield from _check_superseded(trace)
 
 
 def check_sleeping(trace):
@@ -196,6 +50,10 @@ def check_finished(trace, result):
     yield from _check_repeats(trace, oracle)
     yield from _check_keys(trace)
     yield from _check_reopened(trace)
+    yield from _check_unread_answers(trace)
+    for job_id in sorted(trace.discarded):
+        if trace.tasks[job_id]["state"] == "SUCCEEDED":
+            yield f"{trace.tasks[job_id]['label']} has run to its end, although the retry from a step had discarded it"
 
 
 def check_abandoned(trace, agents, last_worker):
@@ -207,60 +65,6 @@ def check_abandoned(trace, agents, last_worker):
         if call.agent in agents and call.worker > last_worker:
             yield f"{call.tag} began after the cancellation"
     yield from _check_repeats(trace, trace.oracle())
-
-
-def check_log(log, traces=()):
-    """Yield the unexpected warnings in a worker's log, such as those of a limit or of restarts without progress."""
-    for line in log.splitlines():
-        if not line.startswith("runstate:"):
-            continue
-        jobs = [(trace, task["label"]) for trace in traces for task in trace.tasks.values() if _is_about(line, task)]
-        if "`runstate.agent`" in line:
-            is_expected = any(not trace.is_agent and _is_due(line, trace.members[agent]) for trace, agent in jobs)
-        else:
-            is_expected = any(re.search(each, line) for each in EXPECTED_WARNINGS)
-            is_expected |= any(_is_harmless(line, trace, trace.members[agent].agent) for trace, agent in jobs)
-        if not is_expected:
-            yield f"the worker warned: {line}"
-
-
-def _is_about(warning, task):
-    if "have no item in the result" in warning:  # it names no job, so it may be about any that has failed
-        return task["state"] in ("FAILED", "CANCELLED")
-    return task["id"] in warning
-
-
-def _is_due(warning, member):
-    """Return whether a job of a plain queue does what a warning recommends `runstate.agent` for."""
-    kinds = {node["kind"] for node in walk_own(member.agent)}
-    if "has closed a model's stream" in warning:
-        return not kinds.isdisjoint({"closed-stream", "cut-stream"})
-    if "may get an incomplete result" in warning:
-        return "down-model" in kinds
-    if "have no item in the result" in warning:
-        return "need" in member.caller and raises_by_default(member.caller)
-    # To the worker, a wait beside another branch looks like a lost race. A choice that really changes fails elsewhere.
-    if "that it had gone on without" in warning:
-        return {"parallel", "raise"} <= kinds and not kinds.isdisjoint({"call", "sub-agents"})
-    return False
-
-
-def _is_harmless(warning, trace, agent):
-    """Return whether an agent can get a warning although it is correct, because of its timing."""
-    is_keeping = agent["queue"] == "keeping"
-    branches = [node for node in walk_own(agent) if node["kind"] in ("parallel", "consultation")]
-    if "has a message that it cannot receive" in warning:
-        return not trace.style.is_tree  # its child jobs need no answer, so the message is only late
-    if "starts only at its next wake" in warning:
-        return bool(branches)  # a slow branch looks idle
-    if "has met an error, but cannot start again" in warning:  # these sub-agents need no answer either
-        nodes = [node for branch in branches for node in walk_own(branch)]
-        return is_keeping and any(node["kind"] == "tool" or node.get("accept") for node in nodes)
-    if "nothing reads that stream meanwhile" in warning:  # its check is slow, and another branch starts a step
-        return any(node["kind"] in ("checked-stream", "closed-stream") for each in branches for node in walk_own(each))
-    if "sleeps until its wait for 'other jobs' ends" in warning:  # the winner has ended just as the pause began
-        return not is_keeping and any(node["kind"] == "race" for node in walk_own(agent))
-    return False
 
 
 def _check_choices(trace):
@@ -282,6 +86,42 @@ def _check_answers(trace):
         expected = trace.answers.get(tag, "late" if may_time_out(trace.node_of(tag)) else None)
         if got != expected:
             yield f"{tag} got {got!r}, but its accepted answer is {trace.answers.get(tag)!r}"
+
+
+def _check_unread_answers(trace):
+    """An accepted answer is read, unless its job has not succeeded, or an error may have overtaken the answer."""
+    read = {note.tag for note in trace.notes if note.kind == "got"}
+    for tag in sorted(trace.answers.keys() - read):
+        agent = trace.agent_of(tag)
+        states = {task["state"] for task in trace.tasks.values() if task["label"] == agent and "retriedAs" not in task}
+        later = trace.notes[trace.seen_before_answers.get(tag, 0) :]
+        is_overtaken = any(note.kind == "threw" and note.agent == agent for note in later)
+        if states == {"SUCCEEDED"} and not (is_overtaken or trace.is_discarded_question(tag)):
+            yield f"{tag} has accepted an answer that nothing has read"
+
+
+def _check_waits(trace):
+    """A job that sleeps for good lists what it waits for. Otherwise nobody could supply that."""
+    for task in trace.tasks.values():
+        if task["state"] == "PENDING" and "delayedUntil" in task and "waitsFor" not in task:
+            seconds = datetime.fromisoformat(task["delayedUntil"]).timestamp() - time.time()
+            if seconds > FOREVER_SECONDS:
+                yield f"{task['label']} sleeps for something that nobody can supply"
+
+
+def _check_superseded(trace):
+    """A handler enters no step long after its job has started again."""
+    superseded_at = {}
+    latest = {}
+    for note in trace.notes:
+        start = note.worker, note.start
+        if note.kind == "started":
+            if note.owner in latest:
+                superseded_at[latest[note.owner]] = note.at
+            latest[note.owner] = start
+        elif note.kind == "entered" and note.at > superseded_at.get(start, note.at) + SUPERSEDED_SECONDS:
+            yield f"worker {note.worker} has entered the step {note.tag} long after it had lost the job"
+            return
 
 
 def _check_question_ids(trace):
@@ -317,12 +157,12 @@ def _check_repeats(trace, oracle):
     final = set()  # an agent's failure discards nothing that a step has used
     for call in trace.calls:
         last = last_calls.get(call.tag)
-        if last is not None and _start_of(call) < _start_of(last):
+        if last is not None and trace.start_of(call) < trace.start_of(last):
             continue  # a cancelled handler was overtaken by its successor
         is_discardable = last is not None and call.tag not in final and trace.may_have_discarded(last)
-        is_retry = last is not None and last.kind == "flaky-notify" and last.status is not None
+        is_retry = last is not None and last.kind in ("flaky-effect", "flaky-notify") and last.status is not None
         if last is not None and call.kind not in REPEATABLE and not (is_discardable or is_retry):
-            if _start_of(call) == _start_of(last) or not trace.may_have_lost(last):
+            if trace.start_of(call) == trace.start_of(last) or not trace.may_have_lost(last):
                 yield f"{call.tag} ran again, although worker {last.worker} could record it"
             elif call.tag in used:
                 yield f"{call.tag} ran again after its result was used"

@@ -3,8 +3,6 @@
 from dataclasses import replace
 
 import runstate
-from chaos.harness import http
-from chaos.harness.waiting import HANG_SECONDS
 from tests.generator.answers import Answerer
 from tests.generator.checker import check_abandoned, check_finished, check_running, check_sleeping
 from tests.generator.language.programs import label_of, mix, queue_of, walk
@@ -17,6 +15,7 @@ PLANS = {
     "cancel the root": 2,
     "cap": 4,  # lower the request's budget, and top it up once a job has failed
     "wake": 1,
+    "repair": 2,  # change what the root's `draft` returns, and retry the root from that step
     "abandon": 2,  # answer nothing, and cancel the root for good
     "stop the run": 1,
 }
@@ -25,13 +24,10 @@ QUIET_VISITS = 4  # without a change, after which a patient operator retries a f
 RETRIES_MAX = 10  # of one agent
 
 
-def call_api(server, method, path, body=None):
-    path = f"/v1/spaces/{server.space_id}{path}"
-    return http.call(server.url, method, path, body, key=server.api_key, within_seconds=HANG_SECONDS)
-
-
 class Operator:
     """Acts at random moments. The checker must accept whatever the order of events makes of that.
+
+    `call_api` takes a method, a path below the space and a body. Without a `plan`, it draws one of the `PLANS`.
 
     Attributes:
         events: What it has done, each as a kind and a detail.
@@ -40,17 +36,16 @@ class Operator:
         abandoned_under: The worker that ran when it ended the program for good, or None.
     """
 
-    def __init__(self, trace, rng, server, client, folder):
+    def __init__(self, trace, rng, call_api, folder, plan=None):
         self.trace = trace
         self.events = []
         self.problems = []
         self.has_succeeded = False
         self.abandoned_under = None
         self._rng = rng
-        self._server = server
-        self._client = client
+        self._call_api = call_api
         self._folder = folder
-        self._plan = rng.choices(list(PLANS), list(PLANS.values()))[0] if trace.style.is_tree else "watch"
+        self._plan = plan or (rng.choices(list(PLANS), list(PLANS.values()))[0] if trace.style.is_tree else "watch")
         size = len(list(walk(trace.program)))
         self._acts_after = sorted(rng.randint(0, size // 2) for _ in range(rng.randint(1, 2)))  # numbers of calls
         self._is_patient = rng.random() < 0.7
@@ -59,7 +54,8 @@ class Operator:
         self._to_retry = []  # the jobs that it has cancelled
         self._unretryable = set()
         self._approved = set()
-        self._run = client.child("request", key=trace.name, tags={"request": trace.name})
+        self._known_at_cancellation = None  # the IDs of the jobs, while the root is cancelled
+        self._workers = ()
 
     @property
     def is_done(self):
@@ -69,8 +65,16 @@ class Operator:
     def will_abandon(self):
         return self._plan in ("abandon", "stop the run") and not self.is_done
 
-    def send(self):
+    @property
+    def is_quiet(self):
+        """Whether no job had changed at its last look."""
+        return self._quiet_visits > 0
+
+    def send(self, client):
+        """Send the program with a client of the SDK. After a move of the space, this finds it again."""
         trace = self.trace
+        self._client = client
+        self._run = client.child("request", key=trace.name, tags={"request": trace.name})
         task = {"request": trace.name, "agent": trace.program} | ({"value": trace.name} if trace.style.is_tree else {})
         with runstate.use(self._run):
             job = self._client.queue(queue_of(trace.program), label=label_of).send(task)
@@ -78,28 +82,44 @@ class Operator:
         self.events.append((f"find questions by {self._answerer.source}", ""))
         self._run_id = self._run.run_id()
 
-    def describe_jobs(self):
+    def describe(self):
+        """Return the lines of a report on the program's jobs, on its own acts, and on what the handlers did."""
+        trace = self.trace
         fields = ("label", "id", "state", "attempt", "outcomeReason", "lastError", "delayedUntil", "waitsFor")
-        return [" ".join(str(task[name]) for name in fields if name in task) for task in self.trace.tasks.values()]
+        sections = {
+            "Its jobs:": [
+                " ".join(str(task[name]) for name in fields if name in task) for task in trace.tasks.values()
+            ],
+            "Its operator:": [" ".join(event) for event in self.events],
+            "Its handlers:": [
+                f"worker {each.worker}, start {each.start}, {each.agent}: {each.kind} {each.tag} "
+                + (getattr(each, "choice", None) or "")
+                for each in sorted([*trace.notes, *trace.calls], key=trace.start_of)[:200]
+            ],
+        }
+        return [line for title, items in sections.items() for line in (title, *(f"  {item}" for item in items))]
 
     # ------------------------------------------------------------------ observing
 
-    def look(self, worker):
-        """Read the program's jobs. `worker` is the number of the newest worker."""
+    def look(self, workers):
+        """Read the program's jobs. `workers` has the numbers of the workers that may be running them."""
         trace = self.trace
+        self._workers = workers
         path = f"/tasks?scopeId={self._run_id}&includeDescendants=true&limit=1000"
-        tasks = call_api(self._server, "GET", path).body["tasks"]
+        tasks = self._call_api("GET", path).body["tasks"]
         tasks = [task | {"label": task["label"].removeprefix(f"{trace.name}/")} for task in tasks]
         tasks = [task for task in tasks if task["label"] in trace.members]
         for task in tasks:
             if task["state"] == "CANCELLED" and trace.tasks.get(task["id"], {}).get("state") != "CANCELLED":
-                trace.lost.add((task["label"], worker))
+                trace.lost.update((task["label"], worker) for worker in workers)
         is_quiet = all(trace.tasks.get(task["id"]) == task for task in tasks)
         self._quiet_visits = self._quiet_visits + 1 if is_quiet else 0
         # Of the jobs that their TTL has deleted, only the failures still matter.
         trace.tasks = {each["id"]: each for each in trace.tasks.values() if each["state"] not in UNFINISHED}
         trace.tasks |= {task["id"]: task for task in tasks}
         self._jobs = [task for task in tasks if "retriedAs" not in task]
+        for agent in trace.members.keys() - {job["label"] for job in self._jobs if job["state"] == "RUNNING"}:
+            self._answerer.note_idle(agent)
 
     @property
     def root(self):
@@ -126,9 +146,9 @@ class Operator:
         if self.problems or (self.has_succeeded and any(job["state"] in UNFINISHED for job in self._jobs)):
             self._post(f"/scopes/{self._run_id}/cancel")
 
-    def check_streams(self, worker, totals):
+    def check_streams(self, totals):
         """Call this once the program has ended. The trace must have all notes."""
-        self.look(worker)
+        self.look(self._workers)
         self.problems += check_streams(self.trace, self._client, totals)
 
     def _must_end(self, job):
@@ -150,10 +170,11 @@ class Operator:
             return
         if self._to_retry:
             if self._rng.random() < 0.4:
+                self._check_cancellation()
                 self._retry(self._to_retry.pop(), "retry after a cancellation")
         elif self._acts_after and len(self.trace.calls) >= self._acts_after[0]:
             self._acts_after.pop(0)
-            self._interfere()
+            self.interfere(self._plan)
         else:
             self._retry_failed()
 
@@ -170,9 +191,41 @@ class Operator:
             self.events.append(("cancel the root" if job is self.root else "cancel a sub-agent", job["label"]))
             self.trace.cancelled.add(job["label"])
             self._to_retry.append(job)
+            if job is self.root:
+                self.look(self._workers)
+                self._known_at_cancellation = set(self.trace.tasks)
 
-    def abandon(self, worker):
+    def _check_cancellation(self):
+        """A gather of a cancelled lead sends no sub-agent that outlives the cancellation."""
+        known = self._known_at_cancellation
+        self._known_at_cancellation = None
+        for job in self._private_members() if known and self.root["state"] == "CANCELLED" else ():
+            if job["id"] not in known and job["state"] != "CANCELLED":
+                self.problems.append(f"{job['label']} was sent after the cancellation, and has survived it")
+
+    def _private_members(self):
+        return [job for job in self._jobs if job is not self.root and self.trace.members[job["label"]].is_private]
+
+    def _repair(self):
+        """Follow "Repair a job" in the manual, if the root has a finished draft."""
+        trace = self.trace
+        if trace.edition > 1 or self._to_retry or self.root["state"] == "SUCCEEDED":
+            return
+        steps = self._client.queue(queue_of(trace.program)).job(self.root["id"]).steps()
+        drafts = [step.number for step in steps if step.name == "draft" and step.state == "succeeded"]
+        if not drafts or self._post(f"/tasks/{self.root['id']}/cancel").body.get("state") == "SUCCEEDED":
+            return
+        self.look(self._workers)
+        trace.edition = 2
+        (self._folder / f"{trace.name}.edited").touch()
+        self._retry(self.root, "retry from a step", {"fromStep": drafts[0]})
+        before = set(trace.tasks)
+        self.look(self._workers)
+        trace.discarded = {job["id"] for job in self._private_members() if job["state"] in UNFINISHED} & before
+
+    def abandon(self, worker, plan=None):
         """End the program for good. Do not `check` it until the leases of `worker` have expired."""
+        self._plan = plan or self._plan
         path = f"/tasks/{self.root['id']}" if self._plan == "abandon" else f"/scopes/{self._run_id}"
         if self._post(f"{path}/cancel").body.get("state") == "CANCELLED" or self._plan != "abandon":
             self.events.append((self._plan, f"under worker {worker}"))
@@ -180,9 +233,13 @@ class Operator:
         else:
             self._plan = "watch"  # the root has failed
 
-    def _interfere(self):
-        job = self._rng.choice([job for job in self._jobs if job["state"] in UNFINISHED] or self._jobs)
-        match self._plan:
+    def interfere(self, plan):
+        """Carry out one of the `PLANS` once, unless it ends the program."""
+        unfinished = [job for job in self._jobs if job["state"] in UNFINISHED]
+        job = self._rng.choice(unfinished or self._jobs)
+        match plan:
+            case "repair":
+                self._repair()
             case "cancel any job":
                 self.cancel(job)
             case "cancel the root":
@@ -203,15 +260,15 @@ class Operator:
             if self._rng.random() < probability:
                 self._send(call.owner, call.tag.partition(".")[0], mix(call.tag, "answer"))
                 trace.answered.add(call.tag)
-        waits = [wait for job in self._jobs for wait in job.get("waitsFor", {}).get("messages", ())]
-        topics = {topic for wait in waits for topic in wait["topics"]} - self._approved
-        for note in {note.tag: note for note in trace.choices()}.values():
-            if (topic := f"approve-{note.tag}") in topics:
-                if replace(note, kind="followed") not in trace.notes:
-                    trace.notes.append(replace(note, kind="followed"))
+        waits = [(job, wait) for job in self._jobs for wait in job.get("waitsFor", {}).get("messages", ())]
+        choices = {f"approve-{note.tag}": replace(note, kind="followed") for note in trace.choices()}
+        for job, topic in ((job, topic) for job, wait in waits for topic in wait["topics"]):
+            if topic.startswith("approve-") and topic not in self._approved:
+                if topic in choices and choices[topic] not in trace.notes:
+                    trace.notes.append(choices[topic])
                 # A late approval gives the loser of a race the time to end.
                 if self._rng.random() < 0.4:
-                    self._send(note.owner, topic, True)
+                    self._send(job["id"], topic, True)
                     self._approved.add(topic)
 
     def _send(self, job_id, topic, data):
@@ -236,9 +293,9 @@ class Operator:
         for job in failed:
             self._retry(job, "retry after a failure")
 
-    def _retry(self, job, kind):
+    def _retry(self, job, kind, body=None):
         self.trace.retried.add(job["label"])
-        reply = self._post(f"/tasks/{job['id']}/retry")
+        reply = self._post(f"/tasks/{job['id']}/retry", body)
         if reply.code:
             self._unretryable.add(job["id"])
             self.events.append(("refused retry", f"{job['label']}: {reply.body['error']['message']}"))
@@ -248,4 +305,4 @@ class Operator:
             self.problems.append(f"{RETRIES_MAX} retries of {job['label']} have not helped")
 
     def _post(self, path, body=None):
-        return call_api(self._server, "POST", path, body or {})
+        return self._call_api("POST", path, body or {})

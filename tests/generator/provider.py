@@ -25,6 +25,7 @@ class Call:
     agent: str = ""  # the ID of the `agent` node to which the effect belongs
     owner: str | None = None  # the ID of that agent's job
     question: str | None = None  # the ID of the question that it announces
+    takes: float | None = None  # the seconds for which its reply must be held, at least
     status: int | None = None  # of the provider's error
     began: float = field(default_factory=time.monotonic, repr=False, compare=False)
     released: Future = field(default_factory=Future, repr=False)
@@ -48,10 +49,13 @@ class GatedProvider(Provider):
         self._on_call(call)
         self.calls.append(call)
         delay = 0.1 if call.kind.endswith("-stream") else 0  # so that its check often overtakes it
-        return replace(behavior, text=mix(call.tag), status=call.status, chunk_delay_seconds=delay, payers=[number])
+        behavior = replace(behavior, text=mix(call.tag), chunk_delay_seconds=delay, payers=[number])
+        if call.kind == "flaky-effect" and call.status:  # as a text, so that the error is held too
+            return replace(behavior, text="down")
+        return replace(behavior, status=call.status)
 
     def _error_status(self, call):
-        if call.kind in ("flaky-model", "flaky-notify"):
+        if call.kind in ("flaky-effect", "flaky-model", "flaky-notify"):
             return None if any((each.request, each.tag) == (call.request, call.tag) for each in self.calls) else 503
         return {"failing-model": 400, "down-model": 503}.get(call.kind)
 

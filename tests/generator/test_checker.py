@@ -5,19 +5,13 @@ from types import SimpleNamespace
 
 import pytest
 
-from tests.generator.checker import (
-    Note,
-    Trace,
-    check_abandoned,
-    check_finished,
-    check_log,
-    check_running,
-    check_sleeping,
-)
+from tests.generator.checker import check_abandoned, check_finished, check_running, check_sleeping
 from tests.generator.language.programs import STYLES, mix
 from tests.generator.language.trees import PLAIN_GATHER
+from tests.generator.logs import check_log
 from tests.generator.provider import Call
 from tests.generator.streams import compare, expected_parts
+from tests.generator.traces import Note, Trace
 
 ASK = f"ask.{mix('refund', '1')}"
 PAY = f"pay.{mix(ASK, 'answer')}"
@@ -271,8 +265,8 @@ def test_a_stream_must_have_the_last_pass_through_each_live_routine():
         entered = Note("q4", "entered" if routine else "started", "lead", 1, start, routine=routine)
         return [entered, *(Note("q4", "wrote", "status", 1, start, text, routine=routine) for text in texts)]
 
-    notes = [*run(2, 0, "new"), *run(1, 0, "old"), *run(1, 2, "replayed"), *run(1, 4, "discarded")]
-    notes += [*run(1, 6, "not repeated"), *run(2, 6)]
+    notes = [*run(1, 0, "old"), *run(1, 2, "replayed"), *run(1, 4, "discarded"), *run(1, 6, "not repeated")]
+    notes += [*run(2, 0, "new"), *run(2, 6)]
     steps = [SimpleNamespace(kind="step", number=number) for number in (2, 6)]
     steps.append(model_call("answer", "succeeded"))
     parts = [("text", "status", "new"), ("text", "status", "replayed"), ("model", None, "answer")]

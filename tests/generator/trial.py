@@ -14,23 +14,24 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 import runstate.testing
-from chaos.harness import node_sdk
+from chaos.harness import http, node_sdk
 from chaos.harness.builds import ROOT, tree_environ
 from chaos.harness.processes import Program
 from chaos.harness.waiting import HANG_SECONDS, eventually
-from tests.generator.checker import STEPS, Note, Trace, check_log
-from tests.generator.language.programs import STYLES, add_queues, generate, outline, walk
-from tests.generator.language.trees import generate_tree, shapes_of
-from tests.generator.operators import Operator, call_api
+from tests.generator.checker import STEPS
+from tests.generator.language.notation import write
+from tests.generator.language.programs import STYLES, walk
+from tests.generator.language.trees import shapes_of
+from tests.generator.logs import check_log
+from tests.generator.operators import Operator
 from tests.generator.provider import GatedProvider
-from tests.generator.streams import add_streams
+from tests.generator.traces import NoteReader, Trace, draw_program, worker_settings
 
 MODES = ("async", "threads", "typescript")
 NODE_WORKER = node_sdk.PACKAGE / "test" / "programs" / "generated-worker.js"
 PROGRAMS_PER_STYLE = 4
 LEASE_SECONDS = 600
 PARKED_SECONDS = 10  # at most, because other jobs may wait for a parked stream
-QUEUE_OPTIONS = {"lease": f"{LEASE_SECONDS}s", "concurrency": 200, "attempts": 5}
 
 
 @dataclass
@@ -68,13 +69,7 @@ class Trial(ExitStack):
         for style_name, style in STYLES.items():
             for number in range(trees if style.is_tree else PROGRAMS_PER_STYLE):
                 name = f"{style_name}-{seed}-{number}"
-                is_agent = (seed + number) % 2 == 1
-                if style.is_tree:
-                    program = generate_tree(style, f"{name}-{mode}", has_threads=mode == "threads", is_agent=is_agent)
-                else:
-                    program = generate(style, name, is_agent=is_agent)
-                add_streams(program, f"{name}-{mode}")
-                add_queues(program, f"{name}-{mode}")
+                program = draw_program(style_name, name, mode, is_agent=(seed + number) % 2 == 1)
                 self._traces[name] = Trace(name, style, program)
         self._provider = GatedProvider(lambda call: self._traces[call.request].calls.append(call))
         self._operators = deque()  # of the programs that have been sent
@@ -87,7 +82,7 @@ class Trial(ExitStack):
     def run(self):
         """Interrupt three workers, each after it has been sent more programs, and let a fourth finish."""
         self._folder = Path(self.enter_context(TemporaryDirectory()))
-        self._notes = self.enter_context((self._folder / "notes").open("a+b"))
+        self._notes = NoteReader(self.enter_context((self._folder / "notes").open("a+b")), self._traces)
         self._server = self.enter_context(runstate.testing.server())
         self.enter_context(self._provider)
         self._client = self._server.client(run="generated", timeout=HANG_SECONDS)
@@ -112,10 +107,10 @@ class Trial(ExitStack):
         self._drive(lambda: all(operator.is_done for operator in self._operators))
         for operator in self._open_operators():
             self._attend(operator)
-        self._read_notes()
+        self._notes.read()
         for operator in self._operators:
             if not operator.problems:
-                operator.check_streams(len(self._workers), self._stream_totals)
+                operator.check_streams(self._stream_totals)
 
     def outcome(self, error=""):
         trees = [trace for trace in self._traces.values() if trace.style.is_tree]
@@ -143,19 +138,7 @@ class Trial(ExitStack):
         lines = [self._workers[-1].log_tail(30)] if error and self._workers else []
         lines += ["", *(" ".join(event) for event in self._events)]
         for operator in culprits:
-            trace = operator.trace
-            sections = {
-                "Its jobs:": operator.describe_jobs(),
-                "Its operator:": [" ".join(event) for event in operator.events],
-                "Its handlers:": [
-                    f"worker {each.worker}, start {each.start}, {each.agent}: {each.kind} {each.tag} "
-                    + (getattr(each, "choice", None) or "")
-                    for each in sorted([*trace.notes, *trace.calls], key=lambda each: (each.worker, each.start))[:200]
-                ],
-            }
-            lines += ["", f"Program {trace.name}:", outline(trace.program, "  ")]
-            for title, items in sections.items():
-                lines += [title, *(f"  {item}" for item in items)]
+            lines += ["", f"Program {operator.trace.name}: {write(operator.trace.program)}", *operator.describe()]
         lines += ["", error]
         lines += [f"Problem: {each.trace.name}: {'; '.join(each.problems) or 'it has not ended'}" for each in culprits]
         lines += [f"Problem: {warning}" for warning in warnings]
@@ -165,10 +148,8 @@ class Trial(ExitStack):
     # ------------------------------------------------------------------ progress
 
     def _send(self, trace):
-        operator = Operator(
-            trace, random.Random(f"{trace.name}-{self._mode}"), self._server, self._client, self._folder
-        )
-        operator.send()
+        operator = Operator(trace, random.Random(f"{trace.name}-{self._mode}"), self._call_api, self._folder)
+        operator.send(self._client)
         self._operators.append(operator)
         return operator
 
@@ -204,6 +185,7 @@ class Trial(ExitStack):
         self._race_timeouts()
         parked = self._parked()
         held = [call for call in self._provider.held() if call not in parked]
+        held = [call for call in held if time.monotonic() >= call.began + (call.takes or 0)]
         for call in self._rng.sample(held, (len(held) + 1) // 2):
             call.released.set_result(None)
         # Polling all of them would cost as much as running them.
@@ -237,7 +219,7 @@ class Trial(ExitStack):
                 is_held_back = job["state"] == "PENDING" and "delayedUntil" not in job
                 if is_held_back and not (operator.is_done or operator.will_abandon):
                     operator.cancel(job)
-                    operator.look(len(self._workers))
+                    operator.look([len(self._workers)])
 
     def _open_operators(self):
         return [operator for operator in self._operators if not (operator.has_succeeded or operator.problems)]
@@ -245,48 +227,38 @@ class Trial(ExitStack):
     def look_at_all(self):
         operators = self._open_operators()
         for operator in operators:
-            operator.look(len(self._workers))
+            operator.look([len(self._workers)])
         return operators
 
     def _attend(self, operator):
         trace = operator.trace
-        operator.look(len(self._workers))
-        self._read_notes()
+        operator.look([len(self._workers)])
+        self._notes.read()
         # A thread that is slow to start counts as idle, and a job of a later version sleeps without having run.
         must_finish = trace.style.finishes_branches and self._mode != "threads"
         operator.check(must_finish_branches=must_finish and (trace.version or 2) <= self._version)
         if not (operator.has_succeeded or operator.problems):
             operator.act()
 
-    def _read_notes(self):
-        # `readlines` can return a note that is being written as two lines.
-        *lines, unfinished = self._notes.read().split(b"\n")
-        self._notes.seek(-len(unfinished), 1)
-        for line in lines:
-            note = Note(**json.loads(line))
-            self._traces[note.request].notes.append(note)
+    def _call_api(self, method, path, body=None):
+        server = self._server
+        path = f"/v1/spaces/{server.space_id}{path}"
+        return http.call(server.url, method, path, body, key=server.api_key, within_seconds=HANG_SECONDS)
 
     def _running_agents(self):
         """Return the trace and the agent of each running job. A job of the queue "children" has no trace."""
-        jobs = call_api(self._server, "GET", "/tasks?state=RUNNING&limit=1000").body["tasks"]
+        jobs = self._call_api("GET", "/tasks?state=RUNNING&limit=1000").body["tasks"]
         labels = [job["label"].partition("/") for job in jobs]
         return [(self._traces.get(request), agent) for request, _, agent in labels]
 
     # ------------------------------------------------------------------ interruptions
 
     def _start_worker(self, version):
-        self._read_notes()
-        self._notes.truncate(self._notes.tell())  # a kill may have cut the last note short
+        self._notes.drop_unfinished()
         number = len(self._workers) + 1
-        settings = {
-            "mode": self._mode,
-            "run": "generated",
-            "worker": number,
-            "version": version,
-            "provider": f"{self._provider.url}/v1",
-            "queueOptions": QUEUE_OPTIONS,
-            "hangSeconds": HANG_SECONDS,
-        }
+        settings = worker_settings(self._mode, number, version, self._provider, self._traces.values())
+        settings["queueOptions"]["lease"] = f"{LEASE_SECONDS}s"
+        settings |= {"hangSeconds": HANG_SECONDS, "backoffSeconds": 0.05}
         if self._mode == "typescript":
             command = [shutil.which("node"), str(NODE_WORKER), json.dumps(settings)]
         else:

@@ -1,56 +1,24 @@
-"""The part of the Python worker that interprets the nodes of `trees`."""
+"""The nodes that send other jobs and wait for them."""
 
-import json
 from contextlib import suppress
 from contextvars import ContextVar
-from dataclasses import dataclass
-from pathlib import Path
 
 import runstate
-from runstate._operations.durable.routines import ROUTINE
+from tests.generator.interpreter.nodes import NodeRun
 from tests.generator.language.programs import mix, queue_of
 
-JOB = ContextVar("generated_job")
+SENT = ContextVar("sent_job")  # the handle of the nearest `send` node
 
 
-class OutageError(Exception):
-    """The error of a `raise` node, or of a notification."""
-
-
-@dataclass(frozen=True)
-class Job:
-    """One start of an agent's handler."""
-
-    request: str
-    agent: dict
-    worker: int
-    start: int
-
-    def call(self, kind, tag):
-        owner = runstate.context().job_id
-        return {"request": self.request, "kind": kind, "tag": tag, "agent": self.agent["id"], "owner": owner}
-
-    def note(self, kind, tag, choice=None):
-        """Write a `checker.Note`. Unlike a call to the provider, that lets no other branch run."""
-        note = self.call(kind, tag) | {"worker": self.worker, "start": self.start, "choice": choice}
-        note["routine"] = ROUTINE.get().number
-        with Path("notes").open("a") as notes:
-            notes.write(f"{json.dumps(note)}\n")
-
-
-class Lead:
-    """Runs one node of a tree."""
-
-    def __init__(self, interpreter, node, value):
-        self.interpreter = interpreter
-        self.mode = interpreter.mode
-        self.job = JOB.get()
-        self.node = node
-        self.children = node["children"]
-        self.value = value
-        self.tag = f"{node['id']}.{value}"
-
+class Lead(NodeRun):
     async def run(self):
+        try:
+            return await self.interpret()
+        except runstate.TaskFailedError:
+            self.job.note("threw", self.tag)
+            raise
+
+    async def interpret(self):
         match self.node["kind"]:
             case "call":
                 return await self.call()
@@ -65,38 +33,16 @@ class Lead:
                 return await self.race()
             case "tool":
                 return await self.commit(*await self.decide(self.tool))
-            case "raise":
-                self.raise_in_outage(self.node["outage"])
-                return self.value
-            case "run":
-                with runstate.use(runstate.child("part", key=f"{self.job.request}-{self.tag}")):
-                    return await self.interpreter.run_each(self.children, self.value)
+            case "send":
+                return await self.keep_handle()
+            case "result":
+                return await self.commit(*await self.decide(self.look))
             case "job-version":
                 version = runstate.job_version()
                 return await self.interpreter.run(self.children[version - 1], await self.commit(str(version), []))
             case "start-time":
                 return await self.commit(str(round(1000 * runstate.job_started_at().timestamp())), [])
         raise ValueError(f"the worker has no case for {self.node['kind']!r}")
-
-    async def commit(self, choice, results):
-        """Follow a choice with a step or a wait, after which no replay may change it. Return the node's value."""
-
-        async def show():
-            self.job.note("followed", self.tag, choice)
-            return await self.interpreter.act(self.job.call("effect", f"{self.tag}.shown"))
-
-        self.job.note("chose", self.tag, choice)
-        if self.node["follow"] == "wait":
-            await self.mode.verb(runstate, "receive", f"approve-{self.tag}")
-        else:
-            await self.step(f"show-{choice}" if self.node["follow"] == "keyed-step" else "show", show)
-        return mix(self.tag, choice, *results)
-
-    async def step(self, name, function, *args):
-        return await self.interpreter.step(self.node | {"kind": name}, function, *args)
-
-    async def decide(self, function):
-        return await (self.step("decide", function) if self.node["in_step"] else function())
 
     def task(self, agent):
         return {"request": self.job.request, "agent": agent, "value": "shared" if agent["is_shared"] else self.value}
@@ -112,18 +58,6 @@ class Lead:
 
     # ------------------------------------------------------------------ failures
 
-    def raise_in_outage(self, outage):
-        """An outage never returns, or a replay would raise before it has reached the end of its history."""
-        is_over = Path(f"{self.job.request}-{self.tag}.over")
-        if isinstance(outage, int):
-            is_down = runstate.context().attempt <= outage and not is_over.exists()
-        else:
-            is_down = outage == "permanent" or not Path(f"{self.job.request}.repaired").exists()
-        if is_down:
-            error = runstate.NonRetryableError if outage in ("fatal", "permanent") else OutageError
-            raise error("the service is down")
-        is_over.touch()
-
     async def call(self):
         [agent] = self.children
         try:
@@ -135,11 +69,27 @@ class Lead:
 
     async def tool(self):
         try:
-            return "done", [await self.interpreter.run_each(self.children, self.value)]
+            return "done", [await self.run_children()]
         except runstate.TaskFailedError:
             return "failed", []
 
     # ------------------------------------------------------------------ races and timeouts
+
+    async def keep_handle(self):
+        agent, *body = self.children
+        token = SENT.set(await self.send(agent))
+        try:
+            return await self.interpreter.run_each(body, self.value)
+        finally:
+            SENT.reset(token)
+
+    async def look(self):
+        try:
+            return "in-time", [await self.result(SENT.get(), timeout=self.node["seconds"])]
+        except runstate.TimeoutError:
+            return "late", []
+        except runstate.TaskFailedError:
+            return "failed", []
 
     async def timeout(self):
         then = self.node["then"]
@@ -163,8 +113,13 @@ class Lead:
         def loser_of(winner):
             return next(agent_id for agent_id in jobs if agent_id != winner)
 
+        async def follow(agent):
+            for _ in range(agent.get("turns", 0)):  # as a wrapper or a nested task would take
+                await mode.sleep(0)
+            return await self.result(jobs[agent["id"]])
+
         async def choose():
-            branches.update({agent_id: mode.spawn(self.result(job)) for agent_id, job in jobs.items()})
+            branches.update({agent["id"]: mode.spawn(follow(agent)) for agent in self.children})
             result = await mode.first(list(branches.values()))
             winner = result.partition("-")[0]
             if then in ("cancel", "collect-in-step"):

@@ -5,6 +5,7 @@ functions.
 """
 
 import asyncio
+import time
 from concurrent.futures import FIRST_EXCEPTION, ThreadPoolExecutor, as_completed, wait
 from contextvars import Context, copy_context
 from threading import Thread
@@ -21,6 +22,7 @@ class Tasks:
     def __init__(self, meter, **connection):
         self.metered = meter.async_client(**connection)
         self.unmetered = httpx2.AsyncClient(**connection)
+        self._slot = asyncio.Semaphore()
 
     def adapt(self, function):
         return function
@@ -39,6 +41,26 @@ class Tasks:
 
     async def parallel(self, branches):
         return await asyncio.gather(*branches)
+
+    async def group(self, branches):
+        """An error in one branch cancels the others, as in most frameworks."""
+        try:
+            async with asyncio.TaskGroup() as group:
+                tasks = [group.create_task(branch) for branch in branches]
+        except ExceptionGroup as errors:
+            raise errors.exceptions[0] from None
+        return [task.result() for task in tasks]
+
+    async def sleep(self, seconds):
+        await asyncio.sleep(seconds)
+
+    async def wait_for(self, work, seconds):
+        async with asyncio.timeout(seconds):
+            return await work
+
+    async def within(self, block, work):
+        async with block:
+            return await work()
 
     def spawn(self, branch):
         task = asyncio.ensure_future(branch)
@@ -59,6 +81,15 @@ class Tasks:
         """Run work in a queue that knows no job."""
         return await runstate.acall_through(lambda task: asyncio.create_task(task(), context=Context()), work)
 
+    async def through_narrow_queue(self, work):
+        """Run work in a queue with one slot."""
+
+        async def run(task):
+            async with self._slot:
+                await task()
+
+        return await runstate.acall_through(lambda task: asyncio.create_task(run(task), context=Context()), work)
+
 
 class Threads:
     """Runs a program with the SDK's synchronous forms."""
@@ -66,6 +97,7 @@ class Threads:
     def __init__(self, meter, **connection):
         self.metered = meter.client(**connection)
         self.unmetered = httpx2.Client(**connection)
+        self._narrow_pool = ThreadPoolExecutor(1)
 
     def adapt(self, function):
         return lambda argument: run_blocking(function(argument))
@@ -94,6 +126,22 @@ class Threads:
                     raise future.exception()
         return [future.result() for future in futures]
 
+    async def group(self, branches):
+        """An error waits for the other branches, as at the end of a pool's `with` block."""
+        futures = [self.spawn(branch) for branch in branches]
+        wait(futures)
+        return [future.result() for future in futures]
+
+    async def sleep(self, seconds):
+        time.sleep(seconds)
+
+    async def wait_for(self, work, seconds):
+        return self.spawn(work).result(seconds)
+
+    async def within(self, block, work):
+        with block:
+            return await work()
+
     def spawn(self, branch):
         pool = ThreadPoolExecutor(1)
         future = pool.submit(copy_context().run, run_blocking, branch)
@@ -112,3 +160,6 @@ class Threads:
 
     async def through_queue(self, work):
         return runstate.call_through(lambda task: Thread(target=task).start(), lambda: run_blocking(work()))
+
+    async def through_narrow_queue(self, work):
+        return runstate.call_through(self._narrow_pool.submit, lambda: run_blocking(work()))

@@ -1,4 +1,4 @@
-"""A worker that interprets generated programs: `python -m tests.generator.interpreter.worker SETTINGS`, as `Trial` starts it.
+"""A worker that interprets generated programs. A trial runs this module with the settings as JSON, or imports it.
 
 A step or a model call is identified by its node alone, so the two rounds of a loop make equal calls with different
 results. For the same reason, a replay that has changed a value does not diverge, but ends with a wrong result.
@@ -16,8 +16,10 @@ from pathlib import Path
 import runstate
 import runstate.llm
 from runstate._operations.durable.store import Store
-from tests.generator.interpreter.leads import JOB, Job, Lead, OutageError
+from tests.generator.interpreter.blocks import Block
+from tests.generator.interpreter.leads import Lead
 from tests.generator.interpreter.modes import Tasks, Threads
+from tests.generator.interpreter.nodes import JOB, Job, OutageError
 from tests.generator.language.programs import label_of, mix
 
 TIMER_SECONDS = 2
@@ -50,29 +52,34 @@ class EffectError(Exception):
 
 
 class Interpreter:
-    """Defines the worker's queues. A `call` has the fields of a `provider.Call` that are the same at each replay."""
+    """Defines the worker's queues. A `call` has the fields of a `provider.Call` that are the same at each replay.
 
-    def __init__(self, settings):
+    `settings` come from `tests.generator.traces.worker_settings`. The simulator passes its provider as `transport`.
+    """
+
+    def __init__(self, settings, transport=None):
         self.settings = settings
-        hang_seconds = settings["hangSeconds"]
-        runstate.configure(run=settings["run"], timeout=hang_seconds)
+        runstate.configure(run=settings["run"], timeout=settings["hangSeconds"])
         meter = runstate.llm.Meter("openai", budget="1000", prices={"gpt-4o": {"input": "2.50", "output": "10"}})
         mode = {"async": Tasks, "threads": Threads}[settings["mode"]]
         # The provider has no TLS, and loading the trust store is slow.
-        self.mode = mode(meter, trust_env=False, verify=False, timeout=None)
+        connection = {"transport": transport} if transport else {"verify": False}
+        self.mode = mode(meter, trust_env=False, timeout=None, **connection)
         options = settings["queueOptions"]
-        self.once = runstate.once(self.mode.adapt(self.act), name="once", lease=options["lease"])
+        self.once = runstate.once(self.mode.adapt(self.act), name="once", lease=options.get("lease"))
         self.pay = runstate.budget("requests", reserve="0.01", limit="100", by="request")(self.mode.adapt(self.act))
         self.children = runstate.queue("children", self.mode.adapt(self.act), **options)
         options = options | {
             "version": settings["version"],
-            "replay_timeout": hang_seconds,
-            "backoff": 0.05,
+            "backoff": settings["backoffSeconds"],
             "label": label_of,
         }
+        if settings["hangSeconds"]:
+            options["replay_timeout"] = settings["hangSeconds"]
         variants = {
             "keeping": {"pause_after": None},
             "pausing": {"pause_after": 0.5},
+            "shipped": {},
             "expiring": {"pause_after": 0.5, "ttl": 1},
             "partitioned": {
                 "pause_after": None,
@@ -90,14 +97,17 @@ class Interpreter:
         self.starts = count(1)
 
     def declare(self, name, handler, options):
-        self.queues[name] = runstate.queue(name, handler, durable=True, fail_at_cap=True, **options)
-        self.queues[f"agent-{name}"] = runstate.agent(f"agent-{name}", handler, **options)
+        if name in self.settings["queues"]:
+            self.queues[name] = runstate.queue(name, handler, durable=True, fail_at_cap=True, **options)
+        if f"agent-{name}" in self.settings["queues"]:
+            self.queues[f"agent-{name}"] = runstate.agent(f"agent-{name}", handler, **options)
 
     async def serve(self):
         """Serve until SIGTERM. The children's queue stops last, or a parent would wait for another worker."""
         stop = asyncio.Event()
         async with asyncio.TaskGroup() as group:
-            group.create_task(runstate.aserve(queues=[self.children], signal=stop, handle_signals=False))
+            if "children" in self.settings["queues"]:
+                group.create_task(runstate.aserve(queues=[self.children], signal=stop, handle_signals=False))
             await runstate.aserve(queues=list(self.queues.values()))
             stop.set()
 
@@ -140,7 +150,7 @@ class Interpreter:
         mode = self.mode
         children = node["children"]
         tag = f"{node['id']}.{value}"
-        call = JOB.get().call(node["kind"], tag)
+        call = JOB.get().call(node["kind"], tag) | {"takes": node.get("takes")}
         match node["kind"]:
             case "sequence":
                 return await self.run_each(children, value)
@@ -152,8 +162,9 @@ class Interpreter:
                 is_new = self.settings["version"] == 2 and runstate.job_version() == 2
                 return await self.run(children[1 if is_new else 0], value)
             case "parallel":
-                return mix(*await mode.parallel([self.run(child, value) for child in children]))
-            case "effect" | "failing-effect":
+                join = mode.group if node.get("is_group") else mode.parallel
+                return mix(*await join([self.run(child, value) for child in children]))
+            case "effect" | "failing-effect" | "flaky-effect":
                 try:
                     return await self.step(node, self.act, call)
                 except EffectError as error:
@@ -173,6 +184,9 @@ class Interpreter:
                 return mix(text, await self.step(node, self.act, call | {"kind": "effect", "tag": f"{tag}.end"}))
             case "ask":
                 return await self.ask(node, tag)
+            case "approval":
+                await mode.verb(runstate, "receive", f"approve-{tag}")
+                return mix(tag)
             case "receive":
                 await self.step(node, self.act, call)
                 return await mode.verb(runstate, "receive", node["id"])
@@ -195,7 +209,7 @@ class Interpreter:
             case "emit":
                 await mode.verb(runstate, "emit", "progress")
                 return value
-        return await Lead(self, node, value).run()
+        return await (Block if node["kind"] in Block.KINDS else Lead)(self, node, value).run()
 
     async def run_each(self, nodes, value):
         for node in nodes:
@@ -205,14 +219,24 @@ class Interpreter:
     async def step(self, node, function, *args):
         async def body(node_id):
             JOB.get().note("entered", node_id)
-            return await function(*args)
+            try:
+                return await function(*args)
+            except Exception:
+                if attempts > 1:
+                    JOB.get().note("raised", node_id)  # the next try discards this one's tail
+                raise
 
-        return await self.mode.call(runstate.step(self.mode.adapt(body), name=node["kind"]), node["id"])
+        attempts = node.get("attempts", 1)
+        options = {"name": node["kind"], "attempts": attempts, "backoff": self.settings["backoffSeconds"]}
+        return await self.mode.call(runstate.step(self.mode.adapt(body), **options), node["id"])
 
     async def act(self, call):
         reply = await self.post(self.mode.unmetered, call, runstate.context().key)
         if call["kind"] == "failing-effect":
             raise EffectError(call["tag"])
+        if call["kind"] == "flaky-effect" and reply != mix(call["tag"]):
+            JOB.get().note("threw", call["tag"])
+            raise OutageError("the service is down")
         return reply
 
     async def ask(self, node, tag):

@@ -64,7 +64,7 @@ class Style:
         leaves: The weights of the nodes without children.
         bare_leaves: The same in a parallel branch that is not a step. Without them, every branch is a step.
         finishes_branches: Whether a job must do all the work that it can before it sleeps.
-        is_tree: Whether `trees` generates its programs.
+        is_tree: Whether its programs have sub-agents and failures, as those of `trees` and `compositions` do.
     """
 
     leaves: dict[str, int]
@@ -79,6 +79,7 @@ STYLES = {
     "bare-branches": Style(RECORDED | UNRECORDED, bare_leaves=RECORDED | {"once": 3}, finishes_branches=False),
     # A lead sleeps while its sub-agents work.
     "trees": Style(TREE_LEAVES, finishes_branches=False, is_tree=True),
+    "compositions": Style({}, finishes_branches=False, is_tree=True),
 }
 
 
@@ -167,11 +168,3 @@ def walk_own(node):
     for child in node["children"]:
         if child["kind"] != "agent":
             yield from walk_own(child)
-
-
-def outline(node, indent=""):
-    """Return a program as indented text."""
-    shown = [name for name, value in node.items() if value or (name == "seconds" and value == 0)]
-    options = [f"{name}={node[name]}" for name in shown if name not in ("kind", "id", "children")]
-    children = [outline(child, indent + "  ") for child in node["children"]]
-    return "\n".join([indent + " ".join([node["kind"], node["id"], *options]), *children])

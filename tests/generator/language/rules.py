@@ -1,0 +1,88 @@
+"""The rules of the manual that a composed program must obey. A program that breaks one may fail by its own fault."""
+
+from tests.generator.language.programs import walk_own
+
+MESSAGE_WAITS = {"ask", "approval", "receive", "receive-any", "timer", "consultation"}
+JOB_WAITS = {"call", "sub-agents", "race", "timeout", "result", "consultation", "child", "gather"}
+WAITS = MESSAGE_WAITS | JOB_WAITS
+ERRORS = {"raise", "flaky-effect"}
+
+
+def broken_rules(program, mode):
+    """Return the rules that a program breaks, each as a sentence. `mode` is the kind of worker."""
+    return {rule for node, above in _with_ancestors(program, []) for rule in _broken_by(node, above, mode)}
+
+
+def kinds_in(node):
+    """Return the kinds of the nodes that one agent runs for a node."""
+    return {each["kind"] for each in walk_own(node)}
+
+
+def is_step(node):
+    return node["kind"] == "step" or node.get("in_step", False)
+
+
+def outside_steps(node):
+    """Yield the nodes below one that its own routine runs, including the steps themselves."""
+    for child in node["children"]:
+        if child["kind"] != "agent":
+            yield child
+            if not is_step(child):
+                yield from outside_steps(child)
+
+
+def _with_ancestors(node, above):
+    """Yield each node with those around it in the same agent, from the outermost."""
+    yield node, above
+    for child in node["children"]:
+        yield from _with_ancestors(child, [] if child["kind"] == "agent" else [*above, node])
+
+
+def _broken_by(node, above, mode):
+    around = {each["kind"] for each in above}
+    inside = {kind for child in node["children"] if child["kind"] != "agent" for kind in kinds_in(child)}
+    match node["kind"]:
+        case "result" if "send" not in around:
+            yield "Only a job that was sent has a result."
+        case "race" if mode == "threads" and not node["in_step"]:
+            yield "Decide a race between threads inside a step."
+        case "once" if any(each.get("is_keyless") for each in above):
+            yield "Each replay makes a new run without a key, which has its own `once` results."
+        case "own-timeout":
+            yield from _broken_by_timeout(node, inside, mode)
+        case "catch":
+            yield from _broken_by_catch(node)
+        case "clean-up":
+            yield from _broken_by_clean_up(node, around, inside)
+        case "limited":
+            if inside & (JOB_WAITS | {"limited"}) or (node["by"] == "slots" and inside & MESSAGE_WAITS):
+                yield "Do not hold a slot across a wait, which may need it."
+        case "parallel":
+            has_bare_delay = any(each["kind"] in ("delay", "limited") for each in outside_steps(node))
+            if has_bare_delay and inside & MESSAGE_WAITS:
+                yield "Put work that runs beside a wait in a step."
+
+
+def _broken_by_timeout(node, inside, mode):
+    if inside & WAITS:
+        yield "Limit a wait with its own timeout, not with a timer around it."
+    is_one_call = [child["kind"] for child in node["children"]] in (["effect"], ["paid"], ["model"], ["step"])
+    if not (node["in_step"] or (mode == "async" and is_one_call)):
+        yield "Decide inside a step when to give up, unless asyncio cancels a single call."
+
+
+def _broken_by_catch(node):
+    for each in outside_steps(node):
+        if each["kind"] == "raise":
+            yield "Read changing facts in a step, such as whether a service is down."
+        if each["kind"] == "parallel" and not each["is_group"] and kinds_in(each) & WAITS:
+            yield "Nothing wins a race against a wait, so do not go on without the branch that has one."
+
+
+def _broken_by_clean_up(node, around, inside):
+    """A step makes the error before it final. Only a retry of an agent reopens one: that of a sub-agent."""
+    if "catch" in around:
+        if any(each["kind"] == "raise" for each in outside_steps(node)):
+            yield "Read changing facts in a step, such as whether a service is down."
+    elif inside & (ERRORS | JOB_WAITS) and not (node["when"] == "finally" and inside <= {"call", "parallel"}):
+        yield "Clean up in plain code after an error that a later attempt should not get."

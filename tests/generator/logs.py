@@ -1,0 +1,95 @@
+"""Decide which lines of a worker's log a correct program may cause."""
+
+import re
+
+from tests.generator.language.programs import walk_own
+from tests.generator.language.trees import raises_by_default
+
+# The errors of a tree: an outage, a cap, a cancelled sub-agent, a swallowed model error, or a kill in the last attempt.
+TREE_ERRORS = (
+    r"the service is down|budget 'requests\[|is CANCELLED|results were not accepted|returned although its"
+    r"|no attempts are left; last error: the worker died"
+)
+# A worker may log only these. Any other warning is a fault, such as one of a limit, or of restarts without progress.
+EXPECTED_WARNINGS = [
+    rf"failed [io]n attempt \d+( and will (not )?be retried)?: .*({TREE_ERRORS})",  # neither, if it was cancelled
+    rf"(\(record \d+\) failed|The first error): .*({TREE_ERRORS})",
+    r"(be retried|\(record \d+\) failed): .*(must stop|was lost|no longer valid|run (has )?ended)",
+    r"step 'failing-effect' \(record \d+\) failed",
+    r"\(record \d+\) failed: (status (400|503)|TimeoutError: gather)",
+    r"was lost: the (token is no longer valid: the task was cancelled|task is no longer needed)",
+    r"failed after it had only replayed its history",  # a hint, if an outage follows a model call or a caught error
+    r"keeps its worker while it waits for other jobs",  # a hint after a minute
+    # A sub-agent's failure can leave a step before the step's other branch has replayed its records.
+    r"restarts once, because its replay failed before .*: TaskFailedError",
+    r"step 'step' \(record \d+\) has failed before it came back",
+    r"is stopping because it received SIGTERM",
+    r"because it waits for jobs that no worker has taken",
+    r"so it waits for a worker with at least that version",
+]
+NETWORK_WARNINGS = [
+    r"was lost: (its renewals could not run|.*could not be renewed|the token is no longer valid)",
+    r"(retrying|is retried): no node served the request",
+    r"failed to .* retrying while the client is open",
+]
+UNHANDLED_ERRORS = r"^Exception in callback|exception was never retrieved"  # as asyncio logs them
+
+
+def check_log(log, traces=(), *, is_cut_off=False):
+    """Yield the unexpected warnings in a worker's log, such as those of a limit or of restarts without progress.
+
+    `is_cut_off` says whether the network has failed, so that the worker may report that.
+    """
+    expected = EXPECTED_WARNINGS + (NETWORK_WARNINGS if is_cut_off else [])
+    for line in log.splitlines():
+        if re.search(UNHANDLED_ERRORS, line):
+            yield f"the worker has not handled an error: {line}"
+        if not line.startswith("runstate:"):
+            continue
+        jobs = [(trace, task["label"]) for trace in traces for task in trace.tasks.values() if _is_about(line, task)]
+        if "`runstate.agent`" in line:
+            is_expected = any(not trace.is_agent and _is_due(line, trace.members[agent]) for trace, agent in jobs)
+        else:
+            is_expected = any(re.search(each, line) for each in expected)
+            is_expected |= any(_is_harmless(line, trace, trace.members[agent].agent) for trace, agent in jobs)
+        if not is_expected:
+            yield f"the worker warned: {line}"
+
+
+def _is_about(warning, task):
+    if "have no item in the result" in warning:  # it names no job, so it may be about any that has failed
+        return task["state"] in ("FAILED", "CANCELLED")
+    return task["id"] in warning
+
+
+def _is_due(warning, member):
+    """Return whether a job of a plain queue does what a warning recommends `runstate.agent` for."""
+    kinds = {node["kind"] for node in walk_own(member.agent)}
+    if "has closed a model's stream" in warning:
+        return not kinds.isdisjoint({"closed-stream", "cut-stream"})
+    if "may get an incomplete result" in warning:
+        return "down-model" in kinds
+    if "have no item in the result" in warning:
+        return "need" in member.caller and raises_by_default(member.caller)
+    # To the worker, a wait beside another branch looks like a lost race. A choice that really changes fails elsewhere.
+    if "that it had gone on without" in warning:
+        return {"parallel", "raise"} <= kinds and not kinds.isdisjoint({"call", "sub-agents"})
+    return False
+
+
+def _is_harmless(warning, trace, agent):
+    """Return whether an agent can get a warning although it is correct, because of its timing."""
+    is_keeping = agent["queue"] == "keeping"
+    branches = [node for node in walk_own(agent) if node["kind"] in ("parallel", "consultation")]
+    if "has a message that it cannot receive" in warning:
+        return not trace.style.is_tree  # its child jobs need no answer, so the message is only late
+    if "starts only at its next wake" in warning:
+        return bool(branches)  # a slow branch looks idle
+    if "has met an error, but cannot start again" in warning:  # these sub-agents need no answer either
+        nodes = [node for branch in branches for node in walk_own(branch)]
+        return is_keeping and any(node["kind"] == "tool" or node.get("accept") for node in nodes)
+    if "nothing reads that stream meanwhile" in warning:  # its check is slow, and another branch starts a step
+        return any(node["kind"] in ("checked-stream", "closed-stream") for each in branches for node in walk_own(each))
+    if "sleeps until its wait for 'other jobs' ends" in warning:  # the winner has ended just as the pause began
+        return not is_keeping and any(node["kind"] == "race" for node in walk_own(agent))
+    return False

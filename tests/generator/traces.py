@@ -1,0 +1,225 @@
+"""What a trial knows of one program: how it was drawn, what its workers need, and what it has done."""
+
+import json
+import math
+from dataclasses import dataclass, field
+from functools import cached_property
+
+from tests.generator.language.compositions import draw_composition
+from tests.generator.language.programs import STYLES, Style, add_queues, generate, mix, queue_of, walk, walk_own
+from tests.generator.language.trees import generate_tree, members_of
+from tests.generator.oracle import Oracle
+from tests.generator.streams import add_streams
+
+# Those that a failed attempt discards from its tail.
+DISCARDABLE = {"model", "down-model", "flaky-model", "stream", "cut-stream", "failing-effect"}
+
+
+def draw_program(style_name, seed, mode, *, is_agent):
+    """Return a program of a style for a kind of worker. A composition is always an agent."""
+    style = STYLES[style_name]
+    if style_name == "compositions":
+        program = draw_composition(seed, mode)
+    elif style.is_tree:
+        program = generate_tree(style, f"{seed}-{mode}", has_threads=mode == "threads", is_agent=is_agent)
+    else:
+        program = generate(style, seed, is_agent=is_agent)
+    add_streams(program, f"{seed}-{mode}")
+    add_queues(program, f"{seed}-{mode}")
+    return program
+
+
+def worker_settings(mode, number, version, provider, traces):
+    """Return the settings of a worker for these programs, with the SDK's own timeouts, leases and backoff."""
+    nodes = [node for trace in traces for node in walk(trace.program)]
+    queues = {queue_of(node) for node in nodes if node["kind"] == "agent"}
+    if any(node["kind"] in ("child", "gather") for node in nodes):
+        queues.add("children")
+    return {
+        "mode": mode,
+        "run": "generated",
+        "worker": number,
+        "version": version,
+        "provider": f"{provider.url}/v1",
+        "queues": sorted(queues),
+        "queueOptions": {"concurrency": 200, "attempts": 5},
+        "hangSeconds": None,  # in place of `timeout` and `replay_timeout`
+        "backoffSeconds": None,
+    }
+
+
+@dataclass(frozen=True)
+class Note:
+    """What a handler has done besides its effects. The other attributes are those of a `provider.Call`.
+
+    Attributes:
+        kind: "started", "raised", "chose", or "followed" if a step or a wait is known to have followed the choice. Or
+            "got", if `ask` has returned. Its choice is then the answer, or "late". Or "entered" at the start of a
+            step, or "wrote" at the end of a `part` block, whose name is the tag and whose text is the choice. Or
+            "threw", where an error begins, as opposed to a replay of its record.
+        routine: The number of the enclosing step's record, or 0 in the handler.
+        at: The time, in seconds since the epoch.
+    """
+
+    request: str
+    kind: str
+    tag: str
+    worker: int
+    start: int
+    choice: str | None = None
+    agent: str = ""
+    owner: str | None = None
+    routine: int = 0
+    at: float = 0.0
+
+
+@dataclass
+class Trace:
+    """One program, and what a trial has seen of it. An agent is named by the ID of its node.
+
+    Attributes:
+        calls: The runs of its effects, in the order in which they began.
+        notes: The notes of its handlers.
+        tasks: Each generation of its agents' jobs by its ID, as last listed. Its `label` is the agent.
+        answered: The tags of the `receive` nodes that have been sent their message.
+        question_ids: Each ID that was listed for an `ask`, with its tag.
+        answers: The answer that the cluster has accepted, by the tag of its `ask`.
+        seen_before_answers: For the same tags, the number of notes that the asking job had certainly acted on by then.
+        edition: That of the root's `draft`, which is 2 once the operator has retried the job from that step.
+        discarded: The IDs of the private sub-agents' jobs that were unfinished after that retry.
+        cancelled: The agents that the operator has cancelled.
+        retried: The agents that the operator has retried.
+        lost: The agents, each with a worker that could not record its work, because of a kill or a cancellation.
+        stopped_by: The workers that were shut down.
+    """
+
+    name: str
+    style: Style
+    program: dict
+    calls: list = field(default_factory=list)
+    notes: list[Note] = field(default_factory=list)
+    tasks: dict[str, dict] = field(default_factory=dict)
+    answered: set[str] = field(default_factory=set)
+    question_ids: dict[str, str] = field(default_factory=dict)
+    answers: dict[str, str] = field(default_factory=dict)
+    seen_before_answers: dict[str, int] = field(default_factory=dict)
+    edition: int = 1
+    discarded: set[str] = field(default_factory=set)
+    cancelled: set[str] = field(default_factory=set)
+    retried: set[str] = field(default_factory=set)
+    lost: set[tuple[str, int]] = field(default_factory=set)
+    stopped_by: set[int] = field(default_factory=set)
+    _started_at: dict[tuple[int, int], float] = field(default_factory=dict)
+
+    @cached_property
+    def members(self):
+        return members_of(self.program)
+
+    def node_of(self, tag):
+        return next(node for node in walk(self.program) if node["id"] == tag.partition(".")[0])
+
+    @property
+    def is_agent(self):
+        return self.program["is_agent"]
+
+    @property
+    def version(self):
+        """The version that its first effect saw, or None before that. A tree's effects do not show it."""
+        if not self.calls or self.style.is_tree:
+            return None
+        return 1 if self.calls[0].tag in Oracle(self.program, mix(self.name, "1")).effects else 2
+
+    def oracle(self, answered=None):
+        """Return the oracle of the present edition. It also allows the effects of the first."""
+        oracle = self.oracle_of(self.edition, answered)
+        if self.edition > 1:
+            oracle.effects = self.oracle_of(1).effects | oracle.effects
+        return oracle
+
+    def oracle_of(self, edition, answered=None):
+        version = self.version or 1
+        failures = [task for task in self.tasks.values() if task["state"] == "FAILED"]
+        uncapped = self.cancelled | {task["label"] for task in failures if "cause" not in task}
+        failed = uncapped | {task["label"] for task in failures}
+        return Oracle(
+            self.program,
+            self.name if self.style.is_tree else mix(self.name, str(version)),
+            version=version,
+            edition=edition,
+            answered=answered,
+            answers=self.answers,
+            choices={note.tag: note.choice for note in self.choices()},
+            failed=failed,
+            capped=failed - uncapped,
+        )
+
+    def choices(self):
+        """Return the notes of choices by the start of their handler, as a cancelled one can outlast its successor."""
+        return sorted((note for note in self.notes if note.kind in ("chose", "followed")), key=self.start_of)
+
+    def start_of(self, event):
+        """Return a key that sorts notes and calls by the start of their handler, also across workers."""
+        return self._started_at.get((event.worker, event.start), math.inf), event.worker, event.start
+
+    def add_note(self, note):
+        self.notes.append(note)
+        if note.kind == "started":
+            self._started_at[note.worker, note.start] = note.at
+
+    def is_discarded_question(self, tag):
+        """Return whether the retry from the draft has discarded the code that would read an answer."""
+        return self.edition > 1 and tag in self.oracle_of(1).questions
+
+    def agent_of(self, tag):
+        node = self.node_of(tag)
+        return next(name for name, member in self.members.items() if node in walk_own(member.agent))
+
+    def keeps_worker(self, agent):
+        """Return whether an agent keeps its worker while it waits for sub-agents."""
+        is_lead = any(agent in member.leads for member in self.members.values())
+        return is_lead and self.members[agent].agent["queue"] == "keeping"
+
+    def is_first_run(self, call):
+        return call is next(each for each in self.calls if each.tag == call.tag)
+
+    def may_have_lost(self, call):
+        """Return whether a worker could not keep an effect. A shutdown waits only for steps and recorded calls."""
+        is_unrecorded = call.kind == "embedding" or (call.kind == "once" and self.style.bare_leaves is not None)
+        # A step's error is dropped if the shutdown has already interrupted a parallel branch.
+        is_unrecorded |= call.kind == "failing-effect"
+        return (call.agent, call.worker) in self.lost or (is_unrecorded and call.worker in self.stopped_by)
+
+    def may_have_discarded(self, call):
+        failures = (note for note in self.notes if note.kind == "raised" and note.agent == call.agent)
+        return call.kind in DISCARDABLE and any(self.start_of(note) >= self.start_of(call) for note in failures)
+
+    def is_checking_stream(self):
+        """Return whether a call about a stream may be recorded, although the stream is not."""
+        checked = {call.tag for call in self.calls if call.tag.endswith(".check") and call.released.done()}
+        return bool(checked - {call.tag.replace(".end", ".check") for call in self.calls if call.kind == "effect"})
+
+    def open_receives(self):
+        """Return a call of each `receive` node that has no message."""
+        calls = (call for call in self.calls if call.kind in ("receive", "receive-any"))
+        return list({call.tag: call for call in calls if call.tag not in self.answered}.values())
+
+
+class NoteReader:
+    """Passes the notes that workers append to a file on to their traces, which are given by name."""
+
+    def __init__(self, file, traces):
+        self._file = file
+        self._traces = traces
+
+    def read(self):
+        # `readlines` can return a note that is being written as two lines.
+        *lines, unfinished = self._file.read().split(b"\n")
+        self._file.seek(-len(unfinished), 1)
+        for line in lines:
+            note = Note(**json.loads(line))
+            self._traces[note.request].add_note(note)
+
+    def drop_unfinished(self):
+        """Call this after a kill, which may have cut the last note short."""
+        self.read()
+        self._file.truncate(self._file.tell())
