@@ -1,0 +1,122 @@
+"""Load the simulator once, and run each scenario in a fork, which leaves nothing behind.
+
+Loading replaces the clocks and the threads of the calling process, which can then do little else.
+"""
+
+import base64
+import faulthandler
+import gc
+import hashlib
+import importlib
+import json
+import os
+import re
+import signal
+import sys
+import tempfile
+import traceback
+import zlib
+from dataclasses import asdict, dataclass, field
+from pathlib import Path
+
+from tests.simulator.world import patches
+from tests.simulator.world.kernel import BEGIN, KERNEL
+
+SDK = Path(__file__).parents[2] / "sdk"
+WORKERS_MAX = 4  # one, and one more for each incident
+REAL_SECONDS_MAX = 120  # for one run, in case something blocks outside the kernel
+
+
+@dataclass
+class Outcome:
+    """What a run has found.
+
+    Attributes:
+        requests: The number of the last request at which an incident can happen.
+        cpu_seconds: What the run has cost.
+        digest: A hash of every event, with its time.
+        report: Lines on the jobs, the operator and the handlers, if there are problems.
+        events: A line for each event, on request.
+    """
+
+    problems: list[str]
+    requests: int = 0
+    digest: str = ""
+    report: list[str] = field(default_factory=list)
+    events: list[str] = field(default_factory=list)
+    cpu_seconds: float = 0.0
+
+
+class Runner:
+    """Runs scenarios. Its Python workers use the SDK in the folder `sdk`."""
+
+    def __init__(self, sdk=SDK):
+        patches.install()
+        # These import the SDK and the server, which bind what `install` has replaced.
+        from tests.simulator.world import sdk_copies, server, workers
+
+        self._server = server.Server()
+        self._copies = [sdk_copies.import_copy(sdk, self._server, workers.INTERPRETER) for _ in range(WORKERS_MAX)]
+        for modules in self._copies:
+            modules["runstate.llm.prices"]._bundled()  # or each fork would load them
+        KERNEL.current.process.modules = sdk_copies.import_copy(SDK, self._server)
+        self._workers = workers
+        self._trial = importlib.import_module("tests.simulator.trial").Trial
+        patches.seed_hashes(each for name, each in sys.modules.items() if name.startswith("runstate_api."))
+        gc.collect()
+        gc.freeze()
+
+    def run(self, scenario, *, keeps_events=False):
+        reading, writing = os.pipe()
+        with tempfile.TemporaryDirectory() as folder:
+            if (child := os.fork()) == 0:
+                try:
+                    os.chdir(folder)
+                    with open(writing, "w") as pipe:
+                        json.dump(asdict(self._run_here(scenario, keeps_events)), pipe)
+                finally:
+                    os._exit(0)  # the SDK's exit handlers would wait on virtual time
+            os.close(writing)
+            with open(reading) as pipe:
+                text = pipe.read()
+            _, status, usage = os.wait4(child, 0)
+        outcome = Outcome(**json.loads(text)) if text else Outcome([f"the simulator has ended with status {status}"])
+        outcome.cpu_seconds = usage.ru_utime + usage.ru_stime
+        return outcome
+
+    def _run_here(self, scenario, keeps_events):
+        faulthandler.register(signal.SIGALRM, file=2, chain=True)
+        signal.alarm(REAL_SECONDS_MAX)
+        patches.begin_run(scenario.seed)
+        digest = hashlib.sha256()
+        events = []
+
+        def on_event(*fields):
+            event = (KERNEL.now - BEGIN, *fields)
+            digest.update(repr(event).encode())
+            if keeps_events:
+                events.append(format_event(*event))
+
+        KERNEL.on_event = on_event
+        trial = self._trial(scenario, self._server, self._start_worker)
+        try:
+            problems = trial.run()
+        except Exception:
+            problems = [f"the trial has crashed: {traceback.format_exc()}"]
+        report = trial.operator.describe() if problems else []
+        return Outcome(problems, trial.requests, digest.hexdigest()[:16], report, events)
+
+    def _start_worker(self, settings, server, provider):
+        return self._workers.PythonWorker(settings, server, provider, self._copies[settings["worker"] - 1])
+
+
+def format_event(at, *fields):
+    """Return an event as a line, with the bodies of records decompressed."""
+
+    def decompress(body):
+        return f'"body":{zlib.decompress(base64.b64decode(body[1])).decode()}'
+
+    text = " ".join(each.decode() if isinstance(each, bytes) else str(each) for each in fields)
+    text = re.sub(r"/v1/spaces/\w+", "", text)
+    text = re.sub(r'"body": ?"(eJ[^"]+)"', decompress, text)
+    return f"{at:9.4f} {text}"
