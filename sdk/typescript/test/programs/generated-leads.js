@@ -1,22 +1,11 @@
-// The part of generated-worker.js that interprets trees. It is the TypeScript version of tests/generator/interpreter/leads.py.
+// The nodes that send other jobs and wait for them. It is the TypeScript version of tests/generator/interpreter/leads.py.
 
 import { AsyncLocalStorage } from 'node:async_hooks';
-import { createHash } from 'node:crypto';
-import { appendFileSync, existsSync, writeFileSync } from 'node:fs';
-import runstate, {
-  ConflictError,
-  NonRetryableError,
-  NotFoundError,
-  TaskFailedError,
-  TimeoutError,
-} from 'runstate-cluster-sdk';
-import { routines } from '../../dist/operations/durable/routines.js';
+import { setImmediate as nextTurn } from 'node:timers/promises';
+import runstate, { ConflictError, NotFoundError, TaskFailedError, TimeoutError } from 'runstate-cluster-sdk';
+import { mix, NodeRun } from './generated-nodes.js';
 
-export const jobs = new AsyncLocalStorage();
-
-export function mix(...parts) {
-  return createHash('sha256').update(parts.join('|')).digest('hex').slice(0, 8);
-}
+const sentJobs = new AsyncLocalStorage(); // the handle of the nearest `send` node
 
 function queueOf(agent) {
   const name = agent.is_agent ? `agent-${agent.queue}` : agent.queue;
@@ -27,35 +16,17 @@ function agentOf(result) {
   return result.split('-')[0];
 }
 
-/** One start of an agent's handler. */
-export class Job {
-  constructor(request, agent, worker, start) {
-    Object.assign(this, { request, agent, worker, start });
-  }
-
-  call(kind, tag) {
-    return { request: this.request, kind, tag, agent: this.agent.id, owner: runstate.context().jobId };
-  }
-
-  note(kind, tag, choice = null) {
-    const routine = routines.getStore().number;
-    const note = { ...this.call(kind, tag), worker: this.worker, start: this.start, choice, routine };
-    appendFileSync('notes', `${JSON.stringify(note)}\n`);
-  }
-}
-
-/** Runs one node of a tree. */
-export class Lead {
-  constructor(interpreter, node, value) {
-    this.interpreter = interpreter;
-    this.job = jobs.getStore();
-    this.node = node;
-    this.children = node.children;
-    this.value = value;
-    this.tag = `${node.id}.${value}`;
-  }
-
+export class Lead extends NodeRun {
   async run() {
+    try {
+      return await this.interpret();
+    } catch (error) {
+      if (error instanceof TaskFailedError) this.job.note('threw', this.tag);
+      throw error;
+    }
+  }
+
+  async interpret() {
     switch (this.node.kind) {
       case 'call':
         return this.call();
@@ -71,13 +42,10 @@ export class Lead {
         return this.race();
       case 'tool':
         return this.commit(...(await this.decide(() => this.tool())));
-      case 'raise':
-        this.raiseInOutage(this.node.outage);
-        return this.value;
-      case 'run': {
-        const part = runstate.child('part', { key: `${this.job.request}-${this.tag}` });
-        return runstate.use(part, () => this.interpreter.runEach(this.children, this.value));
-      }
+      case 'send':
+        return this.keepHandle();
+      case 'result':
+        return this.commit(...(await this.decide(() => this.look())));
       case 'job-version': {
         const version = runstate.jobVersion();
         return this.interpreter.run(this.children[version - 1], await this.commit(String(version), []));
@@ -87,27 +55,6 @@ export class Lead {
       default:
         throw new Error(`the worker has no case for '${this.node.kind}'`);
     }
-  }
-
-  /** Follows a choice with a step or a wait, after which no replay may change it. Returns the node's value. */
-  async commit(choice, results) {
-    const { job, node, tag } = this;
-    const show = () => {
-      job.note('followed', tag, choice);
-      return this.interpreter.act(job.call('effect', `${tag}.shown`));
-    };
-    job.note('chose', tag, choice);
-    if (node.follow === 'wait') await runstate.receive(`approve-${tag}`);
-    else await this.step(node.follow === 'keyed-step' ? `show-${choice}` : 'show', show);
-    return mix(tag, choice, ...results);
-  }
-
-  step(name, body) {
-    return this.interpreter.step({ ...this.node, kind: name }, body);
-  }
-
-  decide(body) {
-    return this.node.in_step ? this.step('decide', body) : body();
   }
 
   task(agent) {
@@ -124,16 +71,6 @@ export class Lead {
 
   // ------------------------------------------------------------------ failures
 
-  raiseInOutage(outage) {
-    const over = `${this.job.request}-${this.tag}.over`;
-    const isDown =
-      typeof outage === 'number'
-        ? runstate.context().attempt <= outage && !existsSync(over)
-        : outage === 'permanent' || !existsSync(`${this.job.request}.repaired`);
-    if (isDown) throw new (['fatal', 'permanent'].includes(outage) ? NonRetryableError : Error)('the service is down');
-    writeFileSync(over, '');
-  }
-
   async call() {
     const [agent] = this.children;
     try {
@@ -146,7 +83,7 @@ export class Lead {
 
   async tool() {
     try {
-      return ['done', [await this.interpreter.runEach(this.children, this.value)]];
+      return ['done', [await this.runChildren()]];
     } catch (error) {
       if (!(error instanceof TaskFailedError)) throw error;
       return ['failed', []];
@@ -154,6 +91,21 @@ export class Lead {
   }
 
   // ------------------------------------------------------------------ races and timeouts
+
+  async keepHandle() {
+    const [agent, ...body] = this.children;
+    return sentJobs.run(await this.send(agent), () => this.interpreter.runEach(body, this.value));
+  }
+
+  async look() {
+    try {
+      return ['in-time', [await sentJobs.getStore().result({ timeout: this.node.seconds ?? undefined })]];
+    } catch (error) {
+      if (error instanceof TimeoutError) return ['late', []];
+      if (error instanceof TaskFailedError) return ['failed', []];
+      throw error;
+    }
+  }
 
   async timeout() {
     const { then, seconds } = this.node;
@@ -176,10 +128,14 @@ export class Lead {
     for (const agent of this.children) rivals[agent.id] = await this.send(agent);
     const branches = {};
     const loserOf = (winner) => Object.keys(rivals).find((id) => id !== winner);
+    const follow = async (agent, signal) => {
+      for (let turn = 0; turn < (agent.turns ?? 0); turn++) await nextTurn(); // as a wrapper would take
+      return rivals[agent.id].result({ signal });
+    };
     const choose = async () => {
       const abort = new AbortController();
       const signal = ['cancel', 'collect-in-step'].includes(then) ? abort.signal : undefined;
-      for (const [id, job] of Object.entries(rivals)) branches[id] = job.result({ signal });
+      for (const agent of this.children) branches[agent.id] = follow(agent, signal);
       const result = await Promise.race(Object.values(branches));
       const winner = agentOf(result);
       abort.abort();

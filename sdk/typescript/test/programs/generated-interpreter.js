@@ -1,0 +1,296 @@
+// Interprets generated programs. It is the TypeScript version of `Interpreter` in tests/generator/interpreter/worker.py.
+
+import { AsyncResource } from 'node:async_hooks';
+import runstate, { BudgetExceededError, Meter } from 'runstate-cluster-sdk';
+import { Block } from './generated-blocks.js';
+import { Lead } from './generated-leads.js';
+import { Job, jobs, mix, OutageError } from './generated-nodes.js';
+
+const TIMER = '2s';
+const VARIANTS = {
+  keeping: { pauseAfter: null },
+  pausing: { pauseAfter: 0.5 },
+  shipped: {},
+  expiring: { pauseAfter: 0.5, ttl: 1 },
+  partitioned: { pauseAfter: null, partition: (task) => task.request, perPartition: 1, slots: 'agents' },
+};
+
+/** The error of a `failing-effect` node. */
+class EffectError extends Error {}
+
+/** A queue that starts each task at once, in a context without a job. */
+const outsideJobs = AsyncResource.bind((task) => task());
+
+/** A queue with one slot. */
+class NarrowQueue {
+  #last = Promise.resolve();
+
+  add(task) {
+    this.#last = this.#last.then(() => outsideJobs(task));
+  }
+}
+
+/** Like `Promise.all`, but an error waits for the other branches. */
+async function group(branches) {
+  const outcomes = await Promise.allSettled(branches);
+  const failure = outcomes.find(({ status }) => status === 'rejected');
+  if (failure) throw failure.reason;
+  return outcomes.map(({ value }) => value);
+}
+
+function textOf(content) {
+  return Array.from(content.matchAll(/"content": ?"(\w+)"/g), (match) => match[1]).join('');
+}
+
+/** Defines the worker's queues. `settings` come from `worker_settings` in tests/generator/traces.py. */
+export class Interpreter {
+  queues = {};
+  narrowQueue = new NarrowQueue();
+  starts = 0;
+
+  constructor(settings) {
+    const { queueOptions } = settings;
+    const hangTimeout = settings.hangSeconds ? `${settings.hangSeconds}s` : undefined;
+    const act = (call) => this.act(call);
+    runstate.configure({ run: settings.run, timeout: hangTimeout });
+    this.settings = settings;
+    this.meter = new Meter('openai', { budget: '1000', prices: { 'gpt-4o': { input: '2.50', output: '10' } } });
+    this.once = runstate.once(act, { name: 'once', lease: queueOptions.lease });
+    this.pay = runstate.budget('requests', act, { reserve: '0.01', limit: '100', by: 'request' });
+    this.childQueue = runstate.queue('children', act, queueOptions);
+    const options = {
+      ...queueOptions,
+      version: settings.version,
+      replayTimeout: hangTimeout,
+      backoff: settings.backoffSeconds ?? undefined,
+      label: (task) => `${task.request}/${task.agent.id}`,
+    };
+    for (const [name, own] of Object.entries(VARIANTS)) {
+      this.declare(name, { ...options, ...own });
+      this.declare(`${name}-streaming`, { ...options, ...own, stream: true, keepHistory: own.ttl ? undefined : '30d' });
+    }
+  }
+
+  declare(name, options) {
+    const handler = (task) => this.handle(task);
+    if (this.settings.queues.includes(name)) {
+      const pauseAfter = options.pauseAfter ?? undefined; // only an agent takes null
+      this.queues[name] = runstate.queue(name, handler, { ...options, durable: true, failAtCap: true, pauseAfter });
+    }
+    if (this.settings.queues.includes(`agent-${name}`)) {
+      this.queues[`agent-${name}`] = runstate.agent(`agent-${name}`, handler, options);
+    }
+  }
+
+  /** Serves until SIGTERM. The children's queue stops last, or a parent would wait for another worker. */
+  async serve() {
+    const stop = new AbortController();
+    const serving = [runstate.serve({ queues: Object.values(this.queues) }).then(() => stop.abort())];
+    if (this.settings.queues.includes('children')) {
+      serving.push(runstate.serve({ queues: [this.childQueue], signal: stop.signal, handleSignals: false }));
+    }
+    await Promise.all(serving);
+  }
+
+  handle(task) {
+    const { request, agent, lead } = task;
+    this.starts += 1;
+    const job = new Job(request, agent, this.settings.worker, this.starts);
+    job.note('started', `${agent.id}.${task.value}`);
+    return jobs.run(job, async () => {
+      try {
+        let value = task.value ?? mix(request, runstate.jobVersion());
+        if (lead) value = await new Lead(this, agent, value).askLead(lead);
+        return `${agent.id}-${await this.runEach(agent.children, value)}`;
+      } catch (error) {
+        job.note('raised', agent.id);
+        throw error;
+      }
+    });
+  }
+
+  run(node, value) {
+    return node.queued
+      ? runstate.callThrough(outsideJobs, () => this.runInPart(node, value))
+      : this.runInPart(node, value);
+  }
+
+  /** Runs a node, inside its `part` block if it has one. */
+  runInPart(node, value) {
+    const job = jobs.getStore();
+    if (!node.part || (node.part === 'fleeting' && job.start % 2)) return this.interpret(node, value);
+    let text = `${node.id}.${value} ${node.part === 'changing' ? `in ${job.worker}.${job.start} ` : ''}`;
+    return runstate.part(node.kind, async (write) => {
+      try {
+        write(text);
+        const result = await this.interpret(node, value);
+        write(result);
+        text += result;
+        return result;
+      } finally {
+        job.note('wrote', node.kind, text);
+      }
+    });
+  }
+
+  async interpret(node, value) {
+    const { kind, id, children } = node;
+    const tag = `${id}.${value}`;
+    const call = { ...jobs.getStore().call(kind, tag), takes: node.takes };
+    switch (kind) {
+      case 'sequence':
+        return this.runEach(children, value);
+      case 'loop':
+        return this.runEach([...children, ...children], value);
+      case 'step':
+        return this.step(node, () => this.runEach(children, value));
+      case 'version':
+        return this.run(children[this.settings.version === 2 && runstate.jobVersion() === 2 ? 1 : 0], value);
+      case 'parallel': {
+        const branches = children.map((child) => this.run(child, value));
+        return mix(...(await (node.is_group ? group(branches) : Promise.all(branches))));
+      }
+      case 'effect':
+      case 'failing-effect':
+      case 'flaky-effect':
+        try {
+          return await this.step(node, () => this.act(call));
+        } catch (error) {
+          if (!(error instanceof EffectError)) throw error;
+          return mix(error.message, 'error');
+        }
+      case 'paid':
+        return this.step(node, () => this.pay(call));
+      case 'guarded-paid':
+        return this.step(node, () => this.payOrFallBack(call));
+      case 'model':
+      case 'failing-model':
+      case 'down-model':
+      case 'stream':
+        return this.post(this.meter.fetch, call);
+      case 'flaky-model': {
+        const text = await this.post(this.meter.fetch, call);
+        if (text !== mix(tag)) jobs.getStore().note('raised', tag); // the SDK must throw once the routine returns
+        return text;
+      }
+      case 'checked-stream':
+      case 'closed-stream':
+      case 'cut-stream':
+      case 'embedding': {
+        const text = await (kind === 'embedding' ? this.post(this.meter.fetch, call) : this.checkStream(call));
+        return mix(text, await this.step(node, () => this.act({ ...call, kind: 'effect', tag: `${tag}.end` })));
+      }
+      case 'ask':
+        return this.ask(node, tag);
+      case 'approval':
+        await runstate.receive(`approve-${tag}`);
+        return mix(tag);
+      case 'receive':
+        await this.step(node, () => this.act(call));
+        return runstate.receive(id);
+      case 'receive-any': {
+        await this.step(node, () => this.act(call));
+        const { topic, data } = await runstate.receiveAny(['idle', id], { timeout: '30d' });
+        return topic === id ? data : topic;
+      }
+      case 'timer':
+        return (await runstate.receive(id, { timeout: TIMER })) ?? mix(tag);
+      case 'gather':
+        return mix(...(await this.childQueue.gather(['a', 'b'].map((part) => ({ ...call, tag: `${tag}.${part}` })))));
+      case 'plain':
+        return this.post(fetch, call);
+      case 'child':
+        return this.childQueue(call);
+      case 'once':
+        return this.once(call);
+      case 'emit':
+        await runstate.emit('progress');
+        return value;
+      default:
+        return new (Block.KINDS.has(kind) ? Block : Lead)(this, node, value).run();
+    }
+  }
+
+  async runEach(nodes, value) {
+    for (const node of nodes) value = await this.run(node, value);
+    return value;
+  }
+
+  step({ kind, id, attempts = 1 }, body) {
+    async function enter() {
+      jobs.getStore().note('entered', id);
+      try {
+        return await body();
+      } catch (error) {
+        if (attempts > 1) jobs.getStore().note('raised', id); // the next try discards this one's tail
+        throw error;
+      }
+    }
+    const backoff = this.settings.backoffSeconds ?? undefined;
+    return runstate.step(enter, { name: kind, attempts, backoff, errors: [EffectError, OutageError], key: () => id })();
+  }
+
+  async act(call) {
+    const reply = await this.post(fetch, call, runstate.context().key);
+    if (call.kind === 'failing-effect') throw new EffectError(call.tag);
+    if (call.kind === 'flaky-effect' && reply !== mix(call.tag)) {
+      jobs.getStore().note('threw', call.tag);
+      throw new OutageError('the service is down');
+    }
+    return reply;
+  }
+
+  async ask(node, tag) {
+    const notify = async (question) => {
+      const call = { ...jobs.getStore().call(node.notify, `${question.data.tag}.notify`), question: question.id };
+      if ((await this.act(call)) !== mix(call.tag)) throw new OutageError('the service is down');
+    };
+    const options = { timeout: node.seconds ?? undefined, notify: node.notify ? notify : undefined };
+    const answer = (await runstate.ask({ tag }, options)) ?? 'late';
+    jobs.getStore().note('got', tag, answer);
+    return mix(tag, answer);
+  }
+
+  async payOrFallBack(call) {
+    try {
+      return await this.pay(call);
+    } catch (error) {
+      if (!(error instanceof BudgetExceededError)) throw error;
+      return 'nothing-found';
+    }
+  }
+
+  async checkStream(call) {
+    let content = '';
+    for await (const chunk of (await this.request(this.meter.fetch, call)).body) {
+      if (call.kind === 'cut-stream') return '';
+      if (content === '') await this.post(this.meter.fetch, { ...call, kind: 'model', tag: `${call.tag}.check` });
+      if (call.kind === 'closed-stream') return '';
+      content += Buffer.from(chunk).toString();
+    }
+    return textOf(content);
+  }
+
+  async post(send, call, key) {
+    const response = await this.request(send, call, key);
+    const content = await response.text();
+    return [400, 503].includes(response.status) ? mix(call.tag, 'error') : textOf(content);
+  }
+
+  request(send, call, key = null) {
+    const [id] = call.tag.split('.');
+    const embeds = call.kind === 'embedding';
+    const chat = { messages: [{ role: 'user', content: id }], max_tokens: 50, stream: call.kind.includes('stream') };
+    const body = JSON.stringify({ model: 'gpt-4o', ...(embeds ? { input: id } : chat) });
+    const headers = {
+      'content-type': 'application/json',
+      'x-call': JSON.stringify({ ...call, key, worker: this.settings.worker, start: jobs.getStore()?.start ?? 0 }),
+      connection: 'close', // or a slow worker could reuse a connection just as it expires
+    };
+    return send(`${this.settings.provider}/${embeds ? 'embeddings' : 'chat/completions'}`, {
+      method: 'POST',
+      body,
+      headers,
+    });
+  }
+}
