@@ -48,12 +48,12 @@ class Outcome:
 
 
 class Runner:
-    """Runs scenarios. Its Python workers use the SDK in the folder `sdk`."""
+    """Runs scenarios. Its Python workers use the SDK in the folder `sdk`, and TypeScript's the built package."""
 
     def __init__(self, sdk=SDK):
         patches.install()
         # These import the SDK and the server, which bind what `install` has replaced.
-        from tests.simulator.world import sdk_copies, server, workers
+        from tests.simulator.world import node_worker, sdk_copies, server, workers
 
         self._server = server.Server()
         self._copies = [sdk_copies.import_copy(sdk, self._server, workers.INTERPRETER) for _ in range(WORKERS_MAX)]
@@ -61,12 +61,17 @@ class Runner:
             modules["runstate.llm.prices"]._bundled()  # or each fork would load them
         KERNEL.current.process.modules = sdk_copies.import_copy(SDK, self._server)
         self._workers = workers
+        self._node_worker = node_worker.NodeWorker
+        self._node_host = node_worker.NodeHost()
         self._trial = importlib.import_module("tests.simulator.trial").Trial
         patches.seed_hashes(each for name, each in sys.modules.items() if name.startswith("runstate_api."))
         gc.collect()
         gc.freeze()
 
     def run(self, scenario, *, keeps_events=False):
+        uses_node = scenario.mode == "typescript"
+        if uses_node:
+            self._node_host.begin_run()
         reading, writing = os.pipe()
         with tempfile.TemporaryDirectory() as folder:
             if (child := os.fork()) == 0:
@@ -80,8 +85,9 @@ class Runner:
             with open(reading) as pipe:
                 text = pipe.read()
             _, status, usage = os.wait4(child, 0)
+            node_seconds = self._node_host.end_run(is_complete=bool(text)) if uses_node else 0
         outcome = Outcome(**json.loads(text)) if text else Outcome([f"the simulator has ended with status {status}"])
-        outcome.cpu_seconds = usage.ru_utime + usage.ru_stime
+        outcome.cpu_seconds = usage.ru_utime + usage.ru_stime + node_seconds
         return outcome
 
     def _run_here(self, scenario, keeps_events):
@@ -102,11 +108,13 @@ class Runner:
         try:
             problems = trial.run()
         except Exception:
-            problems = [f"the trial has crashed: {traceback.format_exc()}"]
+            problems = [*KERNEL.crashes, f"the trial has crashed: {traceback.format_exc()}"]
         report = trial.operator.describe() if problems else []
         return Outcome(problems, trial.requests, digest.hexdigest()[:16], report, events)
 
     def _start_worker(self, settings, server, provider):
+        if settings["mode"] == "typescript":
+            return self._node_worker(settings, server, provider, self._node_host)
         return self._workers.PythonWorker(settings, server, provider, self._copies[settings["worker"] - 1])
 
 
