@@ -137,6 +137,8 @@ export class Interpreter {
     const { kind, id, children } = node;
     const tag = `${id}.${value}`;
     const call = { ...jobs.getStore().call(kind, tag), takes: node.takes };
+    // For a call that its arguments identify, because an import changes a job's ID.
+    const keyed = { ...call, owner: null };
     switch (kind) {
       case 'sequence':
         return this.runEach(children, value);
@@ -196,13 +198,13 @@ export class Interpreter {
       case 'timer':
         return (await runstate.receive(id, { timeout: TIMER })) ?? mix(tag);
       case 'gather':
-        return mix(...(await this.childQueue.gather(['a', 'b'].map((part) => ({ ...call, tag: `${tag}.${part}` })))));
+        return mix(...(await this.childQueue.gather(['a', 'b'].map((part) => ({ ...keyed, tag: `${tag}.${part}` })))));
       case 'plain':
         return this.post(fetch, call);
       case 'child':
-        return this.childQueue(call);
+        return this.childQueue(keyed);
       case 'once':
-        return this.once(call);
+        return this.once(keyed);
       case 'emit':
         await runstate.emit('progress');
         return value;
