@@ -7,7 +7,8 @@ from concurrent.futures import ProcessPoolExecutor
 from functools import partial
 
 from chaos.harness import node_sdk
-from tests.generator.trial import MODES, run_trial
+from tests.generator.traces import MODES
+from tests.generator.trial import run_trial
 
 
 def positive(text):

@@ -18,8 +18,8 @@ class Answerer:
             question with `notify` only by the ID in a notification that has succeeded.
     """
 
-    def __init__(self, trace, rng, client, run, job, events):
-        self.source = rng.choice(["job", "queues", "links"])
+    def __init__(self, trace, rng, client, run, job, events, source):
+        self.source = source
         self._trace = trace
         self._rng = rng
         self._client = client

@@ -14,7 +14,10 @@ STEPS = {"effect", "failing-effect", "flaky-effect", "receive", "receive-any", "
 STEPS |= {"notify", "flaky-notify"}
 STARTS_PER_GENERATION = 20  # allows for all attempts, and for the interruptions
 STARTS_PER_NODE = 3
-SUPERSEDED_SECONDS = 35  # a little more than a default lease, within which a worker learns that it has lost its job
+# For which a handler may go on after its job has started again. A worker knows when its lease expires, but it can take
+# a default lease to learn of a cancellation.
+SUPERSEDED_SECONDS = 1
+CANCELLED_SECONDS = 35
 FOREVER_SECONDS = 7 * 86_400
 
 
@@ -110,17 +113,18 @@ def _check_waits(trace):
 
 
 def _check_superseded(trace):
-    """A handler enters no step long after its job has started again."""
+    """A handler enters no step after its job has started again."""
     superseded_at = {}
     latest = {}
+    seconds = CANCELLED_SECONDS if trace.cancelled or trace.edition > 1 else SUPERSEDED_SECONDS
     for note in trace.notes:
         start = note.worker, note.start
         if note.kind == "started":
             if note.owner in latest:
                 superseded_at[latest[note.owner]] = note.at
             latest[note.owner] = start
-        elif note.kind == "entered" and note.at > superseded_at.get(start, note.at) + SUPERSEDED_SECONDS:
-            yield f"worker {note.worker} has entered the step {note.tag} long after it had lost the job"
+        elif note.kind == "entered" and note.at > superseded_at.get(start, note.at) + seconds:
+            yield f"worker {note.worker} has entered the step {note.tag} after it had lost the job"
             return
 
 
@@ -161,8 +165,9 @@ def _check_repeats(trace, oracle):
             continue  # a cancelled handler was overtaken by its successor
         is_discardable = last is not None and call.tag not in final and trace.may_have_discarded(last)
         is_retry = last is not None and last.kind in ("flaky-effect", "flaky-notify") and last.status is not None
-        if last is not None and call.kind not in REPEATABLE and not (is_discardable or is_retry):
-            if trace.start_of(call) == trace.start_of(last) or not trace.may_have_lost(last):
+        is_repeatable = call.kind in REPEATABLE or (trace.may_have_cancelled(call) and call.tag not in used)
+        if last is not None and not (is_repeatable or is_discardable or is_retry):
+            if (call.start and trace.start_of(call) == trace.start_of(last)) or not trace.may_have_lost(last):
                 yield f"{call.tag} ran again, although worker {last.worker} could record it"
             elif call.tag in used:
                 yield f"{call.tag} ran again after its result was used"

@@ -30,7 +30,8 @@ EXPECTED_WARNINGS = [
 NETWORK_WARNINGS = [
     r"was lost: (its renewals could not run|.*could not be renewed|the token is no longer valid)",
     r"(retrying|is retried): no node served the request",
-    r"failed to .* retrying while the client is open",
+    r"failed to .* retrying while the (client is open|process runs)",
+    r"failed to record the completion of job|is not recorded yet, so the client keeps trying",
 ]
 UNHANDLED_ERRORS = r"^Exception in callback|exception was never retrieved"  # as asyncio logs them
 
@@ -83,6 +84,11 @@ def _is_harmless(warning, trace, agent):
     branches = [node for node in walk_own(agent) if node["kind"] in ("parallel", "consultation")]
     if "has a message that it cannot receive" in warning:
         return not trace.style.is_tree  # its child jobs need no answer, so the message is only late
+    if "RetryLater after it had only replayed" in warning:  # two such nodes in a row look like polling
+        return any(node.get("outage") == "later" for node in walk_own(agent))
+    if "restarts and pays again from the call of model" in warning:  # its check was recorded, and the stream was not
+        is_checked = any(node["kind"] in ("checked-stream", "closed-stream") for node in walk_own(agent))
+        return is_checked and any(name == agent["id"] for name, _ in trace.lost)
     if "starts only at its next wake" in warning:
         return bool(branches)  # a slow branch looks idle
     if "has met an error, but cannot start again" in warning:  # these sub-agents need no answer either

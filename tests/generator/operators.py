@@ -54,7 +54,6 @@ class Operator:
         self._to_retry = []  # the jobs that it has cancelled
         self._unretryable = set()
         self._approved = set()
-        self._known_at_cancellation = None  # the IDs of the jobs, while the root is cancelled
         self._workers = ()
 
     @property
@@ -66,11 +65,16 @@ class Operator:
         return self._plan in ("abandon", "stop the run") and not self.is_done
 
     @property
+    def owes_retry(self):
+        """Whether it has cancelled a job, and has yet to retry it."""
+        return bool(self._to_retry)
+
+    @property
     def is_quiet(self):
         """Whether no job had changed at its last look."""
         return self._quiet_visits > 0
 
-    def send(self, client):
+    def send(self, client, *, is_moved=False):
         """Send the program with a client of the SDK. After a move of the space, this finds it again."""
         trace = self.trace
         self._client = client
@@ -78,7 +82,9 @@ class Operator:
         task = {"request": trace.name, "agent": trace.program} | ({"value": trace.name} if trace.style.is_tree else {})
         with runstate.use(self._run):
             job = self._client.queue(queue_of(trace.program), label=label_of).send(task)
-        self._answerer = Answerer(trace, self._rng, self._client, self._run, job, self.events)
+        # After an import, a job does not list the questions of the sub-agents that it has sent or called.
+        source = "queues" if is_moved else self._rng.choice(["job", "queues", "links"])
+        self._answerer = Answerer(trace, self._rng, self._client, self._run, job, self.events, source)
         self.events.append((f"find questions by {self._answerer.source}", ""))
         self._run_id = self._run.run_id()
 
@@ -170,7 +176,6 @@ class Operator:
             return
         if self._to_retry:
             if self._rng.random() < 0.4:
-                self._check_cancellation()
                 self._retry(self._to_retry.pop(), "retry after a cancellation")
         elif self._acts_after and len(self.trace.calls) >= self._acts_after[0]:
             self._acts_after.pop(0)
@@ -191,17 +196,14 @@ class Operator:
             self.events.append(("cancel the root" if job is self.root else "cancel a sub-agent", job["label"]))
             self.trace.cancelled.add(job["label"])
             self._to_retry.append(job)
-            if job is self.root:
-                self.look(self._workers)
-                self._known_at_cancellation = set(self.trace.tasks)
 
-    def _check_cancellation(self):
-        """A gather of a cancelled lead sends no sub-agent that outlives the cancellation."""
-        known = self._known_at_cancellation
-        self._known_at_cancellation = None
-        for job in self._private_members() if known and self.root["state"] == "CANCELLED" else ():
-            if job["id"] not in known and job["state"] != "CANCELLED":
-                self.problems.append(f"{job['label']} was sent after the cancellation, and has survived it")
+    def check_cancellation(self):
+        """Call this once no lease from before the root's cancellation is left."""
+        trace = self.trace
+        for job in self._private_members() if self.root["state"] == "CANCELLED" else ():
+            lineage = [*trace.members[job["label"]].leads[1:], job["label"]]
+            if job["state"] in UNFINISHED and trace.retried.isdisjoint(lineage):  # a direct retry makes it its own
+                self.problems.append(f"{job['label']} has survived the cancellation")
 
     def _private_members(self):
         return [job for job in self._jobs if job is not self.root and self.trace.members[job["label"]].is_private]
@@ -209,7 +211,7 @@ class Operator:
     def _repair(self):
         """Follow "Repair a job" in the manual, if the root has a finished draft."""
         trace = self.trace
-        if trace.edition > 1 or self._to_retry or self.root["state"] == "SUCCEEDED":
+        if trace.edition > 1 or self.owes_retry or self.root["state"] == "SUCCEEDED":
             return
         steps = self._client.queue(queue_of(trace.program)).job(self.root["id"]).steps()
         drafts = [step.number for step in steps if step.name == "draft" and step.state == "succeeded"]
@@ -223,9 +225,8 @@ class Operator:
         self.look(self._workers)
         trace.discarded = {job["id"] for job in self._private_members() if job["state"] in UNFINISHED} & before
 
-    def abandon(self, worker, plan=None):
+    def abandon(self, worker):
         """End the program for good. Do not `check` it until the leases of `worker` have expired."""
-        self._plan = plan or self._plan
         path = f"/tasks/{self.root['id']}" if self._plan == "abandon" else f"/scopes/{self._run_id}"
         if self._post(f"{path}/cancel").body.get("state") == "CANCELLED" or self._plan != "abandon":
             self.events.append((self._plan, f"under worker {worker}"))

@@ -29,7 +29,7 @@ def agent(agent_id, *children, is_agent=False):
 def trace_of(runs):
     """Return the trace of a job that asks and then pays. A run has a tag, a key and a worker. Worker 1 was killed."""
     program = agent("lead", node("receive", "ask"), node("effect", "pay"))
-    calls = [Call("refund", "effect", *run, agent="lead") for run in runs]
+    calls = [Call("refund", "effect", *run, start=1, agent="lead") for run in runs]
     return Trace("refund", STYLES["step-branches"], program, calls, lost={("lead", 1)})
 
 

@@ -7,7 +7,6 @@ An option counts only for its own function, and only with a value other than its
 `tests/typescript/test_agreement.py` compares these names with those of the TypeScript SDK.
 """
 
-import asyncio
 import inspect
 import os
 import re
@@ -34,26 +33,14 @@ CONSTRUCTED = ("Backoff", "Meter", "NonRetryableError", "RetryLater")  # the cla
 
 # Each reason, with the names to which it applies. `f|g(a,b)` is short for `f(a) f(b) g(a) g(b)`.
 MISSING = {
-    "A wait that closes its topic, and a recorded offer: tests/sdk/durable/test_offers.py": "receive(close) Job.offer",
-    "Other identities of a step call: tests/sdk/durable/test_steps.py, tests/sdk/durable/test_content.py": (
-        "step(key,ignore)"
-    ),
-    "A job's work in a pool that does not copy its context: tests/sdk/durable/test_thread_pools.py": (
-        "agent|queue(thread_pools)"
-    ),
+    "A recorded offer: tests/sdk/durable/test_offers.py": "Job.offer",
     "Results that a history only refers to: tests/sdk/durable/test_stored_values.py": "configure(payload_store)",
-    "A gather's callback, which sees each result again after a pause: tests/sdk/durable/test_gather_retries.py": (
-        "Queue.gather(progress)"
-    ),
-    "A wait for a quota, which keeps a branch busy beside a wait: tests/sdk/durable/test_waits.py": "limit take",
     "A model call that waits for its meter's limits: tests/sdk/durable/test_model_calls.py": (
         "Meter(rpm,tpm,input_tpm,output_tpm,concurrency,timeout,models)"
     ),
-    "Unrecorded waits: tests/sdk/durable/test_pauses.py, tests/sdk/durable/test_checks.py": "sleep together",
+    "An unrecorded wait for other callers: tests/sdk/durable/test_checks.py": "together",
     "An attempt that times out. For plain jobs: tests/sdk/verbs/queues/test_ended_attempts.py": "agent|queue(timeout)",
-    "The original class of a restored error decides a retry: tests/sdk/durable/test_steps.py": (
-        "agent|queue(non_retryable)"
-    ),
+    "A plain queue's pools: tests/sdk/durable/test_thread_pools.py": "queue(thread_pools)",
     "A step that keeps its fallback at a cap: tests/sdk/durable/test_caps.py": "agent(fail_at_cap)",
     "Requirements that apply again when a job resumes: tests/sdk/durable/test_waiting_parents.py": (
         "agent|queue(limit,budget)"
@@ -61,8 +48,8 @@ MISSING = {
     "Options of a recorded send. For a producer's: tests/sdk/durable/test_steps.py": "Queue.send(delay) Job.send(key)",
     "A recorded result that must stay within a run: tests/sdk/durable/test_job_handles.py": "Queue.job(within)",
     "The replay that checks a history: tests/sdk/durable/test_checks.py": "check_replay serve(check_replay)",
-    "Each replay repeats these outside a step. Only an operator controls jobs: tests/generator/operators.py": (
-        "Job.cancel Job.retry Job.wake Queue.retry_failed Question.answer WaitingJob.answer"
+    "Each replay repeats these outside a step. Only an operator does them: tests/generator/operators.py": (
+        "Job.retry(from_step) Job.wake Queue.retry_failed Question.answer WaitingJob.answer"
     ),
     "A run that ends under its jobs. For plain jobs: tests/sdk/verbs/test_use.py": (
         "stop finish child(deadline) RunContext.signal Signal"
@@ -110,16 +97,18 @@ EXCLUDED = {f"Missing from the generator. {reason}": names for reason, names in 
         report_cost report_units BudgetContext LimitContext budget(cost,currency,on_expiry,per,scale,warn_at)
         Meter(budgets,estimate,provider,refund,reserve,stopped_streams,stream_usage) child(tags)
     """,
-    "These only vary a wait for capacity, which no history records.": "budget(timeout) slots(key,timeout,units)",
+    "These only vary a wait for capacity, which no history records.": """
+        budget(timeout) slots|take(key,timeout,units) limit(cost,key,max,mode,per,timeout,units)
+    """,
     "These only change the order of jobs, or the delays between attempts.": "Backoff Queue.send|Queue.gather(priority)",
     "These change which calls share a result, or how often it is tried. The generator has equal and unequal calls.": (
         "agent|queue(key) once(attempts,ignore,key)"
     ),
-    "These only add data to an event or an error.": "emit(data) NonRetryableError(**named)",
+    "These only add data to an event or an error.": "emit(data) Job.cancel(reason) NonRetryableError(**named)",
     "This only silences a warning about a model's tool calls, which the generator's provider never makes.": (
         "agent|queue(repeatable_tools)"
     ),
-    "These are other spellings of what the generator uses.": "budget|slots(fn) Meter.transport",
+    "These are other spellings of what the generator uses.": "sleep(until) budget|limit|slots(fn) Meter.transport",
     "The SDK's own modules call these, although their names are public.": "Queue.address Queue.task",
 }
 
@@ -170,7 +159,6 @@ def covers(exclusion, name):
 def run_programs(path):
     """Append each name that the handlers use to a file, and return all public names."""
     runner = Runner()
-    asyncio.new_event_loop = asyncio.events.new_event_loop  # a synchronous `gather` must get a simulated loop too
     surfaces = [Surface(modules["runstate"], path) for modules in runner._copies]
     for mode in ("async", "threads"):
         for scenario in covering_scenarios(mode):

@@ -11,8 +11,15 @@ from tests.generator.language.trees import generate_tree, members_of
 from tests.generator.oracle import Oracle
 from tests.generator.streams import add_streams
 
-# Those that a failed attempt discards from its tail.
+MODES = ("async", "threads", "typescript")  # the kinds of worker
+# The kinds of effect that a failed attempt discards from its tail.
 DISCARDABLE = {"model", "down-model", "flaky-model", "stream", "cut-stream", "failing-effect"}
+# What an operator creates before it sends a program.
+SETUP = {
+    "slots": {"agents": {"max": 50}},
+    "limits": {"calls": {"max": 2, "per": "second"}},
+    "budgets": {"requests": {"limit": "100", "by": "request"}},
+}
 
 
 def draw_program(style_name, seed, mode, *, is_agent):
@@ -56,7 +63,8 @@ class Note:
         kind: "started", "raised", "chose", or "followed" if a step or a wait is known to have followed the choice. Or
             "got", if `ask` has returned. Its choice is then the answer, or "late". Or "entered" at the start of a
             step, or "wrote" at the end of a `part` block, whose name is the tag and whose text is the choice. Or
-            "threw", where an error begins, as opposed to a replay of its record.
+            "threw", where an error begins, as opposed to a replay of its record. Or "retried", before it retries the
+            agent that the tag names.
         routine: The number of the enclosing step's record, or 0 in the handler.
         at: The time, in seconds since the epoch.
     """
@@ -88,7 +96,7 @@ class Trace:
         edition: That of the root's `draft`, which is 2 once the operator has retried the job from that step.
         discarded: The IDs of the private sub-agents' jobs that were unfinished after that retry.
         cancelled: The agents that the operator has cancelled.
-        retried: The agents that the operator has retried.
+        retried: The agents that the operator or a handler has retried.
         lost: The agents, each with a worker that could not record its work, because of a kill or a cancellation.
         stopped_by: The workers that were shut down.
     """
@@ -165,6 +173,14 @@ class Trace:
         self.notes.append(note)
         if note.kind == "started":
             self._started_at[note.worker, note.start] = note.at
+        elif note.kind == "retried":
+            self.retried.add(note.tag)
+
+    def leave_space(self):
+        """Note that an import has replaced the jobs. The old ones stay, because warnings name them."""
+        for task in self.tasks.values():
+            if task["state"] in ("PENDING", "RUNNING"):
+                task |= {"state": "MOVED", "retriedAs": None}
 
     def is_discarded_question(self, tag):
         """Return whether the retry from the draft has discarded the code that would read an answer."""
@@ -184,10 +200,15 @@ class Trace:
 
     def may_have_lost(self, call):
         """Return whether a worker could not keep an effect. A shutdown waits only for steps and recorded calls."""
-        is_unrecorded = call.kind == "embedding" or (call.kind == "once" and self.style.bare_leaves is not None)
+        is_unrecorded = call.kind == "embedding" or (call.kind == "once" and not self.style.finishes_branches)
         # A step's error is dropped if the shutdown has already interrupted a parallel branch.
-        is_unrecorded |= call.kind == "failing-effect"
+        is_unrecorded |= call.kind in ("failing-effect", "flaky-effect")
         return (call.agent, call.worker) in self.lost or (is_unrecorded and call.worker in self.stopped_by)
+
+    def may_have_cancelled(self, call):
+        """Return whether a task group or a timeout of the program can cancel a `once` call, which then runs again."""
+        cancelling = (node for node in walk(self.program) if node.get("is_group") or node["kind"] == "own-timeout")
+        return call.kind == "once" and any(self.node_of(call.tag) in walk_own(node) for node in cancelling)
 
     def may_have_discarded(self, call):
         failures = (note for note in self.notes if note.kind == "raised" and note.agent == call.agent)

@@ -25,9 +25,8 @@ from tests.generator.language.trees import shapes_of
 from tests.generator.logs import check_log
 from tests.generator.operators import Operator
 from tests.generator.provider import GatedProvider
-from tests.generator.traces import NoteReader, Trace, draw_program, worker_settings
+from tests.generator.traces import SETUP, NoteReader, Trace, draw_program, worker_settings
 
-MODES = ("async", "threads", "typescript")
 NODE_WORKER = node_sdk.PACKAGE / "test" / "programs" / "generated-worker.js"
 PROGRAMS_PER_STYLE = 4
 LEASE_SECONDS = 600
@@ -86,7 +85,7 @@ class Trial(ExitStack):
         self._server = self.enter_context(runstate.testing.server())
         self.enter_context(self._provider)
         self._client = self._server.client(run="generated", timeout=HANG_SECONDS)
-        self._client.setup(slots={"agents": {"max": 50}}, budgets={"requests": {"limit": "100", "by": "request"}})
+        self._client.setup(**SETUP)
         interruptions = self._rng.sample([self._kill, self._stop, self._cancel], 3)
         versions = self._rng.choice([(1, 1, 2), (1, 2, 1), (1, 2, 2)])
         shares = [self._rng.uniform(0.3, 0.9) for _ in interruptions]

@@ -2,13 +2,13 @@
 
 import multiprocessing
 import os
+from collections import deque
 from concurrent.futures import ProcessPoolExecutor
-from itertools import islice
 from unittest.mock import patch
 
 from tests.simulator.runner import SDK, Runner
 
-BATCH = 40  # scenarios per process that are submitted at once, so that a caller can stop early
+AHEAD = 3  # the scenarios per process that are submitted before their turn. They are wasted if the caller stops.
 
 _runner = None
 
@@ -32,14 +32,14 @@ class Simulator:
 
     def run_all(self, scenarios):
         """Yield each scenario with its outcome, in their order."""
-        scenarios = iter(scenarios)
-        while batch := list(islice(scenarios, BATCH * self._jobs)):
-            futures = [self._submit(scenario, False) for scenario in batch]
-            try:
-                yield from ((scenario, future.result()) for scenario, future in zip(batch, futures, strict=True))
-            finally:
-                for future in futures:
-                    future.cancel()
+        submitted = deque()
+        for scenario in scenarios:
+            submitted.append((scenario, self._submit(scenario, False)))
+            if len(submitted) >= AHEAD * self._jobs:
+                first, future = submitted.popleft()
+                yield first, future.result()
+        for scenario, future in submitted:
+            yield scenario, future.result()
 
     def _submit(self, scenario, keeps_events):
         # The pool starts its processes here. Sets of strings must have the same order in all of them.

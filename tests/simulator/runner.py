@@ -33,10 +33,10 @@ class Outcome:
 
     Attributes:
         requests: The number of the last request at which an incident can happen.
-        cpu_seconds: What the run has cost.
         digest: A hash of every event, with its time.
         report: Lines on the jobs, the operator and the handlers, if there are problems.
         events: A line for each event, on request.
+        cpu_seconds: What the run has cost.
     """
 
     problems: list[str]
@@ -57,8 +57,6 @@ class Runner:
 
         self._server = server.Server()
         self._copies = [sdk_copies.import_copy(sdk, self._server, workers.INTERPRETER) for _ in range(WORKERS_MAX)]
-        for modules in self._copies:
-            modules["runstate.llm.prices"]._bundled()  # or each fork would load them
         KERNEL.current.process.modules = sdk_copies.import_copy(SDK, self._server)
         self._workers = workers
         self._node_worker = node_worker.NodeWorker

@@ -1,28 +1,29 @@
 """Describe one run completely, and draw random ones."""
 
+import argparse
 import random
 import shlex
 from dataclasses import dataclass
 
-from tests.generator.language.notation import write
-from tests.generator.language.programs import walk
-from tests.generator.traces import draw_program
+from tests.generator.language.notation import read, write
+from tests.generator.language.programs import STYLES, walk
+from tests.generator.traces import MODES, draw_program
 
 # What can happen as a worker sends a request, with the weights in a random scenario.
 INCIDENTS = {
-    "delay": 4,  # of that request, for longer than an agent's `pause_after`
+    "delay": 4,  # of that request and its retries, for longer than an agent's `pause_after`
     "lost-reply": 2,
-    "cancel": 4,  # the root, and retry it later
+    "cancel": 4,  # the root, and retry it within seconds
+    "long-cancel": 2,  # the same, but only after its sub-agents must have been cancelled too
     "kill": 3,  # that worker, and start another
     "outage": 3,  # of the cluster, for longer than a lease or a `replay_timeout`
     "partition": 2,  # of that worker, for so long that another takes over
     "shutdown": 2,  # of that worker, while one of a later version starts
-    "cancel-any": 3,  # the root or a sub-agent, and retry it later
+    "cancel-any": 3,  # the root or a sub-agent, and retry it within seconds
     "repair": 2,  # retry the root from its draft
     "move": 2,  # the space, with an export and an import
     "cap": 1,  # the request's budget, and top it up later
     "wake": 1,
-    "abandon": 1,  # cancel the root for good
 }
 STYLE_WEIGHTS = {"compositions": 16, "trees": 2, "step-branches": 1, "bare-branches": 1}
 REQUESTS_PER_NODE = 5  # about
@@ -48,11 +49,45 @@ class Scenario:
     @property
     def command(self):
         """The command that repeats it."""
-        words = ["python", "-m", "tests.simulator", "run", "--mode", self.mode]
+        words = [".venv/bin/python", "-m", "tests.simulator", "run", "--mode", self.mode]
         words += ["--seed", str(self.seed)] if self.seed else []
         words += ["--style", self.style] if self.style != "compositions" else []
         words += [f"--incident={kind}@{number}" for number, kind in self.incidents]
         return f'{shlex.join(words)} "{self.program}"'
+
+
+def add_scenario_arguments(parser):
+    parser.add_argument("program", type=_program, help="in the generator's notation, such as 'agent(model(), ask())'")
+    parser.add_argument("--mode", choices=MODES, default="async", help="the kind of worker (default: async)")
+    parser.add_argument("--seed", type=int, default=0, help="of the schedule and the network (default: 0, a calm one)")
+    parser.add_argument("--style", choices=STYLES, default="compositions", help="the style that drew the program")
+    parser.add_argument("--incident", type=_incident, action="append", default=[], metavar="KIND@REQUEST")
+
+
+def scenario_from(args):
+    return Scenario(args.mode, args.program, tuple(args.incident), args.seed, args.style)
+
+
+def parse_scenario(text):
+    """Return the scenario that these arguments of the command `run` describe."""
+    parser = argparse.ArgumentParser()
+    add_scenario_arguments(parser)
+    return scenario_from(parser.parse_args(shlex.split(text)))
+
+
+def _program(text):
+    try:
+        read(text)
+    except (AttributeError, SyntaxError, ValueError) as error:
+        raise argparse.ArgumentTypeError(f"{error}; see tests/generator/language/notation.py") from None
+    return text
+
+
+def _incident(text):
+    kind, _, number = text.partition("@")
+    if kind not in INCIDENTS or not number.isdecimal():
+        raise argparse.ArgumentTypeError(f"write KIND@REQUEST, such as kill@7; the kinds are {', '.join(INCIDENTS)}")
+    return int(number), kind
 
 
 def draw_scenario(mode, seed):

@@ -2,26 +2,41 @@
 
 from dataclasses import replace
 
+from tests.generator.known_faults import find_known_fault
 from tests.generator.language.compositions import enumerate_programs
+from tests.generator.language.notation import read
 from tests.simulator.scenarios import Scenario, draw_scenario
 
-SIZE_MAX = 2
+# With these bounds, the enumeration for all kinds of worker takes less than 30 minutes on two cores.
+SIZE_WITH_INCIDENTS = 2
+SIZE_WITHOUT_INCIDENTS = 3
 ENUMERATED_INCIDENTS = ("delay", "lost-reply", "cancel", "kill", "outage")
 
 
-def search_enumerated(simulator, mode, size_max=SIZE_MAX, stride=1):
-    """Run each program up to a size. If it passes, run it again with each incident at each of its requests.
+def search_enumerated(simulator, mode, stride=1):
+    """Run every small program. Run the smallest of those that pass again, with each incident at each request.
 
-    With a `stride` of N, run only every Nth program, and every Nth of its repetitions.
+    With a `stride` of N, run only every Nth program of each size, and every Nth of their repetitions.
     """
-    programs = [text for size in range(1, size_max + 1) for text in enumerate_programs(size, mode)]
     repetitions = []
-    for scenario, outcome in simulator.run_all(Scenario(mode, text) for text in programs[::stride]):
-        yield scenario, outcome
-        for number in () if outcome.problems else range(1, outcome.requests + 1):
-            repetitions += [replace(scenario, incidents=((number, kind),)) for kind in ENUMERATED_INCIDENTS]
+    for size in range(1, SIZE_WITHOUT_INCIDENTS + 1):
+        scenarios = [Scenario(mode, text) for text in enumerate_programs(size, mode)]
+        for scenario, outcome in simulator.run_all(scenarios[::stride]):
+            yield scenario, outcome
+            if size <= SIZE_WITH_INCIDENTS and not outcome.problems:
+                repetitions += _with_incidents(scenario, outcome.requests)
     yield from simulator.run_all(repetitions[::stride])
+
+
+def _with_incidents(scenario, requests):
+    # A cancellation takes a lease to reach the members of a gather.
+    kinds = [*ENUMERATED_INCIDENTS, *(["long-cancel"] if "sub_agents" in scenario.program else [])]
+    return [replace(scenario, incidents=((number, kind),)) for number in range(1, requests + 1) for kind in kinds]
 
 
 def search_at_random(simulator, mode, seeds):
     return simulator.run_all(draw_scenario(mode, seed) for seed in seeds)
+
+
+def known_fault_of(scenario, outcome):
+    return find_known_fault(read(scenario.program), outcome.problems, [kind for _, kind in scenario.incidents])

@@ -7,7 +7,7 @@ from tests.generator.language.notation import defaults_of, options_of, read, wri
 from tests.generator.language.rules import broken_rules
 
 SEEDS_TRIED = 3  # besides the scenario's own, because a smaller program has another schedule
-RUNS_MAX = 3000
+RUNS_MAX = 600
 # The children of these nodes have roles, so none can be removed.
 FIXED_CHILDREN = {"call", "race", "timeout", "version", "job-version"}
 # A program could be wrong without these options.

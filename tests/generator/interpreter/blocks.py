@@ -31,6 +31,8 @@ class Block(NodeRun):
                     return await self.run_children()
             case "limited" if self.node["by"] == "queue":
                 return await self.mode.through_narrow_queue(self.run_children)
+            case "limited" if self.node["by"] == "quota":
+                return await self.mode.within(runstate.limit("calls"), self.run_children)
             case "limited":
                 lease = self.interpreter.settings["queueOptions"].get("lease")
                 return await self.mode.within(runstate.slots("one", max=1, lease=lease), self.run_children)

@@ -7,7 +7,7 @@ import runstate
 from tests.generator.interpreter.nodes import NodeRun
 from tests.generator.language.programs import mix, queue_of
 
-SENT = ContextVar("sent_job")  # the handle of the nearest `send` node
+SENT = ContextVar("sent_job")  # the agent of the nearest `send` node, and the handle of its job
 
 
 class Lead(NodeRun):
@@ -37,6 +37,9 @@ class Lead(NodeRun):
                 return await self.keep_handle()
             case "result":
                 return await self.commit(*await self.decide(self.look))
+            case "retry":
+                await self.step("retry", self.retry)
+                return self.value
             case "job-version":
                 version = runstate.job_version()
                 return await self.interpreter.run(self.children[version - 1], await self.commit(str(version), []))
@@ -77,19 +80,30 @@ class Lead(NodeRun):
 
     async def keep_handle(self):
         agent, *body = self.children
-        token = SENT.set(await self.send(agent))
+        token = SENT.set((agent, await self.send(agent)))
         try:
             return await self.interpreter.run_each(body, self.value)
         finally:
             SENT.reset(token)
 
     async def look(self):
+        _, job = SENT.get()
         try:
-            return "in-time", [await self.result(SENT.get(), timeout=self.node["seconds"])]
+            return "in-time", [await self.result(job, timeout=self.node["seconds"])]
         except runstate.TimeoutError:
             return "late", []
         except runstate.TaskFailedError:
             return "failed", []
+
+    async def retry(self):
+        """Give the job a second chance if it fails. The operator may have done that already."""
+        agent, job = SENT.get()
+        try:
+            await self.result(job)
+        except runstate.TaskFailedError:
+            self.job.note("retried", agent["id"])
+            with suppress(runstate.ConflictError):
+                await self.mode.verb(job, "retry")
 
     async def timeout(self):
         then = self.node["then"]
@@ -131,11 +145,16 @@ class Lead(NodeRun):
         winner, results = await self.decide(choose)
         value = await self.commit(winner, results)
         loser = loser_of(winner)
+        if then == "cancel-job":
+            await self.step("cancel", self.cancel, jobs[loser])
         if then == "collect-in-step":
             return mix(value, await self.step("collect", self.result, jobs[loser]))
         if then == "collect":
             return mix(value, await (self.result(jobs[loser]) if self.node["in_step"] else mode.join(branches[loser])))
         return value
+
+    async def cancel(self, job):
+        await self.mode.verb(job, "cancel")
 
     # ------------------------------------------------------------------ gathers
 
@@ -148,6 +167,7 @@ class Lead(NodeRun):
             "timeout": node["seconds"],
             "return_exceptions": node["returns_errors"],
             "name": f"{self.job.request}-{self.tag}" if node["is_named"] else None,
+            "progress": (lambda done, total: None) if node.get("has_progress") else None,
         }
         if node["need"] or node["needs_all"]:
             options["need"] = node["need"] or "all"

@@ -14,6 +14,7 @@ import httpx2
 
 import runstate
 from runstate._operations.durable.calls import run_blocking
+from tests.generator.interpreter.nodes import JOB
 
 
 class Tasks:
@@ -26,6 +27,8 @@ class Tasks:
 
     def adapt(self, function):
         return function
+
+    adapt_step = adapt
 
     async def call(self, function, *args, **options):
         return await function(*args, **options)
@@ -102,6 +105,9 @@ class Threads:
     def adapt(self, function):
         return lambda argument: run_blocking(function(argument))
 
+    def adapt_step(self, function):
+        return lambda node_id, start: run_blocking(function(node_id, start))
+
     async def call(self, function, *args, **options):
         return function(*args, **options)
 
@@ -144,7 +150,10 @@ class Threads:
 
     def spawn(self, branch):
         pool = ThreadPoolExecutor(1)
-        future = pool.submit(copy_context().run, run_blocking, branch)
+        if JOB.get().agent["queue"] == "pooled":  # its option `thread_pools` passes the context on
+            future = pool.submit(run_blocking, branch)
+        else:
+            future = pool.submit(copy_context().run, run_blocking, branch)
         pool.shutdown(wait=False)
         return future
 

@@ -17,6 +17,10 @@ class OutageError(Exception):
     """The error of a `raise` node, a `flaky-effect` or a notification."""
 
 
+class ListedError(OutageError):
+    """The queues list it in `non_retryable`."""
+
+
 @dataclass(frozen=True)
 class Job:
     """One start of an agent's handler."""
@@ -93,5 +97,6 @@ class NodeRun:
         self.job.note("threw", self.tag)
         if outage == "later":
             raise runstate.RetryLater(1)
-        error = runstate.NonRetryableError if outage in ("fatal", "permanent") else OutageError
-        raise error("the service is down")
+        if outage in ("fatal", "permanent"):
+            raise runstate.NonRetryableError("the service is down")
+        raise (ListedError if outage == "listed" else OutageError)("the service is down")

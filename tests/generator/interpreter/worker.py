@@ -19,11 +19,14 @@ from runstate._operations.durable.store import Store
 from tests.generator.interpreter.blocks import Block
 from tests.generator.interpreter.leads import Lead
 from tests.generator.interpreter.modes import Tasks, Threads
-from tests.generator.interpreter.nodes import JOB, Job, OutageError
+from tests.generator.interpreter.nodes import JOB, Job, ListedError, OutageError
 from tests.generator.language.programs import label_of, mix
 
 TIMER_SECONDS = 2
+SLEEP_SECONDS = 0.3
 TIMEOUT_DELAY_SECONDS = 0.3
+# The options of a step for each `identity`. With any, the step also gets an argument that differs in a replay.
+IDENTITIES = {"arguments": {}, "key": {"key": lambda node_id, start: node_id}, "ignore": {"ignore": "start"}}
 
 
 def text_of(content):
@@ -73,6 +76,7 @@ class Interpreter:
             "version": settings["version"],
             "backoff": settings["backoffSeconds"],
             "label": label_of,
+            "non_retryable": [ListedError],
         }
         if settings["hangSeconds"]:
             options["replay_timeout"] = settings["hangSeconds"]
@@ -80,6 +84,7 @@ class Interpreter:
             "keeping": {"pause_after": None},
             "pausing": {"pause_after": 0.5},
             "shipped": {},
+            "pooled": {"pause_after": 0.5, "thread_pools": True},
             "expiring": {"pause_after": 0.5, "ttl": 1},
             "partitioned": {
                 "pause_after": None,
@@ -151,6 +156,7 @@ class Interpreter:
         children = node["children"]
         tag = f"{node['id']}.{value}"
         call = JOB.get().call(node["kind"], tag) | {"takes": node.get("takes")}
+        keyed = call | {"owner": None}  # for a call that its arguments identify, because an import changes a job's ID
         match node["kind"]:
             case "sequence":
                 return await self.run_each(children, value)
@@ -195,17 +201,24 @@ class Interpreter:
                 topic, data = await mode.verb(runstate, "receive_any", ["idle", node["id"]], timeout="30d")
                 return data if topic == node["id"] else topic
             case "timer":
-                message = await mode.verb(runstate, "receive", node["id"], timeout=TIMER_SECONDS)
-                return message or mix(tag)
+                closes = node.get("closes", False)
+                topic = tag if closes else node["id"]  # the next round of a loop must not find it closed
+                return await mode.verb(runstate, "receive", topic, timeout=TIMER_SECONDS, close=closes) or mix(tag)
+            case "sleep":
+                await mode.verb(runstate, "sleep", tag, SLEEP_SECONDS)
+                return value
+            case "take":
+                await mode.verb(runstate, "take", "calls")
+                return value
             case "gather":
-                calls = [call | {"tag": f"{tag}.{part}"} for part in "ab"]
+                calls = [keyed | {"tag": f"{tag}.{part}"} for part in "ab"]
                 return mix(*await mode.verb(self.children, "gather", calls))
             case "plain":
                 return await self.post(mode.unmetered, call)
             case "child":
-                return await mode.verb(self.children, "call", call)
+                return await mode.verb(self.children, "call", keyed)
             case "once":
-                return await mode.call(self.once, call)
+                return await mode.call(self.once, keyed)
             case "emit":
                 await mode.verb(runstate, "emit", "progress")
                 return value
@@ -217,7 +230,7 @@ class Interpreter:
         return value
 
     async def step(self, node, function, *args):
-        async def body(node_id):
+        async def body(node_id, start):
             JOB.get().note("entered", node_id)
             try:
                 return await function(*args)
@@ -228,7 +241,9 @@ class Interpreter:
 
         attempts = node.get("attempts", 1)
         options = {"name": node["kind"], "attempts": attempts, "backoff": self.settings["backoffSeconds"]}
-        return await self.mode.call(runstate.step(self.mode.adapt(body), **options), node["id"])
+        identity = IDENTITIES[node.get("identity", "arguments")]
+        step = runstate.step(self.mode.adapt_step(body), **options, **identity)
+        return await self.mode.call(step, node["id"], JOB.get().start if identity else None)
 
     async def act(self, call):
         reply = await self.post(self.mode.unmetered, call, runstate.context().key)
@@ -274,7 +289,11 @@ class Interpreter:
 
     async def post(self, client, call, key=None):
         response = await self.send(client, call, key)
-        return mix(call["tag"], "error") if response.status_code in (400, 503) else text_of(response.text)
+        if response.is_success:
+            return text_of(response.text)
+        if "injected error" not in response.text:
+            raise RuntimeError(f"status {response.status_code}: {response.text}")
+        return mix(call["tag"], "error")
 
     async def send(self, client, call, key=None, *, stream=False):
         node_id = call["tag"].partition(".")[0]

@@ -5,7 +5,7 @@ construct can meet any other, such as an error beside a question. The same gramm
 
 A *term* is a construct in the `notation`, with a term in each hole. Its size is the sum of its constructs' sizes. A
 construct has size 1 unless it is a variant of another. Each program begins with a `draft`, from which its operator can
-retry it, and ends with an approval, so that it replays everything.
+retry it, and most end with an approval, so that they replay everything.
 """
 
 import random
@@ -13,6 +13,7 @@ from functools import cache
 from itertools import product
 
 from tests.generator.language.notation import read
+from tests.generator.language.programs import walk
 from tests.generator.language.rules import broken_rules
 
 HOLE = "{}"
@@ -37,17 +38,26 @@ LEAVES = {
     "raise_(outage=1)": 2,
     "raise_(outage='fatal')": 2,
     "raise_(outage='later')": 2,
+    "raise_(outage='listed')": 3,
+    "sleep()": 3,
     "stream()": 2,
+    "take()": 3,
     "timer()": 2,
+    "timer(closes=True)": 3,
+    "race(agent(effect(takes=5)), agent(effect()))": 2,
+    "race(agent(effect(takes=5)), agent(effect()), in_step=True)": 2,
+    "race(agent(effect(takes=5), turns=2), agent(effect()), then='collect-first')": 2,
 }
-# The waits for the job of the nearest `send`.
-RESULTS = ["result()", "result(in_step=True)", "result(seconds=1)", "result(seconds=1, in_step=True)"]
+# What a handler can do with the job of the nearest `send`.
+HANDLE_USES = ["retry()", "result()", "result(in_step=True)", "result(seconds=1)", "result(seconds=1, in_step=True)"]
 OPERATORS = {
-    "sequence({}, {})": 0,
+    "sequence({}, {})": 1,
     "parallel({}, {})": 0,
-    "parallel({}, {}, is_group=True)": 1,
+    "parallel({}, {}, is_group=True)": 0,
     "step({})": 1,
     "step({}, attempts=8)": 1,
+    "step({}, identity='key')": 3,
+    "step({}, identity='ignore')": 3,
     "catch(step({}))": 1,
     "catch({})": 2,
     "clean_up({})": 1,
@@ -58,26 +68,31 @@ OPERATORS = {
     "run({})": 2,
     "limited({})": 1,
     "limited({}, by='queue')": 1,
+    "limited({}, by='quota')": 3,
     "loop({})": 2,
     "call(agent({}))": 1,
     "sub_agents(agent({}))": 1,
     "sub_agents(agent({}), agent({}), need=1)": 1,
+    "sub_agents(agent({}), seconds=0.3)": 1,
     "sub_agents(agent({}), seconds=2)": 2,
-    "send(agent({}), {})": 0,
+    "sub_agents(agent({}), agent({}), has_progress=True)": 3,
+    "send(agent({}), {})": 1,
     "race(agent({}), agent({}))": 1,
     "race(agent({}), agent({}), in_step=True)": 1,
     "race(agent({}), agent({}), then='cancel')": 2,
+    "race(agent({}), agent({}), then='cancel-job', in_step=True)": 3,
     "race(agent({}), agent({}), then='collect', in_step=True)": 2,
     "race(agent({}), agent({}), then='collect-first')": 2,
     "race(agent({}, turns=2), agent({}), then='collect-first')": 2,
 }
-SYMMETRIC = {"parallel({}, {}, is_group=True)", "sub_agents(agent({}), agent({}), need=1)"}
+SYMMETRIC = ("parallel", "sub_agents")
 LEAVES_DRAWN = (2, 3, 3, 4, 4, 5, 6)  # in a random program
-QUEUES = {"pausing": 4, "shipped": 1}
+QUEUES = {"pausing": 6, "shipped": 2, "pooled": 1}
+TAKES = [0.3, 0.7, 1.5]  # seconds around `pause_after` and the program's own timeout
 
 
-def frame(term):
-    return f"agent(draft(), {term}, approval())"
+def frame(term, *, has_approval=True):
+    return f"agent(draft(), {term}, {'approval' if has_approval else 'effect'}())"
 
 
 def enumerate_programs(size, mode):
@@ -89,7 +104,7 @@ def enumerate_programs(size, mode):
 @cache
 def _terms(size, has_handle):
     terms = [leaf for leaf, own in LEAVES.items() if own == size]
-    terms += RESULTS if has_handle and size == 1 else []
+    terms += HANDLE_USES if has_handle and size == 1 else []
     for operator, own in OPERATORS.items():
         holes = _holes(operator, has_handle)
         for sizes in product(range(1, size + 1), repeat=len(holes)):
@@ -111,7 +126,7 @@ def _is_canonical(operator, terms):
         return not terms[0].startswith("sequence")
     if operator.startswith("send"):
         return "result(" in terms[1]
-    return operator not in SYMMETRIC or terms[0] <= terms[1]
+    return not operator.startswith(SYMMETRIC) or list(terms) == sorted(terms)
 
 
 def draw_composition(seed, mode):
@@ -120,10 +135,13 @@ def draw_composition(seed, mode):
     while True:
         leaves = _sample(rng, LEAVES, rng.randint(2, 5))
         operators = ["sequence({}, {})", "parallel({}, {})", *_sample(rng, OPERATORS, rng.randint(1, 3))]
-        text = frame(_draw(rng, leaves, operators, rng.choice(LEAVES_DRAWN), has_handle=False))
-        program = read(text)
+        term = _draw(rng, leaves, operators, rng.choice(LEAVES_DRAWN), has_handle=False)
+        program = read(frame(term, has_approval=rng.random() < 0.7))  # an approval would also wake a job that is stuck
         if not broken_rules(program, mode):
             [program["queue"]] = rng.choices(list(QUEUES), list(QUEUES.values()))
+            for node in walk(program):
+                if node["kind"] in ("effect", "flaky-effect", "model") and rng.random() < 0.3:
+                    node["takes"] = rng.choice(TAKES)
             return program
 
 
@@ -136,7 +154,7 @@ def _draw(rng, leaves, operators, count, has_handle):
     operator = rng.choice(operators)
     holes = _holes(operator, has_handle)
     if len(holes) > count or (count == 1 and rng.random() < 0.4):
-        return rng.choice(RESULTS if has_handle and rng.random() < 0.7 else leaves)
+        return rng.choice(HANDLE_USES if has_handle and rng.random() < 0.7 else leaves)
     if len(holes) == 1:  # a construct around itself adds little
         operators = [each for each in operators if each != operator or rng.random() < 0.3]
         counts = [count]

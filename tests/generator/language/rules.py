@@ -3,7 +3,7 @@
 from tests.generator.language.programs import walk_own
 
 MESSAGE_WAITS = {"ask", "approval", "receive", "receive-any", "timer", "consultation"}
-JOB_WAITS = {"call", "sub-agents", "race", "timeout", "result", "consultation", "child", "gather"}
+JOB_WAITS = {"call", "sub-agents", "race", "timeout", "result", "retry", "consultation", "child", "gather"}
 WAITS = MESSAGE_WAITS | JOB_WAITS
 ERRORS = {"raise", "flaky-effect"}
 
@@ -42,7 +42,7 @@ def _broken_by(node, above, mode):
     around = {each["kind"] for each in above}
     inside = {kind for child in node["children"] if child["kind"] != "agent" for kind in kinds_in(child)}
     match node["kind"]:
-        case "result" if "send" not in around:
+        case "result" | "retry" if "send" not in around:
             yield "Only a job that was sent has a result."
         case "race" if mode == "threads" and not node["in_step"]:
             yield "Decide a race between threads inside a step."
@@ -55,10 +55,10 @@ def _broken_by(node, above, mode):
         case "clean-up":
             yield from _broken_by_clean_up(node, around, inside)
         case "limited":
-            if inside & (JOB_WAITS | {"limited"}) or (node["by"] == "slots" and inside & MESSAGE_WAITS):
+            if inside & (JOB_WAITS | {"limited"}) or (node["by"] != "queue" and inside & MESSAGE_WAITS):
                 yield "Do not hold a slot across a wait, which may need it."
         case "parallel":
-            has_bare_delay = any(each["kind"] in ("delay", "limited") for each in outside_steps(node))
+            has_bare_delay = any(each["kind"] in ("delay", "sleep", "limited") for each in outside_steps(node))
             if has_bare_delay and inside & MESSAGE_WAITS:
                 yield "Put work that runs beside a wait in a step."
 

@@ -20,6 +20,7 @@ QUEUES = {
     "keeping": ", pause_after=None",
     "pausing": ", pause_after=0.5",
     "shipped": "",
+    "pooled": ", pause_after=0.5, thread_pools=True",
     "expiring": ", pause_after=0.5, ttl=1",
     "partitioned": ', pause_after=None, partition=request_of, per_partition=1, slots="agents"',
 }
@@ -50,6 +51,9 @@ TEMPLATES = {
     "approval": 'await runstate.areceive("approve-{id}")',
     "receive": 'await request_step("{id}")\nawait runstate.areceive("{id}")',
     "receive-any": 'await request_step("{id}")\nawait runstate.areceive_any(["idle", "{id}"], timeout="30d")',
+    "timer closes=True": 'await runstate.areceive("{id}", timeout=2, close=True)  # nobody sends it',
+    "sleep": 'await runstate.asleep("{id}", 0.3)',
+    "take": 'await runstate.atake("calls")  # {id}',
     "timer": 'await runstate.areceive("{id}", timeout=2)  # nobody sends it',
     "delay is_first_only=True": 'if is_first_time("{id}"):\n\tawait asyncio.sleep(0.3)',
     "delay": "await asyncio.sleep(0.3)  # {id}",
@@ -67,17 +71,21 @@ TEMPLATES = {
     "run is_keyless=True": 'with runstate.use(runstate.child("part")):  # {id}\n\t{body}',
     "run": 'with runstate.use(runstate.child("part", key="{id}")):\n\t{body}',
     "limited by=queue": "async def {id}():\n\t{body}\nawait runstate.acall_through(queue_with_one_slot, {id})",
+    "limited by=quota": 'async with runstate.limit("calls"):  # {id}\n\t{body}',
     "limited": 'async with runstate.slots("one", max=1):  # {id}\n\t{body}',
     "child": 'await children.acall("{id}")',
     "gather": 'await children.agather(["{id}.a", "{id}.b"])',
     "call is_doomed=True": "with suppress(runstate.TaskFailedError):\n\tawait {agent}.acall(task)  # {id}",
     "call": "await {agent}.acall(task)  # {id}",
     "send": "{send}\n{body}",
+    "retry": "@runstate.step\nasync def {id}():\n\ttry:\n\t\tawait {sent}_job.aresult()\n"
+    "\texcept runstate.TaskFailedError:\n\t\tawait {sent}_job.aretry()\nawait {id}()",
     "sub-agents": "{gather}\n{commit}",
     "consultation": "{consult}\n{commit}",
     "timeout then=collect": "{send}\n{decide}\n{commit}\nawait {agent}_job.aresult()",
     "timeout": "{send}\n{decide}\n{commit}",
     "race then=collect-in-step": "{send}\n{decide}\n{commit}\nawait runstate.step(loser_job.aresult)()",
+    "race then=cancel-job": "{send}\n{decide}\n{commit}\nawait runstate.step(loser_job.acancel)()",
     "race then=collect": "{send}\n{decide}\n{commit}\n{collect}",
     "race": "{send}\n{decide}\n{commit}",
     "own-timeout": "{decide}\n{commit}",
@@ -117,7 +125,7 @@ ASK_LEAD = 'await lead_job.asend("ask-{id}", runstate.context().job_id)\nawait r
 # These turn the remaining async forms into synchronous ones.
 SYNCHRONOUS = {
     r"\b(await|async) |\.acall\b": "",
-    r"\.a(?=ask|call_through|emit|gather|receive|result|send)": ".",
+    r"\.a(?=ask|call_through|cancel|emit|gather|receive|result|retry|send|sleep|take)": ".",
     r"asyncio\.sleep": "time.sleep",
 }
 
@@ -246,7 +254,13 @@ class _Node:
         return "OutageError, runstate.NonRetryableError, runstate.TaskFailedError"
 
     def step_options(self):
-        return f"(attempts={self.options['attempts']})" if self.options["attempts"] > 1 else ""
+        identity = self.options["identity"]
+        keywords = _keywords(
+            attempts=self.options["attempts"] > 1 and self.options["attempts"],
+            key=identity == "key" and "without_changing_argument",
+            ignore=identity == "ignore" and '"changing_argument"',
+        )
+        return keywords and f"({keywords.removeprefix(', ')})"
 
     def ask_options(self):
         notify = self.options["notify"]
@@ -267,6 +281,7 @@ class _Node:
         else:
             condition = f'is_down_for_good("{self.id}")' if outage == "permanent" else f'not is_repaired("{self.id}")'
         error = "runstate.NonRetryableError" if outage in ("fatal", "permanent") else "OutageError"
+        error = "ErrorListedInNonRetryable" if outage == "listed" else error
         return f"if {condition}:\n\traise {'runstate.RetryLater(1)' if outage == 'later' else error}"
 
     def send(self):
@@ -295,6 +310,7 @@ class _Node:
             timeout=options["seconds"],
             return_exceptions=options["returns_errors"],
             name=options["is_named"] and f'"{self.id}"',
+            progress=options.get("has_progress") and "show_progress",
         )
         caught = "runstate.TimeoutError" + (", runstate.TaskFailedError" if options["catches"] else "")
         inputs = ", ".join(f"task_for({agent['id']})" for agent in self.agents)

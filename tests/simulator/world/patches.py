@@ -31,6 +31,7 @@ def install():
     os.urandom = _entropy.randbytes
     random._urandom = _entropy.randbytes
     asyncio.SelectorEventLoop = Loop
+    asyncio.new_event_loop = Loop
     asyncio.events.new_event_loop = Loop
     signal.getsignal = lambda number: KERNEL.current.process.signal_handlers.get(number, signal.SIG_DFL)
     signal.signal = _set_signal_handler

@@ -24,6 +24,10 @@ def import_copy(folder, server, *others):
     modules = {name: sys.modules[name] for name in _copied()}
     seed_hashes(modules.values())
     connect_sdk(modules["runstate._transport.http"], server)
+    # Otherwise each fork would spend a third of its time on loading the prices.
+    modules["runstate.llm.prices"]._look_up(None, None, None, None, "gpt-4o")
+    for name in ("genai_prices.decompose", "genai_prices.validation"):
+        importlib.import_module(name)
     return modules
 
 

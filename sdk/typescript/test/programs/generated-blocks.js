@@ -84,6 +84,7 @@ export class Block extends NodeRun {
   limited() {
     const work = () => this.runChildren();
     if (this.node.by === 'queue') return runstate.callThrough((task) => this.interpreter.narrowQueue.add(task), work);
+    if (this.node.by === 'quota') return runstate.limit('calls', work)();
     return runstate.slots('one', work, { max: 1, lease: this.interpreter.settings.queueOptions.lease })();
   }
 

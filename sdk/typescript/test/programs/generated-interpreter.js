@@ -4,13 +4,15 @@ import { AsyncResource } from 'node:async_hooks';
 import runstate, { BudgetExceededError, Meter } from 'runstate-cluster-sdk';
 import { Block } from './generated-blocks.js';
 import { Lead } from './generated-leads.js';
-import { Job, jobs, mix, OutageError } from './generated-nodes.js';
+import { Job, jobs, ListedError, mix, OutageError } from './generated-nodes.js';
 
 const TIMER = '2s';
+const SLEEP = '300ms';
 const VARIANTS = {
   keeping: { pauseAfter: null },
   pausing: { pauseAfter: 0.5 },
   shipped: {},
+  pooled: { pauseAfter: 0.5 }, // only Python has thread pools
   expiring: { pauseAfter: 0.5, ttl: 1 },
   partitioned: { pauseAfter: null, partition: (task) => task.request, perPartition: 1, slots: 'agents' },
 };
@@ -63,6 +65,7 @@ export class Interpreter {
       version: settings.version,
       replayTimeout: hangTimeout,
       backoff: settings.backoffSeconds ?? undefined,
+      nonRetryable: [ListedError],
       label: (task) => `${task.request}/${task.agent.id}`,
     };
     for (const [name, own] of Object.entries(VARIANTS)) {
@@ -196,7 +199,13 @@ export class Interpreter {
         return topic === id ? data : topic;
       }
       case 'timer':
-        return (await runstate.receive(id, { timeout: TIMER })) ?? mix(tag);
+        return (await runstate.receive(node.closes ? tag : id, { timeout: TIMER, close: node.closes })) ?? mix(tag);
+      case 'sleep':
+        await runstate.sleep(tag, SLEEP);
+        return value;
+      case 'take':
+        await runstate.take('calls');
+        return value;
       case 'gather':
         return mix(...(await this.childQueue.gather(['a', 'b'].map((part) => ({ ...keyed, tag: `${tag}.${part}` })))));
       case 'plain':
@@ -229,7 +238,8 @@ export class Interpreter {
       }
     }
     const backoff = this.settings.backoffSeconds ?? undefined;
-    return runstate.step(enter, { name: kind, attempts, backoff, errors: [EffectError, OutageError], key: () => id })();
+    const errors = [EffectError, ListedError, OutageError];
+    return runstate.step(enter, { name: kind, attempts, backoff, errors, key: () => id })();
   }
 
   async act(call) {
@@ -276,7 +286,9 @@ export class Interpreter {
   async post(send, call, key) {
     const response = await this.request(send, call, key);
     const content = await response.text();
-    return [400, 503].includes(response.status) ? mix(call.tag, 'error') : textOf(content);
+    if (response.ok) return textOf(content);
+    if (!content.includes('injected error')) throw new Error(`status ${response.status}: ${content}`);
+    return mix(call.tag, 'error');
   }
 
   request(send, call, key = null) {

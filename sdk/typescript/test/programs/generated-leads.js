@@ -5,7 +5,7 @@ import { setImmediate as nextTurn } from 'node:timers/promises';
 import runstate, { ConflictError, NotFoundError, TaskFailedError, TimeoutError } from 'runstate-cluster-sdk';
 import { mix, NodeRun } from './generated-nodes.js';
 
-const sentJobs = new AsyncLocalStorage(); // the handle of the nearest `send` node
+const sentJobs = new AsyncLocalStorage(); // the agent of the nearest `send` node, and the handle of its job
 
 function queueOf(agent) {
   const name = agent.is_agent ? `agent-${agent.queue}` : agent.queue;
@@ -46,6 +46,9 @@ export class Lead extends NodeRun {
         return this.keepHandle();
       case 'result':
         return this.commit(...(await this.decide(() => this.look())));
+      case 'retry':
+        await this.step('retry', () => this.retry());
+        return this.value;
       case 'job-version': {
         const version = runstate.jobVersion();
         return this.interpreter.run(this.children[version - 1], await this.commit(String(version), []));
@@ -94,16 +97,30 @@ export class Lead extends NodeRun {
 
   async keepHandle() {
     const [agent, ...body] = this.children;
-    return sentJobs.run(await this.send(agent), () => this.interpreter.runEach(body, this.value));
+    return sentJobs.run({ agent, job: await this.send(agent) }, () => this.interpreter.runEach(body, this.value));
   }
 
   async look() {
     try {
-      return ['in-time', [await sentJobs.getStore().result({ timeout: this.node.seconds ?? undefined })]];
+      return ['in-time', [await sentJobs.getStore().job.result({ timeout: this.node.seconds ?? undefined })]];
     } catch (error) {
       if (error instanceof TimeoutError) return ['late', []];
       if (error instanceof TaskFailedError) return ['failed', []];
       throw error;
+    }
+  }
+
+  /** Gives the job a second chance if it fails. The operator may have done that already. */
+  async retry() {
+    const { agent, job } = sentJobs.getStore();
+    try {
+      await job.result();
+    } catch (error) {
+      if (!(error instanceof TaskFailedError)) throw error;
+      this.job.note('retried', agent.id);
+      await job.retry().catch((refusal) => {
+        if (!(refusal instanceof ConflictError)) throw refusal;
+      });
     }
   }
 
@@ -144,6 +161,7 @@ export class Lead extends NodeRun {
     const [winner, results] = await this.decide(choose);
     const value = await this.commit(winner, results);
     const loser = loserOf(winner);
+    if (then === 'cancel-job') await this.step('cancel', () => rivals[loser].cancel().then(() => null));
     if (then === 'collect-in-step') return mix(value, await this.step('collect', () => rivals[loser].result()));
     if (then === 'collect') return mix(value, await (this.node.in_step ? rivals[loser].result() : branches[loser]));
     return value;
@@ -161,6 +179,7 @@ export class Lead extends NodeRun {
       timeout: node.seconds ?? undefined,
       returnExceptions: node.returns_errors,
       name: node.is_named ? `${this.job.request}-${this.tag}` : undefined,
+      progress: node.has_progress ? () => {} : undefined,
     };
     try {
       const items = await this.queue(this.children[0]).gather(tasks, options);

@@ -11,6 +11,9 @@ export const jobs = new AsyncLocalStorage();
 /** The error of a `raise` node, a `flaky-effect` or a notification. */
 export class OutageError extends Error {}
 
+/** The queues list it in `nonRetryable`. */
+export class ListedError extends OutageError {}
+
 export function mix(...parts) {
   return createHash('sha256').update(parts.join('|')).digest('hex').slice(0, 8);
 }
@@ -98,7 +101,7 @@ export class NodeRun {
     }
     this.job.note('threw', this.tag);
     if (outage === 'later') throw new RetryLater('1s');
-    const Failure = ['fatal', 'permanent'].includes(outage) ? NonRetryableError : OutageError;
-    throw new Failure('the service is down');
+    if (['fatal', 'permanent'].includes(outage)) throw new NonRetryableError('the service is down');
+    throw new (outage === 'listed' ? ListedError : OutageError)('the service is down');
   }
 }

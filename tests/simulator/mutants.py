@@ -1,0 +1,59 @@
+"""Faults that the Python SDK once had, to measure how soon a search finds them.
+
+A mutant counts as found by the first run that fails with it, and passes without it.
+"""
+
+import shutil
+from contextlib import contextmanager
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from tests.simulator.runner import SDK
+
+# The file of each mutant, the text of the fix, and the text that undoes it.
+MUTANTS = {
+    # A step counted as running only once its start was written, so it ran unrecorded if a parallel branch raised.
+    "starting-step": ("_operations/durable/flows.py", "    with call.starting():\n", "    if True:\n"),
+    # A wait that a step had left open cancelled the step's task at a pause, even while that was writing the outcome.
+    "pause-during-write": (
+        "_operations/durable/calls.py",
+        "is_running = self.routine in self.execution.routines",
+        "is_running = True",
+    ),
+    # A lead that was cancelled just as its first gather began left its sub-agents running.
+    "cancelled-first-gather": ("verbs/queues/gather_group.py", "            await self._confirm_owner()\n", ""),
+    # A step that had moved a handle to a retried job made a replay miss the notes on that handle's waits.
+    "moved-handle": (
+        "_operations/durable/other_jobs/child_notes.py",
+        "return latest_id if has_notes else first_id",
+        "return latest_id",
+    ),
+    # A retry of an agent reopened a failure that it had handled, if one of its steps had seen that failure first.
+    "failure-seen-in-step": (
+        "_operations/durable/other_jobs/children.py",
+        "if self._needs_own_note(note, task):",
+        "if False:",
+    ),
+}
+
+
+@contextmanager
+def mutated_sdk(name):
+    """Yield a temporary folder with a copy of the Python SDK that has this mutant."""
+    file, fixed, broken = MUTANTS[name]
+    with TemporaryDirectory() as folder:
+        package = Path(shutil.copytree(SDK / "runstate", Path(folder) / "runstate"))
+        text = (package / file).read_text()
+        if text.count(fixed) != 1:
+            raise ValueError(f"the mutant {name} no longer fits {file}; update it in tests/simulator/mutants.py")
+        (package / file).write_text(text.replace(fixed, broken))
+        yield Path(folder)
+
+
+def find_mutant(runs, intact):
+    """Return the first failed run that passes in the simulator `intact`, or None, and the number of runs until then."""
+    count = 0
+    for count, (scenario, outcome) in enumerate(runs, 1):
+        if outcome.problems and not intact.run(scenario).problems:
+            return (scenario, outcome), count
+    return None, count
