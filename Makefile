@@ -74,7 +74,7 @@ help:
 	@echo "make install-frameworks  only install those releases, or upgrade them"
 	@echo "make check     format, lint, types, import contracts, generated files"
 	@echo "make simulate  inject faults into simulated clusters under virtual time (SEEDS=1000 SEED_FROM=1 JOBS=2)"
-	@echo "make fuzz      interrupt generated durable programs and 504 trees of agents, and compare them with an oracle (SEEDS=7 SEED_FROM=1)"
+	@echo "make fuzz      search for faults in durable jobs, on virtual time and on real processes, in about 40 minutes (SEEDS=2000 SEED_FROM=1)"
 	@echo "make chaos     inject faults into real nodes and clients, and check the guarantees (CHAOS=\"--seed 7\")"
 	@echo "make chaos-long  the same for an hour"
 	@echo "make soak      20 minutes of SDK traffic on three nodes: no stall, no 429, no leak, exact totals (MINUTES=2)"
@@ -166,9 +166,11 @@ build-typescript: $(VENV)/.installed-dev
 simulate: $(VENV)/.installed-dev
 	@$(BIN)/python -m tests.simulation --seeds $(SEEDS) --seed-from $(SEED_FROM) --jobs $(JOBS)
 
-fuzz: SEEDS = 7
+fuzz: SEEDS = 2000
 fuzz: $(VENV)/.installed-dev
-	@$(BIN)/python -m tests.generator --seeds $(SEEDS) --seed-from $(SEED_FROM) --jobs $(JOBS)
+	@$(BIN)/python -m tests.simulator random --seeds $(SEEDS) --seed-from $(SEED_FROM) --jobs $(JOBS)
+	@$(BIN)/python -m tests.simulator enumerate --jobs $(JOBS)
+	@$(BIN)/python -m tests.generator --seeds 2 --seed-from $(SEED_FROM) --jobs $(JOBS)
 
 # CHAOS comes last, so it overrides these defaults.
 chaos: $(VENV)/.installed-dev

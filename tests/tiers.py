@@ -17,7 +17,7 @@ TESTS = Path(__file__).parent
 # Every test in these folders is slow. The fast tier does not import them, so they may use the `test-slow` extra.
 SLOW_FOLDERS = {
     TESTS / name
-    for name in ("api/cli", "bench", "chaos", "clients", "console", "frameworks", "nginx", "ops", "sdk/mcp")
+    for name in ("api/cli", "bench", "chaos", "clients", "console", "frameworks", "nginx", "ops", "sdk/mcp", "simulator")
 }
 # Nor does it import a file that marks all its tests as slow, because every worker would pay for that.
 SLOW_FILE = re.compile(r"^pytestmark = \[?pytest\.mark\.slow\b", re.MULTILINE)
@@ -28,6 +28,7 @@ COMMIT_TIER = [
     r"tests/generator/",
     rf"tests/integration/storage/test_baseline_data.py.*\[{baseline_id(RELEASED_LEVELS[-1])}",
     r"tests/sdk/(?!test_pythons.py)",
+    r"tests/simulator/",
     rf"tests/statemachine/test_released_logs.py.*\[{RELEASED_LEVELS[-1]}-",
     r"tests/statemachine/test_two_builds.py::test_constants",
     r"tests/test_released_names.py",
@@ -40,6 +41,7 @@ LONG_FILES = {
         "incidents/test_incidents.py",
         "integration/storage/test_busy_service.py",
         "sdk/durable/test_waiting_parents.py",
+        "simulator/test_search.py",
         "statemachine/test_released_logs.py",
         "statemachine/test_scripts.py",
         "typescript/test_package.py",

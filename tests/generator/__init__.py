@@ -1,16 +1,22 @@
 """Test durable jobs with generated programs: random correct handlers that are interrupted and compared with an oracle.
 
-    pytest tests/generator             the few seeds of each commit
-    make fuzz SEEDS=50 SEED_FROM=100   a sweep
+    pytest tests/generator                                the few seeds of each commit
+    python -m tests.generator --seeds 50 --seed-from 100  a sweep on real processes
 
-A *program* is a tree of nodes such as steps, model calls, waits and parallel branches (`programs`). A *tree* also has
-sub-agents, with races, timeouts, gathers, consultations and outages (`trees`). The program is the input of a job, whose
-handler interprets it with tasks or threads (`worker`, `leads`, `modes`), or in TypeScript (`generated-*.js` in
-`sdk/typescript/test/programs`). Each node maps a string to a string, so a lost or swapped result changes all that
-follows. The `oracle` computes the result and the effects without an SDK.
+`tests/simulator` runs the same programs, operators and checks on virtual time.
 
-Every second program runs under `runstate.agent`, and the others on plain durable queues. Only the former may raise
-after a timeout outside a step, or return after a model's outage. Only the latter may get a warning that names `agent`.
+A *program* is a tree of nodes such as steps, model calls, waits and parallel branches (`language.programs`). A *tree*
+also has sub-agents, with races, timeouts, gathers, consultations and outages (`language.trees`). A *composition* is a
+small program in which any construct can meet any other, including task groups, caught errors, clean-up and its own
+timeouts (`language.compositions`). `test_coverage.py` lists what a handler can use and no program does.
+
+The program is the input of a job, whose handler interprets it with tasks or threads (`interpreter`), or in TypeScript
+(`generated-*.js` in `sdk/typescript/test/programs`). Each node maps a string to a string, so a lost or swapped result
+changes all that follows. The `oracle` computes the result and the effects without an SDK.
+
+A composition is always an agent. Of the other programs, every second runs under `runstate.agent`, and the others on
+plain durable queues. Only the former may raise after a timeout outside a step, or return after a model's outage. Only
+the latter may get a warning that names `agent`.
 
 Nothing forces the outcome of a race, a timeout or a gather. The handler notes each such *choice*, and the oracle
 accepts any legal one. But no replay may change a choice once a step or a wait has followed it.
@@ -29,16 +35,19 @@ holds streamed model calls after their text, which the next attempt must then wi
 A *trial* runs the programs of one seed on an in-memory server, with one worker process at a time (`trial`). Every
 effect is a call to the `provider`, which logs it and holds its reply. The trial releases replies in random order. In
 between, it kills or stops the worker, deploys a version and rolls it back. Each program has an operator, who answers
-its waits, cancels and retries its jobs, caps its budget and tops it up, or ends it for good (`operators`).
+its waits, cancels and retries its jobs, retries it from a step, caps its budget and tops it up, or ends it for good
+(`operators`). A trial draws no composition that could meet one of the `known_faults`.
 
 The `checker` requires that each program ends with the oracle's result, repeats no finished step, starts its jobs a
-bounded number of times, and spends nothing after its final cancellation. A worker must log no unexpected warning.
+bounded number of times, and spends nothing after its final cancellation. Each accepted answer must be read, no job
+may sleep for something that nobody can supply, and a worker must log no unexpected warning (`logs`).
 
 No verdict depends on speed: leases end when the trial advances the server's clock, and a short timeout may fire or
 not. A seed fixes the programs and the kinds of interruption, but not how they interleave, so a failure can take several
 runs to repeat.
 
-To add a style, add a row to `programs.STYLES`. The tests and the sweep then include it. A new kind of node also needs
-a case in the oracle and in both workers. A program must be correct by the guide to durable jobs at any speed. Run a
-sweep and `pytest tests/generator -n 1 --pauses 2` before you commit the style.
+To add a construct, add it to the grammar of `language.compositions`. A new kind of node also needs a case in the
+oracle, in both interpreters and in `language.source`. A program must be correct by the manual at any speed, so add any
+limit to `language.rules`. Before you commit it, run new seeds in the simulator, and
+`pytest tests/generator -n 1 --pauses 2`.
 """

@@ -27,7 +27,7 @@ def main():
     parser = argparse.ArgumentParser(prog="python -m tests.generator", description=__doc__)
     parser.add_argument("--seeds", type=positive, default=7, help="the number of seeds (default: 7)")
     parser.add_argument("--seed-from", type=int, default=0, help="the first seed (default: 0)")
-    parser.add_argument("--trees", type=positive, default=24, help="the number of trees in a trial (default: 24)")
+    parser.add_argument("--trees", type=positive, default=24, help="of each style in a trial (default: 24)")
     parser.add_argument("--jobs", type=positive, default=1, help="the number of trials to run at once (default: 1)")
     parser.add_argument("--mode", choices=MODES, action="append", help="a kind of worker to run (default: all)")
     args = parser.parse_args()

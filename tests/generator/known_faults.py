@@ -8,14 +8,16 @@ show it, which tests/simulator/test_known_faults.py runs. When you fix a fault, 
 import re
 from collections.abc import Callable
 from dataclasses import dataclass
+from itertools import permutations
 
 from tests.generator.language.programs import walk
 from tests.generator.language.rules import ERRORS, JOB_WAITS, MESSAGE_WAITS, WAITS, is_step, kinds_in
 
 MODELS = {"model", "stream", "checked-stream", "closed-stream", "cut-stream", "flaky-model", "down-model"}
 GATHERS = {"sub-agents", "consultation"}
-FAILING = ERRORS | JOB_WAITS
+BRANCHING = {"parallel", "consultation"}
 CHANGED_CHOICE = r"changed its choice|the result is"
+NO_NODE = r"has failed: .*no node served the request"
 
 
 @dataclass(frozen=True)
@@ -25,179 +27,263 @@ class KnownFault:
     Attributes:
         symptom: A pattern that one of the run's problems matches.
         has_shape: Returns whether a program can meet it.
-        example: The arguments of `python -m tests.simulator run` that show it.
+        program: The smallest that is known to show it.
+        options: Those of `python -m tests.simulator run` with which it does.
         incidents: The kinds of incident of which it needs one, if any.
     """
 
     name: str
     symptom: str
     has_shape: Callable[[dict], bool]
-    example: str = ""
-    incidents: frozenset[str] = frozenset()
+    program: str
+    options: str = ""
+    incidents: tuple[str, ...] = ()
 
 
 def nodes(program, *kinds):
     return [node for node in walk(program) if node["kind"] in kinds]
 
 
-def is_beside(root, some, others):
-    """Return whether a node of some kinds can run in parallel with one of the others."""
-    return any(
-        kinds_in(one) & some and kinds_in(other) & others
-        for parallel in nodes(root, "parallel")
-        for one in parallel["children"]
-        for other in parallel["children"]
-        if one is not other
-    )
+def has(program, *kinds):
+    return bool(nodes(program, *kinds))
+
+
+def is_beside(root, some, others=None):
+    """Return whether a node of some kinds can run in parallel with one of the others, or by default with any."""
+    pairs = (pair for parallel in nodes(root, "parallel") for pair in permutations(parallel["children"], 2))
+    return any(kinds_in(one) & some and (others is None or kinds_in(other) & others) for one, other in pairs)
 
 
 def has_failing_branch(root, others=None):
-    """Return whether a branch can fail while another runs, which has a node of these kinds if they are given."""
-    return is_beside(root, FAILING, others or {node["kind"] for node in walk(root)})
+    return is_beside(root, ERRORS | JOB_WAITS, others)
 
 
-def steps(program):
-    return [node for node in walk(program) if is_step(node)]
+def retried_steps(program):
+    return [node for node in nodes(program, "step") if node.get("attempts", 1) > 1]
 
 
 def outages_of(program):
     return {node["outage"] for node in nodes(program, "raise")}
 
 
-def has_choice_of_jobs(program):
-    return bool(nodes(program, "race", "timeout", "result"))
-
-
-def waits_in_keyless_run(program, kinds):
-    return any(node["is_keyless"] and kinds_in(node) & kinds for node in nodes(program, "run") if "is_keyless" in node)
+def is_in_keyless_run(program, kinds):
+    return any(node.get("is_keyless") and kinds_in(node) & kinds for node in nodes(program, "run"))
 
 
 KNOWN_FAULTS = [
+    # A failure discards a model's reply, and the question that has followed the reply is recorded afterwards.
     KnownFault(
         "error_beside_new_question_diverges",
         r"DivergedError: the handler did not repeat a question",
-        lambda program: has_failing_branch(program, {"ask"}) and bool(nodes(program, *MODELS)),
+        lambda program: has_failing_branch(program, {"ask"}) and has(program, *MODELS),
+        "agent(model(), parallel(ask(), raise_()))",
     ),
+    # The same happens with `receive`.
     KnownFault(
         "wait_starts_after_sibling_failed",
-        r"DivergedError: the handler did not repeat the wait",
-        lambda program: has_failing_branch(program, MESSAGE_WAITS) and bool(nodes(program, *MODELS)),
+        r"DivergedError: the handler did not repeat the wait .* It came to the call of model",
+        lambda program: has_failing_branch(program, MESSAGE_WAITS) and has(program, *MODELS),
+        "agent(model(), parallel(timer(), raise_()))",
+        "--seed 1",
     ),
+    # The further tries of a step need no write, so nothing tells them that the lease has expired.
     KnownFault(
         "cut_off_worker_keeps_retrying_a_step",
         r"after it had lost the job",
-        lambda program: any(node.get("attempts", 1) > 1 for node in steps(program)),
-        incidents=frozenset({"partition"}),
+        lambda program: bool(retried_steps(program)),
+        "agent(draft(), step(raise_(outage='listed'), attempts=8))",
+        "--mode threads --incident partition@17",
+        ("partition",),
     ),
+    # A branch of a step's failed try goes on beside the next try.
     KnownFault(
         "retried_step_runs_a_branch_twice",
         r"is not a step or wait in progress|ran again|DivergedError",
-        lambda program: any(node.get("attempts", 1) > 1 and has_failing_branch(node) for node in steps(program)),
+        lambda program: any(map(has_failing_branch, retried_steps(program))),
+        "agent(step(parallel(raise_(), sequence(effect(), delay(), effect(takes=2))), attempts=8))",
     ),
+    # A branch of a failed step starts a wait, which the cluster regards as withdrawn. The job pauses for it.
     KnownFault(
         "failed_tool_leaves_its_question",
         r"nobody can supply|although the code around that wait has returned",
-        lambda program: any(has_failing_branch(node, WAITS) for node in steps(program)),
+        lambda program: any(has_failing_branch(node, WAITS) for node in walk(program) if is_step(node)),
+        "agent(catch(step(parallel(raise_(outage='fatal'), ask()))))",
     ),
+    # A question outlives the error beside it, and takes an answer that no code can read.
     KnownFault(
         "failed_tool_takes_an_answer",
-        r"an answer that nothing has read|restarts once, because its replay failed before",
+        r"an answer that nothing has read|restarts once, because its replay failed before|wait has returned",
         lambda program: has_failing_branch(program, MESSAGE_WAITS),
+        "agent(catch(step(parallel(ask(), flaky_effect(), is_group=True))))",
     ),
+    # A race with notes from before an import gets another winner once its loser has been retried.
+    KnownFault(
+        "import_changes_a_choice",
+        r"has not repeated its waits",
+        lambda program: has(program, "race", "timeout", "result"),
+        "agent(race(agent(effect()), agent(raise_(outage='listed'))), approval())",
+        "--incident move@15",
+        ("move",),
+    ),
+    # A replay returns both results of a race before `asyncio.wait` wakes.
     KnownFault(
         "race_replay_ends_in_one_turn",
         CHANGED_CHOICE,
         lambda program: any(agent.get("turns") for agent in nodes(program, "agent")),
+        "agent(race(agent(effect(takes=2), turns=2), agent(effect()), then='collect-first'), approval())",
     ),
+    # The program's timeout fires while an outcome is being written, and does not fire in the replay.
     KnownFault(
         "timeout_during_write_is_forgotten",
         r"changed its choice from 'late' to 'in-time'",
         lambda program: any(not node["in_step"] for node in nodes(program, "own-timeout")),
+        "agent(own_timeout(effect()), approval())",
+        "--incident delay@1",
     ),
+    # In a replay, an outcome waits for its turn while another branch waits out its timeout.
     KnownFault(
         "timeout_fires_only_in_replay",
         r"changed its choice from 'in-time' to 'late'",
-        lambda program: is_beside(program, {"own-timeout"}, {node["kind"] for node in walk(program)}),
+        lambda program: is_beside(program, {"own-timeout"}),
+        "agent(parallel(sequence(effect(), own_timeout(effect(takes=2))), "
+        "sequence(effect(takes=0.7), own_timeout(effect(takes=0.7)))), approval())",
     ),
+    # A retry withholds the results of sub-agents until a step that needs them has replayed.
     KnownFault(
         "retry_stalls_behind_clean_up",
         r"has not repeated its waits",
         lambda program: any(has_failing_branch(node, {"call"}) for node in nodes(program, "clean-up")),
+        "agent(clean_up(parallel(call(agent(raise_(outage='fatal'))), call(agent(effect(takes=2))))))",
     ),
+    # Each replay makes a new child run, and sends the gather's jobs again.
     KnownFault(
         "child_run_repeats_sub_agents",
-        rf"has started \d+ times|is listed, although|do not pair up|ran again|but its accepted answer|{CHANGED_CHOICE}",
-        lambda program: waits_in_keyless_run(program, GATHERS),
+        rf"has started \d+ times|is listed, although|do not pair up|ran again|its accepted answer is|{CHANGED_CHOICE}",
+        lambda program: is_in_keyless_run(program, GATHERS),
+        "agent(run(sub_agents(agent(effect(takes=2))), is_keyless=True))",
     ),
+    # An attempt ends between sending a job and recording that. The next one sends the job again, in a new child run.
+    KnownFault(
+        "child_run_sends_a_job_twice",
+        r"ran again|is listed, although|do not pair up",
+        lambda program: is_in_keyless_run(program, JOB_WAITS),
+        "agent(draft(), run(call(agent(effect())), is_keyless=True))",
+        "--incident cancel@3",
+    ),
+    # A replay looks for an imported job by its key, but in the child run that it has just made.
+    KnownFault(
+        "child_run_loses_its_job_at_an_import",
+        r"tsk_not_imported",
+        lambda program: is_in_keyless_run(program, JOB_WAITS),
+        "agent(draft(), run(call(agent(effect(takes=2))), is_keyless=True))",
+        "--incident move@2",
+        ("move",),
+    ),
+    # After an import, a retry no longer reopens a sub-agent's failure that its lead has raised.
     KnownFault(
         "raised_failure_stays_after_import",
         r"retries of \w+ have not helped",
         lambda program: any(kinds_in(node) & JOB_WAITS for node in nodes(program, "clean-up")),
-        incidents=frozenset({"move"}),
+        "agent(clean_up(call(agent(raise_(outage='fatal')))))",
+        "--incident move@1",
+        ("move",),
     ),
+    # In a replay, the branch that holds a slot waits for the record of the branch that needs the slot.
+    KnownFault(
+        "slots_around_steps_stall_a_replay",
+        r"DivergedError: the handler did not repeat",
+        lambda program: is_beside(program, {"limited"}, {"limited"}),
+        "agent(parallel(sequence(delay(is_first_only=True), limited(effect())), limited(effect())), approval())",
+        "--seed 4",
+    ),
+    # Time without the cluster counts towards `replay_timeout`.
     KnownFault(
         "outage_makes_replay_diverge",
         r"DivergedError: the handler did not repeat .* within 30 s",
-        lambda program: bool(nodes(program, "parallel", "consultation")),
-        incidents=frozenset({"outage"}),
+        lambda program: has(program, *BRANCHING),
+        "agent(parallel(sequence(once(), effect()), effect(takes=2)), approval())",
+        "--incident outage@11",
+        ("outage",),
     ),
+    # It also counts for the calls beside a wait or an error, so the worker warns of a correct program.
+    KnownFault(
+        "outage_makes_a_branch_look_stuck",
+        r"has waited 30 s for its running steps|pauses for a message before once",
+        lambda program: has(program, *BRANCHING),
+        "agent(effect(), parallel(ask(), sequence(once(), once())))",
+        "--incident outage@5",
+        ("outage", "partition"),
+    ),
+    # A retry from a step leaves the members of the gathers that it discards alive, or reopens their questions.
     KnownFault(
         "discarded_sub_agent_asks_again",
         r"although the retry from a step had discarded it",
-        lambda program: bool(nodes(program, "draft") and nodes(program, *GATHERS)),
-        incidents=frozenset({"repair"}),
+        lambda program: has(program, *GATHERS),
+        "agent(draft(), sub_agents(agent(ask())))",
+        "--incident repair@6",
+        ("repair",),
     ),
+    # A step's error is final once a parallel branch has started a step or a wait, so no retry gets past it.
     KnownFault(
         "passing_error_becomes_permanent",
         r"retries of \w+ have not helped",
         has_failing_branch,
+        "agent(parallel(timer(), flaky_effect()))",
+        "--seed 2",
     ),
+    # An agent joins the first declaration of a meter's quota, which has the timeout of the plain job that began it.
     KnownFault(
-        "child_run_sends_a_job_twice",
-        r"ran again",
-        lambda program: waits_in_keyless_run(program, JOB_WAITS),
+        "shared_declaration_ignores_outage_grace",
+        NO_NODE,
+        lambda program: has(program, *MODELS) and not all(agent["is_agent"] for agent in nodes(program, "agent")),
+        "agent(draft(), send(agent(model(), is_agent=False), delay(), model()))",
+        "--incident outage@7",
+        ("outage",),
     ),
+    # A hold that arrives late is renewed before its use, and that request gives up after 30 seconds.
     KnownFault(
-        "child_run_loses_its_job_at_an_import",
-        r"tsk_not_imported",
-        lambda program: waits_in_keyless_run(program, JOB_WAITS),
-        incidents=frozenset({"move"}),
+        "late_hold_ignores_outage_grace",
+        NO_NODE,
+        lambda program: has(program, *MODELS),
+        "agent(draft(), parallel(model(), model()))",
+        "--mode threads --seed 28 --incident delay@6 --incident outage@11",
+        ("outage",),
     ),
-    KnownFault(
-        "import_changes_a_choice",
-        rf"{CHANGED_CHOICE}|has not repeated its waits",
-        has_choice_of_jobs,
-        incidents=frozenset({"move"}),
-    ),
-    KnownFault(
-        "first_model_call_ignores_outage_grace",
-        r"has failed: .*no node served the request",
-        lambda program: bool(nodes(program, *MODELS)),
-        incidents=frozenset({"outage"}),
-    ),
-    KnownFault(
-        "outage_makes_a_branch_look_stuck",
-        r"has waited 30 s for its running steps|pauses for a message before once",
-        lambda program: bool(nodes(program, "parallel", "consultation")),
-        incidents=frozenset({"outage", "partition"}),
-    ),
+    # A model call that starts just after a sibling's `RetryLater` gets the warning that is meant for a shared task.
     KnownFault(
         "retry_later_blames_a_shared_task",
         r"a model call was refused, because its task belongs to job",
         lambda program: is_beside(program, {"raise"}, MODELS) and "later" in outages_of(program),
+        "agent(parallel(raise_(outage='later'), model(queued=True)))",
     ),
+    # A closed stream is recorded as an error, and errors are dropped once a shutdown has interrupted another branch.
     KnownFault(
-        "slots_around_steps_stall_a_replay",
-        r"DivergedError: the handler did not repeat|timed out",
-        lambda program: is_beside(program, {"limited"}, {"limited"}),
+        "shutdown_repeats_a_closed_stream",
+        r"ran again",
+        lambda program: is_beside(program, {"cut-stream", "closed-stream"}),
+        "agent(draft(), parallel(cut_stream(), loop(loop(model()))))",
+        "--mode threads --seed 1 --incident shutdown@5",
+        ("shutdown", "move"),
+    ),
+    # Without `pause_after`, a gather ends just after the time for the branches beside a wait is up. The next step is
+    # refused, and nothing wakes the job.
+    KnownFault(
+        "gather_ends_just_after_replay_timeout",
+        r"the program hangs",
+        lambda program: has(program, "consultation") and any((node.get("takes") or 0) > 29 for node in walk(program)),
+        "agent(consultation(agent(effect(takes=30.02))), queue='keeping')",
+        "--style trees",
     ),
 ]
 
 
+def possible_faults(program, incidents=()):
+    """Return the known faults that a program can meet in a run with these kinds of incident."""
+    faults = [fault for fault in KNOWN_FAULTS if not fault.incidents or set(fault.incidents) & set(incidents)]
+    return [fault for fault in faults if fault.has_shape(program)]
+
+
 def find_known_fault(program, problems, incidents):
-    """Return the first known fault that can explain a run's problems, or None. `incidents` are those of the run."""
-    for fault in KNOWN_FAULTS:
-        has_incident = not fault.incidents or not fault.incidents.isdisjoint(incidents)
-        if has_incident and any(re.search(fault.symptom, each) for each in problems) and fault.has_shape(program):
-            return fault
-    return None
+    """Return the first known fault that can explain a run's problems, or None."""
+    faults = possible_faults(program, incidents)
+    return next((fault for fault in faults if any(re.search(fault.symptom, each) for each in problems)), None)

@@ -27,7 +27,7 @@ RETRIES_MAX = 10  # of one agent
 class Operator:
     """Acts at random moments. The checker must accept whatever the order of events makes of that.
 
-    `call_api` takes a method, a path below the space and a body. Without a `plan`, it draws one of the `PLANS`.
+    `call_api` takes a method, a path below the space and a body. It follows one of the `plans`.
 
     Attributes:
         events: What it has done, each as a kind and a detail.
@@ -36,7 +36,7 @@ class Operator:
         abandoned_under: The worker that ran when it ended the program for good, or None.
     """
 
-    def __init__(self, trace, rng, call_api, folder, plan=None):
+    def __init__(self, trace, rng, call_api, folder, plans=PLANS):
         self.trace = trace
         self.events = []
         self.problems = []
@@ -45,7 +45,7 @@ class Operator:
         self._rng = rng
         self._call_api = call_api
         self._folder = folder
-        self._plan = plan or (rng.choices(list(PLANS), list(PLANS.values()))[0] if trace.style.is_tree else "watch")
+        self._plan = rng.choices(list(plans), list(plans.values()))[0] if trace.style.is_tree else "watch"
         size = len(list(walk(trace.program)))
         self._acts_after = sorted(rng.randint(0, size // 2) for _ in range(rng.randint(1, 2)))  # numbers of calls
         self._is_patient = rng.random() < 0.7

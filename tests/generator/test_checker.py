@@ -114,6 +114,54 @@ def test_a_failed_notification_may_be_repeated_with_its_key_and_its_id(status, k
     assert problems == ([problem] if problem else [])
 
 
+@pytest.mark.parametrize(
+    ("notes", "seen", "state", "is_lost"),
+    [
+        ([], 0, "SUCCEEDED", True),
+        (["got"], 0, "SUCCEEDED", False),
+        ([], 0, "CANCELLED", False),
+        (["threw"], 0, "SUCCEEDED", False),  # the error may have come after the answer
+        (["threw"], 1, "SUCCEEDED", True),
+    ],
+)
+def test_an_accepted_answer_must_be_read_unless_an_error_or_a_cancellation_overtakes_it(notes, seen, state, is_lost):
+    trace = asking_trace(None, "yes")
+    trace.notes += [Note("q4", kind, "pay.q4", 1, 1, "yes", "lead") for kind in notes]
+    trace.seen_before_answers["pay.q4"] = seen
+    trace.tasks["tsk_1"] = {"label": "lead", "state": state}
+    problems = ["pay.q4 has accepted an answer that nothing has read"] if is_lost else []
+    assert list(check_finished(trace, f"lead-{mix('pay.q4', 'yes')}")) == problems
+
+
+def test_a_job_may_sleep_for_good_only_while_it_lists_a_wait():
+    trace = asking_trace(None)
+    trace.tasks["tsk_1"] = {"label": "lead", "state": "PENDING", "delayedUntil": "2999-01-01T00:00:00.000Z"}
+    assert list(check_running(trace)) == ["lead sleeps for something that nobody can supply"]
+    trace.tasks["tsk_1"]["waitsFor"] = {"messages": [{"topics": ["qst_1"]}]}
+    assert list(check_running(trace)) == []
+
+
+@pytest.mark.parametrize(("at", "cancelled", "is_late"), [(100, [], False), (110, [], True), (110, ["lead"], False)])
+def test_a_replaced_handler_may_enter_a_step_only_until_it_can_know(at, cancelled, is_late):
+    trace = asking_trace(None)
+    trace.cancelled.update(cancelled)
+    for kind, worker, seconds in [("started", 1, 0), ("started", 2, 100), ("entered", 1, at)]:
+        trace.add_note(Note("q4", kind, "pay", worker, 1, agent="lead", owner="tsk_1", at=seconds))
+    problems = ["worker 1 has entered the step pay after it had lost the job"] if is_late else []
+    assert list(check_running(trace)) == problems
+
+
+def test_a_retry_from_the_draft_repeats_what_follows_it_and_nothing_before():
+    program = agent("lead", node("effect", "load"), node("draft", "write"), is_agent=True)
+    trace = Trace("q4", STYLES["compositions"], program, edition=2, lost={("lead", 1)})
+    first, second = (f"write.{mix('load.q4')}.{edition}" for edition in (1, 2))
+    runs = [("load.q4", "a", 1, 1), (first, "b", 1, 1), (second, "c", 1, 2)]
+    trace.calls = [Call("q4", "effect", *run, "lead") for run in runs]
+    assert list(check_finished(trace, f"lead-{mix(second)}")) == []
+    trace.calls.insert(2, Call("q4", "effect", "load.q4", "a", 1, 2, "lead"))
+    assert list(check_finished(trace, f"lead-{mix(second)}")) == ["load.q4 ran again after its result was used"]
+
+
 # ---------------------------------------------------------------------- trees
 
 RACE = node("race", "pick", agent("a"), agent("b"), then="leave", follow="wait")

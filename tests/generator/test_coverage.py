@@ -27,7 +27,7 @@ from tests.simulator.scenarios import Scenario
 
 pytestmark = pytest.mark.slow
 
-SEEDS = range(200)
+SEEDS = {style: range(1500 if style == "compositions" else 200) for style in STYLES}
 COMMON_OPTIONS = ("part", "queued", "takes", "follow")  # which do the same for any kind of node
 CONSTRUCTED = ("Backoff", "Meter", "NonRetryableError", "RetryLater")  # the classes that a handler's module calls
 
@@ -169,8 +169,11 @@ def run_programs(path):
 def covering_scenarios(mode):
     """Yield a few drawn programs that have all the shapes of the others."""
     drawn = [
-        (style, draw_program(style, str(seed), mode, is_agent=seed % 2 == 0)) for style in STYLES for seed in SEEDS
+        (style, draw_program(style, str(seed), mode, is_agent=seed % 2 == 0))
+        for style in STYLES
+        for seed in SEEDS[style]
     ]
+    yield Scenario(mode, "agent(send(agent(raise_(outage='fatal')), retry()))")  # only a failure reaches `Job.retry`
     shapes = [set(shapes_in(program)) for _, program in drawn]
     while any(shapes):
         best = max(range(len(drawn)), key=lambda at: len(shapes[at]))

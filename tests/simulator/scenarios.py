@@ -25,7 +25,7 @@ INCIDENTS = {
     "cap": 1,  # the request's budget, and top it up later
     "wake": 1,
 }
-STYLE_WEIGHTS = {"compositions": 16, "trees": 2, "step-branches": 1, "bare-branches": 1}
+STYLE_WEIGHTS = {"compositions": 36, "trees": 2, "step-branches": 1, "bare-branches": 1}
 REQUESTS_PER_NODE = 5  # about
 
 

@@ -16,14 +16,15 @@ ENUMERATED_INCIDENTS = ("delay", "lost-reply", "cancel", "kill", "outage")
 def search_enumerated(simulator, mode, stride=1):
     """Run every small program. Run the smallest of those that pass again, with each incident at each request.
 
-    With a `stride` of N, run only every Nth program of each size, and every Nth of their repetitions.
+    With a `stride` of N, run only every Nth of those repetitions, and every Nth of the larger programs.
     """
     repetitions = []
     for size in range(1, SIZE_WITHOUT_INCIDENTS + 1):
         scenarios = [Scenario(mode, text) for text in enumerate_programs(size, mode)]
-        for scenario, outcome in simulator.run_all(scenarios[::stride]):
+        has_incidents = size <= SIZE_WITH_INCIDENTS
+        for scenario, outcome in simulator.run_all(scenarios if has_incidents else scenarios[::stride]):
             yield scenario, outcome
-            if size <= SIZE_WITH_INCIDENTS and not outcome.problems:
+            if has_incidents and not outcome.problems:
                 repetitions += _with_incidents(scenario, outcome.requests)
     yield from simulator.run_all(repetitions[::stride])
 

@@ -2,12 +2,13 @@
 
 import re
 from dataclasses import replace
+from itertools import islice
 
 from tests.generator.language.notation import defaults_of, options_of, read, write
 from tests.generator.language.rules import broken_rules
 
 SEEDS_TRIED = 3  # besides the scenario's own, because a smaller program has another schedule
-RUNS_MAX = 600
+RUNS_MAX = 1000
 # The children of these nodes have roles, so none can be removed.
 FIXED_CHILDREN = {"call", "race", "timeout", "version", "job-version"}
 # A program could be wrong without these options.
@@ -24,16 +25,15 @@ def shrink(simulator, scenario, outcome):
     """Return a smaller scenario and its outcome, or the given ones."""
     symptom = symptom_of(outcome.problems[0])
     runs = 0
-    while runs < RUNS_MAX:
-        for candidate, result in simulator.run_all(_candidates(scenario, outcome)):
+    while True:
+        for candidate, result in simulator.run_all(islice(_candidates(scenario, outcome), max(RUNS_MAX - runs, 0))):
             runs += 1
             if symptom in map(symptom_of, result.problems):
                 scenario = candidate
                 outcome = result
                 break
         else:
-            break
-    return scenario, outcome
+            return scenario, outcome
 
 
 def _candidates(scenario, outcome):

@@ -5,12 +5,12 @@ construct can meet any other, such as an error beside a question. The same gramm
 
 A *term* is a construct in the `notation`, with a term in each hole. Its size is the sum of its constructs' sizes. A
 construct has size 1 unless it is a variant of another. Each program begins with a `draft`, from which its operator can
-retry it, and most end with an approval, so that they replay everything.
+retry it, and an enumerated one ends with an approval, so that it replays everything.
 """
 
 import random
 from functools import cache
-from itertools import product
+from itertools import pairwise, product
 
 from tests.generator.language.notation import read
 from tests.generator.language.programs import walk
@@ -29,6 +29,7 @@ LEAVES = {
     "ask(notify='notify')": 2,
     "ask(seconds=2)": 2,
     "call(agent(effect(takes=2)))": 2,
+    "call(agent(raise_(outage='fatal')))": 2,
     "delay()": 2,
     "delay(is_first_only=True)": 2,
     "flaky_effect(takes=2)": 2,
@@ -77,6 +78,7 @@ OPERATORS = {
     "sub_agents(agent({}), seconds=2)": 2,
     "sub_agents(agent({}), agent({}), has_progress=True)": 3,
     "send(agent({}), {})": 1,
+    "send(agent({}), {}, {})": 1,
     "race(agent({}), agent({}))": 1,
     "race(agent({}), agent({}), in_step=True)": 1,
     "race(agent({}), agent({}), then='cancel')": 2,
@@ -86,27 +88,34 @@ OPERATORS = {
     "race(agent({}, turns=2), agent({}), then='collect-first')": 2,
 }
 SYMMETRIC = ("parallel", "sub_agents")
+# The last node of a random program, with the weights. The first two make it replay everything, but an approval would
+# also wake a job that is stuck.
+ENDINGS = {"approval()": 5, "raise_(outage='fatal')": 2, "effect()": 2}
+# Most random programs have one of these among their leaves.
+FAILURES = ["raise_()", "raise_(outage='fatal')", "flaky_effect()", "call(agent(raise_(outage='fatal')))"]
+# Most leaves in these places are one of these. To its lead, a sub-agent differs only in how and when it ends.
+TYPICAL_LEAVES = {"send": HANDLE_USES, "sub-agent": ["effect()", "effect(takes=2)", "ask()", "raise_(outage='fatal')"]}
 LEAVES_DRAWN = (2, 3, 3, 4, 4, 5, 6)  # in a random program
 QUEUES = {"pausing": 6, "shipped": 2, "pooled": 1}
 TAKES = [0.3, 0.7, 1.5]  # seconds around `pause_after` and the program's own timeout
 
 
-def frame(term, *, has_approval=True):
-    return f"agent(draft(), {term}, {'approval' if has_approval else 'effect'}())"
+def frame(term, ending="approval()"):
+    return f"agent(draft(), {term}, {ending})"
 
 
 def enumerate_programs(size, mode):
     """Return each correct program of this size, in the `notation`."""
-    programs = map(frame, _terms(size, False))
+    programs = map(frame, _terms(size, None))
     return [text for text in programs if not broken_rules(read(text), mode)]
 
 
 @cache
-def _terms(size, has_handle):
+def _terms(size, place):
     terms = [leaf for leaf, own in LEAVES.items() if own == size]
-    terms += HANDLE_USES if has_handle and size == 1 else []
+    terms += HANDLE_USES if place == "send" and size == 1 else []
     for operator, own in OPERATORS.items():
-        holes = _holes(operator, has_handle)
+        holes = _holes(operator, place)
         for sizes in product(range(1, size + 1), repeat=len(holes)):
             if own + sum(sizes) == size:
                 fillings = product(*map(_terms, sizes, holes))
@@ -114,10 +123,10 @@ def _terms(size, has_handle):
     return terms
 
 
-def _holes(operator, has_handle):
-    """Return for each hole whether its term can wait for the job of a `send`."""
-    before = operator.split(HOLE)[:-1]
-    return [not text.endswith("agent(") and (has_handle or operator.startswith("send")) for text in before]
+def _holes(operator, place):
+    """Return the place of each hole: "sub-agent" for a whole handler, "send" below that node, or else None."""
+    inner = "send" if place == "send" or operator.startswith("send") else None
+    return ["sub-agent" if text.endswith("agent(") else inner for text in operator.split(HOLE)[:-1]]
 
 
 def _is_canonical(operator, terms):
@@ -125,7 +134,7 @@ def _is_canonical(operator, terms):
     if operator.startswith("sequence"):
         return not terms[0].startswith("sequence")
     if operator.startswith("send"):
-        return "result(" in terms[1]
+        return all("result(" in term or "retry(" in term for term in terms[1:])
     return not operator.startswith(SYMMETRIC) or list(terms) == sorted(terms)
 
 
@@ -133,32 +142,34 @@ def draw_composition(seed, mode):
     """Return a correct program. Each seed uses only a few constructs, so that the rare ones also meet each other."""
     rng = random.Random(seed)
     while True:
-        leaves = _sample(rng, LEAVES, rng.randint(2, 5))
+        leaves = [*_sample(rng, LEAVES, rng.randint(1, 4)), rng.choice([*FAILURES, "effect()"])]
         operators = ["sequence({}, {})", "parallel({}, {})", *_sample(rng, OPERATORS, rng.randint(1, 3))]
-        term = _draw(rng, leaves, operators, rng.choice(LEAVES_DRAWN), has_handle=False)
-        program = read(frame(term, has_approval=rng.random() < 0.7))  # an approval would also wake a job that is stuck
+        term = _draw(rng, leaves, operators, rng.choice(LEAVES_DRAWN), place=None)
+        program = read(frame(term, _pick(rng, ENDINGS)))
         if not broken_rules(program, mode):
-            [program["queue"]] = rng.choices(list(QUEUES), list(QUEUES.values()))
+            program["queue"] = _pick(rng, QUEUES)
             for node in walk(program):
                 if node["kind"] in ("effect", "flaky-effect", "model") and rng.random() < 0.3:
                     node["takes"] = rng.choice(TAKES)
             return program
 
 
+def _pick(rng, weights):
+    return rng.choices(list(weights), list(weights.values()))[0]
+
+
 def _sample(rng, sizes, count):
-    return rng.choices(list(sizes), [1 / max(size, 1) for size in sizes.values()], k=count)
+    return rng.choices(list(sizes), [1 / max(size, 1) ** 2 for size in sizes.values()], k=count)
 
 
-def _draw(rng, leaves, operators, count, has_handle):
+def _draw(rng, leaves, operators, count, place):
     """Return a term with `count` leaves."""
     operator = rng.choice(operators)
-    holes = _holes(operator, has_handle)
+    holes = _holes(operator, place)
     if len(holes) > count or (count == 1 and rng.random() < 0.4):
-        return rng.choice(HANDLE_USES if has_handle and rng.random() < 0.7 else leaves)
+        return rng.choice(TYPICAL_LEAVES[place] if place in TYPICAL_LEAVES and rng.random() < 0.7 else leaves)
     if len(holes) == 1:  # a construct around itself adds little
         operators = [each for each in operators if each != operator or rng.random() < 0.3]
-        counts = [count]
-    else:
-        first = rng.randint(1, count - 1)
-        counts = [first, count - first]
+    cuts = [0, *sorted(rng.sample(range(1, count), len(holes) - 1)), count]
+    counts = [end - start for start, end in pairwise(cuts)]
     return operator.format(*(_draw(rng, leaves, operators, *each) for each in zip(counts, holes, strict=True)))
