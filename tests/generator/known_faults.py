@@ -116,11 +116,12 @@ KNOWN_FAULTS = [
         lambda program: has_failing_branch(program, MESSAGE_WAITS),
         "agent(catch(step(parallel(ask(), flaky_effect(), is_group=True))))",
     ),
-    # A race with notes from before an import gets another winner once its loser has been retried.
+    # A lead has a sub-agent's failure from before an import, and then the result of its retry. A replay stalls on their
+    # order, and a race gets another winner.
     KnownFault(
-        "import_changes_a_choice",
+        "import_loses_the_order_of_results",
         r"has not repeated its waits",
-        lambda program: has(program, "race", "timeout", "result"),
+        lambda program: has(program, *JOB_WAITS),
         "agent(race(agent(effect()), agent(raise_(outage='listed'))), approval())",
         "--incident move@15",
         ("move",),
@@ -131,6 +132,21 @@ KNOWN_FAULTS = [
         CHANGED_CHOICE,
         lambda program: any(agent.get("turns") for agent in nodes(program, "agent")),
         "agent(race(agent(effect(takes=2), turns=2), agent(effect()), then='collect-first'), approval())",
+    ),
+    # A handler goes on after a job's failure, and later gets the result of its retry. A replay gets that both times.
+    KnownFault(
+        "later_result_replaces_a_handled_failure",
+        r"changed its choice from 'failed' to 'in-time'",
+        lambda program: sum(not node["in_step"] for node in nodes(program, "result")) > 1,
+        "agent(send(agent(raise_(outage='fatal')), parallel(flaky_effect(), result()), result()), approval())",
+    ),
+    # The waits for one job are numbered as they begin, so a replay can give the timeout of one branch to another.
+    KnownFault(
+        "parallel_waits_for_one_job_swap_a_timeout",
+        r"changed its choice from ('late' to|'\S+' to 'late')",
+        lambda program: is_beside(program, {"result"}, {"result"}),
+        "agent(send(agent(ask()), parallel(result(queued=True, seconds=1), result())))",
+        "--seed 647",
     ),
     # The program's timeout fires while an outcome is being written, and does not fire in the replay.
     KnownFault(
@@ -199,11 +215,11 @@ KNOWN_FAULTS = [
     # Time without the cluster counts towards `replay_timeout`.
     KnownFault(
         "outage_makes_replay_diverge",
-        r"DivergedError: the handler did not repeat .* within 30 s",
+        r"DivergedError: the handler did not repeat .* within 30 s|has not repeated its waits",
         lambda program: has(program, *BRANCHING),
         "agent(parallel(sequence(once(), effect()), effect(takes=2)), approval())",
         "--incident outage@11",
-        ("outage",),
+        ("outage", "partition"),
     ),
     # It also counts for the calls beside a wait or an error, so the worker warns of a correct program.
     KnownFault(

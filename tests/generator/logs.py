@@ -3,6 +3,7 @@
 import re
 
 from tests.generator.language.programs import walk_own
+from tests.generator.language.rules import may_leave_branches
 from tests.generator.language.trees import raises_by_default
 
 # The errors of a tree: an outage, a cap, a cancelled sub-agent, a swallowed model error, or a kill in the last attempt.
@@ -22,6 +23,7 @@ EXPECTED_WARNINGS = [
     r"keeps its worker while it waits for other jobs",  # a hint after a minute
     # A sub-agent's failure can leave a step before the step's other branch has replayed its records.
     r"restarts once, because its replay failed before .*: TaskFailedError",
+    r"restarts once, because its replay failed before step .*: the service is down",  # so can any other first error
     r"step 'step' \(record \d+\) has failed before it came back",
     r"is stopping because it received SIGTERM",
     r"because it waits for jobs that no worker has taken",
@@ -89,6 +91,8 @@ def _is_harmless(warning, trace, agent):
     if "restarts and pays again from the call of model" in warning:  # its check was recorded, and the stream was not
         is_checked = any(node["kind"] in ("checked-stream", "closed-stream") for node in walk_own(agent))
         return is_checked and any(name == agent["id"] for name, _ in trace.lost)
+    if "a model call was refused, because its task belongs to job" in warning:  # it has gone on without that branch
+        return any(map(may_leave_branches, walk_own(agent)))
     if "starts only at its next wake" in warning:
         return bool(branches)  # a slow branch looks idle
     if "has met an error, but cannot start again" in warning:  # these sub-agents need no answer either

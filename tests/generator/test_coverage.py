@@ -98,7 +98,7 @@ EXCLUDED = {f"Missing from the generator. {reason}": names for reason, names in 
         Meter(budgets,estimate,provider,refund,reserve,stopped_streams,stream_usage) child(tags)
     """,
     "These only vary a wait for capacity, which no history records.": """
-        budget(timeout) slots|take(key,timeout,units) limit(cost,key,max,mode,per,timeout,units)
+        budget|take(timeout) slots|take(key,units) limit(cost,key,max,mode,per,timeout,units)
     """,
     "These only change the order of jobs, or the delays between attempts.": "Backoff Queue.send|Queue.gather(priority)",
     "These change which calls share a result, or how often it is tried. The generator has equal and unequal calls.": (

@@ -5,35 +5,65 @@ A mutant counts as found by the first run that a search would report as a new fa
 
 import shutil
 from contextlib import contextmanager
+from dataclasses import dataclass
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from tests.simulator.runner import SDK
 from tests.simulator.search import known_fault_of
 
-# The file of each mutant, the text of the fix, and the text that undoes it.
+
+@dataclass(frozen=True)
+class Mutant:
+    """Replaces the text `fixed` with `broken` in a file of the package.
+
+    `program` shows it, with these `options` of the command `run`.
+    """
+
+    file: str
+    fixed: str
+    broken: str
+    program: str
+    options: str = ""
+
+
 MUTANTS = {
     # A step counted as running only once its start was written, so it ran unrecorded if a parallel branch raised.
-    "starting-step": ("_operations/durable/flows.py", "    with call.starting():\n", "    if True:\n"),
+    "starting-step": Mutant(
+        "_operations/durable/flows.py",
+        "with call.starting():",
+        "if True:",
+        "agent(parallel(effect(), raise_()))",
+    ),
     # A wait that a step had left open cancelled the step's task at a pause, even while that was writing the outcome.
-    "pause-during-write": (
+    "pause-during-write": Mutant(
         "_operations/durable/calls.py",
         "is_running = self.routine in self.execution.routines",
         "is_running = True",
+        "agent(step(parallel(timer(), raise_()), attempts=8))",
     ),
     # A lead that was cancelled just as its first gather began left its sub-agents running.
-    "cancelled-first-gather": ("verbs/queues/gather_group.py", "            await self._confirm_owner()\n", ""),
+    "cancelled-first-gather": Mutant(
+        "verbs/queues/gather_group.py",
+        "await self._confirm_owner()",
+        "pass",
+        "agent(draft(), sub_agents(agent(ask()), seconds=0.3))",
+        "--incident long-cancel@3",
+    ),
     # A step that had moved a handle to a retried job made a replay miss the notes on that handle's waits.
-    "moved-handle": (
+    "moved-handle": Mutant(
         "_operations/durable/other_jobs/child_notes.py",
         "return latest_id if has_notes else first_id",
         "return latest_id",
+        "agent(draft(), send(agent(call(agent(raise_(outage='fatal'))), streams=True), retry(), result()), approval())",
+        "--seed 3",
     ),
     # A retry of an agent reopened a failure that it had handled, if one of its steps had seen that failure first.
-    "failure-seen-in-step": (
+    "failure-seen-in-step": Mutant(
         "_operations/durable/other_jobs/children.py",
         "if self._needs_own_note(note, task):",
         "if False:",
+        "agent(send(agent(raise_(outage='fatal')), result(in_step=True), result()), raise_(outage='fatal'))",
     ),
 }
 
@@ -41,13 +71,13 @@ MUTANTS = {
 @contextmanager
 def mutated_sdk(name):
     """Yield a temporary folder with a copy of the Python SDK that has this mutant."""
-    file, fixed, broken = MUTANTS[name]
+    mutant = MUTANTS[name]
     with TemporaryDirectory() as folder:
         package = Path(shutil.copytree(SDK / "runstate", Path(folder) / "runstate"))
-        text = (package / file).read_text()
-        if text.count(fixed) != 1:
-            raise ValueError(f"the mutant {name} no longer fits {file}; update it in tests/simulator/mutants.py")
-        (package / file).write_text(text.replace(fixed, broken))
+        text = (package / mutant.file).read_text()
+        if text.count(mutant.fixed) != 1:
+            raise ValueError(f"the mutant {name} no longer fits {mutant.file}; update it in tests/simulator/mutants.py")
+        (package / mutant.file).write_text(text.replace(mutant.fixed, mutant.broken))
         yield Path(folder)
 
 

@@ -10,9 +10,13 @@ from tests.simulator.scenarios import parse_scenario
 from tests.simulator.search import known_fault_of
 
 
+def example_of(fault):
+    return parse_scenario(f'{fault.options} "{fault.program}"')
+
+
 @pytest.mark.parametrize("fault", KNOWN_FAULTS, ids=lambda fault: fault.name)
 def test_known_fault(simulator, fault):
-    scenario = parse_scenario(f'{fault.options} "{fault.program}"')
+    scenario = example_of(fault)
     require(scenario.mode)
     outcome = simulator.run(scenario)
     assert outcome.problems, "the example passes: delete the fault if it is fixed, or else find a new example"
@@ -22,7 +26,7 @@ def test_known_fault(simulator, fault):
 
 @pytest.mark.parametrize("name", MUTANTS)
 def test_a_mutant_is_reported_as_a_new_fault(simulator, name):
-    scenario = parse_scenario(MUTANTS[name].example)
+    scenario = example_of(MUTANTS[name])
     with mutated_sdk(name) as sdk, Simulator(sdk=sdk) as mutated:
         outcome = mutated.run(scenario)
     assert outcome.problems

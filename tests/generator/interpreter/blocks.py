@@ -7,6 +7,7 @@ from tests.generator.interpreter.nodes import NodeRun, OutageError
 
 DELAY_SECONDS = 0.3  # less than any `pause_after`
 OWN_TIMEOUT_SECONDS = 1
+SLOT_TIMEOUT = "10m"  # the default would not outlast both a dead holder's lease and an outage
 CAUGHT = (OutageError, runstate.NonRetryableError, runstate.TaskFailedError)
 
 
@@ -35,7 +36,8 @@ class Block(NodeRun):
                 return await self.mode.within(runstate.limit("calls"), self.run_children)
             case "limited":
                 lease = self.interpreter.settings["queueOptions"].get("lease")
-                return await self.mode.within(runstate.slots("one", max=1, lease=lease), self.run_children)
+                slot = runstate.slots("one", max=1, lease=lease, timeout=SLOT_TIMEOUT)
+                return await self.mode.within(slot, self.run_children)
             case "draft":
                 return await self.step("draft", self.draft)
         return self.value

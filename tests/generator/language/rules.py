@@ -22,6 +22,12 @@ def is_step(node):
     return node["kind"] == "step" or node.get("in_step", False)
 
 
+def may_leave_branches(node):
+    """Return whether a node can go on while work that it has started is still running."""
+    goes_on = node["kind"] == "catch" or node.get("attempts", 1) > 1
+    return node["kind"] == "own-timeout" or (goes_on and "parallel" in kinds_in(node))
+
+
 def outside_steps(node):
     """Yield the nodes below one that its own routine runs, including the steps themselves."""
     for child in node["children"]:

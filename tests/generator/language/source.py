@@ -72,7 +72,7 @@ TEMPLATES = {
     "run": 'with runstate.use(runstate.child("part", key="{id}")):\n\t{body}',
     "limited by=queue": "async def {id}():\n\t{body}\nawait runstate.acall_through(queue_with_one_slot, {id})",
     "limited by=quota": 'async with runstate.limit("calls"):  # {id}\n\t{body}',
-    "limited": 'async with runstate.slots("one", max=1):  # {id}\n\t{body}',
+    "limited": 'async with runstate.slots("one", max=1, timeout="10m"):  # {id}\n\t{body}',
     "child": 'await children.acall("{id}")',
     "gather": 'await children.agather(["{id}.a", "{id}.b"])',
     "call is_doomed=True": "with suppress(runstate.TaskFailedError):\n\tawait {agent}.acall(task)  # {id}",

@@ -7,6 +7,7 @@ import { NodeRun, OutageError, touch } from './generated-nodes.js';
 
 const DELAY_MS = 300; // less than any `pauseAfter`
 const OWN_TIMEOUT_MS = 1000;
+const SLOT_TIMEOUT = '10m'; // the default would not outlast both a dead holder's lease and an outage
 
 function isCaught(error) {
   return [OutageError, NonRetryableError, TaskFailedError].some((kind) => error instanceof kind);
@@ -85,7 +86,8 @@ export class Block extends NodeRun {
     const work = () => this.runChildren();
     if (this.node.by === 'queue') return runstate.callThrough((task) => this.interpreter.narrowQueue.add(task), work);
     if (this.node.by === 'quota') return runstate.limit('calls', work)();
-    return runstate.slots('one', work, { max: 1, lease: this.interpreter.settings.queueOptions.lease })();
+    const { lease } = this.interpreter.settings.queueOptions;
+    return runstate.slots('one', work, { max: 1, lease, timeout: SLOT_TIMEOUT })();
   }
 
   draft() {
