@@ -171,6 +171,14 @@ KNOWN_FAULTS = [
         lambda program: any(has_failing_branch(node, {"call"}) for node in nodes(program, "clean-up")),
         "agent(clean_up(parallel(call(agent(raise_(outage='fatal'))), call(agent(effect(takes=2))))))",
     ),
+    # A task group cancels a branch for a sibling's passing error, and the branch's `finally` block calls a step. The
+    # next attempt must first finish the work before that block, so it never comes to that step's record.
+    KnownFault(
+        "cancelled_branch_cleans_up_too_early",
+        r"DivergedError: the handler did not repeat step 'clean-up'",
+        lambda program: any(node.get("is_group") and has_failing_branch(node, {"clean-up"}) for node in walk(program)),
+        "agent(parallel(clean_up(effect()), raise_(), is_group=True))",
+    ),
     # Each replay makes a new child run, and sends the gather's jobs again.
     KnownFault(
         "child_run_repeats_sub_agents",

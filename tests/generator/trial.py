@@ -57,7 +57,7 @@ def run_trial(mode, seed, trees=PROGRAMS_PER_STYLE):
 
 
 def draw_without_known_faults(style_name, name, mode, *, is_agent):
-    """In real time, most known faults would hold up the trial for minutes. Only compositions can meet them."""
+    """In real time, most known faults would hold up the trial for minutes. The other styles rarely meet one."""
     program = draw_program(style_name, name, mode, is_agent=is_agent)
     if style_name == "compositions" and possible_faults(program):
         return draw_without_known_faults(style_name, f"{name}+", mode, is_agent=is_agent)

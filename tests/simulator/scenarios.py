@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 from tests.generator.language.notation import read, write
 from tests.generator.language.programs import STYLES, walk
+from tests.generator.language.source import source_of
 from tests.generator.traces import MODES, draw_program
 
 # What can happen as a worker sends a request, with the weights in a random scenario.
@@ -77,7 +78,9 @@ def parse_scenario(text):
 
 def _program(text):
     try:
-        read(text)
+        if read(text)["kind"] != "agent":
+            raise ValueError("the outermost node must be an agent")
+        source_of(read(text), "async")  # which knows every kind of node
     except (AttributeError, SyntaxError, ValueError) as error:
         raise argparse.ArgumentTypeError(f"{error}; see tests/generator/language/notation.py") from None
     return text
