@@ -17,7 +17,18 @@ TESTS = Path(__file__).parent
 # Every test in these folders is slow. The fast tier does not import them, so they may use the `test-slow` extra.
 SLOW_FOLDERS = {
     TESTS / name
-    for name in ("api/cli", "bench", "chaos", "clients", "console", "frameworks", "nginx", "ops", "sdk/mcp", "simulator")
+    for name in (
+        "api/cli",
+        "bench",
+        "chaos",
+        "clients",
+        "console",
+        "frameworks",
+        "nginx",
+        "ops",
+        "sdk/mcp",
+        "simulator",
+    )
 }
 # Nor does it import a file that marks all its tests as slow, because every worker would pay for that.
 SLOW_FILE = re.compile(r"^pytestmark = \[?pytest\.mark\.slow\b", re.MULTILINE)
