@@ -120,7 +120,7 @@ KNOWN_FAULTS = [
     # order, and a race gets another winner.
     KnownFault(
         "import_loses_the_order_of_results",
-        r"has not repeated its waits",
+        r"has not repeated its waits|changed its choice from 'n\d+' to 'n\d+'",
         lambda program: has(program, *JOB_WAITS),
         "agent(race(agent(effect()), agent(raise_(outage='listed'))), approval())",
         "--incident move@15",
@@ -233,7 +233,7 @@ KNOWN_FAULTS = [
     KnownFault(
         "outage_makes_a_branch_look_stuck",
         r"has waited 30 s for its running steps|pauses for a message before once",
-        lambda program: has(program, *BRANCHING),
+        lambda program: has(program, *BRANCHING, "own-timeout"),
         "agent(effect(), parallel(ask(), sequence(once(), once())))",
         "--incident outage@5",
         ("outage", "partition"),
@@ -247,10 +247,11 @@ KNOWN_FAULTS = [
         "--incident repair@6",
         ("repair",),
     ),
-    # A step's error is final once a parallel branch has started a step or a wait, so no retry gets past it.
+    # A step's error is final once a parallel branch has started a step or a wait, so no retry gets past it. In a
+    # step with `attempts`, the tries can use up the simulator's limit on requests first.
     KnownFault(
         "passing_error_becomes_permanent",
-        r"retries of \w+ have not helped",
+        r"retries of \w+ have not helped|the program is busy without end",
         has_failing_branch,
         "agent(parallel(timer(), flaky_effect()))",
         "--seed 2",
@@ -279,6 +280,13 @@ KNOWN_FAULTS = [
         r"a model call was refused, because its task belongs to job",
         lambda program: is_beside(program, {"raise"}, MODELS) and "later" in outages_of(program),
         "agent(parallel(raise_(outage='later'), model(queued=True)))",
+    ),
+    # An interrupt lets the steps in progress finish, but it cuts off a `once` function, which then runs again.
+    KnownFault(
+        "retry_later_cuts_off_once",
+        r"ran again",
+        lambda program: is_beside(program, {"raise"}, {"once"}) and "later" in outages_of(program),
+        "agent(parallel(step(raise_(outage='later')), once()))",
     ),
     # A closed stream is recorded as an error, and errors are dropped once a shutdown has interrupted another branch.
     KnownFault(
