@@ -117,13 +117,12 @@ def _check_superseded(trace):
     superseded_at = {}
     latest = {}
     seconds = CANCELLED_SECONDS if trace.cancelled or trace.edition > 1 else SUPERSEDED_SECONDS
+    for note in sorted((note for note in trace.notes if note.kind == "started"), key=trace.start_of):
+        if note.owner in latest:
+            superseded_at[latest[note.owner]] = note.at
+        latest[note.owner] = note.worker, note.start
     for note in trace.notes:
-        start = note.worker, note.start
-        if note.kind == "started":
-            if note.owner in latest:
-                superseded_at[latest[note.owner]] = note.at
-            latest[note.owner] = start
-        elif note.kind == "entered" and note.at > superseded_at.get(start, note.at) + seconds:
+        if note.kind == "entered" and note.at > superseded_at.get((note.worker, note.start), note.at) + seconds:
             yield f"worker {note.worker} has entered the step {note.tag} after it had lost the job"
             return
 

@@ -7,9 +7,10 @@ from tests.generator.language.rules import may_leave_branches
 from tests.generator.language.trees import raises_by_default
 
 # The errors of a tree: an outage, a cap, a cancelled sub-agent, a swallowed model error, or a kill in the last attempt.
+# The log cuts off the first error of deeply nested gathers, but it has a line for each member's own error.
 TREE_ERRORS = (
     r"the service is down|budget 'requests\[|is CANCELLED|results were not accepted|returned although its"
-    r"|no attempts are left; last error: the worker died"
+    r"|no attempts are left; last error: the worker died|gather: \d+ of \d+ inputs of \S+ \S+ failed"
 )
 # A worker may log only these. Any other warning is a fault, such as one of a limit, or of restarts without progress.
 EXPECTED_WARNINGS = [
@@ -86,6 +87,8 @@ def _is_harmless(warning, trace, agent):
     branches = [node for node in walk_own(agent) if node["kind"] in ("parallel", "consultation")]
     if "has a message that it cannot receive" in warning:
         return not trace.style.is_tree  # its child jobs need no answer, so the message is only late
+    if "failed: UnavailableError" in warning:  # only an agent outlasts an outage
+        return not agent["is_agent"]
     if "RetryLater after it had only replayed" in warning:  # two such nodes in a row look like polling
         return any(node.get("outage") == "later" for node in walk_own(agent))
     if "restarts and pays again from the call of model" in warning:  # its check was recorded, and the stream was not

@@ -151,6 +151,15 @@ def test_a_replaced_handler_may_enter_a_step_only_until_it_can_know(at, cancelle
     assert list(check_running(trace)) == problems
 
 
+def test_a_cancelled_handler_that_starts_late_does_not_replace_the_one_of_its_retry():
+    trace = asking_trace(None)
+    for kind, start, task, seconds in [("started", 1, "tsk_2", 1), ("started", 2, "tsk_1", 2), ("entered", 1, "", 100)]:
+        trace.add_note(Note("q4", kind, "pay", 7, start, agent="lead", owner="tsk_1", task=task, at=seconds))
+    retry, cancelled, _ = trace.notes[-3:]
+    assert trace.start_of(cancelled) < trace.start_of(retry)
+    assert list(check_running(trace)) == []
+
+
 def test_a_retry_from_the_draft_repeats_what_follows_it_and_nothing_before():
     program = agent("lead", node("effect", "load"), node("draft", "write"), is_agent=True)
     trace = Trace("q4", STYLES["compositions"], program, edition=2, lost={("lead", 1)})

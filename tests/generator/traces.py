@@ -66,6 +66,7 @@ class Note:
             "threw", where an error begins, as opposed to a replay of its record. Or "retried", before it retries the
             agent that the tag names.
         routine: The number of the enclosing step's record, or 0 in the handler.
+        task: The ID of the job's generation. Those of later generations sort higher.
         at: The time, in seconds since the epoch.
     """
 
@@ -78,6 +79,7 @@ class Note:
     agent: str = ""
     owner: str | None = None
     routine: int = 0
+    task: str = ""
     at: float = 0.0
 
 
@@ -172,7 +174,10 @@ class Trace:
     def add_note(self, note):
         self.notes.append(note)
         if note.kind == "started":
-            self._started_at[note.worker, note.start] = note.at
+            # If the history reaches a cancelled handler late, that handler starts after the one of its retry.
+            retries = (each for each in self.notes if each.owner == note.owner and each.task > note.task)
+            retried_at = next((math.nextafter(each.at, 0) for each in retries), None)
+            self._started_at[note.worker, note.start] = retried_at or note.at
         elif note.kind == "retried":
             self.retried.add(note.tag)
 

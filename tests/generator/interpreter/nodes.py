@@ -8,6 +8,7 @@ from pathlib import Path
 
 import runstate
 from runstate._operations.durable.routines import ROUTINE
+from runstate._operations.job_context import JOB as ATTEMPT
 from tests.generator.language.programs import mix
 
 JOB = ContextVar("generated_job")
@@ -35,9 +36,10 @@ class Job:
         return {"request": self.request, "kind": kind, "tag": tag, "agent": self.agent["id"], "owner": owner}
 
     def note(self, kind, tag, choice=None):
-        """Write a `checker.Note`. Unlike a call to the provider, that lets no other branch run."""
+        """Write a `traces.Note`. Unlike a call to the provider, that lets no other branch run."""
         note = self.call(kind, tag) | {"worker": self.worker, "start": self.start, "choice": choice, "at": time.time()}
         note["routine"] = ROUTINE.get().number
+        note["task"] = ATTEMPT.get().delivery.message["taskId"]
         with Path("notes").open("a") as notes:
             notes.write(f"{json.dumps(note)}\n")
 

@@ -5,6 +5,7 @@ import { createHash } from 'node:crypto';
 import { appendFileSync, existsSync, writeFileSync } from 'node:fs';
 import runstate, { NonRetryableError, RetryLater } from 'runstate-cluster-sdk';
 import { routines } from '../../dist/operations/durable/routines.js';
+import { currentJob } from '../../dist/operations/job-context.js';
 
 export const jobs = new AsyncLocalStorage();
 
@@ -41,8 +42,9 @@ export class Job {
   /** Writes a `traces.Note`. Unlike a call to the provider, that lets no other branch run. */
   note(kind, tag, choice = null) {
     const routine = routines.getStore().number;
+    const task = currentJob().taskId;
     const at = (performance.timeOrigin + performance.now()) / 1000; // `Date.now` would give two starts the same time
-    const note = { ...this.call(kind, tag), worker: this.worker, start: this.start, choice, routine, at };
+    const note = { ...this.call(kind, tag), worker: this.worker, start: this.start, choice, routine, task, at };
     appendFileSync('notes', `${JSON.stringify(note)}\n`);
   }
 }
