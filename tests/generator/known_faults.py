@@ -10,7 +10,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from itertools import permutations
 
-from tests.generator.language.programs import walk
+from tests.generator.language.programs import may_time_out, walk
 from tests.generator.language.rules import ERRORS, JOB_WAITS, MESSAGE_WAITS, WAITS, is_step, kinds_in
 
 MODELS = {"model", "stream", "checked-stream", "closed-stream", "cut-stream", "flaky-model", "down-model"}
@@ -120,7 +120,7 @@ KNOWN_FAULTS = [
     # order, and a race gets another winner.
     KnownFault(
         "import_loses_the_order_of_results",
-        r"has not repeated its waits|changed its choice from 'n\d+' to 'n\d+'",
+        r"has not repeated its waits|changed its choice from ('n\d+' to|'failed' to 'in-time')",
         lambda program: has(program, *JOB_WAITS),
         "agent(race(agent(effect()), agent(raise_(outage='listed'))), approval())",
         "--incident move@15",
@@ -189,7 +189,7 @@ KNOWN_FAULTS = [
     # An attempt ends between sending a job and recording that. The next one sends the job again, in a new child run.
     KnownFault(
         "child_run_sends_a_job_twice",
-        r"ran again|is listed, although|do not pair up",
+        r"ran again|is listed, although|do not pair up|a second answer",
         lambda program: is_in_keyless_run(program, JOB_WAITS),
         "agent(draft(), run(call(agent(effect())), is_keyless=True))",
         "--incident cancel@3",
@@ -197,7 +197,7 @@ KNOWN_FAULTS = [
     # A replay looks for an imported job by its key, but in the child run that it has just made.
     KnownFault(
         "child_run_loses_its_job_at_an_import",
-        r"tsk_not_imported",
+        r"tsk_not_imported|retries of \w+ have not helped",
         lambda program: is_in_keyless_run(program, JOB_WAITS),
         "agent(draft(), run(call(agent(effect(takes=2))), is_keyless=True))",
         "--incident move@2",
@@ -229,11 +229,11 @@ KNOWN_FAULTS = [
         "--incident outage@11",
         ("outage", "partition"),
     ),
-    # It also counts for the calls beside a wait or an error, so the worker warns of a correct program.
+    # It also counts for the calls that are running when an attempt ends, so the worker warns of a correct program.
     KnownFault(
         "outage_makes_a_branch_look_stuck",
         r"has waited 30 s for its running steps|pauses for a message before once",
-        lambda program: has(program, *BRANCHING, "own-timeout"),
+        lambda program: has(program, *BRANCHING, *WAITS, "own-timeout"),
         "agent(effect(), parallel(ask(), sequence(once(), once())))",
         "--incident outage@5",
         ("outage", "partition"),
@@ -288,7 +288,14 @@ KNOWN_FAULTS = [
         lambda program: is_beside(program, {"raise"}, {"once"}) and "later" in outages_of(program),
         "agent(parallel(step(raise_(outage='later')), once()))",
     ),
-    # A closed stream is recorded as an error, and errors are dropped once a shutdown has interrupted another branch.
+    # A step's error is dropped once another branch has interrupted the attempt, so the step runs again.
+    KnownFault(
+        "interrupt_drops_a_step_error",
+        r"ran again",
+        lambda program: is_beside(program, {"failing-effect"}, {"ask", "raise"}),
+        "agent(parallel(step(raise_(outage='later')), failing_effect(takes=2)))",
+    ),
+    # A closed stream is recorded as an error, so a shutdown can drop it in the same way.
     KnownFault(
         "shutdown_repeats_a_closed_stream",
         r"ran again",
@@ -296,6 +303,15 @@ KNOWN_FAULTS = [
         "agent(draft(), parallel(cut_stream(), loop(loop(model()))))",
         "--mode threads --seed 1 --incident shutdown@5",
         ("shutdown", "move"),
+    ),
+    # The estimate of the cluster's time falls back to a whole second at each response. If a deadline is just after that
+    # second, the job pauses for the same few milliseconds until the next one.
+    KnownFault(
+        "timeout_restarts_a_job_for_a_second",
+        r"has started \d+ times",
+        lambda program: has(program, "timer") or any(map(may_time_out, nodes(program, "ask"))),
+        "agent(timeout(agent(ask(seconds=0)), in_step=True))",
+        "--mode threads --seed 30021 --style trees",
     ),
     # Without `pause_after`, a gather ends just after the time for the branches beside a wait is up. The next step is
     # refused, and nothing wakes the job.

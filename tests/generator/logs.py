@@ -10,7 +10,7 @@ from tests.generator.language.trees import raises_by_default
 # The log cuts off the first error of deeply nested gathers, but it has a line for each member's own error.
 TREE_ERRORS = (
     r"the service is down|budget 'requests\[|is CANCELLED|results were not accepted|returned although its"
-    r"|no attempts are left; last error: the worker died|gather: \d+ of \d+ inputs of \S+ \S+ failed"
+    r"|no attempts are left; last error: the worker died|gather: \d+ of \d+ inputs .*failed"
 )
 # A worker may log only these. Any other warning is a fault, such as one of a limit, or of restarts without progress.
 EXPECTED_WARNINGS = [
@@ -87,8 +87,8 @@ def _is_harmless(warning, trace, agent):
     branches = [node for node in walk_own(agent) if node["kind"] in ("parallel", "consultation")]
     if "has a message that it cannot receive" in warning:
         return not trace.style.is_tree  # its child jobs need no answer, so the message is only late
-    if "failed: UnavailableError" in warning:  # only an agent outlasts an outage
-        return not agent["is_agent"]
+    if "failed: UnavailableError" in warning:  # an agent outlasts an outage, unless it knows that it was cancelled
+        return not agent["is_agent"] or agent["id"] in trace.cancelled
     if "RetryLater after it had only replayed" in warning:  # two such nodes in a row look like polling
         return any(node.get("outage") == "later" for node in walk_own(agent))
     if "restarts and pays again from the call of model" in warning:  # its check was recorded, and the stream was not
