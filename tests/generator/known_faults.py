@@ -98,7 +98,7 @@ KNOWN_FAULTS = [
     # A branch of a step's failed try goes on beside the next try.
     KnownFault(
         "retried_step_runs_a_branch_twice",
-        r"is not a step or wait in progress|ran again|DivergedError",
+        r"is not a step or wait in progress|ran again|DivergedError|restarts and pays again",
         lambda program: any(map(has_failing_branch, retried_steps(program))),
         "agent(step(parallel(raise_(), sequence(effect(), delay(), effect(takes=2))), attempts=8))",
     ),
@@ -232,7 +232,7 @@ KNOWN_FAULTS = [
     # It also counts for the calls that are running when an attempt ends, so the worker warns of a correct program.
     KnownFault(
         "outage_makes_a_branch_look_stuck",
-        r"has waited 30 s for its running steps|pauses for a message before once",
+        r"has waited 30 s for its running steps|pauses for a message before once|was interrupted 30 s ago",
         lambda program: has(program, *BRANCHING, *WAITS, "own-timeout"),
         "agent(effect(), parallel(ask(), sequence(once(), once())))",
         "--incident outage@5",
@@ -280,6 +280,14 @@ KNOWN_FAULTS = [
         r"a model call was refused, because its task belongs to job",
         lambda program: is_beside(program, {"raise"}, MODELS) and "later" in outages_of(program),
         "agent(parallel(raise_(outage='later'), model(queued=True)))",
+    ),
+    # A handler raises beside a question. A branch that then enters `callThrough` gets the warning about a pause.
+    KnownFault(
+        "error_beside_a_wait_blames_a_limiter",
+        r"pauses for a message before a wait for a limiter",
+        lambda program: has_failing_branch(program, WAITS) and any(node.get("queued") for node in walk(program)),
+        "agent(parallel(sequence(model(), effect(queued=True)), parallel(raise_(outage='fatal'), ask())))",
+        "--mode typescript",
     ),
     # An interrupt lets the steps in progress finish, but it cuts off a `once` function, which then runs again.
     KnownFault(
