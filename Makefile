@@ -166,6 +166,8 @@ build-typescript: $(VENV)/.installed-dev
 simulate: $(VENV)/.installed-dev
 	@$(BIN)/python -m tests.simulation --seeds $(SEEDS) --seed-from $(SEED_FROM) --jobs $(JOBS)
 
+# A simulated run never waits, so more processes than cores only slow it down.
+fuzz: JOBS = 2
 fuzz: SEEDS = 2000
 fuzz: $(VENV)/.installed-dev
 	@$(BIN)/python -m tests.simulator random --seeds $(SEEDS) --seed-from $(SEED_FROM) --jobs $(JOBS)
