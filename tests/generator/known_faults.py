@@ -277,16 +277,16 @@ KNOWN_FAULTS = [
     # A model call that starts just after a sibling's `RetryLater` gets the warning that is meant for a shared task.
     KnownFault(
         "retry_later_blames_a_shared_task",
-        r"a model call was refused, because its task belongs to job",
+        r"a model call was refused, because (its task|it) belongs to job",
         lambda program: is_beside(program, {"raise"}, MODELS) and "later" in outages_of(program),
         "agent(parallel(raise_(outage='later'), model(queued=True)))",
     ),
-    # A handler raises beside a question. A branch that then enters `callThrough` gets the warning about a pause.
+    # A handler raises beside a wait. A branch in `callThrough` or `once` then gets the warning about a slow pause.
     KnownFault(
-        "error_beside_a_wait_blames_a_limiter",
-        r"pauses for a message before a wait for a limiter",
-        lambda program: has_failing_branch(program, WAITS) and any(node.get("queued") for node in walk(program)),
-        "agent(parallel(sequence(model(), effect(queued=True)), parallel(raise_(outage='fatal'), ask())))",
+        "error_beside_a_wait_warns_of_a_pause",
+        r"pauses for a message before (once|a wait for a limiter)",
+        lambda program: has_failing_branch(program, WAITS),
+        "agent(parallel(approval(), parallel(raise_(), once())))",
         "--mode typescript",
     ),
     # An interrupt lets the steps in progress finish, but it cuts off a `once` function, which then runs again.

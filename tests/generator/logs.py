@@ -94,7 +94,7 @@ def _is_harmless(warning, trace, agent):
     if "restarts and pays again from the call of model" in warning:  # its check was recorded, and the stream was not
         is_checked = any(node["kind"] in ("checked-stream", "closed-stream") for node in walk_own(agent))
         return is_checked and any(name == agent["id"] for name, _ in trace.lost)
-    if "a model call was refused, because its task belongs to job" in warning:  # it has gone on without that branch
+    if re.search("a model call was refused, because (its task|it) belongs to job", warning):  # it has left that branch
         return any(map(may_leave_branches, walk_own(agent)))
     if "starts only at its next wake" in warning:
         return bool(branches)  # a slow branch looks idle
