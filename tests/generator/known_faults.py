@@ -289,6 +289,14 @@ KNOWN_FAULTS = [
         "agent(parallel(approval(), parallel(raise_(), once())))",
         "--mode typescript",
     ),
+    # A step's error waits for the gather beside it. If that is slow, the worker tells an agent to set `pause_after`.
+    KnownFault(
+        "failed_tool_waits_for_its_gather",
+        r"has met an error, but cannot start again",
+        lambda program: any(has_failing_branch(node, JOB_WAITS) for node in walk(program) if is_step(node)),
+        "agent(catch(step(parallel(sub_agents(agent(flaky_effect())), flaky_effect()))))",
+        "--incident delay@14",
+    ),
     # An interrupt lets the steps in progress finish, but it cuts off a `once` function, which then runs again.
     KnownFault(
         "retry_later_cuts_off_once",
