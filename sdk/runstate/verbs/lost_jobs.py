@@ -12,6 +12,7 @@ from contextvars import ContextVar
 from typing import TypeVar
 
 from runstate._operations.call_tracking import setting
+from runstate._operations.consuming.delays import RetryLater
 from runstate._operations.durable.routines import ROUTINE, RUNNING, Execution, current_runner
 from runstate._operations.job_context import JOB
 from runstate._runtime.reporting import report, report_once
@@ -72,9 +73,11 @@ def warn_if_stray_task(problem: str) -> None:
 
 def warn_if_late(execution: Execution) -> None:
     """Warn of a model call in a task that has outlived its attempt. A task keeps the job that happened to start it."""
-    if execution.has_finished and isinstance(current_runner(), asyncio.Task):
+    end = execution.end
+    has_paused = end.handler is not None and isinstance(end.interrupt, RetryLater)
+    if (end.has_succeeded or has_paused) and isinstance(current_runner(), asyncio.Task):
         report_once(
-            f"a model call was refused, because its task belongs to job {execution.job_id}, whose handler has ended. "
+            f"a model call was refused, because its task belongs to job {execution.task_id}, whose handler has ended. "
             "If that task works for several jobs, their calls go to the stream, history and bill of the first. Give "
             "each job its own task, or pass it work with `runstate.acall_through`. Otherwise await the call in the "
             "handler.",
@@ -94,9 +97,9 @@ def refuse_wait(verb: str, message: str) -> ConfigError:
         cause = f"{verb} was called in a thread pool, whose threads belong to no job. To change that, {_POOL_REMEDY}."
     if owner is not None and owner in running:
         if owner.store.is_agent:
-            owner.stop(NonRetryableError(cause))
+            owner.end.stop(NonRetryableError(cause))
         else:
-            report(f"job {owner.job_id} may continue without its answer: {cause}")
+            report(f"job {owner.task_id} may continue without its answer: {cause}")
     elif job is None and running:
         report(
             f"{verb} was refused, because its caller belongs to no job. A job may now continue without its answer. "

@@ -1,23 +1,14 @@
 """A client with its own run, and a scene for each test."""
 
+import sys
 import threading
 from types import SimpleNamespace
 
 import pytest
 
 from runstate._operations.deadlocks import reports, waits
-from runstate._operations.durable import (
-    branches,
-    calls,
-    check,
-    cut_off,
-    held_up,
-    questions,
-    routines,
-    store,
-    stored_values,
-)
-from runstate._operations.durable.other_jobs import children, job_waits, pauses
+from runstate._operations.durable import calls
+from runstate._operations.durable.other_jobs import pauses
 from runstate._runtime import clock
 from runstate.verbs.queues import attempt
 from tests.sdk.durable.scene import Agents, ReplayClock, Scene
@@ -39,9 +30,9 @@ def agents(client, name):
 def replay_clock(monkeypatch):
     """Replace the clock by which a worker finds that a replay is stuck, or that a branch is idle."""
     made = ReplayClock()
-    modules = (branches, calls, check, children, cut_off, held_up, job_waits, pauses, questions, routines, store)
-    for module in (*modules, stored_values):
-        monkeypatch.setattr(module, "clock", SimpleNamespace(now=clock.now, monotonic=made.monotonic))
+    for module_name, module in sys.modules.copy().items():
+        if module_name.startswith("runstate._operations.durable.") and hasattr(module, "clock"):
+            monkeypatch.setattr(module, "clock", SimpleNamespace(now=clock.now, monotonic=made.monotonic))
     stop = threading.Event()
     ticker = threading.Thread(target=made.tick, args=[stop])
     ticker.start()

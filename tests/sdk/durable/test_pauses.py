@@ -311,7 +311,7 @@ def test_a_shutdown_beside_a_step_that_waits_is_not_reported_as_an_error(scene, 
     with serving(scene.client, shutdown_timeout=HANG_SECONDS) as stop:
         wait_for(lambda: agents.started)
         stop.set()
-        wait_for(lambda: executions and executions[0].interrupt)
+        wait_for(lambda: executions and executions[0].end.interrupt)
         time.sleep(10 * pauses.MESSAGE_POLL_SECONDS)
         agents.released.add("slow")
     assert scene.job.status().state == "waiting"

@@ -12,7 +12,8 @@ from pydantic import BaseModel
 import runstate
 from chaos.harness.waiting import HANG_SECONDS
 from runstate import ConfigError, ConflictError, NotFoundError, ValidationError, aask, areceive, step
-from runstate._operations.durable.routines import ROUTINE, Phase
+from runstate._operations.durable.attempt_end import Phase
+from runstate._operations.durable.routines import ROUTINE
 from runstate._operations.durable.store import Store
 from runstate._runtime.loop import run_sync
 from runstate.testing import server
@@ -233,8 +234,8 @@ def test_a_repeated_notification_that_outlasts_a_pause_keeps_its_deadline(scene)
     async def mail(question):
         if scene.first_time("mail"):
             raise ConnectionError("the mail service is down")
-        await until(lambda: ROUTINE.get().execution.phase is Phase.PAUSING)
-        ROUTINE.get().execution.advance(Phase.CLOSED)
+        await until(lambda: ROUTINE.get().execution.end.phase is Phase.PAUSING)
+        ROUTINE.get().execution.end.close()
 
     async def program():
         return await asyncio.gather(aask("Pay 5?", timeout="1h", notify=mail), areceive("chat"))

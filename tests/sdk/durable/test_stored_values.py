@@ -199,7 +199,7 @@ def test_a_job_does_not_sleep_through_a_value_whose_read_outlasts_a_pause(scene,
         await runstate.areceive("ok")
 
     async def program():
-        ROUTINE.get().execution.closed.add_callback(lambda: outage.pop("left", None))
+        ROUTINE.get().execution.end.closed.add_callback(lambda: outage.pop("left", None))
         await asyncio.gather(read(), wait())
 
     scene.start(program, agent=True, pause_after=None, **STUCK)

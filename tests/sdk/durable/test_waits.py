@@ -91,7 +91,7 @@ def test_a_race_of_two_waits_warns(scene, caplog, in_step, cancels):
     async def race():
         waits = [asyncio.create_task(areceive(topic)) for topic in ("transcribed", "rejected")]
         _, losers = await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
-        while not ROUTINE.get().waits:  # a loser that has not paused yet is simply abandoned
+        while not ROUTINE.get().pauses:  # a loser that has not paused yet is simply abandoned
             await asyncio.sleep(0.01)
         for loser in losers if cancels else ():
             loser.cancel()
@@ -181,9 +181,9 @@ def test_a_slow_branch_never_acts_on_a_connection_that_the_handler_has_closed(sc
         @step
         async def read(number):  # as a tool does, it returns its error as text
             if number == 2 and not scene.again:
-                await until(lambda: handler.waits)
+                await until(lambda: handler.pauses)
                 replay_clock.advance(600)  # the time for other branches ends during this step
-                await until(handler.execution.closed.is_set)
+                await until(handler.execution.end.closed.is_set)
                 await asyncio.sleep(0.2)
             return "row" if is_open else "closed"
 
@@ -272,7 +272,7 @@ def test_the_time_of_other_branches_does_not_extend_a_wait(scene, replay_clock):
 
         @step
         async def slow():
-            await until(lambda: handler.waits)
+            await until(lambda: handler.pauses)
             replay_clock.advance(300)
 
         await asyncio.gather(areceive("ok", timeout="1h"), slow())
@@ -284,7 +284,7 @@ def test_the_time_of_other_branches_does_not_extend_a_wait(scene, replay_clock):
 
 
 async def outlast_idle_time(handler):
-    await until(lambda: handler.waits)
+    await until(lambda: handler.pauses)
     await asyncio.sleep(5 * branches.IDLE_SECONDS)
 
 
@@ -355,7 +355,7 @@ def test_slow_turns_of_the_loop_do_not_make_a_branch_idle(scene, replay_clock, m
 
     async def branch():
         handler = ROUTINE.get()
-        await step(until, key=lambda _: "paused")(lambda: handler.waits)
+        await step(until, key=lambda _: "paused")(lambda: handler.pauses)
         for _ in range(10):  # as nested tasks take, while another job blocks the loop at each turn
             replay_clock.advance(1)
             time.sleep(branches.IDLE_SECONDS / 2)

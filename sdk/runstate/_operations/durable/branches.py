@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 
-from runstate._operations.durable.routines import Phase, Routine
+from runstate._operations.durable.routines import Routine
 from runstate._runtime import clock
 from runstate._runtime.sync_bridge import in_a_loop
 from runstate.signals import Flag, Signal, call_in
@@ -28,11 +28,11 @@ async def let_siblings_continue(routine: Routine, wait: Wait, *, blocking: bool)
     turns = 0
     while routine.has_branches and not routine.is_closed and turns < IDLE_TURNS:
         active_at = routine.active_at
-        if clock.monotonic() >= execution.closes_at or (blocking and in_a_loop()):
-            execution.advance(Phase.CLOSED)
+        if execution.is_overdue or (blocking and in_a_loop()):
+            execution.end.close()
         elif routine.busy or routine.running or clock.monotonic() < active_at + IDLE_SECONDS:
             turns = 0
-            await wait(execution.closed, IDLE_SECONDS / 2)
+            await wait(execution.end.closed, IDLE_SECONDS / 2)
         else:
             turns = turns + 1 if await _pass_turn(routine, wait, blocking=blocking) else IDLE_TURNS
             if routine.busy or routine.active_at != active_at:

@@ -23,7 +23,7 @@ from runstate._operations.durable.content import failure_text, shorten
 from runstate._operations.durable.exceptions import REDACTED
 from runstate._operations.durable.queue_slots import QUEUE_SLOTS
 from runstate._operations.durable.restarts import LEFT_BEHIND, UNFIT_RESULT, Restart
-from runstate._operations.durable.routines import OTHER_JOBS, Phase, Routine, RoutineState, current_runner
+from runstate._operations.durable.routines import OTHER_JOBS, Routine, RoutineState, current_runner
 from runstate._operations.durable.rules import HANDLER, STARTS, Kind, Match, Record
 from runstate._operations.durable.warnings.divergence import (
     BLOCKED_LOOP,
@@ -155,8 +155,8 @@ class DurableCall:
         """Withhold an outcome whose caller timed out after `seconds`, or the replay would take another branch."""
         until = self._began_at + seconds + TIMEOUT_MARGIN_SECONDS
         self.execution.progress_at = max(self.execution.progress_at, until)
-        await self.wait(self.execution.closed, max(until - clock.monotonic(), 0))
-        if self.execution.phase >= Phase.CLOSED:
+        await self.wait(self.execution.end.closed, max(until - clock.monotonic(), 0))
+        if self.execution.end.closed.is_set():
             raise self.interrupt()
 
     async def let_replays_finish(self) -> None:
@@ -166,7 +166,7 @@ class DurableCall:
         """
         execution = self.execution
         while clock.monotonic() < execution.progress_at + CERTAIN_STALL_SECONDS and execution.is_replaying():
-            await self.wait(execution.closed, IDLE_SECONDS / 10)
+            await self.wait(execution.end.closed, IDLE_SECONDS / 10)
             if self.routine.is_closed:
                 return
 
@@ -178,7 +178,7 @@ class DurableCall:
             with self.store.lock:
                 if self.routine.replay.is_next(record):
                     return
-                if execution.phase >= Phase.CLOSED or execution.job.has_ended:
+                if execution.end.closed.is_set() or execution.job.has_ended:
                     raise self.interrupt()
                 awaited = self.routine.replay.awaited
                 assert awaited is not None
@@ -186,7 +186,7 @@ class DurableCall:
                 stall = min(execution.stall_seconds, CERTAIN_STALL_SECONDS if is_certain else math.inf)
                 if awaited.kind == "note":
                     stall *= NOTE_STALL_SHARE
-                elif record is None and any(each.children.has_deviated for each in self.routine.lineage()):
+                elif record is None and any(each.results.has_deviated for each in self.routine.lineage()):
                     stall = min(stall, TRIAL_STALL_SECONDS)
                 seconds = max(since, execution.progress_at) + stall - clock.monotonic()
                 if seconds <= 0 and awaited.kind == "note":
@@ -195,12 +195,12 @@ class DurableCall:
                 if seconds <= 0:
                     raise self.interrupt(self._end_stuck_replay(awaited, is_certain=is_certain))
                 turn = self.routine.waiting.setdefault(record, Flag())
-            await self.wait(AnyOf([turn, execution.closed]), seconds)
+            await self.wait(AnyOf([turn, execution.end.closed]), seconds)
 
     def _end_stuck_replay(self, awaited: Record, *, is_certain: bool) -> Exception:
-        if any(each.children.restore() for each in self.routine.lineage()):
+        if any(each.results.restore() for each in self.routine.lineage()):
             return Restart(UNFIT_RESULT)
-        replay, job_id = self.routine.replay, self.execution.job_id
+        replay, job_id = self.routine.replay, self.execution.task_id
         cause = explain(awaited, self.routine.unmatched, self._made)
         blocked = f" {BLOCKED_LOOP}" if self.blocking and in_a_loop() and not is_certain else ""
         if self.execution.check != "result" and (tail := replay.to_discard_if_stuck()):
@@ -240,7 +240,7 @@ class DurableCall:
         if self.execution.check is not None and not (start and self.store.history.has_calls(start.number)):
             await self.stop_checking()
         for slot in QUEUE_SLOTS.get():
-            await self.wait(AnyOf([slot.request(), self.execution.closed]))
+            await self.wait(AnyOf([slot.request(), self.execution.end.closed]))
             slot.raise_if_refused()
         if after_responses:
             await self._wait_for_responses()
@@ -262,7 +262,7 @@ class DurableCall:
             while await self._wait_for([ended], UNREAD_SECONDS) and not ended.is_set():
                 if is_unread():
                     report_once(
-                        f"job {self.execution.job_id} cannot start a step or a wait until a model's stream has ended, "
+                        f"job {self.execution.task_id} cannot start a step or a wait until a model's stream has ended, "
                         "and nothing reads that stream meanwhile. Read it to its end or close it first, and call no "
                         "step or `receive` inside its loop.",
                         ("unread stream", self.execution.job.delivery.queue_id),
@@ -283,8 +283,8 @@ class DurableCall:
             self.routine.pause("", clock.monotonic() + DELAY_SECONDS_MAX)
             raise self.interrupt()
         if not self.blocking:  # a call that was cancelled the first time has no record, and is cancelled again
-            await self.wait(execution.closed, execution.stall_seconds)
-        if execution.phase >= Phase.CLOSED or self._made is None:
+            await self.wait(execution.end.closed, execution.stall_seconds)
+        if execution.end.closed.is_set() or self._made is None:
             raise self.interrupt()
         raise self.interrupt(DivergedError(f"the handler comes to {describe(self._made)}, which has no record."))
 
@@ -294,17 +294,17 @@ class DurableCall:
         Clean-up code stays quiet, and so does a framework that has swallowed the interrupt and calls the model again.
         """
         execution, made = self.execution, self._made
-        if made is None or execution.resumes_at == math.inf or execution.interrupt or execution.job.has_ended:
+        if made is None or not execution.end.is_pausing or execution.job.has_ended:
             return
         if self.routine.state is RoutineState.LEFT:
             is_late = made.kind != "model" and sys.exc_info()[1] is None
         else:
-            is_late = self.routine.is_unwinding or clock.monotonic() >= execution.closes_at
-        if is_late and execution.restarts_for_late_calls:
-            execution.restart = Restart(LEFT_BEHIND)
+            is_late = self.routine.is_unwinding or execution.is_overdue
+        if is_late and execution.end.restarts_for_late_calls(has_appended=self.store.has_appended):
+            execution.end.note_restart(Restart(LEFT_BEHIND))
         elif is_late and any(each.topics for each in self.routine.lineage()):  # a pause for jobs wakes by itself
             report(
-                f"job {execution.job_id} pauses for a message, so its parallel call of "
+                f"job {execution.task_id} pauses for a message, so its parallel call of "
                 f"{made.name!r} starts only at its next wake. After a wait, other branches continue only while they "
                 f"run steps, model calls or `once`, and for {execution.stall_seconds:g} s. Make each tool a step, "
                 "give each a thread or make it async, or raise replay_timeout=."
@@ -335,7 +335,7 @@ class DurableCall:
 
     def _report_failure(self, record: Record, level: int) -> None:
         """Log an error, which a framework may show only to the model."""
-        job_id, number = self.execution.job_id, record.ends or record.number
+        job_id, number = self.execution.task_id, record.ends or record.number
         what = "the call of model" if record.kind == "model" else "step"
         error = shorten(failure_text(record.body), LOGGED_CHARACTERS)
         if record.ends and REDACTED in str(record.body):  # a header's name cannot prove that its value is no data
@@ -414,14 +414,13 @@ class DurableCall:
         self._is_own = True
         with self.routine.entered():
             value = await function()
-        if self.routine.waits and self.routine.state is RoutineState.CUT_SHORT:
+        if self.routine.pauses and self.routine.state is RoutineState.CUT_SHORT:
             remedy = "Use `runstate.receive_any(topics, timeout=...)` for the first of several messages."
-            if self.routine.waits[0] == OTHER_JOBS:
+            if self.routine.pauses[0].name == OTHER_JOBS:
                 remedy = "With pause_after=, put long work beside a wait for a job into a step."
             report(
-                f"job {self.execution.job_id} sleeps until its wait for "
-                f"{self.routine.waits[0]!r} ends, although the code around that wait has returned. Nothing wins a race "
-                f"against a wait. {remedy}"
+                f"job {self.execution.task_id} sleeps until its wait for {self.routine.pauses[0].name!r} ends, "
+                f"although the code around that wait has returned. Nothing wins a race against a wait. {remedy}"
             )
         self.routine.skip_notes(is_stalled=False)
         await self._wait_for_turn(None)
@@ -480,7 +479,7 @@ class DurableCall:
         if execution.job.has_ended:
             cause = execution.job.refusal()
         if cause is not None:
-            execution.stop(cause)
+            execution.end.stop(cause)
         for routine in self.routine.lineage():
             routine.advance(RoutineState.CUT_SHORT)
         return Interrupted("this attempt of the durable job has ended; let this exception pass")

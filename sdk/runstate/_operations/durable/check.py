@@ -102,7 +102,7 @@ class Check:
             routine = ROUTINE.get()
             where = "outside a step" if routine is None or routine.number == HANDLER else "in an unfinished step"
             self._refused = self._refused or f"its handler {action} {where}, which a check must not do."
-            execution.stop(error := ConfigError(f"the replay check has ended, because {self._refused}"))
+            execution.end.stop(error := ConfigError(f"the replay check has ended, because {self._refused}"))
             return error
 
         try:

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import math
 from contextlib import suppress
 from typing import Any
 
 from runstate._operations.durable.routines import Routine
-from runstate._runtime import clock, joins
+from runstate._runtime import joins
 from runstate._runtime.reporting import report, report_once
 
 
@@ -16,9 +15,9 @@ def warn_of_calls(routine: Routine) -> None:
     """Report the unrecorded calls that are still running when a pause leaves the routine."""
     execution = routine.execution
     names = ", ".join(sorted(set(routine.busy.values()) - {""}))
-    if names and clock.monotonic() >= execution.closes_at and not routine.is_unwinding:
+    if names and execution.is_overdue and not routine.is_unwinding:
         report(
-            f"job {execution.job_id} pauses for a message before {names} has finished, so that "
+            f"job {execution.task_id} pauses for a message before {names} has finished, so that "
             f"may start again at its next wake. After a wait, other branches continue for {execution.stall_seconds:g} "
             "s. Make the call inside a step, or raise replay_timeout=."
         )
@@ -27,7 +26,7 @@ def warn_of_calls(routine: Routine) -> None:
 async def warn_of_plain_code(routine: Routine) -> None:
     """Report the program's own work and timers, which a pause is about to cancel. Call it from the interrupted task."""
     execution = routine.execution
-    is_sleeping = execution.resumes_at < math.inf and execution.restart is None and not routine.is_unwinding
+    is_sleeping = execution.end.has_pause and execution.end.restart is None and not routine.is_unwinding
     root = routine.task
     if not is_sleeping or routine.is_inspected or root is None or root.get_loop() is not asyncio.get_running_loop():
         return
@@ -47,7 +46,7 @@ async def _inspect(routine: Routine, root: asyncio.Task[Any], interrupted: objec
     awaits_jobs = any(routine in wait.routine.lineage() for wait in list(execution.job_waits))
     if awaits_jobs and any(is_timed and joins.is_in_sdk(task) for task, is_timed in leaves.items()):
         report_once(
-            f"job {execution.job_id} pauses while it waits for another job under a timer of its own, such as "
+            f"job {execution.task_id} pauses while it waits for another job under a timer of its own, such as "
             "`asyncio.wait_for`. That timer does not run during the pause, so it may never fire. Pass timeout= to "
             "`result` or `gather` instead, and set the queue's pause_after=.",
             ("own timer", execution.job.delivery.queue_id),
@@ -55,7 +54,7 @@ async def _inspect(routine: Routine, root: asyncio.Task[Any], interrupted: objec
     for task in {*leaves, *callers}:
         if not task.done() and (frame := joins.find_plain_work(task)) is not None:
             report_once(
-                f"job {execution.job_id} pauses, which cancels the work of {frame.f_code.co_name!r} in "
+                f"job {execution.task_id} pauses, which cancels the work of {frame.f_code.co_name!r} in "
                 f"{frame.f_code.co_filename}:{frame.f_lineno}. Outside a step, such work looks idle, so the job sleeps "
                 "until its wait ends, and may be cut off there again. Put that work into a step.",
                 ("plain work", execution.job.delivery.queue_id, frame.f_code),

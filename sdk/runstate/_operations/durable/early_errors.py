@@ -12,7 +12,7 @@ from runstate._operations.durable.calls import LOGGED_CHARACTERS, DurableCall
 from runstate._operations.durable.content import shorten
 from runstate._operations.durable.identity import next_try, report_try
 from runstate._operations.durable.restarts import Restart
-from runstate._operations.durable.routines import Phase, Routine
+from runstate._operations.durable.routines import Routine
 from runstate._operations.durable.rules import Record
 from runstate._operations.durable.warnings.divergence import describe
 from runstate._runtime.reporting import report
@@ -35,9 +35,9 @@ async def restart_after(call: DurableCall, error: BaseException, unread: Record)
     version whose code also fits its history.
     """
     execution = call.execution
-    task_id = execution.job_id
+    task_id = execution.task_id
     with call.store.lock:
-        has_restarted = _restart_notes(call.routine) or call.store.history.trial(task_id)
+        has_restarted = _restart_notes(call.routine) or call.store.history.version_trial(task_id)
     if has_restarted:
         await try_other_version(call)
         return
@@ -49,7 +49,7 @@ async def restart_after(call: DurableCall, error: BaseException, unread: Record)
 
 async def try_other_version(call: DurableCall) -> None:
     """Raise Interrupted to restart the job under another version, if one may fit its history."""
-    if call.execution.phase is Phase.INTERRUPTED:  # another branch may have begun a trial already
+    if call.execution.end.interrupt is not None:  # another branch may have begun a trial already
         raise call.interrupt()
     if (note := next_try(call.execution)) is not None:
         # The interrupt comes first, because another branch's new call would end the trial.
@@ -61,7 +61,7 @@ async def try_other_version(call: DurableCall) -> None:
 
 def report_unread(call: DurableCall, start: Record, unread: Record) -> None:
     """Warn that an early error has become the outcome of a step."""
-    job_id = call.execution.job_id
+    job_id = call.execution.task_id
     report(
         f"job {job_id}: {describe(start)} has failed before it came back to {describe(unread)}. It leaves its records "
         f"from there on unread, and any answer that it waited for. `runstate explain {job_id}` shows what it had done. "

@@ -16,12 +16,13 @@ from typing import Any, TypeVar
 from runstate._operations.consuming.delays import DELAY_SECONDS_MAX, RetryLater
 from runstate._operations.consuming.verdicts import classify, follows_failed_job, mark_final
 from runstate._operations.durable import early_errors, exceptions, restarts, stored_values
+from runstate._operations.durable.attempt_end import Phase
 from runstate._operations.durable.calls import DurableCall, Interrupted
 from runstate._operations.durable.content import shorten
 from runstate._operations.durable.identity import next_try, report_try
 from runstate._operations.durable.other_jobs import job_waits, polling
 from runstate._operations.durable.restarts import Restart
-from runstate._operations.durable.routines import RUNNING, Execution, Phase, Routine, RoutineState
+from runstate._operations.durable.routines import RUNNING, Execution, Routine, RoutineState
 from runstate._operations.durable.rules import HANDLER, STARTS, Record
 from runstate._operations.durable.step_keys import key_fields, step_key
 from runstate._operations.durable.warnings.divergence import Made, describe
@@ -57,83 +58,91 @@ async def run_handler(execution: Execution, handler: Callable[[], Awaitable[T]],
     execution.job.resources.clear()  # a pause releases those of the queue
     try:
         # In a task of its own, which an interrupt can cancel.
-        value = await _conclude(call, work if blocking else asyncio.ensure_future(work))
-        execution.has_finished = True
-        return value
-    except RetryLater:
-        execution.has_finished = True
-        raise
+        return await _conclude(call, work if blocking else asyncio.ensure_future(work))
     finally:
         RUNNING.discard(execution)
-        execution.advance(Phase.CLOSED)
+        execution.end.close()
         call.routine.cancel_running()
 
 
 async def _conclude(call: DurableCall, work: Awaitable[T]) -> T:
-    execution = call.execution
     try:
         value = await work
     except BaseException as error:
-        if execution.job.is_aborted and not isinstance(error, (Exception, Interrupted)):
+        if call.execution.job.is_aborted and not isinstance(error, (Exception, Interrupted)):
             raise
-        # A failure takes precedence over a wait in another branch, or it would stay unreported until the wait ends.
-        is_left = call.routine.state is RoutineState.LEFT
-        has_failed = isinstance(error, Exception) and not (is_left or ends_attempt(error))
-        if call.routine.waits and not has_failed:
-            early_errors.forget_restart(call.routine)
-        unread = early_errors.find_unread(call.routine) if has_failed and not _is_final(execution, error) else None
-        call.routine.has_raised = isinstance(error, Exception) and not is_left
-        execution.advance(Phase.CLOSED)
-        await call.drain()
-        if not has_failed:
-            job_waits.prepare_postponement(execution)
-        # The handler's error is not recorded, so it needs a restart only if another version may follow.
-        may_try_version = execution.interrupt is None and not call.routine.children.has_deviated
-        if unread is not None and may_try_version and next_try(execution) is not None:
-            with suppress(Interrupted):
-                await early_errors.restart_after(call, error, unread)
-        if execution.interrupt is None and not _restart_to_poll(call, error):
-            await _note_failure(call, error)
-            await call.flush()
+        if await _error_stands(call, error):
             raise
     else:
-        interrupted = execution.phase is not Phase.OPEN
+        if await _result_stands(call):
+            return value
+    raise await _final_interrupt(call)
+
+
+async def _result_stands(call: DurableCall) -> bool:
+    """End an attempt whose handler has returned. Return whether the job succeeds."""
+    execution = call.execution
+    if execution.end.phase is Phase.OPEN and not execution.check:
         try:
             with call.store.lock:
-                if not (interrupted or execution.check):
-                    call.routine.note_progress()
-                    call.routine.write_child_notes()  # its result depends on them
+                call.routine.note_progress()
+                call.routine.write_child_notes()  # its result depends on them
         except RunstateError as full:
-            execution.stop(full)
-            interrupted = True
-        execution.advance(Phase.CLOSED)
-        await call.drain()
-        if not interrupted:
-            if not execution.check:
-                warn_of_idle_meters(call.store, execution.job_id)
-            return value
-        job_waits.prepare_postponement(execution)
-    raise await _final_interrupt(call)
+            execution.end.stop(full)
+    execution.end.note_handler_end("returned")
+    await call.drain()
+    job_waits.report_open(execution)
+    if execution.conclude() is not None:
+        return False
+    if not execution.check:
+        warn_of_idle_meters(call.store, execution.task_id)
+    return True
+
+
+async def _error_stands(call: DurableCall, error: BaseException) -> bool:
+    """End an attempt whose handler has raised. Return whether it ends with that error."""
+    execution = call.execution
+    routine = call.routine
+    routine.has_raised = isinstance(error, Exception) and routine.state is not RoutineState.LEFT
+    has_failed = routine.has_raised and not ends_attempt(error)
+    if routine.pauses and not has_failed:
+        early_errors.forget_restart(routine)
+    unread = early_errors.find_unread(routine) if has_failed and not _is_final(execution, error) else None
+    execution.end.note_handler_end("failed" if has_failed else "unwound")
+    await call.drain()
+    job_waits.report_open(execution)
+    if execution.conclude() is not None:
+        return False
+    # The handler's error is not recorded, so it needs a restart only if another version may follow.
+    if unread is not None and not routine.results.has_deviated and next_try(execution) is not None:
+        with suppress(Interrupted):
+            await early_errors.restart_after(call, error, unread)
+    if execution.end.interrupt is not None or _restart_to_poll(call, error):
+        return False
+    await _note_failure(call, error)
+    await call.flush()
+    return True
 
 
 async def end_without(handler: Routine) -> BaseException:
     """Return what an interrupted attempt ends with, although its code is still running."""
-    job_waits.prepare_postponement(handler.execution)
+    job_waits.report_open(handler.execution)
+    handler.execution.conclude()
     return await _final_interrupt(DurableCall(handler, blocking=False))
 
 
 async def _final_interrupt(call: DurableCall) -> BaseException:
     execution = call.execution
     await call.flush()
-    assert execution.interrupt is not None
-    ending = execution.interrupt
+    ending = execution.end.interrupt
+    assert ending is not None
     if isinstance(ending, DivergedError) and (note := next_try(execution)) is not None:
         report_try(execution, note)
         with suppress(Interrupted):
             await call.append("note", note)
             ending = Restart("it tries another version")
     if isinstance(ending, Restart) and execution.check is None:
-        ending = restarts.limit(call.store, execution.job_id, ending, execution.idle_restarts)
+        ending = restarts.limit(call.store, execution.task_id, ending, execution.idle_restarts)
         await call.flush()
     return ending
 
@@ -143,7 +152,7 @@ def _restart_to_poll(call: DurableCall, error: BaseException) -> bool:
     is_refusal = ends_attempt(error) and not isinstance(error, RetryLater)
     if (restart := polling.after_error(call.routine, error, is_refusal=is_refusal)) is None:
         return False
-    call.execution.stop(restart)
+    call.execution.end.stop(restart)
     return True
 
 
@@ -293,7 +302,7 @@ async def _run(call: DurableCall, step: Step, start: Record) -> tuple[Record, Ex
             value = await inner.run_routine(lambda: step.function(key))
             break
         except BaseException as error:
-            if inner.routine.waits or isinstance(error, RetryLater):
+            if inner.routine.pauses or isinstance(error, RetryLater):
                 early_errors.forget_restart(inner.routine)
             if inner.routine.state >= RoutineState.CUT_SHORT:
                 raise call.interrupt() from None
@@ -318,7 +327,7 @@ async def _run(call: DurableCall, step: Step, start: Record) -> tuple[Record, Ex
                 return await _fail(call, inner, step, start, error), error
         await inner.drain()
         await inner.discard_tails()
-        await call.wait(execution.closed, seconds)
+        await call.wait(execution.end.closed, seconds)
         await call.go_live()
     if inner.routine.state >= RoutineState.CUT_SHORT:  # it swallowed the interrupt
         raise call.interrupt()
@@ -422,7 +431,7 @@ async def _receive_or_pause(
         return receipt
     if seconds is None or seconds > 0:
         _warn_if_closed(call, topics)
-        call.routine.pause(name, polled_at + (seconds or DELAY_SECONDS_MAX), {start.number: topics})
+        call.routine.pause(name, polled_at + (seconds or DELAY_SECONDS_MAX), start, topics)
         raise call.interrupt()
     if closes:
         return await call.append("outcome", {"closed": True}, name=name, ends=start.number, closes=closes)
@@ -434,7 +443,7 @@ def _warn_if_closed(call: DurableCall, topics: Sequence[str]) -> None:
         closed = [each.name for each in call.store.history.records_with("closed") if each.name in topics]
     if closed:
         report_once(
-            f"job {call.execution.job_id} waits on the topic {closed[0]!r}, which it has closed, so no message can "
+            f"job {call.execution.task_id} waits on the topic {closed[0]!r}, which it has closed, so no message can "
             "arrive there. Pass close=True only to the last wait on a topic.",
             ("closed topic", call.execution.job.delivery.queue_id),
         )

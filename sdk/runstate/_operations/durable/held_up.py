@@ -31,11 +31,11 @@ class HoldUpWatch:
             return None
         self._due_at = math.inf
         # Ending it cuts off a slow clean-up, and leaves a thread running beside the replay.
-        has_cause = execution.interrupt is not None or execution.resumes_at < math.inf
+        has_cause = execution.end.interrupt is not None or execution.end.has_pause
         must_end = (has_cause and execution.settings.pause_seconds is not None) or self._fails_anyway()
         remedy = "The job keeps its worker until it does. To end such attempts, set the queue's pause_after=."
         report(
-            f"job {execution.job_id} was interrupted {execution.stall_seconds:g} s ago, but "
+            f"job {execution.task_id} was interrupted {execution.stall_seconds:g} s ago, but "
             "its code has not ended. A framework or a retry loop may have caught the interrupt, or may wait for the "
             f"interrupted call. {'The worker ends the attempt without it.' if must_end else remedy}"
         )
@@ -51,7 +51,7 @@ class HoldUpWatch:
         return handler if len(handler.running) <= len(steps) else None
 
     def _fails_anyway(self) -> bool:
-        error = self._execution.interrupt
+        error = self._execution.end.interrupt
         if error is None or (isinstance(error, DivergedError) and next_try(self._execution) is not None):
             return False
         return classify(error, non_retryable=self._execution.settings.non_retryable).job == "fail"

@@ -103,12 +103,12 @@ def next_try(execution: Execution) -> dict[str, Any] | None:
     """
     if execution.check == "result":
         return None
-    store, task_id, version = execution.store, execution.job_id, execution.settings.version
+    store, task_id, version = execution.store, execution.task_id, execution.settings.version
     own, _ = store.history.versions(task_id, version)
     newest = store.history.newest_call()
     if newest is not None and newest.body.get("worker", 0) > version:
         return {"needsWorker": newest.body["worker"]}
-    if store.has_appended or (store.version == own and store.history.trial(task_id) is not None):
+    if store.has_appended or (store.version == own and store.history.version_trial(task_id) is not None):
         return None
     if store.version < version and execution.has_read_version:
         later = store.version + 1 if store.version < own + CONSECUTIVE_TRIALS_MAX else version

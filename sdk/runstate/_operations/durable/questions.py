@@ -29,15 +29,15 @@ async def run_question(
 async def _replay_or_ask(call: DurableCall, data: Any, seconds: float | None, notify: Notify | None) -> Record:
     body, start, outcome = flows.match(call, Made("question", "question"), data)
     is_new = start is None
-    deadlines = call.execution.question_deadlines
     try:
         await call.play(start)
         if start is None:
             start = await _start(call, body, data, seconds, notifies=notify is not None)
         if start.body["notifies"]:  # a deploy that adds or removes `notify` must not change the calls of a replay
             if outcome is None and start.body["until"] is not None:
-                cluster_time = call.execution.job.delivery.space.cluster_time
-                deadlines[start.number] = clock.monotonic() + start.body["until"] - await call.request(cluster_time())
+                # Another wait may cut off `notify`, so that this one is not reached.
+                now = await call.request(call.execution.job.delivery.space.cluster_time())
+                call.execution.end.note_deadline(start, clock.monotonic() + start.body["until"] - now)
             step = _notification(call, start, notify, is_new=is_new)
             await flows.replay_or_run(DurableCall(call.routine, blocking=call.blocking), step)
     except BaseException:
@@ -51,7 +51,7 @@ async def _replay_or_ask(call: DurableCall, data: Any, seconds: float | None, no
         await flows.prepare_to_run(call, start)
     await call.let_replays_finish()
     outcome = await flows.resume_wait(call, start, [start.name])
-    deadlines.pop(start.number, None)
+    call.execution.end.forget_deadline(start)
     return outcome
 
 

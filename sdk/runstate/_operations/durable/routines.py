@@ -1,4 +1,4 @@
-"""The state of one attempt at a durable job: its running routines, and the interrupt that ends it."""
+"""The state of one attempt at a durable job, and of its running routines."""
 
 from __future__ import annotations
 
@@ -16,11 +16,10 @@ from weakref import WeakSet
 
 from runstate._operations.billing.refusals import ROUTINE_REFUSALS, Refusals
 from runstate._operations.call_tracking import call_variable, setting
-from runstate._operations.consuming.delays import DELAY_SECONDS_MAX, RetryLater
 from runstate._operations.deadlocks.waits import Wait
+from runstate._operations.durable.attempt_end import AttemptEnd, Pause, Phase
 from runstate._operations.durable.embeddings import Embeddings
 from runstate._operations.durable.other_jobs.child_notes import ChildNotes
-from runstate._operations.durable.restarts import LEFT_BEHIND, Restart
 from runstate._operations.durable.rules import HANDLER, Record, Replay
 from runstate._operations.durable.store import Store
 from runstate._operations.durable.warnings.dates import DateWatch
@@ -34,9 +33,7 @@ from runstate.signals import Flag, Signal, call_in
 CheckMode = Literal["history", "result"]
 
 ROUTINE: ContextVar[Routine | None] = call_variable("runstate_routine", None)
-OTHER_JOBS = "other jobs"  # the name of a wait for jobs in `Routine.waits`
-# The estimate of the cluster's time varies by a second, so a deadline that has just passed can seem to be ahead again.
-DUE_RESTART_SECONDS = 0.5
+OTHER_JOBS = "other jobs"  # the name of a wait for jobs in `Pause.name`
 RUNNING: set[Execution] = set()  # the attempts of this process
 
 
@@ -57,15 +54,6 @@ def current_runner() -> object:
         return asyncio.current_task() or threading.current_thread()
     except RuntimeError:  # there is no event loop
         return threading.current_thread()
-
-
-class Phase(IntEnum):
-    """How far an attempt has come. It only moves forward. `DESIGN.md` says what each phase allows."""
-
-    OPEN = auto()
-    PAUSING = auto()  # a wait has found no message, and other branches continue
-    CLOSED = auto()  # no further call may start
-    INTERRUPTED = auto()  # the error that ends the attempt is known
 
 
 class RoutineState(IntEnum):
@@ -136,25 +124,17 @@ class JobWait:
 
 
 class Execution:
-    """What all routines of an attempt share. The store's lock guards their state too.
+    """The durable part of an `Attempt`, which all its routines share. The store's lock guards their state too.
 
     Attributes:
-        job_id: The ID of the job's current generation.
+        task_id: The ID of the job's current generation. The handler sees `store.job_id`.
         stopping: Set when the worker shuts down.
         check: None, unless this is a replay check. Then it is what the handler must reach: the last record of its
             "history", or its "result".
         backoff_seconds: The queue's delay after a failure of this attempt.
-        phase: How far it has come.
-        interrupt: The error that ends the attempt, even if the handler catches `Interrupted` and returns.
-        closed: Wakes the waiting calls when the phase reaches `CLOSED`.
-        closes_at: Until when other branches may continue after a wait, by `clock.monotonic`.
-        resumes_at: The earliest deadline of the waits that found no message, by the same clock.
-        question_deadlines: Those of the open questions, by their records' numbers. They limit a pause even if it cuts
-            off a question's `notify`, so that its wait is not reached.
-        restart: What ends the attempt in place of a pause until that deadline, or None.
+        end: Decides how it ends.
         idle_restarts: The number of consecutive restarts before this attempt that added nothing to the history.
         unanswered: Whether the last model call was cancelled before its response.
-        has_finished: Whether its handler has succeeded or paused, as opposed to failed, so that no work should be left.
         has_guessed: Whether a request has been matched by its conversation.
         has_read_version: Whether the handler has called `job_version`.
         has_dropped_thinking: Whether a request has been sent again without its stale thinking.
@@ -164,8 +144,6 @@ class Execution:
         progress_at: When a record was last returned, or will be, by `clock.monotonic`.
         routines: Those whose functions are running.
         job_waits: The waits for other jobs that are open or were cut off, as an ordered set.
-        kept_groups: The IDs of the groups from which a replay must read results.
-        targets: The `waits` of the postponement that ends the attempt, or None.
     """
 
     def __init__(
@@ -178,46 +156,34 @@ class Execution:
         backoff_seconds: float = 0,
     ) -> None:
         self.job = job
-        self.job_id: str = job.delivery.message["taskId"]
+        self.task_id: str = job.delivery.message["taskId"]
         self.store = store
         self.settings = settings
         self.stall_seconds = settings.stall_seconds
         self.stopping = stopping
         self.check = check
         self.backoff_seconds = backoff_seconds
-        self.phase = Phase.OPEN
-        self.interrupt: BaseException | None = None
-        self.closed = Flag()
-        self.closes_at = self.resumes_at = math.inf
-        self.question_deadlines: dict[int, float] = {}
-        self.restart: Restart | None = None
+        self.end = AttemptEnd(may_restart=settings.pause_seconds is not None)
         self.idle_restarts = 0
-        self.unanswered = self.has_guessed = self.has_read_version = self.has_dropped_thinking = False
-        self.has_finished = False
+        self.unanswered = False
+        self.has_guessed = False
+        self.has_read_version = False
+        self.has_dropped_thinking = False
         self.dates = DateWatch(store)
         self.secrets = frozenset[str]()
         self.replays: dict[int, Replay] = {}
         self.progress_at = clock.monotonic()
         self.routines: set[Routine] = set()
         self.job_waits: dict[JobWait, None] = {}
-        self.kept_groups: list[str] = []
-        self.targets: list[Mapping[str, Any]] | None = None
 
-    def advance(self, phase: Phase) -> None:
-        """Move to `phase`, unless the attempt is already past it."""
-        with self.store.lock:
-            self.phase = max(self.phase, phase)
-        if phase >= Phase.CLOSED:
-            self.closed.set()
+    def now(self) -> float:
+        """Return the time by which the attempt can be stuck, in seconds."""
+        return clock.monotonic()
 
-    def stop(self, cause: BaseException) -> None:
-        """Let no further call start. The first cause counts, except that an error or a shorter wait replaces a wait."""
-        with self.store.lock:
-            before = self.interrupt
-            seconds = cause.seconds if isinstance(cause, RetryLater) else -1
-            if before is None or (isinstance(before, RetryLater) and seconds < before.seconds):
-                self.interrupt = cause
-        self.advance(Phase.INTERRUPTED)
+    @property
+    def is_overdue(self) -> bool:
+        """Whether the time for the branches beside a wait is up."""
+        return self.now() >= self.end.closes_at
 
     def is_replaying(self) -> bool:
         """Return whether an unfinished step has records that it has yet to get."""
@@ -225,26 +191,16 @@ class Execution:
             replays = map(self.replays.get, self.store.history.open_steps())
             return any(replay is None or replay.awaited is not None for replay in replays)
 
-    @property
-    def restarts_for_late_calls(self) -> bool:
-        """Whether the job starts again at once if a pause may have left a branch behind.
-
-        Otherwise a lead that listens for questions while it plans would sleep before it has sent its sub-agents.
-        """
-        return self.settings.pause_seconds is not None and self.store.has_appended and self.interrupt is None
-
-    def stop_for_waits(self) -> None:
-        """Postpone the job until the earliest deadline, if a wait has found no message."""
-        if self.resumes_at < math.inf:
-            self.resumes_at = min([self.resumes_at, *self.question_deadlines.values()])
-        if self.restarts_for_late_calls and clock.monotonic() >= self.closes_at:
-            self.stop(Restart(LEFT_BEHIND))
-        elif self.restart is not None:
-            self.stop(self.restart)
-        elif self.resumes_at <= clock.monotonic() and not self.store.has_written:
-            self.stop(Restart("the deadline of one of its waits has passed", DUE_RESTART_SECONDS))
-        elif self.resumes_at < math.inf:
-            self.stop(RetryLater(min(max(self.resumes_at - clock.monotonic(), 0), DELAY_SECONDS_MAX)))
+    def conclude(self) -> BaseException | None:
+        """Decide how the attempt ends. Return its error, or None if the handler's own result or error stands."""
+        decision = self.end.decide(
+            clock.monotonic(),
+            is_overdue=self.is_overdue,
+            has_appended=self.store.has_appended,
+            has_written=self.store.has_written,
+        )
+        self.end.settle(decision)
+        return decision.error
 
 
 class Routine:
@@ -258,11 +214,9 @@ class Routine:
         tools: Follows the tool calls of its responses.
         embeddings: Those that it has requested, if it is a step.
         model_calls: The number of its own model calls so far.
-        parts: The number of its `part` blocks so far, by name.
+        stream_parts: The number of its `part` blocks so far, by name.
         state: How far an interrupt has come in it.
-        waits: The names of the waits in it, at any depth, that found no message.
-        topics: The topics of those that wait for a message, by the numbers of their starts.
-        children: The notes on its waits for other jobs.
+        results: The notes on its waits for other jobs.
         busy: Its own calls that have neither ended nor been interrupted. Those without a record have their names.
         active_at: When one of them last did either.
         refusals: Those of budgets, for its own unrecorded calls.
@@ -282,11 +236,11 @@ class Routine:
         self.number = number
         self.key = key
         with execution.store.lock:
-            self.children = ChildNotes(execution.store, number, execution.job_id)
+            self.results = ChildNotes(execution.store, number, execution.task_id)
             if execution.check is not None:  # the history was recorded under the notes
-                self.children.cancel_trial()
+                self.results.cancel_trial()
             self.replay = execution.replays[number] = Replay(execution.store.history, number)
-            for note in self.children.on_trial:
+            for note in self.results.on_trial:
                 self.replay.note_returned(note)
         self.task: asyncio.Task[Any] | None = None
         self.runner: object = None
@@ -294,15 +248,13 @@ class Routine:
         self.tools = ToolWatch(execution.settings.repeatable_tools)
         self.embeddings = Embeddings(execution.store, number)
         self.model_calls = 0
-        self.parts = Counter[str]()
+        self.stream_parts = Counter[str]()
         self.state = RoutineState.RUNNING
         self.refusals = Refusals()
         self.has_raised = False
         self.callers: WeakSet[Any] = WeakSet()
         self.is_inspected = False
         self.has_branches = False
-        self.waits: list[str] = []
-        self.topics: dict[int, Sequence[str]] = {}
         self.busy: dict[object, str] = {}
         self.active_at = 0.0
         self.running: dict[Flag, asyncio.Task[Any] | None] = {}
@@ -327,24 +279,29 @@ class Routine:
     def is_unwinding(self) -> bool:
         """Whether an interrupt may be the cause of an error or a cancellation in it."""
         is_left = any(routine.state is RoutineState.LEFT for routine in self.lineage())
-        return is_left or self.execution.phase is Phase.INTERRUPTED
+        return is_left or self.execution.end.phase is Phase.INTERRUPTED
 
     @property
     def is_closed(self) -> bool:
         """Whether no further call may start in it."""
-        return self.execution.phase >= Phase.CLOSED or self.execution.job.has_ended or self.is_unwinding
+        return self.execution.end.closed.is_set() or self.execution.job.has_ended or self.is_unwinding
 
-    def pause(self, name: str, resumes_at: float, topics: Mapping[int, Sequence[str]] | None = None) -> None:
-        """Note a wait that found no message. The attempt will end with a postponement, but is not closed yet."""
+    @property
+    def pauses(self) -> list[Pause]:
+        """The waits in it, at any depth, that cannot end in this attempt."""
+        return [pause for pause in self.execution.end.pauses if self in pause.routines]
+
+    @property
+    def topics(self) -> dict[int, Sequence[str]]:
+        """The topics of those that wait for a message, by the numbers of their starts."""
+        return {pause.start.number: pause.topics for pause in self.pauses if pause.start is not None}
+
+    def pause(self, name: str, resumes_at: float, start: Record | None = None, topics: Sequence[str] = ()) -> None:
+        """Report a wait that cannot end in this attempt. Other branches continue for a while."""
         execution = self.execution
-        with execution.store.lock:
-            if execution.check is None:  # closing a check would hide a stuck branch as a pause
-                execution.closes_at = min(execution.closes_at, clock.monotonic() + execution.stall_seconds)
-            execution.resumes_at = min(execution.resumes_at, resumes_at)
-        execution.advance(Phase.PAUSING)
-        for routine in self.lineage():
-            routine.waits.append(name)
-            routine.topics.update(topics or {})
+        # Closing a check would hide a stuck branch as a pause.
+        closes_at = execution.now() + execution.stall_seconds if execution.check is None else math.inf
+        execution.end.note_pause(Pause(resumes_at, closes_at, name, list(self.lineage()), start, topics))
 
     def note_returned(self, *records: Record) -> None:
         """Pass the turn in the replay to the next record."""
@@ -362,7 +319,7 @@ class Routine:
         self.note_returned(*notes)
         if is_stalled:
             report(
-                f"job {self.execution.job_id} has not repeated its waits for other jobs in "
+                f"job {self.execution.task_id} has not repeated its waits for other jobs in "
                 "their recorded order, so a race between them may end differently. Make the same calls at every "
                 "replay, and limit a wait with its own timeout=. If the handler is only slow, raise replay_timeout=."
             )
@@ -370,13 +327,13 @@ class Routine:
     def write_child_notes(self) -> None:
         """Call this before each record of the routine, with the store's lock."""
         if self.replay.awaited is None:  # until then, a recorded call may still need the jobs that are open
-            self.children.write(ordered=self.has_branches)
+            self.results.write(ordered=self.has_branches)
 
     def note_progress(self) -> None:
         """Call this before a record that depends on what the routine has seen, with the store's lock."""
-        self.children.has_withheld = False
+        self.results.has_withheld = False
         for routine in self.lineage():
-            if routine.children.end_trial():
+            if routine.results.end_trial():
                 routine.write_child_notes()
 
     @contextmanager
@@ -394,7 +351,7 @@ class Routine:
                     execution.job_waits.pop(wait, None)
                 if execution.store.stream is not None:
                     with execution.store.lock:
-                        execution.store.stream.end_routine(self.number, self.parts)
+                        execution.store.stream.end_routine(self.number, self.stream_parts)
 
     @contextmanager
     def busy_with(self, name: str = "") -> Iterator[None]:
@@ -423,7 +380,7 @@ class Routine:
     def prepare_start(self) -> None:
         """Call this before a step or a wait runs in the routine. A replay must repeat all that has come before."""
         self.embeddings.write()
-        if self.children.lacks_room:
+        if self.results.lacks_room:
             self.execution.store.warn_of_lost_notes()
         for warn in self._warnings.copy().values():
             warn()

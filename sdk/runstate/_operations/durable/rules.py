@@ -31,7 +31,7 @@ class Record:
         body: What only workers read. `DESIGN.md` lists its fields. A start or a model call has a `key`.
         ends: For an outcome, the number of its start.
         receives: For the outcome of a wait, the number of its message, or 0.
-        parts: The number of further records that its body takes in the cluster.
+        continuations: The number of further records that its body takes in the cluster.
         size: The bytes of its body there.
         generation: The generation of the job that appended it, if it was read from the cluster.
     """
@@ -44,7 +44,7 @@ class Record:
     failed: bool = False
     ends: int = 0
     receives: int = 0
-    parts: int = 0
+    continuations: int = 0
     size: int = 0
     generation: int = 0
 
@@ -126,7 +126,7 @@ class History:
         """Return whether a later record is a call or an outcome, or moves the job to another version."""
         return any(each.number > number and (each.kind != "note" or "triedBy" in each.body) for each in self._all())
 
-    def trial(self, task_id: str) -> Record | None:
+    def version_trial(self, task_id: str) -> Record | None:
         """Return the note of the version that this generation tries, unless a newer call has recorded a version."""
         note = self._newest_with("triedBy")
         call = self.newest_call()
@@ -136,7 +136,7 @@ class History:
     def versions(self, task_id: str, current: int) -> tuple[int, int]:
         """Return the job's own version, and the one to run. Until it has recorded a call, both are `current`."""
         call = self.newest_call()
-        trial = self.trial(task_id)
+        trial = self.version_trial(task_id)
         own = current if call is None else call.body.get("version", 1)
         return own, own if trial is None else trial.body["version"]
 

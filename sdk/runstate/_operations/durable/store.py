@@ -376,7 +376,7 @@ class Store:
         for note in (each for each in records if "child" in each.body):
             self._notes_on_child(note).remove(note)
         self._bytes -= sum(each.size for each in records)
-        numbers = [each.number + part for each in records for part in range(each.parts + 1)]
+        numbers = [each.number + at for each in records for at in range(each.continuations + 1)]
         return self._discard(numbers, [each.body["streamPart"] for each in records if "streamPart" in each.body])
 
     def _discard(self, numbers: Sequence[int], stream_parts: Sequence[str] = ()) -> Flag:
@@ -510,7 +510,8 @@ def _is_refused(record: Fields, error: RunstateError) -> bool:
 def _record(row: Fields, body: Fields, parts: Sequence[str]) -> Record:
     optional = {name: row[name] for name in ("name", "failed", "ends", "receives", "generation") if name in row}
     size = sum(map(len, parts))
-    return Record(row["number"], row["kind"], row.get("parent", 0), body, parts=len(parts) - 1, size=size, **optional)
+    parent = row.get("parent", 0)
+    return Record(row["number"], row["kind"], parent, body, continuations=len(parts) - 1, size=size, **optional)
 
 
 def _encode(body: Fields) -> str:

@@ -7,7 +7,6 @@ one would look like a divergence. Every use of the store waits through an outage
 from __future__ import annotations
 
 import json
-import math
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any
@@ -47,8 +46,8 @@ async def load(call: DurableCall, payload_store: str | None, data: Any) -> None:
         raise call.interrupt(error) from None
     finally:
         # A pause has given up on this branch, and nothing else would wake the job for it.
-        if call.execution.resumes_at < math.inf and call.routine.is_closed:
-            call.execution.restart = Restart(LEFT_BEHIND)
+        if call.execution.end.has_pause and call.routine.is_closed:
+            call.execution.end.note_restart(Restart(LEFT_BEHIND))
 
 
 async def _load(execution: Execution, payload_store: str | None, data: Any, *, blocking: bool) -> None:

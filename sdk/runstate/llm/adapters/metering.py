@@ -88,7 +88,7 @@ class Metering:
         if self.strict:
             refusal = f"{self.account.label}: {message}"
             if (routine := ROUTINE.get()) is not None:  # no retry helps, and the job must not succeed without the call
-                routine.execution.stop(NonRetryableError(refusal))
+                routine.execution.end.stop(NonRetryableError(refusal))
             raise ConfigError(refusal)
 
     def refusal(self, cause: str, remedy: str) -> ConfigError:

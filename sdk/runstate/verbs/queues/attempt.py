@@ -322,7 +322,7 @@ class Attempt(CallHooks):
             self._job.preempt()
         elif verdict.job == "postpone":
             if self._durable is not None and await self._received.space.feature_level() >= 6:
-                fields = {"waits": self._durable.targets}
+                fields = {"waits": self._durable.end.targets}
         elif verdict.job == "fail":
             fields = {"retry": False}
         elif isinstance(error, Exception):

@@ -106,7 +106,7 @@ class GatherStep:
 
     async def _resolve(self, call: DurableCall, reference: Mapping[str, Any]) -> list[Any]:
         group_id = reference["groupId"] or await self.prepare(reference["name"], None).rejoin(self.tasks)
-        call.execution.kept_groups.append(group_id)
+        call.execution.end.keep_group(group_id)
         keys = {self.tasks[item["input"]]["taskKey"] for item in reference["items"] if "input" in item}
         jobs = await call.request(self._read_results(group_id, keys))
         results = []

@@ -72,8 +72,8 @@ def _open(routine: Routine | None, name: str) -> Part | None:
     if routine is None or (stream := routine.execution.store.stream) is None:
         return None
     with routine.execution.store.lock:
-        routine.parts[name] += 1
-        return stream.named_part(routine.number, name, routine.parts[name])
+        routine.stream_parts[name] += 1
+        return stream.named_part(routine.number, name, routine.stream_parts[name])
 
 
 def _warn_if_unrecorded(name: str) -> None:

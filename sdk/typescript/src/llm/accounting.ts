@@ -82,7 +82,7 @@ export class Accountant {
     const refusal = new ConfigError(`${this.label}: ${message}`);
     refusals.set(refusal, refusal);
     // No retry helps, and the job must not succeed without the call.
-    routines.getStore()?.execution.stop(new NonRetryableError(refusal.message));
+    routines.getStore()?.execution.end.stop(new NonRetryableError(refusal.message));
     throw refusal;
   }
 

@@ -195,7 +195,7 @@ export class Job<R = unknown> {
       const latestId = this.id;
       const child: Child = {
         space,
-        id: routine!.children.idFor(this.#firstId, latestId),
+        id: routine!.results.idFor(this.#firstId, latestId),
         read: () => retryTransient(space, read, { until, signal }),
         poll: (wait, signal) => follow(signal, wait),
         check: this.#within && (() => this.#within!.checkReplay(latestId)),

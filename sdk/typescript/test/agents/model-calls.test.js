@@ -150,7 +150,7 @@ describe('a stream that is closed early', { concurrency: true }, () => {
     const post = slowProvider(scene, closed.promise);
     const program = async () => {
       const { body } = await post(STREAMED);
-      routines.getStore().execution.stop(new RetryLater('1h'));
+      routines.getStore().execution.end.stop(new RetryLater('1h'));
       closed.resolve(await body.cancel());
     };
     await scene.start(program, AGENT);

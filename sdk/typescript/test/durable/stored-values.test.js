@@ -108,7 +108,7 @@ test('a slow read does not reorder parallel branches', async (scene) => {
 test('a job does not sleep through a message whose read outlasts a pause', async (scene) => {
   const store = useStore(scene);
   const program = () => {
-    routines.getStore().execution.closed.signal.addEventListener('abort', () => (store.outage = 0));
+    routines.getStore().execution.end.closed.addEventListener('abort', () => (store.outage = 0));
     return Promise.all([receive('chat').then((text) => scene.act(text.length)), receive('ok')]);
   };
   await scene.start(program, STUCK);

@@ -19,7 +19,7 @@ from typing import Any
 from runstate._operations.durable import stored_values
 from runstate._operations.durable.calls import NOTE_STALL_SHARE, TIMEOUT_MARGIN_SECONDS, DurableCall
 from runstate._operations.durable.other_jobs import job_waits
-from runstate._operations.durable.routines import JobWait, Phase, Routine
+from runstate._operations.durable.routines import JobWait, Routine
 from runstate._operations.durable.rules import Record
 from runstate._runtime import clock, joins
 from runstate._runtime.reporting import report_once
@@ -85,7 +85,7 @@ def _is_race_between_threads(routine: Routine) -> bool:
 
 def _warn_of_race(routine: Routine) -> None:
     report_once(
-        f"job {routine.execution.job_id} takes the results of other jobs in the order in which its threads get them. "
+        f"job {routine.execution.task_id} takes the results of other jobs in the order in which its threads get them. "
         "A replay can wake those threads in another order. Decide the race inside a step, or use `gather`.",
         ("race between threads", routine.execution.job.delivery.queue_id),
     )
@@ -100,8 +100,8 @@ class _ResultCall:
         self._seconds = seconds
         self._routine = call.routine
         self._store = call.store
-        self._notes = call.routine.children
-        self._task_id = call.execution.job_id
+        self._notes = call.routine.results
+        self._task_id = call.execution.task_id
         self._began_at = clock.monotonic()
 
     async def run(self) -> Task | None:
@@ -276,7 +276,7 @@ class _ResultCall:
                 self._routine.skip_notes(is_stalled=True)
                 return
             longest = math.inf if abandoned_after == 0 else POLL_SECONDS  # thousands can be open at once
-            await self._call.wait(AnyOf([turn, execution.closed]), min(stalls_at - clock.monotonic(), longest))
+            await self._call.wait(AnyOf([turn, execution.end.closed]), min(stalls_at - clock.monotonic(), longest))
 
     # ------------------------------------------------------------------ live work
 
@@ -369,7 +369,7 @@ class _ResultCall:
         self._notes.note_ended(self._child.id)
         notes = self._store.children.get(self._child.id, [])
         is_known = any(each.parent == routine.number and _without_order(each) == body for each in notes)
-        if is_known or routine.execution.phase >= Phase.CLOSED:
+        if is_known or routine.execution.end.closed.is_set():
             return None
         if self._store.omits_child_notes:
             if ordered or task["state"] != "SUCCEEDED":  # a lone result is the same when it is read again

@@ -9,6 +9,7 @@ from contextlib import asynccontextmanager, contextmanager
 from typing import Any, TypeVar
 
 from runstate._operations.deadlocks.waits import Wait
+from runstate._operations.durable.attempt_end import TARGETS_MAX
 from runstate._operations.durable.calls import DurableCall
 from runstate._operations.durable.routines import Execution, JobWait
 from runstate._operations.job_context import job_in
@@ -20,8 +21,6 @@ from runstate.errors import RunstateError
 from runstate.signals import call_in
 
 T = TypeVar("T")
-
-TARGETS_MAX = 256  # the cluster's limit for one postponement
 
 
 class _ReleasedError(Exception):
@@ -105,31 +104,26 @@ async def block(
         remove()
 
 
-def prepare_postponement(execution: Execution) -> None:
-    """Note what the open waits need in order to resume, and choose the delay and the targets of the postponement."""
-    is_pausing = execution.resumes_at < math.inf and execution.interrupt is None
-    targets: list[Mapping[str, Any]] = []
-    for wait in list(execution.job_waits):
-        if is_pausing:
-            try:
-                _note_deadline(wait)
-            except RunstateError as full:
-                execution.stop(full)
-            wait.released.set()
-        if wait.is_local:  # the end of a job must not shorten a RetryLater
-            targets += [
-                {"suspected": True, **each, **({} if is_pausing else {"keepOnly": True})} for each in wait.targets
-            ]
-    targets += [{"groupId": group_id, "keepOnly": True} for group_id in execution.kept_groups]
-    if is_pausing and len(targets) > TARGETS_MAX:
+def report_open(execution: Execution) -> None:
+    """Tell the attempt's end what the open waits wait for, and note what they need in order to resume."""
+    end = execution.end
+    waits = list(execution.job_waits)
+    targets = [target for wait in waits if wait.is_local for target in wait.targets]
+    end.note_awaited(targets)
+    if not end.is_pausing:
+        return
+    for wait in waits:
+        try:
+            _note_deadline(wait)
+        except RunstateError as full:
+            end.stop(full)
+        wait.released.set()
+    if (count := len(targets) + end.kept_count) > TARGETS_MAX:
         report_once(
-            f"job {execution.job_id} pauses while it waits for {len(targets)} jobs, of which "
+            f"job {execution.task_id} pauses while it waits for {count} jobs, of which "
             f"only the first {TARGETS_MAX} can wake it. Use `gather` for so many.",
             ("too many targets", execution.job.delivery.queue_id),
         )
-    if is_pausing or targets:
-        execution.targets = targets[:TARGETS_MAX]
-    execution.stop_for_waits()
 
 
 def can_note_deadline(wait: JobWait) -> bool:
@@ -148,13 +142,13 @@ def _note_deadline(wait: JobWait) -> None:
     if not can_note_deadline(wait):
         _warn_of_lost_timeout(wait, "Its history is half full, so the deadline cannot be recorded.")
     with execution.store.lock:
-        if routine.children.has_unwritten_timeouts:  # or the replay would wait for those jobs again
+        if routine.results.has_unwritten_timeouts:  # or the replay would wait for those jobs again
             routine.write_child_notes()
         if wait.is_overdue and routine.topics:  # its `accept` waits for a message, so a wake would change nothing
             _warn_of_lost_timeout(wait, "It fires only after `accept` has its message. Give that `receive` a timeout.")
             return
         if wait.until < math.inf and can_note_deadline(wait):
-            execution.resumes_at = min(execution.resumes_at, wait.expires_at)
+            execution.end.note_deadline(wait, wait.expires_at)
             if not wait.is_resumed:
                 execution.store.append("note", routine.number, {"deadline": wait.name, "until": wait.until})
 
@@ -163,7 +157,7 @@ def _warn_of_lost_timeout(wait: JobWait, remedy: str) -> None:
     execution = wait.routine.execution
     if wait.until < math.inf and wait.targets:
         report_once(
-            f"job {execution.job_id} pauses for a message, so the timeout of its wait for another job does not fire. "
+            f"job {execution.task_id} pauses for a message, so the timeout of its wait for another job does not fire. "
             f"{remedy}",
             ("lost timeout", execution.job.delivery.queue_id),
         )

@@ -10,10 +10,11 @@ import math
 from collections.abc import Sequence
 from contextlib import suppress
 
+from runstate._operations.durable.attempt_end import TARGETS_MAX, Phase
 from runstate._operations.durable.branches import IDLE_TURNS
-from runstate._operations.durable.other_jobs.job_waits import TARGETS_MAX, can_note_deadline
+from runstate._operations.durable.other_jobs.job_waits import can_note_deadline
 from runstate._operations.durable.restarts import Restart
-from runstate._operations.durable.routines import OTHER_JOBS, Execution, JobWait, Phase, Routine, RoutineState
+from runstate._operations.durable.routines import OTHER_JOBS, Execution, JobWait, Routine, RoutineState
 from runstate._runtime import clock
 from runstate._runtime.reporting import report_once
 from runstate.errors import RunstateError
@@ -68,8 +69,8 @@ class Pauser:
         calls = sum(len(routine.busy) for routine in routines)
         if len(handler.running) != steps or calls > steps or any(wait.evaluations for wait in waits):
             return False
-        is_ending = execution.resumes_at < math.inf or execution.interrupt is not None
-        if not is_ending and (calls < steps or execution.phase is not Phase.OPEN):
+        is_ending = execution.end.has_pause or execution.end.interrupt is not None
+        if not is_ending and (calls < steps or execution.end.phase is not Phase.OPEN):
             return False  # a step has lost its caller, so the job may not need it
         return not execution.job.other_waits and not self._report_obstacle(waits)
 
@@ -78,7 +79,7 @@ class Pauser:
         execution = self._execution
         if execution.job.holds_resources:
             cause = "its code holds a claim, a slot or a budget's reservation. Release that before the wait"
-        elif sum(len(wait.targets) for wait in waits) + len(execution.kept_groups) > TARGETS_MAX:
+        elif sum(len(wait.targets) for wait in waits) + execution.end.kept_count > TARGETS_MAX:
             cause = f"it waits for more than {TARGETS_MAX} separate jobs. Use `gather` for so many"
         elif not all(wait.is_local for wait in waits):
             cause = "it waits for a job of another space. Let that job send it a message instead"
@@ -91,14 +92,14 @@ class Pauser:
 
     def _pause(self, waits: Sequence[JobWait]) -> None:
         execution = self._execution
-        has_other_wait = execution.resumes_at < math.inf
+        has_other_wait = execution.end.has_pause
         for wait in waits:
             is_certain = wait.blocked is not None and wait.blocked.blocked_leases().get(execution.job.delivery.lease)
             if is_certain and not has_other_wait and wait.until == math.inf:
                 wait.targets = [{"suspected": False, **target} for target in wait.targets]
-            if execution.interrupt is None:
+            if execution.end.interrupt is None:
                 wait.routine.pause(OTHER_JOBS, clock.monotonic() + PAUSE_SECONDS_MAX)
-        execution.advance(Phase.CLOSED)
+        execution.end.close()
         for wait in waits:
             wait.released.set()
 
@@ -107,7 +108,7 @@ class Pauser:
         execution = self._execution
         for wait in self._blocked():
             *steps, handler = wait.routine.lineage()
-            has_ended = handler.has_raised or execution.interrupt is not None
+            has_ended = handler.has_raised or execution.end.interrupt is not None
             repeats_no_code = wait.can_yield and all(step.has_raised for step in steps[1:])
             may_restart = repeats_no_code or execution.settings.pause_seconds is not None
             if steps and has_ended and may_restart and not execution.job.holds_resources:
@@ -127,7 +128,7 @@ class Pauser:
         if not (waits := self._blocked()):
             return
         *_, handler = waits[0].routine.lineage()
-        if not (topics := handler.topics.copy()):
+        if not (topics := handler.topics):
             return
         await execution.store.poll([topic for each in topics.values() for topic in each])
         for wait in self._blocked() if execution.store.has_message(topics) else ():
@@ -135,9 +136,9 @@ class Pauser:
                 continue  # a `receive` cuts it off anyway
             _, caller, *_ = wait.routine.lineage()
             can_yield = wait.can_yield and can_note_deadline(wait) and not execution.job.holds_resources
-            if can_yield and execution.store.has_message(caller.topics.copy()):
+            if can_yield and execution.store.has_message(caller.topics):
                 wait.routine.pause(OTHER_JOBS, clock.monotonic())
-                execution.restart = Restart("it has a message to receive")
+                execution.end.note_restart(Restart("it has a message to receive"))
                 wait.released.set()
             elif execution.settings.pause_seconds is None:
                 self._report(
@@ -146,7 +147,7 @@ class Pauser:
                 )
 
     def _report(self, text: str) -> None:
-        report_once(f"job {self._execution.job_id} of queue {self._queue_name!r} {text}", (text, self._queue_name))
+        report_once(f"job {self._execution.task_id} of queue {self._queue_name!r} {text}", (text, self._queue_name))
 
 
 async def _let_branches_run(routine: Routine) -> None:

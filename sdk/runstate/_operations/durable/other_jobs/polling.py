@@ -19,7 +19,7 @@ def after_error(routine: Routine, error: BaseException, *, is_refusal: bool) -> 
     try:
         if routine.execution.store.is_agent:
             with routine.execution.store.lock:
-                routine.children.note_raised(failed_job_ids(error))
+                routine.results.note_raised(failed_job_ids(error))
         if is_refusal:
             return None
         restart = _decide(routine, _cause_of(error), error)
@@ -40,13 +40,13 @@ def _cause_of(error: BaseException) -> Cause:
 def _decide(routine: Routine, cause: Cause, error: BaseException) -> Restart | None:
     store = routine.execution.store
     with store.lock:
-        decision = routine.children.decide(cause, is_early=find_unread(routine) is not None)
-        is_doubtful = decision == "forget" and routine.children.forgets_past_message
+        decision = routine.results.decide(cause, is_early=find_unread(routine) is not None)
+        is_doubtful = decision == "forget" and routine.results.forgets_past_message
         if decision == "forget" and not isinstance(error, RetryLater):  # a step that has failed must run again
             store.discard(store.history.to_discard(routine.number, unanswered=routine.execution.unanswered))
     if is_doubtful:
         report(
-            f"job {routine.execution.job_id} raised after it had only replayed its history, so it waits again for the "
+            f"job {routine.execution.task_id} raised after it had only replayed its history, so it waits again for the "
             "jobs that it had gone on without. A message that it has received, such as an approval, may not cover "
             "their results. To keep the first outcome, define its queue with `runstate.agent`."
         )

@@ -78,7 +78,7 @@ export class Check {
       const where = (routines.getStore()?.number ?? HANDLER) === HANDLER ? 'outside a step' : 'in an unfinished step';
       this.#refused ??= `its handler ${action} ${where}, which a check must not do.`;
       const error = new ConfigError(`the replay check has ended, because ${this.#refused}`);
-      execution.stop(error);
+      execution.end.stop(error);
       return error;
     };
     try {

@@ -29,7 +29,7 @@ export function findUnread({ execution: { store }, number, replay }: Routine): H
  */
 export async function restartAfter(routine: Routine, error: unknown, unread: HistoryRecord): Promise<void> {
   const { job, store, secrets, settings } = routine.execution;
-  if (restartNotes(routine).length > 0 || store.history.trial(job.taskId!)) return tryOtherVersion(routine);
+  if (restartNotes(routine).length > 0 || store.history.versionTrial(job.taskId!)) return tryOtherVersion(routine);
   const text = shorten(redact(describeError(error), secrets), LOGGED_CHARACTERS);
   job.space.session.warn(
     `job ${job.taskId} restarts once, because its replay failed before ${describe(unread)}: ${text}`,

@@ -11,6 +11,7 @@ import { onAbort } from '../../runtime/signals.js';
 import { RetryLater } from '../consuming/delays.js';
 import { classify, followsFailedJob } from '../consuming/verdicts.js';
 import type { Task } from '../tasks.js';
+import { Phase } from './attempt-end.js';
 import { shorten } from './content.js';
 import { describe as describeCall, type Made } from './warnings/divergence.js';
 import { warnOfIdleMeters } from './warnings/idle-meters.js';
@@ -18,12 +19,12 @@ import { watchForLostSlot } from './warnings/lost-slots.js';
 import { findUnread, forgetRestart, reportUnread, restartAfter } from './early-errors.js';
 import { describe, type Description, listedErrors, rebuild, toJson } from './exceptions.js';
 import { nextTry, reportTry } from './identity.js';
-import { preparePostponement } from './other-jobs/job-waits.js';
+import { reportOpenWaits } from './other-jobs/job-waits.js';
 import { Pauser } from './other-jobs/pauses.js';
 import { afterError } from './other-jobs/polling.js';
 import { Interrupted, Region, regions } from './regions.js';
 import { limitRestart, Restart } from './restarts.js';
-import { type Execution, type NotedCall, Phase, Routine, runningAttempts } from './routines.js';
+import { type Execution, type NotedCall, Routine, runningAttempts } from './routines.js';
 import { type Body, type CallMatch, HANDLER, type HistoryRecord, isStart } from './rules.js';
 import { keyFields, stepKey } from './step-keys.js';
 import type { Fields, JobMessage } from './store.js';
@@ -45,53 +46,47 @@ function isFinal({ settings }: Execution, error: unknown): boolean {
 
 /** Runs a handler from its first line. Returns its result, or throws what the attempt ends with. */
 export async function runHandler(execution: Execution, handler: () => Promise<unknown>): Promise<unknown> {
-  const { job, store, settings } = execution;
+  const { job, store, settings, end } = execution;
   const routine = new Routine(execution, HANDLER);
-  const region = new Region(job.signal, execution.closed.signal, settings.stallMs);
+  const region = new Region(job.signal, execution.end.closed, settings.stallMs);
   const cancelWarning = warnIfHeldUp(execution);
   const pauser = new Pauser(routine, region);
   job.resources = []; // a pause releases those of the queue
   watchForLostSlot(execution, region);
   runningAttempts.add(execution);
-  onAbort(execution.closed.signal, () => runningAttempts.delete(execution));
+  onAbort(execution.end.closed, () => runningAttempts.delete(execution));
   const [outcome] = await Promise.allSettled([regions.run(region, () => routine.run(handler))]);
-  if (outcome.status === 'fulfilled' && execution.phase === Phase.OPEN && !execution.check) writeLastNotes(routine);
-  const succeeded = outcome.status === 'fulfilled' && execution.phase === Phase.OPEN;
-  // A failure takes precedence over a wait in another branch, or it would stay unreported until the wait ends.
-  const hasFailed =
-    outcome.status === 'rejected' &&
-    !(region.isLeft || outcome.reason instanceof Interrupted || endsAttempt(outcome.reason));
-  if (hasFailed) execution.forgetWaits();
-  else if (region.wait) forgetRestart(routine);
-  const unread = hasFailed && findUnread(routine);
-  routine.hasThrown = outcome.status === 'rejected' && !(region.isLeft || outcome.reason instanceof Interrupted);
-  execution.advance(Phase.CLOSED);
+  const error: unknown = outcome.status === 'rejected' ? outcome.reason : undefined;
+  routine.hasThrown = outcome.status === 'rejected' && !(region.isLeft || error instanceof Interrupted);
+  const hasFailed = routine.hasThrown && !endsAttempt(error);
+  if (outcome.status === 'fulfilled' && end.phase === Phase.OPEN && !execution.check) writeLastNotes(routine);
+  if (region.wait && !hasFailed) forgetRestart(routine);
+  const unread = hasFailed && !isFinal(execution, error) && findUnread(routine);
+  if (outcome.status === 'fulfilled') end.noteHandlerEnd('returned');
+  else end.noteHandlerEnd(hasFailed ? 'failed' : 'unwound');
   await region.drain();
   cancelWarning();
   pauser.stop();
-  if (!succeeded && !hasFailed) preparePostponement(execution);
+  reportOpenWaits(execution);
   if (!job.signal.aborted) await store.flushed;
-  if (succeeded) {
-    execution.hasSucceeded = true;
+  if (outcome.status === 'fulfilled' && end.hasSucceeded) {
     warnOfIdleMeters(execution);
     return outcome.value;
   }
   job.signal.throwIfAborted();
-  // The handler's error is not recorded, so it needs a restart only if another version may follow.
-  const mayTryVersion = execution.interrupt === undefined && !routine.children.hasDeviated;
-  if (unread && mayTryVersion && nextTry(execution) && !isFinal(execution, outcome.reason)) {
-    await regions.run(region, () => restartAfter(routine, outcome.reason, unread)).catch(() => {});
-  }
-  if (execution.interrupt === undefined && outcome.status === 'rejected') {
-    restartToPoll(routine, outcome.reason);
+  if (execution.conclude() === undefined && outcome.status === 'rejected') {
+    // The handler's error is not recorded, so it needs a restart only if another version may follow.
+    if (unread && !routine.results.hasDeviated && nextTry(execution)) {
+      await regions.run(region, () => restartAfter(routine, error, unread)).catch(() => {});
+    }
+    if (end.interrupt === undefined) restartToPoll(routine, error);
     await store.flushed;
+    if (end.interrupt === undefined) {
+      await noteFailure(routine, error);
+      throw error;
+    }
   }
-  if (execution.interrupt !== undefined) {
-    throw await finalInterrupt(execution).finally(() => job.abort(new LeaseLostError(ENDED), ['BY_WORKER', ENDED]));
-  }
-  const error: unknown = (outcome as PromiseRejectedResult).reason;
-  await noteFailure(routine, error);
-  throw error;
+  throw await finalInterrupt(execution).finally(() => job.abort(new LeaseLostError(ENDED), ['BY_WORKER', ENDED]));
 }
 
 /** Writes the notes on which a handler's result depends, or else interrupts the attempt. */
@@ -100,14 +95,14 @@ function writeLastNotes(routine: Routine): void {
     routine.noteProgress();
     routine.writeChildNotes();
   } catch (full) {
-    routine.execution.stop(full);
+    routine.execution.end.stop(full);
   }
 }
 
 /** Returns what an interrupted attempt ends with. */
 async function finalInterrupt(execution: Execution): Promise<Error> {
   const { job, store } = execution;
-  let ending = execution.interrupt as Error;
+  let ending = execution.end.interrupt as Error;
   const note = ending instanceof DivergedError && nextTry(execution);
   if (note) reportTry(execution, note);
   const isNoted = note && (await store.append({ kind: 'note' }, note).catch(() => {}));
@@ -122,7 +117,7 @@ async function finalInterrupt(execution: Execution): Promise<Error> {
 function restartToPoll(routine: Routine, error: unknown): boolean {
   const isRefusal = endsAttempt(error) && !(error instanceof RetryLater);
   const restart = afterError(routine, error, isRefusal);
-  if (restart) routine.execution.stop(restart);
+  if (restart) routine.execution.end.stop(restart);
   return restart !== undefined;
 }
 
@@ -158,7 +153,7 @@ function hasHandledFailedJob(records: readonly HistoryRecord[]): boolean {
 }
 
 /** Warns of a step that may await an interrupted call forever. Ending it could repeat a step that is only slow. */
-function warnIfHeldUp({ job, closed, jobWaits, settings: { stallMs } }: Execution): () => void {
+function warnIfHeldUp({ job, end, jobWaits, settings: { stallMs } }: Execution): () => void {
   const warning =
     `job ${job.taskId} has waited ${stallMs / 1000} s for its running steps and model calls, to end its attempt. A ` +
     'step never finishes if it needs a lock or a promise of code that has paused, such as a caller of receive().';
@@ -167,7 +162,7 @@ function warnIfHeldUp({ job, closed, jobWaits, settings: { stallMs } }: Executio
     [...jobWaits].some(({ isBlocked, routine }) => isBlocked && routine.parent) ||
     job.space.session.warn(warning);
   let cancel = (): void => {};
-  onAbort(closed.signal, () => (cancel = detach(() => startTimer(stallMs, warn))));
+  onAbort(end.closed, () => (cancel = detach(() => startTimer(stallMs, warn))));
   return () => cancel();
 }
 
@@ -309,7 +304,7 @@ async function tryStep(routine: Routine, step: Step, start: HistoryRecord, tries
   }
   await region.drain();
   await inner.discardTails();
-  await sleep(ms, execution.closed.signal).catch(() => {});
+  await sleep(ms, execution.end.closed).catch(() => {});
   return routine.live(() => tryStep(routine, step, start, tries + 1), undefined, { isRetry: true });
 }
 
@@ -390,11 +385,7 @@ async function receiveOrPause(
   if (receipt !== undefined) return receipt;
   if (seconds > 0) {
     warnIfClosed(routine, topics);
-    routine.execution.pause(polledAt + Math.min(1000 * seconds, DELAY_MS_MAX));
-    for (const each of routine.lineage) {
-      each.topics.push(...topics);
-      each.waits.push(start.number);
-    }
+    routine.pause(name, polledAt + Math.min(1000 * seconds, DELAY_MS_MAX), start, topics);
     throw regions.getStore()!.cut(name);
   }
   if (closes) return routine.append({ kind: 'outcome', name, ends: start.number, closes }, { closed: true });

@@ -97,7 +97,7 @@ export function nextTry({ job, store, settings, hasReadVersion, check }: Executi
   const { own } = history.versions(triedBy, settings.version);
   const worker = history.newestCall()?.body.worker ?? 0;
   if (worker > settings.version) return { needsWorker: worker };
-  if (store.hasAppended || (version === own && history.trial(triedBy))) return undefined;
+  if (store.hasAppended || (version === own && history.versionTrial(triedBy))) return undefined;
   if (version < settings.version && hasReadVersion) {
     const next = version < own + CONSECUTIVE_TRIALS_MAX ? version + 1 : settings.version;
     return { version: next, triedBy };

@@ -71,8 +71,9 @@ function notification(start: HistoryRecord, notify: Notify | undefined): Step {
 }
 
 /** Returns whether a question has been answered or has expired. */
-async function isClosed(routine: Routine, { name, number, body }: HistoryRecord): Promise<boolean> {
+async function isClosed(routine: Routine, start: HistoryRecord): Promise<boolean> {
+  const { name, body } = start;
   const { store } = routine.execution;
   const [now] = await routine.guard(store.poll([name!]));
-  return store.hasMessage({ topics: [name!], waits: [number] }) || ((body.until as number | null) ?? Infinity) <= now;
+  return store.hasMessage([{ topics: [name!], start }]) || ((body.until as number | null) ?? Infinity) <= now;
 }

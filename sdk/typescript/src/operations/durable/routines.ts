@@ -4,14 +4,14 @@ import { setImmediate } from 'node:timers/promises';
 import { DELAY_MS_MAX } from '../../durations.js';
 import { DivergedError, isRunstateError } from '../../errors.js';
 import { callStorage } from '../../runtime/call-state.js';
-import { clamp, now, sleep, startTimer } from '../../runtime/clock.js';
+import { now, sleep, startTimer } from '../../runtime/clock.js';
 import { detach } from '../../runtime/detached.js';
 import { abortable, LinkedController, onAbort, whenAborted, withController } from '../../runtime/signals.js';
 import { timings } from '../../runtime/timings.js';
-import type { Wire } from '../../transport/routes.js';
 import { Refusals, routineRefusals } from '../billing/refusals.js';
 import { RetryLater } from '../consuming/delays.js';
 import type { JobContext } from '../job-context.js';
+import { AttemptEnd, type Pause, Phase, type Target } from './attempt-end.js';
 import { failureText, shorten } from './content.js';
 import { ChildNotes } from './other-jobs/child-notes.js';
 import { DateWatch } from './warnings/dates.js';
@@ -34,8 +34,6 @@ import { ToolWatch } from './warnings/tools.js';
 const SIBLING_STALL_MS = 1000; // for which a wait lets the replay of another step stand still
 const POLL_MS = 10;
 const TRIAL_STALL_MS = 3000; // replaces `stallMs` for a new call after a late result, which the history may not fit
-// The estimate of the cluster's time varies by a second, so a deadline that has just passed can seem to be ahead again.
-const DUE_RESTART_MS = 500;
 /** Of `stallMs`, so that a note gives way before any other call finds the replay stuck. */
 export const NOTE_STALL_SHARE = 0.5;
 /** The name of a wait for jobs in `Region.wait`. */
@@ -56,11 +54,11 @@ export function outsideHistory<T>(task: () => T): T {
 export function keepingBusy<T>(name: string | undefined, call: Promise<T>): Promise<T> {
   const execution = routines.getStore()?.execution;
   if (name === undefined || execution === undefined) return call;
-  const { job, closed, settings } = execution;
+  const { job, end, settings } = execution;
   const region = regions.getStore()!;
-  void region.track(abortable(call, closed.signal));
+  void region.track(abortable(call, end.closed));
   const cancelWarning = region.whenHandlerLeft(() => {
-    if (!execution.isPausing) return;
+    if (!execution.end.isPausing) return;
     job.space.session.warn(
       `job ${job.taskId} pauses for a message before ${name} has finished, so that may start again at its next wake. ` +
         `After a wait, other branches continue for ${settings.stallMs / 1000} s. Make the call inside a step, or set a ` +
@@ -96,8 +94,6 @@ export interface ExecutionSettings {
   /** Returns whether the queue's `nonRetryable` matches an error. */
   isListed?(error: unknown): boolean;
 }
-
-export type Target = Wire<'AwaitedTarget'>;
 
 /** One call of `result` or `gather`. job-waits.ts has its life cycle. */
 export interface JobWait {
@@ -142,28 +138,12 @@ export interface NotedCall extends Made {
   digests?: Record<string, string>;
 }
 
-/** How far an attempt has come. It only moves forward. The Python SDK's design note says what each phase allows. */
-export const Phase = {
-  OPEN: 0,
-  PAUSING: 1, // a wait has found no message, and other branches continue
-  CLOSED: 2, // no further call may start
-  INTERRUPTED: 3, // the error that ends the attempt is known
-} as const;
-export type Phase = (typeof Phase)[keyof typeof Phase];
-
-/** What all routines of an attempt share. */
+/** The durable part of an `Attempt`, which all its routines share. */
 export class Execution {
-  phase: Phase = Phase.OPEN;
-  /** Wakes the waiting calls when the phase reaches `CLOSED`, or the lease is lost. */
-  readonly closed: LinkedController;
-  /** The error that ends the attempt, even if the handler returns. */
-  interrupt: unknown;
-  /** What ends the attempt in place of a pause until the deadline of its waits. */
-  restart: Restart | undefined;
+  /** Decides how it ends. */
+  readonly end: AttemptEnd;
   /** The number of consecutive restarts before this attempt that added nothing to the history. */
   idleRestarts = 0;
-  /** Whether the handler has returned the job's result. */
-  hasSucceeded = false;
   /** Whether a request has been matched by its conversation. */
   hasGuessed = false;
   /** Whether the handler has called `jobVersion`. */
@@ -179,11 +159,6 @@ export class Execution {
   progressAt = now();
   /** The waits for other jobs that are open or were cut off. */
   readonly jobWaits = new Set<JobWait>();
-  /** The IDs of the groups from which a replay must read results. */
-  readonly keptGroups: string[] = [];
-  /** The earliest deadline of the waits that found no message. */
-  #resumesAt = Infinity;
-  #postponement: RetryLater | undefined;
 
   constructor(
     readonly job: JobContext,
@@ -191,26 +166,18 @@ export class Execution {
     readonly settings: ExecutionSettings,
     readonly check?: CheckMode,
   ) {
-    this.closed = new LinkedController([job.signal]);
+    this.end = new AttemptEnd(settings.pauseMs !== undefined, job.signal);
     this.dates = new DateWatch(store);
   }
 
-  /** Moves to `phase`, unless the attempt is already past it. */
-  advance(phase: Phase): void {
-    if (phase > this.phase) this.phase = phase;
-    if (phase >= Phase.CLOSED) this.closed.abort();
-  }
-
-  /** Lets no further call start. The first cause counts, except that an error or a shorter wait replaces a wait. */
-  stop(cause: unknown): void {
-    const [before, delayMs] = [this.interrupt, cause instanceof RetryLater ? cause.delayMs : -1];
-    if (before === undefined || (before instanceof RetryLater && delayMs < before.delayMs)) this.interrupt = cause;
-    this.advance(Phase.INTERRUPTED);
+  /** Returns the time by which the attempt can be stuck. */
+  now(): number {
+    return now();
   }
 
   /** Whether an interrupt may be the cause of an error in a region. */
   isUnwinding(region = regions.getStore()!): boolean {
-    return this.phase === Phase.INTERRUPTED || region.isLeft;
+    return this.end.phase === Phase.INTERRUPTED || region.isLeft;
   }
 
   /**
@@ -221,54 +188,30 @@ export class Execution {
   async letReplaysFinish(): Promise<void> {
     const isReplaying = (step: number): boolean => !this.replays.has(step) || !!this.replays.get(step)!.awaited;
     while (now() < this.progressAt + SIBLING_STALL_MS && this.store.history.openSteps().some(isReplaying)) {
-      if (this.closed.signal.aborted) return;
+      if (this.end.closed.aborted) return;
       await sleep(POLL_MS);
     }
   }
 
-  /** Notes a wait that found no message. The attempt will end with a postponement, but is not closed yet. */
-  pause(resumesAt: number): void {
+  /** Reports a wait that cannot end in this attempt. Other branches continue for a while. */
+  pause(wait: Omit<Pause, 'closesAt'>): void {
+    const { end, settings } = this;
     // Closing a check would hide a stuck branch as a pause.
-    if (this.phase === Phase.OPEN && !this.check) {
-      const close = (): void => {
-        if (this.restartsForLateCalls) this.restart = new Restart(LEFT_BEHIND);
-        this.advance(Phase.CLOSED);
-      };
-      const cancel = detach(() => startTimer(this.settings.stallMs, close));
-      onAbort(this.closed.signal, cancel);
+    if (end.phase === Phase.OPEN && !this.check) {
+      const cancel = detach(() => startTimer(settings.stallMs, () => end.close()));
+      onAbort(end.closed, cancel);
     }
-    this.#resumesAt = Math.min(this.#resumesAt, resumesAt);
-    this.advance(Phase.PAUSING);
+    end.notePause({ ...wait, closesAt: this.check ? Infinity : this.now() + settings.stallMs });
   }
 
-  /**
-   * Whether the job starts again at once if a pause has left a branch behind.
-   *
-   * Otherwise a lead that listens for questions while it plans would sleep before it has sent its sub-agents.
-   */
-  get restartsForLateCalls(): boolean {
-    return this.settings.pauseMs !== undefined && this.store.hasAppended;
-  }
-
-  /** Postpones the job until the earliest deadline, if a wait has found no message. */
-  stopForWaits(): void {
-    if (this.#resumesAt === Infinity) return;
-    const ms = clamp(Math.ceil(this.#resumesAt - now()), 0, DELAY_MS_MAX);
-    if (ms === 0 && !this.store.hasWritten)
-      this.restart ??= new Restart('the deadline of one of its waits has passed', DUE_RESTART_MS);
-    this.#postponement = this.restart ?? new RetryLater(`${ms}ms`);
-    this.stop(this.#postponement);
-  }
-
-  /** Lets the attempt end as if its waits had not begun. */
-  forgetWaits(): void {
-    this.#resumesAt = Infinity;
-  }
-
-  /** Whether the attempt ends only because a wait has found no message. */
-  get isPausing(): boolean {
-    if (this.phase === Phase.INTERRUPTED) return this.interrupt === this.#postponement;
-    return this.#resumesAt < Infinity && !this.job.signal.aborted;
+  /** Decides how the attempt ends. Returns its error, or `undefined` if the handler's own result or error stands. */
+  conclude(): unknown {
+    const { hasAppended, hasWritten } = this.store;
+    const isOverdue = this.now() >= this.end.closesAt;
+    const decision = this.end.decide(now(), { isOverdue, hasAppended, hasWritten });
+    this.end.settle(decision);
+    if (decision.targets) this.job.delivery.awaited = decision.targets;
+    return decision.error;
   }
 }
 
@@ -277,11 +220,7 @@ export class Routine {
   readonly replay: Replay;
   readonly tools: ToolWatch;
   readonly embeddings: Embeddings;
-  readonly children: ChildNotes;
-  /** The topics of the waits in it, at any depth, that found no message. */
-  readonly topics: string[] = [];
-  /** The numbers of those waits. */
-  readonly waits: number[] = [];
+  readonly results: ChildNotes;
   /** Those of budgets, for its own unrecorded calls. */
   readonly refusals = new Refusals();
   /** Whether its function has thrown an error of its own, and only its running steps are left. */
@@ -292,7 +231,7 @@ export class Routine {
   /** The number of its own model calls so far. */
   modelCalls = 0;
   /** The number of its `part` blocks so far, by name. */
-  readonly parts = new Map<string, number>();
+  readonly streamParts = new Map<string, number>();
   /** Its own responses that are still being read, by the promise of their end. */
   readonly responses = new Map<Promise<unknown>, OpenStream>();
   /** Wakes its calls: by the record that each waits to return, or `undefined` for live ones. */
@@ -308,10 +247,10 @@ export class Routine {
     readonly key = '',
     readonly parent?: Routine,
   ) {
-    this.children = new ChildNotes(execution.store, number, execution.job.taskId!);
-    if (execution.check) this.children.cancelTrial(); // the history was recorded under the notes
+    this.results = new ChildNotes(execution.store, number, execution.job.taskId!);
+    if (execution.check) this.results.cancelTrial(); // the history was recorded under the notes
     this.replay = new Replay(execution.store.history, number);
-    this.children.onTrial.forEach((note) => this.replay.noteReturned(note));
+    this.results.onTrial.forEach((note) => this.replay.noteReturned(note));
     this.tools = new ToolWatch(execution.settings.repeatableTools);
     this.embeddings = new Embeddings(execution.store, number);
     execution.replays.set(number, this.replay);
@@ -324,8 +263,23 @@ export class Routine {
 
   /** Whether no further call may start in the current region. */
   get isClosed(): boolean {
-    const { job, closed } = this.execution;
-    return job.delivery.lease.isLost || closed.signal.aborted || this.execution.isUnwinding();
+    const { job, end } = this.execution;
+    return job.delivery.lease.isLost || end.closed.aborted || this.execution.isUnwinding();
+  }
+
+  /** The waits in it, at any depth, that cannot end in this attempt. */
+  get pauses(): Pause[] {
+    return this.execution.end.pauses.filter(({ routines }) => routines.includes(this));
+  }
+
+  /** The topics of those that wait for a message. */
+  get topics(): string[] {
+    return this.pauses.flatMap(({ topics }) => topics);
+  }
+
+  /** Reports a wait that cannot end in this attempt. */
+  pause(name: string, resumesAt: number, start?: HistoryRecord, topics: readonly string[] = []): void {
+    this.execution.pause({ name, resumesAt, routines: this.lineage, start, topics });
   }
 
   /** Passes on one of its calls, and notes whether that overlaps another. */
@@ -376,7 +330,7 @@ export class Routine {
     const { jobWaits, store } = this.execution;
     if (state !== 'running' || this.isClosed) return;
     for (const wait of jobWaits) if (wait.routine === this) jobWaits.delete(wait);
-    store.stream?.endRoutine(this.number, this.parts);
+    store.stream?.endRoutine(this.number, this.streamParts);
   }
 
   /** A wait that found no message never settles, so code that returns has not awaited it. */
@@ -402,7 +356,7 @@ export class Routine {
   /** Call this before a step or a wait runs in the routine. A replay must repeat all that has come before. */
   prepareStart(): void {
     this.embeddings.write();
-    if (this.children.lacksRoom) this.execution.store.warnOfLostNotes();
+    if (this.results.lacksRoom) this.execution.store.warnOfLostNotes();
     this.#warnings.forEach((warn) => warn());
   }
 
@@ -452,9 +406,9 @@ export class Routine {
     const { execution } = this;
     const since = now();
     while (!this.replay.isNext(record)) {
-      if (execution.closed.signal.aborted) throw this.interrupt();
+      if (execution.end.closed.aborted) throw this.interrupt();
       const isNote = this.replay.awaited!.kind === 'note';
-      const mayNotFit = !record && this.lineage.some(({ children }) => children.hasDeviated);
+      const mayNotFit = !record && this.lineage.some(({ results }) => results.hasDeviated);
       const longestMs = execution.settings.stallMs * (isNote ? NOTE_STALL_SHARE : 1);
       const stallMs = mayNotFit && !isNote ? Math.min(longestMs, TRIAL_STALL_MS) : longestMs;
       const ms = Math.max(since, execution.progressAt) + stallMs - now();
@@ -473,13 +427,11 @@ export class Routine {
   sleepUntilTurn(record: HistoryRecord | undefined, ms: number): Promise<void> {
     const turn = this.#waiting.get(record) ?? new LinkedController();
     this.#waiting.set(record, turn);
-    return withController([turn.signal, this.execution.closed.signal], ({ signal }) =>
-      sleep(ms, signal).catch(() => {}),
-    );
+    return withController([turn.signal, this.execution.end.closed], ({ signal }) => sleep(ms, signal).catch(() => {}));
   }
 
   #endStuckReplay(call: NotedCall | undefined): Error {
-    if (this.lineage.some(({ children }) => children.restore())) {
+    if (this.lineage.some(({ results }) => results.restore())) {
       return new Restart(UNFIT_RESULT);
     }
     const { store, job, check, settings } = this.execution;
@@ -525,7 +477,7 @@ export class Routine {
     await this.#waitForTurn(undefined, call);
     if (check && !resumes) throw this.stopChecking(call!);
     for (const request of deferredSlots.getStore() ?? []) {
-      await Promise.race([request(), whenAborted(this.execution.closed.signal)]);
+      await Promise.race([request(), whenAborted(this.execution.end.closed)]);
     }
     if (afterResponses) {
       const ended = Promise.allSettled(this.responses.keys());
@@ -533,7 +485,7 @@ export class Routine {
       await ended;
     }
     if (this.isClosed) {
-      if (call && this.execution.isPausing) this.#warnLeftBehind(call);
+      if (call && this.execution.end.isPausing) this.#warnLeftBehind(call);
       throw this.interrupt();
     }
     // Any other job may first tell its customer in a step, as it could with SDK 0.4.0.
@@ -576,22 +528,21 @@ export class Routine {
   /** Ends a branch of a check that has nothing left to replay. Like a wait, it lets the others continue. */
   stopChecking(call: NotedCall): Interrupted {
     const { execution } = this;
-    if (execution.closed.signal.aborted) return this.interrupt();
+    if (execution.end.closed.aborted) return this.interrupt();
     if (execution.check === 'result') {
       return this.interrupt(new DivergedError(`the handler comes to ${describe(call)}, which has no record.`));
     }
-    execution.pause(now() + DELAY_MS_MAX);
+    this.pause(call.kind, now() + DELAY_MS_MAX);
     return regions.getStore()!.cut(call.kind);
   }
 
   #warnLeftBehind({ name }: NotedCall): void {
     const { execution } = this;
     const { job, settings } = execution;
-    // Once the attempt is interrupted, its delay has been chosen.
-    if (execution.restartsForLateCalls && execution.phase < Phase.INTERRUPTED) {
-      execution.restart = new Restart(LEFT_BEHIND);
+    if (execution.end.restartsForLateCalls(execution.store.hasAppended)) {
+      execution.end.noteRestart(new Restart(LEFT_BEHIND));
     }
-    if (execution.restart) return;
+    if (execution.end.restart) return;
     const awaited = this.lineage.at(-1)!.topics.length > 0 ? 'a message' : OTHER_JOBS;
     job.space.session.warn(
       `job ${job.taskId} pauses for ${awaited}, so its parallel call of '${name}' starts only at its next wake. After ` +
@@ -602,13 +553,13 @@ export class Routine {
 
   /** Call this before each record of the routine. During its replay, a recorded call may still need the open jobs. */
   writeChildNotes(): void {
-    if (!this.replay.awaited) this.children.write(this.hasBranches);
+    if (!this.replay.awaited) this.results.write(this.hasBranches);
   }
 
   /** Call this before a record that depends on what the routine has seen. */
   noteProgress(): void {
-    this.children.hasWithheld = false;
-    for (const routine of this.lineage) if (routine.children.endTrial()) routine.writeChildNotes();
+    this.results.hasWithheld = false;
+    for (const routine of this.lineage) if (routine.results.endTrial()) routine.writeChildNotes();
   }
 
   /** Records something in the routine. */
@@ -640,7 +591,7 @@ export class Routine {
 
   /** Ends the attempt with `cause`, or with the one that it has. Returns the error to throw. */
   interrupt(cause?: unknown): Interrupted {
-    if (cause !== undefined) this.execution.stop(cause);
+    if (cause !== undefined) this.execution.end.stop(cause);
     return regions.getStore()!.cut();
   }
 }

@@ -71,7 +71,7 @@ export interface HistoryRecord {
   /** For the outcome of a wait, the number of its message. */
   receives?: number;
   /** The number of further records that its body takes in the cluster. */
-  parts: number;
+  continuations: number;
   /** The bytes of its body there. */
   size: number;
   /** The generation of the job that appended it, if it was read from the cluster. */
@@ -188,7 +188,7 @@ export class History {
   }
 
   /** Returns the note of the version that this generation tries, unless a newer call has recorded a version. */
-  trial(taskId: string): HistoryRecord | undefined {
+  versionTrial(taskId: string): HistoryRecord | undefined {
     const note = this.#newestWith('triedBy');
     const call = this.newestCall();
     return note && call && note.number > call.number && note.body.triedBy === taskId ? note : undefined;
@@ -198,7 +198,7 @@ export class History {
   versions(taskId: string, current: number): { own: number; runs: number } {
     const call = this.newestCall();
     const own = call ? (call.body.version ?? 1) : current;
-    return { own, runs: this.trial(taskId)?.body.version ?? own };
+    return { own, runs: this.versionTrial(taskId)?.body.version ?? own };
   }
 
   /** Returns the lowest version of a worker that may be able to replay it, if an earlier one has failed to. */

@@ -224,7 +224,7 @@ export class Store {
    */
   async poll(topics: readonly string[]): Promise<[number, number]> {
     const times: [number, number] = [(await this.#delivery.space.connection.transport.clusterTime()) / 1000, now()];
-    if (!this.hasMessage({ topics, waits: [] })) {
+    if (!this.hasMessage([{ topics }])) {
       await this.#read({ afterRecord: this.#lastRecord, afterMessage: this.#lastMessage });
     }
     return times;
@@ -245,9 +245,10 @@ export class Store {
     return pages;
   }
 
-  /** Returns whether the last read has found a pending message on one of the topics, or one that names one of the waits. */
-  hasMessage({ topics, waits }: { topics: readonly string[]; waits: readonly number[] }): boolean {
-    return topics.some((topic) => this.#pending.get(topic)?.length) || waits.some((wait) => this.#answers.has(wait));
+  /** Returns whether the last read has found a pending message on one of the waits' topics, or one that names a wait. */
+  hasMessage(waits: readonly { topics: readonly string[]; start?: HistoryRecord | undefined }[]): boolean {
+    const isPending = (topic: string): unknown => this.#pending.get(topic)?.length;
+    return waits.some(({ topics, start }) => topics.some(isPending) || (start && this.#answers.has(start.number)));
   }
 
   /** Returns the wait's answer, or else the topics' earliest message if that was sent in time. */
@@ -430,7 +431,9 @@ export class Store {
       notes.splice(notes.indexOf(note), 1);
     }
     this.#bytes -= records.reduce((sum, { size }) => sum + size, 0);
-    const numbers = records.flatMap(({ number, parts }) => Array.from({ length: parts + 1 }, (_, at) => number + at));
+    const numbers = records.flatMap(({ number, continuations }) =>
+      Array.from({ length: continuations + 1 }, (_, at) => number + at),
+    );
     const streamParts = records.flatMap(({ body }) => body.streamPart ?? []);
     this.#discard(numbers, streamParts);
   }
@@ -572,9 +575,20 @@ function isRefused(record: Wire<'NewRecord'>, error: unknown): boolean {
 
 function recordOf(row: Omit<Wire<'NewRecord'>, 'body'>, body: Body, texts: readonly string[]): HistoryRecord {
   const { number, kind, parent, name, failed, ends, receives } = row;
-  const parts = texts.length - 1;
+  const continuations = texts.length - 1;
   const size = texts.reduce((sum, text) => sum + text.length, 0);
-  return { number, kind, parent: parent ?? 0, body, name, failed, ends, receives, parts, size } as HistoryRecord;
+  return {
+    number,
+    kind,
+    parent: parent ?? 0,
+    body,
+    name,
+    failed,
+    ends,
+    receives,
+    continuations,
+    size,
+  } as HistoryRecord;
 }
 
 /** Only the ending of a child can have a `bigint`. Other bodies hold the program's data as text. */

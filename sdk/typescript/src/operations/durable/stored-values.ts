@@ -40,7 +40,7 @@ export async function load(execution: Execution, space: Space, data: unknown): P
   store.remember(reference, text);
   dates.noteSource(text);
   // A pause has given up on this branch, and nothing else would wake the job for it.
-  if (execution.isPausing && execution.closed.signal.aborted) execution.restart = new Restart(LEFT_BEHIND);
+  if (execution.end.isPausing && execution.end.closed.aborted) execution.end.noteRestart(new Restart(LEFT_BEHIND));
 }
 
 /** Records the receipt of a wait's next message, if it has one. A message stays pending until it has been read. */

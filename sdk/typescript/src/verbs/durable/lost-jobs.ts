@@ -34,8 +34,8 @@ function warnIfStray(problem: string, attempt: Execution | undefined): void {
 }
 
 /** Warns of a model call after its job has succeeded. A shared queue may have given it the context of that job. */
-export function warnIfLate({ hasSucceeded, job }: Execution): void {
-  if (!hasSucceeded) return;
+export function warnIfLate({ end, job }: Execution): void {
+  if (!end.hasSucceeded) return;
   job.space.session.warnOnce(
     `a model call was refused, because it belongs to job ${job.taskId}, whose handler has ended. If it has waited in a ` +
       "queue that jobs share, one job's call can go to another's stream, history and bill. Pass work to that queue with " +
@@ -51,7 +51,7 @@ export function refuseWait(verb: string, message: string): ConfigError {
   const owner = attempts.find((attempt) => attempt.job === job);
   const cause = `${verb} was called in a \`once\` function, which cannot wait. Make that function a step.`;
   if (owner?.store.isAgent) {
-    owner.stop(new NonRetryableError(cause));
+    owner.end.stop(new NonRetryableError(cause));
   } else if (owner !== undefined) {
     job!.space.session.warn(`job ${job!.taskId} may continue without its answer: ${cause}`);
   } else if (job === undefined) {

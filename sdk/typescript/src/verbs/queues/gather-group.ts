@@ -11,8 +11,9 @@ import { AuthError, ConflictError, CursorExpiredError, NotFoundError, StoppedErr
 import { createOrUndo, sendWithRetries } from '../../operations/background-retry.js';
 import type { TraceFields } from '../../operations/consuming/tracing.js';
 import type { WaitTarget } from '../../operations/deadlocks/reports.js';
-import { block, TARGETS_MAX } from '../../operations/durable/other-jobs/job-waits.js';
-import type { JobWait, Target } from '../../operations/durable/routines.js';
+import { type Target, TARGETS_MAX } from '../../operations/durable/attempt-end.js';
+import { block } from '../../operations/durable/other-jobs/job-waits.js';
+import type { JobWait } from '../../operations/durable/routines.js';
 import { writePrepared } from '../../operations/durable/stored-values.js';
 import { callingJob, currentJob, type JobContext } from '../../operations/job-context.js';
 import { HOLD_MS, retryTransient } from '../../operations/long-poll.js';

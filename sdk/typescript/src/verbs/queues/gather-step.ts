@@ -114,9 +114,9 @@ export async function lastCallBeforePause({ routine, name }: JobWait, signal: Ab
 }
 
 async function resolve(routine: Routine, call: GatherCall, reference: Reference, isImported: boolean): Promise<Item[]> {
-  const { job, keptGroups } = routine.execution;
+  const { job, end } = routine.execution;
   const groupId = isImported ? await call.rejoin(reference.name) : reference.groupId;
-  keptGroups.push(groupId);
+  end.keepGroup(groupId);
   const keys = new Set(reference.items.flatMap((item) => ('input' in item ? [call.keys[item.input]!] : [])));
   const jobs = await readResults(call.space, groupId, keys, job.signal).catch((error: unknown) => {
     if (!(error instanceof NotFoundError)) throw routine.interrupt(error);

@@ -50,8 +50,8 @@ function isThenable(value: unknown): boolean {
 
 function open(routine: Routine | undefined, name: string): Part | undefined {
   if (routine === undefined) return undefined;
-  const count = (routine.parts.get(name) ?? 0) + 1;
-  routine.parts.set(name, count);
+  const count = (routine.streamParts.get(name) ?? 0) + 1;
+  routine.streamParts.set(name, count);
   return routine.execution.store.stream?.namedPart(routine.number, name, count);
 }
 

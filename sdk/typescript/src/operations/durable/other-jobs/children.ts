@@ -57,7 +57,7 @@ class ResultCall {
   ) {}
 
   async run(): Promise<Task | undefined> {
-    const { children } = this.routine;
+    const { results: children } = this.routine;
     const number = children.count(this.child.id);
     const timeout = this.ms < Infinity && children.findTimeout(this.child.id, number);
     if (timeout) {
@@ -164,7 +164,7 @@ class ResultCall {
 
   /** Returns whether this generation has seen an ending, or this routine of an agent may have handled it. */
   #isOwn({ parent, body }: HistoryRecord): boolean {
-    const { execution, children, number } = this.routine;
+    const { execution, results: children, number } = this.routine;
     if (body.seenBy === execution.job.taskId) return true;
     return execution.store.isAgent && parent === number && !children.raised.has((body.task as Task).id);
   }
@@ -172,7 +172,7 @@ class ResultCall {
   /** Returns whether a start has followed an ending. It has not if the routine first waited for a retry. */
   #isFollowed({ number }: HistoryRecord): boolean {
     const start = this.routine.replay.nextStart(number);
-    return start !== undefined && (this.routine.children.lastOpen(this.child.id, start.number) ?? 0) < number;
+    return start !== undefined && (this.routine.results.lastOpen(this.child.id, start.number) ?? 0) < number;
   }
 
   #skipEndingsBefore({ number }: HistoryRecord): void {
@@ -201,7 +201,7 @@ class ResultCall {
    * The note that answers the call has no turn of its own if a step has made it, or if it replaces a failure.
    */
   async #waitUntilSeen(note: HistoryRecord): Promise<void> {
-    const { children, execution, replay } = this.routine;
+    const { results: children, execution, replay } = this.routine;
     const opened = children.lastOpen(this.child.id, note.number) ?? Infinity;
     const seen = execution.store.children.get(this.child.id)!.find(({ number }) => number > opened);
     if (seen) await this.#waitForTurn(replay.dueAfter(seen.number));
@@ -210,7 +210,7 @@ class ResultCall {
   /** Withholds an ending until the earlier records have been returned. For a new ending, that is all of them. */
   async #waitForTurn(note: HistoryRecord | undefined): Promise<void> {
     const { routine } = this;
-    const { execution, replay, children } = routine;
+    const { execution, replay, results: children } = routine;
     const since = now();
     const abandonedAfter = children.findOpen(this.child.id);
     while (!routine.isClosed && !replay.isNext(note)) {
@@ -233,14 +233,14 @@ class ResultCall {
 
   #wait(number: number, outdated: HistoryRecord | undefined): Promise<Task | undefined> {
     const { routine, child } = this;
-    const timeoutMs = routine.children.limitTimeout(child.id, number, this.ms);
-    if (!outdated) routine.children.noteOpen(child.id);
+    const timeoutMs = routine.results.limitTimeout(child.id, number, this.ms);
+    if (!outdated) routine.results.noteOpen(child.id);
     return withJobWait(routine, { space: child.space, name: `${child.id}#${number}`, timeoutMs }, async (wait) => {
       let task = await this.#region.track(child.read());
       if (isUnfinished(task)) {
         if (outdated) {
           routine.noteReturned(outdated); // the job has been retried
-          routine.children.noteOpen(child.id, 0, outdated.number);
+          routine.results.noteOpen(child.id, 0, outdated.number);
         }
         const polling = withController([this.signal, wait.released.signal], ({ signal }) => child.poll(wait, signal));
         task = await block(wait, [{ taskId: task.id }], polling);
@@ -252,15 +252,15 @@ class ResultCall {
   /** Records an ending or a timeout, and returns it in its turn. */
   async #keep(task: Task | undefined, number: number, outdated: HistoryRecord | undefined): Promise<Task | undefined> {
     const { routine, child } = this;
-    const wasOpen = routine.children.findOpen(child.id) !== undefined;
+    const wasOpen = routine.results.findOpen(child.id) !== undefined;
     if (outdated) await this.#replace(outdated);
-    const mustWait = routine.children.findOpen(child.id, outdated?.number) !== undefined;
+    const mustWait = routine.results.findOpen(child.id, outdated?.number) !== undefined;
     if (!routine.execution.store.omitsChildNotes) {
       if (mustWait) await this.#waitForTurn(undefined);
       else if (task && routine.hasBranches) await this.#letReplayEnd(outdated);
     }
     if (task) await this.#append(task, wasOpen ? !routine.replay.awaited : routine.hasBranches);
-    else routine.children.noteTimeout(child.id, number, this.#beganAt, now());
+    else routine.results.noteTimeout(child.id, number, this.#beganAt, now());
     return task;
   }
 
@@ -289,7 +289,7 @@ class ResultCall {
     if (!outdated || routine.isClosed) return;
     try {
       // The endings before this one could not note that its job had been retried.
-      routine.children.noteOpen(this.child.id, 0, outdated.number);
+      routine.results.noteOpen(this.child.id, 0, outdated.number);
       routine.writeChildNotes();
     } catch (full) {
       throw routine.interrupt(full);
@@ -298,15 +298,15 @@ class ResultCall {
 
   async #append(task: Task, ordered: boolean): Promise<void> {
     const { routine, child } = this;
-    const { store, closed } = routine.execution;
-    routine.children.noteEnded(child.id);
+    const { store, end } = routine.execution;
+    routine.results.noteEnded(child.id);
     const isKnown = store.children
       .get(child.id)
       ?.some((note) => note.parent === routine.number && this.#describes(note, task));
-    if (isKnown || closed.signal.aborted) return;
+    if (isKnown || end.closed.aborted) return;
     if (store.omitsChildNotes) {
       // A lone result is the same when it is read again.
-      if (ordered || task.state !== 'SUCCEEDED') routine.children.noteUnrecordedEnding();
+      if (ordered || task.state !== 'SUCCEEDED') routine.results.noteUnrecordedEnding();
       return;
     }
     const isLarge = (): boolean => toJson(task.outcome ?? null).length > SMALL_RESULT_CHARACTERS;

@@ -5,11 +5,9 @@ import { LinkedController } from '../../../runtime/signals.js';
 import type { Space } from '../../../session/space.js';
 import { callingJob } from '../../job-context.js';
 import type { Task } from '../../tasks.js';
+import { type Target, TARGETS_MAX } from '../attempt-end.js';
 import { regions } from '../regions.js';
-import { type Execution, type JobWait, OTHER_JOBS, type Routine, type Target } from '../routines.js';
-
-/** The cluster's limit for one postponement. */
-export const TARGETS_MAX = 256;
+import { type Execution, type JobWait, OTHER_JOBS, type Routine } from '../routines.js';
 
 interface WaitOptions {
   space: Space;
@@ -87,30 +85,23 @@ export async function block<T>(wait: JobWait, targets: readonly Target[], poll: 
   }
 }
 
-/** Notes what the open waits need in order to resume, and chooses the delay and the targets of the postponement. */
-export function preparePostponement(execution: Execution): void {
-  const { job, jobWaits, keptGroups, isPausing } = execution;
-  try {
-    if (isPausing) jobWaits.forEach(noteDeadline);
-  } catch (full) {
-    execution.stop(full);
-  }
-  // No trace leads from a wait to a durable handler, so each is suspected. The end of a job must not shorten a RetryLater.
-  const flags = { suspected: true, ...(!isPausing && { keepOnly: true }) };
+/** Tells the attempt's end what the open waits wait for, and notes what they need in order to resume. */
+export function reportOpenWaits({ job, jobWaits, end }: Execution): void {
   const awaited = [...jobWaits].flatMap(({ isLocal, targets }) => (isLocal ? targets : []));
-  const targets = [
-    ...awaited.map((target) => ({ ...target, ...flags })),
-    ...keptGroups.map((groupId) => ({ groupId, keepOnly: true })),
-  ];
-  if (isPausing && targets.length > TARGETS_MAX) {
-    job.space.session.warnOnce(
-      `job ${job.taskId} pauses while it waits for ${targets.length} jobs, of which only the first ${TARGETS_MAX} can ` +
-        'wake it. Use `gather` for so many.',
-      `too many targets ${job.delivery.mailboxId}`,
-    );
+  end.noteAwaited(awaited);
+  if (!end.isPausing) return;
+  try {
+    jobWaits.forEach(noteDeadline);
+  } catch (full) {
+    end.stop(full);
   }
-  if (isPausing || targets.length > 0) job.delivery.awaited = targets.slice(0, TARGETS_MAX);
-  execution.stopForWaits();
+  const count = awaited.length + end.keptCount;
+  if (count <= TARGETS_MAX) return;
+  job.space.session.warnOnce(
+    `job ${job.taskId} pauses while it waits for ${count} jobs, of which only the first ${TARGETS_MAX} can ` +
+      'wake it. Use `gather` for so many.',
+    `too many targets ${job.delivery.mailboxId}`,
+  );
 }
 
 /** Returns whether the wait's timeout, if it has one, would survive a pause. */
@@ -126,13 +117,13 @@ function noteDeadline(wait: JobWait): void {
     return warnOfLostTimeout(wait, "It starts again at each wake, unless you set the queue's pauseAfter.");
   }
   if (!canNoteDeadline(wait)) warnOfLostTimeout(wait, 'Its history is half full, so the deadline cannot be recorded.');
-  if (routine.children.hasUnwrittenTimeouts) routine.writeChildNotes(); // or the replay would wait for those jobs again
+  if (routine.results.hasUnwrittenTimeouts) routine.writeChildNotes(); // or the replay would wait for those jobs again
   if (until === Infinity || !canNoteDeadline(wait)) return;
   // If its `accept` waits for a message, a wake would change nothing.
   if (wait.isOverdue && routine.topics.length > 0) {
     return warnOfLostTimeout(wait, 'It fires only after `accept` has its message. Give that `receive` a timeout.');
   }
-  execution.pause(wait.expiresAt);
+  execution.end.noteDeadline(wait, wait.expiresAt);
   if (!wait.isResumed) execution.store.appendNote(routine.number, { deadline: name, until });
 }
 

@@ -12,7 +12,7 @@ export function watchingOwnTimer<T>(signal: AbortSignal | undefined, wait: Promi
   if (signal === undefined || execution === undefined || execution.check) return wait;
   const { space, taskId, delivery } = execution.job;
   return wait.catch((error: unknown) => {
-    if (execution.isPausing && !execution.restart && !signal.aborted && !watched.has(signal)) {
+    if (execution.end.isPausing && !execution.end.restart && !signal.aborted && !watched.has(signal)) {
       watched.add(signal);
       const text =
         `job ${taskId} has paused while it waited for another job under a timer of its own, such as ` +

@@ -8,10 +8,11 @@ import { now, sleep, startTimer } from '../../../runtime/clock.js';
 import { detach } from '../../../runtime/detached.js';
 import { debug } from '../../../runtime/log.js';
 import { timings } from '../../../runtime/timings.js';
-import { canNoteDeadline, TARGETS_MAX } from './job-waits.js';
+import { canNoteDeadline } from './job-waits.js';
+import { Phase, TARGETS_MAX } from '../attempt-end.js';
 import type { Region } from '../regions.js';
 import { Restart } from '../restarts.js';
-import { type JobWait, Phase, type Routine } from '../routines.js';
+import { type JobWait, OTHER_JOBS, type Routine } from '../routines.js';
 
 const SETTLE_MS = 200;
 const PAUSE_MS_MAX = 86_400_000; // the job then reports its waits again, in case it has paused in a cycle
@@ -71,9 +72,9 @@ export class Pauser {
 
   /** Returns whether every call in progress has waited for so long. */
   #onlyWaits(ms: number): boolean {
-    const { job, phase, isPausing, progressAt } = this.handler.execution;
+    const { job, end, progressAt } = this.handler.execution;
     const steps = new Set(this.#blocked.flatMap(({ routine }) => routine.lineage)).size - 1; // each counts as running
-    const hasEnded = phase === Phase.CLOSED && !isPausing; // so the job may not need its steps
+    const hasEnded = end.phase === Phase.CLOSED && !end.isPausing; // so the job may not need its steps
     return (
       !hasEnded &&
       this.region.runningCount === steps &&
@@ -84,11 +85,11 @@ export class Pauser {
   }
 
   #findObstacle(): string | undefined {
-    const { job, keptGroups } = this.handler.execution;
+    const { job, end } = this.handler.execution;
     const waits = this.#blocked;
     if (job.holdsResources)
       return "its code holds a claim, a slot or a budget's reservation. Release that before the wait";
-    if (waits.flatMap(({ targets }) => targets).length + keptGroups.length > TARGETS_MAX) {
+    if (waits.flatMap(({ targets }) => targets).length + end.keptCount > TARGETS_MAX) {
       return `it waits for more than ${TARGETS_MAX} separate jobs. Use \`gather\` for so many`;
     }
     if (!waits.every(({ isLocal }) => isLocal)) {
@@ -100,15 +101,15 @@ export class Pauser {
 
   #pause(): void {
     const { execution } = this.handler;
-    if (execution.interrupt === undefined) execution.pause(now() + PAUSE_MS_MAX);
-    execution.advance(Phase.CLOSED);
+    if (execution.end.interrupt === undefined) this.handler.pause(OTHER_JOBS, now() + PAUSE_MS_MAX);
+    execution.end.close();
     this.#blocked.forEach(({ released }) => released.abort());
   }
 
   /** Interrupts the steps that hold up a failed attempt. Their jobs may need an answer from the next one. */
   #yieldToFailure(): void {
-    const { job, settings, interrupt } = this.handler.execution;
-    const hasEnded = this.handler.hasThrown || interrupt !== undefined;
+    const { job, settings, end } = this.handler.execution;
+    const hasEnded = this.handler.hasThrown || end.interrupt !== undefined;
     for (const { routine, canYield, released } of this.#blocked) {
       if (routine === this.handler) continue;
       const outerSteps = routine.lineage.slice(1, -1);
@@ -133,12 +134,12 @@ export class Pauser {
     const { execution, topics } = this.handler;
     const { job, store, settings } = execution;
     if (topics.length > 0) await store.poll(topics);
-    for (const wait of store.hasMessage(this.handler) ? this.#blocked : []) {
+    for (const wait of store.hasMessage(this.handler.pauses) ? this.#blocked : []) {
       const caller = wait.routine.parent;
       if (caller === undefined) continue; // a `receive` cuts it off anyway
-      if (wait.canYield && canNoteDeadline(wait) && !job.holdsResources && store.hasMessage(caller)) {
-        execution.pause(now());
-        execution.restart = new Restart('it has a message to receive');
+      if (wait.canYield && canNoteDeadline(wait) && !job.holdsResources && store.hasMessage(caller.pauses)) {
+        wait.routine.pause(OTHER_JOBS, now());
+        execution.end.noteRestart(new Restart('it has a message to receive'));
         wait.released.abort();
       } else if (settings.pauseMs === undefined) {
         this.#warn(

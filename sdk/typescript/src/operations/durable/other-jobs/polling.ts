@@ -11,7 +11,7 @@ import type { Cause } from './child-notes.js';
 export function afterError(routine: Routine, error: unknown, isRefusal: boolean): Error | undefined {
   if (routine.execution.check) return undefined;
   try {
-    if (routine.execution.store.isAgent) routine.children.noteRaised(failedJobIds(error));
+    if (routine.execution.store.isAgent) routine.results.noteRaised(failedJobIds(error));
     if (isRefusal) return undefined;
     const restart = decide(routine, causeOf(error), error);
     // The routines around a step never see this error.
@@ -29,12 +29,12 @@ function causeOf(error: unknown): Cause {
 
 function decide(routine: Routine, cause: Cause, error: unknown): Restart | undefined {
   const { job, store } = routine.execution;
-  const decision = routine.children.decide(cause, findUnread(routine) !== undefined);
+  const decision = routine.results.decide(cause, findUnread(routine) !== undefined);
   if (decision === 'keep') return undefined;
   if (decision === 'restore') return new Restart(UNFIT_RESULT);
   // A step that has failed must run again.
   if (!(error instanceof RetryLater)) store.discard(store.history.toDiscard(routine.number));
-  if (routine.children.forgetsPastMessage) {
+  if (routine.results.forgetsPastMessage) {
     job.space.session.warn(
       `job ${job.taskId} threw after it had only replayed its history, so it waits again for the jobs that it had gone ` +
         'on without. A message that it has received, such as an approval, may not cover their results. To keep the ' +

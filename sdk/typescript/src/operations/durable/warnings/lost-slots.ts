@@ -19,7 +19,7 @@ export function noteUnsettledCall(): void {
 }
 
 /** Watches a handler, which runs in `region`. This ends when its attempt is closed. */
-export function watchForLostSlot({ job, jobWaits, closed }: Execution, region: Region): void {
+export function watchForLostSlot({ job, jobWaits, end }: Execution, region: Region): void {
   const ms = timings.idleHandlerMs;
   const check = (): void => {
     const isWaiting = region.runningCount > 0 || jobWaits.size > 0 || job.otherWaits > 0 || job.holdsResources;
@@ -32,5 +32,5 @@ export function watchForLostSlot({ job, jobWaits, closed }: Execution, region: R
     );
   };
   const timer = setInterval(check, ms).unref();
-  onAbort(closed.signal, () => clearInterval(timer));
+  onAbort(end.closed, () => clearInterval(timer));
 }
