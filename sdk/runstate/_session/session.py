@@ -21,6 +21,7 @@ from runstate._runtime.single_flight import SingleFlightCache
 from runstate._session.lease import grace_left_seconds
 from runstate._session.lease_renewer import LeaseRenewer
 from runstate._session.retry import BUSY_CODES, retry_busy
+from runstate._transport.outage_clock import OutageClock
 from runstate._transport.retrying import Body, Reply, Transport
 from runstate.config import Config, Options, process_holder, resolve
 from runstate.errors import ConfigError, RunstateError, TimeoutError
@@ -37,6 +38,7 @@ class Session:
     Attributes:
         id: A random ID, sent as `holderSession`, that distinguishes clients with the same worker name.
         cache: Facts about the cluster that never change, such as the ID that belongs to a name.
+        outages: The time for which the cluster was unreachable. It outlasts `configure`, so that it never decreases.
         served: The queues that have a handler in this program, by run and name.
     """
 
@@ -62,6 +64,7 @@ class Session:
         self._transports.clear()
         self._all_leases.clear()
         self.id = secrets.token_hex(8)
+        self.outages = OutageClock()
         self.cache = SingleFlightCache()
 
     @property
@@ -105,7 +108,7 @@ class Session:
     def transport(self) -> Transport:
         with self._lock:
             if self._transport is None:
-                self._transport = Transport(self.config)
+                self._transport = Transport(self.config, self.outages)
                 self._transports.append(self._transport)
             return self._transport
 
@@ -232,6 +235,10 @@ class Space:
     @property
     def _transport(self) -> Transport:
         return self.session.transport if self._leases is None else self._leases.transport
+
+    def unreachable_seconds(self) -> float:
+        """Return for how long the cluster has been unreachable in all. Any thread can call this. See `OutageClock`."""
+        return self.session.outages.seconds()
 
     async def cluster_time(self) -> float:
         """Return the cluster's time in seconds since the epoch. See `Transport.now`."""

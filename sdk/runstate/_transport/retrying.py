@@ -17,12 +17,12 @@ import asyncio
 import logging
 import math
 import random
-from collections.abc import Mapping
+from collections.abc import Awaitable, Mapping
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from email.utils import parsedate_to_datetime
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 from urllib.parse import quote, urlencode
 
 from runstate import _proxy
@@ -33,6 +33,7 @@ from runstate._transport.encoding import encode_json
 from runstate._transport.endpoints import Endpoint, Endpoints
 from runstate._transport.http import SHED_CODE, AttemptError, HttpClient, NoResponse, NotSent, Response
 from runstate._transport.idempotency import IdempotencyKeys
+from runstate._transport.outage_clock import OutageClock
 from runstate._transport.paths import require_ids
 from runstate._transport.responses import is_inconclusive, parse_body, response_error
 from runstate._transport.retry_plan import LAST_ATTEMPT_SECONDS, Failure, Limits, RetryPlan
@@ -45,6 +46,8 @@ from runstate.errors import (
     UnsupportedError,
 )
 from runstate.version import __version__
+
+T = TypeVar("T")
 
 logger = logging.getLogger("runstate")
 
@@ -81,8 +84,9 @@ class Reply:
 class Transport:
     """One client's access to its cluster. Use it only on the private loop."""
 
-    def __init__(self, config: Config) -> None:
+    def __init__(self, config: Config, outages: OutageClock | None = None) -> None:
         self._config = config
+        self._outages = outages or OutageClock()
         proxies = dict(config.proxies)
         discover = partial(_choose_proxy, config.proxy, proxies) if config.discover_nodes else None
         self._endpoints = Endpoints(config.endpoints, discover)
@@ -219,6 +223,7 @@ class Transport:
             data,
             long_poll_seconds,
             self._coalescer,
+            self._outages,
         )
 
     async def _run_limited(
@@ -306,6 +311,7 @@ class _RetryLoop:
         data: bytes | None,
         long_poll_seconds: float,
         coalescer: Coalescer,
+        outages: OutageClock,
     ) -> None:
         self._endpoints = endpoints
         self._http = http
@@ -318,6 +324,7 @@ class _RetryLoop:
         self._data = data
         self._long_poll_seconds = long_poll_seconds
         self._coalescer = coalescer
+        self._outages = outages
         alone = self._key is None or long_poll_seconds
         self._send = self._send_first = http.send if alone else coalescer.send
         self._resend = http.send if alone else coalescer.resend
@@ -362,7 +369,8 @@ class _RetryLoop:
                 assert self._timeout_response is not None
                 return _reply(self._timeout_response, sent_at, self._in_doubt)
             if decision.pause_seconds:
-                await self._coalescer.sleep_until(self._time() + decision.pause_seconds)
+                pause = self._coalescer.sleep_until(self._time() + decision.pause_seconds)
+                await (pause if failure.is_shed else self._wait_for_cluster(pause))
             if decision.action == "fail" or self._http.closed:
                 raise self._error(endpoint, outcome, failure)
             if failure.is_shed:
@@ -378,11 +386,20 @@ class _RetryLoop:
         endpoint = self._endpoints.pick(self._tried)
         if endpoint is None:
             self._endpoints.report_if_not_started()
-            await asyncio.sleep(min(self._endpoints.backoff_seconds() + 0.01, max(plan.deadline - self._time(), 0.0)))
+            seconds = min(self._endpoints.backoff_seconds() + 0.01, max(plan.deadline - self._time(), 0.0))
+            await self._wait_for_cluster(asyncio.sleep(seconds))
             self._tried.clear()
             endpoint = self._endpoints.pick(self._tried)
             assert endpoint is not None
         return endpoint
+
+    async def _wait_for_cluster(self, wait: Awaitable[T]) -> T:
+        """Await something whose time counts towards an outage."""
+        self._outages.begin_wait()
+        try:
+            return await wait
+        finally:
+            self._outages.end_wait()
 
     def _note_failure(self, endpoint: Endpoint, error: Exception) -> Failure:
         logger.debug("%s %s failed at %s: %s", self._method, self._target, endpoint.url, error)
@@ -430,7 +447,8 @@ class _RetryLoop:
         began = self._time()
         self.endpoint = endpoint
         try:
-            response = await send(self._method, endpoint.url, self._target, headers, self._data, limits.timeout_seconds)
+            sending = send(self._method, endpoint.url, self._target, headers, self._data, limits.timeout_seconds)
+            response = await (sending if limits.poll_seconds else self._wait_for_cluster(sending))
         except asyncio.CancelledError:
             self._note_unanswered()
             raise
@@ -447,6 +465,8 @@ class _RetryLoop:
             return error
         finally:
             self.endpoint = None
+        if response.status not in _TRANSIENT_STATUSES:
+            self._outages.record_served()
         self._endpoints.quiet = True
         endpoint.unreachable = False
         endpoint.leaving = response.status == 503 and _REMOVED in response_error(response).message

@@ -9,6 +9,7 @@ import { isChecking } from '../runtime/checking.js';
 import { attach } from '../runtime/detached.js';
 import { debug, describeError, errorRecord, errorReport, printable } from '../runtime/log.js';
 import { SingleFlightCache } from '../runtime/single-flight.js';
+import { OutageClock } from '../transport/outage-clock.js';
 import { Transport } from '../transport/transport.js';
 
 /** Everything that depends on the settings. `configure` replaces it. */
@@ -24,6 +25,8 @@ export class Session {
   /** Distinguishes clients that have the same worker name. */
   readonly id = randomBytes(8).toString('hex');
   readonly background = new Background();
+  /** It outlasts `configure`, so that its time never decreases. */
+  readonly outages = new OutageClock();
   #options: RunstateOptions;
   #current: Connection | undefined;
   readonly #connections: Connection[] = []; // also those from before `configure`, which may still have leases
@@ -40,7 +43,7 @@ export class Session {
       if (this.#closed) throw new UnavailableError('failed to send the request: the client is closed; create another');
       const config = resolveConfig(this.#options);
       const warn = (message: string): void => this.warn(message);
-      const transport = new Transport(config.transport, warn);
+      const transport = new Transport(config.transport, warn, this.outages);
       this.#current = {
         config,
         transport,

@@ -134,6 +134,11 @@ export class Space {
     return this.connection.cache.peek([this.id, ...key]);
   }
 
+  /** Returns for how long the cluster has been unreachable in all. See `OutageClock`. */
+  unreachableMs(): number {
+    return this.#session.outages.ms();
+  }
+
   /** Returns the RFC 3339 timestamp `ms` from now, by the cluster's clock. */
   async timestampAfter(ms: number, signal?: AbortSignal): Promise<string> {
     return new Date((await this.connection.transport.clusterTime(signal)) + ms).toISOString();

@@ -26,6 +26,7 @@ import { type Endpoint, Endpoints } from './endpoints.js';
 import { AttemptError, HttpClient, type HttpRequest, NotSent, type Response } from './http.js';
 import { IdempotencyKeys } from './idempotency.js';
 import type { MemberExchange } from './members.js';
+import { OutageClock } from './outage-clock.js';
 import { requireIds } from './paths.js';
 import { header, isInconclusive, isShed, responseError, statedTimeoutResponse } from './responses.js';
 import { type Failure, LAST_ATTEMPT_MS, type Limits, RetryPlan } from './retry-plan.js';
@@ -121,6 +122,7 @@ export class Transport {
   readonly #endpoints: Endpoints;
   readonly #http: HttpClient;
   readonly #coalescer: Coalescer;
+  readonly #outages: OutageClock;
   readonly #writes = new WriteLimit();
   readonly #firstContact = new SingleFlightCache();
   readonly #closing = new AbortController();
@@ -129,8 +131,9 @@ export class Transport {
   #featureLevel: number | undefined;
   #shedAt = -Infinity;
 
-  constructor(config: TransportConfig, warn?: (message: string) => void) {
+  constructor(config: TransportConfig, warn?: (message: string) => void, outages = new OutageClock()) {
     this.#warn = warn;
+    this.#outages = outages;
     this.#config = config;
     const proxies = { ...config.proxies };
     const discover = (url: string): boolean => {
@@ -279,7 +282,10 @@ export class Transport {
       const failure = this.#noteFailure(attempts, endpoint, outcome);
       const { action, pauseMs } = plan.decide(now(), failure, Math.random());
       if (action === 'reply') return reply(attempts.timeoutResponse!, attempts);
-      if (pauseMs > 0) await this.#pause(plan, alignedPauseMs(pauseMs), options.signal);
+      if (pauseMs > 0) {
+        const pause = this.#pause(plan, alignedPauseMs(pauseMs), options.signal);
+        await (failure.isShed ? pause : this.#waitForCluster(pause));
+      }
       if (action === 'fail' || this.#http.closed) throw this.#finalError(attempts, endpoint, outcome);
       endpoint = await this.#prepareRetry(attempts, plan);
     }
@@ -307,10 +313,20 @@ export class Transport {
       if (!attempts.inDoubt) attempts.sentAt = instant(); // nothing was applied, so a lease cannot have begun
     } else if (this.#endpoints.pick(tried) === undefined) {
       const backoffMs = this.#endpoints.soonest().backoffUntil - now() + 10;
-      await this.#pause(plan, clamp(backoffMs, 10, plan.deadline - now()), options.signal);
+      await this.#waitForCluster(this.#pause(plan, clamp(backoffMs, 10, plan.deadline - now()), options.signal));
       tried.clear();
     }
     return this.#pick(attempts);
+  }
+
+  /** Awaits something whose time counts towards an outage. */
+  async #waitForCluster<T>(wait: Promise<T>): Promise<T> {
+    this.#outages.beginWait();
+    try {
+      return await wait;
+    } finally {
+      this.#outages.endWait();
+    }
   }
 
   #httpRequest({ request, options, failures }: Attempts, { url }: Endpoint, limits: Limits): HttpRequest {
@@ -437,7 +453,8 @@ export class Transport {
     const began = now();
     let response: Response;
     try {
-      response = await this.#dispatch(attempts, this.#httpRequest(attempts, endpoint, limits));
+      const sending = this.#dispatch(attempts, this.#httpRequest(attempts, endpoint, limits));
+      response = await (limits.pollMs > 0 ? sending : this.#waitForCluster(sending));
     } catch (error) {
       if (key !== undefined && !(error instanceof NotSent)) this.keys.noteUnanswered(key); // also after an abort
       if (!(error instanceof AttemptError)) throw error;
@@ -446,6 +463,7 @@ export class Transport {
       else this.#endpoints.recordFailure(endpoint);
       return error;
     }
+    if (!TRANSIENT_STATUSES.has(response.status)) this.#outages.recordServed();
     endpoint.unreachable = false;
     this.#endpoints.recordMembers(endpoint, header(response, 'x-raft-members'), response.status < 300);
     const number = key === undefined ? 1 : this.keys.attempt(key);
