@@ -221,7 +221,7 @@ async def _acquire_once(
         acquisition = None
         try:
             acquisition = await _request_grant(space, request, body, idempotency_key, **options)
-            await space.leases.begin_after_wait(acquisition.lease)
+            await space.outlast_outage(partial(space.leases.begin_after_wait, acquisition.lease))
         except (asyncio.CancelledError, RunstateError) as error:
             may_hold = body.get("waitMs") or space.is_in_doubt(idempotency_key)
             if acquisition is None and not (may_hold and _needs_cleanup(request, error)):

@@ -237,8 +237,9 @@ def outage_grace(space: Space) -> float:
 async def confirm_attempt(*, is_in_doubt: bool = False) -> None:
     """Raise if the calling attempt has ended. If it is in doubt or in its grace period, ask the cluster first."""
     if (job := JOB.get()) is not None and (is_in_doubt or job.delivery.lease.is_in_grace):
+        space = job.delivery.space
         with suppress(LeaseLostError):
-            await job.delivery.space.leases.renew(job.delivery.lease)
+            await space.outlast_outage(lambda: space.leases.renew(job.delivery.lease))
     raise_if_attempt_ended()
 
 

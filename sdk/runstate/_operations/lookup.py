@@ -82,7 +82,7 @@ async def put_by_name(space: Space, kind: str, name: str, settings: Mapping[str,
 
 async def get_by_name(space: Space, kind: str, name: str) -> Resource:
     """Return a cached resource, whose changeable settings may be outdated. Raises NotFoundError."""
-    return await space.session.cache.get((space.id, kind, name, "{}"), lambda: put_by_name(space, kind, name, {}))
+    return await space.cached((kind, name, "{}"), lambda: put_by_name(space, kind, name, {}))
 
 
 def forget(space: Space, resource: Resource) -> None:

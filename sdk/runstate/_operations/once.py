@@ -60,7 +60,7 @@ async def acquire(
         held = HeldKey(space, target, label, lease_seconds, reply.body, reply.sent_at)
         try:
             await held.read_last_error()
-            await space.leases.begin_after_wait(held.lease)
+            await space.outlast_outage(partial(space.leases.begin_after_wait, held.lease))
             return held
         except LeaseLostError:  # the lease expired in transit, and another caller may hold the key
             continue

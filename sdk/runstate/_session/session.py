@@ -9,10 +9,11 @@ from __future__ import annotations
 import os
 import secrets
 import weakref
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Hashable, Mapping, Sequence
 from contextlib import suppress
 from datetime import timedelta
-from typing import Any
+from functools import partial
+from typing import Any, TypeVar
 
 from runstate import _native
 from runstate._runtime import loop, tracing
@@ -20,14 +21,17 @@ from runstate._runtime.checking import refuse_in_check
 from runstate._runtime.single_flight import SingleFlightCache
 from runstate._session.lease import grace_left_seconds
 from runstate._session.lease_renewer import LeaseRenewer
-from runstate._session.retry import BUSY_CODES, retry_busy
+from runstate._session.retry import BUSY_CODES, retry, retry_busy
 from runstate._transport.outage_clock import OutageClock
 from runstate._transport.retrying import Body, Reply, Transport
 from runstate.config import Config, Options, process_holder, resolve
-from runstate.errors import ConfigError, RunstateError, TimeoutError
+from runstate.errors import ConfigError, RunstateError, TimeoutError, UnavailableError
+
+T = TypeVar("T")
 
 CLOSE_SECONDS = 3.0  # how long closing a client waits for background releases
 PATIENCE_SECONDS_MAX = 720.0  # retries must end while the cluster remembers their idempotency keys
+OUTAGE_PAUSES = (0.25, 1.0)
 
 
 class Session:
@@ -215,6 +219,23 @@ class Space:
         space.acknowledge(key)
         return reply
 
+    async def outlast_outage(self, send: Callable[[], Awaitable[T]]) -> T:
+        """Repeat a request through an outage for as long as the calling work has grace.
+
+        This is for requests whose timeout `request` cannot extend: a renewal, or a fetch that another caller began.
+        """
+
+        def is_worth_repeating(error: RunstateError) -> bool:
+            is_outage = isinstance(error, UnavailableError) and error.status > 0
+            is_patient = self.session.options.timeout is None and self.session.config.retries is None
+            return is_outage and is_patient and grace_left_seconds() > 0
+
+        return await retry(send, is_worth_repeating, OUTAGE_PAUSES)
+
+    async def cached(self, key: tuple[Hashable, ...], fetch: Callable[[], Coroutine[Any, Any, T]]) -> T:
+        """Return a cached fact about this space. Concurrent callers share one fetch."""
+        return await self.outlast_outage(partial(self.session.cache.get, (self.id, *key), fetch))
+
     def is_same(self, other: Space) -> bool:
         """Return whether both are one space of one cluster. IDs repeat across clusters, so they must share a node."""
         return self.id == other.id and not set(self.session.config.endpoints).isdisjoint(other.session.config.endpoints)
@@ -242,19 +263,20 @@ class Space:
 
     async def cluster_time(self) -> float:
         """Return the cluster's time in seconds since the epoch. See `Transport.now`."""
-        return (await self._transport.now()).timestamp()
+        return (await self.outlast_outage(self._transport.now)).timestamp()
 
     async def timestamp_after(self, seconds: float) -> str:
         """Return the RFC 3339 timestamp `seconds` from now, by the cluster's clock."""
-        return (await self._transport.now() + timedelta(seconds=seconds)).isoformat()
+        return (await self.outlast_outage(self._transport.now) + timedelta(seconds=seconds)).isoformat()
 
     async def feature_level(self) -> int:
         """Return the cluster's feature level, which decides the fields and operations that it accepts."""
-        return await self._transport.feature_level()
+        return await self.outlast_outage(self._transport.feature_level)
 
     async def require_feature_level(self, level: int, action: str) -> None:
         """Raise ConfigError if the cluster is below the level. action: the subject of the message."""
-        if await self.feature_level() < level and await self._transport.feature_level(refresh=True) < level:
+        refresh = partial(self._transport.feature_level, refresh=True)
+        if await self.feature_level() < level and await self.outlast_outage(refresh) < level:
             raise ConfigError(
                 f"{action} needs feature level {level}, which this cluster has not enabled. "
                 f"Upgrade all nodes, then run `runstate cluster feature-level {level}`."

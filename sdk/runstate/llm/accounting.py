@@ -333,7 +333,7 @@ class Ticket:
             return True
 
         for key in keys:
-            if not await space.session.cache.get((space.id, "pauses", key.name), functools.partial(can_declare, key)):
+            if not await space.cached(("pauses", key.name), functools.partial(can_declare, key)):
                 return []
         return keys
 
@@ -347,7 +347,7 @@ class Ticket:
             return False
 
         # For a meter named `llm`, the result of the lookup would depend on which process came first.
-        if limit.name == SHARED_COOLDOWN or await space.session.cache.get((space.id, "cooldown", limit.name), exists):
+        if limit.name == SHARED_COOLDOWN or await space.cached(("cooldown", limit.name), exists):
             return limit
         return self.account.limits.shared_cooldown(limit)
 

@@ -48,7 +48,7 @@ class Declaration:
 
     async def resolve(self, space: Space) -> Resource:
         """Return the cached resource, or else call `declare_now`."""
-        return await space.session.cache.get((space.id, *self._key), lambda: declare_now(space, *self._arguments))
+        return await space.cached(self._key, lambda: declare_now(space, *self._arguments))
 
     async def use(self, space: Space, call: Callable[[Resource], Awaitable[T]]) -> T:
         """Call `call` with the resource. If that has been deleted, declare it again and repeat the call."""
@@ -74,7 +74,7 @@ async def declare_agent_attempts(space: Space, name: str) -> None:
                 f"queues. Call `runstate.setup(queues={ {name: {'attempts': AGENT_ATTEMPTS}}!r})` with a key that may."
             )
 
-    await space.session.cache.get((space.id, "mailboxes", name, "agent"), send)
+    await space.cached(("mailboxes", name, "agent"), send)
 
 
 async def declare_now(space: Space, kind: str, name: str, settings: Mapping[str, Any]) -> Resource:

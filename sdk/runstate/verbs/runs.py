@@ -247,7 +247,7 @@ class Run:
         cached = self._cached()
         if cached.info is None:
             self.raise_if_stopped()
-            cached.info = await cached.joined.get("which", self._join)
+            cached.info = await self.space.outlast_outage(lambda: cached.joined.get("which", self._join))
         return cached.info
 
     async def id(self) -> str:
@@ -304,7 +304,7 @@ class Run:
         if self.parent is None:
             name = self.name or self.space.session.config.run
             if _ID_SHAPE.fullmatch(name):
-                await self.space.session.cache.get((self.space.id, "run name", name), lambda: self._warn_if_id(name))
+                await self.space.cached(("run name", name), lambda: self._warn_if_id(name))
             return (await self.space.request("PUT", f"/runs/{quote_segment(name)}", drop_none(deadline=deadline))).body
         if self._key_and_tags:
             await self.space.require_feature_level(3, "child() with key= or tags=")

@@ -11,8 +11,9 @@ import runstate
 from chaos.harness.waiting import HANG_SECONDS, eventually
 from runstate import ConfigError, LeaseLostError, Runstate, UnavailableError, step
 from runstate._operations.durable.routines import RUNNING
+from runstate._operations.job_context import confirm_attempt
 from runstate._runtime.frame_leases import inherited_leases
-from runstate._runtime.loop import private_loop
+from runstate._runtime.loop import private_loop, run_sync
 from runstate._session import lease_renewer, retry
 from runstate._session.cancellations import CancellationPoller
 from runstate._transport import endpoints
@@ -297,6 +298,26 @@ def test_job_with_grace_goes_on_and_its_next_call_waits_but_a_claim_is_given_up(
         assert claim.signal.wait(HANG_SECONDS)
         outage.end()
         assert job.result(HANG_SECONDS) == "run 1"
+
+
+def test_job_in_its_grace_waits_for_the_cluster_to_confirm_its_attempt(make_client, name, outage, work, monkeypatch):
+    def handle(text):
+        work.run(text)
+        run_sync(confirm_attempt())
+        return text
+
+    monkeypatch.setattr(lease_renewer.LeaseRenewer, "_start", lambda *_: None)  # so that only the job renews
+    client = make_client(outage_grace="5m")
+    job = client.queue(name, handle, attempts=1).send("run")
+    with serving(client):
+        work.wait_until_started()
+        outage.begin()
+        outage.last(60)
+        work.may_end.set()
+        outage.wait_for("/renew")
+        outage.last(60)
+        outage.end()
+        assert job.result(HANG_SECONDS) == "run"
 
 
 def test_timeout_that_the_program_chose_also_holds_for_work_with_grace(make_client, outage):

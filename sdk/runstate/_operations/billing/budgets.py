@@ -60,7 +60,7 @@ async def amount_field(space: Space, budget: Budget, amount: int) -> dict[str, s
         logger.warning(text, budget["name"], money.text(amount), money.text(unit), UPGRADE)
         return True
 
-    await space.session.cache.get((space.id, "rounding", budget["id"]), warn)
+    await space.cached(("rounding", budget["id"]), warn)
     return {"amountMinor": str(minor + 1)}
 
 

@@ -52,7 +52,7 @@ async def mailbox_id(space: Space, name: str) -> str:
         advice = f"create it with `mailboxes.ensure({name!r})`"
         raise NotFoundError(f"queue {name!r} does not exist in this space; {advice}", status=404)
 
-    return await space.session.cache.get((space.id, "mailboxes", name), fetch)
+    return await space.cached(("mailboxes", name), fetch)
 
 
 class LeasedMessage:

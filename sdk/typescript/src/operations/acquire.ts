@@ -241,7 +241,7 @@ export async function adopt<G extends Granted>(
   signal: AbortSignal | undefined,
 ): Promise<Acquisition<G>> {
   try {
-    const lease = await space.connection.leases.track(
+    const lease = await space.track(
       {
         label: resource.label,
         identity: resource.identity(granted),

@@ -125,8 +125,9 @@ export class JobContext {
 
   /** Like `throwIfEnded`, but first asks the cluster if the attempt is in doubt or in its grace period. */
   async confirm(signal: AbortSignal | undefined, { isInDoubt = false } = {}): Promise<void> {
-    const { lease } = this.delivery;
-    if (isInDoubt || lease.isInGrace) await abortable(ignoreLoss(lease.renew()), signal);
+    const { lease, space } = this.delivery;
+    const renew = (): Promise<unknown> => abortable(ignoreLoss(lease.renew()), signal);
+    if (isInDoubt || lease.isInGrace) await space.outlastOutage(renew, signal);
     this.throwIfEnded();
   }
 

@@ -3,6 +3,7 @@
 import { isOutage } from '../codes.js';
 import { ConfigError } from '../errors.js';
 import { graceLeftMs } from '../leases/grace.js';
+import type { Grant, Lease } from '../leases/lease.js';
 import { refuseInCheck } from '../runtime/checking.js';
 import { now } from '../runtime/clock.js';
 import { detach } from '../runtime/detached.js';
@@ -94,8 +95,12 @@ export class Space {
     return { withinMs: Math.min(leftMs, PATIENCE_MS_MAX), isAbandoned: () => now() >= usualEnd && graceLeftMs() === 0 };
   }
 
-  /** Waits for a fetch that callers share. It runs outside their work, so work that has grace repeats it in an outage. */
-  awaitShared<T>(get: () => Promise<T>, signal: AbortSignal | undefined): Promise<T> {
+  /**
+   * Repeats a request through an outage for as long as the calling work has grace.
+   *
+   * This is for requests whose timeout `send` cannot extend: a renewal, or a fetch that callers share.
+   */
+  outlastOutage<T>(get: () => Promise<T>, signal: AbortSignal | undefined): Promise<T> {
     if (graceLeftMs() === 0 || this.connection.config.hasTimeout) return get();
     const { retries } = this.connection.config.transport;
     const when = (error: unknown): boolean => isOutage(error) && retries === Infinity && graceLeftMs() > 0;
@@ -122,11 +127,16 @@ export class Space {
     });
   }
 
+  /** Starts tracking a lease that the calling work has acquired. See `Leases.track`. */
+  track(grant: Grant, signal: AbortSignal | undefined): Promise<Lease> {
+    return this.outlastOutage(() => this.connection.leases.track(grant, signal), signal);
+  }
+
   /** Returns a cached fact about this space. */
   cached<T>(key: readonly unknown[], fetch: () => Promise<T>, signal?: AbortSignal): Promise<T> {
     const { cache } = this.connection;
     const name = [this.id, ...key];
-    return this.awaitShared(() => cache.get(name, fetch, signal), signal);
+    return this.outlastOutage(() => cache.get(name, fetch, signal), signal);
   }
 
   /** Returns a fact if it is in the cache. */
@@ -141,17 +151,19 @@ export class Space {
 
   /** Returns the RFC 3339 timestamp `ms` from now, by the cluster's clock. */
   async timestampAfter(ms: number, signal?: AbortSignal): Promise<string> {
-    return new Date((await this.connection.transport.clusterTime(signal)) + ms).toISOString();
+    const time = await this.outlastOutage(() => this.connection.transport.clusterTime(signal), signal);
+    return new Date(time + ms).toISOString();
   }
 
   featureLevel(signal?: AbortSignal): Promise<number> {
-    return this.connection.transport.featureLevel({ signal });
+    return this.outlastOutage(() => this.connection.transport.featureLevel({ signal }), signal);
   }
 
   /** Throws `ConfigError` if the cluster is below this feature level. `action` is the subject of the message. */
   async requireLevel(level: number, action: string, signal?: AbortSignal): Promise<void> {
     if ((await this.featureLevel(signal)) >= level) return;
-    if ((await this.connection.transport.featureLevel({ refresh: true, signal })) >= level) return;
+    const refresh = (): Promise<number> => this.connection.transport.featureLevel({ refresh: true, signal });
+    if ((await this.outlastOutage(refresh, signal)) >= level) return;
     throw new ConfigError(
       `${action} needs feature level ${level}, which this cluster has not enabled. ${upgrade(level)}`,
     );

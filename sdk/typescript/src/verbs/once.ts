@@ -316,7 +316,7 @@ class OnceCall {
     try {
       await this.#countUnstarted(body, signal);
       const token = body.token!;
-      const lease = await space.connection.leases.track(
+      const lease = await space.track(
         {
           label: `once '${target.key}'`,
           identity: token,

@@ -110,7 +110,7 @@ export class Run {
     const joined = this.#joined;
     if (joined.info !== undefined) return joined.info;
     joined.ended.signal.throwIfAborted();
-    return this.space.awaitShared(() => joined.joining.get([], () => this.#owner.#open(joined), signal), signal);
+    return this.space.outlastOutage(() => joined.joining.get([], () => this.#owner.#open(joined), signal), signal);
   }
 
   /** Like `info` for a run that was opened by its key or ID, which a repeated request may ask about. Otherwise `join`. */
