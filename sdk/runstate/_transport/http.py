@@ -24,7 +24,6 @@ import weakref
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
-from email.utils import formatdate
 from typing import Any
 
 import aiohttp
@@ -32,6 +31,7 @@ from yarl import URL
 
 from runstate._proxy import Proxy
 from runstate._runtime import clock
+from runstate._transport.cluster_clock import ClusterClock
 
 SHED_CODE = "SERVICE_RATE_LIMITED"  # an overloaded node rejected the request without applying it
 CONNECT_SECONDS = 1.5
@@ -118,7 +118,7 @@ class HttpClient:
         self._pools: set[_Pool] = set()  # current and retired
         self._closing: set[asyncio.Task[None]] = set()
         self.closed = False
-        self.last_date: tuple[str, float] | None = None  # the cluster's last date, and its arrival by `clock.now`
+        self.cluster_clock = ClusterClock()
         self.feature_level: int | None = None  # of the cluster, from the last successful response
         self._sockets: weakref.WeakSet[socket.socket] = weakref.WeakSet()
 
@@ -182,6 +182,7 @@ class HttpClient:
             sock_connect=min(CONNECT_SECONDS, within_seconds),
         )
         watch = _ResendWatch()
+        sent_at = clock.now()
         try:
             async with pool.session.request(
                 method,
@@ -199,7 +200,7 @@ class HttpClient:
                 if response.status < 300:
                     # A proxy replaces `Date` with its own time, but older nodes send nothing else.
                     date = response.headers.get("X-Cluster-Date") or response.headers.get("Date")
-                    self.last_date = date or formatdate(usegmt=True), clock.now()
+                    self.cluster_clock.record(date, sent_at)
                     self.feature_level = int(response.headers.get("X-Feature-Level", 1))
                 return Response(response.status, response.headers, await response.read())
         except AttemptError as error:

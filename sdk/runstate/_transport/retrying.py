@@ -19,8 +19,7 @@ import math
 import random
 from collections.abc import Awaitable, Mapping
 from dataclasses import dataclass, replace
-from datetime import datetime, timedelta
-from email.utils import parsedate_to_datetime
+from datetime import datetime, timezone
 from functools import partial
 from typing import Any, TypeVar
 from urllib.parse import quote, urlencode
@@ -258,16 +257,15 @@ class Transport:
             raise UnavailableError("failed to send the request: the client is closed; create a new client")
 
     async def now(self) -> datetime:
-        """Estimate the cluster's time from the date of the last successful response.
+        """Return the cluster's time, as `ClusterClock` estimates it.
 
-        The cluster checks deadlines against its own clock, and the local one may be off by hours. The date has whole
-        seconds, so one second is added: a deadline computed from the estimate is up to a second late rather than early.
+        The cluster checks deadlines against its own clock, and the local one may be off by hours.
         """
-        if self._http.last_date is None:
+        estimate = self._http.cluster_clock
+        if estimate.offset_seconds is None:
             await self.request("GET", "/v1/whoami")
-        assert self._http.last_date is not None
-        date, heard_at = self._http.last_date
-        return parsedate_to_datetime(date) + timedelta(seconds=1.0 + clock.now() - heard_at)
+        assert estimate.offset_seconds is not None
+        return datetime.fromtimestamp(clock.now() + estimate.offset_seconds, timezone.utc)
 
     async def feature_level(self, *, refresh: bool = False) -> int:
         """Return the cluster's feature level. Every response reports it, so this rarely costs a request."""
@@ -284,7 +282,7 @@ class Transport:
 
     def reset_time(self) -> None:
         """Make the next call of `now` fetch the cluster's time again."""
-        self._http.last_date = None
+        self._http.cluster_clock.offset_seconds = None
 
     async def close(self) -> None:
         """Close all connections. Later requests raise UnavailableError."""

@@ -15,12 +15,13 @@ import type { TransportConfig } from '../config.js';
 import { RunstateError, UnavailableError, UnsupportedError, ValidationError } from '../errors.js';
 import { isPlainObject, NotJson, stringify } from '../json.js';
 import { chooseProxies } from '../proxy.js';
-import { clamp, elapsedSince, type Instant, instant, now, sleep, startIoTimer } from '../runtime/clock.js';
+import { clamp, type Instant, instant, now, sleep, startIoTimer } from '../runtime/clock.js';
 import { debug } from '../runtime/log.js';
 import { withController } from '../runtime/signals.js';
 import { SingleFlightCache } from '../runtime/single-flight.js';
 import { timings } from '../runtime/timings.js';
 import { VERSION } from '../version.js';
+import { ClusterClock } from './cluster-clock.js';
 import { Coalescer } from './coalescing.js';
 import { type Endpoint, Endpoints } from './endpoints.js';
 import { AttemptError, HttpClient, type HttpRequest, NotSent, type Response } from './http.js';
@@ -37,7 +38,6 @@ const RENEWAL_COPIES_MAX = 3;
 const RETRY_GRID_MS = 100; // shed requests wake up together, so that they share batches again
 const SLOW_FAILURE_MS = 1000; // a node that fails sooner is cheap to try again
 const OVERLOAD_MS = 30_000; // for this long after a request was shed, a timeout means overload rather than a failed node
-const DATE_PRECISION_MS = 1000;
 const TRANSIENT_STATUSES = new Set([502, 503, 504]);
 const REMOVED = 'was removed from the cluster'; // in the 503 of a node that is leaving
 const WHOAMI: Operation = { method: 'GET', path: '/v1/whoami' };
@@ -127,7 +127,7 @@ export class Transport {
   readonly #firstContact = new SingleFlightCache();
   readonly #closing = new AbortController();
   readonly #warn: ((message: string) => void) | undefined;
-  #lastDate: { time: number; heardAt: Instant } | undefined;
+  readonly #clusterClock = new ClusterClock();
   #featureLevel: number | undefined;
   #shedAt = -Infinity;
 
@@ -411,15 +411,10 @@ export class Transport {
     return outcomeUnknown || this.#http.closed ? this.#unavailable(endpoint, error, outcomeUnknown) : error;
   }
 
-  /**
-   * Estimates the cluster's time in epoch milliseconds, from the date of the last successful response.
-   *
-   * The date has whole seconds, so one is added: a deadline computed from the estimate is late rather than early.
-   */
+  /** Returns the cluster's time in epoch milliseconds, as `ClusterClock` estimates it. */
   async clusterTime(signal?: AbortSignal): Promise<number> {
-    if (this.#lastDate === undefined) await this.request(WHOAMI, { signal });
-    const { time, heardAt } = this.#lastDate!;
-    return time + DATE_PRECISION_MS + elapsedSince(heardAt);
+    if (this.#clusterClock.read() === undefined) await this.request(WHOAMI, { signal });
+    return this.#clusterClock.read()!;
   }
 
   /** Returns the cluster's feature level. Every response reports it, so this rarely costs a request. */
@@ -479,17 +474,10 @@ export class Transport {
     if (response.status < 300) {
       // A proxy replaces `Date` with its own time, but older nodes send nothing else.
       const date = header(response, 'x-cluster-date') ?? header(response, 'date');
-      this.#recordDate(Date.parse(date ?? '') || Date.now(), now() - began);
+      this.#clusterClock.record(date, now() - began);
       this.#featureLevel = Number(header(response, 'x-feature-level') ?? 1);
     }
     return response;
-  }
-
-  /** A slow response may have waited for a blocked event loop, so it never moves the estimate back. */
-  #recordDate(time: number, tookMs: number): void {
-    const last = this.#lastDate;
-    if (last !== undefined && tookMs > DATE_PRECISION_MS && time < last.time + elapsedSince(last.heardAt)) return;
-    this.#lastDate = { time, heardAt: instant() };
   }
 
   #unavailable(endpoint: Endpoint, cause: Error, outcomeUnknown: boolean): UnavailableError {
