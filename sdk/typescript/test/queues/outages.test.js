@@ -2,7 +2,7 @@
 
 import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
-import { context, Meter, step } from 'runstate-cluster-sdk';
+import { context, Meter, step, UnavailableError } from 'runstate-cluster-sdk';
 import { currentJob } from '../../dist/operations/job-context.js';
 import { readPage } from '../streams/pages.js';
 import { useWallClock } from '../support/clocks.js';
@@ -239,6 +239,19 @@ describe('outageGrace', { concurrency: true }, () => {
     const queue = rs.queue('jobs', rs.slots('browser', held, { max: 1 }), { outageGrace: '5m' });
     serve();
     assert.deepEqual(await queue('a'), [0, 300_000]);
+  });
+
+  it('lets a job ask again whether its attempt is still valid', async (t) => {
+    const { rs, serve } = await start(t);
+    const confirm = async () => {
+      const renew = t.mock.method(currentJob().delivery.lease, 'renew');
+      renew.mock.mockImplementationOnce(() => Promise.reject(new UnavailableError('timed out', { status: 503 })));
+      await currentJob().confirm(undefined, { isInDoubt: true });
+      return renew.mock.callCount();
+    };
+    const queue = rs.queue('jobs', confirm, { outageGrace: '5m', attempts: 1 });
+    serve();
+    assert.equal(await queue('a'), 2);
   });
 
   it('lets a replaced attempt start no model call', async (t) => {
