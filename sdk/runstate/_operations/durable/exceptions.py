@@ -1,8 +1,12 @@
-"""Record an exception as JSON, and rebuild it. A history never makes a worker import a module."""
+"""Record an exception as JSON, and rebuild it. A history never makes a worker import a module.
+
+A job can move between the SDKs, so this also reads the errors that the TypeScript SDK has recorded.
+"""
 
 from __future__ import annotations
 
 import ast
+import json
 import math
 import sys
 from collections.abc import Iterable, Mapping
@@ -10,9 +14,25 @@ from contextlib import suppress
 from functools import reduce
 from typing import Any
 
+from runstate import errors
+
 REDACTED = "[redacted]"
 
 _DEPTH_MAX = 4
+_ATTRIBUTES = {  # of the SDK's errors, by their names in TypeScript
+    "code": "code",
+    "status": "status",
+    "requestId": "request_id",
+    "retryAfter": "retry_after",
+    "details": "details",
+    "outcomeUnknown": "outcome_unknown",
+    "attempts": "attempts",
+    "jobId": "job_id",
+    "reason": "reason",
+    "input": "input",
+    "label": "label",
+    "traceback": "traceback",
+}
 
 
 def redact(text: str, secrets: Iterable[str]) -> str:
@@ -54,8 +74,13 @@ def _redact_strings(value: Any, secrets: Iterable[str]) -> Any:
     return redact(value, secrets) if isinstance(value, str) else value
 
 
-def rebuild(description: Mapping[str, Any]) -> Exception:
+def rebuild(description: Mapping[str, Any] | str) -> Exception:
     """Return an exception of the first of its classes that is imported, and that works without its constructor."""
+    if isinstance(description, str):  # the JSON text of a value, because JavaScript can throw any
+        value = json.loads(description)
+        return Exception(value if isinstance(value, str) else description)
+    if "text" not in description:
+        return _from_typescript(description)
     literals = {name: ast.literal_eval(text) for name, text in description.get("literals", {}).items()}
     args = literals.pop("args", description["args"])
     for module, name in description["classes"]:
@@ -69,6 +94,25 @@ def rebuild(description: Mapping[str, Any]) -> Exception:
                 return error
         args = [description["text"]]  # a base class would not know how to word them
     return Exception(*args)
+
+
+def _from_typescript(description: Mapping[str, Any]) -> Exception:
+    """Return the nearest of the SDK's classes with its attributes, or else a plain exception with the message."""
+    message = description["message"] or description["name"]
+    names = [name.removeprefix("runstate.") for name in description["classes"] if name.startswith("runstate.")]
+    name = next((each for each in names if each in errors.__all__), None)
+    if name is None:
+        return Exception(message)
+    error: Exception
+    if description["name"] == "TaskFailedError":  # which `classes` has only under a name that a minifier can change
+        error = errors.TaskFailedError(message)
+    elif name == "OnceFailedError":
+        error = errors.OnceFailedError(message, 0)
+    else:
+        error = getattr(errors, name)(message)
+    properties = description["properties"]
+    vars(error).update({ours: json.loads(properties[its]) for its, ours in _ATTRIBUTES.items() if its in properties})
+    return error
 
 
 def _is_json(value: Any, depth: int = 0, sequences: tuple[type, ...] = (list,)) -> bool:

@@ -1,4 +1,8 @@
-/** Records a thrown value as JSON, and rebuilds it. The result depends only on the record and the listed classes. */
+/**
+ * Records a thrown value as JSON, and rebuilds it. The result depends only on the record and the listed classes.
+ *
+ * A job can move between the SDKs, so this also reads the errors that the Python SDK has recorded.
+ */
 
 import * as errors from '../../errors.js';
 import { parse, stringify, WIRE } from '../../json.js';
@@ -33,6 +37,13 @@ export type Description =
       cause?: Description;
       errors?: Description[];
     };
+
+/** An exception as the Python SDK records it. */
+interface PythonDescription {
+  classes: [module: string, name: string][];
+  text: string;
+  attributes: Record<string, unknown>;
+}
 
 /** The rebuilt errors whose originals were final, perhaps because of a class that they lack. */
 export const listedErrors = new WeakSet<object>();
@@ -104,8 +115,9 @@ export function describe(
 }
 
 /** Returns an instance of the first class that is still known. No constructor of the program runs. */
-export function rebuild(description: Description, listed: readonly Class[] = []): unknown {
+export function rebuild(description: Description | PythonDescription, listed: readonly Class[] = []): unknown {
   if (typeof description === 'string') return parse(description);
+  if ('text' in description) return fromPython(description, listed);
   const { classes, name, message, stack, properties, cause, errors: members } = description;
   const known = new Map(knownClasses(listed));
   const kind = classes.map((each) => known.get(each)).find(Boolean) ?? Error;
@@ -123,4 +135,33 @@ export function rebuild(description: Description, listed: readonly Class[] = [])
     );
   for (const [key, text] of Object.entries(properties)) define(key, parse(text), true);
   return error;
+}
+
+/** Returns the nearest of the SDK's classes with its fields, or else a plain error with the text and the class's name. */
+function fromPython({ classes, text, attributes }: PythonDescription, listed: readonly Class[]): Error {
+  // `TaskFailedError` is defined in a module that this one cannot import, so it is among the listed classes.
+  const own = [...Object.values(errors), ...listed].filter(isOwnClass);
+  const kind = classes
+    .filter(([module]) => module === 'runstate.errors')
+    .map(([, name]) => own.find((each) => ownName(each) === name))
+    .find(Boolean);
+  if (kind === undefined) return Object.assign(new Error(text), { name: classes[0]![1] });
+  const fields: Record<string, unknown> = {};
+  for (const [name, value] of Object.entries(attributes)) {
+    fields[name.replace(/_(.)/g, (_, letter: string) => letter.toUpperCase())] = value ?? undefined;
+  }
+  if (ownName(kind) === 'OnceFailedError') return new errors.OnceFailedError(text, fields.attempts as number, fields);
+  return new kind(text, fields);
+}
+
+/** Returns whether the SDK defines a class. Only those state their own `defaults`. */
+function isOwnClass(kind: { prototype: unknown }): kind is typeof errors.RunstateError {
+  return (
+    Object.hasOwn(kind, 'defaults') && (kind === errors.RunstateError || kind.prototype instanceof errors.RunstateError)
+  );
+}
+
+/** Returns the name of one of the SDK's classes, which a minifier does not change. */
+function ownName(kind: typeof errors.RunstateError): string {
+  return kind['defaults'].name;
 }
