@@ -165,7 +165,7 @@ class Meter:
         """
         if not isinstance(strict, bool):
             raise ConfigError(f"strict: must be True or False, not {strict!r:.80}")
-        instrument(replace(self._metering, strict=strict), urls)
+        instrument(replace(self._metering, refuses_missed=strict), urls)
 
     def uninstrument(self) -> None:
         """Undo every `instrument` of the meters with this name in this process, as at the end of a test."""

@@ -51,7 +51,7 @@ def instrument(metering: Metering, urls: Sequence[str]) -> None:
     if not _install():
         raise ConfigError("instrument: failed to import httpx2 or httpx; install the provider's client, or httpx2")
     own = {covered: other for covered, other in _instrumented.copy().items() if other.account in accounts}
-    metering = replace(metering, strict=any(each.strict for each in (metering, *own.values())))
+    metering = replace(metering, refuses_missed=any(each.refuses_missed for each in (metering, *own.values())))
     _instrumented.update(dict.fromkeys((*own, coverage), metering))
     for account in accounts:
         account.separates_pauses = account is metering.account
@@ -191,7 +191,7 @@ def _further_meter(server: Server) -> Metering | None:
     is_lenient = _is_lenient()
     if is_lenient and is_under_budget():  # the caller may charge the call itself
         return None
-    refuse_unmetered = metering.refuse_unmetered and metering.strict
+    refuse_unmetered = metering.refuse_unmetered and metering.refuses_missed
     return replace(metering, refuse_unmetered=refuse_unmetered, further="lenient" if is_lenient else "enforced")
 
 
@@ -201,7 +201,7 @@ def _is_lenient() -> bool:
         is_agent = routine.execution.store.is_agent
     else:  # the work under `once` has no history
         is_agent = (job := JOB.get()) is not None and job.is_agent
-    is_strict = any(each.strict for each in _instrumented.copy().values())
+    is_strict = any(each.refuses_missed for each in _instrumented.copy().values())
     return not (is_agent or is_strict)
 
 
@@ -237,7 +237,7 @@ def _expecting(server: Server) -> Metering | None:
     if server in ENDPOINTS:
         return None
     meters = _instrumented.copy()
-    return next((each for each in meters.values() if each.strict), meters.get(_DEFAULT))
+    return next((each for each in meters.values() if each.refuses_missed), meters.get(_DEFAULT))
 
 
 def _report_if_model_call(

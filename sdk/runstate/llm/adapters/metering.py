@@ -34,7 +34,7 @@ class Metering:
     """The options of a meter that concern HTTP requests.
 
     Attributes:
-        strict: Whether `instrument(strict=True)` has passed the request on, so that it must be charged or refused.
+        refuses_missed: Whether the request must be charged or refused, as under `instrument(strict=True)`.
         further: Which rules apply if the request goes to a further server, and otherwise None.
     """
 
@@ -42,7 +42,7 @@ class Metering:
     estimate: Estimate | None
     stream_usage: bool
     refuse_unmetered: bool
-    strict: bool = False
+    refuses_missed: bool = False
     further: Further | None = None
 
     def api_of(self, host: str, path: str, content: bytes | None) -> Api | None:
@@ -50,7 +50,7 @@ class Metering:
         api = requests.api_of(path, content)
         if api is None and (paid := requests.paid_endpoint(host, path)):
             IDLE_METERS.clear()
-            if self.strict:
+            if self.refuses_missed:
                 self.report_missed(host, f"the meter does not understand POST {paid}", "Wrap them in meter.call(...)")
             if self.refuse_unmetered:
                 raise self.refusal(f"POST {paid} is not metered", "Send it with another client, in meter.call(...)")
@@ -66,7 +66,7 @@ class Metering:
         ticket.further = self.further
         if not demand.model and self.account.limits.has_models():
             message = "a request that names no model, such as a stored prompt, bypasses models=; add `model` to it"
-            if self.strict:
+            if self.refuses_missed:
                 raise ConfigError(f"{self.account.label}: {message}")
             self.account.warn_once(message, message)
         if self.refuse_unmetered:
@@ -80,12 +80,12 @@ class Metering:
         return ticket
 
     def report_missed(self, server: str, cause: str, remedy: str) -> None:
-        """Warn of a model call that the meter cannot charge. If `strict`, also raise ConfigError and fail the job."""
+        """Warn of a model call that the meter cannot charge. If `refuses_missed`, also raise and fail the job."""
         IDLE_METERS.clear()
-        outcome = "are refused under strict=True" if self.strict else "are neither limited nor charged"
+        outcome = "are refused under strict=True" if self.refuses_missed else "are neither limited nor charged"
         message = f"the model calls to {server} {outcome}, because {cause}. {remedy}."
         self.account.warn_once(message, message)  # a client may hide the error
-        if self.strict:
+        if self.refuses_missed:
             refusal = f"{self.account.label}: {message}"
             if (routine := ROUTINE.get()) is not None:  # no retry helps, and the job must not succeed without the call
                 routine.execution.end.stop(NonRetryableError(refusal))

@@ -72,13 +72,13 @@ export class Accountant {
     this.#run.space.session.warnOnce(`${this.label}: ${message}`, `${this.label}: ${key}`);
   }
 
-  /** Warns of a model call that the meter cannot charge. If `strict`, also throws `ConfigError` and fails the job. */
-  reportMissed(server: string, cause: string, remedy: string, strict: boolean): void {
+  /** Warns of a model call that the meter cannot charge. If `refusesMissed`, also throws and fails the job. */
+  reportMissed(server: string, cause: string, remedy: string, refusesMissed: boolean): void {
     idleMeters.clear();
-    const outcome = strict ? 'are refused under strict: true' : 'are neither limited nor charged';
+    const outcome = refusesMissed ? 'are refused under strict: true' : 'are neither limited nor charged';
     const message = `the model calls to ${server} ${outcome}, because ${cause}. ${remedy}.`;
     this.warnOnce(message); // a client may hide the error
-    if (!strict) return;
+    if (!refusesMissed) return;
     const refusal = new ConfigError(`${this.label}: ${message}`);
     refusals.set(refusal, refusal);
     // No retry helps, and the job must not succeed without the call.
@@ -86,12 +86,12 @@ export class Accountant {
     throw refusal;
   }
 
-  /** Warns if a call bypasses the limits of its model because it names none. If `strict`, throws `ConfigError` instead. */
-  checkNamed({ model }: Demand, strict: boolean): void {
+  /** Warns if a call bypasses the limits of its model because it names none. If `refusesMissed`, throws instead. */
+  checkNamed({ model }: Demand, refusesMissed: boolean): void {
     if (model || !this.#limits.hasModels) return;
     const message =
       'a request that names no model, such as a stored prompt, bypasses the option models; add `model` to it';
-    if (strict) throw new ConfigError(`${this.label}: ${message}`);
+    if (refusesMissed) throw new ConfigError(`${this.label}: ${message}`);
     this.warnOnce(message);
   }
 

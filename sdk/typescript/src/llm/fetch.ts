@@ -53,8 +53,8 @@ export interface FetchSettings {
   send: typeof fetch | undefined;
   /** Whether the requests come from the hook of `instrument`. */
   isInstrumented?: boolean;
-  /** Whether that is strict, so that a request must be charged or refused. */
-  strict?: boolean;
+  /** Whether a request must be charged or refused, as under `instrument({ strict: true })`. */
+  refusesMissed?: boolean;
   /** Which rules apply if the requests go to a further server. */
   further?: Further;
   estimate: ((body: Json) => TokenEstimate) | undefined;
@@ -269,7 +269,7 @@ class Exchange {
     warnIfUnrecorded(`a call of ${accountant.label}`);
     if (hasJobOrRun() && isUnboundLangChainCall(headers)) accountant.warnOnce(UNBOUND);
     const demand = demandOf(api, url, body, content, headers);
-    accountant.checkNamed(demand, settings.strict === true);
+    accountant.checkNamed(demand, settings.refusesMissed === true);
     const signed = isSigned(headers, url);
     const changed = settings.streamUsage && !signed ? withStreamUsage(api, body, content) : undefined;
     if (settings.refuseUnmetered) await this.#checkAccountable(demand, body, !changed && lacksStreamUsage(api, body));
@@ -289,7 +289,7 @@ class Exchange {
     if (path === undefined) return;
     idleMeters.clear();
     currentJob()?.throwIfEnded();
-    if (this.settings.strict) {
+    if (this.settings.refusesMissed) {
       const cause = `the meter does not understand POST ${path}`;
       this.accountant.reportMissed(this.#url.hostname, cause, 'Wrap them in meter.call', true);
     }

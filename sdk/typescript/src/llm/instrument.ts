@@ -93,8 +93,8 @@ export function instrument(accountant: Accountant, settings: Entry['settings'], 
   }
   entries.push({ accountant, coverage, settings });
   const own = entries.filter((each) => accountants.includes(each.accountant));
-  const strict = own.some((each) => each.settings.strict);
-  own.forEach((each) => Object.assign(each, { accountant, settings: { ...settings, strict } }));
+  const refusesMissed = own.some((each) => each.settings.refusesMissed);
+  own.forEach((each) => Object.assign(each, { accountant, settings: { ...settings, refusesMissed } }));
   accountants.forEach((each) => (each.separatesPauses = each === accountant));
   copies.add(THIS_COPY);
   idleMeters.add(accountant.label);
@@ -186,14 +186,14 @@ function furtherMeter(url: URL): Entry | undefined {
   if (entry === undefined || !isFurtherServer(url)) return undefined;
   const further = isLenient() ? 'lenient' : 'enforced';
   if (further === 'lenient' && isUnderBudget()) return undefined; // the caller may charge the call itself
-  const refuseUnmetered = entry.settings.refuseUnmetered && entry.settings.strict === true;
+  const refuseUnmetered = entry.settings.refuseUnmetered && entry.settings.refusesMissed === true;
   return { ...entry, settings: { ...entry.settings, refuseUnmetered, further } };
 }
 
 /** Returns whether the caller may be written for SDK 0.4.0, which had neither agents nor `strict`. */
 function isLenient(): boolean {
   const job = routines.getStore()?.execution.store ?? currentJob(); // the work under `once` has no history
-  const isStrict = entries.some(({ settings }) => settings.strict);
+  const isStrict = entries.some(({ settings }) => settings.refusesMissed);
   return !(job?.isAgent || isStrict);
 }
 
@@ -211,7 +211,7 @@ async function isPriced(entry: Entry, url: URL, content: string): Promise<boolea
 /** Returns the meter that expects every model call to be metered, because it is strict or names no server. */
 function expecting({ origin }: URL): Entry | undefined {
   if (endpoints.has(origin)) return undefined;
-  return entries.find(({ settings }) => settings.strict) ?? entries.find(({ coverage }) => coverage.isDefault);
+  return entries.find(({ settings }) => settings.refusesMissed) ?? entries.find(({ coverage }) => coverage.isDefault);
 }
 
 /** Reports a POST that has no meter, if it calls a model. `why` applies to a supported API. */
@@ -235,7 +235,7 @@ function reportBypass(url: URL, content: string | undefined, why: Why): void {
 
 function report(entry: Entry | undefined, url: URL, { cause, remedy }: Why): void {
   refuseInCheck(`makes a model call to ${url.hostname} that no meter records`);
-  entry?.accountant.reportMissed(url.host, cause, remedy, entry.settings.strict === true);
+  entry?.accountant.reportMissed(url.host, cause, remedy, entry.settings.refusesMissed === true);
 }
 
 /** Starts to look for the model calls that have passed no meter. */

@@ -172,7 +172,7 @@ export class Meter {
     const hasOptions = isPlainObject(last);
     const { strict = false } = checkOptions(hasOptions ? last : {}, ['strict'], 'instrument') as InstrumentOptions;
     if (typeof strict !== 'boolean') throw new ConfigError(`strict: must be true or false, not ${show(strict)}`);
-    instrument(this.#accountant, { ...this.#settings, strict }, hasOptions ? args.slice(0, -1) : args);
+    instrument(this.#accountant, { ...this.#settings, refusesMissed: strict }, hasOptions ? args.slice(0, -1) : args);
   }
 
   /** Undoes every `instrument` of the meters with this name in this process, as at the end of a test. */
