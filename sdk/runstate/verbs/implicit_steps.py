@@ -51,6 +51,7 @@ class Sending(Generic[T]):
             hash_args([self.name, self.identity]),
             lambda key: call(self.request(hash_args([key]))),
             after_import=None if find is None else lambda recorded: call(find(routine, recorded)),
+            sent_job=None if find is None else lambda sent: str(sent[0]),
         )
         result: T = await run_step(routine, step, blocking=blocking)
         return result

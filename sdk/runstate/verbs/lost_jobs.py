@@ -74,7 +74,7 @@ def warn_if_stray_task(problem: str) -> None:
 def warn_if_late(execution: Execution) -> None:
     """Warn of a model call in a task that has outlived its attempt. A task keeps the job that happened to start it."""
     end = execution.end
-    has_paused = end.handler is not None and isinstance(end.interrupt, RetryLater)
+    has_paused = end.handler is not None and end.has_pause and isinstance(end.interrupt, RetryLater)
     if (end.has_succeeded or has_paused) and isinstance(current_runner(), asyncio.Task):
         report_once(
             f"a model call was refused, because its task belongs to job {execution.task_id}, whose handler has ended. "

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from runstate._operations.deadlocks import reports, waits
-from runstate._operations.durable import calls
+from runstate._operations.durable import turns
 from runstate._operations.durable.other_jobs import pauses
 from runstate._runtime import clock
 from runstate.verbs.queues import attempt
@@ -44,7 +44,7 @@ def replay_clock(monkeypatch):
 @pytest.fixture
 def short_stall(monkeypatch):
     """Report a certain divergence at once."""
-    monkeypatch.setattr(calls, "CERTAIN_STALL_SECONDS", 0.05)
+    monkeypatch.setattr(turns, "CERTAIN_STALL_SECONDS", 0.05)
 
 
 @pytest.fixture

@@ -156,7 +156,7 @@ def approve_late(scene, agents):
 
 
 @pytest.mark.parametrize("deploys_agent", [False, True])
-@pytest.mark.parametrize(("began_as_agent", "draft", "stored_format"), [(True, "fast", 4), (False, "slow", 3)])
+@pytest.mark.parametrize(("began_as_agent", "draft", "stored_format"), [(True, "fast", 5), (False, "slow", 3)])
 def test_a_job_keeps_the_rules_with_which_it_began(
     scene, agents, caplog, began_as_agent, draft, stored_format, deploys_agent
 ):

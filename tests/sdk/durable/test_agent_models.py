@@ -8,7 +8,7 @@ import httpx2
 import pytest
 
 from runstate import TaskFailedError, step
-from runstate._operations.durable import calls
+from runstate._operations.durable import gate, turns
 from runstate.llm.adapters import queued_bodies
 from tests.sdk.durable.scene import until
 from tests.sdk.durable.test_model_calls import EVENTS, STREAMED, URL, World, refuse_connection, stream_of
@@ -147,7 +147,7 @@ def test_a_replay_that_reads_beyond_a_closed_stream_fails(world, monkeypatch):
         resumed.set()
         await act()
 
-    monkeypatch.setattr(calls, "TIMEOUT_MARGIN_SECONDS", 0)
+    monkeypatch.setattr(turns, "TIMEOUT_MARGIN_SECONDS", 0)
     resumed = connect_long_answer(world)
     with pytest.raises(TaskFailedError, match="read them inside a step"):
         world.run_twice(program, agent=True, attempts=1)
@@ -173,7 +173,7 @@ def test_a_timeout_that_closed_a_silent_stream_fires_again_in_a_replay(client, n
 
 @pytest.fixture
 def short_patience(monkeypatch):
-    monkeypatch.setattr(calls, "UNREAD_SECONDS", 0.02)
+    monkeypatch.setattr(gate, "UNREAD_SECONDS", 0.02)
     monkeypatch.setattr(queued_bodies, "UNREAD_SECONDS", 0.02)
 
 

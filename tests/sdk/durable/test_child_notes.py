@@ -2,7 +2,7 @@
 
 import pytest
 
-from runstate._operations.durable.other_jobs.child_notes import ChildNotes
+from runstate._operations.durable.other_jobs.inferred.child_notes import ChildNotes
 from runstate._operations.durable.store import Store
 from tests.sdk.support.fixtures import cases
 

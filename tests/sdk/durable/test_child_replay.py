@@ -10,7 +10,7 @@ import runstate
 from chaos.harness.waiting import HANG_SECONDS
 from runstate import NonRetryableError, RetryLater, TaskFailedError, step
 from runstate._operations.durable import store
-from runstate._operations.durable.other_jobs import child_notes, children
+from runstate._operations.durable.other_jobs.inferred import child_notes
 from runstate._operations.durable.routines import ROUTINE
 from runstate._runtime.loop import run_sync
 from tests.sdk.durable.scene import STUCK, until, wait_for
@@ -133,9 +133,7 @@ def test_a_loser_that_failed_first_does_not_win_after_its_retry(scene, agents):
         assert scene.job.result(HANG_SECONDS) == ["slow", True]
 
 
-def test_a_race_keeps_its_winner_if_it_ends_during_the_replay_of_another_branch(scene, agents, monkeypatch):
-    monkeypatch.setattr(children, "REPLAY_IDLE_SECONDS", HANG_SECONDS)
-
+def test_a_race_keeps_its_winner_if_it_ends_during_the_replay_of_another_branch(scene, agents):
     async def first_of(jobs):
         calls = [asyncio.create_task(job.aresult()) for job in jobs]
         winner = await next(asyncio.as_completed(calls))
@@ -155,7 +153,7 @@ def test_a_race_keeps_its_winner_if_it_ends_during_the_replay_of_another_branch(
         scene.effects.append(await first)
         await runstate.areceive("ok")
 
-    scene.start(lead)
+    scene.start(lead, agent=True)
     with serving(scene.client):
         wait_for(lambda: scene.effects and scene.job.status().state == "delayed")
         scene.job.send("ok", True)
@@ -163,9 +161,7 @@ def test_a_race_keeps_its_winner_if_it_ends_during_the_replay_of_another_branch(
     assert scene.effects == ["fast", "fast"]
 
 
-def test_a_retried_race_keeps_its_winner_if_it_begins_during_the_replay_of_another_branch(scene, agents, monkeypatch):
-    monkeypatch.setattr(children, "REPLAY_IDLE_SECONDS", HANG_SECONDS)
-
+def test_a_retried_race_keeps_its_winner_if_it_begins_during_the_replay_of_another_branch(scene, agents):
     async def first_of(calls):
         return await next(asyncio.as_completed(calls))
 

@@ -56,13 +56,13 @@ def test_a_paused_lead_frees_its_worker_and_replays_once(client, name, agents, h
     assert not caplog.messages
 
 
-def test_a_pause_while_a_steps_outcome_is_being_written_uses_no_attempt(scene, agents, monkeypatch):
+def test_a_wait_that_a_step_has_left_behind_does_not_pause_the_job(scene, agents, monkeypatch):
     write = Store._write
     losers = []
 
-    async def write_after_the_interrupt(store, batch):
+    async def write_slowly(store, batch):
         if losers:
-            await until(losers[0].done)
+            await asyncio.sleep(0.5)
         await write(store, batch)
 
     @step
@@ -73,12 +73,11 @@ def test_a_pause_while_a_steps_outcome_is_being_written_uses_no_attempt(scene, a
     async def lead():
         return await race((await agents.queue.asend("slow")).id)
 
-    monkeypatch.setattr(Store, "_write", write_after_the_interrupt)
+    monkeypatch.setattr(Store, "_write", write_slowly)
     scene.start(lead, pause_after=0.05, attempts=1)
     with serving(scene.client):
-        wait_for(lambda: scene.job.status().state in ("delayed", "failed"))
-        agents.finish("slow")
         assert scene.job.result(HANG_SECONDS) == "winner"
+        agents.released.add("slow")
     assert len(losers) == 1
 
 

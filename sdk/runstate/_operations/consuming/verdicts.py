@@ -118,8 +118,8 @@ def _is_refusal(error: Exception) -> bool:
     return misconfigured or is_temporary(error)
 
 
-def _unwrap(error: BaseException, *, implicit: bool) -> list[errors.RunstateError]:
-    """Return the SDK's errors among an error, its causes and the members of its groups, outermost first."""
+def causes_of(error: BaseException, *, implicit: bool) -> list[BaseException]:
+    """Return an error, its causes and the members of its groups, outermost first."""
     found, seen = [error], {id(error)}
     for each in found:
         members = getattr(each, "exceptions", None)
@@ -128,7 +128,11 @@ def _unwrap(error: BaseException, *, implicit: bool) -> list[errors.RunstateErro
             if isinstance(link, BaseException) and id(link) not in seen:
                 seen.add(id(link))
                 found.append(link)
-    return [each for each in found if isinstance(each, errors.RunstateError)]
+    return found
+
+
+def _unwrap(error: BaseException, *, implicit: bool) -> list[errors.RunstateError]:
+    return [each for each in causes_of(error, implicit=implicit) if isinstance(each, errors.RunstateError)]
 
 
 def _budget_refusal(found: list[errors.RunstateError]) -> errors.RunstateError | None:

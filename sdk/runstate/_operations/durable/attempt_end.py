@@ -22,8 +22,8 @@ TARGETS_MAX = 256  # the cluster's limit for one postponement
 DUE_RESTART_SECONDS = 0.5
 
 Target = Mapping[str, Any]  # one of the `waits` of a postponement
-# A handler is "unwound" if it has ended with an interrupt, or with a wait or a refusal of its own.
-HandlerEnd = Literal["returned", "failed", "unwound"]
+# A handler has "raised" if its error is no failure, but a wait, a refusal or a cancellation of its own.
+HandlerEnd = Literal["returned", "failed", "raised", "interrupted"]
 
 
 class Phase(IntEnum):
@@ -117,6 +117,11 @@ class AttemptEnd:
         return bool(self._pauses) and self.interrupt is None and self.handler != "failed"
 
     @property
+    def is_postponed(self) -> bool:
+        """Whether the interrupt only delays the job, so that it puts no outcome of a running call in doubt."""
+        return isinstance(self.interrupt, RetryLater) and not isinstance(self.interrupt, Restart)
+
+    @property
     def closes_at(self) -> float:
         """Until when other branches may continue after the first wait, by `Execution.now`."""
         with self._lock:
@@ -139,6 +144,16 @@ class AttemptEnd:
     def note_pause(self, pause: Pause) -> None:
         with self._lock:
             self._pauses[pause] = None
+
+    def withdraw(self, pauses: Iterable[Pause]) -> None:
+        """Forget waits whose answers no code can read."""
+        with self._lock:
+            for pause in pauses:
+                self._pauses.pop(pause, None)
+
+    def note_job_ended(self) -> None:
+        """Note that a wait for other jobs has ended beside a pause. Nothing else would wake the job for its branch."""
+        self._may_restart |= self.has_pause
 
     def note_deadline(self, wait: object, at: float) -> None:
         """Limit a pause by the deadline of a wait that has none of its own, because the other wait cuts it off."""
@@ -190,8 +205,12 @@ class AttemptEnd:
         if self.has_succeeded:
             return Decision(None)
         # A failure takes precedence over a wait in another branch, or it would stay unreported until the wait ends.
-        if self.handler == "failed" or not self._pauses:
-            return Decision(self.interrupt, None if self.handler == "failed" else self._targets())
+        if self.handler == "failed":
+            return Decision(self.interrupt)
+        if not self._pauses:
+            # Only a wait that has been withdrawn since can have interrupted the handler without a cause.
+            has_no_cause = self.interrupt is None and self.handler != "raised"
+            return Decision(Restart(LEFT_BEHIND) if has_no_cause else self.interrupt, self._targets())
         resumes_at = min(*(pause.resumes_at for pause in self.pauses), *self._deadlines.copy().values(), math.inf)
         ending: RetryLater
         if is_overdue and self.restarts_for_late_calls(has_appended=has_appended):

@@ -134,7 +134,7 @@ class Check:
 async def _wait_while_in_progress(task: asyncio.Future[Any], execution: Execution) -> bool:
     """Wait for a handler, and return whether it has ended. A stuck replay ends by itself in half of this time."""
     try:
-        while (seconds := execution.progress_at + 2 * execution.stall_seconds + 1 - clock.monotonic()) > 0:
+        while (seconds := execution.progress_at + 2 * execution.stall_seconds + 1 - execution.now()) > 0:
             if (await asyncio.wait([task], timeout=seconds))[0]:
                 return True
         return False

@@ -6,8 +6,7 @@ import math
 
 from runstate._operations.consuming.verdicts import classify
 from runstate._operations.durable.identity import next_try
-from runstate._operations.durable.routines import Execution, Routine, RoutineState
-from runstate._runtime import clock
+from runstate._operations.durable.routines import Execution, Routine
 from runstate._runtime.reporting import report
 from runstate.errors import DivergedError
 
@@ -17,7 +16,7 @@ class HoldUpWatch:
 
     def __init__(self, execution: Execution) -> None:
         self._execution = execution
-        self._due_at: float | None = None  # by `clock.monotonic`, while only interrupted code is running
+        self._due_at: float | None = None  # by `Execution.now`, while only interrupted code is running
 
     def check(self) -> Routine | None:
         """Warn of a hold-up that has lasted `replay_timeout`. Return the handler if the attempt must end without it."""
@@ -26,8 +25,8 @@ class HoldUpWatch:
         if handler is None:
             self._due_at = None
         elif self._due_at is None:
-            self._due_at = clock.monotonic() + execution.stall_seconds
-        if self._due_at is None or clock.monotonic() < self._due_at:
+            self._due_at = execution.now() + execution.stall_seconds
+        if self._due_at is None or execution.now() < self._due_at:
             return None
         self._due_at = math.inf
         # Ending it cuts off a slow clean-up, and leaves a thread running beside the replay.
@@ -43,7 +42,7 @@ class HoldUpWatch:
 
     def _find_held_up(self) -> Routine | None:
         """Return the handler if an interrupted routine is running, and no step except those around it."""
-        left = [routine for routine in list(self._execution.routines) if routine.state is RoutineState.LEFT]
+        left = [routine for routine in list(self._execution.routines) if routine.is_left]
         if not left:
             return None
         *_, handler = left[0].lineage()

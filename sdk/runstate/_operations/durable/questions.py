@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Any
 
-from runstate._operations.durable import flows
+from runstate._operations.durable import flows, gate, turns, waits
 from runstate._operations.durable.calls import DurableCall
 from runstate._operations.durable.flows import Step
 from runstate._operations.durable.routines import Routine
@@ -27,17 +28,22 @@ async def run_question(
 
 
 async def _replay_or_ask(call: DurableCall, data: Any, seconds: float | None, notify: Notify | None) -> Record:
-    body, start, outcome = flows.match(call, Made("question", "question"), data)
-    is_new = start is None
+    body, outcome = flows.match(call, Made("question", "question"), data)
+    is_new = call.start is None
+
+    async def ask() -> Record | None:
+        start = await _start(call, body, data, seconds, notifies=notify is not None)
+        return await _receive_answer(call, start) if notify is None else None
+
     try:
-        await call.play(start)
-        if start is None:
-            start = await _start(call, body, data, seconds, notifies=notify is not None)
+        await turns.play(call, call.start)
+        if is_new and (receipt := await gate.live(call, ask)) is not None:
+            return receipt
+        start = call.start
+        assert start is not None
         if start.body["notifies"]:  # a deploy that adds or removes `notify` must not change the calls of a replay
-            if outcome is None and start.body["until"] is not None:
-                # Another wait may cut off `notify`, so that this one is not reached.
-                now = await call.request(call.execution.job.delivery.space.cluster_time())
-                call.execution.end.note_deadline(start, clock.monotonic() + start.body["until"] - now)
+            if outcome is None:
+                await _prepare_notification(call, start)
             step = _notification(call, start, notify, is_new=is_new)
             await flows.replay_or_run(DurableCall(call.routine, blocking=call.blocking), step)
     except BaseException:
@@ -45,12 +51,24 @@ async def _replay_or_ask(call: DurableCall, data: Any, seconds: float | None, no
             call.routine.note_returned(outcome)
         raise
     if outcome is not None:
-        await call.play(outcome)
+        await flows.replay(call, outcome)
         return outcome
     if not is_new:
-        await flows.prepare_to_run(call, start)
-    await call.let_replays_finish()
-    outcome = await flows.resume_wait(call, start, [start.name])
+        return await gate.live(call, partial(_receive_answer, call, start))
+    with gate.running(call):
+        return await _receive_answer(call, start)
+
+
+async def _prepare_notification(call: DurableCall, start: Record) -> None:
+    if start.body["until"] is not None:  # another wait may cut off `notify`, so that this one is not reached
+        now = await call.request(call.execution.job.delivery.space.cluster_time())
+        call.execution.end.note_deadline(start, clock.monotonic() + start.body["until"] - now)
+    gate.refuse_if_ended(call)
+
+
+async def _receive_answer(call: DurableCall, start: Record) -> Record:
+    await turns.let_replays_finish(call)
+    outcome = await waits.resume_wait(call, start, [start.name])
     call.execution.end.forget_deadline(start)
     return outcome
 
@@ -59,13 +77,12 @@ async def _start(
     call: DurableCall, body: dict[str, Any], data: Any, seconds: float | None, *, notifies: bool
 ) -> Record:
     space = call.execution.job.delivery.space
-    await flows.prepare_to_run(call, None)
     await call.request(space.require_feature_level(7, "`runstate.ask`"))
     now = await call.request(space.cluster_time())
     body = {**body, "askedAt": now, "notifies": notifies}
     until = None if seconds is None else now + seconds
     # The ID is random, so a link cannot answer another question that gets this record's number after a restore.
-    return await flows.start_wait(call, body, until, name=f"qst_{secrets.token_hex(16)}", question=data)
+    return await waits.start_wait(call, body, until, name=f"qst_{secrets.token_hex(16)}", question=data)
 
 
 def _notification(call: DurableCall, start: Record, notify: Notify | None, *, is_new: bool) -> Step:

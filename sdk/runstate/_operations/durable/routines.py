@@ -6,20 +6,20 @@ import asyncio
 import math
 import threading
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from enum import IntEnum, auto
 from typing import Any, Literal
 from weakref import WeakSet
 
 from runstate._operations.billing.refusals import ROUTINE_REFUSALS, Refusals
 from runstate._operations.call_tracking import call_variable, setting
 from runstate._operations.deadlocks.waits import Wait
-from runstate._operations.durable.attempt_end import AttemptEnd, Pause, Phase
+from runstate._operations.durable.attempt_end import AttemptEnd, Pause
 from runstate._operations.durable.embeddings import Embeddings
-from runstate._operations.durable.other_jobs.child_notes import ChildNotes
+from runstate._operations.durable.give_ups import GiveUps
+from runstate._operations.durable.line import Line
 from runstate._operations.durable.rules import HANDLER, Record, Replay
 from runstate._operations.durable.store import Store
 from runstate._operations.durable.warnings.dates import DateWatch
@@ -27,10 +27,11 @@ from runstate._operations.durable.warnings.divergence import Unmatched
 from runstate._operations.durable.warnings.tools import ToolWatch
 from runstate._operations.job_context import JobContext
 from runstate._runtime import clock
-from runstate._runtime.reporting import report
 from runstate.signals import Flag, Signal, call_in
 
 CheckMode = Literal["history", "result"]
+# How the function of a routine has ended by itself. A step has "failed" once no further try follows its error.
+Ending = Literal["returned", "raised", "failed"]
 
 ROUTINE: ContextVar[Routine | None] = call_variable("runstate_routine", None)
 OTHER_JOBS = "other jobs"  # the name of a wait for jobs in `Pause.name`
@@ -42,10 +43,13 @@ def outside_history(wanted: bool = True) -> AbstractContextManager[None]:
     return setting(ROUTINE, None) if wanted and ROUTINE.get() is not None else nullcontext()
 
 
-def keeping_busy(name: str) -> AbstractContextManager[None]:
-    """Return a block for an unrecorded call of the SDK, which a pause lets finish. Without a name, it does nothing."""
+def keeping_busy(name: str, *, is_paid: bool = False) -> AbstractContextManager[None]:
+    """Return a block for an unrecorded call of the SDK, which a pause lets finish. Without a name, it does nothing.
+
+    A postponement also waits for one that `is_paid`, because the next attempt would repeat its work.
+    """
     routine = ROUTINE.get()
-    return routine.busy_with(name) if name and routine is not None else nullcontext()
+    return routine.busy_with(name, is_paid=is_paid) if name and routine is not None else nullcontext()
 
 
 def current_runner() -> object:
@@ -54,14 +58,6 @@ def current_runner() -> object:
         return asyncio.current_task() or threading.current_thread()
     except RuntimeError:  # there is no event loop
         return threading.current_thread()
-
-
-class RoutineState(IntEnum):
-    """How far an interrupt has come in a routine. It only moves forward."""
-
-    RUNNING = auto()
-    CUT_SHORT = auto()  # a call in it was interrupted, so its result may be incomplete
-    LEFT = auto()  # the interrupt has reached its code, which may then close what its calls use
 
 
 @dataclass(frozen=True)
@@ -123,6 +119,58 @@ class JobWait:
     released: Flag = field(default_factory=Flag)
 
 
+@dataclass(frozen=True, eq=False)
+class Busy:
+    """A call in progress. Only one without a record has a name."""
+
+    name: str
+    is_paid: bool
+
+
+class Results:
+    """What one pass through a routine knows of other jobs. `other_jobs` has a subclass for each kind of history.
+
+    Hold the store's lock. A method that appends a note raises if the history is full.
+    """
+
+    skipped: Collection[Record] = ()  # the notes whose turns this pass ignores
+
+    def is_on_trial(self) -> bool:
+        """Return whether the pass has got an answer that the history may not fit."""
+        return False
+
+    def note_sent(self, job_id: str, outcome: Record) -> None:
+        """Note the job that a step has sent."""
+
+    def prepare_start(self) -> None:
+        """Call this before a step or a wait runs."""
+
+    def note_progress(self) -> None:
+        """Call this before a record that depends on what the routine has seen."""
+
+    def write(self) -> None:
+        """Call this before each record of the routine."""
+
+    def write_before_pause(self) -> None:
+        """Call this if the job pauses while the routine waits for a job."""
+
+    def limit_stall(self, seconds: float, *, is_live: bool) -> float:
+        """Return for how long a call may wait for the awaited record."""
+        return seconds
+
+    def give_way(self) -> bool:
+        """Let a stuck replay continue without the awaited record, and return whether it can."""
+        return False
+
+    def restore(self) -> bool:
+        """End a trial whose replay is stuck, and return whether there was one."""
+        return False
+
+    def after_error(self, error: BaseException, *, is_refusal: bool) -> Exception | None:
+        """Call this once the routine has raised. Return what must replace its error, if anything."""
+        return None
+
+
 class Execution:
     """The durable part of an `Attempt`, which all its routines share. The store's lock guards their state too.
 
@@ -141,7 +189,7 @@ class Execution:
         dates: Looks for today's date in its model requests.
         secrets: The credentials of its model requests. A client may quote them in an error that a step records.
         replays: The passes through the routines that have begun, by their numbers.
-        progress_at: When a record was last returned, or will be, by `clock.monotonic`.
+        progress_at: When a record was last returned, or will be, by `now`.
         routines: Those whose functions are running.
         job_waits: The waits for other jobs that are open or were cut off, as an ordered set.
     """
@@ -172,13 +220,19 @@ class Execution:
         self.dates = DateWatch(store)
         self.secrets = frozenset[str]()
         self.replays: dict[int, Replay] = {}
-        self.progress_at = clock.monotonic()
+        self._now = -math.inf
+        self.progress_at = self.now()
         self.routines: set[Routine] = set()
         self.job_waits: dict[JobWait, None] = {}
 
     def now(self) -> float:
-        """Return the time by which the attempt can be stuck, in seconds."""
-        return clock.monotonic()
+        """Return the time by which the attempt can be stuck. It stands still while the cluster is unreachable."""
+        self._now = max(self._now, clock.monotonic() - self.job.delivery.space.unreachable_seconds())
+        return self._now
+
+    def note_progress(self, within_seconds: float = 0) -> None:
+        """Note that the replay has advanced, or will once a timer of the program has fired."""
+        self.progress_at = max(self.progress_at, self.now() + within_seconds)
 
     @property
     def is_overdue(self) -> bool:
@@ -208,59 +262,72 @@ class Routine:
 
     Attributes:
         key: The idempotency key of a step, or "" for the handler.
+        abandoned: Set if the caller of its step has given up, so that no replay reaches its waits.
+        ending: How its function has ended, or None if that is running or was interrupted.
+        cut_calls: Its own calls that were interrupted.
+        is_left: Whether an interrupt has reached its code, which may then close what its calls use.
         task: The task that runs it, or None if it is synchronous.
         runner: That task or its thread. None after a cancelled call, whose missing record would look like a divergence.
         unmatched: Its calls that had no record although records were left.
+        errors: The errors that its steps have raised in it, with their outcomes.
         tools: Follows the tool calls of its responses.
         embeddings: Those that it has requested, if it is a step.
         model_calls: The number of its own model calls so far.
         stream_parts: The number of its `part` blocks so far, by name.
-        state: How far an interrupt has come in it.
-        results: The notes on its waits for other jobs.
-        busy: Its own calls that have neither ended nor been interrupted. Those without a record have their names.
+        busy: Its own calls that have neither ended nor been interrupted.
         active_at: When one of them last did either.
         refusals: Those of budgets, for its own unrecorded calls.
-        has_raised: Whether its function has raised an error of its own, and only its running steps are left.
         callers: The tasks and threads that have made its steps, waits and model calls.
         is_inspected: Whether `cut_off` has looked at its tasks.
         has_branches: Whether a task or thread other than its runner has made a call in it.
-        running: The unfinished steps and model calls in it at any depth, by the flag of their end, with their tasks.
+        running: The calls in it at any depth that have passed the gate, by the flag of their end, with their tasks.
         responses: The flags of its own responses that are still being read, each with what says whether its caller has
             stopped reading it.
         waiting: The flags that wake its calls: by the record that each waits to return, or None for live ones.
-        returning: For each event loop, the flag that is set once its newest live record has been returned.
     """
 
-    def __init__(self, execution: Execution, parent: Routine | None, number: int, key: str = "") -> None:
+    def __init__(
+        self,
+        execution: Execution,
+        open_results: Callable[[Routine], Results],
+        parent: Routine | None = None,
+        number: int = HANDLER,
+        key: str = "",
+        abandoned: Flag | None = None,
+    ) -> None:
+        store = execution.store
         self.execution = execution
         self.number = number
         self.key = key
-        with execution.store.lock:
-            self.results = ChildNotes(execution.store, number, execution.task_id)
-            if execution.check is not None:  # the history was recorded under the notes
-                self.results.cancel_trial()
-            self.replay = execution.replays[number] = Replay(execution.store.history, number)
-            for note in self.results.on_trial:
+        self.abandoned = Flag() if abandoned is None else abandoned
+        with store.lock:
+            self.results = open_results(self)
+            self.give_ups = GiveUps(store, number)
+            self.replay = Replay(store.history, number)
+            for note in self.results.skipped:
                 self.replay.note_returned(note)
+            execution.replays[number] = self.replay
+        self.line = Line()
+        self.ending: Ending | None = None
+        self.cut_calls: set[object] = set()
+        self.is_left = False
         self.task: asyncio.Task[Any] | None = None
         self.runner: object = None
         self.unmatched: list[Unmatched] = []
+        self.errors: list[tuple[BaseException, Record]] = []
         self.tools = ToolWatch(execution.settings.repeatable_tools)
-        self.embeddings = Embeddings(execution.store, number)
+        self.embeddings = Embeddings(store, number)
         self.model_calls = 0
         self.stream_parts = Counter[str]()
-        self.state = RoutineState.RUNNING
         self.refusals = Refusals()
-        self.has_raised = False
         self.callers: WeakSet[Any] = WeakSet()
         self.is_inspected = False
         self.has_branches = False
-        self.busy: dict[object, str] = {}
+        self.busy: set[Busy] = set()
         self.active_at = 0.0
         self.running: dict[Flag, asyncio.Task[Any] | None] = {}
         self.responses: dict[Flag, Callable[[], bool]] = {}
         self.waiting: dict[Record | None, Flag] = {}
-        self.returning: dict[asyncio.AbstractEventLoop, Flag] = {}
         self._parent = parent
         self._warnings: dict[str, Callable[[], None]] = {}
 
@@ -270,21 +337,33 @@ class Routine:
         if self._parent is not None:
             yield from self._parent.lineage()
 
-    def advance(self, state: RoutineState) -> None:
-        """Move to `state`, unless the routine is already past it."""
-        with self.execution.store.lock:
-            self.state = max(self.state, state)
+    @property
+    def has_raised(self) -> bool:
+        """Whether its function has raised an error of its own."""
+        return self.ending in ("raised", "failed")
+
+    @property
+    def is_cut_short(self) -> bool:
+        """Whether a call in it was interrupted, so that its result may be incomplete."""
+        return bool(self.cut_calls or self.pauses)
 
     @property
     def is_unwinding(self) -> bool:
         """Whether an interrupt may be the cause of an error or a cancellation in it."""
-        is_left = any(routine.state is RoutineState.LEFT for routine in self.lineage())
-        return is_left or self.execution.end.phase is Phase.INTERRUPTED
+        end = self.execution.end
+        return any(each.is_left for each in self.lineage()) or not (end.interrupt is None or end.is_postponed)
 
     @property
     def is_closed(self) -> bool:
         """Whether no further call may start in it."""
-        return self.execution.end.closed.is_set() or self.execution.job.has_ended or self.is_unwinding
+        execution = self.execution
+        return self.has_raised or execution.end.closed.is_set() or execution.job.has_ended or self.is_unwinding
+
+    @property
+    def is_orphaned(self) -> bool:
+        """Whether a step around it has ended or lost its caller, so that no code could read an answer."""
+        steps = (each for each in self.lineage() if each.number != HANDLER)
+        return any(step.ending is not None or step.abandoned.is_set() for step in steps)
 
     @property
     def pauses(self) -> list[Pause]:
@@ -305,36 +384,27 @@ class Routine:
 
     def note_returned(self, *records: Record) -> None:
         """Pass the turn in the replay to the next record."""
+        replay = self.replay
         with self.execution.store.lock:
             for record in records:
-                self.execution.progress_at = max(self.execution.progress_at, clock.monotonic())
-                self.replay.note_returned(record)
-                if (turn := self.waiting.pop(self.replay.awaited, None)) is not None:
-                    turn.set()
+                self.execution.note_progress()
+                passed = replay.note_returned(record)
+                for each in (record, *passed, replay.awaited, *filter(None, [replay.overtaking])):
+                    if (turn := self.waiting.pop(each, None)) is not None:
+                        turn.set()
 
-    def skip_notes(self, *, is_stalled: bool) -> None:
-        """Stop returning the results of other jobs in order, so that a note never makes a replay diverge."""
+    def skip(self, record: Record) -> None:
+        """Let the turn of a record pass without its caller. Other calls may still wait for it."""
         with self.execution.store.lock:
-            notes = self.replay.due_notes()
-        self.note_returned(*notes)
-        if is_stalled:
-            report(
-                f"job {self.execution.task_id} has not repeated its waits for other jobs in "
-                "their recorded order, so a race between them may end differently. Make the same calls at every "
-                "replay, and limit a wait with its own timeout=. If the handler is only slow, raise replay_timeout=."
-            )
+            if self.replay.awaited is record:
+                self.note_returned(record)
+            else:
+                self.replay.unclaimed.add(record)
 
-    def write_child_notes(self) -> None:
-        """Call this before each record of the routine, with the store's lock."""
-        if self.replay.awaited is None:  # until then, a recorded call may still need the jobs that are open
-            self.results.write(ordered=self.has_branches)
-
-    def note_progress(self) -> None:
-        """Call this before a record that depends on what the routine has seen, with the store's lock."""
-        self.results.has_withheld = False
-        for routine in self.lineage():
-            if routine.results.end_trial():
-                routine.write_child_notes()
+    def skip_notes(self) -> None:
+        """Stop waiting for the calls that would get the recorded results of other jobs."""
+        with self.execution.store.lock:
+            self.note_returned(*self.replay.due_notes())
 
     @contextmanager
     def entered(self) -> Iterator[None]:
@@ -346,25 +416,28 @@ class Routine:
                 yield
         finally:
             execution.routines.discard(self)
-            if self.state is RoutineState.RUNNING and not self.is_closed:
-                for wait in [each for each in list(execution.job_waits) if each.routine is self]:
-                    execution.job_waits.pop(wait, None)
+            if not (self.is_cut_short or self.is_closed):
+                self.forget_job_waits()
                 if execution.store.stream is not None:
                     with execution.store.lock:
                         execution.store.stream.end_routine(self.number, self.stream_parts)
 
+    def forget_job_waits(self) -> None:
+        for wait in [each for each in list(self.execution.job_waits) if each.routine is self]:
+            self.execution.job_waits.pop(wait, None)
+
     @contextmanager
-    def busy_with(self, name: str = "") -> Iterator[None]:
+    def busy_with(self, name: str = "", *, is_paid: bool = False) -> Iterator[None]:
         """Count the caller's branch as busy during a call."""
-        call = object()
-        self.busy[call] = name
+        call = Busy(name, is_paid)
+        self.busy.add(call)
         if current_runner() is not self.runner:
             self.has_branches = True
         try:
             yield
         finally:
             self.active_at = clock.monotonic()
-            del self.busy[call]
+            self.busy.remove(call)
 
     def warn_if_replayed(self, topic: str, warn: Callable[[], None]) -> None:
         """Warn of code that a replay cannot repeat. In a step, that matters only if a nested step or wait follows."""
@@ -380,8 +453,7 @@ class Routine:
     def prepare_start(self) -> None:
         """Call this before a step or a wait runs in the routine. A replay must repeat all that has come before."""
         self.embeddings.write()
-        if self.results.lacks_room:
-            self.execution.store.warn_of_lost_notes()
+        self.results.prepare_start()
         for warn in self._warnings.copy().values():
             warn()
 

@@ -18,6 +18,7 @@ HANDLER = 0
 STARTS = ("step", "wait")
 # The fields of a conversation's hashes, and of their notes. A new hash gets new fields, so that older SDKs keep theirs.
 CONVERSATIONS = {"conversation": "ambiguous", "conversation2": "ambiguous2"}
+_NUMBERS = 1_000_000  # exceeds the number of any record
 _BAD_REQUEST = (400, 413, 422)  # an earlier reply may be the cause, so a retry must discard it
 _TEMPORARY = (408, 409, 429)  # which the providers' own clients retry, like any status from 500
 
@@ -34,6 +35,7 @@ class Record:
         continuations: The number of further records that its body takes in the cluster.
         size: The bytes of its body there.
         generation: The generation of the job that appended it, if it was read from the cluster.
+        at: When the cluster stored it, in the same case.
     """
 
     number: int
@@ -47,11 +49,17 @@ class Record:
     continuations: int = 0
     size: int = 0
     generation: int = 0
+    at: str = ""
 
     @property
     def takes_turn(self) -> bool:
         """Whether a replay returns it in the order of the history."""
-        return self.kind != "note" or bool(self.body.get("ordered"))
+        return bool(self.body.get("ordered")) if self.kind == "note" else "withdrawn" not in self.body
+
+    @property
+    def place(self) -> float:
+        """Its position in that order. A note from the middle of a replay comes before the record of its `turn`."""
+        return self.number if "turn" not in self.body else self.body["turn"] - 1 + self.number / _NUMBERS
 
 
 class History:
@@ -80,6 +88,34 @@ class History:
     def notes_in(self, routine: int, field: str) -> list[Record]:
         """Return the notes of a routine that have a field."""
         return [each for each in self.records_in(routine) if each.kind == "note" and field in each.body]
+
+    def listed_in(self, routine: int, field: str) -> set[int]:
+        """Return the record numbers that a field of the routine's notes lists."""
+        return {number for note in self.notes_in(routine, field) for number in note.body[field]}
+
+    def valid_in(self, routine: int) -> list[Record]:
+        """Return the records of a routine that no note has made void, in the order of a replay."""
+        void = self.listed_in(routine, "voids")
+        return sorted((each for each in self.records_in(routine) if each.number not in void), key=lambda r: r.place)
+
+    def doubted_in(self, routine: int) -> list[Record]:
+        """Return the errors that a routine has raised, unless a replay has shown that a later call needs them."""
+        numbers = self.listed_in(routine, "doubts") - self.listed_in(routine, "keeps")
+        return [each for each in self.records_in(routine) if each.number in numbers] if numbers else []
+
+    def last_start(self, routine: int) -> int:
+        """Return the number of a routine's last step or wait, or 0."""
+        return next((each.number for each in reversed(self.records_in(routine)) if each.kind in STARTS), 0)
+
+    def open_waits(self, start: Record) -> Iterator[Record]:
+        """Yield the waits without an outcome in an unfinished step, at any depth, or else the wait itself."""
+        if start.number in self._outcomes:
+            return
+        if start.kind == "wait":
+            yield start
+        for record in self.records_in(start.number):
+            if record.kind in STARTS:
+                yield from self.open_waits(record)
 
     def outcome_of(self, start: Record) -> Record | None:
         return self._outcomes.get(start.number)
@@ -157,10 +193,13 @@ class History:
     def unhandled_failure(self, routine: int) -> Record | None:
         """Return a routine's last model call if a retry can cure its failure, and no step or wait has followed it."""
         last = next((each for each in reversed(self.tail(routine)) if each.kind == "model"), None)
-        if last is None or not last.failed or last.body.get("aborted"):
-            return None
-        status = last.body.get("status", 0)  # a success with a broken stream, or no response, is temporary too
-        return last if not 300 <= status < 500 or status in _TEMPORARY else None
+        return last if last is not None and _is_curable(last) else None
+
+    def uncured_failure(self, routine: int) -> Record | None:
+        """Return a routine's last model call that a retry can cure, unless its client has sent the request again."""
+        calls = [each for each in self.records_in(routine) if each.kind == "model"]
+        newest = {each.body["key"].partition("#")[0]: each for each in calls}
+        return max(filter(_is_curable, newest.values()), key=lambda record: record.number, default=None)
 
     def to_discard(self, routine: int, *, unanswered: bool = False) -> list[Record]:
         """Return what a failure of a routine discards: its tail, and those of its steps that will run again.
@@ -185,6 +224,12 @@ class History:
                 yield from self._open_tails(record.number)
 
 
+def _is_curable(call: Record) -> bool:
+    """Return whether a model call has failed, and may succeed if it is sent again."""
+    status = call.body.get("status", 0)  # a success with a broken stream, or no response, is temporary too
+    return call.failed and not call.body.get("aborted") and (not 300 <= status < 500 or status in _TEMPORARY)
+
+
 @dataclass(frozen=True)
 class Match:
     """What a history has for a model request.
@@ -205,12 +250,28 @@ class Match:
 
 
 class Replay:
-    """One pass through a routine. It hands out each record once, and tracks those that have yet to be returned."""
+    """One pass through a routine. It hands out each record once, and tracks those that have yet to be returned.
+
+    Attributes:
+        doubted: The errors that this pass withholds, so that their calls run again.
+        unclaimed: The records that no call may come for, and whose turns therefore pass by themselves.
+        reopened_at: While a failed job runs again, the record from whose turn on new results may return.
+    """
 
     def __init__(self, history: History, routine: int) -> None:
-        self._history, self._routine = history, routine
-        records = history.records_in(routine)
-        self._due = OrderedDict((each.number, each) for each in records if each.takes_turn)
+        self._history = history
+        self._routine = routine
+        self.doubted = history.doubted_in(routine)
+        records = [each for each in history.valid_in(routine) if each not in self.doubted]
+        last_start = history.last_start(routine)
+        self.unclaimed = {each for each in records if "reopens" in each.body and each.number > last_start}
+        due = [each for each in records if each.takes_turn or each in self.unclaimed]
+        self._due = OrderedDict((each.number, each) for each in due)
+        # The calls that followed a raised failure, such as a clean-up, now follow the results that come in its place.
+        self.reopened_at = next((each for each in reversed(due) if self.unclaimed and "turn" in each.body), None)
+        later = due[due.index(self.reopened_at) + 1 :] if self.reopened_at else []
+        self._overtaking = OrderedDict((each.number, each) for each in later if each.kind == "note")
+        self._pass_unclaimed()
         self._by_key = {each.body["key"]: each for each in records if "key" in each.body}
         self._by_conversation = {
             each.body[field]: each for each in records for field in CONVERSATIONS if field in each.body
@@ -220,7 +281,6 @@ class Replay:
         self._occurrences: Counter[str] = Counter()
         self._first_requests: dict[str, str] = {}  # by conversation
         self._guessed: set[str] = set()
-        self.being_read: set[Record] = set()  # streams that were returned early, and whose end no caller awaits yet
 
     def _count(self, identity: str) -> str:
         self._occurrences[identity] += 1
@@ -230,7 +290,8 @@ class Replay:
         """Return the key of a step or a wait that starts now, and the start and the outcome that it has."""
         key = self._count(identity)
         start = self._by_key.pop(key, None)
-        return key, start, start and self._history.outcome_of(start)
+        outcome = start and self._history.outcome_of(start)
+        return key, start, outcome if outcome and outcome.takes_turn and outcome not in self.doubted else None
 
     def has_request(self, request: str) -> bool:
         """Return whether a request that starts now would match a record by its hash."""
@@ -281,7 +342,23 @@ class Replay:
     def is_next(self, record: Record | None) -> bool:
         """Return whether a record may be returned now or, for None, whether a live call may start."""
         awaited = self.awaited
-        return awaited is None or (record is not None and record.number <= awaited.number)
+        return awaited is None or (record is not None and (record.place <= awaited.place or record is self.overtaking))
+
+    @property
+    def overtaking(self) -> Record | None:
+        """The result of a job that may return before the awaited record, because a failure has been reopened."""
+        return next(iter(self._overtaking.values())) if self._overtaking and self.is_reopened else None
+
+    @property
+    def is_reopened(self) -> bool:
+        """Whether the replay has come to the place of a reopened failure."""
+        awaited = self.awaited
+        return self.reopened_at is not None and (awaited is None or self.reopened_at.place <= awaited.place)
+
+    def turn_field(self) -> dict[str, int]:
+        """Return the field that places a new note before the awaited record, if there is one."""
+        awaited = self.awaited
+        return {} if awaited is None else {"turn": awaited.body.get("turn", awaited.number)}
 
     def find_due(self, number: int) -> Record | None:
         """Return the record with a number, if it takes a turn and has yet to be returned."""
@@ -294,17 +371,27 @@ class Replay:
     def due_notes(self) -> list[Record]:
         return [each for each in self._due.values() if each.kind == "note"]
 
-    def note_returned(self, record: Record) -> None:
+    def note_returned(self, record: Record) -> list[Record]:
+        """Pass a record's turn on. Return the unclaimed records whose turns have passed with it."""
         self._due.pop(record.number, None)
-        while (stream := self.awaited) is not None and stream in self.being_read:  # its reader may await a later record
-            del self._due[stream.number]
+        self._overtaking.pop(record.number, None)
+        return self._pass_unclaimed()
+
+    def _pass_unclaimed(self) -> list[Record]:
+        passed = []
+        while (record := self.awaited) is not None and record in self.unclaimed:
+            passed.append(self._due.pop(record.number))
+            self._overtaking.pop(record.number, None)
+        return passed
 
     def to_discard_if_stuck(self) -> list[Record]:
         """Return the tail from the awaited record on, or nothing if a start depends on it and the job has diverged."""
         awaited = self.awaited
-        if awaited is None or awaited not in self._tail:
+        if awaited is None:
             return []
-        return [record for record in self._history.tail(self._routine) if record.number >= awaited.number]
+        later = [record for record in self._history.tail(self._routine) if record.place > awaited.place]
+        is_last_note = awaited.kind == "note" and awaited.place > self._history.last_start(self._routine)
+        return [awaited, *later] if awaited in self._tail or is_last_note else []
 
     def next_start(self, after: int) -> Record | None:
         """Return the first start after a number that has yet to be returned."""

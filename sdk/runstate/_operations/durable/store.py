@@ -15,6 +15,7 @@ import time
 import zlib
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
@@ -37,7 +38,8 @@ from runstate.errors import InternalError, LeaseLostError, NonRetryableError, Ru
 from runstate.keys import NAME_CHARACTERS
 from runstate.signals import Flag
 
-FORMAT = 4  # the newest that this SDK reads, in which the history of an agent begins
+FORMAT = 5  # the newest that this SDK reads, in which the history of an agent begins
+COMPLETE_FORMAT = 5  # from which a history has all that its routines have seen of other jobs
 PLAIN_FORMAT = 3  # in which any other begins, so that SDK 0.4.0 can resume it
 # A worker of an earlier format would ignore these fields, and misread the job.
 FORMATS_BY_FIELD = {
@@ -51,6 +53,8 @@ FORMATS_BY_FIELD = {
     "agent": 4,
     "askedAt": 4,
     "stored": 4,
+    "awaits": 5,
+    "misses": 5,
 }
 RECORDS_MAX = 10_000  # these six are the cluster's limits
 BYTES_MAX = 16 << 20
@@ -178,14 +182,29 @@ class Store:
                     self._discard(range(row["number"], row["number"] + len(parts)))
                     continue
                 self._add(_record(row, body, parts))
-            self.first_format = self.history.first_format() or self.first_format
-            if (first_call := self.history.first_call()) is not None:
-                self.is_agent = "agent" in first_call.body
+            self._find_format()
             if start_notes := self.history.notes_in(HANDLER, "startedAt"):
                 self.has_start_note = True
                 self._started_at_ms = start_notes[0].body["startedAt"]
             elif heads:
                 self._started_at_ms = round(1000 * from_rfc3339(heads[0][0]["at"]).timestamp())
+
+    def _find_format(self) -> None:
+        """Keep the rules under which the history has begun. Before its first call, its notes on jobs show them."""
+        history = self.history
+        if (first_call := history.first_call()) is not None:
+            self.first_format = history.first_format() or self.first_format
+            self.is_agent = "agent" in first_call.body
+        elif history.records_with("awaits") or history.records_with("misses"):
+            self.first_format = COMPLETE_FORMAT
+            self.is_agent = True
+        elif history.records_with("child") or history.records_with("timeouts"):
+            self.first_format = min(self.first_format, COMPLETE_FORMAT - 1)
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether a call without a record is known not to have returned."""
+        return self.first_format >= COMPLETE_FORMAT
 
     def _add(self, record: Record) -> None:
         self.history.add(record)
@@ -354,6 +373,7 @@ class Store:
                 agent=self.is_agent or None,
             )
             body = {**body, **facts}
+            self._format = max(self._format, self.first_format if self.is_complete else 1)
         text = _encode(body)
         parts = [text[at : at + PART_CHARACTERS] for at in range(0, len(text), PART_CHARACTERS)]
         size = len(text) + (len(serialize(fields["question"])) if "question" in fields else 0)
@@ -378,6 +398,17 @@ class Store:
         self._bytes -= sum(each.size for each in records)
         numbers = [each.number + at for each in records for at in range(each.continuations + 1)]
         return self._discard(numbers, [each.body["streamPart"] for each in records if "streamPart" in each.body])
+
+    def discard_tails(self, records: Sequence[Record]) -> Flag:
+        """Like `discard`, for calls that will run again. The waits for jobs after them may depend on their outcomes."""
+        self.discard(records)
+        for routine in sorted({each.parent for each in records}) if self.is_complete else ():
+            first = min(each.place for each in records if each.parent == routine)
+            later = (each for each in self.history.valid_in(routine) if each.place > first)
+            if numbers := [each.number for each in later if "awaits" in each.body or "misses" in each.body]:
+                with suppress(NonRetryableError):  # a full history fails at its next call
+                    self.append("note", routine, {"voids": numbers})
+        return self.flush()
 
     def _discard(self, numbers: Sequence[int], stream_parts: Sequence[str] = ()) -> Flag:
         """The newest go first, so that a crash in between leaves no record without its predecessors."""
@@ -508,7 +539,7 @@ def _is_refused(record: Fields, error: RunstateError) -> bool:
 
 
 def _record(row: Fields, body: Fields, parts: Sequence[str]) -> Record:
-    optional = {name: row[name] for name in ("name", "failed", "ends", "receives", "generation") if name in row}
+    optional = {name: row[name] for name in ("name", "failed", "ends", "receives", "generation", "at") if name in row}
     size = sum(map(len, parts))
     parent = row.get("parent", 0)
     return Record(row["number"], row["kind"], parent, body, continuations=len(parts) - 1, size=size, **optional)

@@ -15,7 +15,6 @@ from runstate._operations.durable.calls import DurableCall
 from runstate._operations.durable.restarts import LEFT_BEHIND, Restart
 from runstate._operations.durable.routines import ROUTINE, Execution
 from runstate._operations.durable.rules import Record
-from runstate._runtime import clock
 from runstate._transport.encoding import drop_none
 from runstate._values import payloads
 from runstate.errors import RunstateError
@@ -35,7 +34,7 @@ async def load_recorded(execution: Execution, *, blocking: bool) -> None:
         if note.parent not in finished:
             with suppress(RunstateError):  # its job may belong to a client with another store, so `load` decides
                 await _load(execution, store.payload_store, note.body["task"].get("outcome"), blocking=blocking)
-    execution.progress_at = clock.monotonic()
+    execution.note_progress()
 
 
 async def load(call: DurableCall, payload_store: str | None, data: Any) -> None:
@@ -74,12 +73,8 @@ async def receive_next(call: DurableCall, start: Record, topics: Sequence[str], 
         return await call.append(
             "outcome", drop_none(stored=reference), name=start.name, ends=start.number, receives=number
         )
-
-    async def read_first() -> Record | None:
-        await load(call, store.payload_store, reference)
-        return await receive_next(call, start, topics, sent_by)
-
-    return await call.start(read_first(), cancellable=True)  # or the job could pause, and sleep through the message
+    await load(call, store.payload_store, reference)
+    return await receive_next(call, start, topics, sent_by)
 
 
 async def result_body(call: DurableCall, name: str, text: str) -> dict[str, Any]:

@@ -18,11 +18,12 @@ from contextvars import copy_context
 from functools import partial
 from typing import Any
 
-from runstate._operations.durable import exceptions
+from runstate._operations.durable import exceptions, gate, turns
 from runstate._operations.durable.calls import DurableCall, run_blocking
-from runstate._operations.durable.flows import ends_attempt
+from runstate._operations.durable.restarts import Restart
 from runstate._operations.durable.routines import Routine, outside_history
 from runstate._operations.durable.rules import Record
+from runstate._operations.durable.tries import ends_attempt
 from runstate._operations.durable.warnings.divergence import Made
 from runstate._runtime import clock, tracing
 from runstate._runtime.reporting import report, report_once
@@ -46,6 +47,8 @@ _CLOSED = (
     "the job closed this stream before its end, so a replay cannot read any further. If it closes streams for a reason "
     "that can change, such as a Stop button, read them inside a step"
 )
+
+logger = logging.getLogger("runstate")
 
 
 class RecordedCall:
@@ -91,7 +94,8 @@ class RecordedCall:
         if self._match.record is None and (date := routine.execution.dates.find_unexplained(identity.user_texts())):
             routine.warn_if_replayed("date", partial(_warn_of_date, routine, date))
         self._made = Made("model", self._model, identity.parts, tools)
-        self._fields = self._call.note_match(self._made, self._match.record)
+        record = self._match.record
+        self._fields = self._call.note_match(self._made, self._match.body["key"], record, record)
 
     async def run(self, send: Send) -> Any:
         """Return the recorded response, or else send the request."""
@@ -100,30 +104,45 @@ class RecordedCall:
     async def _replay_or_send(self, send: Send) -> Any:
         call, match = self._call, self._match
         tracing.note_model_call(is_replayed=match.record is not None)
-        await call.prepare(match)
+        await self._prepare_match()
         if match.record is None:
-            await call.go_live()
-            with call.starting():
-                return await call.start(self._send(send), cancellable=True)
+            return await gate.live_in_task(call, partial(self._send, send), outlives_caller=False)
         with call.store.lock:
             is_early = "readEarly" in match.record.body and not call.routine.replay.is_next(match.record)
-            if is_early:
-                call.routine.replay.being_read.add(match.record)
+            if is_early:  # its reader may await a later record
+                call.routine.replay.unclaimed.add(match.record)
         if not is_early:
-            await call.play(match.record)
+            await turns.play(call, match.record)
+        if "status" not in match.record.body and call.gave_up_after is not None:
+            await turns.outlast(call, call.gave_up_after)
         if match.record.failed:
             self._note_failed()
         else:
             self._note_response(match.record.body)
         return self._replayed(match.record, is_early=is_early)
 
+    async def _prepare_match(self) -> None:
+        """Do what the request's match requires before it is replayed or sent."""
+        call = self._call
+        if self._match.guessed and not call.execution.has_guessed:
+            call.execution.has_guessed = True
+            logger.info(
+                "%s replays a response although its request has changed, because the conversation is the same",
+                call.execution.job.delivery.lease.label,
+            )
+        if self._match.note is not None:
+            await call.append("note", self._match.note)
+        if self._match.restart:
+            raise call.interrupt(Restart("a response may have gone to the wrong request"))
+
     async def _play_end(self, record: Record) -> None:
         """Wait for the turn of a stream that was returned early. Its reader may be another task than its caller."""
         call = DurableCall(self._call.routine, blocking=self._call.blocking)
-        call.note_match(self._made, record)
+        call.made = self._made
+        call.gave_up_after = self._call.gave_up_after
         with call.store.lock:
-            call.routine.replay.being_read.discard(record)
-        await call.play(record)
+            call.routine.replay.unclaimed.discard(record)
+        await turns.play(call, record)
 
     def _note_response(self, body: Json) -> None:
         with self._call.store.lock:
@@ -145,8 +164,8 @@ class RecordedCall:
         if is_early:
             size = record.body["readEarly"]
             items = [content[:size], partial(self._play_end, record), content[size:], error]
-        if "abandonedAfter" in record.body:  # a timeout may have closed it, and must fire again
-            items.insert(-1, partial(self._call.outlast, record.body["abandonedAfter"]))
+        if self._call.gave_up_after is not None:  # a timeout may have closed it, and must fire again
+            items.insert(-1, partial(turns.outlast, self._call, self._call.gave_up_after))
         headers = replayed_headers(record.body["status"], record.body["headers"])
         return self._http.Response(record.body["status"], headers=headers, stream=self._stream(Items(items)))
 

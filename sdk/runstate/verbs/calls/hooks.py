@@ -192,7 +192,7 @@ async def call_with_hooks_async(
     run: Run, hooks: CallHooks, call: Callable[[], Awaitable[Any]], scheduler: Scheduler = ALONE
 ) -> Any:
     """Run the hooks around an async call. The call is cancelled if it loses its lease."""
-    with run.monitor(), keeping_busy(hooks.busy_call):
+    with run.monitor(), keeping_busy(hooks.busy_call, is_paid=True):
         if not hooks.begun:
             hooks.tracker = call_tracking.CallTracker()
             with call_tracking.PREPARING, keeping_busy(hooks.busy_begin):
@@ -271,7 +271,7 @@ def loss_error(hooks: CallHooks) -> RunstateError:
 
 def call_with_hooks(run: Run, hooks: CallHooks, call: Callable[[], Any], scheduler: Scheduler = ALONE) -> Any:
     """Run the hooks around a synchronous call in this thread."""
-    with run.monitor(), keeping_busy(hooks.busy_call):
+    with run.monitor(), keeping_busy(hooks.busy_call, is_paid=True):
         if not hooks.begun:
             hooks.tracker = call_tracking.CallTracker()
             with call_tracking.PREPARING, keeping_busy(hooks.busy_begin):

@@ -72,7 +72,7 @@ class OpenCall:
         # Until the user's function has started, an operation runs an inner verb that begins lazily.
         tracking = call_tracking.calling(None) if self.hooks.tracker.started else nullcontext()
         with (
-            keeping_busy(self.hooks.busy_call),
+            keeping_busy(self.hooks.busy_call, is_paid=True),
             call_tracking.resuming(self._variables),
             tracking,
             deadlocks.holding(self.hooks.lease),
@@ -124,7 +124,7 @@ class OpenCall:
             raise
         if not self._claim():
             return value
-        with keeping_busy(self.hooks.busy_call):
+        with keeping_busy(self.hooks.busy_call, is_paid=True):
             await run_async(self._finish(self.hooks.end(value)), shield=True)
         return await self.hooks.arestore_result(value)
 

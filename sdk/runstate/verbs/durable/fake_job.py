@@ -12,7 +12,8 @@ from datetime import datetime, timedelta, timezone
 from typing import Any, NamedTuple
 
 from runstate._operations.call_tracking import call_variable, setting
-from runstate._operations.durable.flows import Step, ends_attempt
+from runstate._operations.durable.flows import Step
+from runstate._operations.durable.tries import ends_attempt
 from runstate._values.codec import MESSAGE_DATA
 from runstate._values.encoding import serialize
 from runstate.errors import ConfigError, NonRetryableError, ValidationError

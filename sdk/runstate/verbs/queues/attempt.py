@@ -29,7 +29,7 @@ from runstate._operations.consuming.handlers import await_handler, call_handler
 from runstate._operations.consuming.verdicts import Verdict, classify, follows_failed_job
 from runstate._operations.durable import stored_values
 from runstate._operations.durable.calls import run_blocking
-from runstate._operations.durable.flows import end_without, run_handler
+from runstate._operations.durable.handlers import end_without, run_handler
 from runstate._operations.durable.held_up import HoldUpWatch
 from runstate._operations.durable.identity import open_history
 from runstate._operations.durable.other_jobs.pauses import Pauser

@@ -16,7 +16,7 @@ from runstate._operations.consuming.handlers import await_handler, call_handler
 from runstate._operations.durable.calls import run_blocking
 from runstate._operations.durable.check import Check, Finding
 from runstate._operations.durable.content import shorten
-from runstate._operations.durable.flows import run_handler
+from runstate._operations.durable.handlers import run_handler
 from runstate._operations.durable.routines import CheckMode, Execution
 from runstate._runtime import clock
 from runstate._runtime.loop import run_async

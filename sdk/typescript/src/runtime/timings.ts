@@ -26,8 +26,6 @@ export const timings = {
   messagePollMs: 5000,
   /** How long a durable job waits for other jobs before its worker suggests `pauseAfter`. */
   pauseHintMs: 60_000,
-  /** How long the new ending of another job waits for the next call of a replay. */
-  replayIdleMs: 100,
   /** How long a stream that nobody reads may hold up a step or a wait before the worker warns. */
   unreadStreamMs: 3000,
   /** How long a handler may make no call before the worker suspects that a limiter has lost its slots. */

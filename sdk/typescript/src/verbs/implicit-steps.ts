@@ -19,5 +19,12 @@ export function sendAsStep<T>(
   const routine = routines.getStore();
   if (routine === undefined) return send();
   const step = { name, identity: hashArguments([name, identity]), run: (key: string) => send(hashArguments([key])) };
-  return interruptible(() => runStep(routine, { ...step, afterImport } as Step) as Promise<T>);
+  return interruptible(
+    () =>
+      runStep(routine, {
+        ...step,
+        afterImport,
+        sentJob: afterImport && ((sent: string[]) => sent[0]!),
+      } as Step) as Promise<T>,
+  );
 }

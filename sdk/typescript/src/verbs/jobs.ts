@@ -9,8 +9,9 @@ import { type Duration, timeoutMs } from '../durations.js';
 import { ConfigError, type ErrorFields, NotFoundError, RunstateError, StoppedError, TimeoutError } from '../errors.js';
 import type { TraceFields } from '../operations/consuming/tracing.js';
 import { waiting } from '../operations/deadlocks/waits.js';
-import { type Child, endingOf } from '../operations/durable/other-jobs/children.js';
+import type { Child } from '../operations/durable/other-jobs/children.js';
 import { watchingOwnTimer } from '../operations/durable/other-jobs/own-timers.js';
+import { endingOf } from '../operations/durable/other-jobs/results.js';
 import { interruptible } from '../operations/durable/regions.js';
 import { type JobWait, routines } from '../operations/durable/routines.js';
 import { writePrepared } from '../operations/durable/stored-values.js';
@@ -191,12 +192,15 @@ export class Job<R = unknown> {
     };
     const routine = routines.getStore();
     const followDurably = async (signal: AbortSignal | undefined): Promise<Task> => {
-      const read = (): Promise<Task> => this.#mailboxId(signal).then(() => latest({ until: now(), signal }));
+      const read = (signal: AbortSignal | undefined): Promise<Task> =>
+        this.#mailboxId(signal).then(() => latest({ until: now(), signal }));
       const latestId = this.id;
       const child: Child = {
         space,
-        id: routine!.results.idFor(this.#firstId, latestId),
-        read: () => retryTransient(space, read, { until, signal }),
+        id: this.#firstId,
+        latestId,
+        mailboxId: 'id' in this.#queue ? this.#queue.id : undefined,
+        read: (signal) => retryTransient(space, () => read(signal), { until, signal }),
         poll: (wait, signal) => follow(signal, wait),
         check: this.#within && (() => this.#within!.checkReplay(latestId)),
       };

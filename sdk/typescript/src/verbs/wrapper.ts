@@ -108,7 +108,7 @@ export function wrap(home: Run, fn: AnyFunction, verb: Verb): AnyFunction {
       if (stack !== outer) await stack?.finished();
     }
   };
-  const entry: Entry = (...given) => keepingBusy(verb.busyCall, enter(...given));
+  const entry: Entry = (...given) => keepingBusy(verb.busyCall, enter(...given), { isPaid: true });
   function wrapper(this: unknown, ...args: unknown[]): Promise<unknown> {
     return interruptible(() => entry(new CallTracker(), this, args));
   }

@@ -2,7 +2,7 @@
 
 import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
-import { ChildNotes } from '../../dist/operations/durable/other-jobs/child-notes.js';
+import { ChildNotes } from '../../dist/operations/durable/other-jobs/inferred/child-notes.js';
 import { Store } from '../../dist/operations/durable/store.js';
 import { cases } from '../support/fixtures.js';
 

@@ -143,7 +143,7 @@ describe('a replay', { concurrency: true }, () => {
   });
 
   test("keeps the winner of a race that ends during another branch's replay", async (scene) => {
-    const { queue, released } = subAgents(scene, { replayIdleMs: HANG_SECONDS * 1000 });
+    const { queue, released } = subAgents(scene);
     const lead = async () => {
       const jobs = [await queue.send('slow'), await queue.send('fast')];
       if (!scene.again) {
@@ -159,7 +159,7 @@ describe('a replay', { concurrency: true }, () => {
       scene.effects.push(await first);
       await receive('ok');
     };
-    await serve(scene, lead);
+    await serve(scene, lead, { isAgent: true });
     await eventually(async () => (await scene.job.steps()).at(-1)?.name === 'ok');
     await paused(scene);
     await scene.job.send('ok', true);
@@ -168,7 +168,7 @@ describe('a replay', { concurrency: true }, () => {
   });
 
   test("keeps the winner of a retried race that begins during another branch's replay", async (scene) => {
-    const { queue, failing, released, ids } = subAgents(scene, { replayIdleMs: HANG_SECONDS * 1000 });
+    const { queue, failing, released, ids } = subAgents(scene);
     const lead = async () => {
       const jobs = [await queue.send('buggy'), await queue.send('slow')];
       if (!scene.again) await scene.work('other', 0);

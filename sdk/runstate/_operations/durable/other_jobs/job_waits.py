@@ -12,6 +12,7 @@ from runstate._operations.deadlocks.waits import Wait
 from runstate._operations.durable.attempt_end import TARGETS_MAX
 from runstate._operations.durable.calls import DurableCall
 from runstate._operations.durable.routines import Execution, JobWait
+from runstate._operations.durable.rules import HANDLER
 from runstate._operations.job_context import job_in
 from runstate._runtime import clock
 from runstate._runtime.reporting import report_once
@@ -46,7 +47,8 @@ async def open_wait(
         wait.until = min(noted, default=now + seconds)
         wait.is_overdue = has_callbacks and wait.is_resumed and wait.until <= now
         wait.expires_at = clock.monotonic() + wait.until - now
-    call.execution.job_waits[wait] = None
+    if routine.ending is None or routine.number == HANDLER:  # nobody awaits what a step has left behind
+        call.execution.job_waits[wait] = None
     try:
         yield wait
     except _ReleasedError:
@@ -54,8 +56,9 @@ async def open_wait(
     finally:
         routine.active_at = clock.monotonic()
         # Even a wait that has ended must wake the job if its caller can no longer act on that.
-        if not (routine.is_closed or wait.released.is_set()):
+        if routine.is_orphaned or not (routine.is_closed or wait.released.is_set()):
             call.execution.job_waits.pop(wait, None)
+            call.execution.end.note_job_ended()
 
 
 @contextmanager
@@ -142,8 +145,7 @@ def _note_deadline(wait: JobWait) -> None:
     if not can_note_deadline(wait):
         _warn_of_lost_timeout(wait, "Its history is half full, so the deadline cannot be recorded.")
     with execution.store.lock:
-        if routine.results.has_unwritten_timeouts:  # or the replay would wait for those jobs again
-            routine.write_child_notes()
+        routine.results.write_before_pause()
         if wait.is_overdue and routine.topics:  # its `accept` waits for a message, so a wake would change nothing
             _warn_of_lost_timeout(wait, "It fires only after `accept` has its message. Give that `receive` a timeout.")
             return

@@ -9,12 +9,13 @@ import asyncio
 import math
 from collections.abc import Sequence
 from contextlib import suppress
+from itertools import takewhile
 
 from runstate._operations.durable.attempt_end import TARGETS_MAX, Phase
 from runstate._operations.durable.branches import IDLE_TURNS
 from runstate._operations.durable.other_jobs.job_waits import can_note_deadline
 from runstate._operations.durable.restarts import Restart
-from runstate._operations.durable.routines import OTHER_JOBS, Execution, JobWait, Routine, RoutineState
+from runstate._operations.durable.routines import OTHER_JOBS, Execution, JobWait, Routine
 from runstate._runtime import clock
 from runstate._runtime.reporting import report_once
 from runstate.errors import RunstateError
@@ -36,7 +37,7 @@ class Pauser:
     async def check(self) -> None:
         execution = self._execution
         for wait in self._blocked():
-            if wait.routine.state is RoutineState.LEFT:  # its thread would keep the routine from ending
+            if wait.routine.is_left:  # its thread would keep the routine from ending
                 wait.released.set()
         if not (waits := self._blocked()):
             return
@@ -104,22 +105,22 @@ class Pauser:
             wait.released.set()
 
     def _yield_to_failure(self) -> None:
-        """Interrupt the steps that hold up a failed attempt. Their jobs may need an answer from the next one."""
+        """Interrupt the steps that hold up a failed attempt or try. Their jobs may need an answer from the next one."""
         execution = self._execution
         for wait in self._blocked():
             *steps, handler = wait.routine.lineage()
-            has_ended = handler.has_raised or execution.end.interrupt is not None
-            repeats_no_code = wait.can_yield and all(step.has_raised for step in steps[1:])
-            may_restart = repeats_no_code or execution.settings.pause_seconds is not None
-            if steps and has_ended and may_restart and not execution.job.holds_resources:
+            repeated = list(takewhile(lambda step: not step.has_raised, steps))
+            has_ended = len(repeated) < len(steps) or handler.has_raised or execution.end.interrupt is not None
+            may_restart = (wait.can_yield and len(repeated) <= 1) or execution.settings.pause_seconds is not None
+            if not (steps and has_ended):
+                continue
+            if may_restart and not execution.job.holds_resources:
                 wait.released.set()
-            elif execution.stopping.is_set():
-                continue  # a shutdown interrupts the attempt without an error, and its timeout ends this wait
-            elif steps and (has_ended or any(step.has_raised for step in steps[1:])):
+            # A shutdown interrupts the attempt without an error, and its timeout ends this wait.
+            elif not execution.stopping.is_set():
                 self._report(
                     "has met an error, but cannot start again until one of its steps has finished waiting for other "
-                    "jobs. If those wait for its reply, set pause_after=, and neither hold a claim or a slot nor give "
-                    "a step attempts= around that wait."
+                    "jobs. If those wait for its reply, set pause_after=, and hold no claim or slot around that wait."
                 )
 
     async def _yield_to_messages(self) -> None:

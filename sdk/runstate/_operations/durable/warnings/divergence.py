@@ -27,6 +27,14 @@ BLOCKED_LOOP = (
     "The waiting call is synchronous, so it blocks the event loop. If another task of that loop should make the "
     "recorded call, make the waiting one async, or run it in `asyncio.to_thread`."
 )
+CANCELLED_BEFORE = (
+    "The waiting call was cancelled in an earlier attempt, and is not this time. If a task group cancelled it for "
+    "another branch's error, and a `finally` block then called a step, clean up in plain code instead."
+)
+HELD_SLOT = (
+    "The job holds a slot or a claim meanwhile. If another branch needs that to make the recorded call, take it inside "
+    "the step instead of around it."
+)
 
 
 @dataclass(frozen=True)
@@ -44,7 +52,7 @@ class Unmatched:
     """A call without a record, and the hashes of its parts."""
 
     call: Made
-    parts: Mapping[str, str]
+    digests: Mapping[str, str]
 
 
 def digest(call: Made) -> dict[str, str]:
@@ -54,8 +62,12 @@ def digest(call: Made) -> dict[str, str]:
 
 def describe(call: Made | Record) -> str:
     number = f" (record {call.number})" if isinstance(call, Record) else ""
+    if isinstance(call, Made) and call.kind == "result":
+        return f"the wait for job {call.name}"
     if _is_question(call):
         return f"a question{number}"
+    if isinstance(call, Record) and call.kind == "note":
+        return f"the wait for {'job ' + call.body['child'] if 'child' in call.body else 'another job'}{number}"
     kind = {"model": "the call of model", "wait": "the wait for"}.get(call.kind, "step")
     return f"{kind} {call.name!r}{number}"
 
@@ -76,8 +88,8 @@ def explain(awaited: Record, unmatched: Sequence[Unmatched], waiting: Made | Non
 
 
 def _difference(awaited: Record, other: Unmatched) -> str:
-    before = awaited.body.get("parts", other.parts)
-    changed = [name for name in {**before, **other.parts} if before.get(name) != other.parts.get(name)]
+    before = awaited.body.get("parts", other.digests)
+    changed = [name for name in {**before, **other.digests} if before.get(name) != other.digests.get(name)]
     missing = sorted(set(awaited.body.get("tools", ())) - set(other.call.tools))
     if "API" in changed:
         return "It now calls another API."

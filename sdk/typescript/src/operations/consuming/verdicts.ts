@@ -76,6 +76,15 @@ export function failedJobIds(error: unknown): (string | undefined)[] {
   }
 }
 
+/** Returns a thrown value and all that it wraps. */
+export function causesOf(error: unknown): unknown[] {
+  try {
+    return [...new Set([error, ...unwrap(error)])];
+  } catch {
+    return [error]; // the getters of a thrown value can throw
+  }
+}
+
 /** Returns an error, its causes and the members of its groups. */
 function unwrap(error: unknown): object[] {
   const all = new Set(causeChain(error));

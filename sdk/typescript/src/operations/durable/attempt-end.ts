@@ -18,8 +18,8 @@ export const TARGETS_MAX = 256;
 const DUE_RESTART_MS = 500;
 
 export type Target = Wire<'AwaitedTarget'>;
-/** A handler is "unwound" if it has ended with an interrupt, or with a wait or a refusal of its own. */
-export type HandlerEnd = 'returned' | 'failed' | 'unwound';
+/** A handler has "raised" if its error is no failure, but a wait or a refusal of its own. */
+export type HandlerEnd = 'returned' | 'failed' | 'raised' | 'interrupted';
 
 /** How far an attempt has come. */
 export const Phase = {
@@ -111,6 +111,11 @@ export class AttemptEnd {
     return this.#pauses.size > 0 && this.interrupt === undefined && this.handler !== 'failed' && !this.lost?.aborted;
   }
 
+  /** Whether the interrupt only delays the job, so that it puts no outcome of a running call in doubt. */
+  get isPostponed(): boolean {
+    return this.interrupt instanceof RetryLater && !(this.interrupt instanceof Restart);
+  }
+
   /** Until when other branches may continue after the first wait, by `Execution.now`. */
   get closesAt(): number {
     return this.#pauses.values().next().value?.closesAt ?? Infinity;
@@ -134,6 +139,16 @@ export class AttemptEnd {
 
   notePause(pause: Pause): void {
     this.#pauses.add(pause);
+  }
+
+  /** Forgets waits whose answers no code can read. */
+  withdraw(pauses: readonly Pause[]): void {
+    for (const pause of pauses) this.#pauses.delete(pause);
+  }
+
+  /** Notes that a wait for other jobs has ended beside a pause. Nothing else would wake the job for its branch. */
+  noteJobEnded(): void {
+    this.mayRestart ||= this.#pauses.size > 0;
   }
 
   /** Limits a pause by the deadline of a wait that has none of its own, because the other wait cuts it off. */
@@ -181,7 +196,11 @@ export class AttemptEnd {
     if (this.hasSucceeded) return { error: undefined };
     // A failure takes precedence over a wait in another branch, or it would stay unreported until the wait ends.
     if (this.handler === 'failed') return { error: this.interrupt };
-    if (this.#pauses.size === 0) return { error: this.interrupt, targets: this.#targets() };
+    if (this.#pauses.size === 0) {
+      // Only a wait that has been withdrawn since can have interrupted the handler without a cause.
+      const hasNoCause = this.interrupt === undefined && this.handler !== 'raised';
+      return { error: hasNoCause ? new Restart(LEFT_BEHIND) : this.interrupt, targets: this.#targets() };
+    }
     const resumesAt = Math.min(...this.pauses.map((pause) => pause.resumesAt), ...this.#deadlines.values());
     const ms = clamp(Math.ceil(resumesAt - now), 0, DELAY_MS_MAX);
     let ending: RetryLater;

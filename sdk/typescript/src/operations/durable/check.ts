@@ -7,7 +7,7 @@
 
 import { ConfigError, DivergedError, LeaseLostError } from '../../errors.js';
 import { refusals } from '../../runtime/checking.js';
-import { now, sleep } from '../../runtime/clock.js';
+import { sleep } from '../../runtime/clock.js';
 import { describeError } from '../../runtime/log.js';
 import { withController } from '../../runtime/signals.js';
 import type { Space } from '../../session/space.js';
@@ -119,7 +119,7 @@ function whileInProgress(
   work: Promise<unknown>,
   execution: Execution,
 ): Promise<PromiseSettledResult<unknown> | undefined> {
-  const left = (): number => execution.progressAt + 2 * execution.settings.stallMs + 1000 - now();
+  const left = (): number => execution.progressAt + 2 * execution.settings.stallMs + 1000 - execution.now();
   return withController([], async (ended) => {
     let outcome: PromiseSettledResult<unknown> | undefined;
     void Promise.allSettled([work]).then((all) => ([outcome] = all) && ended.abort());

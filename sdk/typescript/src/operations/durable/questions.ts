@@ -2,10 +2,13 @@
 
 import { randomBytes } from 'node:crypto';
 import { hashArguments } from '../../keys.js';
-import { finishStep, replayOr, resumeWait, runLive, startWait, type Step } from './flows.js';
+import { finishStep, replayOr, type Step } from './flows.js';
+import { live, refuseIfEnded } from './gate.js';
 import type { Routine } from './routines.js';
 import type { Body, HistoryRecord } from './rules.js';
 import type { JobMessage } from './store.js';
+import { letReplaysFinish, play } from './turns.js';
+import { resumeWait, startWait } from './waits.js';
 
 /** Announces a question, given the start of its wait and an idempotency key. */
 export type Notify = (start: HistoryRecord, key: string) => Promise<unknown>;
@@ -28,11 +31,12 @@ export async function runQuestion(
     if (notify === undefined) receipt = await receiveAnswer(routine, start);
     return start;
   };
-  if (match.start) await routine.play(match.start, call);
-  const start = match.start ?? (await runLive(routine, call, ask));
+  if (match.start) await play(routine, match.start, call);
+  const start = match.start ?? (await live(routine, call, ask));
   // The record decides, because a deploy that adds or removes `notify` must not change the calls of a replay.
   if (start.body.notifies) {
     const step = notification(start, notify);
+    if (match.outcome === undefined) refuseIfEnded(routine, call, start);
     await replayOr(routine, { kind: 'step', name: step.name }, [step.identity], async (stepMatch, stepCall) => {
       const isObsolete = notify === undefined || (match.start !== undefined && (await isClosed(routine, start)));
       const outcome = await finishStep(routine, { ...step, isObsolete }, stepMatch, stepCall);
@@ -40,8 +44,8 @@ export async function runQuestion(
       return outcome;
     });
   }
-  if (match.outcome) await routine.play(match.outcome, call);
-  receipt ??= match.outcome ?? (await runLive(routine, call, () => receiveAnswer(routine, start)));
+  if (match.outcome) await play(routine, match.outcome, call);
+  receipt ??= match.outcome ?? (await live(routine, call, () => receiveAnswer(routine, start), start));
   return store.messageOf(receipt);
 }
 
@@ -56,7 +60,7 @@ async function startQuestion(routine: Routine, body: Body, question: unknown, ms
 }
 
 async function receiveAnswer(routine: Routine, start: HistoryRecord): Promise<HistoryRecord> {
-  await routine.execution.letReplaysFinish();
+  await letReplaysFinish(routine.execution);
   return resumeWait(routine, start, [start.name!]);
 }
 

@@ -25,8 +25,6 @@ export class Interrupted extends Error {
 export class Region {
   /** It is cut short once a call in it is interrupted, and left once its caller no longer waits for it. */
   state: 'running' | 'cut short' | 'left' = 'running';
-  /** The name of the first wait in it, at any depth, that found no message. */
-  wait: string | undefined;
   /** When work in it last ended. */
   activeAt = 0;
   /** The unfinished steps, waits and model calls in it, at any depth. */
@@ -38,12 +36,14 @@ export class Region {
    * @param ended The signal of the attempt, after which nothing can be recorded.
    * @param closed Aborts when no further call may start.
    * @param graceMs How long code that was not interrupted may hold resources after that. It may await code that was.
+   * @param isStep Whether it is a step's try. An interrupt leaves that only if the step does not end by itself.
    */
   constructor(
     readonly ended: AbortSignal,
     private readonly closed: AbortSignal,
     private readonly graceMs: number,
     private readonly parent?: Region,
+    private readonly isStep = false,
   ) {}
 
   /** Aborts once the region is cut, and the work in it has finished. */
@@ -61,18 +61,17 @@ export class Region {
     return this.parent?.whenHandlerLeft(callback) ?? onAbort(this.left, callback);
   }
 
-  child(): Region {
-    return new Region(this.ended, this.closed, this.graceMs, this);
+  child({ isStep = false } = {}): Region {
+    return new Region(this.ended, this.closed, this.graceMs, this, isStep);
   }
 
-  /** Cuts this region and those around it. Returns the error to throw. */
-  cut(wait?: string): Interrupted {
-    this.wait ??= wait;
+  /** Cuts this region and those around it in the same routine. Returns the error to throw. */
+  cut(): Interrupted {
     if (this.state === 'running') {
       this.state = 'cut short';
       void this.#untilIdle().then(() => this.#leave());
     }
-    return this.parent?.cut(wait) ?? new Interrupted(!this.ended.aborted);
+    return (this.isStep ? undefined : this.parent?.cut()) ?? new Interrupted(!this.ended.aborted);
   }
 
   /** After a wait, other branches may still make calls. One that is between two calls has no running work. */

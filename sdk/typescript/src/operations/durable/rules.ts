@@ -17,6 +17,7 @@ const CONVERSATIONS = [
   ['conversation', 'ambiguous'],
   ['conversation2', 'ambiguous2'],
 ] as const;
+const NUMBERS = 1_000_000; // exceeds the number of any record
 const BAD_REQUEST: unknown[] = [400, 413, 422]; // an earlier reply may be the cause, so a retry must discard it
 const TEMPORARY = [408, 409, 429]; // which the providers' own clients retry, like any status from 500
 
@@ -55,6 +56,8 @@ export interface Body {
   child?: string;
   /** In an outcome, its result or message if that is in the payload store. */
   stored?: Reference;
+  /** In a note from the middle of a replay, the number of the record that it comes before. */
+  turn?: number;
   [field: string]: unknown;
 }
 
@@ -101,7 +104,12 @@ function isCurable(body: Body): boolean {
 
 /** Returns whether a replay returns a record in the order of the history. */
 function takesTurn({ kind, body }: HistoryRecord): boolean {
-  return kind !== 'note' || body.ordered === true;
+  return kind === 'note' ? body.ordered === true : !('withdrawn' in body);
+}
+
+/** Returns the position of a record in that order. */
+export function placeOf({ number, body: { turn } }: HistoryRecord): number {
+  return turn === undefined ? number : turn - 1 + number / NUMBERS;
 }
 
 /** The records of a job that have not been discarded. */
@@ -129,6 +137,30 @@ export class History {
   /** Returns the notes of a routine that have a field. */
   notesIn(routine: number, field: string): HistoryRecord[] {
     return this.recordsIn(routine).filter(({ kind, body }) => kind === 'note' && field in body);
+  }
+
+  /** Returns the record numbers that a field of the routine's notes lists. */
+  listedIn(routine: number, field: string): Set<number> {
+    return new Set(this.notesIn(routine, field).flatMap(({ body }) => body[field] as number[]));
+  }
+
+  /** Returns the records of a routine that no note has made void, in the order of a replay. */
+  validIn(routine: number): HistoryRecord[] {
+    const voided = this.listedIn(routine, 'voids');
+    const valid = this.recordsIn(routine).filter(({ number }) => !voided.has(number));
+    return valid.sort((a, b) => placeOf(a) - placeOf(b));
+  }
+
+  /** Returns the errors that a routine has thrown, unless a replay has shown that a later call needs them. */
+  doubtedIn(routine: number): HistoryRecord[] {
+    const doubted = this.listedIn(routine, 'doubts');
+    const kept = this.listedIn(routine, 'keeps');
+    return this.recordsIn(routine).filter(({ number }) => doubted.has(number) && !kept.has(number));
+  }
+
+  /** Returns the number of a routine's last step or wait, or 0. */
+  lastStart(routine: number): number {
+    return this.recordsIn(routine).findLast(isStart)?.number ?? 0;
   }
 
   outcomeOf(start: HistoryRecord): HistoryRecord | undefined {
@@ -218,6 +250,13 @@ export class History {
     return last?.failed && isCurable(last.body) ? last : undefined;
   }
 
+  /** Returns a routine's last model call that a retry can cure, unless its client has sent the request again. */
+  uncuredFailure(routine: number): HistoryRecord | undefined {
+    const calls = this.recordsIn(routine).filter(({ kind }) => kind === 'model');
+    const newest = new Set(new Map(calls.map((call) => [call.body.key!.split('#')[0], call])).values());
+    return calls.findLast((call) => newest.has(call) && call.failed && isCurable(call.body));
+  }
+
   /**
    * Returns what a failure of a routine discards: its tail, and those of its steps that will run again.
    *
@@ -264,6 +303,13 @@ export interface RequestMatch {
 
 /** One pass through a routine. It hands out each record once, and tracks those that have yet to be returned. */
 export class Replay {
+  /** The errors that this pass withholds, so that their calls run again. */
+  readonly doubted: HistoryRecord[];
+  /** The records that no call may come for, and whose turns therefore pass by themselves. */
+  readonly unclaimed: Set<HistoryRecord>;
+  /** While a failed job runs again, the record from whose turn on new results may return. */
+  readonly reopenedAt: HistoryRecord | undefined;
+  readonly #overtaking: Set<HistoryRecord>;
   readonly #history: History;
   readonly #routine: number;
   readonly #tail: Set<HistoryRecord>;
@@ -280,9 +326,19 @@ export class Replay {
     this.#history = history;
     this.#routine = routine;
     this.#tail = new Set(history.tail(routine));
-    for (const record of history.recordsIn(routine)) {
-      const { number, body } = record;
-      if (takesTurn(record)) this.#due.set(number, record);
+    this.doubted = history.doubtedIn(routine);
+    const records = history.validIn(routine).filter((record) => !this.doubted.includes(record));
+    const lastStart = history.lastStart(routine);
+    this.unclaimed = new Set(records.filter(({ number, body }) => 'reopens' in body && number > lastStart));
+    const due = records.filter((record) => takesTurn(record) || this.unclaimed.has(record));
+    for (const record of due) this.#due.set(record.number, record);
+    // The calls that followed a thrown failure, such as a clean-up, now follow the results that come in its place.
+    this.reopenedAt = this.unclaimed.size > 0 ? due.findLast(({ body }) => 'turn' in body) : undefined;
+    const later = this.reopenedAt ? due.slice(due.indexOf(this.reopenedAt) + 1) : [];
+    this.#overtaking = new Set(later.filter(({ kind }) => kind === 'note'));
+    this.#passUnclaimed();
+    for (const record of records) {
+      const { body } = record;
       if (body.key !== undefined) this.#byKey.set(body.key, record);
       for (const [field, noteField] of CONVERSATIONS) {
         if (body[field] !== undefined) this.#byConversation.set(body[field], record);
@@ -307,7 +363,9 @@ export class Replay {
   matchCall(identity: string): CallMatch {
     const key = this.#count(identity);
     const start = this.#take(key);
-    return { key, start, outcome: start && this.#history.outcomeOf(start) };
+    const outcome = start && this.#history.outcomeOf(start);
+    const isValid = outcome !== undefined && takesTurn(outcome) && !this.doubted.includes(outcome);
+    return { key, start, outcome: isValid ? outcome : undefined };
   }
 
   /** Returns whether a call that starts now would match a record by its hash. */
@@ -380,7 +438,21 @@ export class Replay {
   /** Returns whether a record may be returned now or, without one, whether a live call may start. */
   isNext(record: HistoryRecord | undefined): boolean {
     const { awaited } = this;
-    return awaited === undefined || (record !== undefined && record.number <= awaited.number);
+    if (awaited === undefined) return true;
+    return record !== undefined && (placeOf(record) <= placeOf(awaited) || record === this.overtaking);
+  }
+
+  /** The result of a job that may return before the awaited record, because a failure has been reopened. */
+  get overtaking(): HistoryRecord | undefined {
+    const { awaited, reopenedAt } = this;
+    const isReopened = reopenedAt && (awaited === undefined || placeOf(reopenedAt) <= placeOf(awaited));
+    return isReopened ? this.#overtaking.values().next().value : undefined;
+  }
+
+  /** Returns the field that places a new note before the awaited record, if there is one. */
+  turnField(): Body {
+    const { awaited } = this;
+    return awaited ? { turn: awaited.body.turn ?? awaited.number } : {};
   }
 
   /** Returns the record with a number, if it takes a turn and has yet to be returned. */
@@ -397,15 +469,30 @@ export class Replay {
     return [...this.#due.values()].filter(({ kind }) => kind === 'note');
   }
 
-  noteReturned(record: HistoryRecord): void {
+  /** Passes a record's turn on. Returns the unclaimed records whose turns have passed with it. */
+  noteReturned(record: HistoryRecord): HistoryRecord[] {
     this.#due.delete(record.number);
+    this.#overtaking.delete(record);
+    return this.#passUnclaimed();
+  }
+
+  #passUnclaimed(): HistoryRecord[] {
+    const passed = [];
+    for (let record = this.awaited; record && this.unclaimed.has(record); record = this.awaited) {
+      this.#due.delete(record.number);
+      this.#overtaking.delete(record);
+      passed.push(record);
+    }
+    return passed;
   }
 
   /** Returns the tail from the awaited record on, or nothing if a start depends on it and the job has diverged. */
   toDiscardIfStuck(): HistoryRecord[] {
     const { awaited } = this;
-    if (awaited === undefined || !this.#tail.has(awaited)) return [];
-    return this.#history.tail(this.#routine).filter(({ number }) => number >= awaited.number);
+    if (awaited === undefined) return [];
+    const later = this.#history.tail(this.#routine).filter(({ number }) => number > placeOf(awaited));
+    const isLastNote = awaited.kind === 'note' && placeOf(awaited) > this.#history.lastStart(this.#routine);
+    return this.#tail.has(awaited) || isLastNote ? [awaited, ...later] : [];
   }
 
   /** Returns the first start that has yet to be returned after a number, by default that of the awaited record. */

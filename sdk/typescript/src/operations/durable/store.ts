@@ -23,10 +23,12 @@ import { isReference, MARKER, PAYLOAD_BYTES, type Reference } from '../payloads.
 import type { JobStream } from '../streams/parts.js';
 import { failureText, shorten } from './content.js';
 import { type Description, toJson } from './exceptions.js';
-import { type Body, HANDLER, History, type HistoryRecord, isAbortedOnPurpose, isStart } from './rules.js';
+import { type Body, HANDLER, History, type HistoryRecord, isAbortedOnPurpose, isStart, placeOf } from './rules.js';
 
 /** The newest format that this SDK reads, in which the history of an agent begins. */
-export const FORMAT = 4;
+export const FORMAT = 5;
+/** The format from which a history has all that its routines have seen of other jobs. */
+const COMPLETE_FORMAT = 5;
 /** The format in which any other history begins, so that workers of SDK 0.4.0 can resume it. */
 const PLAIN_FORMAT = 3;
 /** A worker of an earlier format would ignore these fields, and misread the job. */
@@ -41,6 +43,8 @@ const FORMATS_BY_FIELD: Record<string, number> = {
   agent: 4,
   askedAt: 4,
   stored: 4,
+  awaits: 5,
+  misses: 5,
 };
 // These seven are the cluster's limits.
 const RECORDS_MAX = 10_000;
@@ -193,13 +197,32 @@ export class Store {
       if (body === undefined) this.#discard(parts.map((_, at) => row.number + at));
       else this.#add({ ...recordOf(row, body, parts), generation: row.generation });
     }
-    this.firstFormat = this.history.firstFormat() ?? this.firstFormat;
-    const firstCall = this.history.firstCall();
-    if (firstCall) this.isAgent = firstCall.body.agent === true;
+    this.#findFormat();
     const [startNote] = this.history.notesIn(HANDLER, 'startedAt');
     this.hasStartNote = startNote !== undefined;
     if (startNote) this.#startedAtMs = startNote.body.startedAt as number;
     else if (heads[0]) this.#startedAtMs = Date.parse(heads[0].row.at);
+  }
+
+  /** Keeps the rules under which the history has begun. Before its first call, its notes on jobs show them. */
+  #findFormat(): void {
+    const { history } = this;
+    const firstCall = history.firstCall();
+    const has = (field: string): boolean => history.recordsWith(field).length > 0;
+    if (firstCall) {
+      this.firstFormat = history.firstFormat()!;
+      this.isAgent = firstCall.body.agent === true;
+    } else if (has('awaits') || has('misses')) {
+      this.firstFormat = COMPLETE_FORMAT;
+      this.isAgent = true;
+    } else if (has('child') || has('timeouts')) {
+      this.firstFormat = Math.min(this.firstFormat, COMPLETE_FORMAT - 1);
+    }
+  }
+
+  /** Whether a call without a record is known not to have returned. */
+  get isComplete(): boolean {
+    return this.firstFormat >= COMPLETE_FORMAT;
   }
 
   /** Returns when the job began. The first call notes that, before any record that could depend on it. */
@@ -382,6 +405,7 @@ export class Store {
       body = { ...body, job: this.jobId, ...(version > 1 && { version }), ...(worker > version && { worker }) };
       if (this.firstFormat >= 3) body.firstFormat = this.firstFormat;
       if (this.isAgent) body.agent = true;
+      if (this.isComplete) this.#format = Math.max(this.#format, this.firstFormat);
     }
     const text = encode(body);
     const number = this.#lastRecord + 1;
@@ -436,6 +460,17 @@ export class Store {
     );
     const streamParts = records.flatMap(({ body }) => body.streamPart ?? []);
     this.#discard(numbers, streamParts);
+  }
+
+  /** Like `discard`, for calls that will run again. The waits for jobs after them may depend on their outcomes. */
+  discardTails(records: readonly HistoryRecord[]): void {
+    this.discard(records);
+    for (const routine of this.isComplete ? new Set(records.map(({ parent }) => parent)) : []) {
+      const first = Math.min(...records.filter(({ parent }) => parent === routine).map(placeOf));
+      const later = this.history.validIn(routine).filter((record) => placeOf(record) > first);
+      const voids = later.filter(({ body }) => 'awaits' in body || 'misses' in body).map(({ number }) => number);
+      if (voids.length > 0 && this.hasRoomFor({ voids })) this.appendNote(routine, { voids });
+    }
   }
 
   /** The newest go first, so that a crash in between leaves no record without its predecessors. */

@@ -5,7 +5,6 @@
  * one would look like a divergence. Every use of the store waits through an outage, and no error reaches the handler.
  */
 
-import { now } from '../../runtime/clock.js';
 import { withController } from '../../runtime/signals.js';
 import type { Space } from '../../session/space.js';
 import { hasStore, readObject, writeObject } from '../payload-store.js';
@@ -27,7 +26,7 @@ export async function loadRecorded(execution: Execution): Promise<void> {
     // Its job may belong to a client with another store, so the wait for that job decides about an error.
     if (!finished.has(parent)) await load(execution, job.space, (body.task as Task).outcome).catch(() => {});
   }
-  execution.progressAt = now();
+  execution.noteProgress();
 }
 
 /** If data is a reference, makes it known to `Store.storedValue`. */

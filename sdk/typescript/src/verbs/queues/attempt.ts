@@ -16,7 +16,7 @@ import type { LeasedMessage } from '../../operations/consuming/deliveries.js';
 import { type JobSpan, traceAttempt } from '../../operations/consuming/tracing.js';
 import { classify, followsFailedJob } from '../../operations/consuming/verdicts.js';
 import { listedErrors } from '../../operations/durable/exceptions.js';
-import { runHandler } from '../../operations/durable/flows.js';
+import { runHandler } from '../../operations/durable/handlers.js';
 import { openHistory } from '../../operations/durable/identity.js';
 import { Execution } from '../../operations/durable/routines.js';
 import { Store } from '../../operations/durable/store.js';

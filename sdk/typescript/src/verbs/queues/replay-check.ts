@@ -9,7 +9,7 @@ import { CallTracker } from '../../operations/call-tracking.js';
 import type { LeasedMessage } from '../../operations/consuming/deliveries.js';
 import { Check, type Finding } from '../../operations/durable/check.js';
 import { shorten } from '../../operations/durable/content.js';
-import { runHandler } from '../../operations/durable/flows.js';
+import { runHandler } from '../../operations/durable/handlers.js';
 import type { CheckMode } from '../../operations/durable/routines.js';
 import { copyJson, unpack } from '../../operations/payloads.js';
 import type { Task } from '../../operations/tasks.js';

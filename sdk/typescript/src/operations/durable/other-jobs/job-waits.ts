@@ -7,7 +7,8 @@ import { callingJob } from '../../job-context.js';
 import type { Task } from '../../tasks.js';
 import { type Target, TARGETS_MAX } from '../attempt-end.js';
 import { regions } from '../regions.js';
-import { type Execution, type JobWait, OTHER_JOBS, type Routine } from '../routines.js';
+import type { Execution, JobWait, Routine } from '../routines.js';
+import { HANDLER } from '../rules.js';
 
 interface WaitOptions {
   space: Space;
@@ -48,14 +49,18 @@ export async function withJobWait<T>(
     wait.isOverdue = hasCallbacks && wait.isResumed && 1000 * wait.until <= clusterMs;
     wait.expiresAt = now() + 1000 * wait.until - clusterMs;
   }
-  jobWaits.add(wait);
+  // Nobody awaits what a step has left behind.
+  if (routine.ending === undefined || routine.number === HANDLER) jobWaits.add(wait);
   try {
     return await work(wait);
   } catch (error) {
-    throw wait.released.signal.aborted ? regions.getStore()!.cut(OTHER_JOBS) : error;
+    throw wait.released.signal.aborted ? routine.interrupt() : error;
   } finally {
     // Even a wait that has ended must wake the job if its caller can no longer act on that.
-    if (!(routine.isClosed || wait.released.signal.aborted)) jobWaits.delete(wait);
+    if (routine.isOrphaned || !(routine.isClosed || wait.released.signal.aborted)) {
+      jobWaits.delete(wait);
+      routine.execution.end.noteJobEnded();
+    }
   }
 }
 
@@ -64,7 +69,7 @@ export function evaluating<T>(wait: JobWait | undefined, work: Promise<T>): Prom
   if (wait === undefined) return work;
   wait.evaluations++;
   return work.finally(() => {
-    wait.routine.execution.progressAt = now();
+    wait.routine.execution.noteProgress();
     wait.evaluations--;
   });
 }
@@ -117,7 +122,7 @@ function noteDeadline(wait: JobWait): void {
     return warnOfLostTimeout(wait, "It starts again at each wake, unless you set the queue's pauseAfter.");
   }
   if (!canNoteDeadline(wait)) warnOfLostTimeout(wait, 'Its history is half full, so the deadline cannot be recorded.');
-  if (routine.results.hasUnwrittenTimeouts) routine.writeChildNotes(); // or the replay would wait for those jobs again
+  routine.results.writeBeforePause();
   if (until === Infinity || !canNoteDeadline(wait)) return;
   // If its `accept` waits for a message, a wake would change nothing.
   if (wait.isOverdue && routine.topics.length > 0) {

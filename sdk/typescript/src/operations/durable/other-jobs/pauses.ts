@@ -72,7 +72,8 @@ export class Pauser {
 
   /** Returns whether every call in progress has waited for so long. */
   #onlyWaits(ms: number): boolean {
-    const { job, end, progressAt } = this.handler.execution;
+    const { execution } = this.handler;
+    const { job, end } = execution;
     const steps = new Set(this.#blocked.flatMap(({ routine }) => routine.lineage)).size - 1; // each counts as running
     const hasEnded = end.phase === Phase.CLOSED && !end.isPausing; // so the job may not need its steps
     return (
@@ -80,7 +81,8 @@ export class Pauser {
       this.region.runningCount === steps &&
       job.otherWaits === 0 &&
       this.#blocked.every(({ evaluations }) => evaluations === 0) &&
-      now() >= Math.max(this.region.activeAt, progressAt) + ms
+      now() >= this.region.activeAt + ms &&
+      execution.now() >= execution.progressAt + ms
     );
   }
 
@@ -101,29 +103,30 @@ export class Pauser {
 
   #pause(): void {
     const { execution } = this.handler;
-    if (execution.end.interrupt === undefined) this.handler.pause(OTHER_JOBS, now() + PAUSE_MS_MAX);
+    if (execution.end.interrupt === undefined) {
+      for (const { routine } of this.#blocked) routine.pause(OTHER_JOBS, now() + PAUSE_MS_MAX);
+    }
     execution.end.close();
     this.#blocked.forEach(({ released }) => released.abort());
   }
 
-  /** Interrupts the steps that hold up a failed attempt. Their jobs may need an answer from the next one. */
+  /** Interrupts the steps that hold up a failed attempt or try. Their jobs may need an answer from the next one. */
   #yieldToFailure(): void {
     const { job, settings, end } = this.handler.execution;
-    const hasEnded = this.handler.hasThrown || end.interrupt !== undefined;
     for (const { routine, canYield, released } of this.#blocked) {
-      if (routine === this.handler) continue;
-      const outerSteps = routine.lineage.slice(1, -1);
-      const repeatsNoCode = canYield && outerSteps.every(({ hasThrown }) => hasThrown);
-      const mayRestart = repeatsNoCode || settings.pauseMs !== undefined;
-      if (hasEnded && mayRestart && !job.holdsResources) {
+      const steps = routine.lineage.slice(0, -1);
+      const failedAt = steps.findIndex(({ hasThrown }) => hasThrown);
+      const hasEnded = failedAt >= 0 || this.handler.hasThrown || end.interrupt !== undefined;
+      if (steps.length === 0 || !hasEnded) continue;
+      const repeatedSteps = failedAt >= 0 ? failedAt : steps.length;
+      const mayRestart = (canYield && repeatedSteps <= 1) || settings.pauseMs !== undefined;
+      if (mayRestart && !job.holdsResources) {
         released.abort();
-      } else if (settings.isStopping?.() === true) {
-        continue; // a shutdown interrupts the attempt without an error, and its timeout ends this wait
-      } else if (hasEnded || outerSteps.some(({ hasThrown }) => hasThrown)) {
+      } else if (settings.isStopping?.() !== true) {
+        // A shutdown interrupts the attempt without an error, and its timeout ends this wait.
         this.#warn(
           'has met an error, but cannot start again until one of its steps has finished waiting for other jobs. If ' +
-            'those wait for its reply, set pauseAfter, and neither hold a claim or a slot nor give a step attempts ' +
-            'around that wait.',
+            'those wait for its reply, set pauseAfter, and hold no claim or slot around that wait.',
         );
       }
     }

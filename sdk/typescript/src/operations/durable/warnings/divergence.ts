@@ -20,9 +20,13 @@ export const CHANGED_QUESTION =
   'The question has changed, and an answer applies only to the question that was asked. Load what it mentions in a ' +
   'step, so that a replay asks the same.';
 
+export const HELD_SLOT =
+  'The job holds a slot or a claim meanwhile. If another branch needs that to make the recorded call, take it inside ' +
+  'the step instead of around it.';
+
 /** A call that the handler has made. */
 export interface Made {
-  kind: 'model' | 'step' | 'wait' | 'question';
+  kind: 'model' | 'step' | 'wait' | 'question' | 'result';
   name: string;
   /** Returns its parts by name. It is called only if the call has no record. */
   parts?: (() => Record<string, unknown>) | undefined;
@@ -43,6 +47,9 @@ export function digest(call: Made): Record<string, string> {
 export function describe(call: Made | HistoryRecord): string {
   const number = 'number' in call ? ` (record ${call.number})` : '';
   if (isQuestion(call)) return `a question${number}`;
+  if (call.kind === 'result') return `the wait for job ${call.name}`;
+  if (call.kind === 'note')
+    return `the wait for ${call.body.child ? `job ${call.body.child}` : 'another job'}${number}`;
   const kind = call.kind === 'model' ? 'the call of model' : call.kind === 'wait' ? 'the wait for' : 'step';
   return `${kind} '${call.name ?? ''}'${number}`;
 }

@@ -1,0 +1,265 @@
+"""One call of `Job.result` in an agent. It returns in the turn of its record, or else after the replay."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Coroutine, Iterator
+from contextlib import contextmanager, suppress
+from typing import Any
+
+from runstate._operations.consuming.verdicts import classify
+from runstate._operations.durable import exceptions, gate, turns
+from runstate._operations.durable.calls import DurableCall
+from runstate._operations.durable.line import Place
+from runstate._operations.durable.other_jobs import children, job_waits
+from runstate._operations.durable.other_jobs.children import Child, Task, is_unfinished
+from runstate._operations.durable.other_jobs.recorded_results import RecordedResults, has_succeeded, timeouts_of
+from runstate._operations.durable.rules import Record
+from runstate._operations.durable.warnings.divergence import Made, describe
+from runstate._runtime import clock
+from runstate.errors import LeaseLostError, NotFoundError, RunstateError
+from runstate.signals import Flag, call_in
+
+
+class _AnsweredError(Exception):
+    """Ends a request for a job whose ending another call has recorded meanwhile."""
+
+
+class RecordedCall:
+    """It counts as busy except in its long poll, which would hold up a `receive`."""
+
+    def __init__(self, call: DurableCall, child: Child, seconds: float) -> None:
+        assert isinstance(call.routine.results, RecordedResults)
+        call.made = Made("result", child.id)
+        self._call = call
+        self._child = child
+        self._seconds = seconds
+        self._routine = call.routine
+        self._store = call.store
+        self._results = call.routine.results
+        self._loop = None if call.blocking else asyncio.get_running_loop()
+        self._answered = Flag()
+        self._answer: Record | None = None
+        self._place: Place | None = None
+        with self._store.lock:
+            self._name = self._results.name_of(child.id)
+            self._number = self._results.count(self._name)
+            # Waits with a timeout are counted apart, or a parallel one without could take the number of a timeout.
+            self._timed_number = self._results.count(timeouts_of(self._name)) if seconds < math.inf else 0
+
+    async def run(self) -> Task | None:
+        results = self._results
+        with self._store.lock:
+            timeout = results.find_miss(timeouts_of(self._name), self._timed_number)
+            give_up = results.find_miss(self._name, self._number)
+        try:
+            if timeout is not None:
+                await self._take_turn(timeout)
+                return None
+            if give_up is not None:
+                with self._routine.busy_with():
+                    await turns.outlast(self._call, give_up.body["misses"][self._name][2])
+            while (ending := self._find_ending()) is not None:
+                if await self._is_current(ending):
+                    return await self._replay(ending)
+            return await self._wait_live()
+        except asyncio.CancelledError:
+            self._note_cancelled(timeout, is_expected=give_up is not None)
+            raise
+
+    def _find_ending(self) -> Record | None:
+        """Return the ending that answers the call. Without one, the next to be recorded does."""
+        with self._store.lock:
+            if (ending := self._results.find_ending(self._name, self._number)) is None:
+                self._results.pending[self._name].append(self._take_answer)
+        return ending
+
+    def _note_cancelled(self, timeout: Record | None, *, is_expected: bool) -> None:
+        call = self._call
+        with self._store.lock:
+            ending = self._results.find_ending(self._name, self._number)
+            own = timeout or (ending if ending is not None and ending.body["call"] == self._number else None)
+            if own is not None:  # or the later records would wait for its turn
+                self._routine.skip(own)
+            if is_expected or not call.has_given_up or self._routine.line.is_reacting():
+                return
+            if own is not None and own is not self._answer:
+                turns.note_unexpected_timeout(call, describe(own))
+            elif not self._routine.is_closed:
+                with suppress(RunstateError):  # a full history fails at its next call
+                    now = clock.monotonic()
+                    self._results.note_miss(self._name, self._number, call.began_at, now, has_given_up=True)
+
+    # ------------------------------------------------------------------ replaying
+
+    async def _is_current(self, ending: Record) -> bool:
+        """Return whether an ending still counts. A failure that nothing has followed gives way to a retry."""
+        with self._store.lock:
+            if has_succeeded(ending) or self._results.is_handled(ending):
+                return True
+        try:
+            with self._routine.busy_with():
+                task = await self._call.run(self._child.read(math.inf))
+        except NotFoundError:
+            task = None
+        except RunstateError as error:  # the first run met none here, so the handler must not get it
+            raise self._call.interrupt(error) from None
+        with self._store.lock:
+            if task is not None and task["id"] != ending.body.get("task", {}).get("id"):
+                self._results.forget(ending)
+            return self._results.is_valid(ending)
+
+    async def _replay(self, ending: Record) -> Task:
+        if "error" in ending.body:
+            await self._take_turn(ending)
+            raise exceptions.rebuild(ending.body["error"])
+        task = await self._task_of(ending)
+        if ending not in self._results.returned:  # otherwise the routine knows it, and a replay takes no turn either
+            ending = await self._take_turn(ending)
+        return self._return(ending, task)
+
+    async def _task_of(self, ending: Record) -> Task:
+        child = self._child
+        try:
+            await children.check_access(self._call, child)
+        except NotFoundError:
+            if ending.body["call"] == self._number:
+                self._routine.skip(ending)
+            raise
+        task = await children.task_of(self._call, child, ending)
+        await children.load_result(self._call, child, task)
+        if ending.number not in self._store.imported:
+            return task
+        return {**task, "id": child.id, "mailboxId": child.queue_id or task.get("mailboxId")}
+
+    async def _take_turn(self, note: Record) -> Record:
+        with self._routine.busy_with():
+            await turns.take_turn(self._call, note)
+            with self._writing():
+                note = self._results.note_returned(note)
+        await turns.stop_at_last_result(self._call)
+        return note
+
+    def _return(self, ending: Record, task: Task) -> Task:
+        with self._store.lock:
+            self._results.returned.add(ending)
+            if task["state"] != "SUCCEEDED":
+                self._results.failures[task["id"]].append(ending)
+        return task
+
+    # ------------------------------------------------------------------ live work
+
+    async def _wait_live(self) -> Task | None:
+        call = self._call
+        try:
+            with self._routine.busy_with():
+                await turns.wait_for_turn(call, self._routine.replay.reopened_at)
+                gate.refuse_if_ended(call)
+                if call.execution.check is not None:
+                    await turns.stop_checking(call)
+            found = await self._look_up()
+            with self._routine.busy_with():
+                return await self._record(found)
+        finally:
+            with self._store.lock:
+                if self._take_answer in (pending := self._results.pending.get(self._name, [])):
+                    pending.remove(self._take_answer)
+            if self._place is not None:
+                self._routine.line.leave(self._place, is_returned=False, has_branches=False)
+
+    def _take_answer(self, ending: Record) -> None:
+        """All waits for a job return together, as they do in a replay. So each gets its place in the line at once."""
+        self._answer = ending
+        self._place = None if self._loop is None else self._routine.line.join(self._loop)
+        self._answered.set()
+
+    async def _look_up(self) -> Task | RunstateError | None:
+        """Return the job once it has ended, the error that keeps the call from knowing that, or None."""
+        call = self._call
+        child = self._child
+        with self._store.lock:  # another routine may have an ending that has outlasted its job
+            known = [note for note in self._store.children.get(child.id, ()) if "isReference" not in note.body]
+        note = next(filter(has_succeeded, known), None)
+        try:
+            if note is None:
+                try:
+                    task = await self._wait()
+                    await children.load_result(call, child, task)
+                    return task
+                except NotFoundError:
+                    if not known:
+                        raise
+            await children.check_access(call, child)
+            task = await children.task_of(call, child, note or known[-1])
+            await children.load_result(call, child, task)
+            return task
+        except _AnsweredError:
+            return None
+        except RunstateError as error:
+            if isinstance(error, LeaseLostError) or call.execution.job.has_ended or not classify(error).is_failure:
+                raise call.interrupt(error) from None
+            return error
+
+    async def _wait(self) -> Task | None:
+        call = self._call
+        child = self._child
+        async with job_waits.open_wait(call, child.space, f"{self._name}#{self._timed_number}", self._seconds) as wait:
+            with self._routine.busy_with():
+                task = await call.run(self._unless_answered(child.read(self._seconds)))
+                if is_unfinished(task):
+                    wait.targets = [{"taskId": task["id"]}]
+            if is_unfinished(task):
+                task = await call.run(self._unless_answered(child.poll(job_waits.seconds_left(wait), wait)))
+        return None if is_unfinished(task) or job_waits.is_late(wait, task) else task
+
+    async def _unless_answered(self, request: Coroutine[Any, Any, Task]) -> Task:
+        """Runs on the private loop."""
+        sending = asyncio.ensure_future(request)
+        remove = self._answered.add_callback(lambda: call_in(sending.get_loop(), sending.cancel))
+        try:
+            return await sending
+        except asyncio.CancelledError:
+            if self._answered.is_set():
+                raise _AnsweredError from None
+            raise
+        finally:
+            remove()
+
+    async def _record(self, found: Task | RunstateError | None) -> Task | None:
+        """Record what the call has found, and return it. The next record is written later, so it need not wait."""
+        call = self._call
+        results = self._results
+        with self._writing():
+            is_own = self._answer is None
+            if is_own and not self._routine.is_closed:  # otherwise no call can follow
+                self._write(found)
+            if self._answer is None:
+                results.pending[self._name].remove(self._take_answer)
+        if self._answer is not None and not is_own:
+            found = await self._task_of(self._answer)
+        place = self._place
+        self._place = None
+        await call.hand_over(place=place)
+        if isinstance(found, RunstateError):
+            raise found
+        return found if self._answer is None or found is None else self._return(self._answer, found)
+
+    def _write(self, found: Task | RunstateError | None) -> None:
+        results = self._results
+        if found is None:
+            name = timeouts_of(self._name)
+            results.note_miss(name, self._timed_number, self._call.began_at, clock.monotonic(), has_given_up=False)
+        elif isinstance(found, RunstateError):
+            results.record_error(self._name, self._number, exceptions.describe(found))
+        else:
+            results.record_ending(self._name, children.ending_fields(self._store, self._child.id, found))
+
+    @contextmanager
+    def _writing(self) -> Iterator[None]:
+        """Hold the store's lock, and end the attempt if the history is full."""
+        try:
+            with self._store.lock:
+                yield
+        except RunstateError as full:
+            raise self._call.interrupt(full) from None

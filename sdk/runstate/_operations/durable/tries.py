@@ -1,0 +1,120 @@
+"""Run the function of a routine once, and note how it has ended. The handler and each try of a step do that."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import TypeVar
+
+from runstate._operations.consuming.delays import RetryLater
+from runstate._operations.consuming.verdicts import classify
+from runstate._operations.durable import gate, passing_errors, turns
+from runstate._operations.durable.calls import LOGGED_CHARACTERS, DurableCall
+from runstate._operations.durable.content import failure_text, shorten
+from runstate._operations.durable.routines import OTHER_JOBS, Execution, Routine, current_runner
+from runstate._operations.durable.rules import HANDLER
+from runstate._runtime.reporting import report
+from runstate.errors import RunstateError
+
+T = TypeVar("T")
+
+
+def ends_attempt(error: BaseException) -> bool:
+    """Return whether an error is a wait or a refusal. Recording it would make every replay raise it again."""
+    verdict = classify(error)
+    return verdict.job in ("postpone", "return") or verdict.cause is not None
+
+
+def is_final(execution: Execution, error: BaseException) -> bool:
+    return classify(error, non_retryable=execution.settings.non_retryable).job == "fail"
+
+
+async def run_function(call: DurableCall, function: Callable[[], Awaitable[T]]) -> T:
+    """Run the function of the call's routine. It returns only after all its records have been replayed."""
+    routine = call.routine
+    routine.task = None if call.blocking else asyncio.current_task()
+    routine.runner = current_runner()
+    call.is_own = True
+    try:
+        with routine.entered():
+            value = await function()
+        _note_returned(routine)
+        routine.skip_notes()
+        await turns.wait_for_turn(call, None)
+        if not (routine.is_cut_short or routine.is_unwinding):
+            gate.raise_if_timed_out_in_replay(call)
+            _raise_if_model_has_failed(routine)
+    except Exception as error:
+        _note_raised(routine, error)
+        raise
+    return value
+
+
+def _note_returned(routine: Routine) -> None:
+    with routine.execution.store.lock:
+        if routine.is_left:
+            return
+        routine.ending = "returned"
+    if pauses := routine.pauses:
+        remedy = "Use `runstate.receive_any(topics, timeout=...)` for the first of several messages."
+        if pauses[0].name == OTHER_JOBS:
+            remedy = "With pause_after=, put long work beside a wait for a job into a step."
+        report(
+            f"job {routine.execution.task_id} sleeps until its wait for {pauses[0].name!r} ends, "
+            f"although the code around that wait has returned. Nothing wins a race against a wait. {remedy}"
+        )
+
+
+def _note_raised(routine: Routine, error: Exception) -> None:
+    """A step's failure takes precedence over its waits, or it would stay hidden until somebody has answered them."""
+    execution = routine.execution
+    with execution.store.lock:
+        if routine.is_left:
+            return
+        routine.ending = "raised"
+        while routine.waiting:  # their turns may never come
+            routine.waiting.popitem()[1].set()
+        if routine.number != HANDLER and not (routine.is_unwinding or execution.check or ends_attempt(error)):
+            execution.end.withdraw(routine.pauses)
+            routine.forget_job_waits()
+
+
+def after_error(routine: Routine, error: BaseException) -> bool:
+    """Note what the next pass through a routine that has raised may find out again.
+
+    Return whether that interrupts the attempt.
+    """
+    execution = routine.execution
+    if execution.check is not None:
+        return False
+    is_refusal = ends_attempt(error) and not isinstance(error, RetryLater)
+    try:
+        with execution.store.lock:
+            replacement = routine.results.after_error(error, is_refusal=is_refusal)
+            if not ends_attempt(error):
+                passing_errors.doubt(routine, error)
+    except RunstateError as full:
+        replacement = full
+    if replacement is not None:
+        execution.end.stop(replacement)
+    return replacement is not None
+
+
+def _raise_if_model_has_failed(routine: Routine) -> None:
+    """Some clients end a stream without raising its error, so that the routine returns an empty answer."""
+    store = routine.execution.store
+    with store.lock:
+        has_open_stream = bool(routine.responses)
+        failure = store.history.unhandled_failure(routine.number)
+    if failure is None or has_open_stream:  # which is a later call, although it has no record yet
+        return
+    who = "its handler" if routine.number == HANDLER else "a step"
+    text = shorten(failure_text(failure.body), LOGGED_CHARACTERS)
+    problem = f"{who} returned although its last call of model {failure.name!r} had failed ({text})"
+    if store.is_agent:
+        raise RuntimeError(f"{problem}. To go on without that answer, call another model or a step after it.")
+    store.warn_of_plain_rule(
+        "hidden model error",
+        f"may get an incomplete result, because {problem}. To fail such attempts, define its queue with "
+        "`runstate.agent`.",
+    )

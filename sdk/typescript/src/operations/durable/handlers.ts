@@ -1,0 +1,145 @@
+/** Runs a durable job's handler from its first line, and ends its attempt. */
+
+import { DivergedError, LeaseLostError } from '../../errors.js';
+import { onAbort } from '../../runtime/signals.js';
+import { RetryLater } from '../consuming/delays.js';
+import { followsFailedJob } from '../consuming/verdicts.js';
+import type { Task } from '../tasks.js';
+import { type HandlerEnd, Phase } from './attempt-end.js';
+import { findUnread, forgetRestart, restartAfter } from './early-errors.js';
+import { nextTry, reportTry } from './identity.js';
+import { reportOpenWaits } from './other-jobs/job-waits.js';
+import { Pauser } from './other-jobs/pauses.js';
+import { openResults } from './other-jobs/results.js';
+import { Region, regions } from './regions.js';
+import { limitRestart, Restart } from './restarts.js';
+import { type Execution, Routine, runningAttempts } from './routines.js';
+import { HANDLER, type HistoryRecord, isStart } from './rules.js';
+import { afterError, endsAttempt, isFinal, runFunction } from './tries.js';
+import { warnOfIdleMeters } from './warnings/idle-meters.js';
+import { watchForLostSlot } from './warnings/lost-slots.js';
+
+const ENDED = 'the attempt has ended, and the next one resumes from the history';
+
+/** Runs a handler from its first line. Returns its result, or throws what the attempt ends with. */
+export async function runHandler(execution: Execution, handler: () => Promise<unknown>): Promise<unknown> {
+  const { job, store, settings, end } = execution;
+  const routine = new Routine(execution, openResults);
+  const region = new Region(job.signal, execution.end.closed, settings.stallMs);
+  const cancelWarning = warnIfHeldUp(execution);
+  const pauser = new Pauser(routine, region);
+  job.resources = []; // a pause releases those of the queue
+  watchForLostSlot(execution, region);
+  runningAttempts.add(execution);
+  onAbort(execution.end.closed, () => runningAttempts.delete(execution));
+  const [outcome] = await Promise.allSettled([regions.run(region, () => runFunction(routine, handler))]);
+  const error: unknown = outcome.status === 'rejected' ? outcome.reason : undefined;
+  const how = endOf(routine, outcome);
+  if (how === 'returned' && end.phase === Phase.OPEN && !execution.check) writeLastNotes(routine);
+  if (routine.pauses.length > 0 && how !== 'failed') forgetRestart(routine);
+  const unread = how === 'failed' && !isFinal(execution, error) && findUnread(routine);
+  end.noteHandlerEnd(how);
+  await region.drain();
+  cancelWarning();
+  pauser.stop();
+  reportOpenWaits(execution);
+  if (!job.signal.aborted) await store.flushed;
+  if (outcome.status === 'fulfilled' && end.hasSucceeded) {
+    warnOfIdleMeters(execution);
+    return outcome.value;
+  }
+  job.signal.throwIfAborted();
+  if (execution.conclude() === undefined && outcome.status === 'rejected') {
+    // The handler's error is not recorded, so it needs a restart only if another version may follow.
+    if (unread && !routine.results.isOnTrial && nextTry(execution)) {
+      await regions.run(region, () => restartAfter(routine, error, unread)).catch(() => {});
+    }
+    if (end.interrupt === undefined) afterError(routine, error);
+    await store.flushed;
+    if (end.interrupt === undefined) {
+      await noteFailure(routine, error);
+      throw error;
+    }
+  }
+  throw await finalInterrupt(execution).finally(() => job.abort(new LeaseLostError(ENDED), ['BY_WORKER', ENDED]));
+}
+
+function endOf({ hasThrown }: Routine, outcome: PromiseSettledResult<unknown>): HandlerEnd {
+  if (outcome.status === 'fulfilled') return 'returned';
+  if (!hasThrown) return 'interrupted';
+  return endsAttempt(outcome.reason) ? 'raised' : 'failed';
+}
+
+/** Writes the notes on which a handler's result depends, or else interrupts the attempt. */
+function writeLastNotes(routine: Routine): void {
+  try {
+    routine.results.noteProgress?.();
+    routine.results.write();
+  } catch (full) {
+    routine.execution.end.stop(full);
+  }
+}
+
+/** Returns what an interrupted attempt ends with. */
+async function finalInterrupt(execution: Execution): Promise<Error> {
+  const { job, store } = execution;
+  let ending = execution.end.interrupt as Error;
+  const note = ending instanceof DivergedError && nextTry(execution);
+  if (note) reportTry(execution, note);
+  const isNoted = note && (await store.append({ kind: 'note' }, note).catch(() => {}));
+  if (isNoted) ending = new Restart('it tries another version');
+  if (!(ending instanceof Restart) || execution.check) return ending;
+  ending = limitRestart(store, job, ending, execution.idleRestarts);
+  await store.flushed;
+  return ending;
+}
+
+/** Discards the tails. Warns if the attempt changed nothing, because the next one may then end the same way. */
+async function noteFailure(routine: Routine, error: unknown): Promise<void> {
+  const { job, store } = routine.execution;
+  const isFailure = !endsAttempt(error);
+  const changed = isFailure && ((await routine.discardTails()) || store.history.doubtedIn(HANDLER).length > 0);
+  const records = store.history.recordsIn(HANDLER);
+  if (changed || store.hasAppended || !records.some(({ kind }) => kind === 'step')) return;
+  const replayed = records.filter(({ number }) => number < (routine.replay.awaited?.number ?? Infinity));
+  const isTypo = error instanceof ReferenceError;
+  const hasFinalChild = store.isAgent && !followsFailedJob(error) && hasHandledFailedJob(records);
+  if (isFailure && !isTypo && (hasFinalChild || replayed.some(({ kind, failed }) => kind === 'model' || failed))) {
+    job.space.session.warn(
+      `job ${job.taskId} failed after it had only replayed its history. A response or an error that a step follows is ` +
+        `final. If one is the cause, find it with \`runstate explain ${job.taskId} --content\`, and retry with ` +
+        "--from-step. If the handler's code is the cause, fix it and retry without that option.",
+    );
+  } else if (error instanceof RetryLater) {
+    job.space.session.warnOnce(
+      `job ${job.taskId} threw RetryLater after it had only replayed its history. A finished step returns the same ` +
+        'result every time. To poll one, throw RetryLater inside it, or call it in a loop with ' +
+        '`receive(topic, { timeout })`.',
+      `only replayed ${job.delivery.mailboxId}`,
+    );
+  }
+}
+
+function hasHandledFailedJob(records: readonly HistoryRecord[]): boolean {
+  const followed = records.slice(0, records.findLastIndex(isStart));
+  return followed.some(({ body }) => 'task' in body && (body.task as Task).state !== 'SUCCEEDED');
+}
+
+/** Warns of a step that may await an interrupted call forever. Ending it could repeat a step that is only slow. */
+function warnIfHeldUp(execution: Execution): () => void {
+  const { job, end, jobWaits } = execution;
+  const { stallMs } = execution.settings;
+  const warning =
+    `job ${job.taskId} has waited ${stallMs / 1000} s for its running steps and model calls, to end its attempt. A ` +
+    'step never finishes if it needs a lock or a promise of code that has paused, such as a caller of receive().';
+  const warn = (): unknown =>
+    job.signal.aborted ||
+    [...jobWaits].some(({ isBlocked, routine }) => isBlocked && routine.parent) ||
+    job.space.session.warn(warning);
+  let cancel = (): void => {};
+  onAbort(end.closed, () => {
+    const deadline = execution.now() + stallMs;
+    cancel = execution.watchDeadline(() => deadline, warn);
+  });
+  return () => cancel();
+}

@@ -1,0 +1,222 @@
+/** One call of `Job.result` in an agent. It returns in the turn of its record, or else after the replay. */
+
+import { setImmediate } from 'node:timers/promises';
+import { isRunstateError, LeaseLostError, NotFoundError, type RunstateError } from '../../../errors.js';
+import { now, sleep } from '../../../runtime/clock.js';
+import { LinkedController, withController } from '../../../runtime/signals.js';
+import { classify } from '../../consuming/verdicts.js';
+import { isUnfinished, type Task } from '../../tasks.js';
+import { describe, type Description, rebuild } from '../exceptions.js';
+import { refuseIfEnded } from '../gate.js';
+import { regions } from '../regions.js';
+import type { NotedCall, Routine } from '../routines.js';
+import type { HistoryRecord } from '../rules.js';
+import { stopAtLastResult, stopChecking, takeTurn, TIMEOUT_MARGIN_MS, waitForTurn } from '../turns.js';
+import { checkAccess, type Child, endingFields, loadResult, needsRead, needsReference, taskOf } from './children.js';
+import { block, isLate, withJobWait } from './job-waits.js';
+import { hasSucceeded, missesOf, type RecordedResults, timeoutsOf } from './recorded-results.js';
+
+/** It counts as running except in its long poll, which would hold up a `receive`. A replay ignores a later abort. */
+export class RecordedCall {
+  readonly #beganAt = now();
+  readonly #region = regions.getStore()!;
+  readonly #results: RecordedResults;
+  readonly #call: NotedCall;
+  readonly #name: string;
+  readonly #number: number;
+  readonly #timedNumber: number;
+  readonly #answered = new LinkedController();
+  #answer: { ending: HistoryRecord; written: Promise<unknown> } | undefined;
+
+  constructor(
+    private readonly routine: Routine,
+    private readonly child: Child,
+    private readonly ms: number,
+    private readonly signal: AbortSignal | undefined,
+  ) {
+    this.#results = routine.results as RecordedResults;
+    this.#call = { kind: 'result', name: child.id };
+    this.#name = this.#results.nameOf(child.id);
+    this.#number = this.#results.count(this.#name);
+    // Waits with a timeout are counted apart, or a parallel one without could take the number of a timeout.
+    this.#timedNumber = ms < Infinity ? this.#results.count(timeoutsOf(this.#name)) : 0;
+  }
+
+  async run(): Promise<Task | undefined> {
+    const results = this.#results;
+    const timeout = results.findMiss(timeoutsOf(this.#name), this.#timedNumber);
+    if (timeout) return void (await this.#takeTurn(timeout));
+    const giveUp = results.findMiss(this.#name, this.#number);
+    if (giveUp) await this.#region.track(this.#outlast(missesOf(giveUp)[this.#name]![2]!));
+    for (let ending; (ending = results.findEnding(this.#name, this.#number));) {
+      if (hasSucceeded(ending) || (await this.#isCurrent(ending))) return this.#replay(ending);
+    }
+    const remove = results.addPending(this.#name, (ending, written) => {
+      this.#answer = { ending, written };
+      this.#answered.abort();
+    });
+    try {
+      return await this.#waitLive(remove, giveUp !== undefined);
+    } finally {
+      remove();
+    }
+  }
+
+  // ------------------------------------------------------------------ replaying
+
+  /** Withholds the ending until the caller aborts again, or the replay would take another branch. */
+  async #outlast(seconds: number): Promise<void> {
+    const { execution } = this.routine;
+    const ms = this.#beganAt + 1000 * seconds + TIMEOUT_MARGIN_MS - now();
+    execution.noteProgress(ms);
+    await withController([this.signal, execution.end.closed], ({ signal }) => sleep(ms, signal).catch(() => {}));
+    this.signal?.throwIfAborted();
+    if (execution.end.closed.aborted) throw this.routine.interrupt();
+  }
+
+  /** Returns whether a failure still counts. If nothing has followed it, it gives way to a retry. */
+  async #isCurrent(failure: HistoryRecord): Promise<boolean> {
+    const { routine } = this;
+    if (this.#results.isHandled(failure)) return true;
+    try {
+      const { id } = await this.#region.track(this.child.read(routine.execution.job.signal));
+      if (id !== (failure.body.task as Task | undefined)?.id) this.#results.forget(failure);
+    } catch (error) {
+      // The first run met no error here, so the handler must not get one.
+      if (!(error instanceof NotFoundError)) throw routine.interrupt(error);
+    }
+    return this.#results.isValid(failure);
+  }
+
+  async #replay(ending: HistoryRecord): Promise<Task> {
+    if ('error' in ending.body) {
+      await this.#takeTurn(ending);
+      throw rebuild(ending.body.error as Description);
+    }
+    const task = await this.#taskOf(ending);
+    // If the routine knows the ending, a replay takes no turn either.
+    this.#results.noteReturned(this.#results.wasReturned(ending) ? ending : await this.#takeTurn(ending), task);
+    return task;
+  }
+
+  async #taskOf(ending: HistoryRecord): Promise<Task> {
+    const { routine, child } = this;
+    try {
+      if (child.check) await checkAccess(routine, child.check);
+    } catch (error) {
+      if (ending.body.call === this.#number) routine.skip(ending);
+      throw error;
+    }
+    if (!routine.execution.store.imported.has(ending.number)) return taskOf(routine, child, ending);
+    const task = await taskOf(routine, child, ending, child.id);
+    return { ...task, id: child.id, mailboxId: child.mailboxId ?? task.mailboxId };
+  }
+
+  async #takeTurn(note: HistoryRecord): Promise<HistoryRecord> {
+    await this.#region.track(takeTurn(this.routine, note, this.#call));
+    const returned = this.#writing(() => this.#results.passTurn(note));
+    stopAtLastResult(this.routine, this.#call);
+    return returned;
+  }
+
+  // ------------------------------------------------------------------ live work
+
+  async #waitLive(stopWaiting: () => void, hasGivenUpBefore: boolean): Promise<Task | undefined> {
+    const { routine, signal } = this;
+    let found: Task | RunstateError | undefined;
+    try {
+      await this.#region.track(waitForTurn(routine, routine.replay.reopenedAt, this.#call, signal));
+      refuseIfEnded(routine, this.#call);
+      if (routine.execution.check) throw stopChecking(routine, this.#call);
+      found = await this.#lookUp();
+    } catch (error) {
+      if (!signal?.aborted || routine.isClosed) throw error;
+      if (this.#answer === undefined) {
+        if (!hasGivenUpBefore) this.#noteMiss(this.#name, this.#number, true);
+        throw error;
+      }
+    }
+    const isOwn = this.#answer === undefined;
+    // In a closed routine, no call can follow.
+    if (isOwn && !routine.isClosed) this.#write(found);
+    stopWaiting();
+    return this.#region.track(this.#handOver(found, isOwn));
+  }
+
+  /** Returns the job once it has ended, the error that keeps the call from knowing that, or `undefined`. */
+  async #lookUp(): Promise<Task | RunstateError | undefined> {
+    const { routine } = this;
+    try {
+      return await this.#find();
+    } catch (error) {
+      if (this.#answer !== undefined) return undefined;
+      if (this.signal?.aborted || !isRunstateError(error)) throw error;
+      const isFailure = ['retry', 'fail'].includes(classify(error).job) && !(error instanceof LeaseLostError);
+      if (!isFailure) throw routine.interrupt(error);
+      return error;
+    }
+  }
+
+  async #find(): Promise<Task | undefined> {
+    const { routine, child } = this;
+    // Another routine may have an ending that has outlasted its job.
+    const known = routine.execution.store.children.get(child.id)?.filter(({ body }) => !body.isReference) ?? [];
+    const success = known.find(hasSucceeded);
+    try {
+      if (success === undefined) return await this.#wait();
+    } catch (error) {
+      if (!(error instanceof NotFoundError) || known.length === 0) throw error;
+    }
+    if (child.check) await checkAccess(routine, child.check);
+    return taskOf(routine, child, success ?? known.at(-1)!);
+  }
+
+  async #wait(): Promise<Task | undefined> {
+    const { routine, child } = this;
+    const options = { space: child.space, name: `${this.#name}#${this.#timedNumber}`, timeoutMs: this.ms };
+    const task = await withJobWait(routine, options, (wait) =>
+      withController([this.signal, this.#answered.signal, wait.released.signal], async ({ signal }) => {
+        let task = await this.#region.track(child.read(signal));
+        if (isUnfinished(task)) task = await block(wait, [{ taskId: task.id }], child.poll(wait, signal));
+        return isUnfinished(task) || isLate(wait, task) ? undefined : task;
+      }),
+    );
+    if (task && needsRead(routine, task)) await loadResult(routine, child, task);
+    return task;
+  }
+
+  #write(found: Task | RunstateError | undefined): void {
+    const results = this.#results;
+    if (found === undefined) return this.#noteMiss(timeoutsOf(this.#name), this.#timedNumber, false);
+    if (isRunstateError(found))
+      return this.#writing(() => results.recordError(this.#name, this.#number, describe(found)));
+    const fields = endingFields(this.child.id, found, needsReference(this.routine.execution.store, found));
+    this.#writing(() => results.recordEnding(this.#name, fields));
+  }
+
+  #noteMiss(name: string, call: number, hasGivenUp: boolean): void {
+    this.#writing(() => this.#results.noteMiss(name, call, this.#beganAt, now(), hasGivenUp));
+  }
+
+  /** Returns what the call has found after the outcomes before it. All waits for a job return together. */
+  async #handOver(found: Task | RunstateError | undefined, isOwn: boolean): Promise<Task | undefined> {
+    const { routine } = this;
+    const answer = this.#answer;
+    const written = answer?.written ?? routine.execution.store.flushed;
+    if (answer && !isOwn) found = await this.#taskOf(answer.ending);
+    if (routine.hasBranches) await written;
+    if (answer === undefined) await setImmediate(); // the promise may be that of another call's outcome
+    if (isRunstateError(found)) throw found;
+    if (answer && found) this.#results.noteReturned(answer.ending, found);
+    return found;
+  }
+
+  /** Ends the attempt if the history is full. */
+  #writing<T>(write: () => T): T {
+    try {
+      return write();
+    } catch (full) {
+      throw this.routine.interrupt(full);
+    }
+  }
+}

@@ -1,0 +1,261 @@
+/**
+ * What a routine of an agent has seen of other jobs. Each such fact is a note, so a replay infers nothing.
+ *
+ * An *ending* is a job's result or failure, or the error of the wait for it. A *miss* is a wait that has timed out, or
+ * that its caller has aborted.
+ */
+
+import { RetryLater } from '../../consuming/delays.js';
+import { failedJobIds } from '../../consuming/verdicts.js';
+import type { Task } from '../../tasks.js';
+import { findUnread } from '../early-errors.js';
+import type { Description } from '../exceptions.js';
+import type { Results, Routine } from '../routines.js';
+import { type Body, type HistoryRecord, placeOf } from '../rules.js';
+import type { Store } from '../store.js';
+
+const REPEATED_DELAY_MS_MAX = 2000; // of a polling loop's own delays, which a replay repeats
+
+/** The first and the last wait, and the seconds after which their callers gave up, unless they timed out. */
+type StoredMisses = [number, number, number | null];
+
+/** Gets an ending, and a promise that resolves in its turn. */
+export type Answer = (ending: HistoryRecord, written: Promise<unknown>) => void;
+
+/** Consecutive waits for one job that have missed it since the routine's last record. */
+interface Misses {
+  first: number;
+  last: number;
+  /** The last wait that a replay reaches within `REPEATED_DELAY_MS_MAX`. */
+  lastQuick: number;
+  /** After how long their callers gave up, unless they timed out. */
+  seconds: number | null;
+  /** The time that a replay would take for them. */
+  delayMs: number;
+  /** When the last one ended. */
+  endedAt: number;
+}
+
+/** Returns the name under which the waits for a job that have a timeout are counted. */
+export function timeoutsOf(job: string): string {
+  return `${job} with a timeout`;
+}
+
+export function hasSucceeded({ body }: HistoryRecord): boolean {
+  return (body.task as Task | undefined)?.state === 'SUCCEEDED';
+}
+
+export function missesOf({ body }: HistoryRecord): Record<string, StoredMisses> {
+  return (body.misses ?? {}) as Record<string, StoredMisses>;
+}
+
+function add<K, V>(sets: Map<K, Set<V>>, key: K, value: V): void {
+  sets.set(key, (sets.get(key) ?? new Set<V>()).add(value));
+}
+
+/** The notes of one pass through a routine. */
+export class RecordedResults implements Results {
+  /** The endings that have reached a caller. */
+  readonly #returned = new Set<HistoryRecord>();
+  /** Those of failed jobs, by the ID that their caller got. */
+  readonly #failures = new Map<string | undefined, Set<HistoryRecord>>();
+  /** By job, what answers each wait that has no ending yet. */
+  readonly #pending = new Map<string, Set<Answer>>();
+  readonly #calls = new Map<string, number>();
+  readonly #sent = new Map<string, HistoryRecord>();
+  readonly #endings = new Map<string, Set<HistoryRecord>>();
+  readonly #misses = new Map<string, Set<HistoryRecord>>();
+  readonly #unwritten = new Map<string, Misses>();
+  readonly #void = new Map<string, HistoryRecord>();
+  readonly #store: Store;
+
+  constructor(private readonly routine: Routine) {
+    this.#store = routine.execution.store;
+    const valid = new Set(this.#store.history.validIn(routine.number));
+    valid.forEach((note) => this.#index(note));
+    for (const note of this.#store.history.notesIn(routine.number, 'awaits')) {
+      if (!valid.has(note)) this.#void.set(note.body.awaits as string, note);
+    }
+  }
+
+  #index(note: HistoryRecord): void {
+    if ('awaits' in note.body) add(this.#endings, note.body.awaits as string, note);
+    for (const name of Object.keys(missesOf(note))) add(this.#misses, name, note);
+  }
+
+  #unindex(note: HistoryRecord): void {
+    this.#endings.get(note.body.awaits as string)?.delete(note);
+    for (const name of Object.keys(missesOf(note))) this.#misses.get(name)!.delete(note);
+  }
+
+  // ------------------------------------------------------------------ what a replay learns
+
+  noteSent(jobId: string, outcome: HistoryRecord): void {
+    if (!this.#sent.has(jobId)) this.#sent.set(jobId, outcome);
+  }
+
+  /** Returns the name of a job in the notes. An import changes its ID, but not the step that has sent it. */
+  nameOf(jobId: string): string {
+    let beganAt = Infinity;
+    for (const { results, number } of this.routine.lineage) {
+      const outcome = (results as RecordedResults).#sent.get(jobId);
+      if (outcome && outcome.number < beganAt) return `step ${outcome.ends}`;
+      beganAt = number; // what an enclosing routine has sent since then depends on timing
+    }
+    return jobId;
+  }
+
+  /** Returns the number of a wait that begins now. */
+  count(name: string, by = 1): number {
+    const call = (this.#calls.get(name) ?? 0) + by;
+    this.#calls.set(name, call);
+    return call;
+  }
+
+  findMiss(name: string, call: number): HistoryRecord | undefined {
+    return [...(this.#misses.get(name) ?? [])].find((note) => {
+      const [first, last] = missesOf(note)[name]!;
+      return first <= call && call <= last;
+    });
+  }
+
+  /** Returns the ending that has answered a wait. A success also answers all later ones. */
+  findEnding(name: string, call: number): HistoryRecord | undefined {
+    return [...(this.#endings.get(name) ?? [])].find((note) => {
+      const { body, number } = note;
+      if (body.call === call || ((body.call as number) > call && 'task' in body)) return true;
+      // After an import, an ID that a new step has returned can be that of another job in the history.
+      const isDoubtful = this.#store.imported.has(number) && name === body.child;
+      return hasSucceeded(note) && !(isDoubtful && this.routine.replay.awaited === undefined);
+    });
+  }
+
+  /** Returns whether a step or a wait has followed an ending, so that a replay must get it again. */
+  isHandled(ending: HistoryRecord): boolean {
+    return this.#store.history.lastStart(this.routine.number) > placeOf(ending);
+  }
+
+  wasReturned(ending: HistoryRecord): boolean {
+    return this.#returned.has(ending);
+  }
+
+  // ------------------------------------------------------------------ what the routine sees
+
+  /** Lets the next ending of a job answer a wait. Returns a function that undoes this. */
+  addPending(name: string, answer: Answer): () => void {
+    add(this.#pending, name, answer);
+    return () => this.#pending.get(name)?.delete(answer);
+  }
+
+  /** Keeps a miss in memory until the next record, because nothing recorded depends on it before that. */
+  noteMiss(name: string, call: number, beganAt: number, endedAt: number, hasGivenUp: boolean): void {
+    if ((this.#unwritten.get(name)?.last ?? call - 1) !== call - 1) this.write();
+    const fresh = { first: call, last: call, lastQuick: call, seconds: null, delayMs: 0, endedAt };
+    const misses = this.#unwritten.get(name) ?? fresh;
+    this.#unwritten.set(name, misses);
+    misses.delayMs += Math.max(beganAt - misses.endedAt, 0);
+    misses.endedAt = endedAt;
+    misses.last = call;
+    if (misses.delayMs <= REPEATED_DELAY_MS_MAX) misses.lastQuick = call;
+    if (hasGivenUp) {
+      misses.seconds = Math.max(misses.seconds ?? 0, (endedAt - beganAt) / 1000);
+      misses.delayMs += endedAt - beganAt;
+    }
+    // The next record that depends on it is in the history already.
+    if (this.routine.replay.awaited) this.write();
+  }
+
+  write(): void {
+    if (this.#unwritten.size === 0) return;
+    const entries = [...this.#unwritten].map(([name, { first, last, seconds }]) => [name, [first, last, seconds]]);
+    const hasTimeout = [...this.#unwritten.values()].some(({ seconds }) => seconds === null);
+    this.#append({ misses: Object.fromEntries(entries), ordered: hasTimeout && this.routine.hasBranches });
+    this.#unwritten.clear();
+  }
+
+  writeBeforePause(): void {
+    this.write();
+  }
+
+  /** Records an ending, and answers all pending waits for its job with it. */
+  recordEnding(name: string, fields: Body): void {
+    for (const each of [name, timeoutsOf(name)]) {
+      const misses = this.#unwritten.get(each);
+      if (misses === undefined) continue;
+      // Otherwise each replay of a loop that sleeps would take as long as the job.
+      for (const counted of new Set([name, each])) this.count(counted, misses.lastQuick - misses.last);
+      misses.last = misses.lastQuick;
+    }
+    this.write();
+    const ending = this.#append({ ...fields, awaits: name, call: this.#calls.get(name), ordered: true });
+    const written = this.#store.flushed;
+    const replaced = this.#void.get(name);
+    if (replaced) this.#store.discard([replaced]);
+    this.#void.delete(name);
+    this.#pending.get(name)?.forEach((answer) => answer(ending, written));
+    this.#pending.delete(name);
+  }
+
+  /** Records the error of one wait. Another handle for the same job may not get it. */
+  recordError(name: string, call: number, error: Description): void {
+    this.write();
+    this.#append({ awaits: name, call, error, ordered: true });
+  }
+
+  #append(body: Body): HistoryRecord {
+    const note = this.#store.appendNote(this.routine.number, { ...body, ...this.routine.replay.turnField() });
+    this.#index(note);
+    return note;
+  }
+
+  /** Passes the turn of a note on. Returns its copy if it has overtaken a record, so that it always does. */
+  passTurn(note: HistoryRecord): HistoryRecord {
+    const { replay } = this.routine;
+    const hasOvertaken = note === replay.overtaking && note !== replay.awaited;
+    this.routine.noteReturned(note);
+    if (!hasOvertaken) return note;
+    this.#unindex(note);
+    const copy = this.#append({ ...note.body, voids: [note.number] });
+    this.#store.discard([note]);
+    return copy;
+  }
+
+  /** Notes that a caller gets an ending, as this task. */
+  noteReturned(ending: HistoryRecord, { id, state }: Task): void {
+    this.#returned.add(ending);
+    if (state !== 'SUCCEEDED') add(this.#failures, id, ending);
+  }
+
+  // ------------------------------------------------------------------ forgetting
+
+  isValid(ending: HistoryRecord): boolean {
+    return this.#endings.get(ending.body.awaits as string)!.has(ending);
+  }
+
+  /** Forgets a failure that nothing has followed, because its job has been retried since. */
+  forget(failure: HistoryRecord): void {
+    if (!this.isValid(failure)) return;
+    this.#unindex(failure);
+    this.#store.discard([failure]);
+    this.routine.noteReturned(failure);
+  }
+
+  /** Lets the next pass wait again for the failures that the routine has thrown, and after its last timeouts. */
+  afterError(error: unknown, isRefusal: boolean): undefined {
+    const store = this.#store;
+    const { number } = this.routine;
+    const thrown = failedJobIds(error).flatMap((id) => [...(this.#failures.get(id) ?? [])]);
+    const [first] = thrown.sort((a, b) => placeOf(a) - placeOf(b));
+    if (first) {
+      const voids = [...new Set(thrown)].map((note) => note.number);
+      store.appendNote(number, { voids, reopens: true, turn: first.body.turn ?? first.number });
+    }
+    if (isRefusal) return;
+    const lastReceipt = store.history.recordsIn(number).findLast(({ receives }) => receives)?.number ?? 0;
+    const actedAt = Math.max(store.history.lastStart(number), lastReceipt);
+    store.discardTails(store.history.notesIn(number, 'misses').filter((note) => placeOf(note) > actedAt));
+    // An early error restarts the job in the same attempt, and a timeout must count through that.
+    if (error instanceof RetryLater || !findUnread(this.routine))
+      store.discard(store.history.notesIn(number, 'deadline'));
+  }
+}

@@ -1,0 +1,126 @@
+/** Runs the function of a routine once, and notes how it has ended. The handler and each try of a step do that. */
+
+import { routineRefusals } from '../billing/refusals.js';
+import { RetryLater } from '../consuming/delays.js';
+import { classify } from '../consuming/verdicts.js';
+import { failureText, shorten } from './content.js';
+import { doubt } from './passing-errors.js';
+import { Interrupted, type Region, regions } from './regions.js';
+import { type Execution, OTHER_JOBS, type Routine, routines } from './routines.js';
+import { HANDLER } from './rules.js';
+import { LOGGED_CHARACTERS } from './store.js';
+import { waitForTurn } from './turns.js';
+
+/** Returns whether an error is a wait or a refusal. Recording it would make every replay throw it again. */
+export function endsAttempt(error: unknown): boolean {
+  const { job, cause } = classify(error);
+  return job === 'postpone' || job === 'return' || cause !== undefined;
+}
+
+export function isFinal({ settings }: Execution, error: unknown): boolean {
+  return classify(error, { listed: (each) => settings.isListed?.(each) ?? false }).job === 'fail';
+}
+
+/** Runs the routine's function in the current region. It returns only after all its records have been replayed. */
+export async function runFunction<T>(routine: Routine, fn: () => Promise<T>): Promise<T> {
+  const { execution } = routine;
+  const region = regions.getStore()!;
+  try {
+    const result = routines.run(routine, () => routineRefusals.run(routine.refusals, fn));
+    void Promise.resolve(result).then(
+      () => warnIfRaced(routine),
+      () => {},
+    );
+    const value = await region.waitFor(result).finally(() => noteEnd(routine, region));
+    routine.ending = 'returned';
+    routine.skipNotes();
+    await waitForTurn(routine, undefined);
+    if (execution.store.isAgent) {
+      // A client may end a stream at its timeout without reading the error, which is then not recorded yet.
+      const aborted = [...routine.responses].flatMap(([ended, stream]) => (stream.isAborted() ? [ended] : []));
+      await Promise.allSettled(aborted);
+    }
+    if (!(isCutShort(routine, region) || execution.isUnwinding(region))) throwIfModelHasFailed(routine);
+    return value;
+  } catch (error) {
+    if (!(error instanceof Interrupted)) noteThrown(routine, error);
+    throw error;
+  }
+}
+
+/** Returns whether a call in a routine was interrupted, so that its result may be incomplete. */
+export function isCutShort(routine: Routine, { state }: Region): boolean {
+  return state !== 'running' || routine.pauses.length > 0;
+}
+
+/** If its function has ended by itself, nobody awaits the waits for jobs that it leaves open, and no part follows. */
+function noteEnd(routine: Routine, region: Region): void {
+  if (isCutShort(routine, region) || routine.isClosed) return;
+  forgetJobWaits(routine);
+  routine.execution.store.stream?.endRoutine(routine.number, routine.streamParts);
+}
+
+function forgetJobWaits(routine: Routine): void {
+  const { jobWaits } = routine.execution;
+  for (const wait of jobWaits) if (wait.routine === routine) jobWaits.delete(wait);
+}
+
+/** A step's failure takes precedence over its waits, or it would stay hidden until somebody has answered them. */
+function noteThrown(routine: Routine, error: unknown): void {
+  const { execution } = routine;
+  routine.ending = 'threw';
+  routine.wakeAll(); // their turns may never come
+  if (routine.number === HANDLER || execution.isUnwinding() || execution.check || endsAttempt(error)) return;
+  execution.end.withdraw(routine.pauses);
+  forgetJobWaits(routine);
+}
+
+/**
+ * Notes what the next pass through a routine that has thrown may find out again.
+ *
+ * Returns whether that interrupts the attempt.
+ */
+export function afterError(routine: Routine, error: unknown): boolean {
+  const { check, end } = routine.execution;
+  if (check) return false;
+  let replacement: unknown;
+  try {
+    replacement = routine.results.afterError(error, endsAttempt(error) && !(error instanceof RetryLater));
+    if (!endsAttempt(error)) doubt(routine, error);
+  } catch (full) {
+    replacement = full;
+  }
+  if (replacement !== undefined) end.stop(replacement);
+  return replacement !== undefined;
+}
+
+/** Some clients end a stream without throwing its error, so that the routine returns an empty answer. */
+function throwIfModelHasFailed(routine: Routine): void {
+  const { store } = routine.execution;
+  const failure = store.history.unhandledFailure(routine.number);
+  // An open stream is a later call, although it has no record yet.
+  if (failure === undefined || routine.responses.size > 0) return;
+  const who = routine.number === HANDLER ? 'its handler' : 'a step';
+  const text = shorten(failureText(failure.body), LOGGED_CHARACTERS);
+  const problem = `${who} returned although its last call of model '${failure.name ?? ''}' had failed (${text})`;
+  if (store.isAgent)
+    throw new Error(`${problem}. To go on without that answer, call another model or a step after it.`);
+  store.warnOfPlainRule(
+    'hidden model error',
+    `may get an incomplete result, because ${problem}. To fail such attempts, define its queue with \`runstate.agent\`.`,
+  );
+}
+
+/** A wait that found no message never settles, so code that returns has not awaited it. */
+function warnIfRaced({ pauses, execution: { job } }: Routine): void {
+  const wait = pauses[0]?.name;
+  if (wait === undefined) return;
+  const remedy =
+    wait === OTHER_JOBS
+      ? 'With pauseAfter, put long work beside a wait for a job into a step.'
+      : 'Use `receiveAny(topics, { timeout })` for the first of several messages.';
+  job.space.session.warn(
+    `job ${job.taskId} sleeps until its wait for '${wait}' ends, although the code around that wait has returned. ` +
+      `Nothing wins a race against a wait. ${remedy}`,
+  );
+}
