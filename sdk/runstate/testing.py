@@ -148,7 +148,7 @@ def server(*, feature_level: int | None = None) -> Iterator[Server]:
     At the end of the block, the server and the clients that it created are closed.
 
     Args:
-        feature_level: The cluster's feature level, 1 to 7. Defaults to the highest. Use a lower one to imitate a
+        feature_level: The cluster's feature level, 1 to 8. Defaults to the highest. Use a lower one to imitate a
             cluster whose level has not been raised after an upgrade.
 
     Yields:
@@ -158,7 +158,7 @@ def server(*, feature_level: int | None = None) -> Iterator[Server]:
         ConfigError: The `runstate-cluster` distribution is not installed, or `feature_level` is invalid.
     """
     if feature_level is not None:
-        check_count(feature_level, "feature_level", 1, 7)
+        check_count(feature_level, "feature_level", 1, 8)
     opened = Server(_host(), feature_level)
     try:
         with opened._as_default():

@@ -17,7 +17,7 @@ from typing import TypeAlias
 import msgspec
 
 FORMAT = 1
-FEATURE_LEVEL = 7
+FEATURE_LEVEL = 8
 OPERATOR = b"operator"  # the actor of requests made with the operator key
 SYSTEM = b"system"  # the actor of operations that the cluster proposes itself
 UNNUMBERED, FIRST_ATTEMPT = 0, 1  # values of `Command.attempt`
