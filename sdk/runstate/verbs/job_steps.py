@@ -66,7 +66,8 @@ class JobStep:
         number: Its number in the history, for `Job.retry`. Numbers have gaps.
         kind: What it is.
         name: The model, the step's name, the topic or the question's ID.
-        state: `"started"` means that it is running or waiting, or that it will run again.
+        state: `"started"` means that it is running or waiting, or that it will run again. A wait is `"withdrawn"`
+            if its call was cancelled.
         parent: The number of the step that called it, or `None`.
         at: When a step or a wait started, or when a model call ended.
         seconds: How long it took, or `None` if it has not ended.
@@ -80,7 +81,7 @@ class JobStep:
     number: int
     kind: Literal["model", "step", "wait"]
     name: str
-    state: Literal["started", "succeeded", "failed", "timed_out"]
+    state: Literal["started", "succeeded", "failed", "timed_out", "withdrawn"]
     parent: int | None
     at: datetime
     seconds: float | None

@@ -75,7 +75,7 @@ def _refuse_omitted(view: View, exported: set[str]) -> None:
 def _records(view: View, history: History) -> Iterator[Line]:
     for number in range(1, history.last_record + 1):
         if (record := histories.find_record(view, history, number)) is not None:
-            step = step_view(record, bodies=True)
+            step = step_view(view, record, bodies=True)
             shown = plain(replace(step, state=msgspec.UNSET, question=msgspec.UNSET))
             received_bytes = record.size - record.content_bytes if record.body is not msgspec.UNSET else 0
             added: Line = {"endedBy": record.ended_by, "ending": record.ending, "receivedBytes": received_bytes}

@@ -25,7 +25,7 @@ STATES = {
     "open": "is open",
     "answered": "was answered",
     "expired": "has expired",
-    "withdrawn": "was withdrawn, because its step has ended or a retry has discarded it",
+    "withdrawn": "was withdrawn, because its call was cancelled, its step has ended or a retry has discarded it",
     "ended": "takes no answer, because its job has ended",
 }
 

@@ -1850,7 +1850,7 @@ export interface components {
             generation: number;
             delivery: number;
             holder: string;
-            state?: "failed" | "started" | "succeeded" | "timed_out";
+            state?: "failed" | "started" | "succeeded" | "timed_out" | "withdrawn";
             name?: string;
             parent?: number;
             body?: string;

@@ -14,8 +14,8 @@ export interface JobStep {
   kind: 'model' | 'step' | 'wait';
   /** The model, the step's name, the topic or the question's ID. */
   name: string;
-  /** `started` means that it is running or waiting, or that it will run again. */
-  state: 'started' | 'succeeded' | 'failed' | 'timed_out';
+  /** `started` means that it is running or waiting, or that it will run again. A wait is `withdrawn` if its call was cancelled. */
+  state: 'started' | 'succeeded' | 'failed' | 'timed_out' | 'withdrawn';
   /** The number of the step that called it. */
   parent: number | null;
   /** When a step or a wait started, or when a model call ended. */

@@ -61,8 +61,8 @@ class QuestionView(Response, frozen=True, kw_only=True):
     """A question. To answer it, send a message to its task, with its `id` as the topic.
 
     `state` is `open` while it takes an answer. Otherwise it was `answered`, it has `expired`, it is `withdrawn` because
-    its step has ended or was discarded, or its task has `ended`. The questions of a task that has failed stay open
-    while a retry can resume it. Those of a cancelled task open again with its retry.
+    its call was cancelled or its step has ended or was discarded, or its task has `ended`. The questions of a task that
+    has failed stay open while a retry can resume it. Those of a cancelled task open again with its retry.
 
     `data` is the question, until the history's content is deleted. `step` is the number of its wait, and `until` its
     deadline. The other fields describe the task's newest generation.

@@ -157,6 +157,8 @@ def _closing_text(view: View, task: Message, wait: HistoryRecord, state: AnswerS
         return "it already has an answer" + ("" if wait.answered_by is UNSET else f", by {wait.answered_by!r}")
     if state == "expired":
         return "it has expired" + ("" if wait.until_ms is UNSET else f" at {time_text(wait.until_ms)}")
+    if waits.is_withdrawn_by_worker(view, wait):
+        return "the job no longer waits for it, because the call that asked it was cancelled"
     if state == "withdrawn":
         return "the job no longer waits for it, because its step has ended or a retry has discarded it"
     return f"the job has ended ({state_of(view, task)})"

@@ -23,7 +23,8 @@ from runstate_statemachine.primitives.histories.records import (
     HistoryRecord,
 )
 
-# A wait is "withdrawn" if no replay reaches it. A retry that runs its step again reopens it.
+# A wait is "withdrawn" if its worker has said so, or if no replay reaches it. Discarding its outcome, or that of the
+# step around it, reopens it.
 WaitState: TypeAlias = Literal["open", "answered", "expired", "withdrawn"]
 
 ENCLOSING_STEPS_MAX = 64  # that are read to learn whether a wait is abandoned
@@ -39,6 +40,11 @@ def topics_of(wait: HistoryRecord) -> tuple[str, ...]:
 def has_topic(record: HistoryRecord, topics: Set[str]) -> bool:
     """Return whether a record is a wait on one of the topics."""
     return record.kind == "wait" and (record.name is UNSET or not topics.isdisjoint(topics_of(record)))
+
+
+def is_withdrawn_by_worker(view: View, record: HistoryRecord) -> bool:
+    """Return whether a record is a wait that has failed without an answer, as when its caller was cancelled."""
+    return view.feature_level >= 8 and record.kind == "wait" and record.ending == "failed" and record.answer is UNSET
 
 
 class WaitStates:
@@ -57,7 +63,7 @@ class WaitStates:
         self.reads = 0
 
     def state_of(self, wait: HistoryRecord) -> WaitState:
-        if wait.discarded:
+        if wait.discarded or is_withdrawn_by_worker(self._view, wait):
             return "withdrawn"
         if wait.ending is not UNSET:
             return "answered" if wait.ending == "succeeded" else "expired"

@@ -79,7 +79,7 @@ class NewRecord(Request, frozen=True, kw_only=True):
     random string of up to 64 letters, digits, `_` and `-`.
 
     An outcome that receives nothing can name a topic that it `closes`. The topic then takes no message until that
-    record is discarded.
+    record is discarded. From feature level 8, an outcome that has `failed` and receives nothing withdraws its wait.
     """
 
     number: Number

@@ -24,6 +24,7 @@ from runstate_statemachine.primitives.histories.records import (
     effective_message,
     effective_record,
 )
+from runstate_statemachine.primitives.histories.waits import is_withdrawn_by_worker
 from runstate_statemachine.primitives.queues import lifecycle
 from runstate_statemachine.primitives.queues.message_handlers import find_leased
 from runstate_statemachine.primitives.tasks import task_histories
@@ -50,7 +51,7 @@ class StepView(Response, frozen=True, kw_only=True):
 
     `at`, `attempt`, `generation` and `holder` describe the append. `delivery` is its lease generation, so a change
     between two records marks a restart. A `discarded` record has no body. A model call, step or wait has a `state`. A
-    step or wait gets it from its outcome, and `durationMs` is the time until that.
+    step or wait gets it from its outcome, and `durationMs` is the time until that. Only a wait can be `withdrawn`.
 
     A wait that `isQuestion` has the question's ID as its `name`, and with `bodies` its `question`. `answer` is the
     number of the message that has named a wait, and `answeredBy` is that message's `by`.
@@ -63,7 +64,7 @@ class StepView(Response, frozen=True, kw_only=True):
     generation: int
     delivery: int
     holder: str
-    state: Literal["started", "succeeded", "failed", "timed_out"] | UnsetType = UNSET
+    state: Literal["started", "succeeded", "failed", "timed_out", "withdrawn"] | UnsetType = UNSET
     name: str | UnsetType = UNSET
     parent: int | UnsetType = UNSET
     body: str | UnsetType = UNSET
@@ -168,7 +169,7 @@ def get(view: View, request: GetSteps) -> Steps:
         if (stored := view.rows(RECORDS).get((history.id, number))) is not None:
             size += RECORDS.size(stored)
             if (record := effective_record(history, stored)) and (request.bodies or record.kind in LISTED):
-                records.append(step_view(record, bodies=request.bodies))
+                records.append(step_view(view, record, bodies=request.bodies))
         if size >= PAGE_BYTES:
             break
     for number in islice(message_numbers, PAGE_ROWS if size < PAGE_BYTES else 0):
@@ -232,7 +233,7 @@ def _require_access(view: View, message_id: str, token: str | None) -> None:
         )
 
 
-def step_view(record: HistoryRecord, *, bodies: bool) -> StepView:
+def step_view(view: View, record: HistoryRecord, *, bodies: bool) -> StepView:
     state = record.ending or ("started" if record.kind in STARTS else "failed" if record.failed else "succeeded")
     return StepView(
         number=record.number,
@@ -242,7 +243,7 @@ def step_view(record: HistoryRecord, *, bodies: bool) -> StepView:
         generation=record.generation,
         delivery=record.delivery,
         holder=record.holder,
-        state=state if record.kind in LISTED else UNSET,
+        state="withdrawn" if is_withdrawn_by_worker(view, record) else state if record.kind in LISTED else UNSET,
         name=record.name,
         parent=record.parent,
         body=record.body if bodies else UNSET,

@@ -146,6 +146,19 @@ def test_question_is_withdrawn_while_its_step_has_an_outcome(askers):
     assert askers.listed() == ["q"]
 
 
+@pytest.mark.parametrize(("level", "state", "step_state"), [(7, "expired", "failed"), (8, "withdrawn", "withdrawn")])
+def test_failed_outcome_withdraws_a_question_from_level_8_until_it_is_discarded(level, state, step_state):
+    askers = Askers(feature_level=level)
+    task = askers.asker("q")
+    askers.append(task, 2, "outcome", ends=1, failed=True)
+    assert (askers.question()["state"], refusal(askers.answer(task)), askers.listed()) == (state, state, [])
+    assert askers.driver.ask("tasks.steps", task_id=task)["records"][0]["state"] == step_state
+    askers.do("messages.append-steps", format=1, discard=[2], **askers.deliveries[task])
+    assert askers.listed() == ["q"]
+    assert not askers.answer(task).code
+    assert askers.append(task, 3, "outcome", ends=1, failed=True).code == "CONFLICT"
+
+
 @pytest.mark.parametrize(("end", "state"), [("fail", "open"), ("cancel", "ended"), ("complete", "ended")])
 def test_questions_of_a_tree_stay_open_only_after_a_failure(askers, end, state):
     lead = askers.asker("q")

@@ -15,7 +15,9 @@ const NAMED_MAX = 5; // topics
 const DEPTH_MAX = 8; // deeper calls are not indented further
 const COLUMNS = ['#Step', '~Name', 'State', '#Took', '#Tokens in', '#Tokens out', '#USD'];
 const KINDS = { model: 'model call', step: 'step', wait: 'wait', question: 'question' };
-const STATES = { started: 'RUNNING', succeeded: 'SUCCEEDED', failed: 'FAILED', timed_out: 'EXPIRED' };
+const STATES = {
+  started: 'RUNNING', succeeded: 'SUCCEEDED', failed: 'FAILED', timed_out: 'EXPIRED', withdrawn: 'CANCELLED',
+};
 
 const workButton = (act, label, cls, args) => button(act, label, cls, args, !hasPermission('work') && 'work');
 

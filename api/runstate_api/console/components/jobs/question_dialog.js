@@ -16,7 +16,8 @@ const ARMING_MS = 500; // so that a double tap on the button that opens the dial
 const CLOSED = {
   answered: ({ answeredBy }) => h`It already has an answer${answeredBy && h`, by <span>${answeredBy}</span>`}.`,
   expired: ({ until }) => h`It expired at ${time(until)}.`,
-  withdrawn: () => 'The job no longer waits for it, because its step has ended or a retry has discarded it.',
+  withdrawn: () =>
+    'The job no longer waits for it, because its call was cancelled, its step has ended or a retry has discarded it.',
   ended: () => 'Its job has ended.',
   deleted: () => 'Its job has been deleted.',
 };

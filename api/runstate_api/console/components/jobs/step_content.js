@@ -91,6 +91,10 @@ export function contentPanel(content, record) {
   if (content.question !== undefined)
     return h`<dl class="content"><dt>Question</dt><dd>${questionContent(content.question)}</dd>${shown}</dl>`;
   if ('abandonedAfterMs' in record) return h`<p class="content">Its step ended before a message was received.</p>`;
-  const nothing = { started: 'It has not ended yet.', timed_out: 'No message came before its deadline.' }[record.state];
+  const nothing = {
+    started: 'It has not ended yet.',
+    timed_out: 'No message came before its deadline.',
+    withdrawn: 'Its call was cancelled before a message came.',
+  }[record.state];
   return shown.length ? h`<dl class="content">${shown}</dl>` : h`<p class="content">${nothing ?? 'It is empty.'}</p>`;
 }
