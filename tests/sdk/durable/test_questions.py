@@ -152,6 +152,27 @@ def test_an_answer_reaches_a_lead_whose_sub_agents_wait_for_what_it_does_next(sc
         assert scene.job.result(HANG_SECONDS) == [["slow"], None]
 
 
+@pytest.mark.parametrize(("agent", "state"), [(True, "ended"), (False, "open")])
+def test_an_agents_retry_from_a_step_ends_the_question_of_a_discarded_sub_agent(client, name, agent, state):
+    drafts = iter(["draft 1", "draft 2"])
+    write = step(lambda: next(drafts), name="write")
+    publishers = define(client, f"{name}-publishers", lambda draft: runstate.ask(draft))
+
+    def lead(_):
+        draft = write()
+        return publishers.gather([draft], timeout=0.2 if draft == "draft 1" else HANG_SECONDS)
+
+    job = define(client, name, lead, agent=agent, attempts=1).send("tides")
+    with serving(client):
+        (old,) = wait_for(lambda: job.status().state == "failed" and job.questions())
+        job.retry(from_step=1)
+        (new,) = wait_for(lambda: [each for each in job.questions() if each.data == "draft 2"])
+        assert client.question(old.id).state == state
+        assert job.questions() == ([new] if agent else [old, new])
+        new.answer("approved")
+        assert job.result(HANG_SECONDS) == ["approved"]
+
+
 def test_a_job_answers_once_although_it_replays(client, name):
     workers = define(client, f"{name}-workers", lambda _: runstate.ask("May I?"))
 

@@ -32,9 +32,8 @@ class Family:
         key = self.read(owner)["taskKey"]
         where = {"parent_scope_id": self.run, "mailbox_id": self.queue, "name": key}
         caller = {"owner_key": key, "owner_id": owner, "caller_task_id": owner}
-        return self.do("groups.create", condition="ALL_TERMINAL", expected_members=size, **where, **caller, **fields)[
-            "groupId"
-        ]
+        fields = where | caller | fields
+        return self.do("groups.create", condition="ALL_TERMINAL", expected_members=size, **fields)["groupId"]
 
     def gather(self, owner, keys, **fields):
         """Return a group, and its members."""

@@ -104,6 +104,7 @@ SMALL: dict[str, list[Any]] = {
     "originId": ["tsk_one", "tsk_two"],
     "ownerId": ["tsk_one", "tsk_two"],
     "ownerKey": ["t", "u"],
+    "ownerStep": [1, 2],
     "failedOnly": [False, False, True],
     "priority": [0, 0, 0, 1, -1, 1000],
     "error": ["busy", "x" * 5_000],

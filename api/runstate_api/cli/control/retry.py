@@ -9,7 +9,7 @@ from runstate_api.cli.client.http import ApiResponseError
 from runstate_api.cli.client.space_reader import segment
 from runstate_api.cli.client.space_writer import SpaceWriter
 from runstate_api.cli.common.history import fetch_history
-from runstate_api.cli.common.listing import Row, positive_integer
+from runstate_api.cli.common.listing import SHOWN_NAMES_MAX, Row, positive_integer
 from runstate_api.cli.common.task_lookup import (
     UNFINISHED,
     add_failure_options,
@@ -132,10 +132,42 @@ def _retry_from_step(arguments: argparse.Namespace, space: SpaceWriter, filters:
         f"{pluralize(pending, 'pending message')}. The retry pays for those model calls again, repeats those steps' "
         "side effects with new keys, and needs new messages for those waits.",
     )
+    since = min(record["at"] for record in history["records"] if record["number"] >= step)
+    children = _unfinished_children(space, task, since)  # before the new generation sends its own
     response = space.change("POST", f"/tasks/{task['id']}/retry", {"fromStep": step})
     state = f"generation {response['generation']}, {response['state'].lower()}"
     summary = f"{arguments.tasks[0]} retried from step {step} as {response['taskId']} ({state})"
-    return report(arguments, [{"retryOf": task["id"], **response}], summary)
+    result = {"retryOf": task["id"], **response}
+    if response.get("cancelsGroups"):
+        summary += "; the jobs of its discarded gathers are being cancelled"
+    elif children:
+        result["stillRunning"] = children
+        more = f" and {len(children) - SHOWN_NAMES_MAX} more" if len(children) > SHOWN_NAMES_MAX else ""
+        summary += (
+            f"; the jobs that it sent from that step on keep running: {', '.join(children[:SHOWN_NAMES_MAX])}{more}. "
+            "To stop one, use `runstate cancel JOB`"
+        )
+    return report(arguments, [result], summary)
+
+
+def _unfinished_children(space: SpaceWriter, task: Row, since: str) -> list[str]:
+    """Return the IDs of the unfinished jobs that a task has sent since a time. Parents are stored from level 6."""
+    if space.feature_level < 6:
+        return []
+    lists = (space.rows("/tasks", "tasks", limit=None, parentId=task["id"], state=state) for state in UNFINISHED)
+    return list(dict.fromkeys(child["id"] for rows in lists for child in rows if _sent_at(space, child) >= since))
+
+
+def _sent_at(space: SpaceWriter, task: Row) -> str:
+    """Return when the first generation of a task was created, or its own time if that has been purged."""
+    first = task
+    if task.get("originId", task["id"]) != task["id"]:
+        try:
+            first = space.get(f"/tasks/{segment(task['originId'])}")
+        except ApiResponseError as error:
+            if error.code != "NOT_FOUND":
+                raise
+    return str(first["createdAt"])
 
 
 def _retry_latest(space: SpaceWriter, id_: str) -> tuple[str, Row]:

@@ -18,6 +18,7 @@ from runstate_statemachine.primitives.budgets.boundaries import UPGRADES
 from runstate_statemachine.primitives.budgets.keys import KEYS
 from runstate_statemachine.primitives.budgets.spending import BY_MODEL, BY_TAG
 from runstate_statemachine.primitives.budgets.state import BUDGETS
+from runstate_statemachine.primitives.groups.cancellation import CANCELLATIONS
 from runstate_statemachine.primitives.groups.members import MEMBERS
 from runstate_statemachine.primitives.groups.state import GROUPS
 from runstate_statemachine.primitives.histories import state as histories
@@ -41,7 +42,7 @@ ON_DISK: tuple[Table[Any], ...] = (MESSAGES, ONCE, histories.HISTORIES, RECORDS,
 IN_MEMORY: tuple[Table[Any], ...] = (
     *(CLUSTER, SPACES, RUNS, LIMITS, TIMERS, FIRINGS, GROUPS, MEMBERS),
     *(QUEUES, QUOTAS, POOLS, BUDGETS, KEYS, BY_MODEL, BY_TAG, UPGRADES, SETTINGS_HISTORIES),
-    JOB_WAITS,
+    *(JOB_WAITS, CANCELLATIONS),
 )
 BATCH_RECORDS = 8  # batches load faster, but a record can have over 100 KB
 SIZE_BITS = 32  # a locator is a record's offset in the file, followed by its size

@@ -3,7 +3,7 @@
 The first line of an export gives the number of lines. Exports of earlier builds have no such count. For those, a cut is
 detected only inside a line, or between a queue and its settings.
 
-Format 2 adds lines that an earlier importer would turn into new work. Formats 3, 4, 5 and 7 add the fields of
+Format 2 adds lines that an earlier importer would turn into new work. Formats 3, 4, 5, 7 and 8 add the fields of
 those feature levels, which it would drop. An export has the lowest format that its lines need.
 """
 
@@ -20,7 +20,7 @@ from runstate_statemachine.primitives.tasks import options
 from runstate_statemachine.primitives.tasks.submission import JSON_NAMES
 from runstate_statemachine.schema.plurals import pluralize
 
-FORMATS = (1, 2, 3, 4, 5, 7)
+FORMATS = (1, 2, 3, 4, 5, 7, 8)
 LINE_CHARACTERS_MAX = 1 << 20
 HEAD = {"id", "name", "settings", "takenAt"}
 NAMES = ("type", "id", "name")  # fields that must be strings
@@ -46,6 +46,8 @@ Line = dict[str, Any]
 
 def format_of(line: Line) -> int:
     """Return the lowest format that has this line."""
+    if "ownerStep" in line:
+        return 8
     rows = line.get("records", ())
     if any(row.keys() & {"isQuestion", "answer", "closes"} for row in rows):
         return 7

@@ -55,7 +55,7 @@ from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
 from runstate_api.cli.export.backup_loader import load_space
 from runstate_api.cli.export.budget_lines import budget_key_lines, has_periods, spending_lines
 from runstate_api.cli.export.export_file import Line, format_of
-from runstate_api.cli.export.group_lines import NamedGroups
+from runstate_api.cli.export.group_lines import NamedGroups, refuse_unfinished_retries
 from runstate_api.cli.export.history_lines import with_histories
 from runstate_api.cli.export.line_fields import expiry, optional_time, plain, space_records, without_none
 from runstate_api.cli.export.message_lines import select_messages, selected_line
@@ -167,6 +167,7 @@ def _contents(view: View) -> Iterator[Line]:
                 yield from spending_lines(view, budget)
             else:
                 yield line if type_ == "mailbox" else line | earlier
+    refuse_unfinished_retries(view)
     yield from with_histories(view, _run_lines(view, settings))
 
 

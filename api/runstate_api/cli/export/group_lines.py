@@ -23,12 +23,14 @@ from collections.abc import Iterator
 
 import msgspec
 
+from runstate_api.cli.core.errors import CommandError
 from runstate_api.cli.export.export_file import Line
 from runstate_api.cli.export.line_fields import optional_time, space_records, without_none
 from runstate_api.cli.export.message_lines import message_line, without_unneeded_lease
 from runstate_statemachine.core.context import View
 from runstate_statemachine.primitives.groups import members
 from runstate_statemachine.primitives.groups import state as groups
+from runstate_statemachine.primitives.groups.cancellation import CANCELLATIONS
 from runstate_statemachine.primitives.groups.state import GROUPS, Group
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
 from runstate_statemachine.primitives.queues.records import (
@@ -44,6 +46,16 @@ from runstate_statemachine.primitives.queues.records import (
 from runstate_statemachine.primitives.tasks import retries
 from runstate_statemachine.primitives.tasks.handlers import RESERVED_REASONS
 from runstate_statemachine.runs.state import RUNS, Run
+
+
+def refuse_unfinished_retries(view: View) -> None:
+    """Raise CommandError if a retry from a step has yet to cancel its jobs. An import would not continue that."""
+    walks = (walk for walk in space_records(view, CANCELLATIONS) if walk.discarded is not msgspec.UNSET)
+    if ids := sorted(task_id_of(walk.message_id) for walk in walks):
+        raise CommandError(
+            f"failed to export the space: the retry of job {ids[0]} from a step was still cancelling the jobs of its "
+            "discarded gathers. Export a later backup"
+        )
 
 
 class NamedGroups:
@@ -101,6 +113,8 @@ class NamedGroups:
             fingerprint=group.fingerprint or None,
             ownerKey=group.owner_key or None,
             ownerId=group.owner_id or None,
+            ownerStep=group.owner_step or None,
+            cancelWithStep=group.cancel_with_step or None,
             condition=group.condition,
             threshold=group.threshold,
             expectedMembers=group.expected,

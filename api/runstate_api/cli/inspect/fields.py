@@ -100,8 +100,10 @@ _KINDS_BY_SOURCE = {
     "ended_waiters": {"result": Kind.PUBLIC},
     "erasures": {"owners": Kind.PAYLOAD} | dict.fromkeys(("first_event", "is_scanning", "scan"), Kind.PUBLIC),
     "events": {"milestones": Kind.EVENTS, "others": Kind.EVENTS, "key": Kind.PUBLIC},
-    "group_cancellations": {"owner": Kind.PUBLIC, "reached_through": Kind.PUBLIC},
-    "groups": {"outcome": Kind.PUBLIC, "cancel_with_owner": Kind.PUBLIC},
+    "group_cancellations": dict.fromkeys(("owner", "reached_through", "discarded", "step"), Kind.PUBLIC),
+    "groups": dict.fromkeys(
+        ("outcome", "cancel_with_owner", "owner_step", "cancel_with_step", "discarded"), Kind.PUBLIC
+    ),
     "histories": _HISTORY_KINDS,
     "history_messages": _HISTORY_KINDS,
     "history_records": _HISTORY_KINDS,

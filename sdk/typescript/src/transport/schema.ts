@@ -756,6 +756,8 @@ export interface components {
             ownerKey?: string | null;
             ownerId?: string | null;
             cancelWithOwner?: boolean;
+            ownerStep?: number | null;
+            cancelWithStep?: boolean;
         };
         GroupsJoinRequest: {
             taskId: string;
@@ -1993,6 +1995,7 @@ export interface components {
             state: "CANCELLED" | "EXPIRED" | "FAILED" | "PENDING" | "RUNNING" | "SUCCEEDED";
             generation: number;
             created: boolean;
+            cancelsGroups?: boolean;
         };
         TaskSubmitted: {
             taskId: string;

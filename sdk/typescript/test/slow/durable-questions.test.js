@@ -163,6 +163,23 @@ describe('the lists of questions', () => {
     });
   });
 
+  test('lose that of a sub-agent that a retry from a step has discarded', async ({ rs, serve }) => {
+    const drafts = ['draft 1', 'draft 2'];
+    const write = step(() => drafts.shift(), { name: 'write' });
+    const publishers = rs.agent('publishers', (draft) => ask(draft));
+    const job = await rs.agent('leads', async () => publishers.gather([await write()])).send('tides');
+    const questionAbout = async (draft) => (await job.questions()).find(({ data }) => data === draft);
+    serve();
+    const old = await eventually(() => questionAbout('draft 1'));
+    await job.cancel();
+    await job.retry({ fromStep: 1 });
+    const current = await eventually(() => questionAbout('draft 2'));
+    assert.deepEqual(dataOf(await job.questions()), ['draft 2']);
+    await assert.rejects(old.answer('approved'), { name: 'ConflictError' });
+    await current.answer('approved');
+    assert.deepEqual(await job.result(), ['approved']);
+  });
+
   test('do not have any wrong ID that a link may carry', async ({ rs }) => {
     for (const id of ['qst_1', '', '..', 'a/b', 'é', 'q'.repeat(300), null]) {
       await assert.rejects(rs.question(id), { name: 'NotFoundError' });

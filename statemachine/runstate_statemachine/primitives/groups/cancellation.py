@@ -5,6 +5,8 @@ own such groups too, so the cancellation reaches any depth.
 
 A group outlasts its owner's timeout and its owner's end. From feature level 7, the cancellation therefore also
 continues below a member that has already ended, or that completes although it was told to stop.
+
+From feature level 8, a retry from a step starts the same walk, over the groups of the steps that it discards.
 """
 
 from __future__ import annotations
@@ -13,9 +15,9 @@ from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
 from runstate_statemachine.core import cleanup_hooks
-from runstate_statemachine.core.context import Context
+from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.primitives.groups.members import IN_GROUP, MEMBERS
-from runstate_statemachine.primitives.groups.state import CANCELLED_WITH, GROUPS
+from runstate_statemachine.primitives.groups.state import CANCELLED_WITH, CANCELLED_WITH_STEP, GROUPS
 from runstate_statemachine.primitives.queues import lifecycle
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
 from runstate_statemachine.primitives.queues.records import (
@@ -45,6 +47,9 @@ class Cancellation(Record, frozen=True):
         reached_through: From feature level 7, the ID of the group in which another walk found the owner already ended.
             Only later groups are visited, as a member's own always are. Otherwise two ended tasks that are members of
             each other's groups would start each other's walks forever.
+        discarded: From feature level 8, the first and the last number that the owner's retry has discarded. The walk
+            then visits only the groups of those steps, in their order.
+        step: In such a walk, the step of `group_id`.
     """
 
     message_id: str
@@ -55,6 +60,23 @@ class Cancellation(Record, frozen=True):
     member_id: str = ""
     next_id: str = ""
     reached_through: str | UnsetType = UNSET
+    discarded: tuple[int, int] | UnsetType = UNSET
+    step: int | UnsetType = UNSET
+
+
+def has_groups_from(view: View, task: Message, step: int) -> bool:
+    """Return whether a retry of a task from a step cancels the members of any group."""
+    return view.rows(GROUPS).count(CANCELLED_WITH_STEP, job_key(task), (step, "")) > 0
+
+
+def begin_for_steps(context: Context, task: Message, first: int, last: int) -> None:
+    """Schedule the walk over the groups of the steps that the retry of a task has just discarded.
+
+    It replaces the walk for that task's cancellation, which the retry would stop. It does not wait for the task's
+    handler, because the members could take answers meanwhile. Instead it closes each group to that handler.
+    """
+    walk = Cancellation(task.id, task.space, job_key(task), context.lease_now_ms, discarded=(first, last))
+    context.rows(CANCELLATIONS).put(walk)
 
 
 def _task_ended(context: Context, task: Message) -> None:
@@ -75,7 +97,7 @@ def _begin(context: Context, task: Message, reached_through: str | UnsetType = U
 
 def _step(context: Context, walk: Cancellation) -> None:
     owner = context.rows(MESSAGES).get(walk.message_id)
-    is_needed_again = owner is not None and owner.retried_as is not UNSET
+    is_needed_again = owner is not None and owner.retried_as is not UNSET and walk.discarded is UNSET
     for _ in range(STEP_MOVES):
         context.examine()
         moved = None if is_needed_again else _move(context, walk)
@@ -93,9 +115,21 @@ def _move(context: Context, walk: Cancellation) -> Cancellation | None:
     member = next(context.rows(MEMBERS).ordered(IN_GROUP, walk.group_id, walk.member_id), None)
     if member is not None:
         return replace(walk, member_id=member.task_id, next_id=message_id_of(member.task_id))
+    if walk.discarded is not UNSET:
+        return _close_next_group(context, walk, *walk.discarded)
     after = walk.group_id or walk.reached_through or ""
     group = next(context.rows(GROUPS).ordered(CANCELLED_WITH, walk.owner, after), None)
     return None if group is None else replace(walk, group_id=group.id, member_id="")
+
+
+def _close_next_group(context: Context, walk: Cancellation, first: int, last: int) -> Cancellation | None:
+    """Close the next group of a discarded step, and return the position before its members."""
+    after = (walk.step or first, walk.group_id)
+    group = next(context.rows(GROUPS).ordered(CANCELLED_WITH_STEP, walk.owner, after), None)
+    if group is None or (group.owner_step or 0) > last:  # the new generation's own groups have later steps
+        return None
+    context.rows(GROUPS).put(replace(group, discarded=True))
+    return replace(walk, step=group.owner_step, group_id=group.id, member_id="")
 
 
 def _cancel(context: Context, message_id: str, group_id: str) -> str:

@@ -39,6 +39,7 @@ from runstate_statemachine.primitives.queues.records import SUCCEEDED, Message
 from runstate_statemachine.primitives.queues.state import QUEUES
 from runstate_statemachine.primitives.tasks import bulk
 from runstate_statemachine.primitives.tasks import submission as task_submission
+from runstate_statemachine.primitives.tasks.history_handlers import Number
 from runstate_statemachine.primitives.tasks.submission import NewTask
 from runstate_statemachine.runs import state as runs
 from runstate_statemachine.runs.state import RUNS
@@ -138,6 +139,8 @@ class CreateGroup(Request, frozen=True):
     owner_key: Key | None = None
     owner_id: Id | None = None
     cancel_with_owner: bool = False
+    owner_step: Number | None = None
+    cancel_with_step: bool = False
 
 
 class SubmitToGroup(NewTask, frozen=True, kw_only=True):
@@ -209,6 +212,8 @@ class GroupSubmittedMany(Response, frozen=True):
         "owner_key": 4,
         "owner_id": 4,
         "cancel_with_owner": 6,
+        "owner_step": 8,
+        "cancel_with_step": 8,
     },
 )
 def create(context: Context, request: CreateGroup) -> GroupCreated:
@@ -229,6 +234,10 @@ def create(context: Context, request: CreateGroup) -> GroupCreated:
     that name has the same `ownerKey` but another `ownerId`, the handler gets a group of its own. With
     `cancelWithOwner`, the members are cancelled as with `byGroup` when that task is cancelled or expires. From
     feature level 7, that continues with the groups of members that have already ended.
+
+    `ownerStep` is the number of the only step of that task's history that needs the group. Once a retry has discarded
+    that step, the members that the group has cancelled take no more messages. With `cancelWithStep`, that retry also
+    cancels the members, as `cancelWithOwner` does, and closes the group to new and reopened ones.
     """
     _validate_threshold(request)
     owner = _owner(request)
@@ -238,8 +247,7 @@ def create(context: Context, request: CreateGroup) -> GroupCreated:
             raise ApiError(VALIDATION_FAILED, "name: requires parentScopeId")
         if (existing := groups.find_by_name(context, parent.id, request.name, owner)) is not None:
             _require_same(existing, request)
-            if request.cancel_with_owner:  # it may have been imported, or created below feature level 6
-                groups.cancel_with(context, existing, owner)
+            _link_to_owner(context, existing, owner, request)  # it may have been imported, or created at a lower level
             return _created(context, existing, False)
     elif request.fingerprint is not None:
         raise ApiError(VALIDATION_FAILED, "fingerprint: requires name")
@@ -259,10 +267,16 @@ def create(context: Context, request: CreateGroup) -> GroupCreated:
         fingerprint=request.fingerprint,
         owner=owner,
     )
-    if request.cancel_with_owner:
-        groups.cancel_with(context, group, owner)
+    _link_to_owner(context, group, owner, request)
     context.mark_created()
     return _created(context, group, request.name is not None or UNSET)
+
+
+def _link_to_owner(context: Context, group: Group, owner: groups.Owner | None, request: CreateGroup) -> None:
+    if request.cancel_with_owner:
+        groups.cancel_with(context, group, owner)
+    if request.owner_step is not None:
+        groups.link_to_step(context, group.id, owner, request.owner_step, cancels=request.cancel_with_step)
 
 
 def _created(view: View, group: Group, created: bool | UnsetType) -> GroupCreated:
@@ -270,7 +284,11 @@ def _created(view: View, group: Group, created: bool | UnsetType) -> GroupCreate
 
 
 def _owner(request: CreateGroup) -> groups.Owner | None:
+    if request.cancel_with_step and request.owner_step is None:
+        raise ApiError(VALIDATION_FAILED, "cancelWithStep: requires ownerStep")
     if request.owner_key is None and request.owner_id is None:
+        if request.owner_step is not None:
+            raise ApiError(VALIDATION_FAILED, "ownerStep: requires ownerKey and ownerId")
         if request.cancel_with_owner:
             raise ApiError(VALIDATION_FAILED, "cancelWithOwner: requires ownerKey and ownerId")
         return None
@@ -412,6 +430,7 @@ def _add_existing(context: Context, group_id: str, task: Message) -> Group:
 
 def _require_open(view: View, group: Group) -> None:
     """Check that the group accepts members. If its parent run has ended, raise that run's error."""
+    groups.require_not_discarded(group, "add the job")
     status = effective_status(view, group)
     if status.state == OPEN:
         return

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from itertools import islice
+
 from msgspec import UNSET
 
 from runstate_statemachine.core.context import View
 from runstate_statemachine.primitives.groups import state as groups
-from runstate_statemachine.primitives.groups.state import ALL_ENDED, BY_GATE, FINALIZED, GROUPS, UNREACHABLE
+from runstate_statemachine.primitives.groups.state import ALL_ENDED, FINALIZED, UNREACHABLE, Group
+from runstate_statemachine.primitives.histories import state as histories
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
 from runstate_statemachine.primitives.queues.records import (
     CANCELLED,
@@ -17,7 +20,7 @@ from runstate_statemachine.primitives.queues.records import (
     cancellation_reason,
     effective_status,
 )
-from runstate_statemachine.primitives.tasks import retries
+from runstate_statemachine.primitives.tasks import retries, task_histories
 
 OWNERS_MAX = 128  # generations of the tasks above a cancelled member that one request reads
 
@@ -33,9 +36,31 @@ def can_run_again(view: View, task: Message, after: tuple[str, ...] = (FAILED, C
 
 def takes_answers(view: View, task: Message) -> bool:
     """Return whether the waits of a task stay open. A failure leaves them open, but a cancellation is a decision."""
-    if effective_status(view, task).state in UNSETTLED and cancellation_reason(view, task) is None:
-        return True
-    return can_run_again(view, task, after=(FAILED,))
+    is_needed = effective_status(view, task).state in UNSETTLED and cancellation_reason(view, task) is None
+    return (is_needed or can_run_again(view, task, after=(FAILED,))) and not _is_below_discarded_step(view, task)
+
+
+def _is_below_discarded_step(view: View, task: Message) -> bool:
+    """Return whether a retry from a step has ended a task's part of the tree.
+
+    The cancellation alone would leave waits open: those of a task that had failed, those below it, and those below a
+    running task until its handler stops.
+    """
+    if view.feature_level < 8:
+        return False
+    for _ in range(OWNERS_MAX):
+        if task.state in UNSETTLED and not retries.serves_group(view, task):
+            return False  # it was never a member, or someone has retried it directly
+        view.search(3)
+        group = groups.find_by_member(view, task)
+        if group is None or not (group.cancel_with_owner or group.cancel_with_step):
+            return False
+        if (owner := groups.find_creator(view, group)) is None:
+            return False
+        if group.cancel_with_step and _has_discarded(view, owner, group):
+            return True
+        task = _newest_generation(view, owner)
+    return False
 
 
 def _is_resumed_by_owner(view: View, member: Message, after: tuple[str, ...]) -> bool:
@@ -71,8 +96,7 @@ def _is_cancelled_by_group(view: View, task: Message) -> bool:
 def _find_reopener(view: View, member: Message) -> Message | None:
     """Return a generation of the owner of a member's group, unless that owner could not reopen the member."""
     view.search(3)
-    first = view.rows(MESSAGES).get(member.family_id)  # a resent member is no longer in its group's run
-    group = None if first is None else view.rows(GROUPS).find(BY_GATE, first.scope_id)
+    group = groups.find_by_member(view, member)
     if group is None or group.owner_id is UNSET or group.purged:
         return None
     status = groups.effective_status(view, group)
@@ -80,4 +104,20 @@ def _find_reopener(view: View, member: Message) -> Message | None:
         return None
     if not retries.can_retry_in(view, member.scope_id) or retries.is_past_deadline(view, member):
         return None
-    return groups.find_creator(view, group)
+    owner = groups.find_creator(view, group)
+    return None if owner is None or _has_discarded(view, owner, group) else owner
+
+
+def _has_discarded(view: View, owner: Message, group: Group) -> bool:
+    """Return whether a retry has discarded the step that needed a group, so that no replay joins it again."""
+    if group.owner_step is UNSET:
+        return False
+    history = histories.find(view, _newest_generation(view, owner).history_id)
+    step = None if history is None else histories.find_record(view, history, group.owner_step)
+    return step is not None and step.discarded is True
+
+
+def _newest_generation(view: View, task: Message) -> Message:
+    """Stop before the limit at which `generations` raises, because one job must not fail a list of many."""
+    *_, newest = islice(task_histories.generations(view, task), task_histories.GENERATIONS_MAX)
+    return newest

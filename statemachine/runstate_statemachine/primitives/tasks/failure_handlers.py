@@ -1,4 +1,4 @@
-"""API operations that list failed tasks and retry them, individually or in bulk.
+"""API operations that list failed tasks and retry them in bulk.
 
 A current failure is a FAILED task that has not been retried. Indexes list these by space, queue and run tree, and count
 them by run, so no request scans other tasks.
@@ -13,7 +13,7 @@ from msgspec import UNSET, Meta, UnsetType
 
 from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.core.declarations import Audit, operation, query
-from runstate_statemachine.primitives.queues import backlog, counts, lifecycle
+from runstate_statemachine.primitives.queues import backlog, counts
 from runstate_statemachine.primitives.queues import state as queues
 from runstate_statemachine.primitives.queues.causes import FailureCauseView, cause_view
 from runstate_statemachine.primitives.queues.dead_letters import BATCH_MAX, ManyChanged
@@ -25,10 +25,9 @@ from runstate_statemachine.primitives.queues.records import (
     Message,
 )
 from runstate_statemachine.primitives.queues.state import QUEUES
-from runstate_statemachine.primitives.tasks import retries, task_histories
-from runstate_statemachine.primitives.tasks.history_handlers import Count
+from runstate_statemachine.primitives.tasks import retries
 from runstate_statemachine.primitives.tasks.submission import ENDED_EVENTS
-from runstate_statemachine.primitives.tasks.views import State, failure_text, state_of
+from runstate_statemachine.primitives.tasks.views import failure_text
 from runstate_statemachine.runs import state as runs
 from runstate_statemachine.runs.state import RUNS
 from runstate_statemachine.schema.errors import (
@@ -47,11 +46,8 @@ from runstate_statemachine.schema.types import (
     Id,
     Limit,
     Name,
-    Payload,
     Request,
     Response,
-    Time,
-    time_ms,
     time_text,
 )
 from runstate_statemachine.store.pagination import decode_cursor, encode_cursor, page
@@ -61,17 +57,6 @@ from runstate_statemachine.tenancy import spaces
 CHANGES_MAX = 750  # a bulk retry stops after this many record changes; freeing backlog capacity can make many
 
 RETRY_EVENTS = tuple(dict.fromkeys(("task.resubmitted", "task.submitted", *backlog.SWEPT_EVENTS, *ENDED_EVENTS)))
-
-
-class RetryTask(Request, frozen=True):
-    task_id: Id
-    from_step: Count | None = None
-
-
-class ReopenTask(Request, frozen=True):
-    task_id: Id
-    retried_at: Time | None = None
-    input: Payload | UnsetType = UNSET
 
 
 class ListFailedTasks(Request, frozen=True):
@@ -93,15 +78,6 @@ class RetryFailedTasks(Request, frozen=True):
     limit: Annotated[int, Meta(ge=1, le=BATCH_MAX)] = BATCH_MAX
     cursor: Cursor | None = None
     tag: Name | None = None
-
-
-class TaskRetried(Response, frozen=True):
-    """The task that replaces a failed one, and its current state. `created` is false if it already existed."""
-
-    task_id: str
-    state: State
-    generation: int
-    created: bool
 
 
 class FailedTask(Response, frozen=True):
@@ -203,78 +179,6 @@ def _failed_task_view(view: View, task: Message) -> FailedTask:
         obstacle=obstacle or UNSET,
         cause=cause_view(task.cause),
     )
-
-
-@operation(
-    "tasks.retry",
-    "POST /tasks/{taskId}/retry",
-    since=2,
-    idempotent=True,
-    drains=False,
-    audit=Audit.FULL,
-    statuses=(200, 201),
-    errors=(NOT_FOUND, CONFLICT, SCOPE_CANCELLED, DEADLINE_EXCEEDED, BACKLOG_FULL, RESOURCE_EXHAUSTED),
-    events=RETRY_EVENTS,
-    later_fields={"from_step": 4},
-)
-def retry(context: Context, request: RetryTask) -> TaskRetried:
-    """Retry a failed task as a new task with the same key, input, label, priority, deadline and requirements.
-
-    The new task has the next `generation`, starts with no attempts and takes over the key. The failed task stays FAILED
-    and names it in `retriedAs`. Retrying the same task again returns that successor. A required resource that has been
-    deleted is no longer required.
-
-    A task in a group's run is retried in the nearest ancestor that is not a group's run, and the group is unaffected.
-    If that run has a task with the key that is pending, running or succeeded, that task is the successor.
-
-    From feature level 3, a task that a client cancelled can be retried too. Fails with CONFLICT if the task is in any
-    other state, the run has ended, the task's deadline has passed, or its input was not kept, as at feature level 1.
-
-    The new task inherits the history. `fromStep` discards its records from that number on, and its pending messages.
-    It fails with CONFLICT if there is no such record, or if another task has taken this one's place.
-
-    From feature level 5, no history is left behind if another task has the key. One successor serves both tasks if it
-    can inherit the only history. Otherwise the new task is `resent`: it resumes the history, and does not take the key.
-    """
-    task = lifecycle.find_task(context, request.task_id)
-    successor, created = retries.retry(context, task)
-    if request.from_step is not None:
-        task_histories.rewind(context, task, successor, request.from_step, created=created)
-    return _retried(context, successor, created)
-
-
-@operation(
-    "tasks.reopen",
-    "POST /tasks/{taskId}/reopen",
-    since=4,
-    idempotent=True,
-    drains=False,
-    audit=Audit.NONE,
-    statuses=(200, 201),
-    errors=(NOT_FOUND, CONFLICT, SCOPE_CANCELLED, DEADLINE_EXCEEDED, BACKLOG_FULL, RESOURCE_EXHAUSTED),
-    events=RETRY_EVENTS,
-)
-def reopen(context: Context, request: ReopenTask) -> TaskRetried:
-    """Retry a task on behalf of a caller that waits for it.
-
-    A handler passes the `retriedAt` of its own task, and can reopen a failed task that was submitted before then. The
-    new task inherits that time. Reopening the same task again returns its successor.
-
-    The caller of a group also passes the member's `input`, and can then reopen one that the group cancelled. The new
-    task is `resent`: it is in the group's parent run, but does not take the key there.
-
-    Fails with CONFLICT for any other task, such as one that a client cancelled.
-    """
-    retried_at_ms = None if request.retried_at is None else time_ms(request.retried_at)
-    input_ = None if request.input is UNSET else bytes(request.input)
-    task = lifecycle.find_task(context, request.task_id)
-    return _retried(context, *retries.reopen(context, task, retried_at_ms, input_))
-
-
-def _retried(context: Context, successor: Message, created: bool) -> TaskRetried:
-    if created:
-        context.mark_created()
-    return TaskRetried(successor.task_id, state_of(context, successor), successor.generation or 1, created)
 
 
 @operation(

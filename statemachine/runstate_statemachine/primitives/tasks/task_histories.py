@@ -83,10 +83,10 @@ def inherit(context: Context, task: Message, successor: Message) -> Message:
     return successor if history is None else store(context, successor, history)
 
 
-def rewind(context: Context, task: Message, successor: Message, from_step: int, *, created: bool) -> None:
+def rewind(context: Context, task: Message, successor: Message, from_step: int, *, created: bool) -> range:
     """Apply the `fromStep` of a retry, or check that an earlier copy of the request did. Raises CONFLICT.
 
-    `task` is the record from before the retry.
+    `task` is the record from before the retry. Return the numbers that this call has discarded.
     """
     history, first = histories.find(context, task.history_id), max(from_step, 1)
     last = 0 if history is None else history.last_record
@@ -96,9 +96,11 @@ def rewind(context: Context, task: Message, successor: Message, from_step: int, 
         raise ApiError(CONFLICT, f"{failed}: {cause}; choose a step that `runstate explain` lists, or omit the step")
     if history is not None and task.retried_as is UNSET and history.message_id == successor.id:
         store(context, successor, replace(histories.rewind(context, history, first), rewound=(task.id, first)))
-    elif successor.retry_of != task.id or (history is not None and history.rewound != (task.id, first)):
+        return range(first, last + 1)
+    if successor.retry_of != task.id or (history is not None and history.rewound != (task.id, first)):
         other = task_id_of(successor.retry_of) if created and successor.retry_of else successor.task_id
         raise ApiError(
             CONFLICT,
             f"{failed}: job {other} takes its place; retry that job from a step once it has failed or was cancelled",
         )
+    return range(0)

@@ -131,6 +131,22 @@ def test_a_retry_from_a_step_discards_only_after_confirmation(space):
     assert retried["generation"] == 3
 
 
+@pytest.mark.parametrize("is_agent", [False, True])
+def test_a_retry_from_a_step_says_what_becomes_of_the_jobs_that_were_sent_since(space, is_agent):
+    job = DurableJob(space.do).start()
+    where = {"parentScopeId": space.do("PUT", "/runs/support", {})["id"], "mailboxId": space.queue("publishers")}
+    owner = {"ownerKey": "ticket-17", "ownerId": job.id, "cancelWithStep": is_agent}
+    members = []
+    for name in ("kept", "discarded"):
+        space.server.advance("1s")
+        fields = {"name": name, "condition": "ALL_TERMINAL", "ownerStep": job.append("step")}
+        group = space.do("POST", "/task-groups", where | owner | fields)["groupId"]
+        members.append(space.do("POST", f"/task-groups/{group}/tasks", {"taskKey": name, "input": 1})["taskId"])
+    job.fail()
+    out = space.run("retry", job.id, "--from-step", "2", "--yes").out
+    assert ("discarded gathers are being cancelled" if is_agent else f"keep running: {members[1]}. To stop") in out
+
+
 def test_a_retry_from_a_step_needs_one_ended_task_with_that_step(space):
     job = DurableJob(space.do).start()
     job.model()

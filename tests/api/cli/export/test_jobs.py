@@ -12,6 +12,7 @@ from runstate_api.cli.core.errors import CommandError
 from runstate_api.cli.export.exporter import export
 from runstate_api.cli.export.importer import Importer
 from runstate_cluster.backup.create import back_up_machine
+from runstate_statemachine.primitives.groups import cancellation
 from runstate_statemachine.primitives.tasks import options, retries
 from runstate_statemachine.primitives.tasks.submission import JSON_NAMES
 from tests.api.cli.export.promised import Promised
@@ -421,6 +422,43 @@ async def test_a_member_that_was_cancelled_with_its_lead_keeps_messages_from_bef
     await send_to_member()
     await move(api, format_=4)
     assert (await send_to_member())["number"] == 2
+
+
+@served
+@pytest.mark.parametrize("is_retried_first", [False, True])
+async def test_a_retry_from_a_step_ends_its_members_before_and_after_the_move(api, move, is_retried_first):
+    where = await locate(api)
+    lead = (await post(api, "/tasks", where, taskKey="lead", input=1))["taskId"]
+    owner = {"ownerKey": "lead", "ownerId": lead}
+    taken = await admit(api, where)
+    await record_steps(api, taken)
+    await gather(api, "a", **owner, ownerStep=1, cancelWithStep=True)
+    await end(api, taken, "nack", retry=False)
+    if is_retried_first:
+        await post(api, f"/tasks/{lead}/retry", fromStep=1)
+        api.replica.advance(1_000)
+    await move(api, format_=8)
+    if not is_retried_first:
+        (failed,) = (await api.call("GET", "/failed-tasks"))["tasks"]
+        await post(api, f"/tasks/{failed['id']}/retry", fromStep=1)
+        api.replica.advance(1_000)
+    group, _ = await gather(api, "a", **owner)
+    member = (await members(api, group))["a"]
+    refusal = await api.call("POST", f"/tasks/{member['id']}/send", {"topic": "sign-off", "data": True})
+    assert (member["state"], refusal.code) == ("CANCELLED", "CONFLICT")
+
+
+@served
+async def test_an_export_refuses_a_retry_from_a_step_that_has_members_left_to_cancel(api, move, monkeypatch):
+    monkeypatch.setattr(cancellation, "STEP_MOVES", 0)
+    where = await locate(api)
+    lead = (await post(api, "/tasks", where, taskKey="lead", input=1))["taskId"]
+    await record_steps(api, taken := await admit(api, where))
+    await gather(api, "a", ownerKey="lead", ownerId=lead, ownerStep=1, cancelWithStep=True)
+    await end(api, taken, "nack", retry=False)
+    await post(api, f"/tasks/{lead}/retry", fromStep=1)
+    with pytest.raises(CommandError, match=f"the retry of job {lead} from a step was still cancelling"):
+        await move(api)
 
 
 async def retry_beside_a_holder(api, **group_options):

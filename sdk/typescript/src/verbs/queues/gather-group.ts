@@ -119,6 +119,7 @@ export class GatherGroup {
     this.#level = await space.featureLevel(signal);
     this.#parentId = address.scopeId;
     const requests = members.map(({ request }) => request);
+    const step = this.#owner !== undefined && this.#level >= 8 ? this.#plan.wait?.routine : undefined;
     const body = {
       parentScopeId: address.scopeId,
       mailboxId: address.mailboxId,
@@ -127,6 +128,8 @@ export class GatherGroup {
       threshold,
       callerTaskId: threshold === undefined && this.#level >= 2 ? currentJob()?.taskId : undefined,
       cancelWithOwner: this.#owner !== undefined || undefined,
+      ownerStep: step?.number,
+      cancelWithStep: step?.execution.store.isAgent,
     } as const;
     const undo = ({ scopeId }: Wire<'GroupCreated'>): Promise<unknown> =>
       space.call('POST /scopes/{scopeId}/cancel', { params: { scopeId } });
@@ -146,7 +149,10 @@ export class GatherGroup {
     if (incremental && !this.#finalized) await this.#watch(); // get a cursor before any job can end
     const submitted = await this.#submitTasks(
       members.map(({ request }) => ({ ...jobFields(request, address, this.#level, this.#caller, trace), priority })),
-    );
+    ).catch(async (error: unknown) => {
+      if (error instanceof ConflictError) await this.#confirmOwner(); // a retry from a step may have closed the group
+      throw error;
+    });
     submitted.forEach(({ taskId, created }, index) => {
       this.#pending.set(taskId, members[index]!);
       if (!created && (incremental || this.#finalized || this.#retriedAt)) this.#unread.add(taskId);
@@ -316,6 +322,7 @@ export class GatherGroup {
       else this.#replace(member, successorId);
     };
     while (ended.length > 0) await Promise.all(ended.splice(0, MAX_REOPENS).map(resend));
+    if (refused.length > 0) await this.#confirmOwner(); // a retry from a step may have closed the group
     return refused;
   }
 
