@@ -223,7 +223,13 @@ class Operator:
         self._retry(self.root, "retry from a step", {"fromStep": drafts[0]})
         before = set(trace.tasks)
         self.look(self._workers)
-        trace.discarded = {job["id"] for job in self._private_members() if job["state"] in UNFINISHED} & before
+        trace.discarded = {job["id"] for job in self._private_members() if self._is_cancelled_at_once(job)} & before
+
+    def _is_cancelled_at_once(self, job):
+        """Only an agent's retry cancels sub-agents. A running one can still complete, and so can those below it."""
+        lineage = {job["label"], *self.trace.members[job["label"]].leads[1:]}
+        running = {each["label"] for each in self._jobs if each["state"] == "RUNNING"}
+        return self.trace.is_agent and job["state"] == "PENDING" and running.isdisjoint(lineage)
 
     def abandon(self, worker):
         """End the program for good. Do not `check` it until the leases of `worker` have expired."""
