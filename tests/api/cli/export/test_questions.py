@@ -200,7 +200,7 @@ async def test_an_imported_lead_lists_the_question_of_its_member_and_finishes(ap
         return list(map(json.loads, (await asyncio.to_thread(subprocess.check_output, line, **options)).splitlines()))
 
     (unanswered,) = await run("ask")
-    await move(api, format_=7)
+    await move(api, format_=8)
     assert await run("answer") == [unanswered, ["yes", "no", True]]
 
 
