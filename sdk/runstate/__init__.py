@@ -89,9 +89,8 @@ from runstate.verbs.durable.steps import areceive, areceive_any, job_started_at,
 from runstate.verbs.events import RunEvent
 from runstate.verbs.job_status import JobStatus, WaitsFor
 from runstate.verbs.job_steps import JobStep, StepContent, ToolCall
-from runstate.verbs.jobs import Job
+from runstate.verbs.jobs import Job, Question
 from runstate.verbs.once import OnceFunction
-from runstate.verbs.questions import Question
 from runstate.verbs.queues.queue import Queue
 from runstate.verbs.queues.replay_check import ReplayProblem, ReplayReport
 from runstate.verbs.queues.retries import Backoff

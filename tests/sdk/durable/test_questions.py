@@ -17,7 +17,7 @@ from runstate._operations.durable.routines import ROUTINE
 from runstate._operations.durable.store import Store
 from runstate._runtime.loop import run_sync
 from runstate.testing import server
-from runstate.verbs import questions
+from runstate.verbs import question_rows
 from tests.sdk.durable.scene import STUCK, Scene, define, until, wait_for
 from tests.sdk.durable.test_steps import finish, pause, start
 from tests.sdk.support.workers import serving
@@ -310,7 +310,7 @@ def test_a_check_replays_questions_without_notifying(scene):
 
 
 def test_questions_are_listed_with_those_of_sub_agents_and_only_for_their_customer(client, name, monkeypatch):
-    monkeypatch.setattr(questions, "PAGE_SIZE", 2)
+    monkeypatch.setattr(question_rows, "PAGE_SIZE", 2)
 
     def analyse(company: str) -> Draft:
         return Draft(text=company, draft=runstate.ask(company))
@@ -341,6 +341,10 @@ def test_questions_are_listed_with_those_of_sub_agents_and_only_for_their_custom
             pickle.loads(pickle.dumps(each)).answer("fine")
         assert lead.result(HANG_SECONDS) == 3
         assert listed[0].job.result(HANG_SECONDS) == Draft(text=listed[0].data, draft="fine")
+
+
+def test_a_pickle_of_an_earlier_release_finds_the_class():
+    assert pickle.loads(b"crunstate.verbs.questions\nQuestion\n.") is runstate.Question
 
 
 @pytest.mark.parametrize("id_", ["qst_unknown", "a b", "../tasks", "é", "x" * 65, ""])

@@ -25,9 +25,9 @@ from runstate.errors import ConfigError, ValidationError
 from runstate.units import Duration
 from runstate.verbs.context import context, use_context
 from runstate.verbs.durable.fake_job import FakeRoutine, fake_routine
-from runstate.verbs.jobs import Job, asking_job
+from runstate.verbs.jobs import Job, Question, asking_job, question_of, with_job
 from runstate.verbs.lost_jobs import refuse_wait
-from runstate.verbs.questions import Question, list_questions, read_question, with_job
+from runstate.verbs.question_rows import list_questions, read_question
 from runstate.verbs.runs import Run, Verbs
 
 Notify = Callable[[Question], object]
@@ -132,11 +132,13 @@ async def _call_notify(notify: Notify, question: Question, key: str, *, blocking
 
 
 async def _find(run: Run, id: str) -> Question:
-    return await read_question(run.space, id, (await run.info()).id, partial(asking_job, run.space))
+    row = await read_question(run.space, id, (await run.info()).id)
+    return question_of(row, asking_job(run.space, row))
 
 
 async def _list(run: Run, limit: int | None) -> list[Question]:
-    return await list_questions(run.space, limit, partial(asking_job, run.space), scopeId=(await run.info()).id)
+    rows = await list_questions(run.space, limit, scopeId=(await run.info()).id)
+    return [question_of(row, asking_job(run.space, row)) for row in rows]
 
 
 class QuestionVerbs(Verbs):

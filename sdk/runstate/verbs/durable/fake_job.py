@@ -21,7 +21,7 @@ from runstate.keys import check_name, hash_args
 from runstate.signals import Flag
 from runstate.units import check_count
 from runstate.verbs.context import RunContext, RunInfo, context, use_context
-from runstate.verbs.questions import Question
+from runstate.verbs.jobs import Question
 
 EVENT_BYTES_MAX = 4_096  # the cluster's limit
 KEY_CHARACTERS = 32

@@ -42,8 +42,19 @@ from runstate.keys import check_name
 from runstate.units import Duration, check_count
 from runstate.verbs.declarations import declare
 from runstate.verbs.implicit_steps import Sending
-from runstate.verbs.jobs import Address, Job, JobCodecs, Locate, ajob_error, asking_job, parse_timeout, sender_fields
-from runstate.verbs.questions import Question, list_questions
+from runstate.verbs.jobs import (
+    Address,
+    Job,
+    JobCodecs,
+    Locate,
+    Question,
+    ajob_error,
+    asking_job,
+    parse_timeout,
+    question_of,
+    sender_fields,
+)
+from runstate.verbs.question_rows import list_questions
 from runstate.verbs.queues import failed_jobs, schedules
 from runstate.verbs.queues.gather import GatherCall
 from runstate.verbs.queues.gather_group import Group
@@ -514,8 +525,9 @@ class Queue(Generic[I, R]):
 
     async def _questions(self, locate: Locate, limit: int | None) -> list[Question]:
         address = await locate()
-        job_of = functools.partial(asking_job, self.run.space, codecs=self.codecs)
-        return await list_questions(self.run.space, limit, job_of, scopeId=address.run.id, mailboxId=address.mailbox_id)
+        space = self.run.space
+        rows = await list_questions(space, limit, scopeId=address.run.id, mailboxId=address.mailbox_id)
+        return [question_of(row, asking_job(space, row, self.codecs)) for row in rows]
 
     def _locator(self) -> Locate:
         return functools.partial(self.address, self.run.current(), may_have_ended=True)
