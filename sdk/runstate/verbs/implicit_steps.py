@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
 from typing import Any, Generic, TypeVar
@@ -11,47 +12,95 @@ from runstate._operations.durable.flows import Step, run_step
 from runstate._operations.durable.routines import ROUTINE, Routine
 from runstate._runtime.loop import run_async, run_sync
 from runstate.keys import hash_args
+from runstate.verbs.placement import Placement
+from runstate.verbs.runs import Run
 
 T = TypeVar("T")
 
 
 @dataclass(frozen=True)
-class Sending(Generic[T]):
-    """A request whose result is JSON. Both functions run on the private loop.
+class _ImplicitStep(ABC, Generic[T]):
+    """A request whose result is JSON.
 
     Attributes:
         name: The name of its step.
         identity: What says which of those steps are alike.
-        request: Sends it, given the key by which the cluster recognizes a repeated step, or "".
-        find: Given the recorded result, looks it up again, because an import has changed its IDs.
     """
 
     name: str
     identity: Any
-    request: Callable[[str], Coroutine[Any, Any, T]]
-    find: Callable[[Routine, T], Coroutine[Any, Any, T]] | None = None
 
     def send(self) -> T:
         """Make the request, or replay it."""
         routine = ROUTINE.get()
-        return run_sync(self.request("")) if routine is None else run_blocking(self._run_step(routine, blocking=True))
+        return run_sync(self._request()) if routine is None else run_blocking(self._run_step(routine, blocking=True))
 
     async def asend(self) -> T:
         """Async version of `send`."""
         routine = ROUTINE.get()
-        return await (run_async(self.request("")) if routine is None else self._run_step(routine, blocking=False))
+        return await (run_async(self._request()) if routine is None else self._run_step(routine, blocking=False))
 
     async def _run_step(self, routine: Routine, *, blocking: bool) -> T:
-        async def call(work: Coroutine[Any, Any, T]) -> T:
-            return run_sync(work) if blocking else await run_async(work)
-
-        find = self.find
-        step = Step(
-            self.name,
-            hash_args([self.name, self.identity]),
-            lambda key: call(self.request(hash_args([key]))),
-            after_import=None if find is None else lambda recorded: call(find(routine, recorded)),
-            sent_job=None if find is None else lambda sent: str(sent[0]),
-        )
+        step = self._step(routine, hash_args([self.name, self.identity]), blocking=blocking)
         result: T = await run_step(routine, step, blocking=blocking)
         return result
+
+    @abstractmethod
+    def _request(self) -> Coroutine[Any, Any, T]:
+        """Make the request outside a durable job."""
+
+    @abstractmethod
+    def _step(self, routine: Routine, identity: str, *, blocking: bool) -> Step:
+        """Return the step that makes it."""
+
+
+@dataclass(frozen=True)
+class Sending(_ImplicitStep[T]):
+    """A message to a job.
+
+    Attributes:
+        request: Sends it on the private loop, given the key by which the cluster recognizes a repeated step, or "".
+    """
+
+    request: Callable[[str], Coroutine[Any, Any, T]]
+
+    def _request(self) -> Coroutine[Any, Any, T]:
+        return self.request("")
+
+    def _step(self, routine: Routine, identity: str, *, blocking: bool) -> Step:
+        return Step(self.name, identity, lambda key: _run(self.request(hash_args([key])), blocking=blocking))
+
+
+@dataclass(frozen=True)
+class JobSending(_ImplicitStep[T]):
+    """A job. Both functions run on the private loop, and get the job's run first.
+
+    Attributes:
+        run: The caller's current run.
+        request: As for a message.
+        find: Given the recorded result, looks it up again, because an import has changed its IDs.
+    """
+
+    run: Run
+    request: Callable[[Run, str], Coroutine[Any, Any, T]]
+    find: Callable[[Run, Routine, T], Coroutine[Any, Any, T]]
+
+    def _request(self) -> Coroutine[Any, Any, T]:
+        return self.request(self.run, "")
+
+    def _step(self, routine: Routine, identity: str, *, blocking: bool) -> Step:
+        placement = Placement(routine, self.run, identity)
+
+        async def send(key: str) -> T:
+            return await placement.send(
+                lambda run: _run(self.request(run, hash_args([key])), blocking=blocking), blocking=blocking
+            )
+
+        async def find(recorded: T) -> T:
+            return await self.find(await placement.find(), routine, recorded)
+
+        return Step(self.name, identity, send, after_import=lambda recorded: _run(find(recorded), blocking=blocking))
+
+
+async def _run(work: Coroutine[Any, Any, T], *, blocking: bool) -> T:
+    return run_sync(work) if blocking else await run_async(work)

@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import re
+import secrets
 import warnings
 from collections import Counter
 from collections.abc import Awaitable, Callable, Hashable, Iterator, Mapping
@@ -35,7 +36,7 @@ from runstate._session.cancellations import CancellationPoller, WatchedRun
 from runstate._session.session import Space
 from runstate._transport.encoding import drop_none, quote_segment
 from runstate.errors import ConfigError, ConflictError, NotFoundError, RunstateError, StoppedError
-from runstate.keys import check_name
+from runstate.keys import check_name, hash_args
 from runstate.signals import AnyOf, Flag, Signal, call_in
 from runstate.units import Duration
 from runstate.verbs import stray_threads
@@ -122,7 +123,12 @@ class _CachedRun:
 
 
 class Run:
-    """A client's reference to a run. Its coroutines run on the private loop; other methods are thread-safe."""
+    """A client's reference to a run. Its coroutines run on the private loop; other methods are thread-safe.
+
+    Attributes:
+        transient_id: Identifies a run that the same code would create anew, without creating it: a child without a key,
+            or a descendant of one. None for any other run.
+    """
 
     def __init__(
         self,
@@ -154,6 +160,7 @@ class Run:
         self.follows_use = follows_use
         self._id = id
         self._key_and_tags = key_and_tags or {}
+        self.transient_id = None if parent is None else _transient_id(parent, self._key_and_tags.get("key"))
         self._existing = existing
         self._cache: dict[Hashable, _CachedRun] = {}
         self._lock = _native.Lock()
@@ -203,6 +210,12 @@ class Run:
         """Whether this is the run of the innermost `use`."""
         used = used_run()
         return used is not None and used._cache is self._cache
+
+    @property
+    def known_id(self) -> str | None:
+        """The ID, if the run has been joined."""
+        info = self._cached().info
+        return None if info is None else info.id
 
     @property
     def _reopens(self) -> bool:
@@ -450,6 +463,12 @@ class Run:
                 logger.debug("failed to read the run's state: %s", error)
         else:
             cached.note_state(found["effective"])
+
+
+def _transient_id(parent: Run, key: str | None) -> str | None:
+    if key is None:
+        return secrets.token_hex(16)
+    return None if parent.transient_id is None else hash_args([parent.transient_id, key])
 
 
 class _Borrowed(Run):

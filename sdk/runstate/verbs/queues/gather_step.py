@@ -22,8 +22,10 @@ from runstate._session.session import Space
 from runstate.errors import NonRetryableError, NotFoundError, TaskFailedError
 from runstate.keys import hash_args
 from runstate.verbs.jobs import Job, JobCodecs, Task, job_result
+from runstate.verbs.placement import Placement
 from runstate.verbs.queues.gather import GatherCall
 from runstate.verbs.queues.gather_group import PAGE_SIZE
+from runstate.verbs.runs import Run
 
 
 @dataclass
@@ -31,29 +33,36 @@ class GatherStep:
     """One `gather` call of a durable job.
 
     Attributes:
+        current: The caller's current run.
         tasks: The request fields of each input.
         seconds: The timeout.
         has_callbacks: Whether the call runs `accept` or `progress`.
-        prepare: Returns the call, given the default name of its group and its wait.
+        prepare: Returns the call, given its run, the default name of its group and its wait.
         job: Returns the handle for a job ID.
     """
 
-    space: Space
+    current: Run
     queue: str
     inputs: Sequence[Any]
     tasks: Sequence[Mapping[str, Any]]
     codecs: JobCodecs
     seconds: float
     has_callbacks: bool
-    prepare: Callable[[str, JobWait | None], GatherCall]
+    prepare: Callable[[Run, str, JobWait | None], GatherCall]
     job: Callable[[str], Job[Any]]
+
+    @property
+    def space(self) -> Space:
+        return self.current.space
 
     async def run(self, routine: Routine, identity: Sequence[Any]) -> list[Any]:
         """Return the recorded results, after collecting them if there are none."""
+        digest = hash_args(["gather", identity])
+        placement = Placement(routine, self.current, digest)
         step = Step(
             f"gather:{self.queue}",
-            hash_args(["gather", identity]),
-            self._collect,
+            digest,
+            lambda name: placement.send(partial(self._collect, name), blocking=False),
             lambda collected: list(map(self._encode, collected[1])),
             after_import=self._after_import,
             refer=lambda collected: self._refer(*collected),
@@ -62,9 +71,9 @@ class GatherStep:
         if isinstance(recorded, list):
             return [self._decode(*each) for each in enumerate(recorded)]
         call = DurableCall(routine, blocking=False)
-        return await call.guard(self._resolve(call, recorded))
+        return await call.guard(self._resolve(call, placement, recorded))
 
-    async def _collect(self, name: str) -> tuple[GatherCall, list[Any]]:
+    async def _collect(self, name: str, run: Run) -> tuple[GatherCall, list[Any]]:
         routine = ROUTINE.get()
         assert routine is not None
         call = DurableCall(routine, blocking=False)
@@ -73,7 +82,7 @@ class GatherStep:
         async with job_waits.open_wait(
             call, self.space, "gather", self.seconds, can_yield=not self.has_callbacks, has_callbacks=self.has_callbacks
         ) as wait:
-            gather = self.prepare(name, wait)
+            gather = self.prepare(run, name, wait)
             return gather, await gather.results_within(self.tasks, self.seconds)
 
     def _encode(self, item: Any) -> dict[str, Any]:
@@ -104,9 +113,11 @@ class GatherStep:
         ]
         return {"name": gather.group.name, "groupId": gather.group.id, "items": items}
 
-    async def _resolve(self, call: DurableCall, reference: Mapping[str, Any]) -> list[Any]:
-        group_id = reference["groupId"] or await self.prepare(reference["name"], None).rejoin(self.tasks)
-        call.execution.end.keep_group(group_id)
+    async def _resolve(self, call: DurableCall, placement: Placement, reference: Mapping[str, Any]) -> list[Any]:
+        if (group_id := reference["groupId"]) is None:
+            run = await call.run(placement.find())
+            group_id = await self.prepare(run, reference["name"], None).rejoin(self.tasks)
+        call.execution.kept_groups.append(group_id)
         keys = {self.tasks[item["input"]]["taskKey"] for item in reference["items"] if "input" in item}
         jobs = await call.request(self._read_results(group_id, keys))
         results = []

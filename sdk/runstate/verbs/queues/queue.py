@@ -41,7 +41,7 @@ from runstate.errors import ConfigError, StoppedError, TaskFailedError
 from runstate.keys import check_name
 from runstate.units import Duration, check_count
 from runstate.verbs.declarations import declare
-from runstate.verbs.implicit_steps import Sending
+from runstate.verbs.implicit_steps import JobSending
 from runstate.verbs.jobs import (
     Address,
     Job,
@@ -428,7 +428,7 @@ class Queue(Generic[I, R]):
         run = self._sender()
         name = None if name is None else check_name(name, "name")
 
-        def prepare(default_name: str | None, wait: JobWait | None) -> GatherCall:
+        def prepare(run: Run, default_name: str | None, wait: JobWait | None) -> GatherCall:
             locate = functools.partial(self._destination, run)
             incremental = need != "all" or has_callbacks
             group = Group(
@@ -452,11 +452,9 @@ class Queue(Generic[I, R]):
                         "jobs. Pass name=, or make the handler's queue durable.",
                         ("unnamed gather", job.delivery.queue_id, self.name),
                     )
-                return await prepare(None, None).results_within(tasks, seconds)
+                return await prepare(run, None, None).results_within(tasks, seconds)
             identity = [[task["taskKey"] for task in tasks], need, return_exceptions, name]
-            step = GatherStep(
-                run.space, self.name, given, tasks, self.codecs, seconds, has_callbacks, prepare, self.job
-            )
+            step = GatherStep(run, self.name, given, tasks, self.codecs, seconds, has_callbacks, prepare, self.job)
             return await step.run(routine, identity)
 
     # ------------------------------------------------------------------ internal to the SDK
@@ -541,12 +539,12 @@ class Queue(Generic[I, R]):
 
     def _sending(
         self, run: Run, task: dict[str, Any], order: tuple[int, float], failed: set[str]
-    ) -> Sending[list[str]]:
+    ) -> JobSending[list[str]]:
         key = task["taskKey"]
-        submit = functools.partial(self._submit, run, task, *order, failed)
-        return Sending(f"send:{self.name}", key, submit, functools.partial(self._find, run, key))
+        submit = functools.partial(self._submit, task, *order, failed)
+        return JobSending(f"send:{self.name}", key, run, submit, functools.partial(self._find, key))
 
-    async def _find(self, run: Run, key: str, routine: Routine, recorded: list[str]) -> list[str]:
+    async def _find(self, key: str, run: Run, routine: Routine, recorded: list[str]) -> list[str]:
         """Like `_submit`, for a job that an import has moved. If it is gone, only the history can have its result."""
         address = await self.address(run, may_have_ended=True)
         query = {"scopeId": address.run.id, "mailboxId": address.mailbox_id, "taskKey": key}
@@ -556,7 +554,7 @@ class Queue(Generic[I, R]):
         return [job_id, address.mailbox_id]
 
     async def _submit(
-        self, run: Run, task: dict[str, Any], priority: int, delay_seconds: float, failed: set[str], submission_id: str
+        self, task: dict[str, Any], priority: int, delay_seconds: float, failed: set[str], run: Run, submission_id: str
     ) -> list[str]:
         """Send a job, and return its ID and the queue's. If it has already failed, also add its ID to `failed`."""
         await stored_values.write_prepared(task["input"])

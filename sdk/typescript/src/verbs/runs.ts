@@ -5,7 +5,9 @@
  * continue in the next run of the same name. While calls are in progress, the client polls the run.
  */
 
+import { randomUUID } from 'node:crypto';
 import { ConflictError, StoppedError } from '../errors.js';
+import { hashArguments } from '../keys.js';
 import { pollerOf } from '../operations/consuming/cancellations.js';
 import { callingJob } from '../operations/job-context.js';
 import { isMissingRun, type PurgeOptions, purgeRun } from '../operations/purges.js';
@@ -39,7 +41,14 @@ function runInfo({ id, name, key, tags }: Wire<'HandlerRun'> | Wire<'ScopeView'>
   return { id, name: name ?? '', key: key ?? undefined, tags: Object.freeze({ ...tags }) };
 }
 
+function transientIdOf(origin: Origin, parent: Run | undefined): string | undefined {
+  if (origin.kind !== 'child') return undefined;
+  if (origin.key === undefined) return randomUUID();
+  return parent?.transientId && hashArguments([parent.transientId, origin.key]);
+}
+
 export class Run {
+  readonly #transientId: string | undefined;
   readonly #origin: Origin;
   readonly #parent: Run | undefined;
   readonly #bySettings = new Map<string, Joined>();
@@ -55,6 +64,12 @@ export class Run {
   ) {
     this.#origin = origin;
     this.#parent = parent;
+    this.#transientId = transientIdOf(origin, parent);
+  }
+
+  /** Identifies a run that the same code would create anew: a child without a key, or a descendant of one. */
+  get transientId(): string | undefined {
+    return this.#owner.#transientId;
   }
 
   /** Whether this is the run that a client's settings name. Only such a client follows `use`. */

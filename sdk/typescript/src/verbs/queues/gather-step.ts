@@ -17,6 +17,8 @@ import { unpack } from '../../operations/payloads.js';
 import type { Task } from '../../operations/tasks.js';
 import type { Space } from '../../session/space.js';
 import { Job, TaskFailedError } from '../jobs.js';
+import { Placement } from '../placement.js';
+import type { Run } from '../runs.js';
 import { PAGE_SIZE } from './gather-group.js';
 
 type Item = { result: unknown } | { error: Description };
@@ -36,6 +38,9 @@ export interface Collected {
 
 export interface GatherCall {
   space: Space;
+  /** The caller's current run. */
+  run: Run;
+  signal: AbortSignal | undefined;
   queue: string;
   /** The task key of each input. */
   keys: readonly string[];
@@ -44,15 +49,17 @@ export interface GatherCall {
   /** Whether it runs `accept` or `progress`. */
   hasCallbacks: boolean;
   /** In a step, this gets the default name of the group. */
-  collect(name?: string, wait?: JobWait): Promise<Collected>;
+  collect(run: Run, name?: string, wait?: JobWait): Promise<Collected>;
   /** Returns the ID of the named group, without sending a job. */
-  rejoin(name: string): Promise<string>;
+  rejoin(run: Run, name: string): Promise<string>;
 }
 
 export async function gatherAsStep(call: GatherCall): Promise<unknown[]> {
   const { space, queue, timeoutMs, hasCallbacks } = call;
   const routine = routines.getStore();
-  if (routine === undefined) return (await call.collect()).results;
+  if (routine === undefined) return (await call.collect(call.run)).results;
+  const identity = hashArguments(['gather', call.identity]);
+  const placement = new Placement(routine, call.run, identity, call.signal);
   const errors = [TaskFailedError];
   let isImported = false;
   let reference: Reference | undefined;
@@ -66,12 +73,12 @@ export async function gatherAsStep(call: GatherCall): Promise<unknown[]> {
   };
   const step: Step = {
     name: `gather:${queue}`,
-    identity: hashArguments(['gather', call.identity]),
+    identity,
     errors,
     async run(name) {
       const options = { space, name: 'gather', timeoutMs, canYield: !hasCallbacks, hasCallbacks };
-      const { results, positions, groupId } = await withJobWait(routines.getStore()!, options, (wait) =>
-        call.collect(name, wait),
+      const { results, positions, groupId } = await placement.send((run) =>
+        withJobWait(routines.getStore()!, options, (wait) => call.collect(run, name, wait)),
       );
       const items = results.map(encode);
       reference = {
@@ -90,7 +97,8 @@ export async function gatherAsStep(call: GatherCall): Promise<unknown[]> {
   return interruptible(async () => {
     const recorded = (await runStep(routine, step)) as Item[] | Reference;
     if (Array.isArray(recorded)) return recorded.map(decode);
-    return (await regions.getStore()!.track(resolve(routine, call, recorded, isImported))).map(decode);
+    const items = resolve(routine, call, placement, recorded, isImported);
+    return (await regions.getStore()!.track(items)).map(decode);
   });
 }
 
@@ -113,10 +121,16 @@ export async function lastCallBeforePause({ routine, name }: JobWait, signal: Ab
   return Date.parse(page.records[0]!.at);
 }
 
-async function resolve(routine: Routine, call: GatherCall, reference: Reference, isImported: boolean): Promise<Item[]> {
-  const { job, end } = routine.execution;
-  const groupId = isImported ? await call.rejoin(reference.name) : reference.groupId;
-  end.keepGroup(groupId);
+async function resolve(
+  routine: Routine,
+  call: GatherCall,
+  placement: Placement,
+  reference: Reference,
+  isImported: boolean,
+): Promise<Item[]> {
+  const { job, keptGroups } = routine.execution;
+  const groupId = isImported ? await call.rejoin(await placement.find(), reference.name) : reference.groupId;
+  keptGroups.push(groupId);
   const keys = new Set(reference.items.flatMap((item) => ('input' in item ? [call.keys[item.input]!] : [])));
   const jobs = await readResults(call.space, groupId, keys, job.signal).catch((error: unknown) => {
     if (!(error instanceof NotFoundError)) throw routine.interrupt(error);

@@ -17,6 +17,7 @@ import { now, startTimer } from '../../runtime/clock.js';
 import { abortable, type LinkedController, withController } from '../../runtime/signals.js';
 import type { Space } from '../../session/space.js';
 import { isOwnSignal } from '../context.js';
+import { currentRun } from '../current-run.js';
 import { type Address, taskFailed, TaskFailedError } from '../jobs.js';
 import type { Run } from '../runs.js';
 import { GatherGroup, type GroupPlan, type Member, type Outcome } from './gather-group.js';
@@ -51,7 +52,7 @@ interface Source {
   name: string;
   isAgent: boolean;
   jobs: JobSettings;
-  submitting<T>(signal: AbortSignal, submit: (address: Address) => Promise<T>): Promise<T>;
+  submitting<T>(signal: AbortSignal, submit: (address: Address) => Promise<T>, run: Run): Promise<T>;
 }
 
 export async function gather(queue: Source, given: Iterable<unknown>, options: GatherOptions): Promise<unknown[]> {
@@ -93,7 +94,7 @@ export async function gather(queue: Source, given: Iterable<unknown>, options: G
     const { ttlMs } = queue.jobs;
     return { members, name: name ?? defaultName, threshold, ttlMs, incremental, priority, isPrivate, wait, timeOut };
   };
-  const collect = async (controller: LinkedController, plan: GroupPlan): Promise<Collected> => {
+  const collect = async (run: Run, controller: LinkedController, plan: GroupPlan): Promise<Collected> => {
     if (!options.signal?.aborted) caller?.throwIfEnded();
     const { signal } = controller;
     const until = now() + ms;
@@ -102,17 +103,17 @@ export async function gather(queue: Source, given: Iterable<unknown>, options: G
     const tally = new Tally(queue, space, group, plan, inputs, need, options, signal);
     const target = (): WaitTarget => group.waitTarget();
     const wait = { target, until, signal, abortable: isOwnSignal(options.signal), observer: plan.wait };
+    const submit = (address: Address): Promise<unknown[]> =>
+      waitingForQueue(address.mailboxId, async () => {
+        if (plan.name === undefined && caller) warnIfRepeated(queue.name, caller);
+        await traceSend(queue.name, (trace, span) => {
+          span.set({ 'messaging.batch.message_count': members.length });
+          return evaluating(plan.wait, group.submit(address, trace));
+        });
+        return waiting(space, wait, (ending) => abortable(tally.collect(), ending));
+      });
     try {
-      const results = await queue.submitting(signal, (address) =>
-        waitingForQueue(address.mailboxId, async () => {
-          if (plan.name === undefined && caller) warnIfRepeated(queue.name, caller);
-          await traceSend(queue.name, (trace, span) => {
-            span.set({ 'messaging.batch.message_count': members.length });
-            return evaluating(plan.wait, group.submit(address, trace));
-          });
-          return waiting(space, wait, (ending) => abortable(tally.collect(), ending));
-        }),
-      );
+      const results = await queue.submitting(signal, submit, run);
       return { results, positions: tally.positions, groupId: group.id };
     } finally {
       cancelTimer();
@@ -124,22 +125,24 @@ export async function gather(queue: Source, given: Iterable<unknown>, options: G
   };
   return gatherAsStep({
     space,
+    run: currentRun(queue.run),
+    signal: options.signal,
     queue: queue.name,
     keys,
     identity: [keys, wanted, options.returnExceptions ?? false, name ?? null],
     timeoutMs: ms,
     hasCallbacks: (accept ?? progress) !== undefined,
-    collect: (defaultName, wait) =>
+    collect: (run, defaultName, wait) =>
       watchingOwnTimer(
         options.signal,
         withController([options.signal, caller?.signal, wait?.released.signal], (controller) =>
-          collect(controller, planFor(controller, defaultName, wait)),
+          collect(run, controller, planFor(controller, defaultName, wait)),
         ),
       ),
-    rejoin: (defaultName) =>
+    rejoin: (run, defaultName) =>
       withController([options.signal, caller?.signal], async (controller) => {
         const group = new GatherGroup(space, planFor(controller, defaultName), controller.signal);
-        await queue.submitting(controller.signal, (address) => group.join(address));
+        await queue.submitting(controller.signal, (address) => group.join(address), run);
         return group.id;
       }),
   });

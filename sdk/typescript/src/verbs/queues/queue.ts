@@ -23,7 +23,7 @@ import { retryWhileBusy } from '../../session/batch.js';
 import type { Space } from '../../session/space.js';
 import { currentRun, followsUse } from '../current-run.js';
 import { checkAttempts, declare, declareAgentAttempts, leaseSeconds } from '../declarations.js';
-import { sendAsStep } from '../implicit-steps.js';
+import { sendJobAsStep } from '../implicit-steps.js';
 import {
   type Address,
   Job,
@@ -336,9 +336,12 @@ export class QueueDefinition {
     if (this.isAgent && this.#attempts === undefined) await declareAgentAttempts(space, this.name, signal);
   }
 
-  /** Calls `submit` with the address for the jobs that the caller sends now. */
-  submitting<T>(signal: AbortSignal | undefined, submit: (address: Address) => Promise<T>): Promise<T> {
-    const run = currentRun(this.run);
+  /** Calls `submit` with the address for the jobs that the caller sends now, by default to its current run. */
+  submitting<T>(
+    signal: AbortSignal | undefined,
+    submit: (address: Address) => Promise<T>,
+    run = currentRun(this.run),
+  ): Promise<T> {
     const useRun = followsUse(this.run) || undefined;
     return run.monitor(async () => {
       if (useRun) await run.space.requireLevel(3, 'sending a job under use()', signal);
@@ -392,12 +395,12 @@ export class QueueDefinition {
       rename(routines.getStore()!, oldId, taskId, mailboxId);
       return [taskId, mailboxId];
     };
-    const [taskId, mailboxId] = await sendAsStep(
-      `send:${this.name}`,
-      request.taskKey,
-      (key = randomUUID()) => this.submitting(signal, (address) => submit(address, key)),
-      ([oldId]) => this.submitting(signal, (address) => find(address, oldId)),
-    );
+    const [taskId, mailboxId] = await sendJobAsStep<[string, string]>(`send:${this.name}`, request.taskKey, {
+      run: currentRun(this.run),
+      signal,
+      send: (run, key = randomUUID()) => this.submitting(signal, (address) => submit(address, key), run),
+      find: (run, [oldId]) => this.submitting(signal, (address) => find(address, oldId), run),
+    });
     return new Job(space, taskId, { id: mailboxId }, hadFailed);
   }
 }

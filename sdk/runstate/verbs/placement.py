@@ -1,0 +1,168 @@
+"""Keep a durable job's `send` or `gather` in the run that it began in.
+
+A child run without a key is new at each replay, and so are its descendants. A step that sent its jobs to the current
+run would therefore send them again. Under such a *transient* run, the step first notes the run, and a replay uses that.
+
+An import changes the run's ID, but keeps keys. So the run also gets a *marker*: an empty child with a unique key.
+
+The note is in the step's routine. It has the run that the jobs are `sentIn`, the call that they are `sentBy`, and the
+key of the `marker`. A copy with `hasFailed` follows an error of the step.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, TypeVar
+from weakref import WeakKeyDictionary
+
+from runstate._operations.consuming.verdicts import classify
+from runstate._operations.durable.calls import DurableCall
+from runstate._operations.durable.routines import ROUTINE, Routine
+from runstate._operations.durable.rules import Record
+from runstate._operations.durable.store import Store
+from runstate._session.session import Space
+from runstate.errors import ConflictError, NonRetryableError, NotFoundError, StoppedError, ValidationError
+from runstate.keys import hash_args
+from runstate.verbs.runs import Run, run_info
+
+T = TypeVar("T")
+
+MARKER_NAME = "replay marker"
+
+
+@dataclass
+class _Notes:
+    """The latest notes that one attempt knows. Hold the store's lock.
+
+    Attributes:
+        by_call: By their field `sentBy`.
+        by_run: By the `transient_id` under which this attempt has made or replayed their call.
+        counts: How often each routine has made each call.
+    """
+
+    by_call: dict[str, Record]
+    by_run: dict[str, Record] = field(default_factory=dict)
+    counts: WeakKeyDictionary[Routine, Counter[str]] = field(default_factory=WeakKeyDictionary)
+
+
+_notes_by_store: WeakKeyDictionary[Store, _Notes] = WeakKeyDictionary()
+
+
+class Placement:
+    """Chooses the run for one step. Create it just before the step is called, also if that will only be replayed."""
+
+    def __init__(self, routine: Routine, current: Run, identity: str) -> None:
+        self._current = current
+        self._store = store = routine.execution.store
+        with store.lock:
+            if store not in _notes_by_store:
+                by_call = {note.body["sentBy"]: note for note in store.history.records_with("sentBy")}
+                _notes_by_store[store] = _Notes(by_call)
+            self._notes = _notes_by_store[store]
+            counts = self._notes.counts.setdefault(routine, Counter())
+            counts[identity] += 1
+            self._call = f"{routine.number}/{identity}#{counts[identity]}"
+            if (note := self._notes.by_call.get(self._call)) is not None:
+                self._remember(note)
+
+    async def send(self, work: Callable[[Run], Awaitable[T]], *, blocking: bool) -> T:
+        """Call `work` with the run for its jobs. This is the body of the step."""
+        routine = ROUTINE.get()
+        assert routine is not None
+        call = DurableCall(routine, blocking=blocking)
+        with self._store.lock:
+            own_notes = self._store.history.notes_in(routine.number, "sentIn")
+            earlier = own_notes[-1] if own_notes else self._notes.by_run.get(self._current.transient_id or "")
+        if own_notes and not own_notes[-1].body.get("hasFailed"):
+            body = own_notes[-1].body
+            run = await self._resume(call, own_notes[-1])
+        elif earlier is not None or self._current.transient_id is not None:
+            run, marker = await call.run(self._choose(earlier))
+            body = {"sentIn": run.known_id, "sentBy": self._call, "marker": marker}
+            await self._append(call, body)
+        else:
+            return await work(self._current)
+        try:
+            with run.monitor():
+                return await work(run)
+        except Exception as error:
+            if classify(error).is_failure:
+                await self._append(call, {**body, "hasFailed": True})
+            raise
+
+    async def find(self) -> Run:
+        """Return the run in which to look for the jobs of a step that has ended. Runs on the private loop."""
+        with self._store.lock:
+            note = self._notes.by_call.get(self._call)
+        found = None if note is None else await self._read(note)
+        return self._current if found is None else self._enter(found)
+
+    async def _resume(self, call: DurableCall, note: Record) -> Run:
+        """Return the run of an unfinished step, even if it has ended. Otherwise each wake could renew its deadline."""
+        if (found := await call.run(self._read(note))) is not None:
+            return self._enter(found)
+        lost = NonRetryableError(
+            "failed to resume a send or gather: the child run of its jobs has been purged, or had ended before an "
+            f"export. To send them again, run `runstate retry {call.execution.job_id} --from-step {note.parent}`."
+        )
+        raise call.interrupt(lost)
+
+    async def _choose(self, earlier: Record | None) -> tuple[Run, str]:
+        """Return the run for a step that is new or has failed, and its marker. Runs on the private loop.
+
+        The run of an earlier note has the jobs that the step may share or rejoin. If that run has ended, the step could
+        never succeed there, so it moves to the current one.
+        """
+        current = self._current
+        if earlier is not None:
+            if earlier.number not in self._store.imported and earlier.body["sentIn"] == current.known_id:
+                return current, earlier.body["marker"]
+            if (found := await self._read(earlier)) is not None and found["effective"] == "ACTIVE":
+                return self._enter(found), earlier.body["marker"]
+        run_id = (await current.info()).id
+        marker = f"runstate:{hash_args([current.transient_id or self._store.id, run_id])}"
+        # If the run can have no child, the marker's absence must not keep it from taking or returning a job.
+        with suppress(ConflictError, StoppedError, ValidationError):
+            if await current.space.feature_level() >= 3:  # the queue can be in another cluster than the job
+                await current.space.request("POST", "/scopes", {"name": MARKER_NAME, "parentId": run_id, "key": marker})
+        return current, marker
+
+    async def _read(self, note: Record) -> Mapping[str, Any] | None:
+        """Return a note's run as the HTTP API does, or None if it no longer exists."""
+        space = self._current.space
+        run_id = note.body["sentIn"]
+        if note.number in self._store.imported:  # the ID may now belong to an unrelated run
+            marker = note.body["marker"]
+            run_id = await space.session.cache.get((space.id, "marked run", marker), partial(_marked_id, space, marker))
+        with suppress(NotFoundError):
+            return None if run_id is None else (await space.request("GET", f"/scopes/{run_id}")).body
+        return None
+
+    def _enter(self, found: Mapping[str, Any]) -> Run:
+        return Run.entered(self._current.space, run_info(found))
+
+    async def _append(self, call: DurableCall, body: Mapping[str, Any]) -> None:
+        note = await call.append("note", body)
+        with self._store.lock:
+            self._remember(note)
+
+    def _remember(self, note: Record) -> None:
+        self._notes.by_call[self._call] = note
+        if self._current.transient_id is not None:
+            self._notes.by_run[self._current.transient_id] = note
+
+
+async def _marked_id(space: Space, marker: str) -> str | None:
+    """Return the ID of the run that has a marker. A page can be empty although a later one is not."""
+    query = {"key": marker}
+    while True:
+        page = (await space.request("GET", "/scopes", query=query)).body
+        if page["scopes"]:
+            return str(page["scopes"][0]["parentId"])
+        if page["nextCursor"] is None:
+            return None
+        query["cursor"] = page["nextCursor"]

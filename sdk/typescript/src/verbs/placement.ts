@@ -1,0 +1,193 @@
+/**
+ * Keeps a durable job's `send` or `gather` in the run that it began in.
+ *
+ * A child run without a key is new at each replay, and so are its descendants. A step that sent its jobs to the current
+ * run would therefore send them again. Under such a *transient* run, the step first notes the run, and a replay uses that.
+ *
+ * An import changes the run's ID, but keeps keys. So the run also gets a *marker*: an empty child with a unique key.
+ */
+
+import { ConflictError, NonRetryableError, NotFoundError, StoppedError, ValidationError } from '../errors.js';
+import { hashArguments } from '../keys.js';
+import { classify } from '../operations/consuming/verdicts.js';
+import { Interrupted } from '../operations/durable/regions.js';
+import { type Routine, routines } from '../operations/durable/routines.js';
+import type { HistoryRecord } from '../operations/durable/rules.js';
+import type { Store } from '../operations/durable/store.js';
+import type { Space } from '../session/space.js';
+import type { Wire } from '../transport/routes.js';
+import { Run } from './runs.js';
+
+const MARKER_NAME = 'replay marker';
+
+/** A note in the step's routine. */
+type Note = HistoryRecord & {
+  body: {
+    /** The ID of the run. */
+    sentIn: string;
+    /** Identifies the call of the step. */
+    sentBy: string;
+    /** The key of the run's marker. */
+    marker: string;
+    /** Whether it is the copy that follows an error of the step. */
+    hasFailed?: true;
+  };
+};
+
+/** The latest notes that one attempt knows. */
+interface Notes {
+  /** By their field `sentBy`. */
+  byCall: Map<string, Note>;
+  /** By the `transientId` under which this attempt has made or replayed their call. */
+  byRun: Map<string | undefined, Note>;
+}
+
+const notesByStore = new WeakMap<Store, Notes>();
+/** How often each routine has made each call. */
+const countsByRoutine = new WeakMap<Routine, Map<string, number>>();
+
+/** Chooses the run for one step. Create it just before the step is called, also if that will only be replayed. */
+export class Placement {
+  readonly #current: Run;
+  readonly #signal: AbortSignal | undefined;
+  readonly #store: Store;
+  readonly #notes: Notes;
+  readonly #call: string;
+
+  constructor(routine: Routine, current: Run, identity: string, signal: AbortSignal | undefined) {
+    this.#current = current;
+    this.#signal = signal;
+    this.#store = routine.execution.store;
+    this.#notes = notesOf(this.#store);
+    this.#call = `${routine.number}/${identity}#${count(routine, identity)}`;
+    const note = this.#notes.byCall.get(this.#call);
+    if (note !== undefined) this.#remember(note);
+  }
+
+  /** Calls `work` with the run for its jobs. This is the body of the step. */
+  async send<T>(work: (run: Run) => Promise<T>): Promise<T> {
+    const routine = routines.getStore()!;
+    let note = this.#store.history.notesIn(routine.number, 'sentIn').at(-1) as Note | undefined;
+    let run: Run;
+    if (note !== undefined && !note.body.hasFailed) {
+      run = await this.#resume(routine, note);
+    } else if (note !== undefined || this.#current.transientId !== undefined) {
+      const chosen = await this.#choose(note ?? this.#notes.byRun.get(this.#current.transientId));
+      run = chosen.run;
+      note = await this.#append(routine, { sentIn: run.knownId!, sentBy: this.#call, marker: chosen.marker });
+    } else {
+      return work(this.#current);
+    }
+    try {
+      return await work(run);
+    } catch (error) {
+      const isFailure = !(error instanceof Interrupted) && ['retry', 'fail'].includes(classify(error).job);
+      if (isFailure) await this.#append(routine, { ...note.body, hasFailed: true });
+      throw error;
+    }
+  }
+
+  /** Returns the run in which to look for the jobs of a step that has ended. */
+  async find(): Promise<Run> {
+    const note = this.#notes.byCall.get(this.#call);
+    const found = note && (await this.#read(note));
+    return found ? Run.admitted(this.#current.space, found) : this.#current;
+  }
+
+  /** Returns the run of an unfinished step, even if it has ended. Otherwise each wake could renew its deadline. */
+  async #resume(routine: Routine, note: Note): Promise<Run> {
+    const found = await this.#read(note);
+    if (found !== undefined) return Run.admitted(this.#current.space, found);
+    const message =
+      'failed to resume a send or gather: the child run of its jobs has been purged, or had ended before an export. ' +
+      `To send them again, run \`runstate retry ${routine.execution.job.taskId} --from-step ${note.parent}\`.`;
+    throw routine.interrupt(new NonRetryableError(message));
+  }
+
+  /**
+   * Returns the run for a step that is new or has failed.
+   *
+   * The run of an earlier note has the jobs that the step may share or rejoin. If that run has ended, the step could
+   * never succeed there, so it moves to the current one.
+   */
+  async #choose(earlier: Note | undefined): Promise<{ run: Run; marker: string }> {
+    const current = this.#current;
+    if (earlier !== undefined) {
+      const { sentIn, marker } = earlier.body;
+      if (!this.#store.imported.has(earlier.number) && sentIn === current.knownId) return { run: current, marker };
+      const found = await this.#read(earlier);
+      if (found?.effective === 'ACTIVE') return { run: Run.admitted(current.space, found), marker };
+    }
+    const { id } = await current.info(this.#signal);
+    const marker = `runstate:${hashArguments([current.transientId ?? this.#store.id, id])}`;
+    await mark(current.space, id, marker, this.#signal);
+    return { run: current, marker };
+  }
+
+  /** Returns a note's run, unless it no longer exists. */
+  async #read({ number, body }: Note): Promise<Wire<'ScopeView'> | undefined> {
+    const space = this.#current.space.pin();
+    const signal = this.#signal;
+    // An ID from before an import may now belong to an unrelated run.
+    const scopeId = this.#store.imported.has(number)
+      ? await space.cached(['marked run', body.marker], () => markedId(space, body.marker), signal)
+      : body.sentIn;
+    if (scopeId === undefined) return undefined;
+    try {
+      return await space.call('GET /scopes/{scopeId}', { params: { scopeId }, signal });
+    } catch (error) {
+      if (error instanceof NotFoundError) return undefined;
+      throw error;
+    }
+  }
+
+  async #append(routine: Routine, body: Note['body']): Promise<Note> {
+    const note = (await routine.append({ kind: 'note' }, body)) as Note;
+    this.#remember(note);
+    return note;
+  }
+
+  #remember(note: Note): void {
+    this.#notes.byCall.set(this.#call, note);
+    if (this.#current.transientId !== undefined) this.#notes.byRun.set(this.#current.transientId, note);
+  }
+}
+
+function notesOf(store: Store): Notes {
+  let notes = notesByStore.get(store);
+  if (notes === undefined) {
+    const recorded = store.history.recordsWith('sentBy') as Note[];
+    notes = { byCall: new Map(recorded.map((note) => [note.body.sentBy, note])), byRun: new Map() };
+    notesByStore.set(store, notes);
+  }
+  return notes;
+}
+
+/** Counts a call, and returns how often its routine has made it. */
+function count(routine: Routine, identity: string): number {
+  const counts = countsByRoutine.get(routine) ?? new Map<string, number>();
+  const total = (counts.get(identity) ?? 0) + 1;
+  countsByRoutine.set(routine, counts.set(identity, total));
+  return total;
+}
+
+/** Gives a run its marker. If the run can have no child, that must not keep it from taking or returning a job. */
+async function mark(space: Space, parentId: string, key: string, signal: AbortSignal | undefined): Promise<void> {
+  if ((await space.featureLevel(signal)) < 3) return; // the queue can be in another cluster than the job
+  try {
+    await space.call('POST /scopes', { body: { name: MARKER_NAME, parentId, key }, signal });
+  } catch (error) {
+    if (![ConflictError, StoppedError, ValidationError].some((refusal) => error instanceof refusal)) throw error;
+  }
+}
+
+/** Returns the ID of the run that has a marker. A page can be empty although a later one is not. */
+async function markedId(space: Space, key: string): Promise<string | undefined> {
+  let cursor: string | undefined;
+  do {
+    const { scopes, nextCursor } = await space.call('GET /scopes', { query: { key, cursor } });
+    if (scopes[0] !== undefined) return scopes[0].parentId!;
+    cursor = nextCursor ?? undefined;
+  } while (cursor !== undefined);
+  return undefined;
+}
