@@ -12,7 +12,7 @@ from runstate._operations.durable.flows import Step, run_step
 from runstate._operations.durable.routines import ROUTINE, Routine
 from runstate._runtime.loop import run_async, run_sync
 from runstate.keys import hash_args
-from runstate.verbs.placement import Placement
+from runstate.verbs.placement import place
 from runstate.verbs.runs import Run
 
 T = TypeVar("T")
@@ -89,7 +89,7 @@ class JobSending(_ImplicitStep[T]):
         return self.request(self.run, "")
 
     def _step(self, routine: Routine, identity: str, *, blocking: bool) -> Step:
-        placement = Placement(routine, self.run, identity)
+        placement = place(routine, self.run, identity)
 
         async def send(key: str) -> T:
             return await placement.send(
@@ -99,7 +99,13 @@ class JobSending(_ImplicitStep[T]):
         async def find(recorded: T) -> T:
             return await self.find(await placement.find(), routine, recorded)
 
-        return Step(self.name, identity, send, after_import=lambda recorded: _run(find(recorded), blocking=blocking))
+        return Step(
+            self.name,
+            identity,
+            send,
+            after_import=lambda recorded: _run(find(recorded), blocking=blocking),
+            sent_job=lambda sent: str(sent[0]),
+        )
 
 
 async def _run(work: Coroutine[Any, Any, T], *, blocking: bool) -> T:

@@ -52,11 +52,32 @@ class _Notes:
 _notes_by_store: WeakKeyDictionary[Store, _Notes] = WeakKeyDictionary()
 
 
-class Placement:
-    """Chooses the run for one step. Create it just before the step is called, also if that will only be replayed."""
+def place(routine: Routine, current: Run, identity: str) -> Placement:
+    """Return the placement of a step. Call this just before the step, also if that will only be replayed."""
+    if current.transient_id is None:
+        return Placement(current)
+    return _NotedPlacement(routine, current, current.transient_id, identity)
 
-    def __init__(self, routine: Routine, current: Run, identity: str) -> None:
+
+class Placement:
+    """The run of one step's jobs. Unless the current run is transient, it is that run."""
+
+    def __init__(self, current: Run) -> None:
         self._current = current
+
+    async def send(self, work: Callable[[Run], Awaitable[T]], *, blocking: bool) -> T:
+        """Call `work` with the run for its jobs. This is the body of the step."""
+        return await work(self._current)
+
+    async def find(self) -> Run:
+        """Return the run in which to look for the jobs of a step that has ended. Runs on the private loop."""
+        return self._current
+
+
+class _NotedPlacement(Placement):
+    def __init__(self, routine: Routine, current: Run, transient_id: str, identity: str) -> None:
+        super().__init__(current)
+        self._transient_id = transient_id
         self._store = store = routine.execution.store
         with store.lock:
             if store not in _notes_by_store:
@@ -70,22 +91,19 @@ class Placement:
                 self._remember(note)
 
     async def send(self, work: Callable[[Run], Awaitable[T]], *, blocking: bool) -> T:
-        """Call `work` with the run for its jobs. This is the body of the step."""
         routine = ROUTINE.get()
         assert routine is not None
         call = DurableCall(routine, blocking=blocking)
         with self._store.lock:
             own_notes = self._store.history.notes_in(routine.number, "sentIn")
-            earlier = own_notes[-1] if own_notes else self._notes.by_run.get(self._current.transient_id or "")
+            earlier = own_notes[-1] if own_notes else self._notes.by_run.get(self._transient_id)
         if own_notes and not own_notes[-1].body.get("hasFailed"):
             body = own_notes[-1].body
             run = await self._resume(call, own_notes[-1])
-        elif earlier is not None or self._current.transient_id is not None:
+        else:
             run, marker = await call.run(self._choose(earlier))
             body = {"sentIn": run.known_id, "sentBy": self._call, "marker": marker}
             await self._append(call, body)
-        else:
-            return await work(self._current)
         try:
             with run.monitor():
                 return await work(run)
@@ -95,7 +113,6 @@ class Placement:
             raise
 
     async def find(self) -> Run:
-        """Return the run in which to look for the jobs of a step that has ended. Runs on the private loop."""
         with self._store.lock:
             note = self._notes.by_call.get(self._call)
         found = None if note is None else await self._read(note)
@@ -107,7 +124,7 @@ class Placement:
             return self._enter(found)
         lost = NonRetryableError(
             "failed to resume a send or gather: the child run of its jobs has been purged, or had ended before an "
-            f"export. To send them again, run `runstate retry {call.execution.job_id} --from-step {note.parent}`."
+            f"export. To send them again, run `runstate retry {call.execution.task_id} --from-step {note.parent}`."
         )
         raise call.interrupt(lost)
 
@@ -124,7 +141,7 @@ class Placement:
             if (found := await self._read(earlier)) is not None and found["effective"] == "ACTIVE":
                 return self._enter(found), earlier.body["marker"]
         run_id = (await current.info()).id
-        marker = f"runstate:{hash_args([current.transient_id or self._store.id, run_id])}"
+        marker = f"runstate:{hash_args([self._transient_id, run_id])}"
         # If the run can have no child, the marker's absence must not keep it from taking or returning a job.
         with suppress(ConflictError, StoppedError, ValidationError):
             if await current.space.feature_level() >= 3:  # the queue can be in another cluster than the job
@@ -152,8 +169,7 @@ class Placement:
 
     def _remember(self, note: Record) -> None:
         self._notes.by_call[self._call] = note
-        if self._current.transient_id is not None:
-            self._notes.by_run[self._current.transient_id] = note
+        self._notes.by_run[self._transient_id] = note
 
 
 async def _marked_id(space: Space, marker: str) -> str | None:

@@ -22,7 +22,7 @@ from runstate._session.session import Space
 from runstate.errors import NonRetryableError, NotFoundError, TaskFailedError
 from runstate.keys import hash_args
 from runstate.verbs.jobs import Job, JobCodecs, Task, job_result
-from runstate.verbs.placement import Placement
+from runstate.verbs.placement import Placement, place
 from runstate.verbs.queues.gather import GatherCall
 from runstate.verbs.queues.gather_group import PAGE_SIZE
 from runstate.verbs.runs import Run
@@ -58,7 +58,7 @@ class GatherStep:
     async def run(self, routine: Routine, identity: Sequence[Any]) -> list[Any]:
         """Return the recorded results, after collecting them if there are none."""
         digest = hash_args(["gather", identity])
-        placement = Placement(routine, self.current, digest)
+        placement = place(routine, self.current, digest)
         step = Step(
             f"gather:{self.queue}",
             digest,
@@ -101,7 +101,10 @@ class GatherStep:
         """Drop the IDs, which an import has changed."""
         items = recorded if isinstance(recorded, list) else recorded["items"]
         for item in (each for each in items if "error" in each):
-            item["error"]["attributes"]["job_id"] = None
+            if "properties" in item["error"]:  # as the TypeScript SDK describes an error
+                item["error"]["properties"].pop("jobId", None)
+            else:
+                item["error"]["attributes"]["job_id"] = None
         return recorded if isinstance(recorded, list) else {**recorded, "groupId": None}
 
     # ------------------------------------------------------------------ by reference
@@ -117,7 +120,7 @@ class GatherStep:
         if (group_id := reference["groupId"]) is None:
             run = await call.run(placement.find())
             group_id = await self.prepare(run, reference["name"], None).rejoin(self.tasks)
-        call.execution.kept_groups.append(group_id)
+        call.execution.end.keep_group(group_id)
         keys = {self.tasks[item["input"]]["taskKey"] for item in reference["items"] if "input" in item}
         jobs = await call.request(self._read_results(group_id, keys))
         results = []

@@ -4,7 +4,7 @@ import { hashArguments } from '../keys.js';
 import { runStep, type Step } from '../operations/durable/flows.js';
 import { interruptible } from '../operations/durable/regions.js';
 import { routines } from '../operations/durable/routines.js';
-import { Placement } from './placement.js';
+import { place } from './placement.js';
 import type { Run } from './runs.js';
 
 /** `send` returns JSON. In a step, it gets a key with which the cluster recognizes a repetition. */
@@ -30,12 +30,13 @@ export function sendJobAsStep<T>(name: string, taskKey: string, job: JobSending<
   const routine = routines.getStore();
   if (routine === undefined) return job.send(job.run);
   const identity = hashArguments([name, taskKey]);
-  const placement = new Placement(routine, job.run, identity, job.signal);
+  const placement = place(routine, job.run, identity, job.signal);
   const step: Step = {
     name,
     identity,
     run: (key) => placement.send((run) => job.send(run, hashArguments([key]))),
     afterImport: async (recorded) => job.find(await placement.find(), recorded as T),
+    sentJob: (sent) => (sent as string[])[0]!,
   };
   return interruptible(() => runStep(routine, step) as Promise<T>);
 }

@@ -39,15 +39,29 @@ interface Notes {
   /** By their field `sentBy`. */
   byCall: Map<string, Note>;
   /** By the `transientId` under which this attempt has made or replayed their call. */
-  byRun: Map<string | undefined, Note>;
+  byRun: Map<string, Note>;
 }
 
 const notesByStore = new WeakMap<Store, Notes>();
 /** How often each routine has made each call. */
 const countsByRoutine = new WeakMap<Routine, Map<string, number>>();
 
-/** Chooses the run for one step. Create it just before the step is called, also if that will only be replayed. */
-export class Placement {
+/** The run of one step's jobs. Unless the current run is transient, it is that run. */
+export interface Placement {
+  /** Calls `work` with the run for its jobs. This is the body of the step. */
+  send<T>(work: (run: Run) => Promise<T>): Promise<T>;
+  /** Returns the run in which to look for the jobs of a step that has ended. */
+  find(): Promise<Run>;
+}
+
+/** Returns the placement of a step. Call this just before the step, also if that will only be replayed. */
+export function place(routine: Routine, current: Run, identity: string, signal: AbortSignal | undefined): Placement {
+  if (current.transientId !== undefined) return new NotedPlacement(routine, current, identity, signal);
+  return { send: (work) => work(current), find: () => Promise.resolve(current) };
+}
+
+class NotedPlacement implements Placement {
+  readonly #transientId: string;
   readonly #current: Run;
   readonly #signal: AbortSignal | undefined;
   readonly #store: Store;
@@ -55,6 +69,7 @@ export class Placement {
   readonly #call: string;
 
   constructor(routine: Routine, current: Run, identity: string, signal: AbortSignal | undefined) {
+    this.#transientId = current.transientId!;
     this.#current = current;
     this.#signal = signal;
     this.#store = routine.execution.store;
@@ -64,19 +79,16 @@ export class Placement {
     if (note !== undefined) this.#remember(note);
   }
 
-  /** Calls `work` with the run for its jobs. This is the body of the step. */
   async send<T>(work: (run: Run) => Promise<T>): Promise<T> {
     const routine = routines.getStore()!;
     let note = this.#store.history.notesIn(routine.number, 'sentIn').at(-1) as Note | undefined;
     let run: Run;
     if (note !== undefined && !note.body.hasFailed) {
       run = await this.#resume(routine, note);
-    } else if (note !== undefined || this.#current.transientId !== undefined) {
-      const chosen = await this.#choose(note ?? this.#notes.byRun.get(this.#current.transientId));
+    } else {
+      const chosen = await this.#choose(note ?? this.#notes.byRun.get(this.#transientId));
       run = chosen.run;
       note = await this.#append(routine, { sentIn: run.knownId!, sentBy: this.#call, marker: chosen.marker });
-    } else {
-      return work(this.#current);
     }
     try {
       return await work(run);
@@ -87,7 +99,6 @@ export class Placement {
     }
   }
 
-  /** Returns the run in which to look for the jobs of a step that has ended. */
   async find(): Promise<Run> {
     const note = this.#notes.byCall.get(this.#call);
     const found = note && (await this.#read(note));
@@ -119,7 +130,7 @@ export class Placement {
       if (found?.effective === 'ACTIVE') return { run: Run.admitted(current.space, found), marker };
     }
     const { id } = await current.info(this.#signal);
-    const marker = `runstate:${hashArguments([current.transientId ?? this.#store.id, id])}`;
+    const marker = `runstate:${hashArguments([this.#transientId, id])}`;
     await mark(current.space, id, marker, this.#signal);
     return { run: current, marker };
   }
@@ -149,7 +160,7 @@ export class Placement {
 
   #remember(note: Note): void {
     this.#notes.byCall.set(this.#call, note);
-    if (this.#current.transientId !== undefined) this.#notes.byRun.set(this.#current.transientId, note);
+    this.#notes.byRun.set(this.#transientId, note);
   }
 }
 

@@ -17,7 +17,7 @@ import { unpack } from '../../operations/payloads.js';
 import type { Task } from '../../operations/tasks.js';
 import type { Space } from '../../session/space.js';
 import { Job, TaskFailedError } from '../jobs.js';
-import { Placement } from '../placement.js';
+import { place, type Placement } from '../placement.js';
 import type { Run } from '../runs.js';
 import { PAGE_SIZE } from './gather-group.js';
 
@@ -59,7 +59,7 @@ export async function gatherAsStep(call: GatherCall): Promise<unknown[]> {
   const routine = routines.getStore();
   if (routine === undefined) return (await call.collect(call.run)).results;
   const identity = hashArguments(['gather', call.identity]);
-  const placement = new Placement(routine, call.run, identity, call.signal);
+  const placement = place(routine, call.run, identity, call.signal);
   const errors = [TaskFailedError];
   let isImported = false;
   let reference: Reference | undefined;
@@ -128,9 +128,9 @@ async function resolve(
   reference: Reference,
   isImported: boolean,
 ): Promise<Item[]> {
-  const { job, keptGroups } = routine.execution;
+  const { job, end } = routine.execution;
   const groupId = isImported ? await call.rejoin(await placement.find(), reference.name) : reference.groupId;
-  keptGroups.push(groupId);
+  end.keepGroup(groupId);
   const keys = new Set(reference.items.flatMap((item) => ('input' in item ? [call.keys[item.input]!] : [])));
   const jobs = await readResults(call.space, groupId, keys, job.signal).catch((error: unknown) => {
     if (!(error instanceof NotFoundError)) throw routine.interrupt(error);
