@@ -36,7 +36,7 @@ A *trial* runs the programs of one seed on an in-memory server, with one worker 
 effect is a call to the `provider`, which logs it and holds its reply. The trial releases replies in random order. In
 between, it kills or stops the worker, deploys a version and rolls it back. Each program has an operator, who answers
 its waits, cancels and retries its jobs, retries it from a step, caps its budget and tops it up, or ends it for good
-(`operators`). A trial draws no composition that could meet one of the `known_faults`.
+(`operators`).
 
 The `checker` requires that each program ends with the oracle's result, repeats no finished step, starts its jobs a
 bounded number of times, and spends nothing after its final cancellation. Each accepted answer must be read, no job

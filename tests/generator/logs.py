@@ -3,7 +3,7 @@
 import re
 
 from tests.generator.language.programs import walk_own
-from tests.generator.language.rules import may_leave_branches
+from tests.generator.language.rules import is_step, kinds_in, may_leave_branches
 from tests.generator.language.trees import raises_by_default
 
 # The errors of a tree: an outage, a cap, a cancelled sub-agent, a swallowed model error, or a kill in the last attempt.
@@ -34,6 +34,7 @@ NETWORK_WARNINGS = [
     r"was lost: (its renewals could not run|.*could not be renewed|the token is no longer valid)",
     r"(retrying|is retried): no node served the request",
     r"failed to .* retrying while the (client is open|process runs)",
+    r"failed to record the result of job .*LeaseLostError",
     r"failed to record the completion of job|is not recorded yet, so the client keeps trying",
 ]
 UNHANDLED_ERRORS = r"^Exception in callback|exception was never retrieved"  # as asyncio logs them
@@ -75,6 +76,8 @@ def _is_due(warning, member):
         return "down-model" in kinds
     if "have no item in the result" in warning:
         return "need" in member.caller and raises_by_default(member.caller)
+    if "may not show which came first" in warning:
+        return "race" in kinds or ("parallel" in kinds and not kinds.isdisjoint({"call", "child", "timeout"}))
     # To the worker, a wait beside another branch looks like a lost race. A choice that really changes fails elsewhere.
     if "that it had gone on without" in warning:
         return {"parallel", "raise"} <= kinds and not kinds.isdisjoint({"call", "sub-agents"})
@@ -96,6 +99,11 @@ def _is_harmless(warning, trace, agent):
         return is_checked and any(name == agent["id"] for name, _ in trace.lost)
     if re.search("a model call was refused, because (its task|it) belongs to job", warning):  # it has left that branch
         return any(map(may_leave_branches, walk_own(agent)))
+    if "has stopped a branch before" in warning:  # a step has failed, or its caller has given up
+        nodes = list(walk_own(agent))
+        return any(map(may_leave_branches, nodes)) or any(
+            is_step(node) and "parallel" in kinds_in(node) for node in nodes
+        )
     if "starts only at its next wake" in warning:
         return bool(branches)  # a slow branch looks idle
     if "has met an error, but cannot start again" in warning:  # these sub-agents need no answer either

@@ -19,7 +19,6 @@ from chaos.harness.builds import ROOT, tree_environ
 from chaos.harness.processes import Program
 from chaos.harness.waiting import HANG_SECONDS, eventually
 from tests.generator.checker import STEPS
-from tests.generator.known_faults import possible_faults
 from tests.generator.language.notation import write
 from tests.generator.language.programs import STYLES, walk
 from tests.generator.language.trees import shapes_of
@@ -56,14 +55,6 @@ def run_trial(mode, seed, trees=PROGRAMS_PER_STYLE):
         return trial.outcome()
 
 
-def draw_without_known_faults(style_name, name, mode, *, is_agent):
-    """In real time, most known faults would hold up the trial for minutes. The other styles rarely meet one."""
-    program = draw_program(style_name, name, mode, is_agent=is_agent)
-    if style_name == "compositions" and possible_faults(program):
-        return draw_without_known_faults(style_name, f"{name}+", mode, is_agent=is_agent)
-    return program
-
-
 class Trial(ExitStack):
     """A server, a provider, one worker at a time, and the programs of one seed."""
 
@@ -77,7 +68,7 @@ class Trial(ExitStack):
         for style_name, style in STYLES.items():
             for number in range(trees if style.is_tree else PROGRAMS_PER_STYLE):
                 name = f"{style_name}-{seed}-{number}"
-                program = draw_without_known_faults(style_name, name, mode, is_agent=(seed + number) % 2 == 1)
+                program = draw_program(style_name, name, mode, is_agent=(seed + number) % 2 == 1)
                 self._traces[name] = Trace(name, style, program)
         self._provider = GatedProvider(lambda call: self._traces[call.request].calls.append(call))
         self._operators = deque()  # of the programs that have been sent
@@ -156,7 +147,7 @@ class Trial(ExitStack):
     # ------------------------------------------------------------------ progress
 
     def _send(self, trace):
-        may_repair = trace.style is STYLES["compositions"] and not possible_faults(trace.program, ["repair"])
+        may_repair = trace.style is STYLES["compositions"]
         plans = PLANS if may_repair else PLANS | {"repair": 0}
         operator = Operator(trace, random.Random(f"{trace.name}-{self._mode}"), self._call_api, self._folder, plans)
         operator.send(self._client)

@@ -1,6 +1,6 @@
 """Faults that the Python SDK once had, to measure how soon a search finds them.
 
-A mutant counts as found by the first run that a search would report as a new failure, and that passes without it.
+A mutant counts as found by the first run that fails with it, and passes without it.
 """
 
 import shutil
@@ -10,7 +10,6 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from tests.simulator.runner import SDK
-from tests.simulator.search import known_fault_of
 
 
 @dataclass(frozen=True)
@@ -85,6 +84,6 @@ def find_mutant(runs, intact):
     """Return the first failed run that passes in the simulator `intact`, or None, and the number of runs until then."""
     count = 0
     for count, (scenario, outcome) in enumerate(runs, 1):
-        if outcome.problems and not known_fault_of(scenario, outcome) and not intact.run(scenario).problems:
+        if outcome.problems and not intact.run(scenario).problems:
             return (scenario, outcome), count
     return None, count

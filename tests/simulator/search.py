@@ -2,9 +2,7 @@
 
 from dataclasses import replace
 
-from tests.generator.known_faults import find_known_fault
 from tests.generator.language.compositions import enumerate_programs
-from tests.generator.language.notation import read
 from tests.simulator.scenarios import Scenario, draw_scenario
 
 # With these bounds, the enumeration for all kinds of worker takes less than 30 minutes on two cores.
@@ -37,7 +35,3 @@ def _with_incidents(scenario, requests):
 
 def search_at_random(simulator, mode, seeds):
     return simulator.run_all(draw_scenario(mode, seed) for seed in seeds)
-
-
-def known_fault_of(scenario, outcome):
-    return find_known_fault(read(scenario.program), outcome.problems, [kind for _, kind in scenario.incidents])

@@ -64,9 +64,18 @@ def _broken_by(node, above, mode):
             if inside & (JOB_WAITS | {"limited"}) or (node["by"] != "queue" and inside & MESSAGE_WAITS):
                 yield "Do not hold a slot across a wait, which may need it."
         case "parallel":
-            has_bare_delay = any(each["kind"] in ("delay", "sleep", "limited") for each in outside_steps(node))
-            if has_bare_delay and inside & MESSAGE_WAITS:
-                yield "Put work that runs beside a wait in a step."
+            yield from _broken_by_branches(node, inside, mode)
+
+
+def _broken_by_branches(node, inside, mode):
+    bare = list(outside_steps(node))
+    if any(each["kind"] in ("delay", "sleep", "limited") for each in bare) and inside & MESSAGE_WAITS:
+        yield "Put work that runs beside a wait in a step."
+    if sum(each["kind"] == "limited" and each["by"] not in ("queue", "quota") for each in bare) > 1:
+        yield "Take a slot that parallel branches share inside their steps."
+    can_cancel = mode == "async" and node["is_group"] and inside & (ERRORS | JOB_WAITS)
+    if can_cancel and any(each["kind"] == "clean-up" and each["when"] == "finally" for each in bare):
+        yield "Clean up in plain code after a cancellation that a later attempt should not get."
 
 
 def _broken_by_timeout(node, inside, mode):

@@ -50,7 +50,7 @@ async def live_in_task(call: DurableCall, work: Callable[[], Coroutine[Any, Any,
     try:
         await asyncio.wait([task])
     except asyncio.CancelledError:
-        if not (outlives_caller or call.routine.is_unwinding):
+        if not (outlives_caller or call.routine.is_interrupted):
             task.cancel()
         raise
     return task.result()

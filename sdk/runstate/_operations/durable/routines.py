@@ -348,6 +348,11 @@ class Routine:
         return bool(self.cut_calls or self.pauses)
 
     @property
+    def is_interrupted(self) -> bool:
+        """Whether it or the whole attempt is interrupted, so that the next attempt would repeat a cancelled call."""
+        return self.execution.end.interrupt is not None or self.is_unwinding
+
+    @property
     def is_unwinding(self) -> bool:
         """Whether an interrupt may be the cause of an error or a cancellation in it."""
         end = self.execution.end

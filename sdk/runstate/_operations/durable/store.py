@@ -405,7 +405,7 @@ class Store:
         for routine in sorted({each.parent for each in records}) if self.is_complete else ():
             first = min(each.place for each in records if each.parent == routine)
             later = (each for each in self.history.valid_in(routine) if each.place > first)
-            if numbers := [each.number for each in later if "awaits" in each.body or "misses" in each.body]:
+            if numbers := [each.number for each in later if each.kind == "note" and each.takes_turn]:
                 with suppress(NonRetryableError):  # a full history fails at its next call
                     self.append("note", routine, {"voids": numbers})
         return self.flush()

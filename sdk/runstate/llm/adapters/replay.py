@@ -251,7 +251,7 @@ class RecordedCall:
         call = self._call
         # If an interrupt may be the cause, the call finishes, because the next attempt would pay for it again.
         has_ended = response.is_closed or reader.finished or reader.failed
-        if has_ended or call.routine.is_unwinding or call.execution.job.has_ended:
+        if has_ended or call.routine.is_interrupted or call.execution.job.has_ended:
             return
         if not call.store.is_agent:
             call.store.warn_of_plain_rule(

@@ -227,7 +227,7 @@ export class RecordedCall implements Recorder, OpenStream {
     const region = regions.getStore()!;
     // If an interrupt may have caused the abort, the call finishes, because the next attempt would pay for it again.
     const abort = (reason: unknown): void => {
-      if (!execution.isUnwinding(region)) controller.abort(reason);
+      if (!execution.isInterrupted(region)) controller.abort(reason);
     };
     const remove = onAbort(request.signal, abort);
     const release = (): void => (remove(), controller.unlink());
@@ -315,7 +315,7 @@ export class RecordedCall implements Recorder, OpenStream {
       reading.then(forget, forget); // after an interrupt, the stream never ends
     };
     const cancel = async (): Promise<void> => {
-      if (reader.finished || reader.failed || !responses.has(reading) || execution.isUnwinding(region)) return;
+      if (reader.finished || reader.failed || !responses.has(reading) || execution.isInterrupted(region)) return;
       this.#isClosedEarly = true;
       if (!execution.store.isAgent) return;
       abort(new Error(CLOSED));

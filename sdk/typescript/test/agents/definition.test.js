@@ -179,13 +179,13 @@ describe('a job', { concurrency: true }, () => {
       assert.deepEqual([await scene.finish(), keys.size, scene.effects], [beganAsAgent ? 200 : 503, 1, ['draft']]);
       const calls = (await scene.bodies()).map((body) => JSON.parse(body)).filter(({ key }) => key);
       const marks = calls.map(({ agent, firstFormat }) => [agent, firstFormat]);
-      assert.deepEqual(marks, Array(4).fill(beganAsAgent ? [true, 4] : [undefined, 3]));
+      assert.deepEqual(marks, Array(4).fill(beganAsAgent ? [true, 5] : [undefined, 3]));
     });
   }
 
   for (const [isAgent, format] of [
     [false, 3],
-    [true, 4],
+    [true, 5],
   ]) {
     test(`of ${isAgent ? 'an agent' : 'a plain queue'} needs workers of format ${format}`, async (scene) => {
       const { proxy, client } = await scene.proxied();
@@ -193,7 +193,7 @@ describe('a job', { concurrency: true }, () => {
       await scene.run(() => scene.act('draft'), { isAgent });
       const sent = proxy.requests.map(({ body }) => body).join();
       const fields = new Set(sent.match(/"(format|historyFormat)":\d+/g));
-      assert.deepEqual(fields, new Set(['"historyFormat":4', `"format":${format}`]));
+      assert.deepEqual(fields, new Set(['"historyFormat":5', `"format":${format}`]));
     });
   }
 });

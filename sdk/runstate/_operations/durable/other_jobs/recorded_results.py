@@ -145,7 +145,7 @@ class RecordedResults(Results):
             return
         misses = {name: [each.first, each.last, each.seconds] for name, each in self._unwritten.items()}
         has_timeout = any(each.seconds is None for each in self._unwritten.values())
-        self._append({"misses": misses, "ordered": has_timeout and self._routine.has_branches})
+        self._append({"misses": misses} if has_timeout else {"misses": misses, "ordered": False})
         self._unwritten = {}
 
     def write_before_pause(self) -> None:
@@ -160,7 +160,7 @@ class RecordedResults(Results):
                     self._calls[counted] -= misses.last - misses.last_quick
                 misses.last = misses.last_quick
         self.write()
-        ending = self._append({**fields, "awaits": name, "call": self._calls[name], "ordered": True})
+        ending = self._append({**fields, "awaits": name, "call": self._calls[name]})
         if (replaced := self._void.pop(name, None)) is not None:
             self._store.discard([replaced])
         for answer in self.pending.pop(name, ()):
@@ -169,10 +169,13 @@ class RecordedResults(Results):
     def record_error(self, name: str, call: int, error: Mapping[str, Any]) -> Record:
         """Record the error of one wait. Another handle for the same job may not get it."""
         self.write()
-        return self._append({"awaits": name, "call": call, "error": error, "ordered": True})
+        return self._append({"awaits": name, "call": call, "error": error})
 
     def _append(self, body: Mapping[str, Any]) -> Record:
-        note, _ = self._store.append("note", self._routine.number, {**body, **self._routine.replay.turn_field()})
+        """Without branches nothing can race, so a note takes no turn. A replay may then read results in any order."""
+        routine = self._routine
+        body = {"ordered": routine.has_branches, **body, **routine.replay.turn_field()}
+        note, _ = self._store.append("note", routine.number, body)
         self._index(note)
         return note
 

@@ -11,7 +11,7 @@ import { AttemptEnd, type Pause, Phase, type Target } from './attempt-end.js';
 import { DateWatch } from './warnings/dates.js';
 import { digest, type Made, type Unmatched } from './warnings/divergence.js';
 import { Embeddings } from './embeddings.js';
-import { type Interrupted, regions } from './regions.js';
+import { type Interrupted, type Region, regions } from './regions.js';
 import { Restart } from './restarts.js';
 import { type Body, HANDLER, type HistoryRecord, Replay } from './rules.js';
 import type { Companion, Fields, Store } from './store.js';
@@ -215,6 +215,11 @@ export class Execution {
   /** Notes that the replay has advanced, or will once a timer of the program has fired. */
   noteProgress(withinMs = 0): void {
     this.progressAt = Math.max(this.progressAt, this.now() + withinMs);
+  }
+
+  /** Whether a region or the whole attempt is interrupted, so that the next attempt would repeat an aborted call. */
+  isInterrupted(region: Region): boolean {
+    return region.isLeft || this.end.interrupt !== undefined;
   }
 
   /** Whether an interrupt may be the cause of an error in a region. */

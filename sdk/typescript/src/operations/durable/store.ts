@@ -468,7 +468,7 @@ export class Store {
     for (const routine of this.isComplete ? new Set(records.map(({ parent }) => parent)) : []) {
       const first = Math.min(...records.filter(({ parent }) => parent === routine).map(placeOf));
       const later = this.history.validIn(routine).filter((record) => placeOf(record) > first);
-      const voids = later.filter(({ body }) => 'awaits' in body || 'misses' in body).map(({ number }) => number);
+      const voids = later.filter(({ body }) => body.ordered === true).map(({ number }) => number);
       if (voids.length > 0 && this.hasRoomFor({ voids })) this.appendNote(routine, { voids });
     }
   }

@@ -169,7 +169,7 @@ export class RecordedResults implements Results {
     if (this.#unwritten.size === 0) return;
     const entries = [...this.#unwritten].map(([name, { first, last, seconds }]) => [name, [first, last, seconds]]);
     const hasTimeout = [...this.#unwritten.values()].some(({ seconds }) => seconds === null);
-    this.#append({ misses: Object.fromEntries(entries), ordered: hasTimeout && this.routine.hasBranches });
+    this.#append({ misses: Object.fromEntries(entries), ...(!hasTimeout && { ordered: false }) });
     this.#unwritten.clear();
   }
 
@@ -187,7 +187,7 @@ export class RecordedResults implements Results {
       misses.last = misses.lastQuick;
     }
     this.write();
-    const ending = this.#append({ ...fields, awaits: name, call: this.#calls.get(name), ordered: true });
+    const ending = this.#append({ ...fields, awaits: name, call: this.#calls.get(name) });
     const written = this.#store.flushed;
     const replaced = this.#void.get(name);
     if (replaced) this.#store.discard([replaced]);
@@ -199,11 +199,13 @@ export class RecordedResults implements Results {
   /** Records the error of one wait. Another handle for the same job may not get it. */
   recordError(name: string, call: number, error: Description): void {
     this.write();
-    this.#append({ awaits: name, call, error, ordered: true });
+    this.#append({ awaits: name, call, error });
   }
 
+  /** Without branches nothing can race, so a note takes no turn. A replay may then read results in any order. */
   #append(body: Body): HistoryRecord {
-    const note = this.#store.appendNote(this.routine.number, { ...body, ...this.routine.replay.turnField() });
+    const { number, hasBranches, replay } = this.routine;
+    const note = this.#store.appendNote(number, { ordered: hasBranches, ...body, ...replay.turnField() });
     this.#index(note);
     return note;
   }

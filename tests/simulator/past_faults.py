@@ -1,0 +1,132 @@
+"""The faults that the simulator has found in the SDKs, each with the smallest program that showed it.
+
+The second item has the options of `python -m tests.simulator run`. Add a fault here when you have fixed it.
+"""
+
+PAST_FAULTS = {
+    "error_beside_new_question_diverges": (
+        "agent(model(), parallel(ask(), raise_()))",
+        "",
+    ),
+    "wait_starts_after_sibling_failed": (
+        "agent(model(), parallel(timer(), raise_()))",
+        "--seed 1",
+    ),
+    "cut_off_worker_keeps_retrying_a_step": (
+        "agent(draft(), step(raise_(outage='listed'), attempts=8))",
+        "--mode threads --incident partition@17",
+    ),
+    "retried_step_runs_a_branch_twice": (
+        "agent(step(parallel(raise_(), sequence(effect(), delay(), effect(takes=2))), attempts=8))",
+        "",
+    ),
+    "failed_tool_leaves_its_question": (
+        "agent(catch(step(parallel(raise_(outage='fatal'), ask()))))",
+        "",
+    ),
+    "failed_tool_takes_an_answer": (
+        "agent(catch(step(parallel(ask(), flaky_effect(), is_group=True))))",
+        "",
+    ),
+    "import_loses_the_order_of_results": (
+        "agent(race(agent(effect()), agent(raise_(outage='listed'))), approval())",
+        "--incident move@15",
+    ),
+    "race_replay_ends_in_one_turn": (
+        "agent(race(agent(effect(takes=2), turns=2), agent(effect()), then='collect-first'), approval())",
+        "",
+    ),
+    "later_result_replaces_a_handled_failure": (
+        "agent(send(agent(raise_(outage='fatal')), parallel(flaky_effect(), result()), result()), approval())",
+        "--seed 6",
+    ),
+    "parallel_waits_for_one_job_swap_a_timeout": (
+        "agent(send(agent(ask()), parallel(result(queued=True, seconds=1), result())))",
+        "--seed 647",
+    ),
+    "timeout_during_write_is_forgotten": (
+        "agent(own_timeout(effect()), approval())",
+        "--incident delay@1",
+    ),
+    "timeout_fires_only_in_replay": (
+        "agent(parallel(sequence(effect(), own_timeout(effect(takes=2))), sequence(effect(takes=0.7), "
+        "own_timeout(effect(takes=0.7)))), approval())",
+        "",
+    ),
+    "retry_stalls_behind_clean_up": (
+        "agent(clean_up(parallel(call(agent(raise_(outage='fatal'))), call(agent(effect(takes=2))))))",
+        "",
+    ),
+    "child_run_repeats_sub_agents": (
+        "agent(run(sub_agents(agent(effect(takes=2))), is_keyless=True))",
+        "",
+    ),
+    "child_run_sends_a_job_twice": (
+        "agent(draft(), run(call(agent(effect())), is_keyless=True))",
+        "--incident cancel@3",
+    ),
+    "child_run_loses_its_job_at_an_import": (
+        "agent(draft(), run(call(agent(effect(takes=2))), is_keyless=True))",
+        "--incident move@2",
+    ),
+    "raised_failure_stays_after_import": (
+        "agent(clean_up(call(agent(raise_(outage='fatal')))))",
+        "--incident move@1",
+    ),
+    "outage_makes_replay_diverge": (
+        "agent(parallel(sequence(once(), effect()), effect(takes=2)), approval())",
+        "--incident outage@11",
+    ),
+    "outage_makes_a_branch_look_stuck": (
+        "agent(effect(), parallel(ask(), sequence(once(), once())))",
+        "--incident outage@5",
+    ),
+    "discarded_sub_agent_asks_again": (
+        "agent(draft(), sub_agents(agent(ask())))",
+        "--incident repair@6",
+    ),
+    "passing_error_becomes_permanent": (
+        "agent(parallel(timer(), flaky_effect()))",
+        "--seed 17",
+    ),
+    "shared_declaration_ignores_outage_grace": (
+        "agent(draft(), send(agent(model(), is_agent=False), delay(), model()))",
+        "--incident outage@7",
+    ),
+    "late_hold_ignores_outage_grace": (
+        "agent(draft(), parallel(model(), model()))",
+        "--mode threads --seed 28 --incident delay@6 --incident outage@11",
+    ),
+    "retry_later_blames_a_shared_task": (
+        "agent(parallel(raise_(outage='later'), model(queued=True)))",
+        "",
+    ),
+    "error_beside_a_wait_warns_of_a_pause": (
+        "agent(parallel(approval(), parallel(raise_(), once())))",
+        "--mode typescript",
+    ),
+    "failed_tool_waits_for_its_gather": (
+        "agent(catch(step(parallel(sub_agents(agent(flaky_effect())), flaky_effect()))))",
+        "--incident delay@14",
+    ),
+    "retry_later_cuts_off_once": (
+        "agent(parallel(step(raise_(outage='later')), once()))",
+        "",
+    ),
+    "interrupt_drops_a_step_error": (
+        "agent(parallel(step(raise_(outage='later')), failing_effect(takes=2)))",
+        "",
+    ),
+    "shutdown_repeats_a_closed_stream": (
+        "agent(draft(), parallel(cut_stream(), loop(loop(model()))))",
+        "--mode threads --seed 1 --incident shutdown@5",
+    ),
+    "timeout_restarts_a_job_for_a_second": (
+        "agent(timeout(agent(ask(seconds=0)), in_step=True))",
+        "--mode threads --seed 30021 --style trees",
+    ),
+    "gather_ends_just_after_replay_timeout": (
+        "agent(consultation(agent(effect(takes=30.02))), queue='keeping')",
+        "--style trees --seed 24",
+    ),
+}

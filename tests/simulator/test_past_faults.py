@@ -1,0 +1,35 @@
+"""The scenario of each past fault passes, and each mutant makes a scenario fail that passes without it."""
+
+from dataclasses import replace
+
+import pytest
+
+from tests.generator.language.notation import read
+from tests.generator.language.rules import broken_rules
+from tests.generator.traces import MODES
+from tests.simulator.conftest import require
+from tests.simulator.mutants import MUTANTS, mutated_sdk
+from tests.simulator.past_faults import PAST_FAULTS
+from tests.simulator.pool import Simulator
+from tests.simulator.scenarios import parse_scenario
+
+
+def scenario_of(program, options):
+    return parse_scenario(f'{options} "{program}"')
+
+
+@pytest.mark.parametrize(
+    ("name", "kind"),
+    [(name, kind) for name, (text, _) in PAST_FAULTS.items() for kind in MODES if not broken_rules(read(text), kind)],
+)
+def test_a_past_fault_is_gone(simulator, name, kind):
+    require(kind)
+    assert simulator.run(replace(scenario_of(*PAST_FAULTS[name]), mode=kind)).problems == []
+
+
+@pytest.mark.parametrize("name", MUTANTS)
+def test_a_mutant_is_reported(simulator, name):
+    scenario = scenario_of(MUTANTS[name].program, MUTANTS[name].options)
+    with mutated_sdk(name) as sdk, Simulator(sdk=sdk) as mutated:
+        assert mutated.run(scenario).problems
+    assert simulator.run(scenario).problems == []
