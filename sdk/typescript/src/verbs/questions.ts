@@ -17,7 +17,10 @@ export interface QuestionFields<Data = unknown> {
   readonly id: string;
   /** What was asked. Treat it as untrusted. It is `null` once the job's content has been deleted. */
   readonly data: Data;
-  /** `open` while it takes an answer. `withdrawn` means that its step has ended or was discarded, and `ended` that its job has. */
+  /**
+   * `open` while it takes an answer. `withdrawn` means that its call was cancelled, or that its step has ended or was
+   * discarded. `ended` means that its job has ended.
+   */
   readonly state: 'open' | 'answered' | 'expired' | 'withdrawn' | 'ended';
   /** The ID of the job that has asked it. */
   readonly jobId: string;
