@@ -107,6 +107,7 @@ class JobContext:
         fails_at_cap: Whether its queue has `fail_at_cap=True`.
         streams: Whether its queue has `stream=True`.
         is_agent: Whether its queue is defined with `agent`.
+        remedy: What the job's error should add if the handler's own error fails the attempt, or "".
     """
 
     def __init__(self, delivery: Delivery, slots: Slots, unpaid: set[Any]) -> None:
@@ -122,6 +123,7 @@ class JobContext:
         self.fails_at_cap = False
         self.streams = False
         self.is_agent = False
+        self.remedy = ""
         self._slots = slots
         self._refused: set[Lease] = set()
         self._reopened: set[tuple[str, str]] = set()

@@ -14,6 +14,10 @@ def report(end, event, value=None):
     match event:
         case "pause":
             end.note_pause(Pause(resumes_at=value, closes_at=NOW))
+        case "withdraw":
+            end.withdraw(end.pauses)
+        case "job ended":
+            end.note_job_ended()
         case "deadline":
             end.note_deadline(object(), value)
         case "awaited":

@@ -114,13 +114,14 @@ class LeasedMessage:
         *,
         waits: Sequence[Fields] | None = None,
         written: Signal | None = None,
+        remedy: str = "",
         **retry: Any,
     ) -> None:
         """Return the message after its work ended with `error`. Failures are retried in the background or logged.
 
         `retry` holds further fields of the nack, such as its delay. RetryLater postpones the message instead, until
         one of `waits` ends at the latest. If the lease is lost, the nack waits until `written` is set, so that it does
-        not overtake the job's last records. Only the first call has an effect.
+        not overtake the job's last records. A `remedy` follows the error's text. Only the first call has an effect.
         """
         state = self.advance(State.ENDED)
         if state is State.RECEIVED:
@@ -144,20 +145,21 @@ class LeasedMessage:
             returning = self._return("take-back")
         else:
             returning = self._return(
-                "nack", **{"retry": True, **(await self._describe(error) if failed else {}), **retry}
+                "nack", **{"retry": True, **(await self._describe(error, remedy) if failed else {}), **retry}
             )
         if lost:
             private_loop().spawn(_after(written, returning))  # another worker may already have it
         else:
             await returning
 
-    async def _describe(self, error: BaseException) -> Fields:
+    async def _describe(self, error: BaseException, remedy: str) -> Fields:
         """Return the fields of a nack that say why the work failed."""
         verdict = classify(error)
         level = await self.space.feature_level()
         has_traceback = error.__traceback__ is not None and level >= 2
+        text = format_error(verdict.blamed)
         return {
-            "error": format_error(verdict.blamed),
+            "error": format_error(f"{text}\n{remedy}") if remedy else text,
             "traceback": format_traceback(error) if has_traceback else None,
             "cause": verdict.cause if level >= 4 else None,
         }

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from runstate._operations.consuming.verdicts import causes_of
 from runstate._operations.durable.routines import Routine
+from runstate._operations.durable.rules import HANDLER
 
 
 def doubt(routine: Routine, error: BaseException) -> None:
@@ -23,6 +24,12 @@ def doubt(routine: Routine, error: BaseException) -> None:
         failures = [call]
     if numbers := sorted({each.number for each in failures} - store.history.listed_in(routine.number, "keeps")):
         store.append("note", routine.number, {"doubts": numbers})
+    elif failures and routine.number == HANDLER:
+        first = min(each.ends or each.number for each in failures)
+        routine.execution.job.remedy = (
+            "This error is final, because a later call depends on it. To repeat the failed call, run `runstate retry "
+            f"{routine.execution.task_id} --from-step {first}`. If the job has undone an earlier step, start from that."
+        )
 
 
 def discard_doubted(routine: Routine) -> None:

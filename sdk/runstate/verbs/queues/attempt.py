@@ -331,7 +331,7 @@ class Attempt(CallHooks):
         if self._durable is not None:
             with self._durable.store.lock:
                 fields["written"] = self._durable.store.flush()
-        await self._received.give_up(error, **fields)
+        await self._received.give_up(error, remedy=self._job.remedy, **fields)
 
     def _has_reached_max_hold(self) -> bool:
         return getattr(self.lease.signal.reason, "code", None) == "LEASE_RENEWALS_EXHAUSTED"

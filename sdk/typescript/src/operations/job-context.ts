@@ -64,6 +64,8 @@ export class JobContext {
   isAgent = false;
   /** Whether its queue has `stream: true`. */
   streams = false;
+  /** What the job's error should add if the handler's own error fails the attempt. */
+  remedy: string | undefined;
   readonly #finishedRuns = new Set<string>();
   readonly #slotVacatedFor = new Set<unknown>();
   readonly #onSlotChange: () => void;

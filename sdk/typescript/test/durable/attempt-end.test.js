@@ -10,6 +10,8 @@ import { cases } from '../support/fixtures.js';
 const NOW = 100_000;
 const REPORT = {
   pause: (end, seconds) => end.notePause({ resumesAt: 1000 * seconds, closesAt: NOW }),
+  withdraw: (end) => end.withdraw(end.pauses),
+  'job ended': (end) => end.noteJobEnded(),
   deadline: (end, seconds) => end.noteDeadline({}, 1000 * seconds),
   awaited: (end, targets) => end.noteAwaited(targets),
   keep: (end, groupId) => end.keepGroup(groupId),

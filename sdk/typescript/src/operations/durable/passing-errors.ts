@@ -7,10 +7,11 @@
 
 import { causesOf } from '../consuming/verdicts.js';
 import type { Routine } from './routines.js';
+import { HANDLER } from './rules.js';
 
 /** Notes the failures that may be the cause of a routine's error. */
 export function doubt(routine: Routine, error: unknown): void {
-  const { store } = routine.execution;
+  const { job, store } = routine.execution;
   // Without branches, every later call depends on the error.
   if (!(store.isComplete && routine.hasBranches)) return;
   const outcomes = causesOf(error).flatMap((cause) => routine.errors.get(cause) ?? []);
@@ -19,6 +20,12 @@ export function doubt(routine: Routine, error: unknown): void {
   const kept = store.history.listedIn(routine.number, 'keeps');
   const doubts = failures.map(({ number }) => number).filter((number) => !kept.has(number));
   if (doubts.length > 0) store.appendNote(routine.number, { doubts });
+  else if (failures.length > 0 && routine.number === HANDLER) {
+    const first = Math.min(...failures.map(({ ends, number }) => ends || number));
+    job.remedy =
+      'This error is final, because a later call depends on it. To repeat the failed call, run `runstate retry ' +
+      `${job.taskId} --from-step ${first}\`. If the job has undone an earlier step, start from that.`;
+  }
 }
 
 /** Call this before a new call, when the replay has ended without those failures. */

@@ -201,7 +201,12 @@ export class Attempt {
     const isFutile = this.#store?.isAgent === true && followsFailedJob(error);
     const retry = verdict === 'retry' && !isFutile;
     const ms = retry ? this.#queue.retries.delayMs(message.attempt, this.#address.hasRetryDelay) : undefined;
-    const failing = this.#job.fail(error, { retry, ...(ms !== undefined && (await delayField(space, ms))) });
+    const { remedy } = this.#job;
+    const failing = this.#job.fail(error, {
+      retry,
+      ...(ms !== undefined && (await delayField(space, ms))),
+      ...(remedy !== undefined && { error: `${describeError(error)}\n${remedy}` }),
+    });
     if (timedOut) {
       this.#span.fail(error);
       lease.lose(error as TimeoutError); // the handler may still be running
