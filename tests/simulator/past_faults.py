@@ -40,6 +40,12 @@ PAST_FAULTS = {
         "agent(send(agent(raise_(outage='fatal')), parallel(flaky_effect(), result()), result()), approval())",
         "--seed 6",
     ),
+    "new_result_is_placed_before_a_replayed_one": (
+        "agent(draft(), parallel(call(agent(raise_(part='fleeting', outage='fatal'), streams=True)), "
+        "race(agent(effect(part='fleeting', takes=5), streams=True, turns=2), agent(effect(), streams=True), "
+        "then='collect-first')), approval(), streams=True)",
+        "--seed 62031",
+    ),
     "parallel_waits_for_one_job_swap_a_timeout": (
         "agent(send(agent(ask()), parallel(result(queued=True, seconds=1), result())))",
         "--seed 647",

@@ -37,6 +37,11 @@ class Line:
         self._last[loop] = place.passed
         return place
 
+    def last(self, loop: asyncio.AbstractEventLoop) -> Flag | None:
+        """Return the flag that is set when the last outcome has passed, or None if the line is empty."""
+        passed = self._last.get(loop)
+        return None if passed is None or passed.is_set() else passed
+
     def leave(self, place: Place, *, is_returned: bool, has_branches: bool) -> None:
         """Let the next outcome follow. Call this on the place's loop."""
         if is_returned and has_branches:

@@ -19,7 +19,7 @@ from runstate._operations.durable.rules import Record
 from runstate._operations.durable.warnings.divergence import Made, describe
 from runstate._runtime import clock
 from runstate.errors import LeaseLostError, NotFoundError, RunstateError
-from runstate.signals import Flag, call_in
+from runstate.signals import AnyOf, Flag, call_in
 
 
 class _AnsweredError(Exception):
@@ -160,6 +160,7 @@ class RecordedCall:
                     await turns.stop_checking(call)
             found = await self._look_up()
             with self._routine.busy_with():
+                await self._let_replayed_outcomes_pass()
                 return await self._record(found)
         finally:
             with self._store.lock:
@@ -225,6 +226,14 @@ class RecordedCall:
             raise
         finally:
             remove()
+
+    async def _let_replayed_outcomes_pass(self) -> None:
+        """During a replay, a new note is placed before the awaited record. So that must not be ahead in the line."""
+        routine = self._routine
+        while self._loop is not None and routine.replay.awaited is not None and not routine.is_closed:
+            if self._answer is not None or (last := routine.line.last(self._loop)) is None:
+                return
+            await self._call.wait(AnyOf([last, self._answered]))
 
     async def _record(self, found: Task | RunstateError | None) -> Task | None:
         """Record what the call has found, and return it. The next record is written later, so it need not wait."""

@@ -136,6 +136,8 @@ export class RecordedCall {
         throw error;
       }
     }
+    // During a replay, a new note is placed before the awaited record. So it is written and returned in one turn.
+    if (routine.replay.awaited && this.#answer === undefined) await this.#region.track(setImmediate());
     const isOwn = this.#answer === undefined;
     // In a closed routine, no call can follow.
     if (isOwn && !routine.isClosed) this.#write(found);
@@ -203,9 +205,10 @@ export class RecordedCall {
     const { routine } = this;
     const answer = this.#answer;
     const written = answer?.written ?? routine.execution.store.flushed;
+    const isReplaying = routine.replay.awaited !== undefined;
     if (answer && !isOwn) found = await this.#taskOf(answer.ending);
-    if (routine.hasBranches) await written;
-    if (answer === undefined) await setImmediate(); // the promise may be that of another call's outcome
+    if (routine.hasBranches && !isReplaying) await written;
+    if (answer === undefined && !isReplaying) await setImmediate(); // the promise may be that of another outcome
     if (isRunstateError(found)) throw found;
     if (answer && found) this.#results.noteReturned(answer.ending, found);
     return found;
