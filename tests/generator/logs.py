@@ -24,7 +24,7 @@ EXPECTED_WARNINGS = [
     r"keeps its worker while it waits for other jobs",  # a hint after a minute
     # A sub-agent's failure can leave a step before the step's other branch has replayed its records.
     r"restarts once, because its replay failed before .*: TaskFailedError",
-    r"restarts once, because its replay failed before step .*: the service is down",  # so can any other first error
+    r"restarts once, because its replay failed before .*: the service is down",  # so can any other first error
     r"step 'step' \(record \d+\) has failed before it came back",
     r"is stopping because it received SIGTERM",
     r"because it waits for jobs that no worker has taken",
@@ -102,7 +102,8 @@ def _is_harmless(warning, trace, agent):
     if "has stopped a branch before" in warning:  # a step has failed, or its caller has given up
         nodes = list(walk_own(agent))
         return any(map(may_leave_branches, nodes)) or any(
-            is_step(node) and "parallel" in kinds_in(node) for node in nodes
+            (is_step(node) and "parallel" in kinds_in(node)) or (node["kind"] == "race" and node["in_step"])
+            for node in nodes
         )
     if "starts only at its next wake" in warning:
         return bool(branches)  # a slow branch looks idle

@@ -29,39 +29,45 @@ class Mutant:
 MUTANTS = {
     # A step counted as running only once its start was written, so it ran unrecorded if a parallel branch raised.
     "starting-step": Mutant(
-        "_operations/durable/flows.py",
-        "with call.starting():",
-        "if True:",
+        "_operations/durable/gate.py",
+        "call.routine.track_task(task)",
+        "pass",
         "agent(parallel(effect(), raise_()))",
     ),
     # A wait that a step had left open cancelled the step's task at a pause, even while that was writing the outcome.
     "pause-during-write": Mutant(
         "_operations/durable/calls.py",
-        "is_running = self.routine in self.execution.routines",
+        "is_running = routine.ending is None and routine in self.execution.routines",
         "is_running = True",
         "agent(step(parallel(timer(), raise_()), attempts=8))",
     ),
     # A lead that was cancelled just as its first gather began left its sub-agents running.
     "cancelled-first-gather": Mutant(
         "verbs/queues/gather_group.py",
-        "await self._confirm_owner()",
-        "pass",
+        "need)\n            await self._confirm_owner()",
+        "need)",
         "agent(draft(), sub_agents(agent(ask()), seconds=0.3))",
         "--incident long-cancel@3",
     ),
-    # A step that had moved a handle to a retried job made a replay miss the notes on that handle's waits.
-    "moved-handle": Mutant(
-        "_operations/durable/other_jobs/child_notes.py",
-        "return latest_id if has_notes else first_id",
-        "return latest_id",
-        "agent(draft(), send(agent(call(agent(raise_(outage='fatal'))), streams=True), retry(), result()), approval())",
-        "--seed 3",
+    # A branch that had outlived a failed try went on beside the next one, so both ran its steps.
+    "ended-try": Mutant(
+        "_operations/durable/tries.py",
+        'routine.ending = "raised"',
+        "pass",
+        "agent(step(parallel(raise_(), sequence(effect(), delay(), effect(takes=2))), attempts=8))",
     ),
-    # A retry of an agent reopened a failure that it had handled, if one of its steps had seen that failure first.
-    "failure-seen-in-step": Mutant(
-        "_operations/durable/other_jobs/children.py",
-        "if self._needs_own_note(note, task):",
+    # A replay returned the results of two jobs in one turn of the event loop, so a race had another winner.
+    "results-in-one-turn": Mutant(
+        "_operations/durable/line.py",
+        "if is_returned and has_branches:",
         "if False:",
+        "agent(race(agent(effect(takes=2), turns=2), agent(effect()), then='collect-first'), approval())",
+    ),
+    # A retry of an agent reopened a failure that it had handled.
+    "handled-failure": Mutant(
+        "_operations/durable/other_jobs/recorded_call.py",
+        "if has_succeeded(ending) or self._results.is_handled(ending):",
+        "if has_succeeded(ending):",
         "agent(send(agent(raise_(outage='fatal')), result(in_step=True), result()), raise_(outage='fatal'))",
     ),
 }
