@@ -10,6 +10,8 @@ after each but the last, and is named after the SDKs that its parts are offered 
 
 A history that a new worker begins has format 3, which old workers skip. One that 0.2.0 began also gets that format if a
 new worker runs the second part, which starts steps. One that 0.3.0 began keeps its format.
+
+Beside 0.5.0, the orders are an agent's. Its new histories have format 5, and one that 0.5.0 began keeps its format.
 """
 
 import json
@@ -31,7 +33,7 @@ from tests.typescript.peers import NODE_PROGRAMS, Peer
 
 pytestmark = pytest.mark.slow
 
-LEVELS = {"0.2.0": 4, "0.3.0": 5}  # whose baselines have these SDKs
+LEVELS = {"0.2.0": 4, "0.3.0": 5, "0.5.0": 7}  # whose baselines have these SDKs
 ORDERS = {"-".join(sdks): sdks for sdks in product(("old", "new"), repeat=4)}
 EFFECTS = [
     *("triage by gpt-4o", "triage by gpt-4o-mini", "plan by gpt-4o-mini"),
@@ -112,7 +114,7 @@ class Upgrade:
                 self._run_orders(sdk)
 
     def needs_new_worker(self, order, part):
-        """Return whether an order's history has format 3 when this part, counted from 0, is due."""
+        """Return whether old workers skip an order's history when this part, counted from 0, is due."""
         raising_parts = 2 if self.release == "0.2.0" else 1
         return "new" in ORDERS[order][: min(part, raising_parts)]
 
@@ -128,7 +130,7 @@ class Upgrade:
     def _worker(self, sdk):
         (command, environ), day = self._workers[sdk], len(self._peers) + 1
         environ = tree_environ() | self._server.environ() | environ
-        environ |= {"RUNSTATE_RUN": "upgrade", "SDK": sdk, "TODAY": f"2027-01-0{day}"}
+        environ |= {"RUNSTATE_RUN": "upgrade", "SDK": sdk, "RELEASE": self.release, "TODAY": f"2027-01-0{day}"}
         with closing(Peer(sdk, command, self._folder / f"{day}-{sdk}.log", environ=environ)) as peer:
             self._peers.append(peer)
             yield
@@ -212,12 +214,12 @@ def test_step_keeps_its_key_whichever_worker_began_it(upgrade):
     assert len({seen[0] for seen in keys.values()}) == len(ORDERS)
 
 
-def test_key_has_at_most_39_characters_in_a_history_of_format_3(upgrade):
+def test_key_has_at_most_39_characters_in_a_history_of_a_later_format(upgrade):
     orders = [order for order in ORDERS if upgrade.needs_new_worker(order, 2)]
     assert max(len(upgrade.reported("key", order)[0]) for order in orders) <= 39
 
 
-def test_old_worker_resumes_a_history_unless_it_has_format_3(upgrade):
+def test_old_worker_resumes_a_history_unless_it_has_a_later_format(upgrade):
     for order, sdks in ORDERS.items():
         expected = ["new" if upgrade.needs_new_worker(order, part) else sdk for part, sdk in enumerate(sdks)]
         assert upgrade.reported("start", order) == expected, order

@@ -6,6 +6,7 @@ It prints a JSON line for each start of a handler, each key that a step sees, an
 import json
 import os
 import uuid
+from functools import partial
 
 import httpx2
 
@@ -13,6 +14,7 @@ import runstate
 
 SDK = os.environ["SDK"]
 TODAY = os.environ["TODAY"]
+define_orders = runstate.agent if os.environ["RELEASE"] == "0.5.0" else partial(runstate.queue, durable=True)
 
 
 def report(kind, job, value):
@@ -68,7 +70,7 @@ def pay(job):
     return [*seen, act(job, "pay", seen)]
 
 
-@runstate.queue("orders", durable=True, attempts=1, concurrency=4)
+@define_orders("orders", attempts=1, concurrency=4)
 def order(job):
     report("start", job, SDK)
     seen = [*ask_with_fallback(job, "triage"), ask(job, "plan").json()["id"]]

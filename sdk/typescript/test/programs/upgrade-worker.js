@@ -72,6 +72,7 @@ async function approval(job) {
   return [await receive('approval'), await receive('approval'), context().jobId];
 }
 
-queue('orders', order, { durable: true, attempts: 1, concurrency: 4 });
+if (process.env.RELEASE === '0.5.0') runstate.agent('orders', order, { attempts: 1, concurrency: 4 });
+else queue('orders', order, { durable: true, attempts: 1, concurrency: 4 });
 queue('approvals', approval, { durable: true, attempts: 1 });
 await serve();
