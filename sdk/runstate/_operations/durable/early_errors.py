@@ -42,8 +42,8 @@ async def restart_after(call: DurableCall, error: BaseException, unread: Record)
         await try_other_version(call)
         return
     text = shorten(exceptions.redact(format_error(error), execution.secrets), LOGGED_CHARACTERS)
+    await call.append("note", {"restarted": True})  # which is refused if the error means that the job has ended
     report(f"job {task_id} restarts once, because its replay failed before {describe(unread)}: {text}")
-    await call.append("note", {"restarted": True})
     raise call.interrupt(Restart("its replay failed", execution.backoff_seconds))
 
 

@@ -31,10 +31,10 @@ export async function restartAfter(routine: Routine, error: unknown, unread: His
   const { job, store, secrets, settings } = routine.execution;
   if (restartNotes(routine).length > 0 || store.history.versionTrial(job.taskId!)) return tryOtherVersion(routine);
   const text = shorten(redact(describeError(error), secrets), LOGGED_CHARACTERS);
+  await routine.append({ kind: 'note' }, { restarted: true }); // which is refused if the error means that the job has ended
   job.space.session.warn(
     `job ${job.taskId} restarts once, because its replay failed before ${describe(unread)}: ${text}`,
   );
-  await routine.append({ kind: 'note' }, { restarted: true });
   throw routine.interrupt(new Restart('its replay failed', settings.backoffMs?.()));
 }
 
