@@ -1,7 +1,8 @@
 """Replay a job without a lease, a live call or a write, to learn whether its handler repeats its history.
 
 The check is the worker's own replay, with a store that keeps its writes in memory. So it tries versions and discards
-tails as a worker would.
+tails as a worker would, and the two cannot disagree. A call without a record pauses its branch, as a wait does.
+`Space.request` refuses every write of the check's code, so a new verb is safe before anyone has thought of checks.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Run one question of a durable job. It is a wait on a random topic, with a step between its start and its outcome."""
+"""Run one question of a durable job. It is a wait on a random topic, with a step between its start and its outcome.
+
+An error of `notify` fails the attempt. A handler that caught it would go on while the question still took answers.
+"""
 
 from __future__ import annotations
 

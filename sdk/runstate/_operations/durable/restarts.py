@@ -1,4 +1,7 @@
-"""Limit the restarts that the SDK decides itself. They use no attempt, so nothing else would end a loop of them."""
+"""Limit the restarts that the SDK decides itself. They use no attempt, so nothing else would end a loop of them.
+
+The count is a note, because each delivery can go to another worker.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Replay a wait for a message, receive one, or pause for it."""
+"""Replay a wait for a message, receive one, or pause for it.
+
+A pause is a postponement. The cluster removes its delay if the message has arrived since the last read, or the job
+would sleep through it. For the same reason it can refuse a timeout, and the job then restarts. An empty note takes the
+number of that record, so the results of other branches are still written.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
 """Notice a tool that has run outside the history, and so runs again at every restart.
 
 The SDK sees no tool, only a response that calls it and a later request that returns its result. A tool is suspect if no
-step has its name, and the routine has recorded nothing in between.
+step has its name, and the routine has recorded nothing in between. A warning before that request would also name
+output tools and denied calls, which never run, and the tools of a parallel agent. In doubt, the SDK stays quiet.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 /**
  * Notes which of a routine's waits for jobs had not succeeded when it went on, and decides when to forget that.
  *
- * The Python SDK's other_jobs/DESIGN.md explains the rules, and sdk/fixtures/other-jobs.json specifies them for both.
+ * The Python SDK's inferred/DESIGN.md explains the rules, and sdk/fixtures/other-jobs.json specifies them for both.
  */
 
 import { type HistoryRecord, isStart } from '../../rules.js';
