@@ -17,7 +17,7 @@ import runstate
 from chaos.workloads.evidence import Evidence
 from chaos.workloads.queue import BACKOFF
 from chaos.workloads.worker import EXPECTED_ERRORS, Worker
-from runstate._operations.durable.routines import ROUTINE
+from runstate._operations.durable.state.routines import ROUTINE
 from runstate._runtime.loop import run_async
 
 NAME = "questions"

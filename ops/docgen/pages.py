@@ -1,8 +1,8 @@
 """Collect the pages of the documentation site and adapt their links. Run by `make docs` before Sphinx.
 
 The site consists of the Markdown files in ops/docs, the guides that live next to the code (`GUIDES`) and every
-DESIGN.md and FORMAT.md. All of them are written for readers of the repository. `stage` copies them into one folder for
-Sphinx and rewrites their relative links:
+DESIGN.md. All of them are written for readers of the repository. `stage` copies them into one folder for Sphinx and
+rewrites their relative links:
 
 - A link to a page, or to a folder with a DESIGN.md or README.md that is a page, leads to that page.
 - A link to a source file or picture leads to the file, which Sphinx copies into the site.
@@ -35,7 +35,7 @@ GUIDES = {
     "typescript": "sdk/typescript/README.md",
     "upgrading": "ops/UPGRADING.md",
 }
-# Each DESIGN.md in or below these folders becomes the page `inside/<its folder>`, with a FORMAT.md below it.
+# Each DESIGN.md in or below these folders becomes the page `inside/<its folder>`.
 DESIGN_FOLDERS = ("statemachine", "cluster", "api", "sdk", "chaos")
 # Paths that are not on the site, with the page that replaces them in links.
 SUBSTITUTES = {"README.md": "index", "ops/docs": "index", "sdk/examples": "index"}
@@ -57,8 +57,6 @@ def sources() -> dict[str, Path]:
             parent = file.parent.relative_to(ROOT)
             if not any(part.startswith(".") or part == "node_modules" for part in parent.parts):
                 files[f"inside/{parent}"] = file
-                if (stored := file.with_name("FORMAT.md")).exists():
-                    files[f"inside/{parent}/format"] = stored
     return files
 
 

@@ -29,14 +29,14 @@ class Mutant:
 MUTANTS = {
     # A step counted as running only once its start was written, so it ran unrecorded if a parallel branch raised.
     "starting-step": Mutant(
-        "_operations/durable/gate.py",
+        "_operations/durable/engine/gate.py",
         "call.routine.track_task(task)",
         "pass",
         "agent(parallel(effect(), raise_()))",
     ),
     # A wait that a step had left open cancelled the step's task at a pause, even while that was writing the outcome.
     "pause-during-write": Mutant(
-        "_operations/durable/calls.py",
+        "_operations/durable/engine/calls.py",
         "is_running = routine.ending is None and routine in self.execution.routines",
         "is_running = True",
         "agent(step(parallel(timer(), raise_()), attempts=8))",
@@ -58,7 +58,7 @@ MUTANTS = {
     ),
     # A replay returned the results of two jobs in one turn of the event loop, so a race had another winner.
     "results-in-one-turn": Mutant(
-        "_operations/durable/line.py",
+        "_operations/durable/state/line.py",
         "if is_returned and has_branches:",
         "if False:",
         "agent(race(agent(effect(takes=2), turns=2), agent(effect()), then='collect-first'), approval())",

@@ -14,7 +14,7 @@ from runstate import _native
 from runstate._operations.billing.double_charges import note_further_charge
 from runstate._operations.billing.holds import Hold, acquire_hold
 from runstate._operations.billing.refusals import note_refusal
-from runstate._operations.durable.routines import ROUTINE
+from runstate._operations.durable.state.routines import ROUTINE
 from runstate._operations.durable.warnings.idle_meters import IDLE_METERS
 from runstate._operations.job_context import confirm_attempt, raise_if_attempt_ended
 from runstate._operations.lookup import Resource, forget, put_by_name

@@ -9,7 +9,7 @@ from contextvars import copy_context
 from typing import Any, Generic, TypeVar, cast
 
 from runstate._native import start_thread
-from runstate._operations.durable.routines import outside_history
+from runstate._operations.durable.state.routines import outside_history
 from runstate._runtime.threads import wait_until_done
 from runstate.errors import ConfigError
 from runstate.llm.adapters.clients import library_of, make_transport

@@ -7,9 +7,9 @@ from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
 from typing import Any, Generic, TypeVar
 
-from runstate._operations.durable.calls import run_blocking
+from runstate._operations.durable.engine.calls import run_blocking
 from runstate._operations.durable.flows import Step, run_step
-from runstate._operations.durable.routines import ROUTINE, Routine
+from runstate._operations.durable.state.routines import ROUTINE, Routine
 from runstate._runtime.loop import run_async, run_sync
 from runstate.keys import hash_args
 from runstate.verbs.placement import place

@@ -9,8 +9,8 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any, Literal
 
-from runstate._operations.durable.content import read_contents
-from runstate._operations.durable.store import read_pages
+from runstate._operations.durable.history.content import read_contents
+from runstate._operations.durable.history.store import read_pages
 from runstate._runtime.reporting import report_once
 from runstate._runtime.timestamps import from_rfc3339
 from runstate._session.session import Space

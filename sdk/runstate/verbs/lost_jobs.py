@@ -13,7 +13,7 @@ from typing import TypeVar
 
 from runstate._operations.call_tracking import setting
 from runstate._operations.consuming.delays import RetryLater
-from runstate._operations.durable.routines import ROUTINE, RUNNING, Execution, current_runner
+from runstate._operations.durable.state.routines import ROUTINE, RUNNING, Execution, current_runner
 from runstate._operations.job_context import JOB
 from runstate._runtime.reporting import report, report_once
 from runstate.errors import ConfigError, NonRetryableError

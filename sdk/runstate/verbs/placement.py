@@ -20,10 +20,10 @@ from typing import Any, TypeVar
 from weakref import WeakKeyDictionary
 
 from runstate._operations.consuming.verdicts import classify
-from runstate._operations.durable.calls import DurableCall
-from runstate._operations.durable.routines import ROUTINE, Routine
-from runstate._operations.durable.rules import Record
-from runstate._operations.durable.store import Store
+from runstate._operations.durable.engine.calls import DurableCall
+from runstate._operations.durable.history.rules import Record
+from runstate._operations.durable.history.store import Store
+from runstate._operations.durable.state.routines import ROUTINE, Routine
 from runstate._session.session import Space
 from runstate.errors import ConflictError, NonRetryableError, NotFoundError, StoppedError, ValidationError
 from runstate.keys import hash_args

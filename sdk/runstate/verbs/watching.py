@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from datetime import datetime
 
-from runstate._operations.durable.routines import keeping_busy
+from runstate._operations.durable.state.routines import keeping_busy
 from runstate._operations.event_stream import (
     WAIT_SECONDS,
     AsyncEvents,

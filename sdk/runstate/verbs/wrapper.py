@@ -11,7 +11,7 @@ from types import FrameType, FunctionType
 from typing import Any, TypeVar, cast
 
 from runstate._operations import call_tracking
-from runstate._operations.durable.routines import keeping_busy
+from runstate._operations.durable.state.routines import keeping_busy
 from runstate._runtime.checking import is_checking
 from runstate._runtime.loop import run_async, run_sync
 from runstate._runtime.sync_bridge import in_a_loop

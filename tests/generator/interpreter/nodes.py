@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import runstate
-from runstate._operations.durable.routines import ROUTINE
+from runstate._operations.durable.state.routines import ROUTINE
 from runstate._operations.job_context import JOB as ATTEMPT
 from tests.generator.language.programs import mix
 

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import runstate
 import runstate.llm
-from runstate._operations.durable.store import Store
+from runstate._operations.durable.history.store import Store
 from tests.generator.interpreter.blocks import Block
 from tests.generator.interpreter.leads import Lead
 from tests.generator.interpreter.modes import Tasks, Threads

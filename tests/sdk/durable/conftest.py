@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from runstate._operations.deadlocks import reports, waits
-from runstate._operations.durable import turns
+from runstate._operations.durable.engine import turns
 from runstate._operations.durable.other_jobs import pauses
 from runstate._runtime import clock
 from runstate.verbs.queues import attempt

@@ -9,7 +9,7 @@ import runstate
 import runstate.testing
 from chaos.harness.waiting import HANG_SECONDS
 from runstate import ConfigError, NonRetryableError, TaskFailedError
-from runstate._operations.durable import store
+from runstate._operations.durable.history import store
 from runstate._runtime.loop import run_sync
 from tests.sdk.durable.scene import wait_for
 from tests.sdk.durable.test_child_replay import cancelled_caller, own_timeout, race

@@ -8,7 +8,7 @@ import httpx2
 import pytest
 
 from runstate import TaskFailedError, step
-from runstate._operations.durable import gate, turns
+from runstate._operations.durable.engine import gate, turns
 from runstate.llm.adapters import queued_bodies
 from tests.sdk.durable.scene import until
 from tests.sdk.durable.test_model_calls import EVENTS, STREAMED, URL, World, refuse_connection, stream_of

@@ -332,7 +332,7 @@ def test_a_step_in_the_default_executor_is_recorded_unless_its_history_is_older(
 
     scene.start(program)
     with monkeypatch.context() as patch:
-        patch.setattr("runstate._operations.durable.store.PLAIN_FORMAT", first_format)
+        patch.setattr("runstate._operations.durable.history.store.PLAIN_FORMAT", first_format)
         scene.pause()
     assert scene.client.check_replay().passed == 1
     scene.job.send("ok", True)

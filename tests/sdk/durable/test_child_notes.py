@@ -2,8 +2,8 @@
 
 import pytest
 
+from runstate._operations.durable.history.store import Store
 from runstate._operations.durable.other_jobs.inferred.child_notes import ChildNotes
-from runstate._operations.durable.store import Store
 from tests.sdk.support.fixtures import cases
 
 TIMEOUT_SECONDS = 60

@@ -9,9 +9,9 @@ import pytest
 import runstate
 from chaos.harness.waiting import HANG_SECONDS
 from runstate import NonRetryableError, RetryLater, TaskFailedError, step
-from runstate._operations.durable import store
+from runstate._operations.durable.history import store
 from runstate._operations.durable.other_jobs.inferred import child_notes
-from runstate._operations.durable.routines import ROUTINE
+from runstate._operations.durable.state.routines import ROUTINE
 from runstate._runtime.loop import run_sync
 from tests.sdk.durable.scene import STUCK, until, wait_for
 from tests.sdk.support.workers import serving

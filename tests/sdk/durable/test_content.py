@@ -11,7 +11,7 @@ import runstate
 import runstate.testing
 from chaos.harness.waiting import HANG_SECONDS
 from runstate import AuthError, ConfigError, RetryLater, Runstate, StepContent, ToolCall, areceive, areceive_any, step
-from runstate._operations.durable import content
+from runstate._operations.durable.history import content
 from runstate._runtime.loop import run_sync
 from tests.api.support.durable_job import encode_body
 from tests.sdk.durable.scene import opening, wait_for

@@ -11,7 +11,7 @@ import pytest
 import runstate
 from chaos.harness.waiting import HANG_SECONDS
 from runstate import step
-from runstate._operations.durable import store
+from runstate._operations.durable.history import store
 from runstate._runtime.frame_leases import thread_frames
 from tests.sdk.durable.scene import wait_for
 from tests.sdk.support.workers import serving

@@ -5,7 +5,7 @@ import re
 import pytest
 
 from runstate import errors
-from runstate._operations.durable.exceptions import rebuild
+from runstate._operations.durable.history.exceptions import rebuild
 from tests.sdk.support.fixtures import cases
 
 

@@ -293,8 +293,8 @@ def test_embeddings_are_recorded_only_outside_steps(scene, warned):
     [
         (None, None, 2),
         ("runstate.llm.adapters.transports.is_step_embedding", lambda *_: False, 2),
-        ("runstate._operations.durable.embeddings.STEP_BYTES_MAX", 100, 3),
-        ("runstate._operations.durable.store.Store.is_half_full", True, 4),
+        ("runstate._operations.durable.history.embeddings.STEP_BYTES_MAX", 100, 3),
+        ("runstate._operations.durable.history.store.Store.is_half_full", True, 4),
     ],
     ids=["today", "as by 0.2.0", "beyond the limit", "half full"],
 )
@@ -323,7 +323,7 @@ def test_embeddings_in_an_unfinished_step_are_replayed_or_else_reported(
 
 
 def test_a_finished_step_frees_the_room_of_its_embeddings(scene, monkeypatch):
-    monkeypatch.setattr("runstate._operations.durable.store.BYTES_MAX", 100_000)
+    monkeypatch.setattr("runstate._operations.durable.history.store.BYTES_MAX", 100_000)
     http = metered(scene, lambda _: httpx2.Response(200, json={"data": os.urandom(15_000).hex()}))
 
     @step

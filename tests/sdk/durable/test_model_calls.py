@@ -16,7 +16,7 @@ import runstate
 from chaos.harness.waiting import HANG_SECONDS
 from runstate import RetryLater, Runstate, StepContent, TaskFailedError, step
 from runstate._operations.billing import holds
-from runstate._operations.durable import store
+from runstate._operations.durable.history import store
 from runstate._transport.http import HttpClient
 from runstate.llm import Meter
 from tests.sdk.durable.scene import define

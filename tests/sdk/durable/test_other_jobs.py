@@ -4,7 +4,7 @@ import pytest
 
 import runstate
 from runstate import NotFoundError, TaskFailedError, step
-from runstate._operations.durable import store
+from runstate._operations.durable.history import store
 from runstate.testing import server
 from tests.sdk.durable.test_steps import finish, pause, start
 

@@ -10,9 +10,9 @@ import pytest
 import runstate
 from chaos.harness.waiting import HANG_SECONDS
 from runstate import step
+from runstate._operations.durable.history.store import Store
 from runstate._operations.durable.other_jobs import pauses
-from runstate._operations.durable.routines import ROUTINE
-from runstate._operations.durable.store import Store
+from runstate._operations.durable.state.routines import ROUTINE
 from runstate._operations.job_context import JOB
 from runstate.testing import server
 from runstate.verbs.queues.gather_group import Group

@@ -12,9 +12,9 @@ from pydantic import BaseModel
 import runstate
 from chaos.harness.waiting import HANG_SECONDS
 from runstate import ConfigError, ConflictError, NotFoundError, ValidationError, aask, areceive, step
-from runstate._operations.durable.attempt_end import Phase
-from runstate._operations.durable.routines import ROUTINE
-from runstate._operations.durable.store import Store
+from runstate._operations.durable.history.store import Store
+from runstate._operations.durable.state.attempt_end import Phase
+from runstate._operations.durable.state.routines import ROUTINE
 from runstate._runtime.loop import run_sync
 from runstate.testing import server
 from runstate.verbs import question_rows

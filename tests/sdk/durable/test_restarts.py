@@ -8,8 +8,8 @@ import pytest
 import runstate
 from chaos.harness.waiting import HANG_SECONDS
 from runstate import NonRetryableError, RetryLater, step
-from runstate._operations.durable import restarts
 from runstate._operations.durable.other_jobs.inferred.results import InferredResults
+from runstate._operations.durable.state import restarts
 from tests.sdk.durable.scene import until
 from tests.sdk.support.workers import serving
 

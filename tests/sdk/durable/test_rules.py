@@ -5,9 +5,9 @@ import json
 import httpx2
 import pytest
 
-from runstate._operations.durable import exceptions, store
-from runstate._operations.durable.rules import History, Record, Replay
-from runstate._operations.durable.step_keys import step_key
+from runstate._operations.durable.history import exceptions, store
+from runstate._operations.durable.history.rules import History, Record, Replay
+from runstate._operations.durable.state.step_keys import step_key
 from runstate.llm.adapters.recorded_form import replayed_headers, secrets_of
 from runstate.llm.adapters.request_identity import identify
 from runstate.llm.adapters.thinking import without_stale_thinking

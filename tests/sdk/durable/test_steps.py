@@ -15,7 +15,7 @@ import runstate
 from chaos.harness.waiting import HANG_SECONDS
 from runstate import ConfigError, ConflictError, NonRetryableError, RetryLater, Runstate, TaskFailedError, step
 from runstate._operations.consuming import refusals
-from runstate._operations.durable import store
+from runstate._operations.durable.history import store
 from runstate._session.session import Space
 from runstate.testing import server
 from tests.sdk.durable.scene import PATIENT, until, wait_for

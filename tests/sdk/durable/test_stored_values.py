@@ -15,8 +15,8 @@ import runstate.testing
 from chaos.harness.builds import tree_environ
 from chaos.harness.waiting import HANG_SECONDS
 from runstate import ConfigError, ResultTooLargeError, Runstate, step
-from runstate._operations.durable import store
-from runstate._operations.durable.routines import ROUTINE
+from runstate._operations.durable.history import store
+from runstate._operations.durable.state.routines import ROUTINE
 from runstate._runtime.loop import run_sync
 from runstate._values import payloads
 from tests.earlier_build import baseline_tree

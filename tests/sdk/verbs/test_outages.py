@@ -10,7 +10,7 @@ import pytest
 import runstate
 from chaos.harness.waiting import HANG_SECONDS, eventually
 from runstate import ConfigError, LeaseLostError, Runstate, UnavailableError, step
-from runstate._operations.durable.routines import RUNNING
+from runstate._operations.durable.state.routines import RUNNING
 from runstate._operations.job_context import confirm_attempt
 from runstate._runtime.frame_leases import inherited_leases
 from runstate._runtime.loop import private_loop, run_sync

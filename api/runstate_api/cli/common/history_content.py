@@ -28,7 +28,7 @@ def requiring_permission() -> Iterator[None]:
 
 def add_contents(records: list[Row], messages: list[Row]) -> list[Row]:
     """Return the model calls, steps and waits among all records, with a `content` in place of each body."""
-    from runstate._operations.durable.content import read_contents  # the SDK is slow to import
+    from runstate._operations.durable.history.content import read_contents  # the SDK is slow to import
     from runstate.config import resolve_payload_store
 
     contents = read_contents(records, messages, resolve_payload_store())

@@ -13,11 +13,11 @@ from dataclasses import dataclass
 from typing import Any
 
 from runstate._operations.consuming.delays import RetryLater
-from runstate._operations.durable import stored_values
-from runstate._operations.durable.identity import choose_version, find_job_id
-from runstate._operations.durable.routines import ROUTINE, CheckMode, Execution, ExecutionSettings
-from runstate._operations.durable.rules import HANDLER, Record, Replay
-from runstate._operations.durable.store import Store
+from runstate._operations.durable.engine import stored_values
+from runstate._operations.durable.history.rules import HANDLER, Record, Replay
+from runstate._operations.durable.history.store import Store
+from runstate._operations.durable.state.identity import choose_version, find_job_id
+from runstate._operations.durable.state.routines import ROUTINE, CheckMode, Execution, ExecutionSettings
 from runstate._operations.durable.warnings.divergence import describe
 from runstate._operations.job_context import JOB, JobContext, State
 from runstate._runtime import clock

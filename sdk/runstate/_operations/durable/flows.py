@@ -12,13 +12,14 @@ from typing import Any
 
 from runstate._operations.consuming.delays import RetryLater
 from runstate._operations.consuming.verdicts import mark_final
-from runstate._operations.durable import early_errors, exceptions, gate, stored_values, turns
-from runstate._operations.durable.calls import DurableCall
-from runstate._operations.durable.content import shorten
+from runstate._operations.durable.engine import early_errors, gate, stored_values, turns
+from runstate._operations.durable.engine.calls import DurableCall
+from runstate._operations.durable.history import exceptions
+from runstate._operations.durable.history.content import shorten
+from runstate._operations.durable.history.rules import Record
 from runstate._operations.durable.other_jobs.results import open_results
-from runstate._operations.durable.routines import Routine
-from runstate._operations.durable.rules import Record
-from runstate._operations.durable.step_keys import key_fields, step_key
+from runstate._operations.durable.state.routines import Routine
+from runstate._operations.durable.state.step_keys import key_fields, step_key
 from runstate._operations.durable.tries import after_error, ends_attempt, is_final, run_function
 from runstate._operations.durable.warnings.divergence import Made, describe
 from runstate.errors import DivergedError, NonRetryableError, StoppedError

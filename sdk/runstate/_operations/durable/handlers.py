@@ -9,15 +9,16 @@ from typing import TypeVar
 
 from runstate._operations.consuming.delays import RetryLater
 from runstate._operations.consuming.verdicts import follows_failed_job
-from runstate._operations.durable import early_errors, restarts
-from runstate._operations.durable.attempt_end import HandlerEnd, Phase
-from runstate._operations.durable.calls import DurableCall, Interrupted
-from runstate._operations.durable.identity import next_try, report_try
+from runstate._operations.durable.engine import early_errors
+from runstate._operations.durable.engine.calls import DurableCall, Interrupted
+from runstate._operations.durable.history.rules import HANDLER, STARTS, Record
 from runstate._operations.durable.other_jobs import job_waits
 from runstate._operations.durable.other_jobs.results import open_results
-from runstate._operations.durable.restarts import Restart
-from runstate._operations.durable.routines import RUNNING, Execution, Routine
-from runstate._operations.durable.rules import HANDLER, STARTS, Record
+from runstate._operations.durable.state import restarts
+from runstate._operations.durable.state.attempt_end import HandlerEnd, Phase
+from runstate._operations.durable.state.identity import next_try, report_try
+from runstate._operations.durable.state.restarts import Restart
+from runstate._operations.durable.state.routines import RUNNING, Execution, Routine
 from runstate._operations.durable.tries import after_error, ends_attempt, is_final, run_function
 from runstate._operations.durable.warnings.idle_meters import warn_of_idle_meters
 from runstate._runtime.reporting import report, report_once

@@ -10,11 +10,12 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any
 
-from runstate._operations.durable import flows, gate, turns, waits
-from runstate._operations.durable.calls import DurableCall
+from runstate._operations.durable import flows, waits
+from runstate._operations.durable.engine import gate, turns
+from runstate._operations.durable.engine.calls import DurableCall
 from runstate._operations.durable.flows import Step
-from runstate._operations.durable.routines import Routine
-from runstate._operations.durable.rules import Record
+from runstate._operations.durable.history.rules import Record
+from runstate._operations.durable.state.routines import Routine
 from runstate._operations.durable.warnings.divergence import Made
 from runstate._runtime import clock
 

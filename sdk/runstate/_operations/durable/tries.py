@@ -8,11 +8,11 @@ from typing import TypeVar
 
 from runstate._operations.consuming.delays import RetryLater
 from runstate._operations.consuming.verdicts import classify
-from runstate._operations.durable import gate, passing_errors, turns
-from runstate._operations.durable.calls import LOGGED_CHARACTERS, DurableCall
-from runstate._operations.durable.content import failure_text, shorten
-from runstate._operations.durable.routines import OTHER_JOBS, Execution, Routine, current_runner
-from runstate._operations.durable.rules import HANDLER
+from runstate._operations.durable.engine import gate, passing_errors, turns
+from runstate._operations.durable.engine.calls import LOGGED_CHARACTERS, DurableCall
+from runstate._operations.durable.history.content import failure_text, shorten
+from runstate._operations.durable.history.rules import HANDLER
+from runstate._operations.durable.state.routines import OTHER_JOBS, Execution, Routine, current_runner
 from runstate._runtime.reporting import report
 from runstate.errors import RunstateError
 

@@ -13,10 +13,11 @@ from datetime import datetime, timezone
 from typing import Any
 
 from runstate._operations.consuming.delays import DELAY_SECONDS_MAX
-from runstate._operations.durable import flows, gate, stored_values, turns
-from runstate._operations.durable.calls import DurableCall
-from runstate._operations.durable.routines import Routine
-from runstate._operations.durable.rules import Record
+from runstate._operations.durable import flows
+from runstate._operations.durable.engine import gate, stored_values, turns
+from runstate._operations.durable.engine.calls import DurableCall
+from runstate._operations.durable.history.rules import Record
+from runstate._operations.durable.state.routines import Routine
 from runstate._operations.durable.warnings.divergence import Made
 from runstate._runtime.reporting import report_once
 

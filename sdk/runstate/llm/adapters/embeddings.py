@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from runstate._operations.durable.routines import Routine, keeping_busy, outside_history
-from runstate._operations.durable.rules import HANDLER
+from runstate._operations.durable.history.rules import HANDLER
+from runstate._operations.durable.state.routines import Routine, keeping_busy, outside_history
 from runstate._runtime import tracing
 from runstate._runtime.checking import refuse_in_check
 from runstate._runtime.reporting import report_once

@@ -14,7 +14,7 @@ from typing import Any
 from weakref import WeakSet
 
 from runstate._operations.billing.charges import is_under_budget
-from runstate._operations.durable.routines import ROUTINE
+from runstate._operations.durable.state.routines import ROUTINE
 from runstate._operations.durable.warnings.idle_meters import IDLE_METERS
 from runstate._operations.job_context import JOB
 from runstate._runtime.checking import is_checking, refuse_in_check

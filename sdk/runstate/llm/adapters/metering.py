@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 from urllib.parse import unquote, urlsplit
 
-from runstate._operations.durable.routines import ROUTINE
+from runstate._operations.durable.state.routines import ROUTINE
 from runstate._operations.durable.warnings.idle_meters import IDLE_METERS
 from runstate.errors import ConfigError, NonRetryableError
 from runstate.llm import requests

@@ -7,8 +7,8 @@ import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from typing import Any
 
-from runstate._operations.durable.calls import DurableCall, run_blocking
-from runstate._operations.durable.gate import UNREAD_SECONDS
+from runstate._operations.durable.engine.calls import DurableCall, run_blocking
+from runstate._operations.durable.engine.gate import UNREAD_SECONDS
 from runstate._runtime import clock
 from runstate.llm.adapters.bodies import derive
 

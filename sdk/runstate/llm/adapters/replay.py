@@ -18,11 +18,12 @@ from contextvars import copy_context
 from functools import partial
 from typing import Any
 
-from runstate._operations.durable import exceptions, gate, turns
-from runstate._operations.durable.calls import DurableCall, run_blocking
-from runstate._operations.durable.restarts import Restart
-from runstate._operations.durable.routines import Routine, outside_history
-from runstate._operations.durable.rules import Record
+from runstate._operations.durable.engine import gate, turns
+from runstate._operations.durable.engine.calls import DurableCall, run_blocking
+from runstate._operations.durable.history import exceptions
+from runstate._operations.durable.history.rules import Record
+from runstate._operations.durable.state.restarts import Restart
+from runstate._operations.durable.state.routines import Routine, outside_history
 from runstate._operations.durable.tries import ends_attempt
 from runstate._operations.durable.warnings.divergence import Made
 from runstate._runtime import clock, tracing

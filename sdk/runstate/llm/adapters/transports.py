@@ -9,8 +9,8 @@ from __future__ import annotations
 from functools import partial
 from typing import Any
 
-from runstate._operations.durable.calls import run_blocking
-from runstate._operations.durable.routines import ROUTINE
+from runstate._operations.durable.engine.calls import run_blocking
+from runstate._operations.durable.state.routines import ROUTINE
 from runstate.llm import requests
 from runstate.llm.adapters.background import retrieval_of
 from runstate.llm.adapters.bodies import AsyncBody, SyncBody, derive, with_body

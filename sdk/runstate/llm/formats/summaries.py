@@ -10,7 +10,7 @@ from collections.abc import Callable, Hashable
 from dataclasses import dataclass, field
 from typing import Any
 
-from runstate._operations.durable.content import shorten
+from runstate._operations.durable.history.content import shorten
 from runstate._operations.streams.parts import Part
 from runstate.llm.formats.conversations import listed
 from runstate.llm.formats.fields import Json, at, count_at, object_at, objects_at, text_at

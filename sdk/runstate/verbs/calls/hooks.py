@@ -17,7 +17,7 @@ from typing import Any
 from runstate._operations import call_tracking, deadlocks
 from runstate._operations.background_retry import end_in_time
 from runstate._operations.billing.charges import Bill, reporting_to
-from runstate._operations.durable.routines import keeping_busy, outside_history
+from runstate._operations.durable.state.routines import keeping_busy, outside_history
 from runstate._operations.endings import Ending
 from runstate._operations.job_context import JOB
 from runstate._operations.lease_guard import LeaseGuard

@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 
 from runstate import _native
 from runstate._operations import call_tracking, deadlocks
-from runstate._operations.durable.routines import keeping_busy
+from runstate._operations.durable.state.routines import keeping_busy
 from runstate._operations.job_context import JOB
 from runstate._operations.lease_guard import LeaseGuard
 from runstate._runtime.loop import private_loop, run_async, run_sync, spawn_threadsafe

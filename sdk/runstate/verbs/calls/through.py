@@ -14,8 +14,8 @@ from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
 from typing import Any, TypeVar
 
-from runstate._operations.durable.queue_slots import QueueSlot
-from runstate._operations.durable.routines import ROUTINE, keeping_busy
+from runstate._operations.durable.engine.queue_slots import QueueSlot
+from runstate._operations.durable.state.routines import ROUTINE, keeping_busy
 from runstate._runtime.threads import is_async, wait_until_done
 from runstate.errors import ConfigError
 from runstate.signals import call_in, wait_async, wait_blocking

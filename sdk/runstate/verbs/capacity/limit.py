@@ -13,7 +13,7 @@ from runstate._operations.billing.charges import Bill, UnitsBill
 from runstate._operations.billing.holds import hold_stage, record_hold
 from runstate._operations.call_tracking import CallTracker
 from runstate._operations.capacity.quotas import HeldUnits, estimate_requirements, hold_units, wait_and_take
-from runstate._operations.durable.routines import keeping_busy
+from runstate._operations.durable.state.routines import keeping_busy
 from runstate._operations.lookup import OMITTED, Key, ResourceRef, parse_key
 from runstate._runtime.checking import is_checking
 from runstate._runtime.loop import run_async, run_sync

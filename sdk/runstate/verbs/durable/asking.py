@@ -12,11 +12,11 @@ from typing import Any
 
 from runstate._operations import call_tracking
 from runstate._operations.consuming.delays import parse_delay
-from runstate._operations.durable.calls import run_blocking
+from runstate._operations.durable.engine.calls import run_blocking
+from runstate._operations.durable.history.rules import Record
+from runstate._operations.durable.history.store import QUESTION_BYTES_MAX
 from runstate._operations.durable.questions import run_question
-from runstate._operations.durable.routines import ROUTINE, Routine
-from runstate._operations.durable.rules import Record
-from runstate._operations.durable.store import QUESTION_BYTES_MAX
+from runstate._operations.durable.state.routines import ROUTINE, Routine
 from runstate._runtime.loop import run_async, run_sync
 from runstate._runtime.threads import is_async
 from runstate._values.codec import QUESTION_DATA

@@ -11,10 +11,10 @@ from typing import Any, TypeVar, overload
 
 from runstate._operations import call_tracking
 from runstate._operations.consuming.delays import parse_delay
-from runstate._operations.durable.calls import DurableCall, run_blocking
-from runstate._operations.durable.early_errors import try_other_version
+from runstate._operations.durable.engine.calls import DurableCall, run_blocking
+from runstate._operations.durable.engine.early_errors import try_other_version
 from runstate._operations.durable.flows import Step, run_step
-from runstate._operations.durable.routines import ROUTINE, Routine
+from runstate._operations.durable.state.routines import ROUTINE, Routine
 from runstate._operations.durable.waits import run_wait
 from runstate._operations.durable.warnings import tools
 from runstate._runtime.reporting import report_once

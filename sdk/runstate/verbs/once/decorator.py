@@ -15,7 +15,7 @@ from typing import Any, Concatenate, NoReturn, ParamSpec, Protocol, TypeVar, ove
 
 from runstate._operations.billing.refusals import quotes_refused_key, refusals_under
 from runstate._operations.consuming.verdicts import classify
-from runstate._operations.durable.routines import ROUTINE
+from runstate._operations.durable.state.routines import ROUTINE
 from runstate._operations.durable.warnings import tools
 from runstate._operations.job_context import JOB
 from runstate._operations.once import ATTEMPTS_MAX, HeldKey, acquire, parse_last_error, wait_while_held

@@ -27,14 +27,14 @@ from runstate._operations.consuming.deliveries import LeasedMessage, format_erro
 from runstate._operations.consuming.django import call_and_close
 from runstate._operations.consuming.handlers import await_handler, call_handler
 from runstate._operations.consuming.verdicts import Verdict, classify, follows_failed_job
-from runstate._operations.durable import stored_values
-from runstate._operations.durable.calls import run_blocking
+from runstate._operations.durable.engine import stored_values
+from runstate._operations.durable.engine.calls import run_blocking
+from runstate._operations.durable.engine.held_up import HoldUpWatch
 from runstate._operations.durable.handlers import end_without, run_handler
-from runstate._operations.durable.held_up import HoldUpWatch
-from runstate._operations.durable.identity import open_history
+from runstate._operations.durable.history.store import Store
 from runstate._operations.durable.other_jobs.pauses import Pauser
-from runstate._operations.durable.routines import Execution
-from runstate._operations.durable.store import Store
+from runstate._operations.durable.state.identity import open_history
+from runstate._operations.durable.state.routines import Execution
 from runstate._operations.job_context import JobContext
 from runstate._runtime import clock, tracing
 from runstate._runtime.loop import private_loop, run_async

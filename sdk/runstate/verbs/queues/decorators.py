@@ -9,7 +9,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
 
 from runstate._operations.consuming.delays import parse_delay
-from runstate._operations.durable.routines import ExecutionSettings
+from runstate._operations.durable.state.routines import ExecutionSettings
 from runstate._operations.lookup import Key
 from runstate._runtime.reporting import report_once
 from runstate._runtime.shutdown import Event, forward_event, handle_shutdown_signals

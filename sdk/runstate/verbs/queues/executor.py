@@ -10,7 +10,7 @@ from contextvars import copy_context
 from functools import cache, partial, wraps
 from typing import Any, TypeVar
 
-from runstate._operations.durable.routines import ROUTINE
+from runstate._operations.durable.state.routines import ROUTINE
 from runstate._runtime.loop import running_loop
 from runstate.units import check_count
 from runstate.verbs.lost_jobs import with_submitter, works_for_job

@@ -13,9 +13,9 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import accumulate
 from typing import Any
 
+from runstate._operations.durable.history.rules import STARTS
 from runstate._operations.durable.other_jobs import job_waits
-from runstate._operations.durable.routines import JobWait
-from runstate._operations.durable.rules import STARTS
+from runstate._operations.durable.state.routines import JobWait
 from runstate._operations.job_context import JOB, job_in
 from runstate._runtime.loop import run_async, running_loop
 from runstate._values import payloads

@@ -11,11 +11,12 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from runstate._operations.durable import exceptions, stored_values
-from runstate._operations.durable.calls import DurableCall
+from runstate._operations.durable.engine import stored_values
+from runstate._operations.durable.engine.calls import DurableCall
 from runstate._operations.durable.flows import Step, run_step
+from runstate._operations.durable.history import exceptions
 from runstate._operations.durable.other_jobs import job_waits
-from runstate._operations.durable.routines import ROUTINE, JobWait, Routine
+from runstate._operations.durable.state.routines import ROUTINE, JobWait, Routine
 from runstate._operations.job_context import until_attempt_ends
 from runstate._session.retry import retry_transient
 from runstate._session.session import Space

@@ -23,9 +23,9 @@ from datetime import tzinfo
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, overload
 
 from runstate._operations.consuming.delays import parse_delay
-from runstate._operations.durable import stored_values
+from runstate._operations.durable.engine import stored_values
 from runstate._operations.durable.other_jobs import children
-from runstate._operations.durable.routines import ROUTINE, ExecutionSettings, JobWait, Routine
+from runstate._operations.durable.state.routines import ROUTINE, ExecutionSettings, JobWait, Routine
 from runstate._operations.job_context import job_in, raise_if_attempt_ended
 from runstate._operations.lookup import OMITTED, Omitted
 from runstate._runtime import tracing, worker_loop

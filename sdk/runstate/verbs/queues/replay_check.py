@@ -13,11 +13,11 @@ from typing import Any
 from runstate._operations.consuming.deliveries import LeasedMessage
 from runstate._operations.consuming.django import call_and_close
 from runstate._operations.consuming.handlers import await_handler, call_handler
-from runstate._operations.durable.calls import run_blocking
 from runstate._operations.durable.check import Check, Finding
-from runstate._operations.durable.content import shorten
+from runstate._operations.durable.engine.calls import run_blocking
 from runstate._operations.durable.handlers import run_handler
-from runstate._operations.durable.routines import CheckMode, Execution
+from runstate._operations.durable.history.content import shorten
+from runstate._operations.durable.state.routines import CheckMode, Execution
 from runstate._runtime import clock
 from runstate._runtime.loop import run_async
 from runstate._runtime.reporting import printable, report_once

@@ -11,7 +11,7 @@ from weakref import WeakValueDictionary
 
 from runstate._operations.consuming.consumer import CANCELLED, Consumer
 from runstate._operations.consuming.deliveries import LeasedMessage, Source
-from runstate._operations.durable import store
+from runstate._operations.durable.history import store
 from runstate._operations.job_context import JobContext
 from runstate._runtime.loop import running_loop
 from runstate._runtime.reporting import report

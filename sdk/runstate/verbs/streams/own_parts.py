@@ -6,7 +6,7 @@ import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-from runstate._operations.durable.routines import ROUTINE, RUNNING, Routine
+from runstate._operations.durable.state.routines import ROUTINE, RUNNING, Routine
 from runstate._operations.job_context import JOB
 from runstate._operations.streams.parts import Part
 from runstate._runtime.reporting import report_once

@@ -5,7 +5,7 @@ import { ConfigError } from '../errors.js';
 import type { Lease } from '../leases/lease.js';
 import type { Acquisition } from '../operations/acquire.js';
 import { holding } from '../operations/deadlocks/waits.js';
-import { interruptible, regions, untilInterrupted } from '../operations/durable/regions.js';
+import { interruptible, regions, untilInterrupted } from '../operations/durable/state/regions.js';
 import { onAbort } from '../runtime/signals.js';
 
 export function checkLeaseSeconds(leaseSeconds: number | undefined): number | undefined {

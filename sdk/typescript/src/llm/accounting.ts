@@ -5,7 +5,7 @@ import { BudgetExceededError, ConfigError, NonRetryableError } from '../errors.j
 import { formatAmount, parseAmount } from '../money.js';
 import { noteFurtherCharge } from '../operations/billing/double-charges.js';
 import type { Hold } from '../operations/billing/holds.js';
-import { routines } from '../operations/durable/routines.js';
+import { routines } from '../operations/durable/state/routines.js';
 import { idleMeters } from '../operations/durable/warnings/idle-meters.js';
 import { currentJob } from '../operations/job-context.js';
 import { getByName } from '../operations/lookup.js';

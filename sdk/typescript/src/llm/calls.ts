@@ -4,7 +4,7 @@ import { type Abortable, checkCount, checkOptions } from '../arguments.js';
 import { type Duration, durationMs } from '../durations.js';
 import { ConfigError } from '../errors.js';
 import { type Amount, parseAmount } from '../money.js';
-import { untilInterrupted } from '../operations/durable/regions.js';
+import { untilInterrupted } from '../operations/durable/state/regions.js';
 import { wasNotSent } from './refusals.js';
 import type { Ticket } from './ticket.js';
 import { NOT_SENT, type Outcome, REJECTED, UNKNOWN } from './usage.js';

@@ -1,8 +1,8 @@
 /** Sends or replays a request for embeddings inside a step of a durable job. */
 
 import { traceModelCall } from '../operations/consuming/tracing.js';
-import { keepingBusy, outsideHistory, type Routine } from '../operations/durable/routines.js';
-import { HANDLER } from '../operations/durable/rules.js';
+import { keepingBusy, outsideHistory, type Routine } from '../operations/durable/state/routines.js';
+import { HANDLER } from '../operations/durable/history/rules.js';
 import { refuseInCheck } from '../runtime/checking.js';
 import { withBody } from './bodies.js';
 import { recordedHeaders, withAge } from './recorded-form.js';

@@ -3,8 +3,8 @@
 import { unescape } from 'node:querystring';
 import { checkCount } from '../arguments.js';
 import { ConfigError, RunstateError } from '../errors.js';
-import { interruptible } from '../operations/durable/regions.js';
-import { type Routine, routines } from '../operations/durable/routines.js';
+import { interruptible } from '../operations/durable/state/regions.js';
+import { type Routine, routines } from '../operations/durable/state/routines.js';
 import { idleMeters } from '../operations/durable/warnings/idle-meters.js';
 import { noteUnsettledCall } from '../operations/durable/warnings/lost-slots.js';
 import { currentJob } from '../operations/job-context.js';

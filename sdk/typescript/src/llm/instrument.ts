@@ -11,7 +11,7 @@ import { unescape } from 'node:querystring';
 import { buffer } from 'node:stream/consumers';
 import { ConfigError } from '../errors.js';
 import { isUnderBudget } from '../operations/billing/charges.js';
-import { routines } from '../operations/durable/routines.js';
+import { routines } from '../operations/durable/state/routines.js';
 import { idleMeters } from '../operations/durable/warnings/idle-meters.js';
 import { currentJob } from '../operations/job-context.js';
 import { callStorage } from '../runtime/call-state.js';

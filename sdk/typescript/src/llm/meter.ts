@@ -6,7 +6,7 @@ import { type Duration, timeoutMs } from '../durations.js';
 import { ConfigError, RunstateError, StoppedError } from '../errors.js';
 import { isPlainObject } from '../json.js';
 import type { Amount } from '../money.js';
-import { interruptible } from '../operations/durable/regions.js';
+import { interruptible } from '../operations/durable/state/regions.js';
 import { currentJob } from '../operations/job-context.js';
 import { Accountant } from './accounting.js';
 import { type MeteredCall, type MeteredCallOptions, runMetered } from './calls.js';

@@ -10,16 +10,16 @@
 
 import { refusalOf } from '../codes.js';
 import { LeaseLostError, type RunstateError, StoppedError } from '../errors.js';
-import { Restart } from '../operations/durable/restarts.js';
+import { Restart } from '../operations/durable/state/restarts.js';
 import { traceModelCall } from '../operations/consuming/tracing.js';
-import type { StoredSummary } from '../operations/durable/content.js';
-import { describe, type Description, rebuild } from '../operations/durable/exceptions.js';
-import { live } from '../operations/durable/gate.js';
-import { regions } from '../operations/durable/regions.js';
-import { type NotedCall, type OpenStream, outsideHistory, type Routine } from '../operations/durable/routines.js';
-import { type Body, type RequestMatch } from '../operations/durable/rules.js';
+import type { StoredSummary } from '../operations/durable/history/content.js';
+import { describe, type Description, rebuild } from '../operations/durable/history/exceptions.js';
+import { live } from '../operations/durable/engine/gate.js';
+import { regions } from '../operations/durable/state/regions.js';
+import { type NotedCall, type OpenStream, outsideHistory, type Routine } from '../operations/durable/state/routines.js';
+import { type Body, type RequestMatch } from '../operations/durable/history/rules.js';
 import { endsAttempt } from '../operations/durable/tries.js';
-import { play } from '../operations/durable/turns.js';
+import { play } from '../operations/durable/engine/turns.js';
 import type { Part } from '../operations/streams/parts.js';
 import { now } from '../runtime/clock.js';
 import { redact } from '../runtime/log.js';

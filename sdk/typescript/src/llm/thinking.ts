@@ -6,7 +6,7 @@
  */
 
 import { parse } from '../json.js';
-import { toJson } from '../operations/durable/exceptions.js';
+import { toJson } from '../operations/durable/history/exceptions.js';
 import { type Json, objectAt } from './formats/fields.js';
 import { isSigned } from './requests.js';
 

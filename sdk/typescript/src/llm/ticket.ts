@@ -2,7 +2,7 @@
 
 import { formatAmount } from '../money.js';
 import type { Hold, Settlement } from '../operations/billing/holds.js';
-import type { Fields } from '../operations/durable/store.js';
+import type { Fields } from '../operations/durable/history/store.js';
 import { clamp } from '../runtime/clock.js';
 import { describeError } from '../runtime/log.js';
 import type { Estimator, TokenEstimate } from './estimates.js';

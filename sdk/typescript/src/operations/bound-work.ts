@@ -10,8 +10,8 @@ import { AsyncResource } from 'node:async_hooks';
 import { checkWork } from '../arguments.js';
 import { callStorage } from '../runtime/call-state.js';
 import { onAbort } from '../runtime/signals.js';
-import { regions } from './durable/regions.js';
-import { deferredSlots, keepingBusy, routines } from './durable/routines.js';
+import { regions } from './durable/state/regions.js';
+import { deferredSlots, keepingBusy, routines } from './durable/state/routines.js';
 
 const INTERRUPTED = Symbol('interrupted');
 

@@ -8,7 +8,7 @@
 import { ConfigError, LeaseLostError, StoppedError } from '../errors.js';
 import { isError } from '../runtime/log.js';
 import type { Refusals } from './billing/refusals.js';
-import { Interrupted, untilInterrupted } from './durable/regions.js';
+import { Interrupted, untilInterrupted } from './durable/state/regions.js';
 
 // eslint-disable-next-line @typescript-eslint/no-explicit-any -- the only type that every function is assignable to
 export type AnyFunction = (this: any, ...args: any[]) => unknown;

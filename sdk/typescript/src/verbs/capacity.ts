@@ -9,7 +9,7 @@ import type { Hold } from '../operations/billing/holds.js';
 import type { AnyFunction } from '../operations/call-tracking.js';
 import { poolSlots } from '../operations/capacity/pools.js';
 import { waitAndTake } from '../operations/capacity/quotas.js';
-import { keepingBusy } from '../operations/durable/routines.js';
+import { keepingBusy } from '../operations/durable/state/routines.js';
 import type { Ending } from '../operations/endings.js';
 import { checkKey, type Keyed, keyOption, type LimitKey, requireKeys, withKey } from '../operations/limit-keys.js';
 import type { SettingsOf } from '../operations/lookup.js';

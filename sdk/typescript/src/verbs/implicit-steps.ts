@@ -2,8 +2,8 @@
 
 import { hashArguments } from '../keys.js';
 import { runStep, type Step } from '../operations/durable/flows.js';
-import { interruptible } from '../operations/durable/regions.js';
-import { routines } from '../operations/durable/routines.js';
+import { interruptible } from '../operations/durable/state/regions.js';
+import { routines } from '../operations/durable/state/routines.js';
 import { place } from './placement.js';
 import type { Run } from './runs.js';
 

@@ -2,8 +2,8 @@
 
 import { hasCode } from '../codes.js';
 import { AuthError } from '../errors.js';
-import { readContents, type StepContent } from '../operations/durable/content.js';
-import { readPages } from '../operations/durable/store.js';
+import { readContents, type StepContent } from '../operations/durable/history/content.js';
+import { readPages } from '../operations/durable/history/store.js';
 import { unpack } from '../operations/payloads.js';
 import type { Space } from '../session/space.js';
 

@@ -16,7 +16,7 @@ import { quotesRefusedKey } from '../operations/billing/refusals.js';
 import { type AnyFunction, type CallTracker, unwrap } from '../operations/call-tracking.js';
 import { classify } from '../operations/consuming/verdicts.js';
 import { waiting } from '../operations/deadlocks/waits.js';
-import { routines } from '../operations/durable/routines.js';
+import { routines } from '../operations/durable/state/routines.js';
 import { declareTool } from '../operations/durable/warnings/tools.js';
 import { ALONE, sendAlone, type SendEnd } from '../operations/endings.js';
 import { callGraceMs, currentJob } from '../operations/job-context.js';

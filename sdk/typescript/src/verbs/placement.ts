@@ -10,10 +10,10 @@
 import { ConflictError, NonRetryableError, NotFoundError, StoppedError, ValidationError } from '../errors.js';
 import { hashArguments } from '../keys.js';
 import { classify } from '../operations/consuming/verdicts.js';
-import { Interrupted } from '../operations/durable/regions.js';
-import { type Routine, routines } from '../operations/durable/routines.js';
-import type { HistoryRecord } from '../operations/durable/rules.js';
-import type { Store } from '../operations/durable/store.js';
+import { Interrupted } from '../operations/durable/state/regions.js';
+import { type Routine, routines } from '../operations/durable/state/routines.js';
+import type { HistoryRecord } from '../operations/durable/history/rules.js';
+import type { Store } from '../operations/durable/history/store.js';
 import type { Space } from '../session/space.js';
 import type { Wire } from '../transport/routes.js';
 import { Run } from './runs.js';

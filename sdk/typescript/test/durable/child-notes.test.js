@@ -3,7 +3,7 @@
 import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
 import { ChildNotes } from '../../dist/operations/durable/other-jobs/inferred/child-notes.js';
-import { Store } from '../../dist/operations/durable/store.js';
+import { Store } from '../../dist/operations/durable/history/store.js';
 import { cases } from '../support/fixtures.js';
 
 const TIMEOUT_MS = 60_000;

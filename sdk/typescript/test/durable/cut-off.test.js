@@ -3,7 +3,7 @@
 import assert from 'node:assert/strict';
 import { describe } from 'node:test';
 import { receive } from 'runstate-cluster-sdk';
-import { routines } from '../../dist/operations/durable/routines.js';
+import { routines } from '../../dist/operations/durable/state/routines.js';
 import { deferred } from '../support/server.js';
 import { paused, serve, subAgents, warned } from './agents.js';
 import { test } from './scene.js';

@@ -109,7 +109,11 @@ test('a divergence names a slot around a step', async (scene) => {
   let isHeld;
   const work = async (name) => {
     await eventually(() => (name === 'a') !== scene.again || isHeld);
-    await scene.rs.slots('one', () => (isHeld = true) && scene.act(name), { max: 1 })();
+    const act = () => {
+      isHeld = true;
+      return scene.act(name);
+    };
+    await scene.rs.slots('one', act, { max: 1 })();
   };
   const program = async () => {
     isHeld = false;

@@ -5,7 +5,7 @@ import { describe, it } from 'node:test';
 import { Meter, receive, step } from 'runstate-cluster-sdk';
 import { hashArguments } from '../../dist/keys.js';
 import { identify } from '../../dist/llm/request-identity.js';
-import { Replay } from '../../dist/operations/durable/rules.js';
+import { Replay } from '../../dist/operations/durable/history/rules.js';
 import { cases } from '../support/fixtures.js';
 import { test } from './scene.js';
 

@@ -3,8 +3,8 @@
 import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
 import { context, NotFoundError, receive, step, TaskFailedError } from 'runstate-cluster-sdk';
-import { openHistory } from '../../dist/operations/durable/identity.js';
-import { History } from '../../dist/operations/durable/rules.js';
+import { openHistory } from '../../dist/operations/durable/state/identity.js';
+import { History } from '../../dist/operations/durable/history/rules.js';
 import { json } from '../support/proxy.js';
 import { test } from './scene.js';
 

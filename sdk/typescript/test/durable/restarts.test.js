@@ -3,7 +3,7 @@
 import assert from 'node:assert/strict';
 import { describe } from 'node:test';
 import { context, NonRetryableError, RetryLater, step, TimeoutError } from 'runstate-cluster-sdk';
-import { Restart } from '../../dist/operations/durable/restarts.js';
+import { Restart } from '../../dist/operations/durable/state/restarts.js';
 import { eventually } from '../support/server.js';
 import { subAgents } from './agents.js';
 import { test } from './scene.js';

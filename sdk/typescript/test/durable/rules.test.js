@@ -5,11 +5,11 @@ import { describe, it } from 'node:test';
 import { replayedHeaders, secretsOf } from '../../dist/llm/recorded-form.js';
 import { identify } from '../../dist/llm/request-identity.js';
 import { withoutStaleThinking } from '../../dist/llm/thinking.js';
-import * as exceptions from '../../dist/operations/durable/exceptions.js';
-import { backOff } from '../../dist/operations/durable/identity.js';
-import { History, Replay } from '../../dist/operations/durable/rules.js';
-import { stepKey } from '../../dist/operations/durable/step-keys.js';
-import { decode } from '../../dist/operations/durable/store.js';
+import * as exceptions from '../../dist/operations/durable/history/exceptions.js';
+import { backOff } from '../../dist/operations/durable/state/identity.js';
+import { History, Replay } from '../../dist/operations/durable/history/rules.js';
+import { stepKey } from '../../dist/operations/durable/state/step-keys.js';
+import { decode } from '../../dist/operations/durable/history/store.js';
 import { cases } from '../support/fixtures.js';
 
 const number = (record) => record?.number ?? null;

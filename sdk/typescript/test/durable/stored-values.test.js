@@ -2,7 +2,7 @@
 
 import assert from 'node:assert/strict';
 import { ask, receive, receiveAny, step } from 'runstate-cluster-sdk';
-import { routines } from '../../dist/operations/durable/routines.js';
+import { routines } from '../../dist/operations/durable/state/routines.js';
 import { LARGE, MemoryStore } from '../support/memory-store.js';
 import { eventually } from '../support/server.js';
 import { STUCK, test } from './scene.js';

@@ -13,7 +13,7 @@ import {
   step,
   TimeoutError,
 } from 'runstate-cluster-sdk';
-import { routines } from '../../dist/operations/durable/routines.js';
+import { routines } from '../../dist/operations/durable/state/routines.js';
 import { GatherGroup } from '../../dist/verbs/queues/gather-group.js';
 import { eventually, HANG_SECONDS } from '../support/server.js';
 import { paused, reaches, result, serve, subAgents, warned } from './agents.js';

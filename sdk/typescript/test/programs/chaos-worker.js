@@ -17,9 +17,9 @@ import {
   TimeoutError,
   UnavailableError,
 } from 'runstate-cluster-sdk';
-import { HANDLER } from '../../dist/operations/durable/rules.js';
-import { routines } from '../../dist/operations/durable/routines.js';
-import { FORMAT } from '../../dist/operations/durable/store.js';
+import { HANDLER } from '../../dist/operations/durable/history/rules.js';
+import { routines } from '../../dist/operations/durable/state/routines.js';
+import { FORMAT } from '../../dist/operations/durable/history/store.js';
 
 // These match the Python workers.
 const EXPECTED_ERRORS = [UnavailableError, TimeoutError, LeaseLostError, ResourceExhaustedError, RateLimitError];

@@ -3,7 +3,7 @@
 import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
 import { ask, context, receive, Runstate, step } from 'runstate-cluster-sdk';
-import { Store } from '../../dist/operations/durable/store.js';
+import { Store } from '../../dist/operations/durable/history/store.js';
 import { STUCK, test } from '../durable/scene.js';
 import { start } from '../queues/helpers.js';
 import { deferred, eventually, HANG_SECONDS, range } from '../support/server.js';

@@ -9,11 +9,11 @@ from copy import deepcopy
 from dataclasses import dataclass, replace
 from typing import Any
 
-from runstate._operations.durable import stored_values
-from runstate._operations.durable.calls import DurableCall
-from runstate._operations.durable.routines import JobWait, Routine
-from runstate._operations.durable.rules import Record
-from runstate._operations.durable.store import Store
+from runstate._operations.durable.engine import stored_values
+from runstate._operations.durable.engine.calls import DurableCall
+from runstate._operations.durable.history.rules import Record
+from runstate._operations.durable.history.store import Store
+from runstate._operations.durable.state.routines import JobWait, Routine
 from runstate._session.session import Space
 from runstate._transport.encoding import drop_none
 from runstate.errors import NonRetryableError, NotFoundError, RunstateError

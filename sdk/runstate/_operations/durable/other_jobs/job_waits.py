@@ -9,10 +9,10 @@ from contextlib import asynccontextmanager, contextmanager
 from typing import Any, TypeVar
 
 from runstate._operations.deadlocks.waits import Wait
-from runstate._operations.durable.attempt_end import TARGETS_MAX
-from runstate._operations.durable.calls import DurableCall
-from runstate._operations.durable.routines import Execution, JobWait
-from runstate._operations.durable.rules import HANDLER
+from runstate._operations.durable.engine.calls import DurableCall
+from runstate._operations.durable.history.rules import HANDLER
+from runstate._operations.durable.state.attempt_end import TARGETS_MAX
+from runstate._operations.durable.state.routines import Execution, JobWait
 from runstate._operations.job_context import job_in
 from runstate._runtime import clock
 from runstate._runtime.reporting import report_once

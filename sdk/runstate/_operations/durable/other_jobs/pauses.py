@@ -11,11 +11,11 @@ from collections.abc import Sequence
 from contextlib import suppress
 from itertools import takewhile
 
-from runstate._operations.durable.attempt_end import TARGETS_MAX, Phase
-from runstate._operations.durable.branches import IDLE_TURNS
+from runstate._operations.durable.engine.branches import IDLE_TURNS
 from runstate._operations.durable.other_jobs.job_waits import can_note_deadline
-from runstate._operations.durable.restarts import Restart
-from runstate._operations.durable.routines import OTHER_JOBS, Execution, JobWait, Routine
+from runstate._operations.durable.state.attempt_end import TARGETS_MAX, Phase
+from runstate._operations.durable.state.restarts import Restart
+from runstate._operations.durable.state.routines import OTHER_JOBS, Execution, JobWait, Routine
 from runstate._runtime import clock
 from runstate._runtime.reporting import report_once
 from runstate.errors import RunstateError

@@ -9,13 +9,14 @@ from contextlib import contextmanager, suppress
 from typing import Any
 
 from runstate._operations.consuming.verdicts import classify
-from runstate._operations.durable import exceptions, gate, turns
-from runstate._operations.durable.calls import DurableCall
-from runstate._operations.durable.line import Place
+from runstate._operations.durable.engine import gate, turns
+from runstate._operations.durable.engine.calls import DurableCall
+from runstate._operations.durable.history import exceptions
+from runstate._operations.durable.history.rules import Record
 from runstate._operations.durable.other_jobs import children, job_waits
 from runstate._operations.durable.other_jobs.children import Child, Task, is_unfinished
 from runstate._operations.durable.other_jobs.recorded_results import RecordedResults, has_succeeded, timeouts_of
-from runstate._operations.durable.rules import Record
+from runstate._operations.durable.state.line import Place
 from runstate._operations.durable.warnings.divergence import Made, describe
 from runstate._runtime import clock
 from runstate.errors import LeaseLostError, NotFoundError, RunstateError

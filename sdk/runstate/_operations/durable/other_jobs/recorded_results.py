@@ -13,9 +13,9 @@ from typing import Any
 
 from runstate._operations.consuming.delays import RetryLater
 from runstate._operations.consuming.verdicts import failed_job_ids
-from runstate._operations.durable.early_errors import find_unread
-from runstate._operations.durable.routines import Results, Routine
-from runstate._operations.durable.rules import Record
+from runstate._operations.durable.engine.early_errors import find_unread
+from runstate._operations.durable.history.rules import Record
+from runstate._operations.durable.state.routines import Results, Routine
 
 REPEATED_DELAY_SECONDS_MAX = 2.0  # of a polling loop's own delays, which a replay repeats
 

@@ -9,13 +9,13 @@ from __future__ import annotations
 import threading
 from functools import partial
 
-from runstate._operations.durable.calls import DurableCall
+from runstate._operations.durable.engine.calls import DurableCall
 from runstate._operations.durable.other_jobs.children import Child, Task
 from runstate._operations.durable.other_jobs.inferred.result_call import InferredCall
 from runstate._operations.durable.other_jobs.inferred.results import InferredResults
 from runstate._operations.durable.other_jobs.recorded_call import RecordedCall
 from runstate._operations.durable.other_jobs.recorded_results import RecordedResults
-from runstate._operations.durable.routines import Results, Routine
+from runstate._operations.durable.state.routines import Results, Routine
 from runstate._runtime import joins
 from runstate._runtime.reporting import report_once
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
-from runstate._operations.durable.rules import Record
+from runstate._operations.durable.history.rules import Record
 from runstate.keys import hash_args
 
 ALL_MESSAGES = "messages"  # the part that is named only if no other has changed

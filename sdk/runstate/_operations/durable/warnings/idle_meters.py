@@ -5,7 +5,7 @@ That is the only sign of a call that no hook can see, such as one in a subproces
 
 from __future__ import annotations
 
-from runstate._operations.durable.store import Store
+from runstate._operations.durable.history.store import Store
 from runstate._runtime.reporting import report
 
 IDLE_METERS: set[str] = set()  # the labels of those that instrument this process, until any meter sees a call

@@ -5,8 +5,8 @@
  */
 
 import { parse } from '../../json.js';
-import { shorten, type StoredSummary } from '../../operations/durable/content.js';
-import { tryJson } from '../../operations/durable/exceptions.js';
+import { shorten, type StoredSummary } from '../../operations/durable/history/content.js';
+import { tryJson } from '../../operations/durable/history/exceptions.js';
 import type { Part } from '../../operations/streams/parts.js';
 import type { Api } from '../usage.js';
 import { listed } from './conversations.js';

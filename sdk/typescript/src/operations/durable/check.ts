@@ -15,11 +15,11 @@ import { RetryLater } from '../consuming/delays.js';
 import type { LeasedMessage } from '../consuming/deliveries.js';
 import { JobContext } from '../job-context.js';
 import { describe } from './warnings/divergence.js';
-import { chooseVersion, findJobId } from './identity.js';
-import { type CheckMode, Execution, type ExecutionSettings, routines } from './routines.js';
-import { HANDLER, Replay } from './rules.js';
-import { Store } from './store.js';
-import { loadRecorded } from './stored-values.js';
+import { chooseVersion, findJobId } from './state/identity.js';
+import { type CheckMode, Execution, type ExecutionSettings, routines } from './state/routines.js';
+import { HANDLER, Replay } from './history/rules.js';
+import { Store } from './history/store.js';
+import { loadRecorded } from './engine/stored-values.js';
 
 /** How a check has ended. Without a `cause`, the handler has repeated its history. */
 export interface Finding {

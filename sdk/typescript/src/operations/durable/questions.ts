@@ -3,11 +3,11 @@
 import { randomBytes } from 'node:crypto';
 import { hashArguments } from '../../keys.js';
 import { finishStep, replayOr, type Step } from './flows.js';
-import { live, refuseIfEnded } from './gate.js';
-import type { Routine } from './routines.js';
-import type { Body, HistoryRecord } from './rules.js';
-import type { JobMessage } from './store.js';
-import { letReplaysFinish, play } from './turns.js';
+import { live, refuseIfEnded } from './engine/gate.js';
+import type { Routine } from './state/routines.js';
+import type { Body, HistoryRecord } from './history/rules.js';
+import type { JobMessage } from './history/store.js';
+import { letReplaysFinish, play } from './engine/turns.js';
 import { resumeWait, startWait } from './waits.js';
 
 /** Announces a question, given the start of its wait and an idempotency key. */

@@ -3,13 +3,13 @@
 import { routineRefusals } from '../billing/refusals.js';
 import { RetryLater } from '../consuming/delays.js';
 import { classify } from '../consuming/verdicts.js';
-import { failureText, shorten } from './content.js';
-import { doubt } from './passing-errors.js';
-import { Interrupted, type Region, regions } from './regions.js';
-import { type Execution, OTHER_JOBS, type Routine, routines } from './routines.js';
-import { HANDLER } from './rules.js';
-import { LOGGED_CHARACTERS } from './store.js';
-import { waitForTurn } from './turns.js';
+import { failureText, shorten } from './history/content.js';
+import { doubt } from './engine/passing-errors.js';
+import { Interrupted, type Region, regions } from './state/regions.js';
+import { type Execution, OTHER_JOBS, type Routine, routines } from './state/routines.js';
+import { HANDLER } from './history/rules.js';
+import { LOGGED_CHARACTERS } from './history/store.js';
+import { waitForTurn } from './engine/turns.js';
 
 /** Returns whether an error is a wait or a refusal. Recording it would make every replay throw it again. */
 export function endsAttempt(error: unknown): boolean {

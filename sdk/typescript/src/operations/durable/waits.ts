@@ -2,12 +2,12 @@
 
 import { DELAY_MS_MAX } from '../../durations.js';
 import { replayOr } from './flows.js';
-import { refuseIfEnded } from './gate.js';
-import type { Routine } from './routines.js';
-import type { Body, HistoryRecord } from './rules.js';
-import type { Fields, JobMessage } from './store.js';
-import { receiveNext } from './stored-values.js';
-import { letReplaysFinish } from './turns.js';
+import { refuseIfEnded } from './engine/gate.js';
+import type { Routine } from './state/routines.js';
+import type { Body, HistoryRecord } from './history/rules.js';
+import type { Fields, JobMessage } from './history/store.js';
+import { receiveNext } from './engine/stored-values.js';
+import { letReplaysFinish } from './engine/turns.js';
 
 const CLOCK_ERROR_SECONDS = 1; // the estimate of the cluster's time can be this far ahead
 

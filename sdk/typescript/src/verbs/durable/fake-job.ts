@@ -5,10 +5,10 @@ import { ConfigError, NonRetryableError, ValidationError } from '../../errors.js
 import { isPlainObject, NotJson, parse } from '../../json.js';
 import { hashArguments } from '../../keys.js';
 import { CallTracker } from '../../operations/call-tracking.js';
-import { toJson } from '../../operations/durable/exceptions.js';
+import { toJson } from '../../operations/durable/history/exceptions.js';
 import type { Step } from '../../operations/durable/flows.js';
 import { endsAttempt } from '../../operations/durable/tries.js';
-import type { JobMessage } from '../../operations/durable/store.js';
+import type { JobMessage } from '../../operations/durable/history/store.js';
 import { copyJson } from '../../operations/payloads.js';
 import { callStorage } from '../../runtime/call-state.js';
 import { describeError } from '../../runtime/log.js';

@@ -5,7 +5,7 @@
  */
 
 import { ConfigError, NonRetryableError } from '../../errors.js';
-import { type Execution, runningAttempts } from '../../operations/durable/routines.js';
+import { type Execution, runningAttempts } from '../../operations/durable/state/routines.js';
 import { currentJob } from '../../operations/job-context.js';
 import { hasJobOrRun } from '../current-run.js';
 

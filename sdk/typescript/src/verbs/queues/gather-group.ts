@@ -11,10 +11,10 @@ import { AuthError, ConflictError, CursorExpiredError, NotFoundError, StoppedErr
 import { createOrUndo, sendWithRetries } from '../../operations/background-retry.js';
 import type { TraceFields } from '../../operations/consuming/tracing.js';
 import type { WaitTarget } from '../../operations/deadlocks/reports.js';
-import { type Target, TARGETS_MAX } from '../../operations/durable/attempt-end.js';
+import { type Target, TARGETS_MAX } from '../../operations/durable/state/attempt-end.js';
 import { block } from '../../operations/durable/other-jobs/job-waits.js';
-import type { JobWait } from '../../operations/durable/routines.js';
-import { writePrepared } from '../../operations/durable/stored-values.js';
+import type { JobWait } from '../../operations/durable/state/routines.js';
+import { writePrepared } from '../../operations/durable/engine/stored-values.js';
 import { callingJob, currentJob, type JobContext } from '../../operations/job-context.js';
 import { HOLD_MS, retryTransient } from '../../operations/long-poll.js';
 import { isOldFailure, reopen } from '../../operations/reopening.js';

@@ -6,12 +6,12 @@
 
 import { NonRetryableError, NotFoundError } from '../../errors.js';
 import { hashArguments } from '../../keys.js';
-import { describe, type Description, rebuild } from '../../operations/durable/exceptions.js';
+import { describe, type Description, rebuild } from '../../operations/durable/history/exceptions.js';
 import { runStep, type Step } from '../../operations/durable/flows.js';
 import { withJobWait } from '../../operations/durable/other-jobs/job-waits.js';
-import { interruptible, regions } from '../../operations/durable/regions.js';
-import { type JobWait, type Routine, routines } from '../../operations/durable/routines.js';
-import { isStart } from '../../operations/durable/rules.js';
+import { interruptible, regions } from '../../operations/durable/state/regions.js';
+import { type JobWait, type Routine, routines } from '../../operations/durable/state/routines.js';
+import { isStart } from '../../operations/durable/history/rules.js';
 import { retryTransient } from '../../operations/long-poll.js';
 import { unpack } from '../../operations/payloads.js';
 import type { Task } from '../../operations/tasks.js';

@@ -3,7 +3,7 @@
 import { type Abortable, checkName, checkOptions, show } from '../../arguments.js';
 import { type Duration, durationMs } from '../../durations.js';
 import { ConfigError } from '../../errors.js';
-import { writePrepared } from '../../operations/durable/stored-values.js';
+import { writePrepared } from '../../operations/durable/engine/stored-values.js';
 import type { Space } from '../../session/space.js';
 import { currentRun } from '../current-run.js';
 import type { Address } from '../jobs.js';

@@ -2,7 +2,7 @@
 
 import { checkName, checkWork, show } from '../../arguments.js';
 import { ConfigError } from '../../errors.js';
-import { type Routine, routines } from '../../operations/durable/routines.js';
+import { type Routine, routines } from '../../operations/durable/state/routines.js';
 import { currentJob } from '../../operations/job-context.js';
 import type { Part } from '../../operations/streams/parts.js';
 import { warnIfUnstreamed } from '../durable/lost-jobs.js';

@@ -10,8 +10,8 @@ from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from typing import Any, Literal
 
-from runstate._operations.durable.rules import STARTS, Record
-from runstate._operations.durable.store import Store
+from runstate._operations.durable.history.rules import STARTS, Record
+from runstate._operations.durable.history.store import Store
 
 REPEATED_DELAY_SECONDS_MAX = 2.0  # of a polling loop's own delays, which a replay repeats
 BRIEF_WAIT_SECONDS = 1.0

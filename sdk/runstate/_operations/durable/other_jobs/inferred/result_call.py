@@ -11,12 +11,12 @@ import math
 from dataclasses import replace
 from typing import Any
 
-from runstate._operations.durable import turns
-from runstate._operations.durable.calls import DurableCall
+from runstate._operations.durable.engine import turns
+from runstate._operations.durable.engine.calls import DurableCall
+from runstate._operations.durable.history.rules import Record
 from runstate._operations.durable.other_jobs import children, job_waits
 from runstate._operations.durable.other_jobs.children import Child, Task, is_unfinished
 from runstate._operations.durable.other_jobs.inferred.results import NOTE_STALL_SHARE, InferredResults
-from runstate._operations.durable.rules import Record
 from runstate._runtime import clock
 from runstate.errors import NotFoundError, RunstateError
 from runstate.signals import AnyOf, Flag

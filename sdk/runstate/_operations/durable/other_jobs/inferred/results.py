@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from runstate._operations.consuming.delays import RetryLater
 from runstate._operations.consuming.verdicts import failed_job_ids, follows_failed_job
-from runstate._operations.durable.early_errors import find_unread
+from runstate._operations.durable.engine.early_errors import find_unread
 from runstate._operations.durable.other_jobs.inferred.child_notes import Cause, ChildNotes
-from runstate._operations.durable.restarts import UNFIT_RESULT, Restart
-from runstate._operations.durable.routines import Results, Routine
+from runstate._operations.durable.state.restarts import UNFIT_RESULT, Restart
+from runstate._operations.durable.state.routines import Results, Routine
 from runstate._runtime.reporting import report
 
 TRIAL_STALL_SECONDS = 3.0  # replaces `stall_seconds` for a new call after a late result, which the history may not fit

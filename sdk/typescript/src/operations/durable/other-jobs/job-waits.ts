@@ -5,10 +5,10 @@ import { LinkedController } from '../../../runtime/signals.js';
 import type { Space } from '../../../session/space.js';
 import { callingJob } from '../../job-context.js';
 import type { Task } from '../../tasks.js';
-import { type Target, TARGETS_MAX } from '../attempt-end.js';
-import { regions } from '../regions.js';
-import type { Execution, JobWait, Routine } from '../routines.js';
-import { HANDLER } from '../rules.js';
+import { type Target, TARGETS_MAX } from '../state/attempt-end.js';
+import { regions } from '../state/regions.js';
+import type { Execution, JobWait, Routine } from '../state/routines.js';
+import { HANDLER } from '../history/rules.js';
 
 interface WaitOptions {
   space: Space;

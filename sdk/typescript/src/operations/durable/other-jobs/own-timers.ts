@@ -2,7 +2,7 @@
 
 import { onAbort } from '../../../runtime/signals.js';
 import type { Session } from '../../../session/session.js';
-import { routines } from '../routines.js';
+import { routines } from '../state/routines.js';
 
 const watched = new WeakSet<AbortSignal>(); // a signal that all jobs share must not collect a listener for each pause
 

@@ -9,10 +9,10 @@ import { detach } from '../../../runtime/detached.js';
 import { debug } from '../../../runtime/log.js';
 import { timings } from '../../../runtime/timings.js';
 import { canNoteDeadline } from './job-waits.js';
-import { Phase, TARGETS_MAX } from '../attempt-end.js';
-import type { Region } from '../regions.js';
-import { Restart } from '../restarts.js';
-import { type JobWait, OTHER_JOBS, type Routine } from '../routines.js';
+import { Phase, TARGETS_MAX } from '../state/attempt-end.js';
+import type { Region } from '../state/regions.js';
+import { Restart } from '../state/restarts.js';
+import { type JobWait, OTHER_JOBS, type Routine } from '../state/routines.js';
 
 const SETTLE_MS = 200;
 const PAUSE_MS_MAX = 86_400_000; // the job then reports its waits again, in case it has paused in a cycle

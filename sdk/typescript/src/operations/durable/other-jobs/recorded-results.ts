@@ -8,11 +8,11 @@
 import { RetryLater } from '../../consuming/delays.js';
 import { failedJobIds } from '../../consuming/verdicts.js';
 import type { Task } from '../../tasks.js';
-import { findUnread } from '../early-errors.js';
-import type { Description } from '../exceptions.js';
-import type { Results, Routine } from '../routines.js';
-import { type Body, type HistoryRecord, placeOf } from '../rules.js';
-import type { Store } from '../store.js';
+import { findUnread } from '../engine/early-errors.js';
+import type { Description } from '../history/exceptions.js';
+import type { Results, Routine } from '../state/routines.js';
+import { type Body, type HistoryRecord, placeOf } from '../history/rules.js';
+import type { Store } from '../history/store.js';
 
 const REPEATED_DELAY_MS_MAX = 2000; // of a polling loop's own delays, which a replay repeats
 

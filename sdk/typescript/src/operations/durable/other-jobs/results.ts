@@ -6,7 +6,7 @@
  */
 
 import type { Task } from '../../tasks.js';
-import type { Results, Routine } from '../routines.js';
+import type { Results, Routine } from '../state/routines.js';
 import type { Child } from './children.js';
 import { InferredCall } from './inferred/result-call.js';
 import { InferredResults } from './inferred/results.js';

@@ -6,7 +6,7 @@
  */
 
 import { hashArguments } from '../../../keys.js';
-import type { HistoryRecord } from '../rules.js';
+import type { HistoryRecord } from '../history/rules.js';
 
 /** The part that is named only if no other has changed. */
 export const ALL_MESSAGES = 'messages';

@@ -4,7 +4,7 @@
  * That is the only sign of a call that no hook can see, such as one in a subprocess or over gRPC.
  */
 
-import type { Execution } from '../routines.js';
+import type { Execution } from '../state/routines.js';
 
 /** The labels of the meters that instrument this process, until any meter sees a call. */
 export const idleMeters = new Set<string>();

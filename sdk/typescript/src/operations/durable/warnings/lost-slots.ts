@@ -8,8 +8,8 @@ import { now } from '../../../runtime/clock.js';
 import { onAbort } from '../../../runtime/signals.js';
 import { timings } from '../../../runtime/timings.js';
 import { binders } from '../../bound-work.js';
-import type { Region } from '../regions.js';
-import type { Execution } from '../routines.js';
+import type { Region } from '../state/regions.js';
+import type { Execution } from '../state/routines.js';
 
 let hasUnsettledCall = false;
 

@@ -5,7 +5,7 @@
  * step has its name, and the routine has recorded nothing in between.
  */
 
-import type { StoredSummary } from '../content.js';
+import type { StoredSummary } from '../history/content.js';
 
 const NAMES_MAX = 10_000; // a program may compute the names of its steps
 const TURNS_MAX = 64; // or output tools, whose results no request returns, would pile up

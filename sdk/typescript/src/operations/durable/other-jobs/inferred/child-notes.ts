@@ -4,8 +4,8 @@
  * The Python SDK's inferred/DESIGN.md explains the rules, and sdk/fixtures/other-jobs.json specifies them for both.
  */
 
-import { type HistoryRecord, isStart } from '../../rules.js';
-import type { Store } from '../../store.js';
+import { type HistoryRecord, isStart } from '../../history/rules.js';
+import type { Store } from '../../history/store.js';
 
 const REPEATED_DELAY_MS_MAX = 2000; // of a polling loop's own delays, which a replay repeats
 const BRIEF_WAIT_MS = 1000;

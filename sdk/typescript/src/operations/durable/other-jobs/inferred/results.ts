@@ -2,10 +2,10 @@
 
 import { RetryLater } from '../../../consuming/delays.js';
 import { failedJobIds, followsFailedJob } from '../../../consuming/verdicts.js';
-import { findUnread } from '../../early-errors.js';
-import { Restart, UNFIT_RESULT } from '../../restarts.js';
-import type { Results, Routine } from '../../routines.js';
-import type { HistoryRecord } from '../../rules.js';
+import { findUnread } from '../../engine/early-errors.js';
+import { Restart, UNFIT_RESULT } from '../../state/restarts.js';
+import type { Results, Routine } from '../../state/routines.js';
+import type { HistoryRecord } from '../../history/rules.js';
 import { type Cause, ChildNotes } from './child-notes.js';
 
 const TRIAL_STALL_MS = 3000; // replaces `stallMs` for a new call after a late result, which the history may not fit

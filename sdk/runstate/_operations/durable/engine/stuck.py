@@ -1,0 +1,76 @@
+"""Decide what follows a stuck replay: a restart that can get further, or an error that says why none can."""
+
+from __future__ import annotations
+
+from runstate._operations.durable.engine.calls import DurableCall
+from runstate._operations.durable.history.rules import Record
+from runstate._operations.durable.state.restarts import UNFIT_RESULT, Restart
+from runstate._operations.durable.warnings.divergence import (
+    BLOCKED_LOOP,
+    CANCELLED_BEFORE,
+    CHANGED_QUESTION,
+    HELD_SLOT,
+    NO_MODEL_CALL,
+    describe,
+    explain,
+)
+from runstate._runtime.reporting import report
+from runstate._runtime.sync_bridge import in_a_loop
+from runstate.errors import DivergedError, RunstateError
+
+
+def end_stuck_replay(call: DurableCall, awaited: Record, *, is_certain: bool) -> Exception:
+    """Return what the attempt ends with. Hold the store's lock."""
+    routine = call.routine
+    store = call.store
+    if routine.results.restore():
+        return Restart(UNFIT_RESULT)
+    if doubted := routine.replay.doubted:
+        try:
+            store.append("note", routine.number, {"keeps": [each.number for each in doubted]})
+        except RunstateError as full:
+            return full
+        return Restart("one of its later calls depends on an error that it has raised")
+    cause = explain(awaited, routine.unmatched, call.made)
+    hints = _hints(call, is_certain=is_certain)
+    if call.execution.check != "result" and (tail := routine.replay.to_discard_if_stuck()):
+        store.discard_tails(tail)
+        report(
+            f"job {call.execution.task_id} restarts and pays again from {describe(tail[0])} on, because its handler "
+            f"did not repeat that call. {' '.join([cause, *hints])}"
+        )
+        return Restart(f"it did not repeat {describe(tail[0])}")
+    has_model_call = any(each.kind == "model" for each in store.history.records_with("key"))
+    if not (has_model_call or cause == CHANGED_QUESTION):
+        hints.insert(0, NO_MODEL_CALL)
+    return _divergence(call, awaited, " ".join([cause, *hints]), is_certain=is_certain)
+
+
+def _hints(call: DurableCall, *, is_certain: bool) -> list[str]:
+    """Return sentences on what may keep another branch from making the recorded call."""
+    hints = []
+    if call.gave_up_after is not None:
+        hints.append(CANCELLED_BEFORE)
+    if call.execution.job.holds_resources and not is_certain:
+        hints.append(HELD_SLOT)
+    if call.blocking and in_a_loop() and not is_certain:
+        hints.append(BLOCKED_LOOP)
+    return hints
+
+
+def _divergence(call: DurableCall, awaited: Record, cause: str, *, is_certain: bool) -> DivergedError:
+    execution = call.execution
+    then = call.routine.replay.next_start(awaited.number)
+    within = "" if is_certain else f" within {execution.stall_seconds:g} s"
+    after = "" if then is None else f", and {describe(then)} comes after it"
+    problem = f"the handler did not repeat {describe(awaited)}{within}{after}. {cause}"
+    if execution.check is not None:
+        return DivergedError(problem)
+    return DivergedError(
+        f"{problem} If its code has changed, raise "
+        f"the queue's version=, keep the old code for `runstate.job_version() <= {call.store.version}`, and retry "
+        "the job. Otherwise it may depend on a value that no step returned, such as the time, a tool's result or a "
+        'session: see "Replayable handlers" in the manual. To repeat all work '
+        f"from there, including side effects and approvals, run `runstate retry {execution.task_id} --from-step "
+        f"{awaited.ends or awaited.number}`.{'' if is_certain else ' If it is only slow, raise replay_timeout=.'}"
+    )

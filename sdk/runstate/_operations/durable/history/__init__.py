@@ -1,0 +1,1 @@
+"""What a history stores, and which record answers a call."""

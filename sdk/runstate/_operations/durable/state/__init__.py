@@ -1,0 +1,1 @@
+"""What one attempt knows of itself and of its routines."""

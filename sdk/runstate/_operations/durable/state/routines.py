@@ -1,0 +1,498 @@
+"""The state of one attempt at a durable job, and of its running routines."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import threading
+from collections import Counter
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from typing import Any, Literal
+from weakref import WeakSet
+
+from runstate._operations.billing.refusals import ROUTINE_REFUSALS, Refusals
+from runstate._operations.call_tracking import call_variable, setting
+from runstate._operations.deadlocks.waits import Wait
+from runstate._operations.durable.history.embeddings import Embeddings
+from runstate._operations.durable.history.rules import HANDLER, Record, Replay
+from runstate._operations.durable.history.store import Store
+from runstate._operations.durable.state.attempt_end import AttemptEnd, Pause
+from runstate._operations.durable.state.give_ups import GiveUps
+from runstate._operations.durable.state.line import Line
+from runstate._operations.durable.warnings.dates import DateWatch
+from runstate._operations.durable.warnings.divergence import Unmatched
+from runstate._operations.durable.warnings.tools import ToolWatch
+from runstate._operations.job_context import JobContext
+from runstate._runtime import clock
+from runstate.signals import Flag, Signal, call_in
+
+CheckMode = Literal["history", "result"]
+# How the function of a routine has ended by itself. A step has "failed" once no further try follows its error.
+Ending = Literal["returned", "raised", "failed"]
+
+ROUTINE: ContextVar[Routine | None] = call_variable("runstate_routine", None)
+OTHER_JOBS = "other jobs"  # the name of a wait for jobs in `Pause.name`
+RUNNING: set[Execution] = set()  # the attempts of this process
+
+
+def outside_history(wanted: bool = True) -> AbstractContextManager[None]:
+    """Return a block whose calls are not recorded."""
+    return setting(ROUTINE, None) if wanted and ROUTINE.get() is not None else nullcontext()
+
+
+def keeping_busy(name: str, *, is_paid: bool = False) -> AbstractContextManager[None]:
+    """Return a block for an unrecorded call of the SDK, which a pause lets finish. Without a name, it does nothing.
+
+    A postponement also waits for one that `is_paid`, because the next attempt would repeat its work.
+    """
+    routine = ROUTINE.get()
+    return routine.busy_with(name, is_paid=is_paid) if name and routine is not None else nullcontext()
+
+
+def current_runner() -> object:
+    """Return the running task, or else the thread."""
+    try:
+        return asyncio.current_task() or threading.current_thread()
+    except RuntimeError:  # there is no event loop
+        return threading.current_thread()
+
+
+@dataclass(frozen=True)
+class ExecutionSettings:
+    """The settings of a durable queue.
+
+    Attributes:
+        stall_seconds: How long a replay may be stuck, and how long other branches may continue after a wait.
+        version: The version of the worker's code.
+        keep_ms: How long the content is kept after a job has succeeded, or None.
+        non_retryable: The queue's further final errors.
+        repeatable_tools: The patterns of the tools that need not be steps.
+        pause_seconds: After how long a job that only waits for other jobs pauses, or None.
+        is_agent: Whether new jobs follow the rules of `agent`.
+        streams: Whether its jobs stream their text.
+        thread_pools: Whether the work that a job submits to any thread pool belongs to that job.
+    """
+
+    stall_seconds: float
+    version: int
+    keep_ms: int | None
+    non_retryable: tuple[type[Exception], ...]
+    repeatable_tools: tuple[str, ...]
+    pause_seconds: float | None = None
+    is_agent: bool = False
+    streams: bool = False
+    thread_pools: bool = False
+
+
+@dataclass(eq=False)
+class JobWait:
+    """One call of `result` or `gather`. `job_waits` has its life cycle.
+
+    Attributes:
+        name: Identifies the note of its deadline.
+        is_local: Whether its jobs are in the space of the waiting job. Otherwise they cannot wake that.
+        can_yield: Whether it is a step that runs none of the program's code, so that starting it again costs nothing.
+        expires_at: Its deadline by `clock.monotonic`.
+        until: The same in the cluster's time, in seconds.
+        is_resumed: Whether an earlier delivery has noted that deadline.
+        is_overdue: Whether it is a gather with callbacks, whose deadline had already passed when it resumed.
+        targets: What it last saw unfinished, as the `waits` of a postponement.
+        blocked: While it is in a long poll, the wait that deadlock detection watches.
+        evaluations: The number of its results that the program's code is evaluating.
+        released: Ends its long poll with an interrupt.
+    """
+
+    routine: Routine
+    name: str
+    is_local: bool
+    can_yield: bool
+    expires_at: float
+    until: float = math.inf
+    is_resumed: bool = False
+    is_overdue: bool = False
+    targets: Sequence[Mapping[str, Any]] = ()
+    blocked: Wait | None = None
+    evaluations: int = 0
+    released: Flag = field(default_factory=Flag)
+
+
+@dataclass(frozen=True, eq=False)
+class Busy:
+    """A call in progress. Only one without a record has a name."""
+
+    name: str
+    is_paid: bool
+
+
+class Results:
+    """What one pass through a routine knows of other jobs. `other_jobs` has a subclass for each kind of history.
+
+    Hold the store's lock. A method that appends a note raises if the history is full.
+    """
+
+    skipped: Collection[Record] = ()  # the notes whose turns this pass ignores
+
+    def is_on_trial(self) -> bool:
+        """Return whether the pass has got an answer that the history may not fit."""
+        return False
+
+    def note_sent(self, job_id: str, outcome: Record) -> None:
+        """Note the job that a step has sent."""
+
+    def prepare_start(self) -> None:
+        """Call this before a step or a wait runs."""
+
+    def note_progress(self) -> None:
+        """Call this before a record that depends on what the routine has seen."""
+
+    def write(self) -> None:
+        """Call this before each record of the routine."""
+
+    def write_before_pause(self) -> None:
+        """Call this if the job pauses while the routine waits for a job."""
+
+    def limit_stall(self, seconds: float, *, is_live: bool) -> float:
+        """Return for how long a call may wait for the awaited record."""
+        return seconds
+
+    def give_way(self) -> bool:
+        """Let a stuck replay continue without the awaited record, and return whether it can."""
+        return False
+
+    def restore(self) -> bool:
+        """End a trial whose replay is stuck, and return whether there was one."""
+        return False
+
+    def after_error(self, error: BaseException, *, is_refusal: bool) -> Exception | None:
+        """Call this once the routine has raised. Return what must replace its error, if anything."""
+        return None
+
+
+class Execution:
+    """The durable part of an `Attempt`, which all its routines share. The store's lock guards their state too.
+
+    Attributes:
+        task_id: The ID of the job's current generation. The handler sees `store.job_id`.
+        stopping: Set when the worker shuts down.
+        check: None, unless this is a replay check. Then it is what the handler must reach: the last record of its
+            "history", or its "result".
+        backoff_seconds: The queue's delay after a failure of this attempt.
+        end: Decides how it ends.
+        idle_restarts: The number of consecutive restarts before this attempt that added nothing to the history.
+        unanswered: Whether the last model call was cancelled before its response.
+        has_guessed: Whether a request has been matched by its conversation.
+        has_read_version: Whether the handler has called `job_version`.
+        has_dropped_thinking: Whether a request has been sent again without its stale thinking.
+        dates: Looks for today's date in its model requests.
+        secrets: The credentials of its model requests. A client may quote them in an error that a step records.
+        replays: The passes through the routines that have begun, by their numbers.
+        progress_at: When a record was last returned, or will be, by `now`.
+        routines: Those whose functions are running.
+        job_waits: The waits for other jobs that are open or were cut off, as an ordered set.
+    """
+
+    def __init__(
+        self,
+        job: JobContext,
+        store: Store,
+        settings: ExecutionSettings,
+        stopping: Signal,
+        check: CheckMode | None = None,
+        backoff_seconds: float = 0,
+    ) -> None:
+        self.job = job
+        self.task_id: str = job.delivery.message["taskId"]
+        self.store = store
+        self.settings = settings
+        self.stall_seconds = settings.stall_seconds
+        self.stopping = stopping
+        self.check = check
+        self.backoff_seconds = backoff_seconds
+        self.end = AttemptEnd(may_restart=settings.pause_seconds is not None)
+        self.idle_restarts = 0
+        self.unanswered = False
+        self.has_guessed = False
+        self.has_read_version = False
+        self.has_dropped_thinking = False
+        self.dates = DateWatch(store)
+        self.secrets = frozenset[str]()
+        self.replays: dict[int, Replay] = {}
+        self._now = -math.inf
+        self.progress_at = self.now()
+        self.routines: set[Routine] = set()
+        self.job_waits: dict[JobWait, None] = {}
+
+    def now(self) -> float:
+        """Return the time by which the attempt can be stuck. It stands still while the cluster is unreachable."""
+        self._now = max(self._now, clock.monotonic() - self.job.delivery.space.unreachable_seconds())
+        return self._now
+
+    def note_progress(self, within_seconds: float = 0) -> None:
+        """Note that the replay has advanced, or will once a timer of the program has fired."""
+        self.progress_at = max(self.progress_at, self.now() + within_seconds)
+
+    @property
+    def is_overdue(self) -> bool:
+        """Whether the time for the branches beside a wait is up."""
+        return self.now() >= self.end.closes_at
+
+    def is_replaying(self) -> bool:
+        """Return whether an unfinished step has records that it has yet to get."""
+        with self.store.lock:
+            replays = map(self.replays.get, self.store.history.open_steps())
+            return any(replay is None or replay.awaited is not None for replay in replays)
+
+    def conclude(self) -> BaseException | None:
+        """Decide how the attempt ends. Return its error, or None if the handler's own result or error stands."""
+        decision = self.end.decide(
+            clock.monotonic(),
+            is_overdue=self.is_overdue,
+            has_appended=self.store.has_appended,
+            has_written=self.store.has_written,
+        )
+        self.end.settle(decision)
+        return decision.error
+
+
+class Routine:
+    """The handler or one step call, while it runs.
+
+    Attributes:
+        key: The idempotency key of a step, or "" for the handler.
+        abandoned: Set if the caller of its step has given up, so that no replay reaches its waits.
+        ending: How its function has ended, or None if that is running or was interrupted.
+        cut_calls: Its own calls that were interrupted.
+        is_left: Whether an interrupt has reached its code, which may then close what its calls use.
+        task: The task that runs it, or None if it is synchronous.
+        runner: That task or its thread. None after a cancelled call, whose missing record would look like a divergence.
+        unmatched: Its calls that had no record although records were left.
+        errors: The errors that its steps have raised in it, with their outcomes.
+        tools: Follows the tool calls of its responses.
+        embeddings: Those that it has requested, if it is a step.
+        model_calls: The number of its own model calls so far.
+        stream_parts: The number of its `part` blocks so far, by name.
+        busy: Its own calls that have neither ended nor been interrupted.
+        active_at: When one of them last did either.
+        refusals: Those of budgets, for its own unrecorded calls.
+        callers: The tasks and threads that have made its steps, waits and model calls.
+        is_inspected: Whether `cut_off` has looked at its tasks.
+        has_branches: Whether a task or thread other than its runner has made a call in it.
+        running: The calls in it at any depth that have passed the gate, by the flag of their end, with their tasks.
+        responses: The flags of its own responses that are still being read, each with what says whether its caller has
+            stopped reading it.
+        waiting: The flags that wake its calls: by the record that each waits to return, or None for live ones.
+    """
+
+    def __init__(
+        self,
+        execution: Execution,
+        open_results: Callable[[Routine], Results],
+        parent: Routine | None = None,
+        number: int = HANDLER,
+        key: str = "",
+        abandoned: Flag | None = None,
+    ) -> None:
+        store = execution.store
+        self.execution = execution
+        self.number = number
+        self.key = key
+        self.abandoned = Flag() if abandoned is None else abandoned
+        with store.lock:
+            self.results = open_results(self)
+            self.give_ups = GiveUps(store, number)
+            self.replay = Replay(store.history, number)
+            for note in self.results.skipped:
+                self.replay.note_returned(note)
+            execution.replays[number] = self.replay
+        self.line = Line()
+        self.ending: Ending | None = None
+        self.cut_calls: set[object] = set()
+        self.is_left = False
+        self.task: asyncio.Task[Any] | None = None
+        self.runner: object = None
+        self.unmatched: list[Unmatched] = []
+        self.errors: list[tuple[BaseException, Record]] = []
+        self.tools = ToolWatch(execution.settings.repeatable_tools)
+        self.embeddings = Embeddings(store, number)
+        self.model_calls = 0
+        self.stream_parts = Counter[str]()
+        self.refusals = Refusals()
+        self.callers: WeakSet[Any] = WeakSet()
+        self.is_inspected = False
+        self.has_branches = False
+        self.busy: set[Busy] = set()
+        self.active_at = 0.0
+        self.running: dict[Flag, asyncio.Task[Any] | None] = {}
+        self.responses: dict[Flag, Callable[[], bool]] = {}
+        self.waiting: dict[Record | None, Flag] = {}
+        self._parent = parent
+        self._warnings: dict[str, Callable[[], None]] = {}
+
+    def lineage(self) -> Iterator[Routine]:
+        """Yield this routine and those that enclose it."""
+        yield self
+        if self._parent is not None:
+            yield from self._parent.lineage()
+
+    @property
+    def has_raised(self) -> bool:
+        """Whether its function has raised an error of its own."""
+        return self.ending in ("raised", "failed")
+
+    @property
+    def is_cut_short(self) -> bool:
+        """Whether a call in it was interrupted, so that its result may be incomplete."""
+        return bool(self.cut_calls or self.pauses)
+
+    @property
+    def is_interrupted(self) -> bool:
+        """Whether it or the whole attempt is interrupted, so that the next attempt would repeat a cancelled call."""
+        return self.execution.end.interrupt is not None or self.is_unwinding
+
+    @property
+    def is_unwinding(self) -> bool:
+        """Whether an interrupt may be the cause of an error or a cancellation in it."""
+        end = self.execution.end
+        return any(each.is_left for each in self.lineage()) or not (end.interrupt is None or end.is_postponed)
+
+    @property
+    def is_closed(self) -> bool:
+        """Whether no further call may start in it."""
+        execution = self.execution
+        return self.has_raised or execution.end.closed.is_set() or execution.job.has_ended or self.is_unwinding
+
+    @property
+    def is_orphaned(self) -> bool:
+        """Whether a step around it has ended or lost its caller, so that no code could read an answer."""
+        steps = (each for each in self.lineage() if each.number != HANDLER)
+        return any(step.ending is not None or step.abandoned.is_set() for step in steps)
+
+    @property
+    def pauses(self) -> list[Pause]:
+        """The waits in it, at any depth, that cannot end in this attempt."""
+        return [pause for pause in self.execution.end.pauses if self in pause.routines]
+
+    @property
+    def topics(self) -> dict[int, Sequence[str]]:
+        """The topics of those that wait for a message, by the numbers of their starts."""
+        return {pause.start.number: pause.topics for pause in self.pauses if pause.start is not None}
+
+    def pause(self, name: str, resumes_at: float, start: Record | None = None, topics: Sequence[str] = ()) -> None:
+        """Report a wait that cannot end in this attempt. Other branches continue for a while."""
+        execution = self.execution
+        # Closing a check would hide a stuck branch as a pause.
+        closes_at = execution.now() + execution.stall_seconds if execution.check is None else math.inf
+        execution.end.note_pause(Pause(resumes_at, closes_at, name, list(self.lineage()), start, topics))
+
+    def note_returned(self, *records: Record) -> None:
+        """Pass the turn in the replay to the next record."""
+        replay = self.replay
+        with self.execution.store.lock:
+            for record in records:
+                self.execution.note_progress()
+                passed = replay.note_returned(record)
+                for each in (record, *passed, replay.awaited, *filter(None, [replay.overtaking])):
+                    if (turn := self.waiting.pop(each, None)) is not None:
+                        turn.set()
+
+    def skip(self, record: Record) -> None:
+        """Let the turn of a record pass without its caller. Other calls may still wait for it."""
+        with self.execution.store.lock:
+            if self.replay.awaited is record:
+                self.note_returned(record)
+            else:
+                self.replay.unclaimed.add(record)
+
+    def skip_notes(self) -> None:
+        """Stop waiting for the calls that would get the recorded results of other jobs."""
+        with self.execution.store.lock:
+            self.note_returned(*self.replay.due_notes())
+
+    @contextmanager
+    def entered(self) -> Iterator[None]:
+        """Surround its function. If that ends by itself, nobody awaits the waits for jobs that it leaves open."""
+        execution = self.execution
+        execution.routines.add(self)
+        try:
+            with setting(ROUTINE, self), setting(ROUTINE_REFUSALS, self.refusals):
+                yield
+        finally:
+            execution.routines.discard(self)
+            if not (self.is_cut_short or self.is_closed):
+                self.forget_job_waits()
+                if execution.store.stream is not None:
+                    with execution.store.lock:
+                        execution.store.stream.end_routine(self.number, self.stream_parts)
+
+    def forget_job_waits(self) -> None:
+        for wait in [each for each in list(self.execution.job_waits) if each.routine is self]:
+            self.execution.job_waits.pop(wait, None)
+
+    @contextmanager
+    def busy_with(self, name: str = "", *, is_paid: bool = False) -> Iterator[None]:
+        """Count the caller's branch as busy during a call."""
+        call = Busy(name, is_paid)
+        self.busy.add(call)
+        if current_runner() is not self.runner:
+            self.has_branches = True
+        try:
+            yield
+        finally:
+            self.active_at = clock.monotonic()
+            self.busy.remove(call)
+
+    def warn_if_replayed(self, topic: str, warn: Callable[[], None]) -> None:
+        """Warn of code that a replay cannot repeat. In a step, that matters only if a nested step or wait follows."""
+        if self.number == HANDLER:
+            warn()
+        else:
+            self.warn_before_start(topic, warn)
+
+    def warn_before_start(self, topic: str, warn: Callable[[], None]) -> None:
+        """Warn if a step or a wait follows in the routine."""
+        self._warnings[topic] = warn
+
+    def prepare_start(self) -> None:
+        """Call this before a step or a wait runs in the routine. A replay must repeat all that has come before."""
+        self.embeddings.write()
+        self.results.prepare_start()
+        for warn in self._warnings.copy().values():
+            warn()
+
+    def note_work(self, name: str) -> None:
+        """Note the call of a step or a `once` function, which may be a tool."""
+        with self.execution.store.lock:
+            self.tools.note_work(name)
+
+    def track(self, task: asyncio.Task[Any] | None = None, *, is_unread: Callable[[], bool] | None = None) -> Flag:
+        """Count work as running until the returned flag is set.
+
+        Pass the `task` that does it, unless a thread does, and `is_unread` if it reads a response.
+        """
+        ended = Flag()
+
+        def forget() -> None:
+            self.responses.pop(ended, None)
+            for routine in self.lineage():
+                del routine.running[ended]
+
+        for routine in self.lineage():
+            routine.running[ended] = task
+        if is_unread is not None:
+            self.responses[ended] = is_unread
+        ended.add_callback(forget)
+        return ended
+
+    def track_task(self, task: asyncio.Task[Any], *, is_unread: Callable[[], bool] | None = None) -> Flag:
+        """Count a task as running until it ends. This also retrieves its exception, in case its caller is gone."""
+        ended = self.track(task, is_unread=is_unread)
+        task.add_done_callback(lambda done: ended.set(None if done.cancelled() else done.exception()))
+        return ended
+
+    def cancel_running(self) -> None:
+        for task in list(self.running.values()):
+            if task is not None:
+                call_in(task.get_loop(), task.cancel)

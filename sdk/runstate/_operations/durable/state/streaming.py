@@ -1,0 +1,55 @@
+"""Open the stream of a durable job, and take over what earlier attempts have left in it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import partial
+from typing import Any
+
+from runstate._operations.durable.history.rules import HANDLER
+from runstate._operations.durable.state.routines import Execution
+from runstate._operations.streams.outbox import Outbox
+from runstate._operations.streams.parts import JobStream
+from runstate._runtime.reporting import report_once
+from runstate.errors import ConfigError
+
+
+async def attach(execution: Execution) -> None:
+    """Call this before the history's first write, because one without a stream marks the stream as incomplete."""
+    delivery = execution.job.delivery
+    store = execution.store
+    execution.job.streams = True
+    try:
+        await store.retry(partial(delivery.space.require_feature_level, 7, "stream=True"))
+    except ConfigError as error:
+        report_once(f"{error} Until then, jobs run without a stream.")
+    else:
+        store.stream = JobStream(Outbox(delivery, store.keep_ms))
+
+
+async def resume(execution: Execution) -> None:
+    """Reset the parts whose calls will be repeated. Call this after the history has been read."""
+    store = execution.store
+    if store.stream is None:
+        return
+    pieces = await _read_own(execution)  # a job that a shutdown has returned looks like a new one
+    with store.lock:
+        recorded = {each.body["streamPart"]: each.failed for each in store.history.records_with("streamPart")}
+        routines = {HANDLER, *(record.number for record in store.history.records_with("key"))}
+        store.stream.resume(pieces, recorded, routines)
+    if not pieces or "retryOf" in execution.job.delivery.message:
+        store.stream.outbox.open()
+
+
+async def _read_own(execution: Execution) -> list[Mapping[str, Any]]:
+    """Return the job's own pieces. An imported job has none, and its page has an error instead."""
+    delivery = execution.job.delivery
+    position = {"taskId": delivery.message["taskId"], "own": True}
+    pieces: list[Mapping[str, Any]] = []
+    while True:
+        read = partial(delivery.space.request, "POST", "/streams/read", {"streams": [position]}, read_only=True)
+        pages = (await execution.store.retry(read)).body["pages"]
+        pieces += pages[0]["pieces"] if pages else ()
+        if not (pages and pages[0]["more"]):
+            return pieces
+        position["after"] = pages[0]["cursor"]

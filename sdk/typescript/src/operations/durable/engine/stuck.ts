@@ -1,0 +1,53 @@
+/** Decides what follows a stuck replay: a restart that can get further, or an error that says why none can. */
+
+import { DivergedError } from '../../../errors.js';
+import { Restart, UNFIT_RESULT } from '../state/restarts.js';
+import type { NotedCall, Routine } from '../state/routines.js';
+import { CHANGED_QUESTION, describe, explain, HELD_SLOT, NO_MODEL_CALL } from '../warnings/divergence.js';
+
+/** Returns what the attempt ends with. */
+export function endStuckReplay(routine: Routine, call: NotedCall | undefined): Error {
+  const { replay, results } = routine;
+  const { store, job, check } = routine.execution;
+  if (results.restore?.()) return new Restart(UNFIT_RESULT);
+  if (replay.doubted.length > 0) {
+    try {
+      store.appendNote(routine.number, { keeps: replay.doubted.map(({ number }) => number) });
+    } catch (full) {
+      return full as Error;
+    }
+    return new Restart('one of its later calls depends on an error that it has thrown');
+  }
+  const cause = explain(replay.awaited!, routine.unmatched, call);
+  const hints = job.holdsResources ? [HELD_SLOT] : [];
+  const tail = check === 'result' ? [] : replay.toDiscardIfStuck();
+  if (tail[0] !== undefined) {
+    store.discardTails(tail);
+    job.space.session.warn(
+      `job ${job.taskId} restarts and pays again from ${describe(tail[0])} on, because its handler did not repeat ` +
+        `that call. ${[cause, ...hints].join(' ')}`,
+    );
+    return new Restart(`it did not repeat ${describe(tail[0])}`);
+  }
+  const hasModelCall = store.history.recordsWith('key').some(({ kind }) => kind === 'model');
+  if (!(hasModelCall || cause === CHANGED_QUESTION)) hints.unshift(NO_MODEL_CALL);
+  return divergence(routine, [cause, ...hints].join(' '));
+}
+
+function divergence({ replay, execution }: Routine, cause: string): DivergedError {
+  const { store, job, check, settings } = execution;
+  const awaited = replay.awaited!;
+  const then = replay.nextStart();
+  const after = then ? `, and ${describe(then)} comes after it` : '';
+  const problem = `the handler did not repeat ${describe(awaited)} within ${settings.stallMs / 1000} s${after}. ${cause}`;
+  if (check) return new DivergedError(problem);
+  return new DivergedError(
+    `${problem} If its code ` +
+      `has changed, raise the queue's version, keep the old code for \`jobVersion() <= ${store.version}\`, and retry ` +
+      "the job. Otherwise it may depend on a value that no step returned, such as the time, a tool's result or a " +
+      'session: see "Replayable handlers" in the manual. To repeat all work from ' +
+      'there, including side effects and approvals, run ' +
+      `\`runstate retry ${job.taskId} --from-step ${awaited.ends ?? awaited.number}\`. ` +
+      'If it is only slow, set a longer replayTimeout.',
+  );
+}

@@ -1,0 +1,434 @@
+/** The state of one attempt at a durable job, and of its running routines. */
+
+import { isRunstateError } from '../../../errors.js';
+import { callStorage } from '../../../runtime/call-state.js';
+import { now, sleep, startTimer, waitAtMost } from '../../../runtime/clock.js';
+import { detach } from '../../../runtime/detached.js';
+import { abortable, LinkedController, onAbort, withController } from '../../../runtime/signals.js';
+import { Refusals } from '../../billing/refusals.js';
+import type { JobContext } from '../../job-context.js';
+import { AttemptEnd, type Pause, Phase, type Target } from './attempt-end.js';
+import { DateWatch } from '../warnings/dates.js';
+import { digest, type Made, type Unmatched } from '../warnings/divergence.js';
+import { Embeddings } from '../history/embeddings.js';
+import { type Interrupted, type Region, regions } from './regions.js';
+import { Restart } from './restarts.js';
+import { type Body, HANDLER, type HistoryRecord, Replay } from '../history/rules.js';
+import type { Companion, Fields, Store } from '../history/store.js';
+import { ToolWatch } from '../warnings/tools.js';
+
+/** The shortest wait for a time of `Execution.now`, which may stand still. */
+export const TICK_MS = 50;
+/** The name of a wait for jobs in `Pause.name`. */
+export const OTHER_JOBS = 'other jobs';
+
+export const routines = callStorage<Routine>();
+/** Each requests a slot of a `callThrough` around the caller, and resolves once that is granted. */
+export const deferredSlots = callStorage<readonly (() => Promise<void>)[]>();
+/** The attempts of this process that are not closed yet. */
+export const runningAttempts = new Set<Execution>();
+
+/** Runs `task` so that its calls are not recorded. */
+export function outsideHistory<T>(task: () => T): T {
+  return routines.getStore() === undefined ? task() : routines.run(undefined!, () => regions.run(undefined!, task));
+}
+
+/**
+ * Passes on an unrecorded call of the SDK. If it has a name, a pause lets it finish, until the attempt is closed.
+ *
+ * A postponement also waits for one that `isPaid`, because the next attempt would repeat its work.
+ */
+export function keepingBusy<T>(name: string | undefined, call: Promise<T>, { isPaid = false } = {}): Promise<T> {
+  const execution = routines.getStore()?.execution;
+  if (name === undefined || execution === undefined) return call;
+  const { job, end, settings } = execution;
+  const region = regions.getStore()!;
+  const mayFinish = isPaid && !end.closed.aborted;
+  const finish = (): unknown => mayFinish && end.isPostponed && waitAtMost(call, settings.stallMs);
+  void region.track(abortable(call, end.closed).catch(finish));
+  const cancelWarning = region.whenHandlerLeft(() => {
+    if (!execution.end.isPausing) return;
+    job.space.session.warn(
+      `job ${job.taskId} pauses for a message before ${name} has finished, so that may start again at its next wake. ` +
+        `After a wait, other branches continue for ${settings.stallMs / 1000} s. Make the call inside a step, or set a ` +
+        'longer replayTimeout.',
+    );
+  });
+  return call.finally(cancelWarning);
+}
+
+/** What the handler must reach in a replay check: the last record of its history, or its result. */
+export type CheckMode = 'history' | 'result';
+
+/** The settings of a durable queue. */
+export interface ExecutionSettings {
+  /** How long a replay may be stuck, and how long other branches may continue after a wait. */
+  stallMs: number;
+  /** The version of the worker's code. */
+  version: number;
+  /** How long the content is kept after the job has succeeded. */
+  keepMs: number | undefined;
+  /** The tools that need not be steps. */
+  repeatableTools: readonly RegExp[];
+  /** After how long a job that only waits for other jobs pauses. */
+  pauseMs: number | undefined;
+  /** Whether new jobs follow the rules of `agent`. */
+  isAgent: boolean;
+  /** Whether its jobs stream their text. */
+  streams: boolean;
+  /** Returns whether the worker is shutting down. */
+  isStopping?(): boolean;
+  /** Returns the queue's delay after a failure of this attempt. */
+  backoffMs?(): number;
+  /** Returns whether the queue's `nonRetryable` matches an error. */
+  isListed?(error: unknown): boolean;
+}
+
+/** One call of `result` or `gather`. job-waits.ts has its life cycle. */
+export interface JobWait {
+  routine: Routine;
+  /** Identifies the note of its deadline. */
+  name: string;
+  /** Whether its jobs are in the space of the waiting job. Otherwise they cannot wake that. */
+  isLocal: boolean;
+  /** Whether it is a step that runs none of the program's code, so that starting it again costs nothing. */
+  canYield: boolean;
+  since: number;
+  /** Its deadline by `now()`. */
+  expiresAt: number;
+  /** The same in the cluster's time, in seconds. */
+  until: number;
+  /** Whether an earlier delivery has noted that deadline. */
+  isResumed: boolean;
+  /** Whether it is a gather with callbacks, whose deadline had already passed when it resumed. */
+  isOverdue: boolean;
+  /** What it last saw unfinished. */
+  targets: readonly Target[];
+  /** Whether it is in a long poll. */
+  isBlocked: boolean;
+  /** The number of its results that the program's code is evaluating. */
+  evaluations: number;
+  /** Whether the cluster knows of it, and suspects no deadlock. */
+  isCleared: boolean;
+  /** Ends it with an interrupt. */
+  released: LinkedController;
+}
+
+/** A model's stream that has yet to be recorded. */
+export interface OpenStream {
+  /** Returns whether its caller has aborted it, so that it is about to be recorded. */
+  isAborted(): boolean;
+  /** Returns whether its caller has taken none of the waiting chunks for so long, without closing it. */
+  isUnreadFor(ms: number): boolean;
+}
+
+/** A call in a routine. Only one without a record has `digests`. */
+export interface NotedCall extends Made {
+  digests?: Record<string, string>;
+}
+
+/** How the function of a routine has ended by itself. A step has "failed" once no further try follows its error. */
+export type Ending = 'returned' | 'threw' | 'failed';
+
+/**
+ * What one pass through a routine knows of other jobs. `other-jobs` has a class for each kind of history.
+ *
+ * A method that appends a note throws if the history is full.
+ */
+export interface Results {
+  /** The notes whose turns this pass ignores. */
+  skipped?: Iterable<HistoryRecord>;
+  /** Whether it has got an answer that the history may not fit. */
+  readonly isOnTrial?: boolean;
+  /** Notes the job that a step has sent. */
+  noteSent?(jobId: string, outcome: HistoryRecord): void;
+  /** Call this before a step or a wait runs. */
+  prepareStart?(): void;
+  /** Call this before a record that depends on what the routine has seen. */
+  noteProgress?(): void;
+  /** Call this before each record of the routine. */
+  write(): void;
+  /** Call this if the job pauses while the routine waits for a job. */
+  writeBeforePause(): void;
+  /** Returns for how long a call may wait for the awaited record. */
+  limitStall?(ms: number, isLive: boolean): number;
+  /** Lets a stuck replay continue without the awaited record, and returns whether it can. */
+  giveWay?(): boolean;
+  /** Ends a trial whose replay is stuck, and returns whether there was one. */
+  restore?(): boolean;
+  /** Call this once the routine has thrown. Returns what must replace its error, if anything. */
+  afterError(error: unknown, isRefusal: boolean): Error | undefined;
+}
+
+/** The durable part of an `Attempt`, which all its routines share. */
+export class Execution {
+  /** Decides how it ends. */
+  readonly end: AttemptEnd;
+  /** The number of consecutive restarts before this attempt that added nothing to the history. */
+  idleRestarts = 0;
+  /** Whether a request has been matched by its conversation. */
+  hasGuessed = false;
+  /** Whether the handler has called `jobVersion`. */
+  hasReadVersion = false;
+  /** Whether a request has been sent again without its stale thinking. */
+  hasDroppedThinking = false;
+  readonly dates: DateWatch;
+  /** The credentials of its model requests. A client may add them to an error, which a step then records. */
+  readonly secrets = new Set<string>();
+  /** The passes through the routines that have begun, by their numbers. */
+  readonly replays = new Map<number, Replay>();
+  /** When a record was last returned, or will be, by `now`. */
+  progressAt: number;
+  /** The waits for other jobs that are open or were cut off. */
+  readonly jobWaits = new Set<JobWait>();
+  #now = -Infinity;
+
+  constructor(
+    readonly job: JobContext,
+    readonly store: Store,
+    readonly settings: ExecutionSettings,
+    readonly check?: CheckMode,
+  ) {
+    this.end = new AttemptEnd(settings.pauseMs !== undefined, job.signal);
+    this.dates = new DateWatch(store);
+    this.progressAt = this.now();
+  }
+
+  /** Returns the time by which the attempt can be stuck. It stands still while the cluster is unreachable. */
+  now(): number {
+    this.#now = Math.max(this.#now, now() - this.job.space.unreachableMs());
+    return this.#now;
+  }
+
+  /** Calls `callback` once `now` has reached a deadline, unless that becomes infinite. Returns what cancels this. */
+  watchDeadline(deadline: () => number, callback: () => void): () => void {
+    let cancel = (): void => {};
+    const check = (): void => {
+      const ms = deadline() - this.now();
+      if (ms <= 0) callback();
+      else if (ms < Infinity) cancel = detach(() => startTimer(Math.max(ms, TICK_MS), check));
+    };
+    check();
+    return () => cancel();
+  }
+
+  /** Notes that the replay has advanced, or will once a timer of the program has fired. */
+  noteProgress(withinMs = 0): void {
+    this.progressAt = Math.max(this.progressAt, this.now() + withinMs);
+  }
+
+  /** Whether a region or the whole attempt is interrupted, so that the next attempt would repeat an aborted call. */
+  isInterrupted(region: Region): boolean {
+    return region.isLeft || this.end.interrupt !== undefined;
+  }
+
+  /** Whether an interrupt may be the cause of an error in a region. */
+  isUnwinding(region = regions.getStore()!): boolean {
+    return region.isLeft || !(this.end.interrupt === undefined || this.end.isPostponed);
+  }
+
+  /** Reports a wait that cannot end in this attempt. Other branches continue for a while. */
+  pause(wait: Omit<Pause, 'closesAt'>): void {
+    const { end } = this;
+    const isFirst = end.phase === Phase.OPEN;
+    // Closing a check would hide a stuck branch as a pause.
+    end.notePause({ ...wait, closesAt: this.check ? Infinity : this.now() + this.settings.stallMs });
+    if (!isFirst) return;
+    const cancel = this.watchDeadline(
+      () => end.closesAt,
+      () => end.close(),
+    );
+    onAbort(end.closed, cancel);
+  }
+
+  /** Decides how the attempt ends. Returns its error, or `undefined` if the handler's own result or error stands. */
+  conclude(): unknown {
+    const { hasAppended, hasWritten } = this.store;
+    const isOverdue = this.now() >= this.end.closesAt;
+    const decision = this.end.decide(now(), { isOverdue, hasAppended, hasWritten });
+    this.end.settle(decision);
+    if (decision.targets) this.job.delivery.awaited = decision.targets;
+    return decision.error;
+  }
+}
+
+/** The handler or one step call, while it runs. Its methods throw `Interrupted`. */
+export class Routine {
+  readonly replay: Replay;
+  readonly tools: ToolWatch;
+  readonly embeddings: Embeddings;
+  readonly results: Results;
+  /** Those of budgets, for its own unrecorded calls. */
+  readonly refusals = new Refusals();
+  /** How its function has ended, unless that is running or was interrupted. */
+  ending: Ending | undefined;
+  /** The errors that its steps have thrown in it, with their outcomes. */
+  readonly errors = new Map<unknown, HistoryRecord>();
+  /** Whether two of its calls have overlapped. */
+  hasBranches = false;
+  #openCalls = 0;
+  /** The number of its own model calls so far. */
+  modelCalls = 0;
+  /** The number of its `part` blocks so far, by name. */
+  readonly streamParts = new Map<string, number>();
+  /** Its own responses that are still being read, by the promise of their end. */
+  readonly responses = new Map<Promise<unknown>, OpenStream>();
+  /** Wakes its calls: by the record that each waits to return, or `undefined` for live ones. */
+  readonly #waiting = new Map<HistoryRecord | undefined, LinkedController>();
+  /** Its calls that had no record although records were left. */
+  readonly unmatched: Unmatched[] = [];
+  readonly #warnings = new Map<string, () => void>();
+
+  /** @param key The idempotency key of a step. */
+  constructor(
+    readonly execution: Execution,
+    openResults: (routine: Routine) => Results,
+    readonly number = HANDLER,
+    readonly key = '',
+    readonly parent?: Routine,
+  ) {
+    this.results = openResults(this);
+    this.replay = new Replay(execution.store.history, number);
+    for (const note of this.results.skipped ?? []) this.replay.noteReturned(note);
+    this.tools = new ToolWatch(execution.settings.repeatableTools);
+    this.embeddings = new Embeddings(execution.store, number);
+    execution.replays.set(number, this.replay);
+  }
+
+  /** This routine and those that enclose it. */
+  get lineage(): Routine[] {
+    return [this, ...(this.parent?.lineage ?? [])];
+  }
+
+  /** Whether its function has thrown an error of its own. */
+  get hasThrown(): boolean {
+    return this.ending === 'threw' || this.ending === 'failed';
+  }
+
+  /** Whether a step around it has ended, so that no code could read an answer. */
+  get isOrphaned(): boolean {
+    return this.lineage.some(({ number, ending }) => number !== HANDLER && ending !== undefined);
+  }
+
+  /** Whether no further call may start in the current region. */
+  get isClosed(): boolean {
+    const { job, end } = this.execution;
+    return this.hasThrown || job.delivery.lease.isLost || end.closed.aborted || this.execution.isUnwinding();
+  }
+
+  /** The waits in it, at any depth, that cannot end in this attempt. */
+  get pauses(): Pause[] {
+    return this.execution.end.pauses.filter(({ routines }) => routines.includes(this));
+  }
+
+  /** The topics of those that wait for a message. */
+  get topics(): string[] {
+    return this.pauses.flatMap(({ topics }) => topics);
+  }
+
+  /** Reports a wait that cannot end in this attempt. */
+  pause(name: string, resumesAt: number, start?: HistoryRecord, topics: readonly string[] = []): void {
+    this.execution.pause({ name, resumesAt, routines: this.lineage, start, topics });
+  }
+
+  /** Passes on one of its calls, and notes whether that overlaps another. */
+  during<T>(call: Promise<T>): Promise<T> {
+    this.hasBranches ||= this.#openCalls > 0;
+    this.#openCalls++;
+    return call.finally(() => this.#openCalls--);
+  }
+
+  /** Warns of code that a replay cannot repeat. In a step, that matters only if a nested step or wait follows. */
+  warnIfReplayed(topic: string, warn: () => void): void {
+    if (this.number === HANDLER) warn();
+    else this.#warnings.set(topic, warn);
+  }
+
+  /** Call this before a step or a wait runs in the routine. A replay must repeat all that has come before. */
+  prepareStart(): void {
+    this.embeddings.write();
+    this.results.prepareStart?.();
+    this.#warnings.forEach((warn) => warn());
+  }
+
+  /** Notes a call that is made now, and the record that it matches. */
+  noteCall(made: Made, record: HistoryRecord | undefined): NotedCall {
+    if (record) return made;
+    const call = { ...made, digests: digest(made) };
+    if (this.replay.awaited) this.unmatched.push(call);
+    return call;
+  }
+
+  /** Passes the turn in the replay to the next record. */
+  noteReturned(record: HistoryRecord): void {
+    const { replay } = this;
+    this.execution.noteProgress();
+    const passed = replay.noteReturned(record);
+    for (const each of [record, ...passed, replay.awaited, ...(replay.overtaking ? [replay.overtaking] : [])]) {
+      this.#waiting.get(each)?.abort();
+      this.#waiting.delete(each);
+    }
+  }
+
+  /** Lets the turn of a record pass without its caller. Other calls may still wait for it. */
+  skip(record: HistoryRecord): void {
+    if (this.replay.awaited === record) this.noteReturned(record);
+    else this.replay.unclaimed.add(record);
+  }
+
+  /** Stops waiting for the calls that would get the recorded results of other jobs. */
+  skipNotes(): void {
+    this.replay.dueNotes().forEach((note) => this.noteReturned(note));
+  }
+
+  /** Returns whether a call is waiting for the turn of a record. */
+  isWaitingFor(record: HistoryRecord): boolean {
+    return this.#waiting.has(record);
+  }
+
+  /** Sleeps until a record is next or the attempt is closed, but no longer than `ms`. */
+  sleepUntilTurn(record: HistoryRecord | undefined, ms: number): Promise<void> {
+    const turn = this.#waiting.get(record) ?? new LinkedController();
+    this.#waiting.set(record, turn);
+    return withController([turn.signal, this.execution.end.closed], ({ signal }) => sleep(ms, signal).catch(() => {}));
+  }
+
+  /** Wakes all calls that wait for their turns. */
+  wakeAll(): void {
+    this.#waiting.forEach((turn) => turn.abort());
+    this.#waiting.clear();
+  }
+
+  /** Records something in the routine. */
+  async append(fields: Fields, body: Body, companion?: Companion): Promise<HistoryRecord> {
+    try {
+      // A step's error is no progress, because the step may poll for what its caller has gone without.
+      if (fields.kind !== 'note' && !(fields.kind === 'outcome' && fields.failed)) this.results.noteProgress?.();
+      this.results.write();
+      return await this.execution.store.append({ ...fields, parent: this.number || undefined }, body, companion);
+    } catch (error) {
+      const hasMissedAnswer = isRunstateError(error) && 'missedAnswer' in error.details;
+      throw this.interrupt(hasMissedAnswer ? new Restart('one of its waits was answered just as it ended') : error);
+    }
+  }
+
+  /** Passes on a request of the SDK. Its error ends the attempt, because a replay would not repeat it. */
+  guard<T>(request: Promise<T>): Promise<T> {
+    return request.catch((error: unknown) => Promise.reject(this.interrupt(error)));
+  }
+
+  /** Discards the records that may have caused the routine's failure, and returns whether there were any. */
+  async discardTails(): Promise<boolean> {
+    const { store } = this.execution;
+    const doubtful = store.history.toDiscard(this.number);
+    store.discardTails(doubtful);
+    await store.flushed;
+    return doubtful.length > 0;
+  }
+
+  /** Ends the attempt with `cause`, or else only cuts the routine short. Returns the error to throw. */
+  interrupt(cause?: unknown): Interrupted {
+    if (cause !== undefined) this.execution.end.stop(cause);
+    return regions.getStore()!.cut();
+  }
+}

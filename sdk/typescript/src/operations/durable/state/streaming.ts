@@ -1,0 +1,45 @@
+/** Opens the stream of a durable job, and takes over what earlier attempts have left in it. */
+
+import { ConfigError } from '../../../errors.js';
+import type { Wire } from '../../../transport/routes.js';
+import { Outbox } from '../../streams/outbox.js';
+import { JobStream } from '../../streams/parts.js';
+import type { Execution } from './routines.js';
+import { HANDLER } from '../history/rules.js';
+
+/** Call this before the history's first write, because one without a stream marks the stream as incomplete. */
+export async function attachStream({ job, store }: Execution): Promise<void> {
+  job.streams = true;
+  try {
+    await store.retry(() => job.space.requireLevel(7, 'stream: true'));
+  } catch (error) {
+    if (!(error instanceof ConfigError)) throw error;
+    return job.space.session.warnOnce(`${error.message} Until then, jobs run without a stream.`);
+  }
+  store.stream = new JobStream(new Outbox(job.delivery, store.keepMs));
+  job.delivery.beforeOutcome = () => store.sendPieces();
+}
+
+/** Resets the parts whose calls will be repeated. Call this after the history has been read. */
+export async function resumeStream(execution: Execution): Promise<void> {
+  const { stream, history } = execution.store;
+  if (stream === undefined) return;
+  const pieces = await readOwn(execution); // a job that a shutdown has returned looks like a new one
+  const recorded = new Map(history.recordsWith('streamPart').map(({ body, failed }) => [body.streamPart, failed]));
+  const routines = new Set([HANDLER, ...history.recordsWith('key').map(({ number }) => number)]);
+  stream.resume(pieces, recorded, routines);
+  if (pieces.length === 0 || execution.job.delivery.message.retryOf) stream.outbox.open();
+}
+
+/** Returns the job's own pieces. An imported job has none, and its page has an error instead. */
+async function readOwn({ job, store }: Execution): Promise<Wire<'PieceView'>[]> {
+  const position: Wire<'StreamPosition'> = { taskId: job.taskId!, own: true };
+  const read: Wire<'PieceView'>[][] = [];
+  for (;;) {
+    const { pages } = await store.retry(() => job.space.read('POST /streams/read', { body: { streams: [position] } }));
+    const [page] = pages;
+    read.push(page?.pieces ?? []);
+    if (!page?.more) return read.flat();
+    position.after = page.cursor;
+  }
+}
