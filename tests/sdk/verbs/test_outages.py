@@ -237,7 +237,7 @@ def test_steps_that_ended_before_the_signal_are_kept_and_a_later_one_is_not(clie
 
 
 def writes_of(job):
-    (execution,) = (each for each in RUNNING if each.job_id == job.id)
+    (execution,) = (each for each in RUNNING if each.task_id == job.id)
     return execution.store._writes
 
 

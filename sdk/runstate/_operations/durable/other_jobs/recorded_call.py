@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Coroutine, Iterator
+from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any
 
@@ -208,16 +208,16 @@ class RecordedCall:
         child = self._child
         async with job_waits.open_wait(call, child.space, f"{self._name}#{self._timed_number}", self._seconds) as wait:
             with self._routine.busy_with():
-                task = await call.run(self._unless_answered(child.read(self._seconds)))
+                task = await call.run(self._unless_answered(lambda: child.read(self._seconds)))
                 if is_unfinished(task):
                     wait.targets = [{"taskId": task["id"]}]
             if is_unfinished(task):
-                task = await call.run(self._unless_answered(child.poll(job_waits.seconds_left(wait), wait)))
+                task = await call.run(self._unless_answered(lambda: child.poll(job_waits.seconds_left(wait), wait)))
         return None if is_unfinished(task) or job_waits.is_late(wait, task) else task
 
-    async def _unless_answered(self, request: Coroutine[Any, Any, Task]) -> Task:
+    async def _unless_answered(self, request: Callable[[], Coroutine[Any, Any, Task]]) -> Task:
         """Runs on the private loop."""
-        sending = asyncio.ensure_future(request)
+        sending = asyncio.ensure_future(request())
         remove = self._answered.add_callback(lambda: call_in(sending.get_loop(), sending.cancel))
         try:
             return await sending
