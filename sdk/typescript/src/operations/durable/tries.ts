@@ -43,7 +43,8 @@ export async function runFunction<T>(routine: Routine, fn: () => Promise<T>): Pr
     if (!(isCutShort(routine, region) || execution.isUnwinding(region))) throwIfModelHasFailed(routine);
     return value;
   } catch (error) {
-    if (!(error instanceof Interrupted)) noteThrown(routine, error);
+    // After an abort, the function may still be running.
+    if (!(error instanceof Interrupted || execution.job.signal.aborted)) noteThrown(routine, error);
     throw error;
   }
 }
