@@ -79,6 +79,11 @@ PAST_FAULTS = {
         "agent(clean_up(call(agent(raise_(outage='fatal')))))",
         "--incident move@1",
     ),
+    "discarded_failure_breaks_an_imported_call": (
+        "agent(draft(part='steady'), parallel(step(call(agent(raise_(outage='fatal'), streams=True), "
+        "part='changing'), attempts=8), effect(), is_group=True), approval(), streams=True)",
+        "--seed 80160 --incident delay@9 --incident move@36 --incident outage@43",
+    ),
     "outage_makes_replay_diverge": (
         "agent(parallel(sequence(once(), effect()), effect(takes=2)), approval())",
         "--incident outage@11",

@@ -96,7 +96,7 @@ async function readAgain(routine: Routine, child: Child, id: string): Promise<Ta
 export function rename({ execution: { store } }: Routine, oldId: string, id: string, mailboxId: string): void {
   const notes = store.importedChildren.get(oldId);
   store.formerIds.set(id, oldId);
-  if (notes === undefined || store.children.has(id)) return;
+  if (!notes?.length || store.children.has(id)) return;
   const { task: noted, isReference } = notes.at(-1)!.body;
   const task = { ...(noted as Task), id, mailboxId };
   store.children.set(
