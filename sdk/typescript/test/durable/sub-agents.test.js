@@ -182,7 +182,7 @@ describe('a replay', { concurrency: true }, () => {
       await receive('ok');
     };
     failing.add('buggy');
-    await serve(scene, lead, { attempts: 1 });
+    await serve(scene, lead, { isAgent: true, attempts: 1 });
     await reaches(scene.job, 'failed');
     failing.clear();
     scene.again = true;
