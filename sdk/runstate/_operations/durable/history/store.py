@@ -63,6 +63,7 @@ RECORDS_PER_REQUEST = 64
 DISCARDS_PER_REQUEST = 256
 QUESTION_BYTES_MAX = 32_768
 CHARACTERS_PER_REQUEST = 4 * PART_CHARACTERS
+SMALL_BODY_BYTES = 2048
 
 Fields = Mapping[str, Any]
 Companion = Callable[[], asyncio.Task[None] | None]  # starts a request that shares the log entry of a record
@@ -546,7 +547,11 @@ def _record(row: Fields, body: Fields, parts: Sequence[str]) -> Record:
 
 
 def _encode(body: Fields) -> str:
-    return base64.b64encode(zlib.compress(json.dumps(body, separators=(",", ":")).encode())).decode()
+    data = json.dumps(body, separators=(",", ":")).encode()
+    # Most bodies are small, and setting up the default buffers would take longer than compressing them.
+    is_small = len(data) <= SMALL_BODY_BYTES
+    compressor = zlib.compressobj(wbits=12, memLevel=4) if is_small else zlib.compressobj()
+    return base64.b64encode(compressor.compress(data) + compressor.flush()).decode()
 
 
 def _decode(text: str) -> Fields | None:
