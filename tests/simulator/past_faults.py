@@ -136,6 +136,12 @@ PAST_FAULTS = {
         "agent(timeout(agent(ask(seconds=0)), in_step=True))",
         "--mode threads --seed 30021 --style trees",
     ),
+    "second_retry_reopens_an_earlier_failure": (
+        "agent(draft(), parallel(call(agent(raise_(outage='fatal')), part='steady'), clean_up(parallel("
+        "call(agent(raise_(outage='fatal'))), call(agent(raise_(outage='fatal')), part='steady')), part='fleeting'), "
+        "part='fleeting'), approval())",
+        "--seed 91074",
+    ),
     "gather_ends_just_after_replay_timeout": (
         "agent(consultation(agent(effect(takes=30.02))), queue='keeping')",
         "--style trees --seed 24",

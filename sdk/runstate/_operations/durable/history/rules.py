@@ -264,13 +264,16 @@ class Replay:
         self.doubted = history.doubted_in(routine)
         records = [each for each in history.valid_in(routine) if each not in self.doubted]
         last_start = history.last_start(routine)
-        self.unclaimed = {each for each in records if "reopens" in each.body and each.number > last_start}
+        self._reopenings = [each for each in records if "reopens" in each.body and each.number > last_start]
+        self.unclaimed = set(self._reopenings)
         due = [each for each in records if each.takes_turn or each in self.unclaimed]
         self._due = OrderedDict((each.number, each) for each in due)
         # The calls that followed a raised failure, such as a clean-up, now follow the results that come in its place.
-        self.reopened_at = next((each for each in reversed(due) if self.unclaimed and "turn" in each.body), None)
+        # Only the last reopening counts, because it can be of an earlier failure than the one before it.
+        since = max((each.number for each in self._reopenings), default=_NUMBERS)
+        self.reopened_at = next((each for each in reversed(due) if each.number >= since and "turn" in each.body), None)
         later = due[due.index(self.reopened_at) + 1 :] if self.reopened_at else []
-        self._overtaking = OrderedDict((each.number, each) for each in later if each.kind == "note")
+        self._overtaking = OrderedDict((each.number, each) for each in later if each.kind == "note" and each.takes_turn)
         self._pass_unclaimed()
         self._by_key = {each.body["key"]: each for each in records if "key" in each.body}
         self._by_conversation = {
@@ -354,6 +357,10 @@ class Replay:
         """Whether the replay has come to the place of a reopened failure."""
         awaited = self.awaited
         return self.reopened_at is not None and (awaited is None or self.reopened_at.place <= awaited.place)
+
+    def follows_reopened_failure(self, record: Record) -> bool:
+        """Return whether a record came after a failure of another job, which this pass no longer gets."""
+        return any(note.place < record.place for note in self._reopenings)
 
     def turn_field(self) -> dict[str, int]:
         """Return the field that places a new note before the awaited record, if there is one."""

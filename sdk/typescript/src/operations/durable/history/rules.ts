@@ -313,6 +313,7 @@ export class Replay {
   readonly #history: History;
   readonly #routine: number;
   readonly #tail: Set<HistoryRecord>;
+  readonly #reopenings: readonly HistoryRecord[];
   readonly #due = new Map<number, HistoryRecord>();
   readonly #byKey = new Map<string, HistoryRecord>();
   readonly #byConversation = new Map<string, HistoryRecord>();
@@ -329,13 +330,16 @@ export class Replay {
     this.doubted = history.doubtedIn(routine);
     const records = history.validIn(routine).filter((record) => !this.doubted.includes(record));
     const lastStart = history.lastStart(routine);
-    this.unclaimed = new Set(records.filter(({ number, body }) => 'reopens' in body && number > lastStart));
+    this.#reopenings = records.filter(({ number, body }) => 'reopens' in body && number > lastStart);
+    this.unclaimed = new Set(this.#reopenings);
     const due = records.filter((record) => takesTurn(record) || this.unclaimed.has(record));
     for (const record of due) this.#due.set(record.number, record);
     // The calls that followed a thrown failure, such as a clean-up, now follow the results that come in its place.
-    this.reopenedAt = this.unclaimed.size > 0 ? due.findLast(({ body }) => 'turn' in body) : undefined;
+    // Only the last reopening counts, because it can be of an earlier failure than the one before it.
+    const since = Math.max(...this.#reopenings.map(({ number }) => number));
+    this.reopenedAt = since > 0 ? due.findLast(({ number, body }) => number >= since && 'turn' in body) : undefined;
     const later = this.reopenedAt ? due.slice(due.indexOf(this.reopenedAt) + 1) : [];
-    this.#overtaking = new Set(later.filter(({ kind }) => kind === 'note'));
+    this.#overtaking = new Set(later.filter((record) => record.kind === 'note' && takesTurn(record)));
     this.#passUnclaimed();
     for (const record of records) {
       const { body } = record;
@@ -447,6 +451,11 @@ export class Replay {
     const { awaited, reopenedAt } = this;
     const isReopened = reopenedAt && (awaited === undefined || placeOf(reopenedAt) <= placeOf(awaited));
     return isReopened ? this.#overtaking.values().next().value : undefined;
+  }
+
+  /** Returns whether a record came after a failure of another job, which this pass no longer gets. */
+  followsReopenedFailure(record: HistoryRecord): boolean {
+    return this.#reopenings.some((note) => placeOf(note) < placeOf(record));
   }
 
   /** Returns the field that places a new note before the awaited record, if there is one. */
