@@ -35,7 +35,7 @@ NETWORK_WARNINGS = [
     r"(retrying|is retried): no node served the request",
     r"failed to .* retrying while the (client is open|process runs)",
     r"failed to record the result of job .*LeaseLostError",
-    r"failed to record the completion of job|is not recorded yet, so the client keeps trying",
+    r"failed to record the completion of (job|once)|is not recorded yet, so the client keeps trying",
 ]
 UNHANDLED_ERRORS = r"^Exception in callback|exception was never retrieved"  # as asyncio logs them
 
