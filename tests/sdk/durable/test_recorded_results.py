@@ -1,6 +1,7 @@
 """An agent's history has each result that it has got, in the order in which it got them."""
 
 import asyncio
+import re
 from contextlib import suppress
 
 import pytest
@@ -70,6 +71,25 @@ def test_a_result_that_arrived_during_a_clean_up_keeps_its_place_after_a_retry(s
     assert scene.finish() is None
     assert scene.effects == [["slow", "buggy"]] * 2
     assert not caplog.messages
+
+
+def test_a_retry_that_reopens_a_failure_says_why_it_misses_the_undo_step(scene, agents):
+    async def lead():
+        await scene.act("book")
+        try:
+            return await agents.queue.acall("buggy")
+        except TaskFailedError:
+            await scene.act("release")
+            raise
+
+    agents.failing.add("buggy")
+    assert "a bug" in scene.run(lead, agent=True, **STUCK)
+    agents.failing.clear()
+    scene.job.retry()
+    assert re.search("The retry has reopened that failure.* If the job has undone earlier steps", scene.finish())
+    scene.job.retry(from_step=1)
+    assert scene.finish() == "buggy"
+    assert scene.effects == ["book", "release", "book"]
 
 
 def test_a_race_keeps_its_winner_if_another_branch_waits_for_one_of_its_jobs(scene, agents):

@@ -54,6 +54,24 @@ describe('a retry of an agent', { concurrency: true }, () => {
     assert.equal(await scene.finish(), null);
     assert.deepEqual(scene.effects, Array(2).fill(['slow', 'buggy']));
   });
+
+  test('says why it misses the undo step after a failure that it has reopened', async (scene) => {
+    const { queue, failing } = subAgents(scene);
+    const lead = async () => {
+      await scene.act('book');
+      return queue('buggy').catch(async (error) => {
+        await scene.act('release');
+        throw error;
+      });
+    };
+    failing.add('buggy');
+    assert.match(await scene.run(lead, { ...AGENT, ...STUCK }), /a bug/);
+    failing.clear();
+    await scene.job.retry();
+    assert.match(await scene.finish(), /The retry has reopened that failure.* If the job has undone earlier steps/);
+    await scene.job.retry({ fromStep: 1 });
+    assert.deepEqual([await scene.finish(), scene.effects], ['buggy', ['book', 'release', 'book']]);
+  });
 });
 
 describe('a replay of an agent', { concurrency: true }, () => {

@@ -10,6 +10,7 @@ from __future__ import annotations
 from runstate._operations.consuming.verdicts import causes_of
 from runstate._operations.durable.history.rules import HANDLER
 from runstate._operations.durable.state.routines import Routine
+from runstate._operations.durable.warnings.divergence import repair_advice
 
 
 def doubt(routine: Routine, error: BaseException) -> None:
@@ -26,10 +27,8 @@ def doubt(routine: Routine, error: BaseException) -> None:
         store.append("note", routine.number, {"doubts": numbers})
     elif failures and routine.number == HANDLER:
         first = min(each.ends or each.number for each in failures)
-        routine.execution.job.remedy = (
-            "This error is final, because a later call depends on it. To repeat the failed call, run `runstate retry "
-            f"{routine.execution.task_id} --from-step {first}`. If the job has undone an earlier step, start from that."
-        )
+        advice = repair_advice(routine.execution.task_id, first)
+        routine.execution.job.remedy = f"This error is final, because a later call depends on it. {advice}"
 
 
 def discard_doubted(routine: Routine) -> None:

@@ -76,6 +76,15 @@ def _is_question(call: Made | Record) -> bool:
     return "askedAt" in call.body if isinstance(call, Record) else call.kind == "question"
 
 
+def repair_advice(task_id: str, step: int) -> str:
+    """Return how to retry a job that has acted on a failure. A retry from `step` would rely on work that was undone."""
+    return (
+        "If the job has undone earlier steps because of the failure, retry it with --from-step from the first of "
+        f"those, which `runstate explain {task_id}` lists. If it has undone nothing, run `runstate retry "
+        f"{task_id} --from-step {step}`."
+    )
+
+
 def explain(awaited: Record, unmatched: Sequence[Unmatched], waiting: Made | None) -> str:
     """Return a sentence on what came instead of the awaited record. `waiting` is None if the routine has returned."""
     if _is_question(awaited) and any(_is_question(each.call) for each in unmatched):

@@ -8,6 +8,7 @@
 import { causesOf } from '../../consuming/verdicts.js';
 import type { Routine } from '../state/routines.js';
 import { HANDLER } from '../history/rules.js';
+import { repairAdvice } from '../warnings/divergence.js';
 
 /** Notes the failures that may be the cause of a routine's error. */
 export function doubt(routine: Routine, error: unknown): void {
@@ -22,9 +23,7 @@ export function doubt(routine: Routine, error: unknown): void {
   if (doubts.length > 0) store.appendNote(routine.number, { doubts });
   else if (failures.length > 0 && routine.number === HANDLER) {
     const first = Math.min(...failures.map(({ ends, number }) => ends || number));
-    job.remedy =
-      'This error is final, because a later call depends on it. To repeat the failed call, run `runstate retry ' +
-      `${job.taskId} --from-step ${first}\`. If the job has undone an earlier step, start from that.`;
+    job.remedy = `This error is final, because a later call depends on it. ${repairAdvice(job.taskId!, first)}`;
   }
 }
 

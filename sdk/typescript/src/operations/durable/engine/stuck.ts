@@ -1,9 +1,10 @@
 /** Decides what follows a stuck replay: a restart that can get further, or an error that says why none can. */
 
 import { DivergedError } from '../../../errors.js';
+import type { HistoryRecord } from '../history/rules.js';
 import { Restart, UNFIT_RESULT } from '../state/restarts.js';
 import type { NotedCall, Routine } from '../state/routines.js';
-import { CHANGED_QUESTION, describe, explain, HELD_SLOT, NO_MODEL_CALL } from '../warnings/divergence.js';
+import { CHANGED_QUESTION, describe, explain, HELD_SLOT, NO_MODEL_CALL, repairAdvice } from '../warnings/divergence.js';
 
 /** Returns what the attempt ends with. */
 export function endStuckReplay(routine: Routine, call: NotedCall | undefined): Error {
@@ -18,7 +19,8 @@ export function endStuckReplay(routine: Routine, call: NotedCall | undefined): E
     }
     return new Restart('one of its later calls depends on an error that it has thrown');
   }
-  const cause = explain(replay.awaited!, routine.unmatched, call);
+  const awaited = replay.awaited!;
+  const cause = explain(awaited, routine.unmatched, call);
   const hints = job.holdsResources ? [HELD_SLOT] : [];
   const tail = check === 'result' ? [] : replay.toDiscardIfStuck();
   if (tail[0] !== undefined) {
@@ -29,14 +31,20 @@ export function endStuckReplay(routine: Routine, call: NotedCall | undefined): E
     );
     return new Restart(`it did not repeat ${describe(tail[0])}`);
   }
+  if (!check && replay.followsReopenedFailure(awaited)) {
+    return new DivergedError(
+      `the handler did not repeat ${describe(awaited)}, which had followed the failure of a job that it waited for. ` +
+        `The retry has reopened that failure, so the handler now takes another path. ${cause} ` +
+        repairAdvice(job.taskId!, awaited.ends ?? awaited.number),
+    );
+  }
   const hasModelCall = store.history.recordsWith('key').some(({ kind }) => kind === 'model');
   if (!(hasModelCall || cause === CHANGED_QUESTION)) hints.unshift(NO_MODEL_CALL);
-  return divergence(routine, [cause, ...hints].join(' '));
+  return divergence(routine, awaited, [cause, ...hints].join(' '));
 }
 
-function divergence({ replay, execution }: Routine, cause: string): DivergedError {
+function divergence({ replay, execution }: Routine, awaited: HistoryRecord, cause: string): DivergedError {
   const { store, job, check, settings } = execution;
-  const awaited = replay.awaited!;
   const then = replay.nextStart();
   const after = then ? `, and ${describe(then)} comes after it` : '';
   const problem = `the handler did not repeat ${describe(awaited)} within ${settings.stallMs / 1000} s${after}. ${cause}`;

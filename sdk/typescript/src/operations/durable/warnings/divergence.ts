@@ -44,6 +44,15 @@ export function digest(call: Made): Record<string, string> {
   return Object.fromEntries(parts.map(([name, value]) => [name, hashArguments([value]).slice(0, 2)]));
 }
 
+/** Returns how to retry a job that has acted on a failure. A retry from `step` would rely on work that was undone. */
+export function repairAdvice(taskId: string, step: number): string {
+  return (
+    'If the job has undone earlier steps because of the failure, retry it with --from-step from the first of those, ' +
+    `which \`runstate explain ${taskId}\` lists. If it has undone nothing, run \`runstate retry ${taskId} ` +
+    `--from-step ${step}\`.`
+  );
+}
+
 export function describe(call: Made | HistoryRecord): string {
   const number = 'number' in call ? ` (record ${call.number})` : '';
   if (isQuestion(call)) return `a question${number}`;
