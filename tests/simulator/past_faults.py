@@ -142,6 +142,10 @@ PAST_FAULTS = {
         "part='fleeting'), approval())",
         "--seed 91074",
     ),
+    "pause_for_the_gather_of_a_failed_try": (
+        "agent(step(parallel(sub_agents(agent(effect(takes=20))), raise_()), attempts=8))",
+        "",
+    ),
     "gather_ends_just_after_replay_timeout": (
         "agent(consultation(agent(effect(takes=30.02))), queue='keeping')",
         "--style trees --seed 24",

@@ -56,7 +56,8 @@ async def open_wait(
     finally:
         routine.active_at = clock.monotonic()
         # Even a wait that has ended must wake the job if its caller can no longer act on that.
-        if routine.is_orphaned or not (routine.is_closed or wait.released.is_set()):
+        is_unneeded = routine.is_orphaned and not routine.pauses
+        if is_unneeded or not (routine.is_closed or wait.released.is_set()):
             call.execution.job_waits.pop(wait, None)
             call.execution.end.note_job_ended()
 
@@ -97,7 +98,7 @@ async def block(
     wait.targets = targets
     wait.blocked = watched
     try:
-        return await polling
+        found = await polling
     except asyncio.CancelledError:
         if wait.released.is_set():
             raise _ReleasedError from None
@@ -105,6 +106,9 @@ async def block(
     finally:
         wait.blocked = None
         remove()
+    if wait.released.is_set():  # just as the poll ended, so the caller must not go on as if there were no pause
+        raise _ReleasedError
+    return found
 
 
 def report_open(execution: Execution) -> None:

@@ -66,6 +66,8 @@ class Pauser:
         if not routines or clock.monotonic() < max(routine.active_at for routine in routines) + seconds:
             return False
         *_, handler = waits[0].routine.lineage()
+        if any(routine.has_raised for routine in routines - {handler}):
+            return False  # the next try of that step has work to do, and `_yield_to_failure` lets it start
         steps = len(routines) - 1  # each of which counts as running, and as a busy call while it has a caller
         calls = sum(len(routine.busy) for routine in routines)
         if len(handler.running) != steps or calls > steps or any(wait.evaluations for wait in waits):

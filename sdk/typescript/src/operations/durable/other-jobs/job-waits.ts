@@ -57,7 +57,8 @@ export async function withJobWait<T>(
     throw wait.released.signal.aborted ? routine.interrupt() : error;
   } finally {
     // Even a wait that has ended must wake the job if its caller can no longer act on that.
-    if (routine.isOrphaned || !(routine.isClosed || wait.released.signal.aborted)) {
+    const isUnneeded = routine.isOrphaned && routine.pauses.length === 0;
+    if (isUnneeded || !(routine.isClosed || wait.released.signal.aborted)) {
       jobWaits.delete(wait);
       routine.execution.end.noteJobEnded();
     }
@@ -84,7 +85,9 @@ export async function block<T>(wait: JobWait, targets: readonly Target[], poll: 
   wait.targets = targets;
   wait.isBlocked = true;
   try {
-    return await poll;
+    const found = await poll;
+    wait.released.signal.throwIfAborted(); // or the caller would go on as if there were no pause
+    return found;
   } finally {
     wait.isBlocked = false;
   }

@@ -74,11 +74,14 @@ export class Pauser {
   #onlyWaits(ms: number): boolean {
     const { execution } = this.handler;
     const { job, end } = execution;
-    const steps = new Set(this.#blocked.flatMap(({ routine }) => routine.lineage)).size - 1; // each counts as running
+    const steps = new Set(this.#blocked.flatMap(({ routine }) => routine.lineage.slice(0, -1))); // each counts as running
+    // The next try of such a step has work to do, and `#yieldToFailure` lets it start.
+    if ([...steps].some(({ hasThrown }) => hasThrown)) return false;
     const hasEnded = end.phase === Phase.CLOSED && !end.isPausing; // so the job may not need its steps
     return (
       !hasEnded &&
-      this.region.runningCount === steps &&
+      this.region.runningCount === steps.size &&
+      this.#blocked.length > 0 &&
       job.otherWaits === 0 &&
       this.#blocked.every(({ evaluations }) => evaluations === 0) &&
       now() >= this.region.activeAt + ms &&
