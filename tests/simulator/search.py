@@ -2,10 +2,10 @@
 
 from dataclasses import replace
 
-from tests.generator.language.compositions import enumerate_programs
+from tests.generator.language.compositions import enumerate_failures_beside_waits, enumerate_programs
 from tests.simulator.scenarios import Scenario, draw_scenario
 
-# With these bounds, the enumeration for all kinds of worker takes less than 30 minutes on two cores.
+# With these bounds, the enumeration for all kinds of worker takes about half an hour on two cores.
 SIZE_WITH_INCIDENTS = 2
 SIZE_WITHOUT_INCIDENTS = 3
 ENUMERATED_INCIDENTS = ("delay", "lost-reply", "cancel", "kill", "outage")
@@ -16,6 +16,7 @@ def search_enumerated(simulator, mode, stride=1):
 
     With a `stride` of N, run only every Nth of those repetitions, and every Nth of the larger programs.
     """
+    yield from simulator.run_all(Scenario(mode, text) for text in enumerate_failures_beside_waits(mode)[::stride])
     repetitions = []
     for size in range(1, SIZE_WITHOUT_INCIDENTS + 1):
         scenarios = [Scenario(mode, text) for text in enumerate_programs(size, mode)]

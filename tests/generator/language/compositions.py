@@ -97,6 +97,17 @@ FAILURES = ["raise_()", "raise_(outage='fatal')", "flaky_effect()", "call(agent(
 TYPICAL_LEAVES = {"send": HANDLE_USES, "sub-agent": ["effect()", "effect(takes=2)", "ask()", "raise_(outage='fatal')"]}
 LEAVES_DRAWN = (2, 3, 3, 4, 4, 5, 6)  # in a random program
 QUEUES = {"pausing": 6, "shipped": 2, "pooled": 1}
+# A branch can fail while another waits. Most such programs are too large for the enumeration by size.
+AROUND_FAILURES = ["{}", "step({})", "step({}, attempts=8)", "catch(step({}))", "step(step({}), attempts=8)"]
+WAITING_BRANCHES = [
+    "step(ask())",
+    "call(agent(ask()))",
+    "step(call(agent(effect(takes=20))))",
+    "sub_agents(agent(ask()))",
+    "sub_agents(agent(effect(takes=20)))",
+    "step(sub_agents(agent(effect(takes=20)), seconds=10))",
+]
+FAILING_BRANCHES = [*FAILURES, "flaky_effect(takes=2)", "raise_(outage='later')"]
 TAKES = [0.3, 0.7, 1.5]  # seconds around `pause_after` and the program's own timeout
 
 
@@ -107,6 +118,14 @@ def frame(term, ending="approval()"):
 def enumerate_programs(size, mode):
     """Return each correct program of this size, in the `notation`."""
     programs = map(frame, _terms(size, None))
+    return [text for text in programs if not broken_rules(read(text), mode)]
+
+
+def enumerate_failures_beside_waits(mode):
+    """Return each correct program in which a branch fails beside one that waits. No approval wakes it afterwards."""
+    operators = [each for each in OPERATORS if each.startswith("parallel")]
+    choices = product(AROUND_FAILURES, operators, WAITING_BRANCHES, FAILING_BRANCHES)
+    programs = (frame(around.format(operator.format(*pair)), "effect()") for around, operator, *pair in choices)
     return [text for text in programs if not broken_rules(read(text), mode)]
 
 
