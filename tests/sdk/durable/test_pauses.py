@@ -11,8 +11,8 @@ import runstate
 from chaos.harness.waiting import HANG_SECONDS
 from runstate import step
 from runstate._operations.durable.history.store import Store
-from runstate._operations.durable.other_jobs import pauses
-from runstate._operations.durable.state.routines import ROUTINE
+from runstate._operations.durable.other_jobs import job_waits, pauses
+from runstate._operations.durable.state.routines import ROUTINE, JobWait
 from runstate._operations.job_context import JOB
 from runstate.testing import server
 from runstate.verbs.queues.gather_group import Group
@@ -238,6 +238,17 @@ def test_a_lead_without_the_option_keeps_its_attempt_when_its_lease_cannot_be_re
         wait_for(lambda: len(scene.effects) == 2)
         agents.released.add("slow")
         assert scene.job.result(HANG_SECONDS) == ["slow"]
+
+
+def test_a_poll_that_ends_just_as_the_pause_begins_returns_nothing():
+    wait = JobWait(routine=None, name="result", is_local=True, can_yield=False, expires_at=0)
+
+    async def poll():
+        wait.released.set()
+        return "ended"
+
+    with pytest.raises(job_waits._ReleasedError):
+        asyncio.run(job_waits.block(wait, None, [], poll()))
 
 
 # ---------------------------------------------------------------------- messages
