@@ -34,6 +34,7 @@ NETWORK_WARNINGS = [
     r"was lost: (its renewals could not run|.*could not be renewed|the token is no longer valid)",
     r"(retrying|is retried): no node served the request",
     r"failed to .* retrying while the (client is open|process runs)",
+    r"has waited \d+ s for its running steps and model calls",  # a lost long poll holds up a call for as long
     r"failed to record the result of job .*LeaseLostError",
     r"failed to record the completion of (job|once)|is not recorded yet, so the client keeps trying",
 ]

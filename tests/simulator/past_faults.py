@@ -146,6 +146,12 @@ PAST_FAULTS = {
         "agent(step(parallel(sub_agents(agent(effect(takes=20))), raise_()), attempts=8))",
         "",
     ),
+    "wait_cuts_off_a_lookup_after_an_import": (
+        "agent(draft(), sequence(parallel(stream(), flaky_effect()), parallel(race(agent(effect(takes=5), turns=2), "
+        "agent(effect(part='fleeting')), part='fleeting', queued=True, then='collect-first'), timer(queued=True))), "
+        "approval(), queue='pooled', streams=True)",
+        "--seed 101155 --incident cancel@16 --incident move@31",
+    ),
     "gather_ends_just_after_replay_timeout": (
         "agent(consultation(agent(effect(takes=30.02))), queue='keeping')",
         "--style trees --seed 24",

@@ -75,7 +75,8 @@ async def run_step(routine: Routine, step: Step, *, blocking: bool) -> Any:
     body = outcome.body
     data = call.store.value_of(body["stored"]) if "stored" in body else json.loads(body["value"])
     if step.after_import is not None and outcome.number in call.store.imported:
-        data = await step.after_import(data)
+        with routine.busy_with():  # or a wait in another branch would cut this one off at every wake
+            data = await step.after_import(data)
     if step.sent_job is not None:
         with call.store.lock:
             routine.results.note_sent(step.sent_job(data), outcome)

@@ -62,7 +62,10 @@ export async function runStep(routine: Routine, step: Step): Promise<unknown> {
   if (!failed) {
     const data = body.stored ? store.storedValue(body.stored) : parse(body.value as string);
     let result = body.isUndefined ? undefined : data;
-    if (step.afterImport && store.imported.has(number)) result = await step.afterImport(result);
+    if (step.afterImport && store.imported.has(number)) {
+      // It counts as running, or a wait in another branch would cut this one off at every wake.
+      result = await regions.getStore()!.track(Promise.resolve(step.afterImport(result)));
+    }
     if (step.sentJob) routine.results.noteSent?.(step.sentJob(result), outcome);
     return result;
   }
