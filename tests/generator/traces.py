@@ -67,6 +67,7 @@ class Note:
             agent that the tag names.
         routine: The number of the enclosing step's record, or 0 in the handler.
         task: The ID of the job's generation. Those of later generations sort higher.
+        attempt: The number of that generation's attempt.
         at: The time, in seconds since the epoch.
     """
 
@@ -80,6 +81,7 @@ class Note:
     owner: str | None = None
     routine: int = 0
     task: str = ""
+    attempt: int = 1
     at: float = 0.0
 
 
@@ -174,8 +176,9 @@ class Trace:
     def add_note(self, note):
         self.notes.append(note)
         if note.kind == "started":
-            # If the history reaches a cancelled handler late, that handler starts after the one of its retry.
-            retries = (each for each in self.notes if each.owner == note.owner and each.task > note.task)
+            # If its history arrives late, a handler that has lost its job starts after the one that replaces it.
+            own = (each for each in self.notes if each.owner == note.owner)
+            retries = (each for each in own if (each.task, each.attempt) > (note.task, note.attempt))
             retried_at = next((math.nextafter(each.at, 0) for each in retries), None)
             self._started_at[note.worker, note.start] = retried_at or note.at
         elif note.kind == "retried":

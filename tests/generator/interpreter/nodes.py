@@ -40,6 +40,7 @@ class Job:
         note = self.call(kind, tag) | {"worker": self.worker, "start": self.start, "choice": choice, "at": time.time()}
         note["routine"] = ROUTINE.get().number
         note["task"] = ATTEMPT.get().delivery.message["taskId"]
+        note["attempt"] = ATTEMPT.get().delivery.message["attempt"]
         with Path("notes").open("a") as notes:
             notes.write(f"{json.dumps(note)}\n")
 

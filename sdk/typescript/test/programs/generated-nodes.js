@@ -42,9 +42,18 @@ export class Job {
   /** Writes a `traces.Note`. Unlike a call to the provider, that lets no other branch run. */
   note(kind, tag, choice = null) {
     const routine = routines.getStore().number;
-    const task = currentJob().taskId;
+    const { taskId: task, attempt } = currentJob().delivery.message;
     const at = (performance.timeOrigin + performance.now()) / 1000; // `Date.now` would give two starts the same time
-    const note = { ...this.call(kind, tag), worker: this.worker, start: this.start, choice, routine, task, at };
+    const note = {
+      ...this.call(kind, tag),
+      worker: this.worker,
+      start: this.start,
+      choice,
+      routine,
+      task,
+      attempt,
+      at,
+    };
     appendFileSync('notes', `${JSON.stringify(note)}\n`);
   }
 }
