@@ -234,9 +234,7 @@ class Space:
 
     async def cached(self, key: tuple[Hashable, ...], fetch: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Return a cached fact about this space. Concurrent callers share one fetch."""
-        cache = self.session.cache
-        value: T | None = cache.peek((self.id, *key))
-        return await self.outlast_outage(partial(cache.get, (self.id, *key), fetch)) if value is None else value
+        return await self.outlast_outage(partial(self.session.cache.get, (self.id, *key), fetch))
 
     def is_same(self, other: Space) -> bool:
         """Return whether both are one space of one cluster. IDs repeat across clusters, so they must share a node."""

@@ -7,7 +7,7 @@
  * rejects that one, it rejects the earlier ones too. A rejected first attempt makes the cluster store nothing.
  */
 
-import { randomBytes, randomUUID } from 'node:crypto';
+import { randomBytes } from 'node:crypto';
 
 import { now } from '../runtime/clock.js';
 
@@ -30,8 +30,7 @@ export class IdempotencyKeys {
     if (Math.abs(Date.now() - this.#sessionBegan) > SESSION_MS) {
       [this.#session, this.#sessionBegan, this.#number] = [randomBytes(10).toString('hex'), Date.now(), 0];
     }
-    const suffix = randomUUID().slice(0, 8); // unlike `randomBytes`, this takes its bytes from a cache
-    return `${this.#session}:${++this.#number}:${suffix}`;
+    return `${this.#session}:${++this.#number}:${randomBytes(4).toString('hex')}`;
   }
 
   /** Returns the number of the key's next attempt. Above 1, an earlier attempt may still be applied. */

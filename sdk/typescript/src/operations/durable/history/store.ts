@@ -55,7 +55,6 @@ const RECORDS_PER_REQUEST = 64;
 const DISCARDS_PER_REQUEST = 256;
 export const QUESTION_BYTES_MAX = 32_768;
 const CHARACTERS_PER_REQUEST = 4 * PART_CHARACTERS;
-const SMALL_BODY_CHARACTERS = 2048;
 export const LOGGED_CHARACTERS = 500; // of an error
 
 type Query = RequestParts<'GET /tasks/{taskId}/steps'>['query'];
@@ -629,10 +628,7 @@ function recordOf(row: Omit<Wire<'NewRecord'>, 'body'>, body: Body, texts: reado
 
 /** Only the ending of a child can have a `bigint`. Other bodies hold the program's data as text. */
 function encode(body: Body): string {
-  const json = 'child' in body ? toJson(body) : JSON.stringify(body);
-  // Most bodies are small, and setting up the default buffers would take longer than compressing them.
-  const options = json.length <= SMALL_BODY_CHARACTERS ? { windowBits: 12, memLevel: 4, chunkSize: 1024 } : {};
-  return deflateSync(json, options).toString('base64');
+  return deflateSync('child' in body ? toJson(body) : JSON.stringify(body)).toString('base64');
 }
 
 /** Returns a body, or `undefined` if its last parts are missing. */
