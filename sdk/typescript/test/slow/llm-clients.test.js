@@ -3,7 +3,6 @@
 import assert from 'node:assert/strict';
 import { spawn } from 'node:child_process';
 import { once } from 'node:events';
-import { createServer } from 'node:net';
 import { createInterface } from 'node:readline';
 import { after, beforeEach, describe, it } from 'node:test';
 import Anthropic from '@anthropic-ai/sdk';
@@ -11,6 +10,7 @@ import OpenAI from 'openai';
 import { BudgetExceededError, Meter, refusalOf } from 'runstate-cluster-sdk';
 import { parseAmount } from '../../dist/money.js';
 import { holdTimers } from '../support/clocks.js';
+import { stoppedNode } from '../support/nodes.js';
 import { deferred, eventually, PYTHON, range } from '../support/server.js';
 import { startClient } from '../support/verbs.js';
 
@@ -187,10 +187,7 @@ for (const api of ['chat', 'messages']) {
     });
 
     it('is charged nothing if it cannot connect', async (t) => {
-      const closed = createServer();
-      await once(closed.listen(0, '127.0.0.1'), 'listening');
-      const started = await start(t, {}, { baseURL: `http://127.0.0.1:${closed.address().port}`, maxRetries: 0 });
-      await once(closed.close(), 'close');
+      const started = await start(t, {}, { baseURL: (await stoppedNode()).url, maxRetries: 0 });
       await assert.rejects(call(started), (error) => error.constructor.name === 'APIConnectionError');
       assert.deepEqual(await started.balance(), { spent: 0, reserved: 0 });
     });

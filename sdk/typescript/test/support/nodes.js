@@ -11,13 +11,20 @@ export async function startNode(t, fault = () => json(200, {})) {
   return Object.assign(await startProxy(t), { fault });
 }
 
-/** Returns the URL of a node that has stopped, and so refuses connections. */
+/**
+ * Returns the URL of a node that has stopped, and so refuses connections.
+ *
+ * One connection stays open and reserves the port. Otherwise the server of another test could take it, and respond.
+ */
 export async function stoppedNode() {
-  const server = net.createServer();
+  const server = net.createServer((accepted) => accepted.unref());
   await once(server.listen(0, '127.0.0.1'), 'listening');
-  const url = `http://127.0.0.1:${server.address().port}`;
-  await once(server.close(), 'close');
-  return { url };
+  const { port } = server.address();
+  const client = net.connect(port, '127.0.0.1');
+  await Promise.all([once(server, 'connection'), once(client, 'connect')]);
+  client.unref();
+  server.close();
+  return { url: `http://127.0.0.1:${port}` };
 }
 
 export function transportTo(t, nodes, options = {}) {
