@@ -106,8 +106,6 @@ def _is_harmless(warning, trace, agent):
             (is_step(node) and "parallel" in kinds_in(node)) or (node["kind"] == "race" and node["in_step"])
             for node in nodes
         )
-    if "cannot pause, because its code holds" in warning:  # the reply to another branch's release is slow
-        return any(node["kind"] == "limited" for branch in branches for node in walk_own(branch))
     if "starts only at its next wake" in warning:
         return bool(branches)  # a slow branch looks idle
     if "has met an error, but cannot start again" in warning:  # these sub-agents need no answer either

@@ -152,6 +152,12 @@ PAST_FAULTS = {
         "approval(), queue='pooled', streams=True)",
         "--seed 101155 --incident cancel@16 --incident move@31",
     ),
+    "slow_release_warns_of_a_held_slot": (
+        "agent(draft(), parallel(effect(takes=0.7), parallel(parallel(call(agent(effect(part='changing', takes=2))), "
+        "limited(paid(part='fleeting'))), model()), part='fleeting'), approval(queued=True), queue='pooled', "
+        "streams=True)",
+        "--seed 91993",
+    ),
     "gather_ends_just_after_replay_timeout": (
         "agent(consultation(agent(effect(takes=30.02))), queue='keeping')",
         "--style trees --seed 24",

@@ -363,11 +363,14 @@ async def _release(acquisition: Acquisition, observation: Any) -> None:
         private_loop().spawn(_send_release(acquisition, observation))
         return
     leases.untrack(lease)
+    lease.finishing = True
     try:
         await _send_release(acquisition, observation)
     except RunstateError:
         leases.let_expire(lease)  # the release can be retried
         raise
+    finally:
+        lease.finishing = False
     leases.end(lease)
 
 

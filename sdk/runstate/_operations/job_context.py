@@ -156,6 +156,11 @@ class JobContext:
     def holds_resources(self) -> bool:
         return not all(each.ended for each in list(self.resources))
 
+    @property
+    def is_releasing(self) -> bool:
+        """Whether its code waits for the reply to the release of a claim or slot."""
+        return any(isinstance(each, Lease) and each.finishing for each in list(self.resources))
+
     def release_slot(self) -> None:
         self._slots.release(self.delivery)
 

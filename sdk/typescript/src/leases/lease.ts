@@ -109,6 +109,11 @@ export class Lease {
     return this.#ended;
   }
 
+  /** Whether the request that gives the lease back is under way. */
+  get isFinishing(): boolean {
+    return this.#finishing > 0;
+  }
+
   get graceMs(): number {
     return this.#shared.graceMs;
   }

@@ -16,6 +16,12 @@ import type { LeasedMessage, Nack } from './consuming/deliveries.js';
 /** Why an attempt was aborted. `REPLACED` is a lost lease, and `BY_WORKER` a timeout or an interrupt. */
 type EndReason = 'CANCELLED' | 'NOT_NEEDED' | 'RUN_ENDED' | 'DEADLINE_PASSED' | 'REPLACED' | 'BY_WORKER';
 
+/** A `Lease` or a `Bill`. */
+interface Resource {
+  ended: boolean;
+  isFinishing?: boolean;
+}
+
 const jobs = callStorage<JobContext>();
 
 /** Returns the job whose handler is running, also in work that outlives the attempt. */
@@ -55,7 +61,7 @@ export class JobContext {
   /** The IDs of the runs whose `finish` waits for the end of the attempt, because their end would cancel the job. */
   ownRuns: readonly (string | undefined)[] = [];
   /** The claims, slots and reservations that its calls have acquired, and may still hold. */
-  resources: { ended: boolean }[] = [];
+  resources: Resource[] = [];
   /** The number of its calls that wait for something other than jobs, such as a timer. */
   otherWaits = 0;
   /** Whether its queue has `failAtCap: true`. */
@@ -104,12 +110,17 @@ export class JobContext {
     return ['CANCELLED', 'NOT_NEEDED', 'DEADLINE_PASSED'].includes(this.#endReason ?? '');
   }
 
-  noteAcquired(resource: { ended: boolean }): void {
+  noteAcquired(resource: Resource): void {
     this.resources = [...this.resources.filter(({ ended }) => !ended), resource];
   }
 
   get holdsResources(): boolean {
     return this.resources.some(({ ended }) => !ended);
+  }
+
+  /** Whether its code waits for the reply to the release of a claim or slot. */
+  get isReleasing(): boolean {
+    return this.resources.some(({ isFinishing }) => isFinishing);
   }
 
   /** Throws the reason of `signal`. Unlike that, it also works in code that blocks. */

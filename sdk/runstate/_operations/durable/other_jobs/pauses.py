@@ -80,6 +80,8 @@ class Pauser:
     def _report_obstacle(self, waits: Sequence[JobWait]) -> bool:
         """Return whether something keeps a job that only waits from pausing, and say what unless it soon passes."""
         execution = self._execution
+        if execution.job.is_releasing:
+            return True
         if execution.job.holds_resources:
             cause = "its code holds a claim, a slot or a budget's reservation. Release that before the wait"
         elif sum(len(wait.targets) for wait in waits) + execution.end.kept_count > TARGETS_MAX:

@@ -83,6 +83,7 @@ export class Pauser {
       this.region.runningCount === steps.size &&
       this.#blocked.length > 0 &&
       job.otherWaits === 0 &&
+      !job.isReleasing &&
       this.#blocked.every(({ evaluations }) => evaluations === 0) &&
       now() >= this.region.activeAt + ms &&
       execution.now() >= execution.progressAt + ms
