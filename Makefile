@@ -74,7 +74,7 @@ help:
 	@echo "make install-frameworks  only install those releases, or upgrade them"
 	@echo "make check     format, lint, types, import contracts, generated files"
 	@echo "make simulate  inject faults into simulated clusters under virtual time (SEEDS=1000 SEED_FROM=1 JOBS=2)"
-	@echo "make fuzz      search for faults in durable jobs, on virtual time and on real processes, in about 40 minutes (SEEDS=2000 SEED_FROM=1)"
+	@echo "make fuzz      search for faults in durable jobs, on virtual time and on real processes, in over an hour (SEEDS=2000 SEED_FROM=1)"
 	@echo "make chaos     inject faults into real nodes and clients, and check the guarantees (CHAOS=\"--seed 7\")"
 	@echo "make chaos-long  the same for an hour"
 	@echo "make soak      20 minutes of SDK traffic on three nodes: no stall, no 429, no leak, exact totals (MINUTES=2)"

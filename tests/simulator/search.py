@@ -5,7 +5,7 @@ from dataclasses import replace
 from tests.generator.language.compositions import enumerate_failures_beside_waits, enumerate_programs
 from tests.simulator.scenarios import Scenario, draw_scenario
 
-# With these bounds, the enumeration for all kinds of worker takes about half an hour on two cores.
+# With these bounds, the enumeration for all kinds of worker takes about an hour on two cores.
 SIZE_WITH_INCIDENTS = 2
 SIZE_WITHOUT_INCIDENTS = 3
 ENUMERATED_INCIDENTS = ("delay", "lost-reply", "cancel", "kill", "outage")

@@ -1,9 +1,11 @@
 """A lead that waits for other jobs pauses, answers their questions, and stops them when it is cancelled."""
 
 import asyncio
+import math
 import threading
 import time
 from contextlib import suppress
+from unittest.mock import Mock
 
 import pytest
 
@@ -249,6 +251,20 @@ def test_a_poll_that_ends_just_as_the_pause_begins_returns_nothing():
 
     with pytest.raises(job_waits._ReleasedError):
         asyncio.run(job_waits.block(wait, None, [], poll()))
+
+
+@pytest.mark.parametrize(("has_paused", "kept"), [(True, 1), (False, 0)])
+def test_a_wait_that_has_lost_its_caller_wakes_the_job_only_if_it_has_paused(has_paused, kept):
+    call = Mock(routine=Mock(ending=None, is_orphaned=True, pauses=["other jobs"] if has_paused else []))
+    call.execution.job_waits = {}
+    call.execution.job.delivery.message = {"taskId": "lead"}
+
+    async def wait():
+        async with job_waits.open_wait(call, None, "result", math.inf) as opened:
+            opened.released.set()
+
+    asyncio.run(wait())
+    assert len(call.execution.job_waits) == kept
 
 
 # ---------------------------------------------------------------------- messages
