@@ -158,6 +158,11 @@ PAST_FAULTS = {
         "streams=True)",
         "--seed 91993",
     ),
+    "orphaned_try_skips_a_recorded_notification": (
+        "agent(step(parallel(call(agent(raise_(outage='fatal'))), step(parallel(call(agent(raise_(outage='fatal'))), "
+        "ask(notify='notify')), attempts=8)), attempts=8))",
+        "",
+    ),
     "gather_ends_just_after_replay_timeout": (
         "agent(consultation(agent(effect(takes=30.02))), queue='keeping')",
         "--style trees --seed 24",

@@ -97,12 +97,15 @@ async def replay(call: DurableCall, *records: Record | None) -> None:
         await turns.outlast(call, call.gave_up_after)
 
 
-async def replay_or_run(call: DurableCall, step: Step) -> tuple[Record, Exception | None]:
-    """Return the outcome of a step, and the error that it has just raised."""
+async def replay_or_run(
+    call: DurableCall, step: Step, before_run: Callable[[], None] = lambda: None
+) -> tuple[Record, Exception | None]:
+    """Return the outcome of a step, and the error that it has just raised. `before_run` may refuse to run it."""
     body, outcome = match(call, Made("step", step.name, lambda: step.arguments), step.identity)
     await replay(call, call.start, outcome)
     if outcome is not None:
         return outcome, None
+    before_run()
     # The next attempt would repeat a step that was cancelled with its caller.
     return await gate.live_in_task(call, partial(_run, call, step, body), outlives_caller=True)
 

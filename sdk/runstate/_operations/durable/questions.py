@@ -47,9 +47,10 @@ async def _replay_or_ask(call: DurableCall, data: Any, seconds: float | None, no
         assert start is not None
         if start.body["notifies"]:  # a deploy that adds or removes `notify` must not change the calls of a replay
             if outcome is None:
-                await _prepare_notification(call, start)
+                await _note_deadline(call, start)
             step = _notification(call, start, notify, is_new=is_new)
-            await flows.replay_or_run(DurableCall(call.routine, blocking=call.blocking), step)
+            refuse = partial(gate.refuse_if_ended, call)  # only after its records, whose turns other branches await
+            await flows.replay_or_run(DurableCall(call.routine, blocking=call.blocking), step, refuse)
     except BaseException:
         if outcome is not None:  # as `play` does for a cancelled caller
             call.routine.note_returned(outcome)
@@ -63,11 +64,10 @@ async def _replay_or_ask(call: DurableCall, data: Any, seconds: float | None, no
         return await _receive_answer(call, start)
 
 
-async def _prepare_notification(call: DurableCall, start: Record) -> None:
+async def _note_deadline(call: DurableCall, start: Record) -> None:
     if start.body["until"] is not None:  # another wait may cut off `notify`, so that this one is not reached
         now = await call.request(call.execution.job.delivery.space.cluster_time())
         call.execution.end.note_deadline(start, clock.monotonic() + start.body["until"] - now)
-    gate.refuse_if_ended(call)
 
 
 async def _receive_answer(call: DurableCall, start: Record) -> Record:

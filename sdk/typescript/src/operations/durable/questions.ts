@@ -36,8 +36,8 @@ export async function runQuestion(
   // The record decides, because a deploy that adds or removes `notify` must not change the calls of a replay.
   if (start.body.notifies) {
     const step = notification(start, notify);
-    if (match.outcome === undefined) refuseIfEnded(routine, call, start);
     await replayOr(routine, { kind: 'step', name: step.name }, [step.identity], async (stepMatch, stepCall) => {
+      refuseIfEnded(routine, call, start); // only after its records, whose turns other branches await
       const isObsolete = notify === undefined || (match.start !== undefined && (await isClosed(routine, start)));
       const outcome = await finishStep(routine, { ...step, isObsolete }, stepMatch, stepCall);
       if (!check) receipt = await receiveAnswer(routine, start);
