@@ -26,7 +26,7 @@ EXPECTED_WARNINGS = [
     # A sub-agent's failure can leave a step before the step's other branch has replayed its records.
     r"restarts once, because its replay failed before .*: TaskFailedError",
     r"restarts once, because its replay failed before .*: the service is down",  # so can any other first error
-    r"step 'step' \(record \d+\) has failed before it came back",
+    r"step '(step|decide)' \(record \d+\) has failed before it came back",
     r"is stopping because it received SIGTERM",
     r"because it waits for jobs that no worker has taken",
     r"so it waits for a worker with at least that version",
