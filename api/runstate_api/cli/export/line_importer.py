@@ -392,7 +392,11 @@ class LineImporter:
             if error.code == "CONFLICT" and self._call("GET", path)["outcomeReason"] == "deadline":
                 raise DeadlinePassedError from None
             raise
-        if "verdict" in line:
+        # A member that `endsWithGroup` has not ended yet. It needs no verdict, because it will not succeed.
+        is_early = (
+            line.get("verdict") == "REJECTED" and self._call("GET", f"/tasks/{line['taskId']}")["state"] not in FINISHED
+        )
+        if "verdict" in line and not is_early:
             self._call("POST", f"{path}/tasks/{line['taskId']}/{VERDICTS[line['verdict']]}", {})
 
     def _group_end(self, line: Line) -> None:

@@ -174,6 +174,20 @@ async def test_a_decided_group_keeps_its_results_in_order_and_cancels_the_rest(a
 
 
 @served
+async def test_a_decided_group_keeps_a_member_that_was_cancelled_before_its_decision(api, move):
+    need = {"condition": "N_ACCEPTED", "threshold": 1}
+    group, _ = await gather(api, "ab", **need)
+    taken = await admit(api, await locate(api))
+    await post(api, f"/tasks/{(await tasks(api))['b']['id']}/cancel", byGroup=True)
+    await end(api, taken)
+    await post(api, f"/task-groups/{group['groupId']}/tasks/{taken['taskId']}/accept")
+    await move(api)
+    group, created = await gather(api, "ab", **need)
+    assert (group["state"], created) == ("FINALIZED", False)
+    assert states(await tasks(api)) == {"a": "a", "b": "group_finalized"}
+
+
+@served
 async def test_an_unfinished_group_continues_and_its_failures_lead_to_their_retries(api, move):
     where = await locate(api)
     await gather(api, "abc")
