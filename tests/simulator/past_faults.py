@@ -163,6 +163,10 @@ PAST_FAULTS = {
         "ask(notify='notify')), attempts=8)), attempts=8))",
         "",
     ),
+    "gather_fails_after_replay_timeout": (
+        "agent(consultation(agent(effect(takes=40), raise_(outage='fatal'))), queue='keeping')",
+        "--style trees",
+    ),
     "gather_ends_just_after_replay_timeout": (
         "agent(consultation(agent(effect(takes=30.02))), queue='keeping')",
         "--style trees --seed 24",

@@ -430,6 +430,7 @@ class Routine:
     def forget_job_waits(self) -> None:
         for wait in [each for each in list(self.execution.job_waits) if each.routine is self]:
             self.execution.job_waits.pop(wait, None)
+            self.execution.end.note_job_ended()
 
     @contextmanager
     def busy_with(self, name: str = "", *, is_paid: bool = False) -> Iterator[None]:

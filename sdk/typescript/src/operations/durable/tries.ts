@@ -62,8 +62,11 @@ function noteEnd(routine: Routine, region: Region): void {
 }
 
 function forgetJobWaits(routine: Routine): void {
-  const { jobWaits } = routine.execution;
-  for (const wait of jobWaits) if (wait.routine === routine) jobWaits.delete(wait);
+  const { jobWaits, end } = routine.execution;
+  for (const wait of [...jobWaits].filter((each) => each.routine === routine)) {
+    jobWaits.delete(wait);
+    end.noteJobEnded();
+  }
 }
 
 /** A step's failure takes precedence over its waits, or it would stay hidden until somebody has answered them. */
