@@ -167,6 +167,10 @@ PAST_FAULTS = {
         "agent(consultation(agent(effect(takes=40), raise_(outage='fatal'))), queue='keeping')",
         "--style trees",
     ),
+    "failed_gather_notes_its_run_from_before_an_import": (
+        "agent(run(sub_agents(agent(effect(), ask(), raise_(outage='fatal'))), is_keyless=True))",
+        "--incident move@3",
+    ),
     "gather_ends_just_after_replay_timeout": (
         "agent(consultation(agent(effect(takes=30.02))), queue='keeping')",
         "--style trees --seed 24",

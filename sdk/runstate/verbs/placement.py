@@ -98,8 +98,8 @@ class _NotedPlacement(Placement):
             own_notes = self._store.history.notes_in(routine.number, "sentIn")
             earlier = own_notes[-1] if own_notes else self._notes.by_run.get(self._transient_id)
         if own_notes and not own_notes[-1].body.get("hasFailed"):
-            body = own_notes[-1].body
             run = await self._resume(call, own_notes[-1])
+            body = {**own_notes[-1].body, "sentIn": run.known_id}  # which an import has changed
         else:
             run, marker = await call.run(self._choose(earlier))
             body = {"sentIn": run.known_id, "sentBy": self._call, "marker": marker}

@@ -94,7 +94,8 @@ class NotedPlacement implements Placement {
       return await work(run);
     } catch (error) {
       const isFailure = !(error instanceof Interrupted) && ['retry', 'fail'].includes(classify(error).job);
-      if (isFailure) await this.#append(routine, { ...note.body, hasFailed: true });
+      const sentIn = run.knownId!; // which an import has changed
+      if (isFailure) await this.#append(routine, { ...note.body, sentIn, hasFailed: true });
       throw error;
     }
   }
