@@ -16,7 +16,8 @@ TREE_ERRORS = (
 EXPECTED_WARNINGS = [
     rf"failed [io]n attempt \d+( and will (not )?be retried)?: .*({TREE_ERRORS})",  # neither, if it was cancelled
     rf"(\(record \d+\) failed|The first error): .*({TREE_ERRORS})",
-    r"(be retried|\(record \d+\) failed): .*(must stop|was lost|no longer valid|run (has )?ended)",
+    r"be retried: .*must stop",
+    r"(be retried|\(record \d+\) failed): .*(was lost|no longer valid|run (has )?ended)",
     r"failed [io]n attempt \d+: LeaseLostError: .*the task was cancelled",  # its own request was the first to find that
     r"step 'failing-effect' \(record \d+\) failed",
     r"\(record \d+\) failed: (status (400|503)|TimeoutError: gather)",

@@ -15,7 +15,6 @@ from runstate import step
 from runstate._operations.durable.history.store import Store
 from runstate._operations.durable.other_jobs import job_waits, pauses
 from runstate._operations.durable.state.routines import ROUTINE, JobWait
-from runstate._operations.job_context import JOB
 from runstate.testing import server
 from runstate.verbs.queues.gather_group import Group
 from tests.sdk.durable.scene import Agents, Scene, until, wait_for
@@ -228,18 +227,28 @@ def test_a_lead_that_keeps_its_worker_says_why_once(name, monkeypatch, caplog, l
     assert len(caplog.messages) == 1
 
 
-def test_a_lead_without_the_option_keeps_its_attempt_when_its_lease_cannot_be_renewed(scene, agents):
-    async def lead():
-        scene.effects.append(JOB.get().delivery.lease)
-        return await agents.queue.agather(["slow"])
+@pytest.mark.parametrize("how", ["result", "step", "gather", "async"])
+def test_a_lead_without_the_option_keeps_its_attempt_when_its_lease_cannot_be_renewed(
+    client, name, agents, how, caplog
+):
+    attempts = []
 
-    scene.start(lead, attempts=1)
-    with serving(scene.client):
-        wait_for(lambda: agents.started)
-        scene.effects[0].lose(runstate.LeaseLostError("held for a day", code="LEASE_RENEWALS_EXHAUSTED"))
-        wait_for(lambda: len(scene.effects) == 2)
+    def lead(task):
+        attempts.append(ROUTINE.get().execution)
+        return WAITS[how](agents.queue)
+
+    async def async_lead(task):
+        attempts.append(ROUTINE.get().execution)
+        return (await agents.queue.agather(["slow"]))[0]
+
+    job = client.queue(name, async_lead if how == "async" else lead, durable=True, attempts=1).send("ticket")
+    with serving(client):
+        wait_for(lambda: attempts and any(wait.blocked for wait in list(attempts[0].job_waits)))
+        attempts[0].job.delivery.lease.lose(runstate.LeaseLostError("held for a day", code="LEASE_RENEWALS_EXHAUSTED"))
+        wait_for(lambda: len(attempts) == 2)
         agents.released.add("slow")
-        assert scene.job.result(HANG_SECONDS) == ["slow"]
+        assert job.result(HANG_SECONDS) == "slow"
+    assert not caplog.messages
 
 
 def test_a_poll_that_ends_just_as_the_pause_begins_returns_nothing():

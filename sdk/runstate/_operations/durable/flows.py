@@ -157,6 +157,8 @@ async def _own_error(
         raise call.interrupt() from None
     if not isinstance(error, Exception):
         raise error
+    if call.execution.job.has_ended:  # which may be the cause, and the cluster may still accept a record
+        raise call.interrupt() from None
     if not routine.is_unwinding and after_error(routine, error):
         raise call.interrupt() from None
     if ends_attempt(error):

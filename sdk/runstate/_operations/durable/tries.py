@@ -74,7 +74,8 @@ def _note_raised(routine: Routine, error: Exception) -> None:
         routine.ending = "raised"
         while routine.waiting:  # their turns may never come
             routine.waiting.popitem()[1].set()
-        if routine.number != HANDLER and not (routine.is_unwinding or execution.check or ends_attempt(error)):
+        is_interrupted = routine.is_unwinding or execution.job.has_ended
+        if routine.number != HANDLER and not (is_interrupted or execution.check or ends_attempt(error)):
             execution.end.withdraw(routine.pauses)
             routine.forget_job_waits()
 

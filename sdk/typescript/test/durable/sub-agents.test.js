@@ -490,11 +490,13 @@ describe('a lead', { concurrency: true }, () => {
   });
 
   test('keeps its attempt when its lease cannot be renewed', async (scene) => {
-    const { queue, ids, released } = subAgents(scene);
-    const lead = () => scene.effects.push(routines.getStore().execution.job.delivery.lease) && queue.gather(['slow']);
+    const { queue, released } = subAgents(scene);
+    const lead = () => scene.effects.push(routines.getStore().execution) && queue.gather(['slow']);
     await serve(scene, lead, { attempts: 1 });
-    await eventually(() => ids.slow);
-    scene.effects[0].lose(new LeaseLostError('held for a day', { code: 'LEASE_RENEWALS_EXHAUSTED' }));
+    await eventually(() => [...(scene.effects[0]?.jobWaits ?? [])].some((wait) => wait.isBlocked));
+    scene.effects[0].job.delivery.lease.lose(
+      new LeaseLostError('held for a day', { code: 'LEASE_RENEWALS_EXHAUSTED' }),
+    );
     await eventually(() => scene.effects.length === 2);
     released.add('slow');
     assert.deepEqual(await result(scene), ['slow']);
