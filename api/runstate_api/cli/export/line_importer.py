@@ -392,12 +392,13 @@ class LineImporter:
             if error.code == "CONFLICT" and self._call("GET", path)["outcomeReason"] == "deadline":
                 raise DeadlinePassedError from None
             raise
-        # A member that `endsWithGroup` has not ended yet. It needs no verdict, because it will not succeed.
-        is_early = (
-            line.get("verdict") == "REJECTED" and self._call("GET", f"/tasks/{line['taskId']}")["state"] not in FINISHED
-        )
-        if "verdict" in line and not is_early:
-            self._call("POST", f"{path}/tasks/{line['taskId']}/{VERDICTS[line['verdict']]}", {})
+        if "verdict" not in line:
+            return
+        # A member that was cancelled with its lead is imported as unfinished, and ends with its group. The cluster
+        # would refuse a verdict on it now, and none is needed, because it cannot succeed.
+        if line["verdict"] == "REJECTED" and self._call("GET", f"/tasks/{line['taskId']}")["state"] not in FINISHED:
+            return
+        self._call("POST", f"{path}/tasks/{line['taskId']}/{VERDICTS[line['verdict']]}", {})
 
     def _group_end(self, line: Line) -> None:
         path = f"/scopes/{line['scopeId']}/cancel" if line["cancelled"] else f"/task-groups/{line['groupId']}/close"
