@@ -149,7 +149,7 @@ def _check_errors(trace):
     """A later attempt would hide that one has failed."""
     for task in trace.tasks.values():
         error = task.get("lastError") if task["state"] != "CANCELLED" else None
-        if error and error.startswith("UnavailableError") and trace.lost and not trace.is_agent:
+        if error and error.startswith("UnavailableError") and trace.had_outage and not trace.is_agent:
             continue  # without a grace period, a request can time out in an outage just before the lease does
         if error and "lease" not in error and not (trace.style.is_tree and re.search(TREE_ERRORS, error)):
             yield f"an attempt of {task['label']} has failed: {error}"

@@ -103,6 +103,7 @@ class Trace:
         retried: The agents that the operator or a handler has retried.
         lost: The agents, each with a worker that could not record its work, because of a kill or a cancellation.
         stopped_by: The workers that were shut down.
+        had_outage: Whether a worker has been cut off from the cluster.
     """
 
     name: str
@@ -121,6 +122,7 @@ class Trace:
     retried: set[str] = field(default_factory=set)
     lost: set[tuple[str, int]] = field(default_factory=set)
     stopped_by: set[int] = field(default_factory=set)
+    had_outage: bool = False
     _started_at: dict[tuple[int, int], float] = field(default_factory=dict)
 
     @cached_property
