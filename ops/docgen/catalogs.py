@@ -157,7 +157,7 @@ def limits() -> str:
             "Subscribers per job": f"{subscriptions.SUBSCRIBERS_MAX:,}",
             "Records in a job's history": f"{histories.RECORDS_MAX:,}, or {histories.NUMBER_MAX:,} with discarded ones",
             "Bodies, questions and received messages in a job's history": f"{histories.BYTES_MAX >> 20} MiB",
-            "A job's [stream](../streaming.md#limits), with its sub-agents' text": f"{streams.BYTES_MAX >> 20} MiB",
+            "A job's own pieces in its [stream](streams.md#limits)": f"{streams.BYTES_MAX >> 20} MiB",
             "Pending messages per job": f"{histories.PENDING_MAX:,}",
             "Topics of one `receive_any`": f"{history_handlers.TOPICS_MAX}",
             "Distinct sets of job requirements per queue, in one run tree": f"{dispatch.BUCKETS_MAX:,}",

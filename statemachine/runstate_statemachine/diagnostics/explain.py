@@ -22,9 +22,10 @@ from msgspec.structs import replace
 
 from runstate_statemachine.core.context import View
 from runstate_statemachine.core.declarations import READ, query
+from runstate_statemachine.diagnostics.awaited import WaitReader
 from runstate_statemachine.diagnostics.holders import hold_name
 from runstate_statemachine.diagnostics.queue_stats import NO_WORKER_MS, last_served_ms, ready_since_ms
-from runstate_statemachine.diagnostics.tasks.awaited import WaitReader
+from runstate_statemachine.diagnostics.tasks.progress import limiting_waiter
 from runstate_statemachine.diagnostics.waiters import WaiterFilter, blocked_at, needed_money, summarize_resource
 from runstate_statemachine.leasing import wait_queue
 from runstate_statemachine.leasing.leases import Lease
@@ -86,6 +87,7 @@ Code: TypeAlias = Literal[
     "POSTPONED",
     "PARTITION",
     "ENDED",
+    "LIMITED",
 ]
 
 
@@ -107,6 +109,7 @@ class Reason(Response, frozen=True):
     POSTPONED: the task itself is paused, and waits for a wake-up or the end of the delay.
     PARTITION: the task's partition `name` is at its limit, or `ahead` of its tasks must start first.
     ENDED: the task has ended.
+    LIMITED: the task's handler waits for the quota, pool or budget `name`.
 
     `until` estimates when the reason will stop applying, and is absent if that is unknown. For quota UNITS, it is when
     the waiter will be served. For OWNED and pool UNITS, it is when the leases expire unless renewed. For TAKE, it is
@@ -146,11 +149,24 @@ def message_reasons(view: View, message: Message) -> tuple[int, list[Reason]]:
     if status.state == LEASED:
         assert message.lease is not None
         holder, until = message.lease.holder, view.lease_text(message.lease.deadline_ms)
-        return 0, [Reason("OWNED", f"{holder!r} holds the lease until {until} unless renewed", until, holder=holder)]
+        owned = Reason("OWNED", f"{holder!r} holds the lease until {until} unless renewed", until, holder=holder)
+        return 0, [owned, *_limit_reasons(view, message)]
     text = f"its state is {status.state}" + (f" ({status.reason})" if status.reason else "")
     if message.retried_as is not UNSET:
         text += f"; it was retried as {task_id_of(message.retried_as)}"
     return 0, [Reason("ENDED", text)]
+
+
+def _limit_reasons(view: View, task: Message) -> Iterator[Reason]:
+    if (waiter := limiting_waiter(view, task)) is None:
+        return
+    name = _name(view, waiter)
+    text = f"its handler waits for the {NOUNS[waiter.kind]} {name!r}"
+    reasons = list(_waiter_reasons(view, waiter))
+    if reasons:
+        yield Reason("LIMITED", f"{text}: {reasons[-1].message}", reasons[-1].until, name=name)
+    else:
+        yield Reason("LIMITED", text, name=name)
 
 
 def _awaited_text(waits: WaitsFor) -> str:

@@ -17,8 +17,8 @@ from msgspec import UNSET, UnsetType
 from runstate_statemachine.core.context import View
 from runstate_statemachine.core.declarations import READ, query
 from runstate_statemachine.diagnostics import partition_stats
+from runstate_statemachine.diagnostics.awaited import WaitingCount, WaitReader
 from runstate_statemachine.diagnostics.partition_stats import PartitionView
-from runstate_statemachine.diagnostics.tasks.awaited import WaitingCount, WaitReader
 from runstate_statemachine.primitives.histories.records import FORMAT_MAX
 from runstate_statemachine.primitives.queues import activity as queue_activity
 from runstate_statemachine.primitives.queues import dispatch, partitions, requirements

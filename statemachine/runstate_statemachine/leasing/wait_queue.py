@@ -116,6 +116,7 @@ class Waiter(Record, frozen=True):
         check_at_ms: The lease time at which `waiter_probes.check` runs.
         hold_id: The hold that waits, if the waiter is one of a hold's.
         parent_id: The named quota, pool or budget, if the waiter waits for one of its keys.
+        task_id: From feature level 8, the task whose handler waits, as its client has named it. It is only shown.
     """
 
     id: str
@@ -136,6 +137,7 @@ class Waiter(Record, frozen=True):
     check_at_ms: int | UnsetType = UNSET
     hold_id: str | UnsetType = UNSET
     parent_id: str | UnsetType = UNSET
+    task_id: str | UnsetType = UNSET
 
 
 # ---------------------------------------------------------------------- updates
@@ -152,6 +154,7 @@ def join(
     wait_ms: int,
     units: int = 1,
     lease_seconds: int = 0,
+    task_id: str | None = None,
 ) -> Waiter:
     """Add a waiter at the tail of the queue. `wait_ms` is its timeout in lease time."""
     number = context.number()
@@ -172,6 +175,7 @@ def join(
             state=WAITING,
             due_ms=context.lease_now_ms + wait_ms,
             keyed=context.keyed,
+            task_id=task_id or UNSET,
         ),
     )
 
@@ -441,6 +445,9 @@ BY_UNITS: Ordered[Waiter] = Ordered(group=queue_of, order=lambda w: (w.units, w.
 REQUESTED: Sum[Waiter] = Sum(group=queue_of, amount=lambda w: w.units, states=(WAITING,))
 RESERVED: Sum[Waiter] = Sum(group=queue_of, amount=lambda w: w.units, states=(SIGNALED,))
 OF_KEYS: Ordered[Waiter] = Ordered(group=lambda w: w.parent_id or None, order=QUEUE.order, states=(WAITING, SIGNALED))
+OF_TASK: Ordered[Waiter] = Ordered(
+    group=lambda w: (w.space, w.task_id) if w.task_id else None, order=QUEUE.order, states=(WAITING,)
+)
 IN_RUN: Ordered[Waiter] = Ordered(group=lambda w: w.scope_id, order=lambda w: w.place, fixed=True)
 IN_SPACE: Ordered[Waiter] = Ordered(group=lambda w: w.space, order=lambda w: w.place, fixed=True)
 # A lease that was passed to a waiter does not make its agent active until it is fetched.
@@ -456,7 +463,19 @@ WAITERS = Table(
     space=lambda w: w.space,
     weight=lambda w: 512 + len(w.line),
     also=lambda w: (w.line,) if w.hold_id is UNSET else (w.line, w.hold_id),
-    indexes=(QUEUE, UNSIGNALLED, LAST_SIGNALLED, BY_UNITS, REQUESTED, RESERVED, OF_KEYS, IN_RUN, IN_SPACE, UNFETCHED),
+    indexes=(
+        QUEUE,
+        UNSIGNALLED,
+        LAST_SIGNALLED,
+        BY_UNITS,
+        REQUESTED,
+        RESERVED,
+        OF_KEYS,
+        OF_TASK,
+        IN_RUN,
+        IN_SPACE,
+        UNFETCHED,
+    ),
     due=(Due("lines.leave", "lease", at=lambda w: w.due_ms, run=leave), _CHECK),
 )
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from runstate_statemachine.diagnostics.tasks import awaited
+from runstate_statemachine.diagnostics import awaited
 from runstate_statemachine.diagnostics.tasks.family import ANCESTORS_MAX
 from runstate_statemachine.schema.types import time_text
 from runstate_statemachine.store.pagination import encode_cursor

@@ -7,7 +7,15 @@ from typing import Any
 from tests.statemachine.support.driver import Driver, Result
 
 TRACE = {"traceparent": "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01", "tracestate": "rojo=00f0, congo=t6"}
-EVERY_OPTION = {"label": "page 7", "ttl_ms": 0, "use_run": True, "partition": "acme", "per_partition": 2, **TRACE}
+EVERY_OPTION = {
+    "label": "page 7",
+    "ttl_ms": 0,
+    "use_run": True,
+    "partition": "acme",
+    "per_partition": 2,
+    "unstreamed": True,
+    **TRACE,
+}
 
 
 class Jobs:

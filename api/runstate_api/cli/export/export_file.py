@@ -46,7 +46,7 @@ Line = dict[str, Any]
 
 def format_of(line: Line) -> int:
     """Return the lowest format that has this line."""
-    if "ownerStep" in line:
+    if line.keys() & {"ownerStep", "unstreamed"}:
         return 8
     rows = line.get("records", ())
     if any(row.keys() & {"isQuestion", "answer", "closes"} for row in rows):

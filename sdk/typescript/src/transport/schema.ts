@@ -104,6 +104,7 @@ export interface components {
             ttlSeconds: number;
             waitMs?: number;
             key?: string | null;
+            taskId?: string | null;
         };
         Attention: {
             now: string;
@@ -779,6 +780,7 @@ export interface components {
             traceparent?: string | null;
             tracestate?: string | null;
             parentId?: string | null;
+            unstreamed?: boolean;
             input?: unknown;
             label?: string | null;
             useRun?: boolean;
@@ -869,6 +871,7 @@ export interface components {
             onExpiry?: "CHARGE" | "RELEASE";
             model?: string;
             tentative?: boolean;
+            taskId?: string | null;
         };
         HoldsReleaseRequest: {
             token: string;
@@ -1076,6 +1079,7 @@ export interface components {
             traceback?: string | null;
             discardInput?: boolean;
             cause?: components["schemas"]["FailureCause"] | null;
+            errorSource?: ("child" | "provider" | "replay") | null;
         };
         MessagesPostponeRequest: {
             token: string;
@@ -1139,10 +1143,13 @@ export interface components {
         };
         NewPiece: {
             key: string;
-            kind?: "model" | "text";
+            kind?: "model" | "reasoning" | "text" | "tool" | "tool-result";
             name?: string;
             text?: string;
             reset?: boolean;
+            end?: boolean;
+            step?: string;
+            stepNumber?: number;
         };
         NewRecord: {
             number: number;
@@ -1178,6 +1185,7 @@ export interface components {
             traceparent?: string | null;
             tracestate?: string | null;
             parentId?: string | null;
+            unstreamed?: boolean;
             label?: string | null;
             useRun?: boolean;
             partition?: string | null;
@@ -1201,6 +1209,7 @@ export interface components {
             traceparent?: string | null;
             tracestate?: string | null;
             parentId?: string | null;
+            unstreamed?: boolean;
             label?: string | null;
             useRun?: boolean;
             partition?: string | null;
@@ -1334,6 +1343,7 @@ export interface components {
             waitMs?: number;
             ttlSeconds?: number | null;
             key?: string | null;
+            taskId?: string | null;
         };
         PermitsCreateRequest: {
             name: string;
@@ -1357,10 +1367,13 @@ export interface components {
             part: string;
             jobId: string;
             queue: string;
-            kind: "incomplete" | "model" | "question" | "text";
+            kind: "incomplete" | "model" | "question" | "reasoning" | "text" | "tool" | "tool-result";
             text: string;
             reset: boolean;
             name?: string;
+            end?: boolean;
+            step?: string;
+            stepId?: string;
         };
         PoolDeclared: {
             id: string;
@@ -1405,6 +1418,15 @@ export interface components {
         };
         PoolViews: {
             permits: components["schemas"]["PoolView"][];
+        };
+        Progress: {
+            jobId: string;
+            queue: string;
+            state: "cancelled" | "expired" | "failed" | "limited" | "queued" | "retrying" | "succeeded" | "waiting" | "working";
+            hasWorker?: boolean;
+            attempt?: number;
+            retryAt?: string;
+            cause?: "cap" | "diverged" | "error" | "provider";
         };
         PurgeView: {
             id: string;
@@ -1501,7 +1523,7 @@ export interface components {
             key?: string | null;
         };
         Reason: {
-            code: "COOLDOWN" | "DELAYED" | "ENDED" | "LINE" | "MONEY" | "OWNED" | "PARTITION" | "PAUSED" | "POSTPONED" | "SLOT" | "TAKE" | "UNITS";
+            code: "COOLDOWN" | "DELAYED" | "ENDED" | "LIMITED" | "LINE" | "MONEY" | "OWNED" | "PARTITION" | "PAUSED" | "POSTPONED" | "SLOT" | "TAKE" | "UNITS";
             message: string;
             until?: string;
             ahead?: number;
@@ -1925,11 +1947,13 @@ export interface components {
             more?: boolean;
             state?: "CANCELLED" | "EXPIRED" | "FAILED" | "PENDING" | "RUNNING" | "SUCCEEDED";
             error?: components["schemas"]["StreamError"];
+            status?: components["schemas"]["TreeProgress"];
         };
         StreamPosition: {
             taskId: string;
             after?: string | null;
             own?: boolean;
+            include?: ("ends" | "reasoning" | "status" | "tools")[];
         };
         StreamWrite: {
             first: number;
@@ -2044,6 +2068,7 @@ export interface components {
             steps?: number;
             parentId?: string;
             waitsFor?: components["schemas"]["WaitsFor"];
+            limitedBy?: string;
         };
         Tasks: {
             tasks: components["schemas"]["TaskView"][];
@@ -2135,6 +2160,7 @@ export interface components {
             traceparent?: string | null;
             tracestate?: string | null;
             parentId?: string | null;
+            unstreamed?: boolean;
             label?: string | null;
             useRun?: boolean;
             partition?: string | null;
@@ -2189,6 +2215,16 @@ export interface components {
             scopeId: string;
             waitMs?: number;
             limit?: number;
+        };
+        TreeProgress: {
+            jobId: string;
+            queue: string;
+            state: "cancelled" | "expired" | "failed" | "limited" | "queued" | "retrying" | "succeeded" | "waiting" | "working";
+            hasWorker?: boolean;
+            attempt?: number;
+            retryAt?: string;
+            cause?: "cap" | "diverged" | "error" | "provider";
+            subAgents: components["schemas"]["Progress"][];
         };
         Trouble: {
             kind: "BARRIER" | "BUDGET" | "COOLDOWN" | "DEAD" | "DISK" | "FAILED" | "LOST" | "MEMORY" | "NODE" | "NO_WORKER" | "RETENTION" | "STARVED" | "STORAGE" | "STUCK";

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from runstate_statemachine.core.context import View
 from runstate_statemachine.core.declarations import query
-from runstate_statemachine.diagnostics.tasks.awaited import WaitingCount, WaitReader
+from runstate_statemachine.diagnostics.awaited import WaitingCount, WaitReader
 from runstate_statemachine.primitives.groups import state as groups
 from runstate_statemachine.primitives.queues import lifecycle
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES

@@ -10,8 +10,9 @@ from msgspec.structs import replace
 
 from runstate_statemachine.core.context import View
 from runstate_statemachine.core.declarations import query
-from runstate_statemachine.diagnostics.tasks import family
-from runstate_statemachine.diagnostics.tasks.awaited import WaitReader
+from runstate_statemachine.diagnostics.awaited import WaitReader
+from runstate_statemachine.diagnostics.tasks import family, progress
+from runstate_statemachine.diagnostics.waiters import summarize_resource
 from runstate_statemachine.primitives.queues import lifecycle
 from runstate_statemachine.primitives.queues import state as queues
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
@@ -101,6 +102,8 @@ def get(view: View, request: GetTask) -> TaskView:
     state = state_of(view, task)
     over = state in TASK_FINAL_STATES or (request.started and state == RUNNING)
     shown = task_view(view, task, TaskView if over else TaskAwaited, detailed=True)
+    if (waiter := progress.limiting_waiter(view, task)) is not None:
+        shown = replace(shown, limited_by=summarize_resource(view, waiter.kind, waiter.line).name)
     waits_for = WaitReader(view).waits_for(task)
     return shown if waits_for is UNSET else replace(shown, waits_for=waits_for)
 

@@ -10,8 +10,8 @@ from msgspec import UNSET, Raw, UnsetType
 from runstate_statemachine.core.cleanup_hooks import BYTES_PER_RECORD
 from runstate_statemachine.core.context import View
 from runstate_statemachine.core.declarations import READ, query
+from runstate_statemachine.diagnostics.awaited import EXAMINED_MAX, READS_MAX
 from runstate_statemachine.diagnostics.tasks import family
-from runstate_statemachine.diagnostics.tasks.awaited import EXAMINED_MAX, READS_MAX
 from runstate_statemachine.diagnostics.tasks.queries import descendant_runs
 from runstate_statemachine.primitives.groups import resumption
 from runstate_statemachine.primitives.groups.sending import AnswerState, answer_state

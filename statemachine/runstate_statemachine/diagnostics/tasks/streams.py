@@ -5,18 +5,21 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 from itertools import groupby
-from typing import Annotated
+from typing import Annotated, Literal, TypeAlias
 
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
+from msgspec.structs import replace
 
 from runstate_statemachine.core.context import View
 from runstate_statemachine.core.declarations import query
 from runstate_statemachine.core.steps import ITEMS_MAX
+from runstate_statemachine.diagnostics.tasks import progress
+from runstate_statemachine.diagnostics.tasks.progress import TreeProgress
 from runstate_statemachine.primitives.queues import lifecycle
 from runstate_statemachine.primitives.queues.records import SUCCEEDED, TASK_FINAL_STATES, Message, task_id_of
 from runstate_statemachine.primitives.streams import state as streams
-from runstate_statemachine.primitives.streams.state import CHUNKS, STREAMS, Chunk, Kind, Line, Part, Stream
+from runstate_statemachine.primitives.streams.state import CHUNKS, END, RESET, STREAMS, Chunk, Kind, Line, Part, Stream
 from runstate_statemachine.primitives.streams.task_streams import was_imported
 from runstate_statemachine.primitives.tasks import task_histories
 from runstate_statemachine.primitives.tasks.views import State, state_of
@@ -26,18 +29,28 @@ from runstate_statemachine.store.tables import Topic
 
 PAGE_BYTES = 128 << 10  # that are decoded of one stream
 RESPONSE_BYTES = 512 << 10  # and of all
+STATUS_BYTES = 256  # what the status of one task counts as
 MARKER_TEXT = "[Some text is missing here. The job's result is not affected.]"
 
+Extra: TypeAlias = Literal["reasoning", "tools", "ends", "status"]
+
+# Released readers take an unknown kind for text, so a reader must ask for these.
+_EXTRA_KINDS: dict[Kind, Extra] = {"reasoning": "reasoning", "tool": "tools", "tool-result": "tools"}
 _CURSOR = re.compile(r"([0-9]{1,9})-([0-9]{1,9})-([0-9a-f]{1,20})")
 _decode_lines = msgspec.json.Decoder(Line).decode_lines
 
 
 class StreamPosition(Request, frozen=True):
-    """`after` is the `cursor` of a piece or a page. With `own`, the pieces of the tasks below it are left out."""
+    """`after` is the `cursor` of a piece or a page. With `own`, the pieces of the tasks below it are left out.
+
+    `include` asks for what feature level 8 has added: pieces of the kind `reasoning`; those of the kinds `tool` and
+    `tool-result`; the field `end` of pieces; and the `status` of the page. With the last, the read does not wait.
+    """
 
     task_id: Id
     after: Cursor | None = None
     own: bool = False
+    include: Annotated[tuple[Extra, ...], Meta(max_length=4)] = ()
 
 
 class ReadStreams(Request, frozen=True):
@@ -50,6 +63,9 @@ class PieceView(Response, frozen=True):
 
     `jobId` is the first ID of the task that has written it. A `question` has its ID as `part` and its data as JSON
     `text`, and is reset when it closes. A stream that lacks some text has one piece of the kind `incomplete`.
+
+    `end` says that the part is complete. `step` is the name of the step around a model call, and `stepId` identifies
+    that call of the step.
     """
 
     cursor: str
@@ -60,6 +76,9 @@ class PieceView(Response, frozen=True):
     text: str
     reset: bool
     name: str | UnsetType = UNSET
+    end: bool | UnsetType = UNSET
+    step: str | UnsetType = UNSET
+    step_id: str | UnsetType = UNSET
 
 
 class StreamError(Response, frozen=True):
@@ -72,6 +91,7 @@ class StreamPage(Response, frozen=True, kw_only=True):
 
     Continue after `cursor`. `more` says that further pieces are already stored. `state` is present once the task has
     ended and all its pieces have been read. `jobId` is what the task's own pieces have.
+    `status` is present with `state`, and whenever the reader includes it.
     """
 
     index: int
@@ -81,6 +101,7 @@ class StreamPage(Response, frozen=True, kw_only=True):
     more: bool = False
     state: State | UnsetType = UNSET
     error: StreamError | UnsetType = UNSET
+    status: TreeProgress | UnsetType = UNSET
 
 
 class StreamsRead(Response, frozen=True):
@@ -156,15 +177,20 @@ class _Reader:
             pieces += _pieces(chunk, offset)
         state = state_of(view, task)
         has_ended = state in TASK_FINAL_STATES and not more
-        if not (pieces or has_ended):
+        has_status = has_ended or ("status" in position.include and state not in TASK_FINAL_STATES)
+        if not (pieces or has_status):
             return None
+        status = progress.of_tree(view, task) if has_status else UNSET
+        if status is not UNSET:
+            self.decoded_bytes += STATUS_BYTES * (1 + len(status.sub_agents))
         return StreamPage(
             index=index,
             job_id=job_id,
-            pieces=[piece for piece in pieces if piece.job_id == job_id] if position.own else pieces,
+            pieces=list(_wanted(pieces, position, job_id)),
             cursor=pieces[-1].cursor if pieces else position.after,
             more=more,
             state=state if has_ended else UNSET,
+            status=status,
         )
 
     def _unread_chunks(self, stream: Stream, after: str | None) -> Iterator[tuple[Chunk, int]]:
@@ -194,6 +220,17 @@ class _Reader:
         raise _foreign_cursor()
 
 
+def _wanted(pieces: list[PieceView], position: StreamPosition, job_id: str) -> Iterator[PieceView]:
+    for piece in pieces:
+        extra = _EXTRA_KINDS.get(piece.kind)
+        if (position.own and piece.job_id != job_id) or (extra is not None and extra not in position.include):
+            continue
+        if not piece.end or "ends" in position.include:
+            yield piece
+        elif piece.text or piece.reset:
+            yield replace(piece, end=UNSET)
+
+
 def _check_not_lost(view: View, task: Message, after: str | None) -> None:
     """Raise unless a task without a stream simply has not written anything yet."""
     if task.state == SUCCEEDED or was_imported(view, task):
@@ -221,18 +258,31 @@ def _pieces(chunk: Chunk, offset: int) -> Iterator[PieceView]:
     for part_index, same_part in groupby(lines, key=lambda pair: pair[0][1]):
         texts: list[str] = []
         has_reset = False
-        for (number, _, reset, text), raw in same_part:
-            if reset:
+        for (number, _, flags, text), raw in same_part:
+            has_ended = bool(flags & END)
+            if flags & RESET:
                 has_reset = True
                 texts.clear()
             texts.append(text)
             position = number, offset
             offset += len(raw) + 1
         cursor = f"{chunk.index}-{position[1]}-{position[0]:x}"
-        yield _piece_view(cursor, chunk.parts[part_index], "".join(texts), has_reset)
+        yield _piece_view(cursor, chunk.parts[part_index], "".join(texts), reset=has_reset, end=has_ended)
 
 
-def _piece_view(cursor: str, part: Part, text: str, reset: bool) -> PieceView:
+def _piece_view(cursor: str, part: Part, text: str, *, reset: bool, end: bool) -> PieceView:
     part_id = part.key if part.kind in ("question", "incomplete") else f"{part.job_id}.{part.key}"
     shown = MARKER_TEXT if part.kind == "incomplete" else text
-    return PieceView(cursor, part_id, part.job_id, part.queue, part.kind, shown, reset, part.name or UNSET)
+    return PieceView(
+        cursor=cursor,
+        part=part_id,
+        job_id=part.job_id,
+        queue=part.queue,
+        kind=part.kind,
+        text=shown,
+        reset=reset,
+        name=part.name or UNSET,
+        end=end or UNSET,
+        step=part.step,
+        step_id=UNSET if part.step_number is UNSET else f"{part.job_id}.{part.step_number}",
+    )

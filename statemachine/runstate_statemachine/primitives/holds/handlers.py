@@ -73,6 +73,7 @@ class AcquireHold(Request, frozen=True):
         model: The model that the money is spent on, for the spending report.
         tentative: If the key of a budget refuses this request, the client will ask again, perhaps for less. The refusal
             emits no `budget.key-refused`, and does not put the key at its cap.
+        task_id: The task whose handler is asking. Its status then shows a wait.
     """
 
     scope_id: Id
@@ -85,6 +86,7 @@ class AcquireHold(Request, frozen=True):
     on_expiry: OnExpiry = "RELEASE"
     model: Name | UnsetType = UNSET
     tentative: bool = False
+    task_id: Id | None = None
 
 
 class TakeHold(Request, frozen=True):
@@ -161,7 +163,7 @@ ACQUIRE_EVENTS = (
     events=ACQUIRE_EVENTS,
     wait=Wait(take="holds.take", topic=_topic, resume=_resume),
     since=2,
-    later_fields={f"requirements.{THIRD_BUDGET}": 3, "tentative": 4},
+    later_fields={f"requirements.{THIRD_BUDGET}": 3, "tentative": 4, "task_id": 8},
 )
 def acquire(context: Context, request: AcquireHold) -> HoldAcquired | HoldWaiting:
     """Acquire quota units, pool slots and money together, or none of them.
@@ -192,7 +194,7 @@ def acquire(context: Context, request: AcquireHold) -> HoldAcquired | HoldWaitin
     if not request.wait_ms:
         raise shortage.error
     due_ms = context.lease_now_ms + timeout_ms(context, request.wait_ms, request.ttl_seconds)
-    hold = msgspec.structs.replace(hold, due_ms=due_ms, keyed=context.keyed)
+    hold = msgspec.structs.replace(hold, due_ms=due_ms, keyed=context.keyed, task_id=request.task_id or UNSET)
     return _waiting(context, holds.wait_for(context, hold, shortage))
 
 

@@ -76,6 +76,7 @@ class Hold(Record, frozen=True):
         returned: The digest of the settlement, used to recognize a retry.
         run_purged: The hold has outlived its run.
         tentative: A refusal by a budget's key is not recorded.
+        task_id: That of its waiters.
     """
 
     id: str
@@ -98,6 +99,7 @@ class Hold(Record, frozen=True):
     returned: bytes = b""
     run_purged: bool | UnsetType = UNSET
     tentative: bool | UnsetType = UNSET
+    task_id: str | UnsetType = UNSET
 
     def taken(self, kind: str) -> tuple[str, ...]:
         """Return the IDs of the grants (POOL) or reservations (BUDGET)."""
@@ -184,6 +186,7 @@ def _waiter(hold: Hold, need: Need, queue_id: str) -> Waiter:
         state=wait_queue.WAITING,
         due_ms=hold.due_ms,
         hold_id=hold.id,
+        task_id=hold.task_id,
     )
 
 

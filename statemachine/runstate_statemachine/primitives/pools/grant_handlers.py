@@ -58,6 +58,7 @@ class AcquireUnits(Request, frozen=True):
         waiter_id: A signalled waiter whose reserved units to take.
         wait_ms: How long to wait for free units, at most 30,000. Ignored with `waiter_id`.
         ttl_seconds: How long to keep the queue position across requests with the same idempotency key.
+        task_id: The task whose handler is asking. Its status then shows a wait.
     """
 
     permit_id: Id
@@ -70,6 +71,7 @@ class AcquireUnits(Request, frozen=True):
     wait_ms: WaitMs = 0
     ttl_seconds: WaitTtlSeconds | None = None
     key: LimitKey | None = None
+    task_id: Id | None = None
 
 
 class TakeUnits(Request, frozen=True):
@@ -129,7 +131,7 @@ ACQUIRE_EVENTS = ("grant.acquired", "grant.lapsed", "waiter.joined")
     errors=ACQUIRE_ERRORS,
     events=ACQUIRE_EVENTS,
     wait=Wait(take="permits.take", topic=_topic, resume=_resume),
-    later_fields=keyed.LATER_FIELDS,
+    later_fields=keyed.LATER_FIELDS | {"task_id": 8},
 )
 def acquire(context: Context, request: AcquireUnits) -> UnitsGranted | UnitsInLine:
     """Acquire units of a pool.
@@ -164,6 +166,7 @@ def acquire(context: Context, request: AcquireUnits) -> UnitsGranted | UnitsInLi
         wait_ms=timeout_ms(context, request.wait_ms, request.ttl_seconds),
         units=units,
         lease_seconds=seconds,
+        task_id=request.task_id,
     )
     context.mark_waiting()
     return UnitsInLine(waiter.id, pool.id, run.id, units)

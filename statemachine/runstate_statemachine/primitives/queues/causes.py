@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from typing import TypeAlias
+from typing import Literal, TypeAlias
 
 from msgspec import UNSET, UnsetType
 
 from runstate_statemachine.schema.types import Key, Name, Request, Response, ShortName
 
+ErrorSource: TypeAlias = Literal["provider", "replay", "child"]  # from feature level 8
 StoredCause: TypeAlias = tuple[str, str, str, bool]  # the fields of `FailureCause`, with "" for an absent one
 
 

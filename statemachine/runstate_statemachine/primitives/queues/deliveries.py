@@ -19,7 +19,7 @@ from runstate_statemachine.primitives.histories.records import FORMAT_MAX
 from runstate_statemachine.primitives.queues import activity as queue_activity
 from runstate_statemachine.primitives.queues import lifecycle
 from runstate_statemachine.primitives.queues import resources as queue_resources
-from runstate_statemachine.primitives.queues.causes import StoredCause
+from runstate_statemachine.primitives.queues.causes import ErrorSource, StoredCause
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
 from runstate_statemachine.primitives.queues.records import (
     ATTEMPTS,
@@ -134,6 +134,7 @@ def fail(
     error: str | None,
     traceback: str | UnsetType,
     cause: StoredCause | UnsetType,
+    error_source: ErrorSource | UnsetType,
     delay_ms: int | None,
     discard_input: bool,
     returned: bytes,
@@ -145,6 +146,7 @@ def fail(
         "error": error,
         "traceback": traceback,
         "cause": cause,
+        "error_source": error_source,
         "returned": returned,
         "suspect": UNSET,
     }

@@ -138,7 +138,13 @@ def _expire_lease(context: Context, message: Message) -> None:
     report: dict[str, Any] = {}
     if context.feature_level >= 3:
         suspect = suspects.is_suspect(message, max_attempts) or UNSET
-        report = {"error": lease_expiry_error(message.lease), "traceback": UNSET, "cause": UNSET, "suspect": suspect}
+        report = {
+            "error": lease_expiry_error(message.lease),
+            "traceback": UNSET,
+            "cause": UNSET,
+            "error_source": UNSET,
+            "suspect": suspect,
+        }
     if (pending := cancellation_reason(context, message)) is not None:
         finish(context, message, CANCELLED, pending)
     elif message.attempt >= max_attempts:

@@ -21,7 +21,7 @@ from runstate_statemachine.core.declarations import Audit, operation, query
 from runstate_statemachine.leasing import leases
 from runstate_statemachine.primitives.queues import backlog, deliveries, lifecycle
 from runstate_statemachine.primitives.queues import state as queues
-from runstate_statemachine.primitives.queues.causes import FailureCause
+from runstate_statemachine.primitives.queues.causes import ErrorSource, FailureCause
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES, TASK_END_GROUP_EVENTS
 from runstate_statemachine.primitives.queues.records import (
     BY_KEY,
@@ -188,6 +188,7 @@ class NackMessage(Request, frozen=True):
     traceback: str | None = None
     discard_input: bool = False
     cause: FailureCause | None = None
+    error_source: ErrorSource | None = None
 
 
 class RenewMessage(Request, frozen=True):
@@ -356,7 +357,7 @@ def complete_many(context: Context, request: CompleteMessages) -> MessagesComple
         *RELEASE_EVENTS,
         *TASK_END_GROUP_EVENTS,
     ),
-    later_fields={"delay_ms": 2, "traceback": 2, "discard_input": 2, "cause": 4},
+    later_fields={"delay_ms": 2, "traceback": 2, "discard_input": 2, "cause": 4, "error_source": 8},
 )
 def nack(context: Context, request: NackMessage) -> MessageSettled:
     """Report that processing a message or task failed.
@@ -365,6 +366,7 @@ def nack(context: Context, request: NackMessage) -> MessageSettled:
     backoff. With `retry: false`, or after the last attempt, a task becomes FAILED and a plain message becomes a dead
     letter. `error` is truncated to 4,096 characters, and `traceback` to its last 8 KiB. A task that fails keeps its
     input for a retry, unless `discardInput` is true. Readers of the task get `cause` until its next attempt fails.
+    `errorSource` blames a model's `provider`, a `replay` that has diverged, or a `child` task that has failed.
     """
     error = None if request.error is None else request.error[:ERROR_LENGTH_MAX]
     traceback = (request.traceback or "").encode()[-TRACEBACK_BYTES_MAX:].decode(errors="ignore")
@@ -385,6 +387,7 @@ def nack(context: Context, request: NackMessage) -> MessageSettled:
             error=error,
             traceback=traceback or UNSET,
             cause=cause,
+            error_source=request.error_source or UNSET,
             delay_ms=delay_ms,
             discard_input=request.discard_input,
             returned=digest,

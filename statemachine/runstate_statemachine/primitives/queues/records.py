@@ -20,7 +20,7 @@ from runstate_statemachine.core.declarations import event_types
 from runstate_statemachine.leasing import leases
 from runstate_statemachine.leasing.leases import Lease
 from runstate_statemachine.primitives.budgets.state import split_id
-from runstate_statemachine.primitives.queues.causes import StoredCause
+from runstate_statemachine.primitives.queues.causes import ErrorSource, StoredCause
 from runstate_statemachine.primitives.queues.resources import ResourceRequirements
 from runstate_statemachine.runs import state as runs
 from runstate_statemachine.runs.state import NEVER_MS, RUNS
@@ -134,6 +134,8 @@ class Message(Record, frozen=True):
         first_arrival: From feature level 5, the number of the first message that was sent during the last delivery.
         first_id: From feature level 6, the `family_id` of the task that this one retries.
         parent_id: From feature level 6, the `family_id` of the task whose handler sent this one. It is only shown.
+        unstreamed: From feature level 8, whether streams show only its questions.
+        error_source: From feature level 8, what has caused `error`, if the worker has named that.
     """
 
     id: str
@@ -201,6 +203,8 @@ class Message(Record, frozen=True):
     first_arrival: int | UnsetType = UNSET
     first_id: str | UnsetType = UNSET
     parent_id: str | UnsetType = UNSET
+    unstreamed: bool | UnsetType = UNSET
+    error_source: ErrorSource | UnsetType = UNSET
 
     @property
     def scope_id(self) -> str:

@@ -32,6 +32,7 @@ class WaitForAllowance(Request, frozen=True):
     Attributes:
         ttl_seconds: How long the waiter stays in the wait queue.
         wait_ms: How long this request waits for an outcome before it responds.
+        task_id: The task whose handler is asking. Its status then shows a wait.
     """
 
     allowance_id: Id
@@ -41,6 +42,7 @@ class WaitForAllowance(Request, frozen=True):
     ttl_seconds: Annotated[int, Meta(ge=5, le=3600)]
     wait_ms: WaitMs = 0
     key: LimitKey | None = None
+    task_id: Id | None = None
 
 
 class AwaitAllowance(Request, frozen=True):
@@ -98,7 +100,7 @@ def _resume(response: Any, leave: bool) -> AwaitAllowance:
     errors=(NOT_FOUND, SCOPE_CANCELLED, DEADLINE_EXCEEDED),
     events=("allowance.consumed", "waiter.joined"),
     wait=Wait(take="allowances.await", topic=_topic, resume=_resume),
-    later_fields=keyed.LATER_FIELDS,
+    later_fields=keyed.LATER_FIELDS | {"task_id": 8},
 )
 def wait(context: Context, request: WaitForAllowance) -> AllowanceWaiterView | AllowanceInLine:
     """Consume units of a quota, waiting in FIFO order if necessary.
@@ -122,6 +124,7 @@ def wait(context: Context, request: WaitForAllowance) -> AllowanceWaiterView | A
         session="",
         wait_ms=request.ttl_seconds * 1000,
         units=request.units,
+        task_id=request.task_id,
     )
     quotas.reschedule(context, quota)
     if request.wait_ms:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import msgspec
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from runstate_statemachine.core import cleanup_hooks
@@ -50,12 +51,12 @@ def _blank(chunk: Chunk, indexes: list[int]) -> Chunk:
     lines = []
     for line in chunk.lines.splitlines():
         number, part_index, _, _ = _decode_line(line)
-        kept = msgspec.json.encode((number, part_index, 1, "")) if part_index in indexes else line
+        kept = msgspec.json.encode((number, part_index, streams.RESET, "")) if part_index in indexes else line
         lines.append(kept.ljust(len(line)) + b"\n")
     parts = list(chunk.parts)
     for at in indexes:
         if parts[at].kind != "question":  # whose key is a random ID, by which a page closes it
-            parts[at] = replace(parts[at], key="erased", name="")
+            parts[at] = replace(parts[at], key="erased", name="", step=UNSET, step_number=UNSET)
     return replace(chunk, parts=tuple(parts), lines=b"".join(lines))
 
 

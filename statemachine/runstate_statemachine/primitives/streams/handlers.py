@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import Annotated, Literal, TypeAlias
 
-from msgspec import Meta
+from msgspec import UNSET, Meta, UnsetType
+from msgspec.structs import replace
 
 from runstate_statemachine.core import steps
 from runstate_statemachine.core.context import Context
@@ -25,13 +26,20 @@ Outcome: TypeAlias = Literal["written", "full", "stale"]
 
 
 class NewPiece(Request, frozen=True):
-    """Text to add to a part. `key` identifies the part within its job. `reset` first discards what the part had."""
+    """Text to add to a part. `key` identifies the part within its job. `reset` first discards what the part had.
+
+    The other kinds than `model` and `text` need feature level 8, and so do these fields: `end` says that the part is
+    complete. `step` is the name of the step around a model call, and `stepNumber` is that step's record.
+    """
 
     key: Annotated[str, Meta(min_length=1, max_length=512)]
-    kind: Literal["model", "text"] = "model"
+    kind: Literal["model", "text", "reasoning", "tool", "tool-result"] = "model"
     name: Annotated[str, Meta(max_length=256)] = ""
     text: Annotated[str, Meta(max_length=CHARACTERS_MAX)] = ""
     reset: bool = False
+    end: bool = False
+    step: Annotated[str, Meta(max_length=256)] | UnsetType = UNSET
+    step_number: Annotated[int, Meta(ge=1, le=NUMBER_MAX)] | UnsetType = UNSET
 
 
 class StreamWrite(Request, frozen=True):
@@ -62,12 +70,27 @@ class StreamsAppended(Response, frozen=True):
     outcomes: list[Outcome]
 
 
-@operation("streams.append", "POST /streams/append", idempotent=True, drains=False, audit=Audit.NONE, since=7)
+def later_fields(path: str) -> dict[str, int]:
+    """Return the `later_fields` of a request that has a `StreamWrite` at `path`."""
+    names = ("end", "step", "stepNumber", "kind.reasoning", "kind.tool", "kind.tool-result")
+    return {f"{path}.pieces.{name}": 8 for name in names}
+
+
+@operation(
+    "streams.append",
+    "POST /streams/append",
+    idempotent=True,
+    drains=False,
+    audit=Audit.NONE,
+    since=7,
+    later_fields=later_fields("writes.stream"),
+)
 def append(context: Context, request: AppendToStreams) -> StreamsAppended:
     """Append to the streams of up to 512 running tasks, and to those of their ancestors.
 
-    A write is `stale` if its token is not that of a task's current delivery. A stream is `full` from 4 MiB on, and then
-    ends with a piece of the kind `incomplete`. The response can cover only the first writes. Send the others again.
+    A write is `stale` if its token is not that of a task's current delivery. It is `full` once the task has written
+    4 MiB, and the stream then has a piece of the kind `incomplete`. The response can cover only the first writes. Send
+    the others again.
 
     An overloaded node sheds this request before other new work. `POST /messages/{messageId}/steps` also takes pieces,
     so that no record has to wait for its text.
@@ -90,8 +113,10 @@ def write(context: Context, task: Message, new: StreamWrite) -> Outcome:
             VALIDATION_FAILED,
             f"stream.pieces: have {characters} characters, and the limit is {CHARACTERS_MAX}; split the write",
         )
-    pieces = [
-        Piece(task_streams.part_of(context, task, one.kind, one.key, one.name), one.text, one.reset)
-        for one in new.pieces
-    ]
+    pieces = [_piece(context, task, one) for one in new.pieces]
     return "full" if task_streams.write(context, task, new.first, pieces, new.keep_ms).is_full else "written"
+
+
+def _piece(context: Context, task: Message, new: NewPiece) -> Piece:
+    part = task_streams.part_of(context, task, new.kind, new.key, new.name)
+    return Piece(replace(part, step=new.step, step_number=new.step_number), new.text, new.reset, new.end)

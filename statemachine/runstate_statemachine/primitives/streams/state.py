@@ -4,6 +4,7 @@ Invariants:
 
 - A stream only grows, so a cursor stays valid for as long as the stream exists.
 - A stream that lacks a piece has the marker, and has it once.
+- Each `Share` has no gaps: once one of its pieces is refused, so are the later ones. Only questions are exempt.
 - Each chunk lists the parts of its own lines, so a read needs no earlier chunk.
 """
 
@@ -19,13 +20,19 @@ from msgspec.structs import replace
 from runstate_statemachine.core import cleanup_hooks
 from runstate_statemachine.core.cleanup_hooks import BYTES_PER_RECORD
 from runstate_statemachine.core.context import Context, View
+from runstate_statemachine.primitives.queues.records import task_id_of
 from runstate_statemachine.schema.types import Record
 from runstate_statemachine.store.tables import Breakdown, Due, Ordered, Table, order_is_key
 
-Kind: TypeAlias = Literal["model", "text", "question", "incomplete"]
-Line: TypeAlias = tuple[int, int, int, str]  # the number of its append, its index in `parts`, 1 for a reset, its text
+Kind: TypeAlias = Literal["model", "text", "question", "incomplete", "reasoning", "tool", "tool-result"]
+Share: TypeAlias = Literal["own", "copies", "questions"]  # the pieces that have one limit
+Line: TypeAlias = tuple[int, int, int, str]  # the number of its append, its index in `parts`, its flags, its text
 
-BYTES_MAX = 4 << 20
+RESET = 1  # the flags of a line
+END = 2
+
+BYTES_MAX = 4 << 20  # of the job's own pieces, and the size of the whole stream at which copies stop
+BYTES_WITH_QUESTIONS_MAX = 16 << 20
 CHUNK_BYTES = 8_192  # from this size on, the tail becomes a chunk
 PART_BYTES = 96  # what an entry of `parts` weighs, besides its strings
 STEP_RECORDS = 256
@@ -37,6 +44,7 @@ class Part(Record, frozen=True):
     """What the pieces of one part share.
 
     `job_id` is that of the job's first generation, in which `key` is unique. `scope_id` names its `Copies`, if any.
+    From feature level 8, `step` is the name of the step around a model call, and `step_number` is that step's record.
     """
 
     job_id: str
@@ -45,12 +53,15 @@ class Part(Record, frozen=True):
     key: str
     name: str = ""
     scope_id: str | UnsetType = UNSET
+    step: str | UnsetType = UNSET
+    step_number: int | UnsetType = UNSET
 
 
 class Piece(Record, frozen=True):
     part: Part
     text: str
     reset: bool = False
+    end: bool = False
 
 
 class Chunk(Record, frozen=True):
@@ -80,10 +91,12 @@ class Stream(Record, frozen=True):
         keep_ms: How long it outlasts the job's success, if the last write asked for longer than usual.
         is_live: Whether the delivery that wrote last is still running.
         is_incomplete: Whether it has the marker.
-        is_full: Whether it takes no further pieces.
+        is_full: Whether it takes no further pieces, except questions from feature level 8.
         delete_at_ms: The wall time of its deletion, or of that deletion's next step.
         is_deleted: Whether the first step has run.
         copies_scope_id: The `scope_id` of its job's `Copies`, if it has any.
+        other_bytes: From feature level 8, the size of its copies and questions, which leave its own limit alone.
+        refuses_copies: From feature level 8, whether a copy has not fitted.
     """
 
     id: str
@@ -104,6 +117,8 @@ class Stream(Record, frozen=True):
     delete_at_ms: int | None = None
     is_deleted: bool = False
     copies_scope_id: str | UnsetType = UNSET
+    other_bytes: int | UnsetType = UNSET
+    refuses_copies: bool | UnsetType = UNSET
 
 
 class Copies(Record, frozen=True):
@@ -124,20 +139,24 @@ def find(view: View, stream_id: str) -> Stream | None:
 
 
 def append(context: Context, stream: Stream, pieces: Sequence[Piece]) -> Stream:
-    """Add pieces, or the marker if they do not fit. Only the first can be a marker itself.
+    """Add pieces, or the marker if they do not fit. They are of one share, and only the first can be a marker.
 
     The caller stores the head that this returns.
     """
     if stream.is_incomplete and pieces and pieces[0].part.kind == "incomplete":
         pieces = pieces[1:]
-    if stream.is_full or not pieces:
+    if not pieces:
+        return stream
+    share = _share_of(stream, pieces[0].part) if context.feature_level >= 8 else "own"
+    if share != "questions" and (stream.is_full or (share == "copies" and stream.refuses_copies)):
         return stream
     tail = _extended(context, stream.tail, pieces)
-    context.examine((tail.size - stream.tail.size) // BYTES_PER_RECORD)
-    if stream.earlier_bytes + tail.size > BYTES_MAX:
-        if not stream.is_incomplete:
-            stream = replace(stream, tail=_extended(context, stream.tail, [marker(pieces[0].part)]))
-        return replace(stream, is_incomplete=True, is_full=True)
+    added_bytes = tail.size - stream.tail.size
+    context.examine(added_bytes // BYTES_PER_RECORD)
+    if added_bytes > _free_bytes(stream, share):
+        return _refuse(context, stream, share, pieces[0].part)
+    if share != "own":
+        stream = replace(stream, other_bytes=(stream.other_bytes or 0) + added_bytes)
     if pieces[0].part.kind == "incomplete":
         stream = replace(stream, is_incomplete=True)
     if tail.size < CHUNK_BYTES:
@@ -145,6 +164,27 @@ def append(context: Context, stream: Stream, pieces: Sequence[Piece]) -> Stream:
     context.rows(CHUNKS).put(tail)
     next_tail = Chunk(stream.id, tail.index + 1, stream.space)
     return replace(stream, tail=next_tail, earlier_bytes=stream.earlier_bytes + tail.size)
+
+
+def _share_of(stream: Stream, part: Part) -> Share:
+    if part.kind == "question":
+        return "questions"
+    return "own" if part.job_id == task_id_of(stream.id) else "copies"
+
+
+def _free_bytes(stream: Stream, share: Share) -> int:
+    used = stream.earlier_bytes + stream.tail.size
+    if share == "own":
+        return BYTES_MAX - used + (stream.other_bytes or 0)
+    return (BYTES_MAX if share == "copies" else BYTES_WITH_QUESTIONS_MAX) - used
+
+
+def _refuse(context: Context, stream: Stream, share: Share, part: Part) -> Stream:
+    if not stream.is_incomplete:
+        stream = replace(stream, tail=_extended(context, stream.tail, [marker(part)]), is_incomplete=True)
+    if share == "own":
+        return replace(stream, is_full=True)
+    return replace(stream, refuses_copies=True) if share == "copies" else stream
 
 
 def marker(part: Part) -> Piece:
@@ -161,8 +201,8 @@ def _extended(context: Context, chunk: Chunk, pieces: Sequence[Piece]) -> Chunk:
         part = piece.part
         if part not in parts:
             parts = (*parts, part)
-            size += PART_BYTES + len(part.queue) + len(part.key) + len(part.name)
-        lines.append((number, parts.index(part), int(piece.reset), piece.text))
+            size += PART_BYTES + len(part.queue) + len(part.key) + len(part.name) + len(part.step or "")
+        lines.append((number, parts.index(part), RESET * piece.reset + END * piece.end, piece.text))
     encoded = _encode_lines(lines)
     return Chunk(chunk.stream_id, chunk.index, chunk.space, parts, chunk.lines + encoded, size + len(encoded))
 

@@ -106,10 +106,13 @@ def _marker(view: View, task: Message) -> Piece:
 def _append(context: Context, task: Message, stream: Stream, pieces: Sequence[Piece]) -> Stream:
     """Store a job's stream with further pieces, and copy them to its ancestors."""
     rows = context.rows(STREAMS)
+    are_questions = context.feature_level >= 8 and any(piece.part.kind == "question" for piece in pieces)
+    if task.unstreamed and not are_questions:
+        pieces = ()
     stream = rows.put(streams.append(context, stream, pieces))
     if not (pieces and stream.ancestors):
         return stream
-    copies = [_marker(context, task)] if stream.is_full else pieces
+    copies = [_marker(context, task)] if stream.is_full and not are_questions else pieces
     if stream.copies_scope_id is not UNSET:
         copies = [replace(piece, part=replace(piece.part, scope_id=stream.copies_scope_id)) for piece in copies]
     context.examine(len(stream.ancestors))

@@ -127,7 +127,7 @@ class StepsAppended(Response, frozen=True):
     errors=(STALE_CLAIM, CONFLICT, RESOURCE_EXHAUSTED),
     events=("question.asked",),
     since=4,
-    later_fields=LATER_FIELDS | {"keep_ms": 5, "stream": 7},
+    later_fields=LATER_FIELDS | {"keep_ms": 5, "stream": 7} | streams.later_fields("stream"),
 )
 def append(context: Context, request: AppendSteps) -> StepsAppended:
     """Discard records of a running task's history, and then append others, all or nothing.

@@ -19,7 +19,16 @@ Traceparent: TypeAlias = Annotated[str, Meta(min_length=55, max_length=55, patte
 Tracestate: TypeAlias = Annotated[str, Meta(max_length=512, pattern=r"\A[\t -~]*\Z")]
 
 # The feature level that introduced each option.
-LEVELS = {"label": 2, "ttl_ms": 3, "use_run": 3, "partition": 3, "per_partition": 3, "traceparent": 4, "tracestate": 4}
+LEVELS = {
+    "label": 2,
+    "ttl_ms": 3,
+    "use_run": 3,
+    "partition": 3,
+    "per_partition": 3,
+    "traceparent": 4,
+    "tracestate": 4,
+    "unstreamed": 8,
+}
 
 
 class TaskOptions(Request, frozen=True, kw_only=True):

@@ -62,7 +62,8 @@ class NewTask(TaskOptions, frozen=True):
 
     With `useRun`, the task's admission names its run for the handler to work in, and its resources count for that run.
     A handler passes the `retriedAt` of its own task on. It passes that task's ID as `parentId`, which is only shown,
-    and is ignored if no such task exists. An import passes `originId`. `POST /tasks` describes the other fields.
+    and is ignored if no such task exists. An import passes `originId`. With `unstreamed`, streams show only the
+    questions of the task and of those below it. `POST /tasks` describes the other fields.
     """
 
     task_key: Key
@@ -79,6 +80,7 @@ class NewTask(TaskOptions, frozen=True):
     traceparent: Traceparent | None = None
     tracestate: Tracestate | None = None
     parent_id: Id | None = None
+    unstreamed: bool = False
 
 
 class NewRunTask(NewTask, frozen=True, kw_only=True):
@@ -183,6 +185,8 @@ def submit(context: Context, run: Run, queue: Queue, new: NewTask, submission_id
     lease_floor = 0
     if context.feature_level >= 3:
         lease_floor = release_key(context, run, new.task_key)
+    parent = None if new.parent_id is None else _find_parent(context, new.parent_id)
+    inherited = UNSET if parent is None else parent.unstreamed
     task = lifecycle.build(
         context,
         queue,
@@ -200,15 +204,15 @@ def submit(context: Context, run: Run, queue: Queue, new: NewTask, submission_id
         submission_id=submission_id or UNSET,
         retried_at_ms=UNSET if new.retried_at is None else time_ms(new.retried_at),
         origin_id=new.origin_id or UNSET,
-        parent_id=UNSET if new.parent_id is None else _family_id(context, new.parent_id),
-        **options.given(new) | {"label": label},
+        parent_id=UNSET if parent is None else parent.family_id,
+        **options.given(new) | {"label": label, "unstreamed": new.unstreamed or inherited},
     )
     task = lifecycle.add(context, replace(task, ready_ms=context.lease_now_ms) if new.keep_position else task)
     dispatch.check_bucket_limit(context, queue, task.path[0])
     return task
 
 
-def _family_id(view: View, task_id: str) -> str | UnsetType:
+def _find_parent(view: View, task_id: str) -> Message | None:
     view.examine()
     task = view.rows(MESSAGES).get(message_id_of(task_id))
-    return task.family_id if task is not None and task.task and task.space == view.space else UNSET
+    return task if task is not None and task.task and task.space == view.space else None

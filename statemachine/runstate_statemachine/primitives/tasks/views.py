@@ -115,6 +115,8 @@ class TaskView(Response, frozen=True):
     `parentId` is the first generation of the task whose handler sent this one.
 
     `waitsFor` is present while the task waits for a message or for other tasks. Only reads of `/tasks` return it.
+    From feature level 8, `limitedBy` is the quota, pool or budget for which a running task's handler waits. Only
+    `GET /tasks/{taskId}` returns it.
     """
 
     id: str
@@ -158,6 +160,7 @@ class TaskView(Response, frozen=True):
     steps: int | UnsetType = UNSET
     parent_id: str | UnsetType = UNSET
     waits_for: WaitsFor | UnsetType = UNSET
+    limited_by: str | UnsetType = UNSET
 
 
 class TaskAwaited(TaskView, frozen=True):

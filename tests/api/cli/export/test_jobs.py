@@ -87,9 +87,9 @@ async def test_jobs_and_schedules_keep_every_option(api, move):
     await post(api, "/tasks", where | sent, taskKey="failed", input=1)
     await end(api, await admit(api, where), "nack", retry=False)
     await post(api, "/tasks", where | sent, taskKey="waiting", input=2)
-    scheduled = {name: value for name, value in sent.items() if name not in TRACE}
+    scheduled = {name: value for name, value in sent.items() if name not in {*TRACE, "unstreamed"}}
     await post(api, "/schedules", where | scheduled, name="hourly", everySeconds=3600)
-    _, after = await move(api, format_=4)
+    _, after = await move(api, format_=8)
     moved = {one.key: options.given(one) for one in after.messages("FAILED", "READY")}
     ttl_left_ms = pytest.approx(HOUR_MS, abs=60_000)  # it counts from the end of a task
     assert moved == {"failed": EVERY_OPTION | {"ttl_ms": ttl_left_ms}, "waiting": EVERY_OPTION | {"ttl_ms": HOUR_MS}}

@@ -160,7 +160,8 @@ def test_missing_text_is_marked_once_in_the_stream_of_the_job_and_its_lead(jobs,
     assert sorted(jobs.texts(task)) == sorted(jobs.texts(lead)) == ["Hi", MARKER]
 
 
-def test_full_stream_of_a_lead_has_one_marker_and_leaves_its_members_whole(jobs, monkeypatch):
+def test_full_stream_of_a_lead_has_one_marker_and_leaves_its_members_whole_at_level_7(monkeypatch):
+    jobs = Writers(feature_level=7)
     monkeypatch.setattr(state, "BYTES_MAX", 25_000)
     lead = jobs.start("lead")
     members = [jobs.start(str(n), parent_id=lead) for n in range(4)]
