@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import weakref
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from functools import cache
 from typing import Any
 
@@ -89,12 +89,17 @@ class AsyncBody(_Body):
 
     `break` does not close an async stream until the next garbage collection, which a process that waits for the
     stream's own slot may never run. The provider finishes such a call, so the task finds its usage and ends its hold.
+
+    Attributes:
+        offer: Gets each chunk that no earlier one is queued before, and returns whether it has taken that chunk. A
+            caller that only passes chunks on thus saves a task switch for each.
     """
 
     def __init__(self, response: Any, reader: BodyReader, ticket: Ticket | Retrieval) -> None:
         super().__init__(response, reader, ticket)
         ticket.reading_loop = asyncio.get_running_loop()
         self._chunks: asyncio.Queue[bytes | Exception | None] = asyncio.Queue()
+        self.offer: Callable[[bytes], bool] = lambda chunk: False
         self._closing = False
         self._task = asyncio.create_task(self._read_ahead())
         self._task.add_done_callback(self._on_done)
@@ -108,7 +113,8 @@ class AsyncBody(_Body):
                 passed = self._read(chunk)
                 if self._reader.done:
                     await ticket.asettle()
-                if passed:
+                is_taken = bool(passed) and self._chunks.empty() and self.offer(passed)
+                if passed and not is_taken:
                     self._chunks.put_nowait(passed)
             last = self._read(None)
         except Exception as error:

@@ -38,6 +38,7 @@ class _Stream:
         self._items = items
         self._on_close = on_close
         self._read_at = clock.monotonic()
+        self._has_begun = False
 
     def is_unread(self) -> bool:
         """Return whether its caller has left items in the queue for a while, without closing it."""
@@ -51,26 +52,42 @@ class _Stream:
             on_close()
 
     async def _next(self) -> bytes | None:
+        """Return the next chunk. Only the first needs the guard, because a live stream counts as running anyway."""
+        try:
+            item = await (self._get() if self._has_begun else self._call.guard(self._get()))
+        except asyncio.CancelledError as error:
+            if not self._has_begun:
+                raise
+            item = error
+        self._has_begun = True
+        return item if isinstance(item, bytes) else await self._call.guard(self._follow(item))
+
+    async def _get(self) -> Item:
         self._read_at = math.inf
         item: Item = await self._items.get() if isinstance(self._items, asyncio.Queue) else self._items.get()
         self._read_at = clock.monotonic()
+        self._call.routine.active_at = self._read_at
+        return item
+
+    async def _follow(self, item: Item) -> bytes | None:
+        """Raise an error, or else pass the waits before the next chunk."""
+        while callable(item):
+            await item()
+            item = await self._get()
         if isinstance(item, BaseException):
             raise item
-        if callable(item):
-            await item()
-            return await self._next()
         return item
 
 
 class _SyncStream(_Stream):
     def __iter__(self) -> Iterator[bytes]:
-        while (chunk := run_blocking(self._call.guard(self._next()))) is not None:
+        while (chunk := run_blocking(self._next())) is not None:
             yield chunk
 
 
 class _AsyncStream(_Stream):
     async def __aiter__(self) -> AsyncIterator[bytes]:
-        while (chunk := await self._call.guard(self._next())) is not None:
+        while (chunk := await self._next()) is not None:
             yield chunk
 
     async def aclose(self) -> None:

@@ -68,14 +68,16 @@ class _Chunks(Stream):
 
     def add(self, event: Json) -> Role:
         choices = objects_at(event, "choices")
-        finishes = any(choice.get("finish_reason") for choice in choices)
+        reasons = [choice.get("finish_reason") for choice in choices]
+        finishes = any(reasons)
         self._any_finished |= finishes
-        kept = ("model", "service_tier", "usage", "usage_breakdown")
-        self._response.update({key: event[key] for key in kept if event.get(key)})
+        for key in ("model", "service_tier", "usage", "usage_breakdown"):
+            if value := event.get(key):
+                self._response[key] = value
         if event.get("error"):
             self._fail(event["error"])
             return "pass"
-        self.failed |= any(choice.get("finish_reason") == "error" for choice in choices)
+        self.failed |= "error" in reasons
         if self._choices_finished(choices, "finish_reason"):
             self._finish()
         self._generating |= bool(choices)
