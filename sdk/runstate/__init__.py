@@ -26,6 +26,7 @@ import typing as _typing
 
 from runstate._operations.billing.charges import report_cost, report_units
 from runstate._operations.consuming.delays import RetryLater
+from runstate._operations.streams.choices import StreamContent
 from runstate.client import Runstate, use
 from runstate.codes import map_error
 from runstate.config import Config, resolve_config
@@ -247,6 +248,7 @@ __all__ = [
     "SseBody",
     "StepContent",
     "StoppedError",
+    "StreamContent",
     "TaskFailedError",
     "TaskRequirements",
     "TaskTicket",

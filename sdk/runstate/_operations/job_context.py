@@ -228,6 +228,12 @@ def job_in(space: Space) -> JobContext | None:
     return job if job is not None and "taskId" in job.delivery.message and space.is_same(job.delivery.space) else None
 
 
+async def waiter_fields(space: Space) -> dict[str, str]:
+    """Return the field by which a job's status shows that a request of its handler waits for a limit."""
+    job = job_in(space)
+    return {"taskId": job.delivery.message["taskId"]} if job is not None and await space.feature_level() >= 8 else {}
+
+
 def raise_if_attempt_ended() -> None:
     """Refuse to start work for a handler whose attempt has ended."""
     if (job := JOB.get()) is not None and job.has_ended:

@@ -44,6 +44,8 @@ class JobStatus:
         event: The latest event that its handler has emitted, or `None`.
         parent_id: The first ID of the job whose handler sent it, or `None`. Requires feature level 6.
         waits_for: The messages and other jobs that it waits for, or `None`. Only `status` reports them.
+        limited_by: The quota, pool or budget for which its handler is waiting, or `None`. Only `status` reports it.
+            Requires feature level 8.
     """
 
     id: str
@@ -56,6 +58,7 @@ class JobStatus:
     # A program of an earlier release may compare a status with one that it has built without these.
     parent_id: str | None = field(default=None, compare=False, metadata={OMIT_NONE: True})
     waits_for: WaitsFor | None = field(default=None, compare=False, metadata={OMIT_NONE: True})
+    limited_by: str | None = field(default=None, compare=False, metadata={OMIT_NONE: True})
 
     # These two are not fields, because a status can be part of the key of a step that an earlier release has recorded.
 
@@ -96,6 +99,7 @@ def job_status(task: Mapping[str, Any]) -> JobStatus:
         last_event(task),
         task.get("parentId"),
         parse_waits(task["waitsFor"]) if "waitsFor" in task else None,
+        task.get("limitedBy"),
     )
     vars(status)["_run_id"] = task["scopeId"]
     vars(status)["_first_id"] = task.get("originId", None if "retryOf" in task else task["id"])

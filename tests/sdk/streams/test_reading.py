@@ -53,10 +53,19 @@ def test_async_readers_share_polls_of_a_limited_size(talker, monkeypatch):
     wait_for(lambda: not subscriptions._polls)
 
 
+def test_reader_can_stop_after_what_is_stored(talker):
+    async def read():
+        return [piece async for piece in talker.job.astream(wait=False)]
+
+    [piece] = talker.job.stream(wait=False)
+    assert (piece.text, asyncio.run(read())) == ("Hi", [piece])
+    assert list(talker.job.stream(after=piece.cursor, wait=False)) == []
+
+
 def test_slow_reader_holds_few_pages_and_misses_nothing(talker):
     fast = talker.job.stream()
     pieces = [next(fast)]
-    with run_sync(talker.job._subscribe(None)) as slow:
+    with run_sync(talker.job._subscribe(None, ())) as slow:
         for n in range(6):
             talker.write(f" {n}")
             pieces.append(next(fast))

@@ -14,8 +14,9 @@ from chaos.harness.waiting import HANG_SECONDS, eventually
 from runstate import ConfigError
 from runstate._operations.streams import subscriptions
 from runstate._runtime.loop import run_sync
-from runstate.verbs.streams import sse, sse_formats
-from runstate.verbs.streams.sse_formats import COMMENT, ENCODERS, AiSdkEncoder
+from runstate.verbs.streams import chat_formats, sse, sse_formats
+from runstate.verbs.streams.ai_sdk import AiSdkEncoder
+from runstate.verbs.streams.sse_formats import COMMENT
 from tests.api.support.durable_job import DurableJob
 from tests.sdk.support.fixtures import cases
 
@@ -27,7 +28,7 @@ def wire(event):
 
 @pytest.mark.parametrize("case", cases("streams", "responses"), ids=lambda case: case["name"])
 def test_formats(case):
-    encoder = ENCODERS[case["format"]]()
+    encoder = sse.encoder_for(case["format"], case.get("request"))
     for step in case["steps"]:
         text = encoder.fail(step["fail"]) if "fail" in step else encoder.encode(step.get("page"), step["at"])
         assert text == "".join(map(wire, step["events"]))
@@ -38,12 +39,13 @@ def test_headers():
     assert dict(cases("streams", "headers")) == runstate.SSE_HEADERS
 
 
-def test_a_long_answer_of_a_sub_agent_costs_a_small_multiple_of_its_length():
+def test_a_long_answer_of_a_sub_agent_arrives_steadily_at_a_bounded_rate():
     encoder = AiSdkEncoder()
     piece = {"part": "r", "jobId": "tsk_reader", "queue": "readers", "kind": "model", "text": "x" * 20, "reset": False}
     page = {"jobId": "tsk_lead", "pieces": [piece], "more": False}
-    sent = sum(len(encoder.encode(page, number / 10)) for number in range(5000))
-    assert sent < 10 * 100_000
+    sizes = [len(encoder.encode(page, number / 10)) for number in range(5000)]
+    assert all(any(sizes[at : at + 7]) for at in range(1200)), "up to 24,000 characters, no pause lasts 0.7 s"
+    assert sum(sizes) / 500 < chat_formats.CHARACTERS_PER_SECOND
 
 
 # ---------------------------------------------------------------------- responses
@@ -116,8 +118,11 @@ def test_only_the_log_has_the_text_of_an_error(server, job, read, caplog):
 
 
 def test_mistakes_of_the_program_raise_at_once(job):
-    with pytest.raises(ConfigError, match="format: must be 'pieces' or 'ai-sdk'"):
+    with pytest.raises(ConfigError, match="format: must be 'pieces', 'ai-sdk' or 'ag-ui'"):
         runstate.sse(job, format="ai")
+    for request in (None, {"threadId": "t", "runId": "r", "messages": [{"id": "m", "toolCalls": [1]}]}):
+        with pytest.raises(ConfigError, match="request: the format 'ag-ui' needs"):
+            runstate.sse(job, format="ag-ui", request=request)
     with pytest.raises(ConfigError, match="job: must be a Job"):
         runstate.sse(job.id)
 
@@ -132,7 +137,7 @@ def test_comments_continue_while_the_job_is_silent(job, monkeypatch):
 
 def test_comments_continue_while_the_cluster_does_not_answer(job, monkeypatch):
     monkeypatch.setattr(sse, "COMMENT_SECONDS", 0.01)
-    monkeypatch.setattr(job, "_subscribe", lambda after: asyncio.Event().wait())
+    monkeypatch.setattr(job, "_subscribe", lambda *_: asyncio.Event().wait())
     chunks = iter(runstate.sse(job))
     assert [next(chunks) for _ in range(3)] == [COMMENT.encode()] * 3
 

@@ -16,7 +16,7 @@ from runstate._operations.acquire import AcquireRequest, Acquisition, Identity, 
 from runstate._operations.background_retry import end_in_time, send_charge
 from runstate._operations.billing.budgets import Budget, Charge, transient_field
 from runstate._operations.endings import send_end
-from runstate._operations.job_context import outage_grace
+from runstate._operations.job_context import outage_grace, waiter_fields
 from runstate._operations.lookup import get_by_name
 from runstate._runtime import clock, money
 from runstate._runtime.loop import private_loop
@@ -185,7 +185,7 @@ async def acquire_hold(
     request = AcquireRequest(
         label,
         "/holds",
-        body,
+        body | await waiter_fields(space),
         "CAPACITY_UNAVAILABLE",
         _locate,
         withdraw_path="/holds/withdraw",

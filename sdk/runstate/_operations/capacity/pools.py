@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from typing import Any, TypedDict, cast
 
 from runstate._operations.acquire import AcquireRequest, Acquisition, Identity, acquire, record_grant
+from runstate._operations.job_context import waiter_fields
 from runstate._operations.lookup import KeyCount, ResourceRef
 from runstate._operations.overdue_leases import is_overdue
 from runstate._session.session import Space
@@ -103,7 +104,7 @@ async def acquire_slots(
     request = AcquireRequest(
         f"pool {pool}",
         f"{path}/acquire",
-        body,
+        body | await waiter_fields(space),
         "CAPACITY_UNAVAILABLE",
         _locate,
         list_holders,

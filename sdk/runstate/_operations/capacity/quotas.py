@@ -15,6 +15,7 @@ from typing import Any, TypedDict, cast
 
 from runstate._operations.background_retry import create_or_undo, send_with_retries
 from runstate._operations.billing.holds import Hold, acquire_hold
+from runstate._operations.job_context import waiter_fields
 from runstate._operations.long_poll import poll_while
 from runstate._operations.lookup import ResourceRef, put_by_name
 from runstate._runtime.loop import private_loop
@@ -61,6 +62,7 @@ async def wait_and_take(space: Space, run_id: str, quota: ResourceRef, units: in
     """
     path, label, time = f"{await quota.path(space)}/wait", f"{noun} {quota}", asyncio.get_running_loop().time
     body = drop_none(scopeId=run_id, holder=space.session.holder, units=units, key=quota.key)
+    body |= await waiter_fields(space)
     until = time() + timeout_ms / 1000
     # If a client or the server cancels the waiter, joining again shows whether the run has ended or the request exceeds
     # the quota's limit.

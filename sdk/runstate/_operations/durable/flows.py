@@ -121,7 +121,7 @@ async def _run(call: DurableCall, step: Step, body: dict[str, Any]) -> tuple[Rec
         return await _end(call, start, {"value": "null"}), None
     key = step_key(call.store.id, start)
     for tries in itertools.count(1):
-        routine = Routine(call.execution, open_results, call.routine, start.number, key, call.abandoned)
+        routine = Routine(call.execution, open_results, call.routine, start.number, step.name, key, call.abandoned)
         inner = DurableCall(routine, blocking=call.blocking)
         try:
             value = await run_function(inner, lambda: step.function(key))

@@ -32,6 +32,7 @@ BATCH_CHARACTERS = 100_000  # after which a batch takes no further write
 FIELD_CHARACTERS = 100  # what a write or a piece adds to its strings
 BATCH_SECONDS = 0.1
 BATCH_SECONDS_MAX = 3.2  # after failures
+JSON_KINDS = ("tool", "tool-result")  # whose text is short and stays in one piece, so that a reader can decode it
 
 Write = Mapping[str, Any]  # as the HTTP API takes it
 
@@ -39,10 +40,13 @@ logger = logging.getLogger("runstate")
 
 
 class PartId(NamedTuple):
-    """`key` is unique in the job. A part of the program's own has a `name`, and that of a model call has none."""
+    """What the pieces of a part share. `key` is unique in the job. The step is that around a model call."""
 
     key: str
+    kind: str = "model"
     name: str | None = None
+    step: str | None = None
+    step_number: int | None = None
 
 
 @dataclass
@@ -51,14 +55,20 @@ class _Draft:
 
     part: PartId
     reset: bool
+    end: bool = False
     texts: list[str] = field(default_factory=list)
 
 
 class Outbox:
-    """The pieces of one delivery that the cluster has not confirmed. It is thread-safe."""
+    """The pieces of one delivery that the cluster has not confirmed. It is thread-safe.
 
-    def __init__(self, delivery: Delivery, keep_ms: int | None) -> None:
+    Attributes:
+        has_details: Whether the cluster takes the kinds and fields of feature level 8.
+    """
+
+    def __init__(self, delivery: Delivery, keep_ms: int | None, *, has_details: bool) -> None:
         self.delivery = delivery
+        self.has_details = has_details
         self._keep_ms = keep_ms
         self._lock = _native.Lock()
         self._drafts: list[_Draft] = []
@@ -80,16 +90,19 @@ class Outbox:
             self._must_open = True
             self._schedule()
 
-    def add(self, part: PartId, text: str, *, reset: bool = False) -> None:
+    def add(self, part: PartId, text: str, *, reset: bool = False, end: bool = False) -> None:
         """Add text to a part. Beyond the stream's limit it is dropped, because the cluster then adds its marker."""
         with self._lock:
             if self._characters > STREAM_CHARACTERS_MAX:
                 return
             self._characters += len(text)
-            if reset or part not in self._latest:
-                self._latest[part] = _Draft(part, reset)
-                self._drafts.append(self._latest[part])
-            self._latest[part].texts.append(text)
+            draft = self._latest.get(part)
+            if reset or draft is None:
+                draft = _Draft(part, reset)
+                self._latest[part] = draft
+                self._drafts.append(draft)
+            draft.texts.append(text)
+            draft.end = end
             self._schedule()
 
     def next_write(self) -> tuple[Write, bool]:
@@ -123,19 +136,14 @@ class Outbox:
             self._numbered.clear()
         task_id = self.delivery.message["taskId"]
         report_once(
-            f"the stream of job {task_id} has reached its limit of 4 MiB, which includes its sub-agents. The job goes "
-            "on, and readers get a marker instead of further text. Omit stream=True from the queues that nobody reads.",
+            f"the stream of job {task_id} has reached its limit of 4 MiB. The job goes on, and readers get a marker "
+            "instead of further text. Omit stream=True from the queues that nobody reads.",
             ("full stream", self.delivery.space.session.id, task_id),
         )
 
     def _number_drafts(self) -> None:
         for draft in self._drafts:
-            text = "".join(draft.texts)
-            name = draft.part.name
-            fields = drop_none(key=draft.part.key, kind=None if name is None else "text", name=name)
-            for at in range(0, max(len(text), 1), PIECE_CHARACTERS):
-                reset = {"reset": True} if draft.reset and at == 0 else {}
-                self._numbered.append({**fields, "text": text[at : at + PIECE_CHARACTERS], **reset})
+            self._numbered += _pieces_of(draft)
         self._drafts.clear()
         self._latest.clear()
 
@@ -212,9 +220,23 @@ class _Sender:
 _senders: dict[tuple[object, str], _Sender] = {}
 
 
+def _pieces_of(draft: _Draft) -> list[dict[str, Any]]:
+    part = draft.part
+    kind = None if part.kind == "model" else part.kind
+    fields = drop_none(key=part.key, kind=kind, name=part.name, step=part.step, stepNumber=part.step_number)
+    text = "".join(draft.texts)
+    size = WRITE_CHARACTERS_MAX if part.kind in JSON_KINDS else PIECE_CHARACTERS
+    pieces = [{**fields, "text": text[at : at + size]} for at in range(0, max(len(text), 1), size)]
+    if draft.reset:
+        pieces[0]["reset"] = True
+    if draft.end:
+        pieces[-1]["end"] = True
+    return pieces
+
+
 def _size_of(piece: Mapping[str, Any]) -> int:
     """All strings count, or many pieces with long names could make a request too large."""
-    return FIELD_CHARACTERS + len(piece["key"]) + len(piece.get("name", "")) + len(piece["text"])
+    return FIELD_CHARACTERS + sum(len(piece.get(name, "")) for name in ("key", "name", "step", "text"))
 
 
 def _fenced(delivery: Delivery, write: Write) -> dict[str, Any]:

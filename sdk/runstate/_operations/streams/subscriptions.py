@@ -7,9 +7,11 @@ from __future__ import annotations
 
 import asyncio
 import copy
+import json
+import math
 import re
 from collections import deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextvars import Context
 from functools import partial
 from typing import Any
@@ -28,6 +30,7 @@ READERS_MAX = 256  # the cluster's limit for one poll
 # The shortest time between two polls. A poll costs the node time for each of its readers, so large ones wait longer.
 INTERVAL_SECONDS = 0.05
 INTERVAL_SECONDS_PER_READER = 0.0004
+STATUS_SECONDS = 1.0  # no poll waits for a change of status, so readers ask for it this often
 
 Page = Mapping[str, Any]  # as the HTTP API returns it
 
@@ -49,11 +52,15 @@ class Subscription:
     Attributes:
         position: Where the next page starts, as the HTTP API takes it.
         is_paused: Whether the poll leaves it out until it has taken its pages.
+        status_at: The loop time at which it asks for the job's status again, or infinity.
     """
 
-    def __init__(self, space: Space, task_id: str, after: str | None) -> None:
+    def __init__(self, space: Space, task_id: str, after: str | None, include: Collection[str] = ()) -> None:
+        """`include` is as in the HTTP API. Each new status then becomes a piece."""
         self.space = space.pin()
-        self.position = drop_none(taskId=task_id, after=after)
+        self.position = drop_none(taskId=task_id, after=after, include=sorted(set(include) - {"status"}) or None)
+        self.status_at = 0.0 if "status" in include else math.inf
+        self._status: Mapping[str, Any] | None = None
         self.is_paused = False
         self._pages: deque[Page | RunstateError] = deque()
         self._arrived = Flag()
@@ -79,6 +86,37 @@ class Subscription:
         if (arrived := self._prepare_wait()) is not None:
             await wait_async(arrived, seconds)
         return self._take()
+
+    async def read_stored(self) -> Page:
+        """Return the next page without the poll. Call this on the private loop, and repeat it while there is `more`."""
+        now = asyncio.get_running_loop().time()
+        pages = await _read_pages(self.space, [self.position_at(now)], 0)
+        if pages and "error" in pages[0]:
+            raise _error_of(pages[0])
+        return self.advance(pages[0], now) if pages else {"pieces": [], "more": False}
+
+    def position_at(self, now: float) -> Mapping[str, Any]:
+        if now < self.status_at:
+            return self.position
+        return {**self.position, "include": [*self.position.get("include", ()), "status"]}
+
+    def advance(self, page: Page, now: float) -> Page:
+        """Move past a page, and return it as the reader gets it."""
+        self.position["after"] = page["cursor"]
+        if "status" not in page or self.status_at == math.inf:
+            return page
+        self.status_at = (now // STATUS_SECONDS + 1) * STATUS_SECONDS  # so that all readers share a request
+        if page["status"] == self._status:
+            return page
+        self._status = page["status"]
+        origin = {
+            "cursor": page["cursor"] or "",
+            "part": "status",
+            "jobId": page["jobId"],
+            "queue": page["status"]["queue"],
+        }
+        text = json.dumps(self._status, ensure_ascii=False, separators=(",", ":"))
+        return {**page, "pieces": [*page["pieces"], {**origin, "kind": "status", "text": text, "reset": True}]}
 
     def put(self, page: Page | RunstateError) -> None:
         """Hand over a page. Call this on the private loop."""
@@ -168,12 +206,10 @@ class _Poll:
         if not any(page["more"] for page in pages):
             await asyncio.sleep(began + max(INTERVAL_SECONDS, INTERVAL_SECONDS_PER_READER * len(asking)) - time())
 
-    async def _read(self, asking: Sequence[Subscription], seconds: int) -> Sequence[Page]:
-        body = {"streams": [each.position for each in asking], "waitMs": 1000 * seconds}
-        options: dict[str, Any] = {"long_poll_seconds": seconds, "read_only": True, "through_follower": True}
-        reply = await retry_transient(partial(self._space.request, "POST", "/streams/read", body, **options))
-        pages: Sequence[Page] = reply.body["pages"]
-        return pages
+    async def _read(self, asking: Sequence[Subscription], seconds: float) -> Sequence[Page]:
+        now = asyncio.get_running_loop().time()
+        seconds = min(seconds, *(max(each.status_at - now, 0) for each in asking))
+        return await _read_pages(self._space, [each.position_at(now) for each in asking], seconds)
 
     async def _read_until_changed(self, asking: Sequence[Subscription]) -> Sequence[Page]:
         reading = asyncio.ensure_future(self._read(asking, WAIT_SECONDS))
@@ -189,16 +225,29 @@ class _Poll:
 
     def _deliver(self, subscription: Subscription, page: Page) -> None:
         if "error" in page:
-            self._end(subscription, map_error(page["error"]["code"], 0, page["error"]["message"]))
-        elif "state" in page:
+            self._end(subscription, _error_of(page))
+            return
+        page = subscription.advance(page, asyncio.get_running_loop().time())
+        if "state" in page:
             self._end(subscription, page)
         else:
-            subscription.position["after"] = page["cursor"]
             subscription.put(page)
 
     def _end(self, subscription: Subscription, last: Page | RunstateError) -> None:
         self._subscriptions.pop(subscription, None)
         subscription.put(last)
+
+
+async def _read_pages(space: Space, positions: Sequence[Mapping[str, Any]], seconds: float) -> Sequence[Page]:
+    body = {"streams": positions, "waitMs": math.ceil(1000 * seconds)}
+    options: dict[str, Any] = {"long_poll_seconds": seconds, "read_only": True, "through_follower": True}
+    reply = await retry_transient(partial(space.request, "POST", "/streams/read", body, **options))
+    pages: Sequence[Page] = reply.body["pages"]
+    return pages
+
+
+def _error_of(page: Page) -> RunstateError:
+    return map_error(page["error"]["code"], 0, page["error"]["message"])
 
 
 _polls: list[_Poll] = []

@@ -26,14 +26,16 @@ from runstate._operations.durable.state.restarts import Restart
 from runstate._operations.durable.state.routines import Routine, outside_history
 from runstate._operations.durable.tries import ends_attempt
 from runstate._operations.durable.warnings.divergence import Made
+from runstate._operations.streams.choices import UNSTREAMED
 from runstate._runtime import clock, tracing
 from runstate._runtime.reporting import report, report_once
 from runstate.errors import LeaseLostError, StoppedError
-from runstate.llm.adapters.bodies import with_body
+from runstate.llm.adapters.bodies import AsyncBody, with_body
 from runstate.llm.adapters.exchanges import Exchange
 from runstate.llm.adapters.queued_bodies import Item, Items, queued_body
 from runstate.llm.adapters.recorded_form import recorded_headers, replayed_headers, secrets_of
 from runstate.llm.adapters.request_identity import Identity
+from runstate.llm.adapters.streamed_call import StreamedCall
 from runstate.llm.adapters.thinking import without_stale_thinking
 from runstate.llm.formats.fields import Json, object_at, parse, text_at
 from runstate.llm.formats.summaries import Summary
@@ -75,8 +77,8 @@ class RecordedCall:
         self._began_at = 0.0
         self._content = bytearray()
         stream = self._call.store.stream
-        self._part = None if stream is None else stream.model_part()
-        self._summary = Summary(identity.api, self._part)
+        self._shown = None if stream is None or UNSTREAMED.get() else StreamedCall(routine, stream, identity.api)
+        self._summary = Summary(identity.api) if self._shown is None else self._shown.summary
         self._passed = 0
         self._cut_after: float | None = None  # the seconds after which an agent closed its stream
         self._reading = Flag()  # set when its stream has been read
@@ -117,7 +119,7 @@ class RecordedCall:
         if "status" not in match.record.body and call.gave_up_after is not None:
             await turns.outlast(call, call.gave_up_after)
         if match.record.failed:
-            self._note_failed()
+            self._note_failed(match.record.body)
         else:
             self._note_response(match.record.body)
         return self._replayed(match.record, is_early=is_early)
@@ -146,10 +148,12 @@ class RecordedCall:
         await turns.play(call, record)
 
     def _note_response(self, body: Json) -> None:
+        self._call.execution.has_model_failed = False
         with self._call.store.lock:
             self._call.routine.tools.note_response(self._mark, body.get("summary"))
 
-    def _note_failed(self) -> None:
+    def _note_failed(self, body: Json) -> None:
+        self._call.execution.has_model_failed = "aborted" not in body
         with self._call.store.lock:
             self._call.routine.replay.note_failed(self._match)
 
@@ -175,9 +179,8 @@ class RecordedCall:
     async def _send(self, send: Send) -> Any:
         call = self._call
         self._began_at = clock.monotonic()
-        if call.store.stream is not None and self._part is not None:
-            with call.store.lock:
-                call.store.stream.begin_call(self._part)
+        if self._shown is not None:
+            self._shown.begin(self._body)
         try:
             response = await self._respond(send)
             reader = self._exchange.reader if self._exchange and response.is_success else None
@@ -220,7 +223,8 @@ class RecordedCall:
         with outside_history():  # `send` may lead to another meter
             with before_sending():
                 self._exchange = exchange = self._prepare(request, body)
-            exchange.on_event, exchange.ticket.is_recorded = self._summary.add, True
+            exchange.on_event = self._summary.add if self._shown is None else self._shown.on_event
+            exchange.ticket.is_recorded = True
             response = send(exchange)
             response = response if self._call.blocking else await response
         response.request = self._request
@@ -287,21 +291,15 @@ class RecordedCall:
         put(end)
 
     def _end_text(self, *, failed: bool) -> None:
-        """Let the call's record name its part, or else reset that."""
-        store = self._call.store
-        if store.stream is None or self._part is None:
-            return
-        with store.lock:
-            is_kept = not failed or ("aborted" in self._fields and store.stream.keep_cut_off(self._part))
-        if not is_kept:
-            self._withdraw_text()
-        elif self._part.end():
-            self._fields["streamPart"] = self._part.id.key
+        """Let the call's record name its parts, or else reset them."""
+        if self._shown is not None and (key := self._shown.end(failed=failed, is_cut_off="aborted" in self._fields)):
+            self._fields["streamPart"] = key
+        self._withdraw_text()
 
     def _withdraw_text(self) -> None:
-        """Reset the part of a call that has no answer in the history. A job that was stopped keeps its text."""
-        if self._part is not None and "streamPart" not in self._fields and not self._call.execution.job.has_ended:
-            self._part.clear()
+        """Reset the parts of a call that has no answer in the history. A job that was stopped keeps its text."""
+        if self._shown is not None and "streamPart" not in self._fields and not self._call.execution.job.has_ended:
+            self._shown.withdraw()
 
     def _note_other_calls(self) -> None:
         """If a model call has begun since the last piece was passed on, note that it may depend on those so far."""
@@ -312,18 +310,26 @@ class RecordedCall:
     async def _read(self, response: Any, reader: BodyReader | None, put: Callable[[Item], None]) -> None:
         """Read a body to its end. With the meter's `reader`, pass it on until that has seen the reply's last event."""
 
-        def take(chunk: bytes) -> None:
-            self._content += chunk
-            if reader is not None:
-                if self._call.execution.job.has_ended:  # any other body is complete, and has the call's exact cost
-                    raise self._call.interrupt()
-                if self._cut_after is not None and not reader.finished:
-                    raise RuntimeError(_CLOSED)
-                if not (reader.finished or reader.failed):
-                    self._note_other_calls()
-                    self._passed = len(self._content)
-                    put(chunk)
+        job = self._call.execution.job
 
+        def offer(chunk: bytes) -> bool:
+            """Take a chunk, unless the stream must stop. Any other body is complete, and has the call's exact cost."""
+            if reader is not None and (job.has_ended or (self._cut_after is not None and not reader.finished)):
+                return False
+            self._content += chunk
+            if reader is not None and not (reader.finished or reader.failed):
+                self._note_other_calls()
+                self._passed = len(self._content)
+                put(chunk)
+            return True
+
+        def take(chunk: bytes) -> None:
+            if not offer(chunk):
+                self._content += chunk
+                raise self._call.interrupt() if job.has_ended else RuntimeError(_CLOSED)
+
+        if isinstance(response.stream, AsyncBody):
+            response.stream.offer = offer
         try:
             if self._call.blocking:
                 for chunk in response.iter_bytes():
@@ -356,7 +362,7 @@ class RecordedCall:
             body["error"] = exceptions.describe(error, self._secrets)
             replacement = None if body["error"] == exceptions.describe(error) else exceptions.rebuild(body["error"])
         if failed:
-            self._note_failed()
+            self._note_failed(body)
         else:
             self._note_response(body)
         ticket, call.execution.unanswered = None if self._exchange is None else self._exchange.ticket, False

@@ -5,21 +5,32 @@ Each reader takes a whole response or one event of a stream, and accepts any JSO
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass, field
 from typing import Any
 
 from runstate._operations.durable.history.content import shorten
+from runstate._operations.streams.call_parts import ToolCall
 from runstate._operations.streams.parts import Part
 from runstate.llm.formats.conversations import listed
 from runstate.llm.formats.fields import Json, at, count_at, object_at, objects_at, text_at
+from runstate.llm.formats.tool_results import as_text
 from runstate.llm.usage import Api
 
 TEXT_CHARACTERS = 4_000
 ARGUMENT_CHARACTERS = 2_000
 NAME_CHARACTERS = 256
 CALLS_MAX = 32
+# The types of the calls whose results the program returns. The provider runs those of any other type.
+_PROGRAM_CALLS = (
+    "tool_use",
+    "function_call",
+    "custom_tool_call",
+    "computer_call",
+    "shell_call",
+    "local_shell_call",
+    "apply_patch_call",
+)
 
 
 @dataclass
@@ -29,7 +40,8 @@ class _ToolCall:
     name: str
     arguments: Any
     id: str
-    is_hosted: bool
+    type: str = "function_call"
+    choice: int = 0
     pieces: list[str] = field(default_factory=list)
 
 
@@ -61,11 +73,20 @@ class Summary:
         text = cut("\n\n".join("".join(pieces) for _, pieces in sorted(self._texts.items())), TEXT_CHARACTERS)
         calls = [
             {"name": cut(call.name, NAME_CHARACTERS), "arguments": cut(_arguments(call), ARGUMENT_CHARACTERS)}
-            | ({"hosted": True} if call.is_hosted else {})
+            | ({"hosted": True} if call.type == "server_tool_use" else {})
             for call in self._calls[:CALLS_MAX]
         ]
         marks = {"shortened": True} if is_shortened else {}
         return {"text": text, "calls": calls, **marks} if text or calls else None
+
+    @property
+    def has_text(self) -> bool:
+        return bool(self._texts)
+
+    def tool_calls(self) -> list[tuple[ToolCall, bool]]:
+        """Return the calls of the first choice, each with whether the provider has run it."""
+        calls = (call for call in self._calls if call.choice == 0)
+        return [(ToolCall(call.id, call.name, _arguments(call)), call.type not in _PROGRAM_CALLS) for call in calls]
 
     def clear(self) -> None:
         self._texts: dict[int, list[str]] = {}  # by choice
@@ -81,17 +102,12 @@ class Summary:
             if self._part is not None and choice == 0:
                 self._part.write(text)
 
-    def add_call(
-        self, position: Hashable, name: str, arguments: Any, call_id: str = "", *, is_hosted: bool = False
-    ) -> None:
-        """Begin a call. Some servers repeat its name and ID in every event, and others give all calls one position.
-
-        `is_hosted` marks a tool that the provider runs although the request offers it by name.
-        """
+    def add_call(self, position: Hashable, call: _ToolCall, *, may_repeat: bool = False) -> None:
+        """Begin a call. Some servers repeat its name and ID in every event, and others give all calls one position."""
         latest = self._latest.get(position)
-        if name and not (call_id and latest and latest.id == call_id):
-            self._latest[position] = _ToolCall(name, arguments, call_id, is_hosted)
-            self._calls.append(self._latest[position])
+        if call.name and not (may_repeat and call.id and latest and latest.id == call.id):
+            self._latest[position] = call
+            self._calls.append(call)
 
     def add_arguments(self, position: Hashable, arguments: Any) -> None:
         """Add the next piece of a call's arguments, or all of them as an object."""
@@ -103,8 +119,7 @@ class Summary:
 
 
 def _arguments(call: _ToolCall) -> str:
-    value = "".join(call.pieces) or call.arguments or {}
-    return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False, separators=(",", ":"))
+    return as_text("".join(call.pieces) or call.arguments or {})
 
 
 def _add_blocks(summary: Summary, blocks: Any, position: int = 0) -> None:
@@ -118,7 +133,8 @@ def _add_blocks(summary: Summary, blocks: Any, position: int = 0) -> None:
             summary.add_text(block.get("text"))
         elif kind.endswith(("tool_use", "_call")):
             arguments = block.get("arguments") or block.get("input") or block.get("action")
-            summary.add_call(position, text_at(block, "name") or kind, arguments, is_hosted=kind == "server_tool_use")
+            call_id = text_at(block, "call_id") or text_at(block, "id")
+            summary.add_call(position, _ToolCall(text_at(block, "name") or kind, arguments, call_id, kind))
 
 
 def _read_chat(summary: Summary, event: Json) -> None:
@@ -137,8 +153,8 @@ def _read_chat(summary: Summary, event: Json) -> None:
         for call in listed(message.get("tool_calls")) + listed(message.get("function_call")):
             called = object_at(call, "function") or object_at(call, "custom") or object_at(call)
             position, arguments = (number, count_at(call, "index")), called.get("arguments") or called.get("input")
-            call_id = text_at(call, "id") if is_streamed else ""
-            summary.add_call(position, text_at(called, "name"), arguments, call_id)
+            begun = _ToolCall(text_at(called, "name"), arguments, text_at(call, "id"), choice=number)
+            summary.add_call(position, begun, may_repeat=is_streamed)
             summary.add_arguments(position, arguments)
 
 
@@ -167,10 +183,14 @@ def _read_messages(summary: Summary, event: Json) -> None:
 
 def _read_gemini(summary: Summary, event: Json) -> None:
     for candidate in objects_at(event, "candidates"):
+        number = count_at(candidate, "index")
         for part in objects_at(candidate, "content", "parts"):
             if not part.get("thought"):
-                summary.add_text(part.get("text"), count_at(candidate, "index"))
-            summary.add_call(0, text_at(part, "functionCall", "name"), at(part, "functionCall", "args"))
+                summary.add_text(part.get("text"), number)
+            if call := object_at(part, "functionCall"):
+                summary.add_call(
+                    0, _ToolCall(text_at(call, "name"), call.get("args"), text_at(call, "id"), choice=number)
+                )
 
 
 def _read_interactions(summary: Summary, event: Json) -> None:
@@ -186,7 +206,11 @@ def _read_converse(summary: Summary, event: Json) -> None:
     for block in (*objects_at(event, "output", "message", "content"), object_at(event, "start")):
         for part in (block, *objects_at(block, "citationsContent", "content")):
             summary.add_text(part.get("text"))
-        summary.add_call(position, text_at(block, "toolUse", "name"), at(block, "toolUse", "input"))
+        if call := object_at(block, "toolUse"):
+            kind = text_at(call, "type") or "tool_use"
+            summary.add_call(
+                position, _ToolCall(text_at(call, "name"), call.get("input"), text_at(call, "toolUseId"), kind)
+            )
     summary.add_text(at(event, "delta", "text"))
     summary.add_arguments(position, at(event, "delta", "toolUse", "input"))
 

@@ -6,6 +6,7 @@ import dataclasses
 import functools
 import inspect
 from collections.abc import Callable, Collection
+from contextlib import nullcontext
 from datetime import datetime, timezone
 from typing import Any, TypeVar, overload
 
@@ -17,6 +18,7 @@ from runstate._operations.durable.flows import Step, run_step
 from runstate._operations.durable.state.routines import ROUTINE, Routine
 from runstate._operations.durable.waits import run_wait
 from runstate._operations.durable.warnings import tools
+from runstate._operations.streams.choices import UNSTREAMED
 from runstate._runtime.reporting import report_once
 from runstate._runtime.threads import is_async
 from runstate._values.codec import result_codec
@@ -47,6 +49,7 @@ def step(
     ignore: str | Collection[str] = ...,
     attempts: int = ...,
     backoff: Backoff | Duration | None = ...,
+    stream: bool = ...,
 ) -> F: ...
 
 
@@ -59,6 +62,7 @@ def step(
     ignore: str | Collection[str] = ...,
     attempts: int = ...,
     backoff: Backoff | Duration | None = ...,
+    stream: bool = ...,
 ) -> Callable[[F], F]: ...
 
 
@@ -70,6 +74,7 @@ def step(
     ignore: str | Collection[str] = (),
     attempts: int = 1,
     backoff: Backoff | Duration | None = None,
+    stream: bool = True,
 ) -> Any:
     """Record the outcome of each call in the history of a durable job, so that a restart does not repeat it.
 
@@ -89,6 +94,8 @@ def step(
         ignore: The names of parameters that do not identify a call, such as `["db"]`.
         attempts: How often to try a call before its error is recorded, from 1 to 100.
         backoff: The delay between those tries, as a `Backoff` or as the first delay. Defaults to 1 second.
+        stream: Pass `False` to keep its model calls, its `part` blocks and the jobs that it sends out of every stream,
+            at any depth. Their questions remain. Sending a job then requires feature level 8.
 
     Raises:
         ConfigError: An argument is invalid, or `function` is a generator function.
@@ -99,10 +106,15 @@ def step(
             return payments.refund(order, idempotency_key=runstate.context().key)
     """
     if function is None:
-        return functools.partial(step, name=name, key=key, ignore=ignore, attempts=attempts, backoff=backoff)
+        return functools.partial(
+            step, name=name, key=key, ignore=ignore, attempts=attempts, backoff=backoff, stream=stream
+        )
     check_function(function, "step")
     delays = parse_backoff(backoff) or DEFAULT_BACKOFF
-    steps = _Steps(function, KeyMaker(function, name, key, ignore, verb="step"), check_attempts(attempts), delays)
+    if not isinstance(stream, bool):
+        raise ConfigError(f"stream: must be True or False for a step, not {stream!r:.80}")
+    keys = KeyMaker(function, name, key, ignore, verb="step")
+    steps = _Steps(function, keys, check_attempts(attempts), delays, streams=stream)
 
     async def call_async(*args: Any, **kwargs: Any) -> Any:
         if (routine := steps.routine()) is None:
@@ -122,13 +134,16 @@ def step(
 class _Steps:
     """Makes the recorded calls of one function."""
 
-    def __init__(self, function: Callable[..., Any], keys: KeyMaker, attempts: int, backoff: Backoff) -> None:
+    def __init__(
+        self, function: Callable[..., Any], keys: KeyMaker, attempts: int, backoff: Backoff, *, streams: bool
+    ) -> None:
         self.blocking = not is_async(function)
         self._function = function
         self._keys = keys
         self._codec = result_codec(function, allows_lone_surrogates=True)
         self._attempts = attempts
         self._backoff = backoff
+        self._streams = streams
         tools.declare(keys.name, getattr(function, "__name__", ""))
 
     def routine(self) -> Routine | FakeRoutine | None:
@@ -147,6 +162,7 @@ class _Steps:
                 use_context(dataclasses.replace(outer, key=key), self._keys.name),
                 tracker.watching(outer.signal),
                 warning_of_changes(self._keys.name, (*args, *kwargs.values())),
+                nullcontext() if self._streams else call_tracking.setting(UNSTREAMED, True),
                 call_tracking.RUNNING,
                 call_tracking.calling(self._function) as returned,
             ):

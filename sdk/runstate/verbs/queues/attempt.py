@@ -43,7 +43,7 @@ from runstate._runtime.sync_bridge import resolve_awaitable
 from runstate._runtime.threads import ReusedThreads, is_async, start_in_thread
 from runstate._session.lease import Lease
 from runstate._values import payloads
-from runstate.errors import StoppedError, TaskFailedError, TimeoutError, ValidationError
+from runstate.errors import DivergedError, StoppedError, TaskFailedError, TimeoutError, ValidationError
 from runstate.keys import canonical_json
 from runstate.signals import AnyOf, Signal, call_in
 from runstate.verbs.calls.hooks import CallHooks, call_with_hooks, call_with_hooks_async
@@ -328,10 +328,21 @@ class Attempt(CallHooks):
         elif isinstance(error, Exception):
             seconds = self._policy.delay_seconds(self.context.attempt, queue_has_delay=self._address.has_retry_delay)
             fields = {} if seconds is None else await delay_fields(self._received.space, seconds)
+        source = self._source_of(error) if verdict.is_failure else None
+        if source is not None and await self._received.space.feature_level() >= 8:
+            fields["errorSource"] = source
         if self._durable is not None:
             with self._durable.store.lock:
                 fields["written"] = self._durable.store.flush()
         await self._received.give_up(error, remedy=self._job.remedy, **fields)
+
+    def _source_of(self, error: BaseException) -> str | None:
+        """Return what a page may learn about the cause of an error. The cluster knows a budget's refusal anyway."""
+        if follows_failed_job(error):
+            return "child"
+        if isinstance(error, DivergedError):
+            return "replay"
+        return "provider" if self._durable is not None and self._durable.has_model_failed else None
 
     def _has_reached_max_hold(self) -> bool:
         return getattr(self.lease.signal.reason, "code", None) == "LEASE_RENEWALS_EXHAUSTED"

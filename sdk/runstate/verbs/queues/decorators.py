@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
 from runstate._operations.consuming.delays import parse_delay
 from runstate._operations.durable.state.routines import ExecutionSettings
 from runstate._operations.lookup import Key
+from runstate._operations.streams.choices import StreamContent, parse_choice
 from runstate._runtime.reporting import report_once
 from runstate._runtime.shutdown import Event, forward_event, handle_shutdown_signals
 from runstate._runtime.sync_bridge import run_coroutine
@@ -63,7 +64,7 @@ if TYPE_CHECKING:
         keep_history: Duration | None
         repeatable_tools: Collection[str]
         outage_grace: Duration | None
-        stream: bool
+        stream: bool | StreamContent
         thread_pools: bool
 
     class _Options(_AgentOptions[I], total=False):
@@ -111,7 +112,7 @@ class QueueVerbs(Verbs):
         keep_history: Duration | None = None,
         repeatable_tools: Collection[str] = (),
         outage_grace: Duration | None = None,
-        stream: bool = False,
+        stream: bool | StreamContent = False,
         thread_pools: bool = False,
     ) -> Any:
         """Define a job queue. Workers run its handler with `serve`, and producers call the returned `Queue`.
@@ -170,7 +171,8 @@ class QueueVerbs(Verbs):
                 minutes. Defaults to the client's `outage_grace`, but to 0 with `per_partition`. A job with `slots` has
                 none.
             stream: Whether a durable job passes the text of its model calls, its `part` blocks and its open questions
-                to the readers of `Job.stream`. Only workers need to declare it. Requires feature level 7.
+                to the readers of `Job.stream`. Only workers need to declare it. Requires feature level 7. Pass
+                `StreamContent` to add reasoning and tools, or to leave out the text of models.
             thread_pools: Whether the work that a durable job submits to any `ThreadPoolExecutor` belongs to that job,
                 for frameworks that run tools in their own pool. Background work that outlives its job is interrupted at
                 its next step or model call.
@@ -446,10 +448,11 @@ def _durable_settings(
     keep: Duration | None,
     tools: Collection[str],
     retries: RetryPolicy,
-    stream: bool,
+    stream: bool | StreamContent,
     thread_pools: bool,
 ) -> ExecutionSettings | None:
-    for option, value in {"stream": stream, "thread_pools": thread_pools, "durable": durable}.items():
+    choice = parse_choice(stream)
+    for option, value in {"thread_pools": thread_pools, "durable": durable}.items():
         if not isinstance(value, bool):
             raise ConfigError(f"{option}: must be True or False, not {value!r:.80}")
     if isinstance(tools, str) or not isinstance(tools, Collection) or not all(isinstance(one, str) for one in tools):
@@ -460,7 +463,7 @@ def _durable_settings(
         "version": check_count(version, "version") != 1,
         "keep_history": keep is not None,
         "repeatable_tools": bool(tools),
-        "stream": stream,
+        "stream": choice is not None,
         "thread_pools": thread_pools,
     }
     if not durable:
@@ -480,6 +483,6 @@ def _durable_settings(
         retries.non_retryable,
         tuple(tools),
         pause_seconds,
-        streams=stream,
+        stream=choice,
         thread_pools=thread_pools,
     )

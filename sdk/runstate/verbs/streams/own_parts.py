@@ -8,6 +8,7 @@ from contextlib import contextmanager
 
 from runstate._operations.durable.state.routines import ROUTINE, RUNNING, Routine
 from runstate._operations.job_context import JOB
+from runstate._operations.streams.choices import UNSTREAMED
 from runstate._operations.streams.parts import Part
 from runstate._runtime.reporting import report_once
 from runstate._runtime.surrogates import join_surrogates
@@ -25,7 +26,7 @@ def part(name: str) -> Iterator[Callable[[str], None]]:
 
     That function never waits, so async code uses the same block. Each block is a part of its own, and so is the text
     that a step writes with it. A replay that writes the same text sends nothing, and any other text replaces the part.
-    Without `stream=True`, or outside a job, the function does nothing.
+    Without `stream=True`, in a step with `stream=False`, or outside a job, the function does nothing.
 
     Args:
         name: What readers get as the `name` of its pieces.
@@ -69,7 +70,7 @@ def part(name: str) -> Iterator[Callable[[str], None]]:
 
 
 def _open(routine: Routine | None, name: str) -> Part | None:
-    if routine is None or (stream := routine.execution.store.stream) is None:
+    if routine is None or UNSTREAMED.get() or (stream := routine.execution.store.stream) is None:
         return None
     with routine.execution.store.lock:
         routine.stream_parts[name] += 1

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Generator, Mapping
+from collections.abc import AsyncGenerator, Generator, Mapping, Sequence
+from functools import partial
 from time import monotonic
 from types import MappingProxyType
 from typing import Any, Literal
@@ -12,9 +13,13 @@ from runstate._operations.streams.subscriptions import Subscription, check_curso
 from runstate._runtime import worker_loop
 from runstate._runtime.loop import run_async, run_sync
 from runstate._runtime.reporting import report
+from runstate._transport.encoding import drop_none
 from runstate.errors import ConfigError, CursorExpiredError, NotFoundError, RunstateError
 from runstate.verbs.jobs import Job
-from runstate.verbs.streams.sse_formats import COMMENT, COMMENT_SECONDS, ENCODERS, Encoder, Reason
+from runstate.verbs.streams.ag_ui import AgUiEncoder
+from runstate.verbs.streams.ai_sdk import AiSdkEncoder
+from runstate.verbs.streams.pieces import extras
+from runstate.verbs.streams.sse_formats import COMMENT, COMMENT_SECONDS, Encoder, PiecesEncoder, Reason
 
 SSE_HEADERS: Mapping[str, str] = MappingProxyType(
     {
@@ -26,7 +31,17 @@ SSE_HEADERS: Mapping[str, str] = MappingProxyType(
 )
 
 
-def sse(job: Job[Any], *, after: str | None = None, format: Literal["pieces", "ai-sdk"] = "pieces") -> SseBody:
+def sse(
+    job: Job[Any],
+    *,
+    after: str | None = None,
+    format: Literal["pieces", "ai-sdk", "ag-ui"] = "pieces",
+    request: Mapping[str, Any] | None = None,
+    reasoning: bool | None = None,
+    tools: bool | None = None,
+    status: bool = False,
+    ends: bool = False,
+) -> SseBody:
     """Return the body of a response that sends a job's stream as server-sent events. Requires feature level 7.
 
     Send it with the headers `runstate.SSE_HEADERS`. If the job's ID comes from a client, get the job with `within`. A
@@ -37,16 +52,19 @@ def sse(job: Job[Any], *, after: str | None = None, format: Literal["pieces", "a
     that state is `"unavailable"`, with a `message` for the user and a `reason`: `"not_found"`, `"bad_cursor"` or
     `"error"`. The error itself is logged.
 
-    The format `"ai-sdk"` is for the AI SDK's `useChat`. The job's own model calls are text. Other parts are
-    `data-model`, `data-text`, `data-question` and `data-incomplete`, each with `jobId`, `queue`, its whole `text` and
-    any `name`. The last part is `data-end`, with the data of `end`. Version 7 of the AI SDK withdraws the text of a
-    repeated call by itself. Version 6 reports an error instead, and the page must call `resumeStream()`. With
-    version 6, also pass `useChat` a `Chat` of your own, or it shows the text twice after a lost connection.
+    The format `"ai-sdk"` is for the AI SDK's `useChat`, and `"ag-ui"` for clients of AG-UI, such as CopilotKit and
+    assistant-ui. Both send the library's own events for the text, reasoning and tools that the job's queue streams. The
+    reference has a page on these formats. `"ag-ui"` requires feature level 8, and ends at the job's next question.
 
     Args:
         job: The job. Its queue needs `stream=True`.
-        after: The request's `Last-Event-ID` header, if any. `"ai-sdk"` ignores it, and always sends the whole message.
-        format: `"pieces"` or `"ai-sdk"`.
+        after: The request's `Last-Event-ID` header, if any. Only `"pieces"` uses it.
+        format: `"pieces"`, `"ai-sdk"` or `"ag-ui"`.
+        request: For `"ag-ui"`, the decoded JSON body of the client's request.
+        reasoning: Whether to send the reasoning that the queues stream. By default, only `"pieces"` leaves it out.
+        tools: The same for tool calls and their results.
+        status: As for `Job.stream`. The last event of a failed job then also has its `cause`.
+        ends: As for `Job.stream`. Only `"pieces"` needs it.
 
     Example:
         @app.get("/answers/{job_id}")
@@ -56,9 +74,22 @@ def sse(job: Job[Any], *, after: str | None = None, format: Literal["pieces", "a
     """
     if not isinstance(job, Job):
         raise ConfigError(f"job: must be a Job, such as queue.job(id) returns, not {job!r:.80}")
-    if format not in ENCODERS:
-        raise ConfigError(f"format: must be 'pieces' or 'ai-sdk', not {format!r:.80}")
-    return SseBody(job, after if format == "pieces" else None, format)
+    given = drop_none(reasoning=reasoning, tools=tools)
+    encoder = encoder_for(format, request)  # so that a mistake raises before the response has begun
+    include = [*extras(**given, status=status, ends=ends), *encoder.needs]
+    optional = [name for name in encoder.wants if name not in given]
+    return SseBody(job, after if format == "pieces" else None, format, request, include, optional)
+
+
+def encoder_for(format: str, request: object) -> Encoder:
+    """Raises ConfigError."""
+    if format == "ag-ui":
+        return AgUiEncoder(request)
+    if format not in ("pieces", "ai-sdk"):
+        raise ConfigError(f"format: must be 'pieces', 'ai-sdk' or 'ag-ui', not {format!r:.80}")
+    if request is not None:
+        raise ConfigError(f"request: has no effect in the format {format!r}; omit it, or pass format='ag-ui'")
+    return PiecesEncoder() if format == "pieces" else AiSdkEncoder()
 
 
 class SseBody:
@@ -67,10 +98,20 @@ class SseBody:
     Django prefers `for`, and under ASGI it then buffers the whole response. Give it `aiter(body)` there.
     """
 
-    def __init__(self, job: Job[Any], after: str | None, format: str) -> None:
+    def __init__(
+        self,
+        job: Job[Any],
+        after: str | None,
+        format: str,
+        request: object = None,
+        include: Sequence[str] = (),
+        optional: Sequence[str] = (),
+    ) -> None:
         self._job = job
         self._after = after
-        self._format = format
+        self._make_encoder = partial(encoder_for, format, request)
+        self._include = include
+        self._optional = optional
         self._chunks: Generator[bytes, None, None] | None = None
 
     def __iter__(self) -> Generator[bytes, None, None]:
@@ -78,15 +119,14 @@ class SseBody:
         return self._chunks
 
     async def __aiter__(self) -> AsyncGenerator[bytes, None]:
-        encoder = ENCODERS[self._format]()
+        encoder = self._make_encoder()
         yield COMMENT.encode()
         try:
             while (subscription := await run_async(self._subscribe())) is None:
                 yield COMMENT.encode()
             began = monotonic()
             with subscription:
-                page = None
-                while page is None or "state" not in page:
+                while not encoder.has_ended:
                     page = await subscription.anext_page(max(began + encoder.due_at - monotonic(), 0))
                     if text := encoder.encode(page, monotonic() - began):
                         yield text.encode()
@@ -100,15 +140,14 @@ class SseBody:
 
     def _iterate(self) -> Generator[bytes, None, None]:
         worker_loop.warn_if_blocking("a `for` loop over `sse()`", "`async for`")
-        encoder = ENCODERS[self._format]()
+        encoder = self._make_encoder()
         yield COMMENT.encode()
         try:
             while (subscription := run_sync(self._subscribe())) is None:
                 yield COMMENT.encode()
             began = monotonic()
             with subscription:
-                page = None
-                while page is None or "state" not in page:
+                while not encoder.has_ended:
                     page = subscription.next_page(max(began + encoder.due_at - monotonic(), 0))
                     if text := encoder.encode(page, monotonic() - began):
                         yield text.encode()
@@ -122,7 +161,8 @@ class SseBody:
         except ConfigError as error:
             raise CursorExpiredError(str(error)) from None
         try:
-            return await asyncio.wait_for(self._job._subscribe(after), COMMENT_SECONDS)
+            subscribing = self._job._subscribe(after, self._include, self._optional)
+            return await asyncio.wait_for(subscribing, COMMENT_SECONDS)
         except asyncio.TimeoutError:
             return None
 

@@ -23,7 +23,7 @@ from typing import Any
 from runstate import _native
 from runstate._operations.durable.history.rules import HANDLER, STARTS, History, Kind, Record
 from runstate._operations.job_context import JobContext
-from runstate._operations.streams.parts import JobStream
+from runstate._operations.streams.job_streams import JobStream
 from runstate._runtime import clock
 from runstate._runtime.loop import private_loop
 from runstate._runtime.reporting import report_once
@@ -492,7 +492,7 @@ class Store:
             await self._write(batch)
         if self.stream is not None:
             for key in batch[0].stream_parts:  # only now, or a crash could leave a record without its text
-                self.stream.reset_model_part(key)
+                self.stream.reset_call(key)
 
     async def _post(self, changes: Fields, with_retries: Callable[[Callable[[], Any]], Awaitable[Any]]) -> None:
         """Send changes to the history with the stream's pieces. If those are too many, the first go ahead alone."""

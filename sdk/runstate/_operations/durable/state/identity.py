@@ -26,8 +26,8 @@ _next_delays: dict[str, float] = {}  # in seconds, by client and job, because ID
 async def open_history(execution: Execution) -> None:
     """Read the history, and set the store's `version` and `job_id`. Raises RetryLater for a job of a later version."""
     job, store, version = execution.job, execution.store, execution.settings.version
-    if execution.settings.streams:
-        await streaming.attach(execution)
+    if execution.settings.stream is not None:
+        await streaming.attach(execution, execution.settings.stream)
     await store.load()
     if (needed := choose_version(job, store, version)) > version:
         report_once(

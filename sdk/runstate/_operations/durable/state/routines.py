@@ -26,6 +26,7 @@ from runstate._operations.durable.warnings.dates import DateWatch
 from runstate._operations.durable.warnings.divergence import Unmatched
 from runstate._operations.durable.warnings.tools import ToolWatch
 from runstate._operations.job_context import JobContext
+from runstate._operations.streams.choices import Choice
 from runstate._runtime import clock
 from runstate.signals import Flag, Signal, call_in
 
@@ -72,7 +73,7 @@ class ExecutionSettings:
         repeatable_tools: The patterns of the tools that need not be steps.
         pause_seconds: After how long a job that only waits for other jobs pauses, or None.
         is_agent: Whether new jobs follow the rules of `agent`.
-        streams: Whether its jobs stream their text.
+        stream: What its jobs stream, or None.
         thread_pools: Whether the work that a job submits to any thread pool belongs to that job.
     """
 
@@ -83,7 +84,7 @@ class ExecutionSettings:
     repeatable_tools: tuple[str, ...]
     pause_seconds: float | None = None
     is_agent: bool = False
-    streams: bool = False
+    stream: Choice | None = None
     thread_pools: bool = False
 
 
@@ -183,6 +184,7 @@ class Execution:
         end: Decides how it ends.
         idle_restarts: The number of consecutive restarts before this attempt that added nothing to the history.
         unanswered: Whether the last model call was cancelled before its response.
+        has_model_failed: Whether the model call that ended last has failed.
         has_guessed: Whether a request has been matched by its conversation.
         has_read_version: Whether the handler has called `job_version`.
         has_dropped_thinking: Whether a request has been sent again without its stale thinking.
@@ -214,6 +216,7 @@ class Execution:
         self.end = AttemptEnd(may_restart=settings.pause_seconds is not None)
         self.idle_restarts = 0
         self.unanswered = False
+        self.has_model_failed = False
         self.has_guessed = False
         self.has_read_version = False
         self.has_dropped_thinking = False
@@ -261,7 +264,8 @@ class Routine:
     """The handler or one step call, while it runs.
 
     Attributes:
-        key: The idempotency key of a step, or "" for the handler.
+        name: The name of a step, or "" for the handler.
+        key: The same for its idempotency key.
         abandoned: Set if the caller of its step has given up, so that no replay reaches its waits.
         ending: How its function has ended, or None if that is running or was interrupted.
         cut_calls: Its own calls that were interrupted.
@@ -292,12 +296,14 @@ class Routine:
         open_results: Callable[[Routine], Results],
         parent: Routine | None = None,
         number: int = HANDLER,
+        name: str = "",
         key: str = "",
         abandoned: Flag | None = None,
     ) -> None:
         store = execution.store
         self.execution = execution
         self.number = number
+        self.name = name
         self.key = key
         self.abandoned = Flag() if abandoned is None else abandoned
         with store.lock:

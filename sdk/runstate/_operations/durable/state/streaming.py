@@ -8,13 +8,14 @@ from typing import Any
 
 from runstate._operations.durable.history.rules import HANDLER
 from runstate._operations.durable.state.routines import Execution
+from runstate._operations.streams.choices import Choice
+from runstate._operations.streams.job_streams import JobStream
 from runstate._operations.streams.outbox import Outbox
-from runstate._operations.streams.parts import JobStream
 from runstate._runtime.reporting import report_once
 from runstate.errors import ConfigError
 
 
-async def attach(execution: Execution) -> None:
+async def attach(execution: Execution, choice: Choice) -> None:
     """Call this before the history's first write, because one without a stream marks the stream as incomplete."""
     delivery = execution.job.delivery
     store = execution.store
@@ -23,8 +24,12 @@ async def attach(execution: Execution) -> None:
         await store.retry(partial(delivery.space.require_feature_level, 7, "stream=True"))
     except ConfigError as error:
         report_once(f"{error} Until then, jobs run without a stream.")
-    else:
-        store.stream = JobStream(Outbox(delivery, store.keep_ms))
+        return
+    has_details = await store.retry(delivery.space.feature_level) >= 8
+    if not has_details and (choice.reasoning or choice.tools):
+        report_once("streams have no reasoning and no tools until you raise the cluster to feature level 8.")
+        choice = Choice(text=choice.text)
+    store.stream = JobStream(Outbox(delivery, store.keep_ms, has_details=has_details), choice)
 
 
 async def resume(execution: Execution) -> None:
@@ -32,7 +37,7 @@ async def resume(execution: Execution) -> None:
     store = execution.store
     if store.stream is None:
         return
-    pieces = await _read_own(execution)  # a job that a shutdown has returned looks like a new one
+    pieces = await _read_own(execution, store.stream)  # a job that a shutdown has returned looks like a new one
     with store.lock:
         recorded = {each.body["streamPart"]: each.failed for each in store.history.records_with("streamPart")}
         routines = {HANDLER, *(record.number for record in store.history.records_with("key"))}
@@ -41,10 +46,12 @@ async def resume(execution: Execution) -> None:
         store.stream.outbox.open()
 
 
-async def _read_own(execution: Execution) -> list[Mapping[str, Any]]:
+async def _read_own(execution: Execution, stream: JobStream) -> list[Mapping[str, Any]]:
     """Return the job's own pieces. An imported job has none, and its page has an error instead."""
     delivery = execution.job.delivery
     position = {"taskId": delivery.message["taskId"], "own": True}
+    if stream.outbox.has_details:
+        position["include"] = ["reasoning", "tools", "ends"]
     pieces: list[Mapping[str, Any]] = []
     while True:
         read = partial(delivery.space.request, "POST", "/streams/read", {"streams": [position]}, read_only=True)

@@ -1,0 +1,139 @@
+"""The messages that an AG-UI client has, and the events that change them.
+
+A model call is one assistant message, with its tool calls. Its reasoning and each result are messages of their own. If
+a part continues after its message has ended, the rest is a further message, whose ID ends with `@` and a count.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+from runstate.verbs.streams.chat_formats import Chunk, Part
+
+Message = dict[str, Any]
+
+
+class Messages:
+    """The messages after the last one of the user are those of the job."""
+
+    def __init__(self, messages: list[Message], run_id: str) -> None:
+        turn = max((at + 1 for at, message in enumerate(messages) if message.get("role") == "user"), default=0)
+        self._earlier = messages[:turn]
+        self._earlier_calls = {call["id"] for each in self._earlier for call in _calls_of(each)}
+        self._own = {message["id"]: dict(message) for message in messages[turn:]}
+        self._call_ids: dict[str, str] = {}  # by the IDs of the parts of tool calls and results
+        self._open: tuple[Part, Message] | None = None
+        self._run_id = run_id
+        self._snapshots = 0
+
+    def compare(self, part: Part) -> None:
+        """Note how much of a part the request had."""
+        if part.kind in ("model", "reasoning"):
+            had = "".join(str(message.get("content") or "") for message in self._holding(part))
+            part.sent = len(had)
+            part.is_withdrawn = not part.text.startswith(had)
+            return
+        if (text := part.text or part.first["text"]) == "":
+            return
+        call_id = self._call_id(part, text)
+        if part.kind == "tool":
+            calls = (call for message in self._own.values() for call in _calls_of(message))
+            has_it = any(call["id"] == call_id for call in calls)
+        else:
+            has_it = any(message.get("toolCallId") == call_id for message in self._own.values())
+        part.sent = len(text) if has_it else 0
+        part.is_withdrawn = has_it and not part.text
+
+    def add(self, part: Part, text: str) -> Iterator[Chunk]:
+        """Yield the events for the new text of a part."""
+        if self._open is not None and self._open[0] is not part:
+            yield from self.close()
+        if part.kind == "tool":
+            yield from self._add_call(part)
+        elif part.kind == "tool-result":
+            result = {"toolCallId": self._call_id(part, text), "role": "tool", "content": json.loads(text)["result"]}
+            self._own[part.id] = {"id": part.id, **result}
+            yield {"type": "TOOL_CALL_RESULT", "messageId": part.id, **result}
+        else:
+            yield from self._add_text(part, text)
+
+    def close(self) -> Iterator[Chunk]:
+        """End the message that is growing, if any."""
+        if self._open is None:
+            return
+        _, message = self._open
+        self._open = None
+        for type in (
+            ("REASONING_MESSAGE_END", "REASONING_END") if message["role"] == "reasoning" else ("TEXT_MESSAGE_END",)
+        ):
+            yield {"type": type, "messageId": message["id"]}
+
+    def withdraw(self, parts: Sequence[Part]) -> Iterator[Chunk]:
+        """Take parts back. Only a snapshot does that."""
+        yield from self.close()
+        for part in parts:
+            self._remove(part)
+            part.sent = 0
+            part.is_withdrawn = False
+        # assistant-ui restores its latest message after a snapshot, and moves the last reasoning into the next message.
+        # Two empty messages leave it nothing to restore.
+        self._snapshots += 1
+        for id in (f"{self._run_id}.{self._snapshots}.{name}" for name in "ab"):
+            yield {"type": "TEXT_MESSAGE_START", "messageId": id, "role": "assistant"}
+            yield {"type": "TEXT_MESSAGE_END", "messageId": id}
+        yield {"type": "MESSAGES_SNAPSHOT", "messages": [*self._earlier, *self._own.values()]}
+
+    def _add_text(self, part: Part, text: str) -> Iterator[Chunk]:
+        kind = "REASONING" if part.kind == "reasoning" else "TEXT"
+        if self._open is None:
+            count = len(self._holding(part))
+            id = f"{part.id}@{count}" if count else part.id
+            role = "reasoning" if part.kind == "reasoning" else "assistant"
+            self._own[id] = {"id": id, "role": role, "content": ""}
+            self._open = part, self._own[id]
+            if part.kind == "reasoning":
+                yield {"type": "REASONING_START", "messageId": id}
+            yield {"type": f"{kind}_MESSAGE_START", "messageId": id, "role": role}
+        _, message = self._open
+        message["content"] += text
+        yield {"type": f"{kind}_MESSAGE_CONTENT", "messageId": message["id"], "delta": text}
+
+    def _add_call(self, part: Part) -> Iterator[Chunk]:
+        id = self._call_id(part, part.text)
+        function = {"name": part.first["name"], "arguments": json.loads(part.text)["arguments"]}
+        parent_id = part.id.rpartition(".")[0]
+        parent = self._own.setdefault(parent_id, {"id": parent_id, "role": "assistant"})
+        parent["toolCalls"] = [*_calls_of(parent), {"id": id, "type": "function", "function": function}]
+        yield {
+            "type": "TOOL_CALL_START",
+            "toolCallId": id,
+            "toolCallName": function["name"],
+            "parentMessageId": parent_id,
+        }
+        yield {"type": "TOOL_CALL_ARGS", "toolCallId": id, "delta": function["arguments"]}
+        yield {"type": "TOOL_CALL_END", "toolCallId": id}
+
+    def _call_id(self, part: Part, text: str) -> str:
+        """Some servers use the same IDs in every turn, and clients would then change the card of an earlier one."""
+        id: str = json.loads(text)["id"]
+        self._call_ids[part.id] = part.id.removesuffix(".result") if id in self._earlier_calls else id
+        return self._call_ids[part.id]
+
+    def _holding(self, part: Part) -> list[Message]:
+        return [message for id, message in self._own.items() if id.partition("@")[0] == part.id]
+
+    def _remove(self, part: Part) -> None:
+        call_id = self._call_ids.get(part.id)
+        for message in list(self._own.values()):
+            if part.kind == "tool" and "toolCalls" in message:
+                message["toolCalls"] = [call for call in _calls_of(message) if call["id"] != call_id]
+            elif call_id is not None and message.get("toolCallId") == call_id:
+                del self._own[message["id"]]
+        for message in self._holding(part):
+            message["content"] = ""  # clients keep the reasoning that a snapshot omits
+
+
+def _calls_of(message: Message) -> list[Message]:
+    return message.get("toolCalls") or []
