@@ -88,3 +88,8 @@ export function timestamp(moment: Moment | undefined, what: string): string | un
   }
   return moment.toISOString();
 }
+
+export function checkFlag(value: unknown, what: string): boolean {
+  if (typeof value !== 'boolean') throw new ConfigError(`${what}: must be true or false, not ${show(value)}`);
+  return value;
+}

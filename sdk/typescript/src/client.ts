@@ -332,7 +332,7 @@ export class Runstate implements AsyncDisposable {
    *
    * `write` never waits. Each call of `part` is a part of its own, which ends with `fn` or its promise. So is the
    * text that a step writes with it. A replay that writes the same text sends nothing, and any other text replaces the
-   * part. Without `stream: true`, or outside a job, `write` does nothing.
+   * part. Without `stream: true`, in a step with `stream: false`, or outside a job, `write` does nothing.
    *
    * @param name What readers get as the `name` of its pieces.
    * @throws ConfigError The name is invalid, or `write` is called with something other than a string.

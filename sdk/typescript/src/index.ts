@@ -93,6 +93,7 @@ export type { ScheduleOptions } from './verbs/queues/schedules.js';
 export type { CheckReplayOptions, ReplayProblem, ReplayReport } from './verbs/queues/replay-check.js';
 export type { ServeOptions } from './verbs/queues/worker.js';
 export type { QueueDeclaration, SetupOptions } from './verbs/setup.js';
+export type { StreamContent } from './operations/streams/choices.js';
 export type { Piece, StreamOptions } from './verbs/streams/pieces.js';
 export { sse, SSE_HEADERS, type SseOptions } from './verbs/streams/sse.js';
 export type { SleepOptions, TogetherOptions } from './verbs/timing.js';

@@ -10,6 +10,7 @@
 
 import { refusalOf } from '../codes.js';
 import { LeaseLostError, type RunstateError, StoppedError } from '../errors.js';
+import { parse } from '../json.js';
 import { Restart } from '../operations/durable/state/restarts.js';
 import { traceModelCall } from '../operations/consuming/tracing.js';
 import type { StoredSummary } from '../operations/durable/history/content.js';
@@ -20,18 +21,19 @@ import { type NotedCall, type OpenStream, outsideHistory, type Routine } from '.
 import { type Body, type RequestMatch } from '../operations/durable/history/rules.js';
 import { endsAttempt } from '../operations/durable/tries.js';
 import { play } from '../operations/durable/engine/turns.js';
-import type { Part } from '../operations/streams/parts.js';
+import { unstreamed } from '../operations/streams/choices.js';
 import { now } from '../runtime/clock.js';
 import { redact } from '../runtime/log.js';
 import { LinkedController, onAbort } from '../runtime/signals.js';
 import { withBody } from './bodies.js';
-import { type Json, textAt } from './formats/fields.js';
+import { type Json, objectAt, textAt } from './formats/fields.js';
 import { Summary } from './formats/summaries.js';
 import type { Reader } from './readers.js';
 import { recordedHeaders, replayedHeaders, withAge } from './recorded-form.js';
 import { refuse } from './refusals.js';
 import type { Identity } from './request-identity.js';
 import { isSigned } from './requests.js';
+import { StreamedCall } from './streamed-call.js';
 import { type Changes, withoutStaleThinking } from './thinking.js';
 import type { Ticket } from './ticket.js';
 import type { Api } from './usage.js';
@@ -85,6 +87,15 @@ function warnOfTools({ execution: { job } }: Routine, names: readonly string[]):
   );
 }
 
+/** Returns the JSON object in a text, in which 64-bit IDs stay exact, or `{}`. */
+function exactObject(text: string): Json {
+  try {
+    return objectAt(parse(text));
+  } catch {
+    return {};
+  }
+}
+
 /** Returns a body whose first `size` bytes come at once, and the rest after `turn`. After an interrupt, it never ends. */
 function inTwoParts(content: Buffer, size: number, turn: Promise<void>): ReadableStream<Uint8Array> {
   return new ReadableStream({
@@ -108,7 +119,7 @@ export class RecordedCall implements Recorder, OpenStream {
   readonly #streams: boolean;
   readonly #mark: number;
   readonly #chunks: Uint8Array[] = [];
-  readonly #part: Part | undefined;
+  readonly #shown: StreamedCall | undefined;
   readonly #summary: Summary;
   #ticket: Ticket | undefined;
   /** The meter's reader, if the response is a stream. */
@@ -125,8 +136,9 @@ export class RecordedCall implements Recorder, OpenStream {
     const { body, identity } = request;
     this.#routine = routine;
     this.#request = request;
-    this.#part = routine.execution.store.stream?.modelPart();
-    this.#summary = new Summary(request.api, this.#part);
+    const { stream } = routine.execution.store;
+    this.#shown = stream && !unstreamed.getStore() ? new StreamedCall(routine, stream, request.api) : undefined;
+    this.#summary = this.#shown?.summary ?? new Summary(request.api);
     const { request: hash, conversations, tools, parts } = identity;
     routine.tools.unrecorded(identity.returns).forEach((names) => warnOfTools(routine, names));
     routine.modelCalls++;
@@ -177,7 +189,7 @@ export class RecordedCall implements Recorder, OpenStream {
   onReader(reader: Reader): void {
     if (!(reader.streams || this.#streams)) return;
     this.#reader = reader;
-    reader.onEvent = (event) => this.#summary.add(event);
+    reader.onEvent = (event) => this.#add(event);
   }
 
   isAborted(): boolean {
@@ -188,7 +200,12 @@ export class RecordedCall implements Recorder, OpenStream {
     return !this.#isClosedEarly && this.#taken < this.#passed && now() >= this.#takenAt + ms;
   }
 
-  #noteEnd({ summary }: Body, failed: boolean | undefined): void {
+  #add(event: Json): void {
+    (this.#shown ?? this.#summary).add(event);
+  }
+
+  #noteEnd({ summary, aborted }: Body, failed: boolean | undefined): void {
+    this.#routine.execution.hasModelFailed = failed === true && !aborted;
     if (failed) this.#routine.replay.noteFailed(this.#match);
     else this.#routine.tools.noteResponse(this.#mark, summary as StoredSummary | undefined);
   }
@@ -232,14 +249,14 @@ export class RecordedCall implements Recorder, OpenStream {
     const remove = onAbort(request.signal, abort);
     const release = (): void => (remove(), controller.unlink());
     this.#beganAt = now();
-    if (this.#part) execution.store.stream?.beginCall(this.#part);
+    this.#shown?.begin(() => exactObject(request.content));
     let response: Response, refusal: RunstateError | undefined;
     try {
       response = await this.#respond(controller.signal);
       refusal = refusalOf(response);
       if (this.#reader) return this.#readAhead(response, this.#reader, abort, release);
       this.#chunks.push(new Uint8Array(await response.arrayBuffer()));
-      if (response.ok) this.#summary.addBody(new TextDecoder().decode(this.#chunks[0]));
+      if (response.ok) this.#add(exactObject(new TextDecoder().decode(this.#chunks[0])));
     } catch (error) {
       release();
       return this.#withoutResponse(await this.#record({}, { error }));
@@ -342,14 +359,11 @@ export class RecordedCall implements Recorder, OpenStream {
     };
   }
 
-  /** Resets the part of a call that has no answer in the history. Returns the fields that name any other part. */
+  /** Resets the parts of a call that has no answer in the history. Returns the fields that name any other parts. */
   #endPart(failed: boolean): Body {
-    const part = this.#part;
-    if (part === undefined) return {};
-    const { job, store } = this.#routine.execution;
-    const isKept = !failed || (this.isAborted() && store.stream?.keepCutOff(part));
-    if (isKept) return part.end() ? { streamPart: part.id.key } : {};
-    if (!job.signal.aborted) part.clear(); // a job that was stopped keeps its text
+    const streamPart = this.#shown?.end({ failed, isCutOff: this.isAborted() });
+    if (streamPart !== undefined) return { streamPart };
+    if (!this.#routine.execution.job.signal.aborted) this.#shown?.withdraw(); // a job that was stopped keeps its text
     return {};
   }
 

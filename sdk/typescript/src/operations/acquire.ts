@@ -19,7 +19,7 @@ import type { Reply, SendOptions } from '../transport/transport.js';
 import { ignoreLoss, sendWithRetries } from './background-retry.js';
 import type { WaitTarget } from './deadlocks/reports.js';
 import { waiting } from './deadlocks/waits.js';
-import { callGraceMs, currentJob, duringAttempt } from './job-context.js';
+import { callGraceMs, currentJob, duringAttempt, waiterFields } from './job-context.js';
 import { HOLD_MS_MAX, pauseIfEarly } from './long-poll.js';
 import { EXTENSION_MS } from './overdue-leases.js';
 
@@ -45,6 +45,8 @@ export interface Resource<G extends Granted> {
   target?: WaitTarget;
   /** Whether its lease has the grace period of the calling work. Claims and slots must not overlap, so they have none. */
   hasGrace?: boolean;
+  /** Whether a job's status shows a wait for it. */
+  isLimit?: boolean;
   acquire(fields: Fields): Operation;
   renew(granted: G): Operation;
   release(granted: G, observation: unknown): Operation;
@@ -139,7 +141,7 @@ export async function acquire<G extends Granted>(
 ): Promise<Acquisition<G>> {
   const space = unpinned.pin();
   await space.connection.leases.ready(signal);
-  const fields = { ...space.identity, leaseSeconds };
+  const fields = { ...space.identity, leaseSeconds, ...(resource.isLimit && (await waiterFields(space))) };
   if (!wait) return acquireOnce(space, resource, fields, signal);
 
   let until = now() + timeoutMs;

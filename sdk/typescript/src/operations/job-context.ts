@@ -35,6 +35,12 @@ export function callingJob(space: Space): JobContext | undefined {
   return job && isSameSpace(job.space, space) ? job : undefined;
 }
 
+/** Returns the field by which a job's status shows that a request of its handler waits for a limit. */
+export async function waiterFields(space: Space): Promise<{ taskId?: string | undefined }> {
+  const taskId = callingJob(space)?.taskId;
+  return taskId !== undefined && (await space.featureLevel()) >= 8 ? { taskId } : {};
+}
+
 /** Returns the grace period of a call that starts now: that of its job, or else the client's. */
 export function callGraceMs(space: Space): number {
   return currentJob()?.delivery.lease.graceMs ?? space.connection.config.outageGraceMs ?? 0;

@@ -164,10 +164,14 @@ export class Space {
     if ((await this.featureLevel(signal)) >= level) return;
     const refresh = (): Promise<number> => this.connection.transport.featureLevel({ refresh: true, signal });
     if ((await this.outlastOutage(refresh, signal)) >= level) return;
-    throw new ConfigError(
-      `${action} needs feature level ${level}, which this cluster has not enabled. ${upgrade(level)}`,
-    );
+    throw levelError(level, action);
   }
+}
+
+export function levelError(level: number, action: string): ConfigError {
+  return new ConfigError(
+    `${action} needs feature level ${level}, which this cluster has not enabled. ${upgrade(level)}`,
+  );
 }
 
 /** IDs repeat across clusters, so the clients must also share an API key or a node. */

@@ -44,6 +44,8 @@ export interface JobStatus {
   parentId?: string;
   /** Present while it waits for a message or for other jobs. Only `status` reports it. */
   waitsFor?: WaitsFor;
+  /** The quota, pool or budget for which its handler is waiting. Only `status` reports it. Needs feature level 8. */
+  limitedBy?: string;
   /** The ID of the job's run. A job of a `gather` is in a child run that the call has created. */
   readonly runId?: string;
   /** The job's ID before any retry. It is missing if the job was last retried below feature level 4. */
@@ -70,6 +72,7 @@ export function jobStatus(task: Task): JobStatus {
       : null,
     ...(task.parentId !== undefined && { parentId: task.parentId }),
     ...(task.waitsFor && { waitsFor: parseWaits(task.waitsFor) }),
+    ...(task.limitedBy !== undefined && { limitedBy: task.limitedBy }),
   };
   // Enumerable properties would change the key of a step that an earlier release has recorded with a status.
   return Object.defineProperties(status, {

@@ -4,7 +4,7 @@
  * A retry creates a new task, the job's next generation, and links the failed one to it. A handle follows those links.
  */
 
-import { type Abortable, checkCount, checkName, checkOptions, show } from '../arguments.js';
+import { type Abortable, checkCount, checkFlag, checkName, checkOptions, show } from '../arguments.js';
 import { type Duration, timeoutMs } from '../durations.js';
 import { ConfigError, type ErrorFields, NotFoundError, RunstateError, StoppedError, TimeoutError } from '../errors.js';
 import type { TraceFields } from '../operations/consuming/tracing.js';
@@ -20,11 +20,12 @@ import { retryTransient, type Wait } from '../operations/long-poll.js';
 import type { ResourceRef } from '../operations/lookup.js';
 import { isReference, needsUpload, pack, type Packed, unescaped, unpack } from '../operations/payloads.js';
 import { isOldFailure, reopen } from '../operations/reopening.js';
-import { checkCursor, Subscription } from '../operations/streams/subscriptions.js';
+import { unstreamed } from '../operations/streams/choices.js';
+import { checkCursor, type Extra, Subscription } from '../operations/streams/subscriptions.js';
 import { isUnfinished, type Task, waitForTask } from '../operations/tasks.js';
 import { now } from '../runtime/clock.js';
 import { retryWhileBusy } from '../session/batch.js';
-import { isSameSpace, type Space } from '../session/space.js';
+import { isSameSpace, levelError, type Space } from '../session/space.js';
 import type { BodyOf, Wire } from '../transport/routes.js';
 import { isOwnSignal } from './context.js';
 import { checkAfter, type EventsOptions, type RunEvent } from './events.js';
@@ -42,7 +43,7 @@ import {
 } from './questions.js';
 import type { JobRequest } from './queues/options.js';
 import { usedRun } from './runs.js';
-import { iterate, type Piece, type StreamOptions } from './streams/pieces.js';
+import { EXTRAS, extrasOf, iterate, type Piece, type StreamOptions } from './streams/pieces.js';
 import type { Within } from './within.js';
 
 /** The destination of a queue's jobs, and the resources that each requires. */
@@ -68,12 +69,14 @@ export function jobFields(
 ): BodyOf<'POST /task-groups/{groupId}/tasks'> {
   const label = featureLevel >= 2 ? job.label : undefined;
   const parentId = featureLevel >= 6 ? sender?.taskId : undefined;
+  if (unstreamed.getStore() && featureLevel < 8) throw levelError(8, 'sending a job from a step with stream: false');
   return {
     ...job,
     label,
     requirements,
     useRun,
     parentId,
+    unstreamed: unstreamed.getStore(),
     retriedAt: sender?.retriedAt,
     ...(featureLevel >= 4 && trace),
   };
@@ -436,23 +439,34 @@ export class Job<R = unknown> {
    * for await (const { part, reset, text } of job.stream()) page[part] = (reset ? '' : (page[part] ?? '')) + text;
    */
   stream(options: StreamOptions = {}): AsyncGenerator<Piece, void> {
-    const { after, signal } = checkOptions(options, ['after', 'signal'], 'stream');
-    const cursor = checkCursor(after);
-    return iterate(() => Job.subscribe(this, cursor, signal), signal);
+    const { after, wait = true, signal } = checkOptions(options, ['after', ...EXTRAS, 'wait', 'signal'], 'stream');
+    const reading = { after: checkCursor(after), include: extrasOf(options) };
+    return iterate(() => Job.subscribe(this, reading, signal), checkFlag(wait, 'wait'), signal);
   }
 
   /**
-   * Starts to read the pages of a job's stream. The caller closes the subscription. `after` is from `checkCursor`.
+   * Prepares to read the pages of a job's stream. The caller closes the subscription. `after` is from `checkCursor`. The
+   * reader gets what is `optional` only if the cluster has it.
    *
    * @internal
    */
-  static async subscribe(job: Job, after: string | undefined, signal?: AbortSignal): Promise<Subscription> {
+  static async subscribe(
+    job: Job,
+    {
+      after,
+      include,
+      optional = [],
+    }: { after: string | undefined; include: readonly Extra[]; optional?: readonly Extra[] },
+    signal?: AbortSignal,
+  ): Promise<Subscription> {
     const space = job.#space;
-    await duringAttempt(signal, async (signal) => {
-      await retryTransient(space, () => space.requireLevel(7, 'job.stream()', signal), { signal });
+    const feature = include.length > 0 ? `reading a stream's ${include[0]}` : 'job.stream()';
+    const level = await duringAttempt(signal, async (signal) => {
+      await retryTransient(space, () => space.requireLevel(include.length > 0 ? 8 : 7, feature, signal), { signal });
       await retryTransient(space, () => job.#mailboxId(signal), { signal });
+      return retryTransient(space, () => space.featureLevel(signal), { signal });
     });
-    return new Subscription(space, job.id, after);
+    return new Subscription(space, job.id, after, level >= 8 ? [...include, ...optional] : []);
   }
 
   /**

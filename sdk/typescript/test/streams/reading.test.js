@@ -87,7 +87,8 @@ test('leaves a slow reader out of the poll until it has taken its pages', async 
 
 test('gives a subscription no page at its timeout, and the next one later', async (s) => {
   const writer = await startWriter(s);
-  const subscription = await Job.subscribe(s.job, s.reader.pieces.at(-1).cursor);
+  const subscription = await Job.subscribe(s.job, { after: s.reader.pieces.at(-1).cursor, include: [] });
+  subscription.follow();
   assert.equal(await subscription.nextPage(10), undefined);
   writer.end();
   assert.equal((await subscription.nextPage()).state, 'SUCCEEDED');

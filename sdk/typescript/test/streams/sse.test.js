@@ -8,7 +8,8 @@ import { pipeline } from 'node:stream/promises';
 import { it } from 'node:test';
 import { sse, SSE_HEADERS } from 'runstate-cluster-sdk';
 import { Subscription } from '../../dist/operations/streams/subscriptions.js';
-import { COMMENT, COMMENT_MS, ENCODERS } from '../../dist/verbs/streams/sse-formats.js';
+import { encoderFor } from '../../dist/verbs/streams/sse.js';
+import { COMMENT, COMMENT_MS } from '../../dist/verbs/streams/sse-formats.js';
 import { Job } from '../../dist/verbs/jobs.js';
 import { test } from '../durable/scene.js';
 import { cases } from '../support/fixtures.js';
@@ -29,9 +30,9 @@ async function startAnswer(s) {
   await (await startAgent(s, () => say('Hi'))).shows('Hello');
 }
 
-for (const { name, format, steps } of RESPONSES) {
+for (const { name, format, request, steps } of RESPONSES) {
   it(name, () => {
-    const encoder = new ENCODERS[format]();
+    const encoder = encoderFor(format, request);
     for (const step of steps) {
       assert.equal(step.fail ? encoder.fail(step.fail) : encoder.encode(step.page, 1000 * step.at), wire(step));
       if ('due' in step) assert.equal(encoder.dueAt, 1000 * step.due);
@@ -75,7 +76,7 @@ test('throws at once for a mistake of the program', async (s) => {
   assert.throws(() => sse('tsk_1'), /job: must be a Job/);
   assert.throws(
     () => sse(s.rs.queue('tickets').job('tsk_1'), { format: 'ai' }),
-    /format: must be 'pieces' or 'ai-sdk'/,
+    /format: must be 'pieces', 'ai-sdk' or 'ag-ui'/,
   );
 });
 

@@ -4,26 +4,29 @@
  * Each reader takes a whole response or one event of a stream, and accepts any JSON. Reasoning and media are left out.
  */
 
-import { parse } from '../../json.js';
 import { shorten, type StoredSummary } from '../../operations/durable/history/content.js';
-import { tryJson } from '../../operations/durable/history/exceptions.js';
+import type { ToolCall } from '../../operations/streams/call-parts.js';
 import type { Part } from '../../operations/streams/parts.js';
 import type { Api } from '../usage.js';
 import { listed } from './conversations.js';
 import { at, countAt, isObject, isSet, type Json, objectAt, objectsAt, sum, textAt } from './fields.js';
+import { asText } from './tool-results.js';
 
 const TEXT_CHARACTERS = 4000;
 const ARGUMENT_CHARACTERS = 2000;
 const NAME_CHARACTERS = 256;
 const CALLS_MAX = 32;
+// The types of the calls whose results the program returns. The provider runs those of any other type.
+const PROGRAM_CALLS = /^(tool_use|(function|custom_tool|computer|shell|local_shell|apply_patch)_call)$/;
 
-interface ToolCall {
+interface Call {
   name: string;
   given: unknown;
   id: string;
-  hosted: boolean;
+  type?: string;
+  choice?: number;
   /** The arguments that a stream sends later. They replace the placeholder in `given`. */
-  streamed: string;
+  streamed?: string;
 }
 
 /** Collects what one response says. `part` gets the text of its first choice as that arrives. */
@@ -32,9 +35,9 @@ export class Summary {
   readonly #part: Part | undefined;
   /** By choice. */
   #texts = new Map<number, string>();
-  #calls: ToolCall[] = [];
+  #calls: Call[] = [];
   /** By their position in the response. */
-  #latest = new Map<number | string, ToolCall>();
+  #latest = new Map<number | string, Call>();
   /** The choices of a chat completion that have had text or a tool call in a delta. */
   readonly streamedChoices = new Set<number>();
 
@@ -43,16 +46,7 @@ export class Summary {
     this.#part = READERS[api] === readEmbeddings ? undefined : part;
   }
 
-  /** Reads a whole response, in whose arguments 64-bit IDs stay exact. */
-  addBody(text: string): void {
-    try {
-      this.add(objectAt(parse(text)));
-    } catch {
-      // It is not JSON, so readers show the body itself.
-    }
-  }
-
-  /** Reads the next event of a stream. */
+  /** Reads a whole response, or the next event of a stream. */
   add(event: Json): void {
     READERS[this.#api](this, event);
   }
@@ -70,9 +64,25 @@ export class Summary {
     const calls = this.#calls.slice(0, CALLS_MAX).map((call) => ({
       name: cut(call.name, NAME_CHARACTERS),
       arguments: cut(argumentsOf(call), ARGUMENT_CHARACTERS),
-      ...(call.hosted && { hosted: true }),
+      ...(call.type === 'server_tool_use' && { hosted: true }),
     }));
     return text || calls.length > 0 ? { text, calls, ...(shortened && { shortened }) } : undefined;
+  }
+
+  get hasText(): boolean {
+    return this.#texts.size > 0;
+  }
+
+  /** Returns the calls of the first choice, each with whether the provider has run it. */
+  toolCalls(): (ToolCall & { isHosted: boolean })[] {
+    return this.#calls
+      .filter(({ choice }) => !choice)
+      .map((call) => ({
+        id: call.id,
+        name: call.name,
+        arguments: argumentsOf(call),
+        isHosted: !PROGRAM_CALLS.test(call.type ?? 'tool_use'),
+      }));
   }
 
   clear(): void {
@@ -90,9 +100,8 @@ export class Summary {
   }
 
   /** Begins a call. Some servers repeat its name and ID in every event, and others give all calls one position. */
-  addCall(position: number | string, name: string, given: unknown, id = '', hosted = false): void {
-    if (!name || (id && this.#latest.get(position)?.id === id)) return;
-    const call = { name, given, id, hosted, streamed: '' };
+  addCall(position: number | string, call: Call, mayRepeat = false): void {
+    if (!call.name || (mayRepeat && call.id && this.#latest.get(position)?.id === call.id)) return;
     this.#latest.set(position, call);
     this.#calls.push(call);
   }
@@ -100,14 +109,13 @@ export class Summary {
   /** Adds the next piece of a call's arguments, or all of them as an object. */
   addArguments(position: number | string, given: unknown): void {
     const call = this.#latest.get(position);
-    if (call && typeof given === 'string') call.streamed += given;
+    if (call && typeof given === 'string') call.streamed = (call.streamed ?? '') + given;
     else if (call && isObject(given)) call.given = given;
   }
 }
 
-function argumentsOf({ streamed, given }: ToolCall): string {
-  const value = firstSet(streamed, given) ?? {};
-  return typeof value === 'string' ? value : (tryJson(() => value) ?? '…');
+function argumentsOf({ streamed, given }: Call): string {
+  return asText(firstSet(streamed, given) ?? {});
 }
 
 function firstSet(...values: unknown[]): unknown {
@@ -124,7 +132,8 @@ function addBlocks(summary: Summary, blocks: unknown, position = 0): void {
       summary.addText(block.text);
     } else if (/(tool_use|_call)$/.test(kind)) {
       const given = firstSet(block.arguments, block.input, block.action);
-      summary.addCall(position, textAt(block, 'name') || kind, given, '', kind === 'server_tool_use');
+      const id = textAt(block, 'call_id') || textAt(block, 'id');
+      summary.addCall(position, { name: textAt(block, 'name') || kind, given, id, type: kind });
     }
   }
 }
@@ -146,7 +155,11 @@ function readChat(summary: Summary, event: Json): void {
     for (const call of [...listed(message.tool_calls), ...listed(message.function_call)]) {
       const called = objectAt(firstSet(at(call, 'function'), at(call, 'custom'), call));
       const [position, given] = [`${number} ${countAt(call, 'index')}`, firstSet(called.arguments, called.input)];
-      summary.addCall(position, textAt(called, 'name'), given, isStreamed ? textAt(call, 'id') : '');
+      summary.addCall(
+        position,
+        { name: textAt(called, 'name'), given, id: textAt(call, 'id'), choice: number },
+        isStreamed,
+      );
       summary.addArguments(position, given);
     }
   }
@@ -177,9 +190,11 @@ function readMessages(summary: Summary, event: Json): void {
 
 function readGemini(summary: Summary, event: Json): void {
   for (const candidate of objectsAt(event, 'candidates')) {
+    const choice = countAt(candidate, 'index');
     for (const part of objectsAt(candidate, 'content', 'parts')) {
-      if (!part.thought) summary.addText(part.text, countAt(candidate, 'index'));
-      summary.addCall(0, textAt(part, 'functionCall', 'name'), at(part, 'functionCall', 'args'));
+      if (!part.thought) summary.addText(part.text, choice);
+      const call = objectAt(part, 'functionCall');
+      summary.addCall(0, { name: textAt(call, 'name'), given: call.args, id: textAt(call, 'id'), choice });
     }
   }
 }
@@ -195,7 +210,9 @@ function readConverse(summary: Summary, event: Json): void {
   const position = countAt(event, 'contentBlockIndex');
   for (const block of [...objectsAt(event, 'output', 'message', 'content'), objectAt(event, 'start')]) {
     for (const part of [block, ...objectsAt(block, 'citationsContent', 'content')]) summary.addText(part.text);
-    summary.addCall(position, textAt(block, 'toolUse', 'name'), at(block, 'toolUse', 'input'));
+    const call = objectAt(block, 'toolUse');
+    const type = textAt(call, 'type') || 'tool_use';
+    summary.addCall(position, { name: textAt(call, 'name'), given: call.input, id: textAt(call, 'toolUseId'), type });
   }
   summary.addText(at(event, 'delta', 'text'));
   summary.addArguments(position, at(event, 'delta', 'toolUse', 'input'));

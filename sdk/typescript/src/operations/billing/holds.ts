@@ -158,6 +158,7 @@ export function holdResource(request: HoldRequest): Resource<Granted> {
   return {
     label,
     busyCode: 'CAPACITY_UNAVAILABLE',
+    isLimit: true,
     hasGrace: true, // the money must stay reserved while its work goes on
     acquire: (fields) =>
       operation('POST /holds', { body: { ...fields, scopeId, requirements, onExpiry, model, tentative } }),

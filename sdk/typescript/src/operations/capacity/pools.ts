@@ -16,6 +16,7 @@ export function poolSlots(
   return {
     label: withKey(label, key),
     busyCode: 'CAPACITY_UNAVAILABLE',
+    isLimit: true,
     target: { permitId, units, key },
     acquire: (fields) =>
       operation('POST /permits/{permitId}/acquire', { params: { permitId }, body: { ...fields, scopeId, units, key } }),

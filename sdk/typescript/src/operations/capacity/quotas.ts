@@ -9,7 +9,7 @@ import { clamp, now } from '../../runtime/clock.js';
 import type { Space } from '../../session/space.js';
 import type { Wire } from '../../transport/routes.js';
 import { createOrUndo, sendWithRetries } from '../background-retry.js';
-import { currentJob } from '../job-context.js';
+import { currentJob, waiterFields } from '../job-context.js';
 import { withKey } from '../limit-keys.js';
 import { type Poll, pollWhile } from '../long-poll.js';
 
@@ -60,7 +60,7 @@ async function waitOnce(
     );
 
   const ttlSeconds = Math.ceil(clamp((until - now()) / 1000 + TTL_MARGIN_SECONDS, TTL_SECONDS.min, TTL_SECONDS.max));
-  const body = { scopeId, holder: space.identity.holder, units, key, ttlSeconds };
+  const body = { scopeId, holder: space.identity.holder, units, key, ttlSeconds, ...(await waiterFields(space)) };
   const request = { params: { allowanceId }, body, busyUntil: until };
   const { body: joined } = await createOrUndo(space, 'POST /allowances/{allowanceId}/wait', request, abandon, signal);
   if (!isWaiting(joined)) return joined;

@@ -117,7 +117,7 @@ export async function replayOr(
 async function tryStep(routine: Routine, step: Step, start: HistoryRecord, tries: number): Promise<HistoryRecord> {
   const { execution } = routine;
   const key = stepKey(execution.store.id, start);
-  const inner = new Routine(execution, openResults, start.number, key, routine);
+  const inner = new Routine(execution, openResults, start.number, step.name, key, routine);
   const region = regions.getStore()!.child({ isStep: true });
   const fields = { kind: 'outcome', name: step.name, ends: start.number } as const;
   const [outcome] = await Promise.allSettled([regions.run(region, () => runFunction(inner, () => step.run(key)))]);

@@ -26,14 +26,18 @@ const BATCH_CHARACTERS = 100_000; // after which a batch takes no further write
 const FIELD_CHARACTERS = 100; // what a write or a piece adds to its strings
 const BATCH_MS = 100;
 const BATCH_MS_MAX = 3200; // after failures
+const JSON_KINDS = ['tool', 'tool-result']; // whose text is short and stays in one piece, so that a reader can decode it
 
 type Piece = Wire<'NewPiece'> & { text: string };
 type Outcome = Wire<'StreamsAppended'>['outcomes'][number];
 
-/** `key` is unique in the job. A part of the program's own has a `name`, and that of a model call has none. */
+/** What the pieces of a part share. `key` is unique in the job. The step is that around a model call. */
 export interface PartId {
   key: string;
+  kind: NonNullable<Piece['kind']>;
   name?: string | undefined;
+  step?: string | undefined;
+  stepNumber?: number | undefined;
 }
 
 export interface Write extends Wire<'StreamWrite'> {
@@ -44,6 +48,7 @@ export interface Write extends Wire<'StreamWrite'> {
 interface Draft {
   part: PartId;
   reset: boolean;
+  end: boolean;
   text: string;
 }
 
@@ -67,6 +72,8 @@ export class Outbox {
   constructor(
     readonly delivery: LeasedMessage,
     keepMs: number | undefined,
+    /** Whether the cluster takes the kinds and fields of feature level 8. */
+    readonly hasDetails: boolean,
   ) {
     this.#keepMs = keepMs;
   }
@@ -82,16 +89,17 @@ export class Outbox {
   }
 
   /** Adds well-formed text to a part. Beyond the stream's limit it is dropped, because the cluster then adds its marker. */
-  add(part: PartId, text: string, { reset = false } = {}): void {
+  add(part: PartId, text: string, { reset = false, end = false } = {}): void {
     if (this.#characters > STREAM_CHARACTERS_MAX) return;
     this.#characters += text.length;
     let draft = this.#latest.get(part.key);
     if (reset || draft === undefined) {
-      draft = { part, reset, text: '' };
+      draft = { part, reset, end, text: '' };
       this.#latest.set(part.key, draft);
       this.#drafts.push(draft);
     }
     draft.text += text;
+    draft.end = end;
     senderOf(this.delivery.space).add(this);
   }
 
@@ -118,31 +126,39 @@ export class Outbox {
     this.#numbered = [];
     const { space, message } = this.delivery;
     space.session.warnOnce(
-      `the stream of job ${message.taskId} has reached its limit of 4 MiB, which includes its sub-agents. The job goes ` +
-        'on, and readers get a marker instead of further text. Omit stream: true from the queues that nobody reads.',
+      `the stream of job ${message.taskId} has reached its limit of 4 MiB. The job goes on, and readers get a marker ` +
+        'instead of further text. Omit stream: true from the queues that nobody reads.',
     );
   }
 
   #numberDrafts(): void {
-    for (const { part, reset, text } of this.#drafts) {
-      const { key, name } = part;
-      const kind = name === undefined ? undefined : 'text';
-      let at = 0;
-      do {
-        let cut = text.slice(at, at + PIECE_CHARACTERS);
-        if (endsInsidePair(cut)) cut = text.slice(at, at + PIECE_CHARACTERS + 1);
-        this.#numbered.push({ key, kind, name, text: cut, reset: (reset && at === 0) || undefined });
-        at += cut.length;
-      } while (at < text.length);
-    }
+    for (const draft of this.#drafts) this.#numbered.push(...piecesOf(draft));
     this.#drafts = [];
     this.#latest.clear();
   }
 }
 
-/** The key and the name count too, because many short parts with long names could exceed the size of a request. */
-function sizeOf({ key, name = '', text }: Piece): number {
-  return FIELD_CHARACTERS + key.length + name.length + text.length;
+function* piecesOf({ part, reset, end, text }: Draft): Iterable<Piece> {
+  const fields = { ...part, kind: part.kind === 'model' ? undefined : part.kind };
+  const size = JSON_KINDS.includes(part.kind) ? WRITE_CHARACTERS_MAX : PIECE_CHARACTERS;
+  let at = 0;
+  do {
+    let cut = text.slice(at, at + size);
+    if (endsInsidePair(cut)) cut = text.slice(at, at + size + 1);
+    const isFirst = at === 0;
+    at += cut.length;
+    yield {
+      ...fields,
+      text: cut,
+      reset: (reset && isFirst) || undefined,
+      end: (end && at >= text.length) || undefined,
+    };
+  } while (at < text.length);
+}
+
+/** All strings count, because many short parts with long names could exceed the size of a request. */
+function sizeOf({ key, name = '', step = '', text }: Piece): number {
+  return FIELD_CHARACTERS + key.length + name.length + step.length + text.length;
 }
 
 const senders = new WeakMap<Connection, Map<string, Sender>>();

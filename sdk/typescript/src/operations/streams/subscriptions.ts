@@ -20,9 +20,13 @@ const READERS_MAX = 256; // the cluster's limit for one poll
 // The shortest time between two polls. A poll costs the node time for each of its readers, so large ones wait longer.
 const INTERVAL_MS = 50;
 const INTERVAL_MS_PER_READER = 0.4;
+const STATUS_MS = 1000; // no poll waits for a change of status, so readers ask for it this often
 const CURSOR = /^[0-9a-f-]{1,64}$/;
 
-export type Page = Wire<'StreamPage'>;
+export type Extra = NonNullable<Wire<'StreamPosition'>['include']>[number];
+/** A piece of the cluster's, or one that has a new status. */
+export type Row = Omit<Wire<'PieceView'>, 'kind'> & { kind: Wire<'PieceView'>['kind'] | 'status' };
+export type Page = Omit<Wire<'StreamPage'>, 'pieces'> & { pieces: Row[] };
 
 const polls = new Set<Poll>();
 
@@ -41,14 +45,60 @@ export class Subscription {
   readonly position: Wire<'StreamPosition'>;
   /** Whether the poll leaves it out until it has taken its pages. */
   isPaused = false;
-  readonly #poll: Poll;
+  /** When it asks for the job's status again, or `Infinity`. */
+  statusAt: number;
+  readonly #space: Space;
+  #poll: Poll | undefined;
+  #status = '';
   readonly #pages: (Page | Error)[] = [];
   #wake: (() => void) | undefined;
 
-  constructor(space: Space, taskId: string, after: string | undefined) {
-    this.position = { taskId, after };
-    this.#poll = [...polls].find((each) => each.canServe(space)) ?? new Poll(space.pin());
+  /** `include` is as in the HTTP API. Each new status then becomes a piece. */
+  constructor(space: Space, taskId: string, after: string | undefined, include: readonly Extra[] = []) {
+    const extras = [...new Set(include)].filter((extra) => extra !== 'status');
+    this.position = { taskId, after, include: extras.length > 0 ? extras : undefined };
+    this.statusAt = include.includes('status') ? 0 : Infinity;
+    this.#space = space;
+  }
+
+  /** Joins a poll, so that `nextPage` gets pages. */
+  follow(): void {
+    this.#poll = [...polls].find((each) => each.canServe(this.#space)) ?? new Poll(this.#space.pin());
     this.#poll.add(this);
+  }
+
+  /** Returns the next page without a poll, unless none is stored. */
+  async readStored(signal: AbortSignal | undefined): Promise<Page | undefined> {
+    const [page] = await duringAttempt(signal, (signal) => readPages(this.#space, [this.positionAt(now())], 0, signal));
+    if (page?.error !== undefined) throw errorOf(page.error);
+    return page && this.advance(page);
+  }
+
+  positionAt(time: number): Wire<'StreamPosition'> {
+    return time < this.statusAt
+      ? this.position
+      : { ...this.position, include: [...(this.position.include ?? []), 'status'] };
+  }
+
+  /** Moves past a page, and returns it as the reader gets it. */
+  advance(page: Page): Page {
+    const { cursor, jobId, status } = page;
+    this.position.after = cursor;
+    if (status === undefined || this.statusAt === Infinity) return page;
+    this.statusAt = (Math.floor(now() / STATUS_MS) + 1) * STATUS_MS; // so that all readers share a request
+    const text = JSON.stringify(status);
+    if (text === this.#status) return page;
+    this.#status = text;
+    const row: Row = {
+      cursor: cursor ?? '',
+      part: 'status',
+      jobId,
+      queue: status.queue,
+      kind: 'status',
+      text,
+      reset: true,
+    };
+    return { ...page, pieces: [...page.pieces, row] };
   }
 
   /**
@@ -65,7 +115,7 @@ export class Subscription {
 
   /** Leaves the poll. It may be called again. */
   close(): void {
-    this.#poll.remove(this);
+    this.#poll?.remove(this);
   }
 
   put(page: Page | Error): void {
@@ -79,7 +129,7 @@ export class Subscription {
     if (this.#pages.length > 0) return;
     if (this.isPaused) {
       this.isPaused = false;
-      this.#poll.noteChange();
+      this.#poll?.noteChange();
     }
     await withController([signal], (woken) => {
       this.#wake = () => woken.abort();
@@ -147,12 +197,11 @@ class Poll {
 
   /** Returns no pages if the signal aborts. */
   async #read(asking: readonly Subscription[], holdMs: number, signal: AbortSignal): Promise<Page[]> {
-    const space = this.#space;
-    const body = { streams: asking.map(({ position }) => position), waitMs: holdMs };
-    const send = (): Promise<Wire<'StreamsRead'>> =>
-      space.read('POST /streams/read', { body, holdMs, signal, throughFollower: true });
+    const time = now();
+    const positions = asking.map((each) => each.positionAt(time));
+    const waitMs = Math.min(holdMs, ...asking.map(({ statusAt }) => Math.ceil(Math.max(statusAt - time, 0))));
     try {
-      return (await retryTransient(space, send, { signal })).pages;
+      return await readPages(this.#space, positions, waitMs, signal);
     } catch (error) {
       if (signal.aborted) return [];
       throw error;
@@ -170,18 +219,28 @@ class Poll {
   }
 
   #deliver(subscription: Subscription, page: Page): void {
-    if (page.error !== undefined) {
-      this.#end(subscription, mapError(page.error.message, { code: page.error.code }));
-    } else if (page.state !== undefined) {
-      this.#end(subscription, page);
-    } else {
-      subscription.position.after = page.cursor;
-      subscription.put(page);
-    }
+    if (page.error !== undefined) this.#end(subscription, errorOf(page.error));
+    else if (page.state !== undefined) this.#end(subscription, subscription.advance(page));
+    else subscription.put(subscription.advance(page));
   }
 
   #end(subscription: Subscription, last: Page | Error): void {
     this.remove(subscription);
     subscription.put(last);
   }
+}
+
+async function readPages(
+  space: Space,
+  streams: Wire<'StreamPosition'>[],
+  holdMs: number,
+  signal: AbortSignal | undefined,
+): Promise<Page[]> {
+  const send = (): Promise<Wire<'StreamsRead'>> =>
+    space.read('POST /streams/read', { body: { streams, waitMs: holdMs }, holdMs, signal, throughFollower: true });
+  return (await retryTransient(space, send, { signal })).pages;
+}
+
+function errorOf({ code, message }: Wire<'StreamError'>): Error {
+  return mapError(message, { code });
 }

@@ -1,6 +1,6 @@
 /** What the handler of a durable job calls: `step`, `receive`, `receiveAny`, `jobVersion` and `jobStartedAt`. */
 
-import { checkCallback, checkName, checkOptions, show } from '../../arguments.js';
+import { checkCallback, checkFlag, checkName, checkOptions, show } from '../../arguments.js';
 import { delayMs, type Duration } from '../../durations.js';
 import { ConfigError, NonRetryableError } from '../../errors.js';
 import { isPlainObject } from '../../json.js';
@@ -13,6 +13,7 @@ import type { JobMessage } from '../../operations/durable/history/store.js';
 import { runWait } from '../../operations/durable/waits.js';
 import { declareTool } from '../../operations/durable/warnings/tools.js';
 import type { Stored } from '../../operations/payloads.js';
+import { unstreamed } from '../../operations/streams/choices.js';
 import { describeError } from '../../runtime/log.js';
 import { contexts } from '../context.js';
 import { checkAttempts } from '../declarations.js';
@@ -43,6 +44,11 @@ export interface StepOptions<This = unknown, Args extends unknown[] = unknown[]>
    * their names, and rebuilt without their constructors.
    */
   errors?: readonly ErrorClass[] | undefined;
+  /**
+   * Pass `false` to keep its model calls, its `part` blocks and the jobs that it sends out of every stream, at any depth.
+   * Their questions remain. Sending a job then needs feature level 8.
+   */
+  stream?: boolean | undefined;
 }
 
 /** The type of a step's result after it was recorded. */
@@ -66,7 +72,13 @@ export function step(fn: AnyFunction, options: StepOptions<never, never>): AnyFu
   if (options?.name === undefined) {
     throw new ConfigError("step: name is required, because minifiers rename functions; pass { name: 'refund' }");
   }
-  const { name, key, backoff = {} } = checkOptions(options, ['name', 'key', 'attempts', 'backoff', 'errors'], 'step');
+  const {
+    name,
+    key,
+    backoff = {},
+    stream = true,
+  } = checkOptions(options, ['name', 'key', 'attempts', 'backoff', 'errors', 'stream'], 'step');
+  checkFlag(stream, 'stream');
   checkName(name, 'name');
   checkCallback(key, 'key');
   declareTool(name);
@@ -102,7 +114,8 @@ export function step(fn: AnyFunction, options: StepOptions<never, never>): AnyFu
       const refusal = new NonRetryableError(`step '${name}': ${problem}${key ? '' : `. ${LOST_CHANGES}`}`, { cause });
       throw routine ? routine.interrupt(refusal) : refusal;
     }
-    const work = (): Promise<unknown> => call.invoke(fn, receiver, args);
+    const own = (): Promise<unknown> => call.invoke(fn, receiver, args);
+    const work = stream ? own : () => unstreamed.run(true, own);
     const invoke = routine ? () => warningOfChanges(routine.execution.job.space.session, name, args, work) : work;
     const run = (key: string): Promise<unknown> =>
       contexts.run({ context: { ...outer.context, key }, call, outer }, invoke);

@@ -6,7 +6,7 @@
  */
 
 import { hasCode } from '../../codes.js';
-import { ConfigError, TimeoutError, ValidationError } from '../../errors.js';
+import { ConfigError, DivergedError, TimeoutError, ValidationError } from '../../errors.js';
 import { minorUnit, parseAmount } from '../../money.js';
 import { type Budget, Charge, isSplit, reserveForCall, withExact } from '../../operations/billing/budgets.js';
 import { Bill } from '../../operations/billing/charges.js';
@@ -44,7 +44,7 @@ export class Attempt {
   readonly #run: Run;
   readonly #address: Address;
   readonly #job: JobContext;
-  #store: Store | undefined;
+  #durable: Execution | undefined;
   readonly #received: LeasedMessage;
   readonly #call: CallTracker;
   #bills: Bill[] = [];
@@ -83,8 +83,8 @@ export class Attempt {
     const backoffMs = (): number => retries.delayMs(message.attempt, false)!;
     const store =
       settings && new Store(this.#received, settings.version, settings.keepMs, { isAgent: settings.isAgent });
-    this.#store = store;
     const durable = store && new Execution(this.#job, store, { ...settings, isStopping, isListed, backoffMs });
+    this.#durable = durable;
     const check = durable && checkReplay ? resultCheck(this.#queue, this.#received, this.#run) : undefined;
     const timeout = retries.timeoutMs === Infinity ? undefined : new LinkedController();
     let cancelTimer = (): void => {};
@@ -198,12 +198,14 @@ export class Attempt {
     // Charge first, because returning a job frees its reservation for other workers.
     if (timedOut) await Promise.all(this.#bills.map((bill) => bill.payUnknown()));
     // Each further attempt of an agent would meet the same failure, for minutes at every level of a tree.
-    const isFutile = this.#store?.isAgent === true && followsFailedJob(error);
+    const isFutile = this.#durable?.store.isAgent === true && followsFailedJob(error);
     const retry = verdict === 'retry' && !isFutile;
     const ms = retry ? this.#queue.retries.delayMs(message.attempt, this.#address.hasRetryDelay) : undefined;
     const { remedy } = this.#job;
+    const errorSource = this.#sourceOf(error);
     const failing = this.#job.fail(error, {
       retry,
+      ...(errorSource !== undefined && (await space.featureLevel()) >= 8 && { errorSource }),
       ...(ms !== undefined && (await delayField(space, ms))),
       ...(remedy !== undefined && { error: `${describeError(error)}\n${remedy}` }),
     });
@@ -215,6 +217,13 @@ export class Attempt {
     if (wasLost || this.#endedWithRequest(error)) return;
     this.#span.fail(error);
     await this.#report(refusal ?? error, timedOut || refusal !== undefined);
+  }
+
+  /** Returns what a page may learn about the cause of an error. The cluster knows a budget's refusal anyway. */
+  #sourceOf(error: unknown): 'child' | 'replay' | 'provider' | undefined {
+    if (followsFailedJob(error)) return 'child';
+    if (error instanceof DivergedError) return 'replay';
+    return this.#durable?.hasModelFailed ? 'provider' : undefined;
   }
 
   /** Logs a failed attempt. Only the last has a stack, and not for a routine error: a timeout or a budget's refusal. */

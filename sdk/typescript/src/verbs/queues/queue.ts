@@ -20,6 +20,7 @@ import { writePrepared } from '../../operations/durable/engine/stored-values.js'
 import { toolPattern } from '../../operations/durable/warnings/tools.js';
 import { callingJob, duringAttempt } from '../../operations/job-context.js';
 import { retryWhileBusy } from '../../session/batch.js';
+import { parseChoice, type StreamContent } from '../../operations/streams/choices.js';
 import type { Space } from '../../session/space.js';
 import { currentRun, followsUse } from '../current-run.js';
 import { checkAttempts, declare, declareAgentAttempts, leaseSeconds } from '../declarations.js';
@@ -128,9 +129,10 @@ export interface QueueOptions<I = unknown, R = unknown> extends RequirementOptio
   repeatableTools?: readonly string[] | undefined;
   /**
    * Whether a durable job passes the text of its model calls, its `part` blocks and its open questions to the readers of
-   * `Job.stream`. Only workers need this option, and it needs feature level 7.
+   * `Job.stream`. Only workers need this option, and it needs feature level 7. Pass an object to add reasoning and tools,
+   * or to leave out the text of models.
    */
-  stream?: boolean | undefined;
+  stream?: boolean | StreamContent | undefined;
 }
 
 /** The options of `queue` without `durable`. Those that are listed here have other defaults. */
@@ -422,7 +424,7 @@ function withAgentDefaults(given: AgentOptions<never, never> & { durable?: unkno
 
 function durableSettings(options: QueueOptions<never, never>, isAgent: boolean): ExecutionSettings | undefined {
   const { durable = false, replayTimeout, pauseAfter, keepHistory, repeatableTools = [], stream = false } = options;
-  if (typeof stream !== 'boolean') throw new ConfigError(`stream: must be true or false, not ${show(stream)}`);
+  const choice = parseChoice(stream);
   if (typeof durable !== 'boolean') throw new ConfigError(`durable: must be true or false, not ${show(durable)}`);
   if (!Array.isArray(repeatableTools) || repeatableTools.some((name) => typeof name !== 'string')) {
     throw new ConfigError(
@@ -437,7 +439,7 @@ function durableSettings(options: QueueOptions<never, never>, isAgent: boolean):
       keepHistory,
       version: version === 1 ? undefined : version,
       repeatableTools: options.repeatableTools?.[0],
-      stream: stream || undefined,
+      stream: choice,
     };
     const [name] = Object.entries(given).find(([, value]) => value !== undefined) ?? [];
     if (name === undefined) return undefined;
@@ -455,7 +457,7 @@ function durableSettings(options: QueueOptions<never, never>, isAgent: boolean):
     pauseMs: pauseAfter === undefined ? undefined : durationMs(pauseAfter, 'pauseAfter'),
     repeatableTools: repeatableTools.map(toolPattern),
     isAgent,
-    streams: stream,
+    stream: choice,
   };
 }
 

@@ -4,6 +4,7 @@ import { checkName, checkWork, show } from '../../arguments.js';
 import { ConfigError } from '../../errors.js';
 import { type Routine, routines } from '../../operations/durable/state/routines.js';
 import { currentJob } from '../../operations/job-context.js';
+import { unstreamed } from '../../operations/streams/choices.js';
 import type { Part } from '../../operations/streams/parts.js';
 import { warnIfUnstreamed } from '../durable/lost-jobs.js';
 
@@ -49,7 +50,7 @@ function isThenable(value: unknown): boolean {
 }
 
 function open(routine: Routine | undefined, name: string): Part | undefined {
-  if (routine === undefined) return undefined;
+  if (routine === undefined || unstreamed.getStore()) return undefined;
   const count = (routine.streamParts.get(name) ?? 0) + 1;
   routine.streamParts.set(name, count);
   return routine.execution.store.stream?.namedPart(routine.number, name, count);

@@ -2,12 +2,15 @@
 
 import { type Abortable, checkOptions, show } from '../../arguments.js';
 import { ConfigError, CursorExpiredError, NotFoundError } from '../../errors.js';
-import { checkCursor, type Subscription } from '../../operations/streams/subscriptions.js';
+import { checkCursor, type Extra, type Subscription } from '../../operations/streams/subscriptions.js';
 import { now, startTimer } from '../../runtime/clock.js';
 import { describeError } from '../../runtime/log.js';
 import { LinkedController, onAbort, withController } from '../../runtime/signals.js';
 import { Job } from '../jobs.js';
-import { COMMENT, COMMENT_MS, type Encoder, ENCODERS, type Reason } from './sse-formats.js';
+import { AgUiEncoder } from './ag-ui.js';
+import { AiSdkEncoder } from './ai-sdk.js';
+import { type ExtraOptions, EXTRAS, extrasOf } from './pieces.js';
+import { COMMENT, COMMENT_MS, type Encoder, PiecesEncoder, type Reason } from './sse-formats.js';
 
 /** The headers of a response whose body is from `sse`. */
 export const SSE_HEADERS: Readonly<Record<string, string>> = Object.freeze({
@@ -17,11 +20,14 @@ export const SSE_HEADERS: Readonly<Record<string, string>> = Object.freeze({
   'x-vercel-ai-ui-message-stream': 'v1',
 });
 
-export interface SseOptions extends Abortable {
-  /** The request's `Last-Event-ID` header, if any. `ai-sdk` ignores it, and always sends the whole message. */
+/** By default, only the format `pieces` leaves out `reasoning` and `tools`. With `status`, a failure has its `cause`. */
+export interface SseOptions extends ExtraOptions, Abortable {
+  /** The request's `Last-Event-ID` header, if any. Only `pieces` uses it. */
   after?: string | string[] | null | undefined;
-  /** `pieces`, the default, is for `EventSource`. `ai-sdk` is for the AI SDK's `useChat`. */
-  format?: 'pieces' | 'ai-sdk' | undefined;
+  /** `pieces`, the default, is for `EventSource`. `ai-sdk` is for the AI SDK's `useChat`, and `ag-ui` for clients of AG-UI. */
+  format?: 'pieces' | 'ai-sdk' | 'ag-ui' | undefined;
+  /** For `ag-ui`, the decoded JSON body of the client's request. */
+  request?: unknown;
 }
 
 /**
@@ -34,11 +40,8 @@ export interface SseOptions extends Abortable {
  * event is named `end`, and has the job's `state`. If the stream cannot be read, that state is `unavailable`, with a
  * `message` for the user and a `reason`: `not_found`, `bad_cursor` or `error`. The error itself is logged.
  *
- * In the format `ai-sdk`, the job's own model calls are text. Other parts are `data-model`, `data-text`, `data-question`
- * and `data-incomplete`, each with `jobId`, `queue`, its whole `text` and any `name`. The last part is `data-end`, with
- * the data of `end`. Version 7 of the AI SDK withdraws the text of a repeated call by itself. Version 6 reports an error
- * instead, and the page must call `resumeStream()`. With version 6, also pass `useChat` a `Chat` of your own, or it
- * shows the text twice after a lost connection.
+ * The formats `ai-sdk` and `ag-ui` send the library's own events for the text, reasoning and tools that the job's queue
+ * streams. The reference has a page on these formats. `ag-ui` needs feature level 8, and ends at the job's next question.
  *
  * @example
  * const after = request.headers.get('last-event-id');
@@ -50,18 +53,23 @@ export interface SseOptions extends Abortable {
  * pipeline(Readable.fromWeb(sse(job)), response.writeHead(200, SSE_HEADERS), () => {});
  */
 export function sse(job: Job, options: SseOptions = {}): ReadableStream<Uint8Array> {
-  const { after, format = 'pieces', signal } = checkOptions(options, ['after', 'format', 'signal'], 'sse');
+  const {
+    after,
+    format = 'pieces',
+    request,
+    signal,
+  } = checkOptions(options, ['after', 'format', 'request', ...EXTRAS, 'signal'], 'sse');
   if (!(job instanceof Job)) {
     throw new ConfigError(`job: must be a Job, such as queue.job(id) returns, not ${show(job)}`);
   }
-  if (!Object.hasOwn(ENCODERS, format)) {
-    throw new ConfigError(`format: must be 'pieces' or 'ai-sdk', not ${show(format)}`);
-  }
+  const encoder = encoderFor(format, request);
+  const reading = {
+    after: format === 'pieces' ? after : undefined,
+    include: [...extrasOf(options), ...encoder.needs],
+    optional: encoder.wants.filter((name) => name === 'ends' || options[name] !== false),
+  };
   const cancelled = new LinkedController();
-  const texts = respond(job, format === 'pieces' ? after : undefined, new ENCODERS[format](), [
-    signal,
-    cancelled.signal,
-  ]);
+  const texts = respond(job, reading, encoder, [signal, cancelled.signal]);
   return new ReadableStream<Uint8Array>({
     async pull(controller) {
       const { done, value } = await texts.next();
@@ -76,9 +84,27 @@ export function sse(job: Job, options: SseOptions = {}): ReadableStream<Uint8Arr
   });
 }
 
+/** @internal */
+export function encoderFor(format: string, request: unknown): Encoder {
+  if (format === 'ag-ui') return new AgUiEncoder(request);
+  if (format !== 'pieces' && format !== 'ai-sdk') {
+    throw new ConfigError(`format: must be 'pieces', 'ai-sdk' or 'ag-ui', not ${show(format)}`);
+  }
+  if (request !== undefined) {
+    throw new ConfigError(`request: has no effect in the format '${format}'; omit it, or pass format: 'ag-ui'`);
+  }
+  return format === 'pieces' ? new PiecesEncoder() : new AiSdkEncoder();
+}
+
+interface Reading {
+  after: unknown;
+  include: readonly Extra[];
+  optional: readonly Extra[];
+}
+
 async function* respond(
   job: Job,
-  after: unknown,
+  reading: Reading,
   encoder: Encoder,
   signals: readonly (AbortSignal | undefined)[],
 ): AsyncGenerator<string, void> {
@@ -86,7 +112,7 @@ async function* respond(
   const stopped = new LinkedController(signals);
   try {
     let subscription: Subscription | undefined;
-    while ((subscription = await subscribe(job, after, stopped.signal)) === undefined) yield COMMENT;
+    while ((subscription = await subscribe(job, reading, stopped.signal)) === undefined) yield COMMENT;
     yield* encodePages(subscription, encoder, stopped.signal);
   } catch (error) {
     if (stopped.signal.aborted) return;
@@ -99,11 +125,11 @@ async function* respond(
 }
 
 /** Returns `undefined` when a comment is due, as in an outage. */
-function subscribe(job: Job, after: unknown, signal: AbortSignal): Promise<Subscription | undefined> {
+function subscribe(job: Job, reading: Reading, signal: AbortSignal): Promise<Subscription | undefined> {
   return withController([signal], async (attempt) => {
     const stopTimer = startTimer(COMMENT_MS, () => attempt.abort());
     try {
-      return await Job.subscribe(job, cursorOf(after), attempt.signal);
+      return await Job.subscribe(job, { ...reading, after: cursorOf(reading.after) }, attempt.signal);
     } catch (error) {
       if (attempt.signal.aborted && !signal.aborted) return undefined;
       throw error;
@@ -114,14 +140,14 @@ function subscribe(job: Job, after: unknown, signal: AbortSignal): Promise<Subsc
 }
 
 async function* encodePages(subscription: Subscription, encoder: Encoder, signal: AbortSignal): AsyncGenerator<string> {
+  subscription.follow();
   const stopListening = onAbort(signal, () => subscription.close()); // the server may never ask for more
   const began = now();
   try {
-    for (;;) {
+    while (!encoder.hasEnded) {
       const page = await subscription.nextPage(began + encoder.dueAt - now(), signal);
       const text = encoder.encode(page, now() - began);
       if (text !== '') yield text;
-      if (page?.state !== undefined) return;
     }
   } finally {
     stopListening();

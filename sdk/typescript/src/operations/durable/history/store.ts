@@ -20,7 +20,7 @@ import type { BodyOf, RequestParts, Wire } from '../../../transport/routes.js';
 import type { LeasedMessage } from '../../consuming/deliveries.js';
 import { hasStore, STORE_SETTING } from '../../payload-store.js';
 import { isReference, MARKER, PAYLOAD_BYTES, type Reference } from '../../payloads.js';
-import type { JobStream } from '../../streams/parts.js';
+import type { JobStream } from '../../streams/job-streams.js';
 import { failureText, shorten } from './content.js';
 import { type Description, toJson } from './exceptions.js';
 import { type Body, HANDLER, History, type HistoryRecord, isAbortedOnPurpose, isStart, placeOf } from './rules.js';
@@ -551,7 +551,7 @@ export class Store {
       await this.#write(batch, withRetries);
     }
     // Only now, or a crash could leave a record without its text.
-    for (const key of streamParts) this.stream?.resetModelPart(key);
+    for (const key of streamParts) this.stream?.resetCall(key);
   }
 
   /** Sends changes to the history with the stream's pieces. If those are too many, the first go ahead alone. */

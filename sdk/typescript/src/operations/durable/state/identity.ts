@@ -20,7 +20,7 @@ const nextDelays = new Map<string, number>(); // in seconds, by client and job, 
 /** Reads the history, and sets the job's version and ID. Throws `RetryLater` for a job of a later version. */
 export async function openHistory(execution: Execution): Promise<void> {
   const { job, store, settings } = execution;
-  if (settings.streams) await attachStream(execution);
+  if (settings.stream) await attachStream(execution, settings.stream);
   await store.load();
   const needed = chooseVersion(job, store, settings.version);
   if (needed > settings.version) {

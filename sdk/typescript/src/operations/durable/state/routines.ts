@@ -1,5 +1,6 @@
 /** The state of one attempt at a durable job, and of its running routines. */
 
+import type { Choice } from '../../streams/choices.js';
 import { isRunstateError } from '../../../errors.js';
 import { callStorage } from '../../../runtime/call-state.js';
 import { now, sleep, startTimer, waitAtMost } from '../../../runtime/clock.js';
@@ -74,8 +75,8 @@ export interface ExecutionSettings {
   pauseMs: number | undefined;
   /** Whether new jobs follow the rules of `agent`. */
   isAgent: boolean;
-  /** Whether its jobs stream their text. */
-  streams: boolean;
+  /** What its jobs stream. */
+  stream: Choice | undefined;
   /** Returns whether the worker is shutting down. */
   isStopping?(): boolean;
   /** Returns the queue's delay after a failure of this attempt. */
@@ -172,6 +173,8 @@ export class Execution {
   hasReadVersion = false;
   /** Whether a request has been sent again without its stale thinking. */
   hasDroppedThinking = false;
+  /** Whether the model call that ended last has failed. */
+  hasModelFailed = false;
   readonly dates: DateWatch;
   /** The credentials of its model requests. A client may add them to an error, which a step then records. */
   readonly secrets = new Set<string>();
@@ -284,6 +287,7 @@ export class Routine {
     readonly execution: Execution,
     openResults: (routine: Routine) => Results,
     readonly number = HANDLER,
+    readonly name = '',
     readonly key = '',
     readonly parent?: Routine,
   ) {

@@ -2,13 +2,14 @@
 
 import { ConfigError } from '../../../errors.js';
 import type { Wire } from '../../../transport/routes.js';
+import type { Choice } from '../../streams/choices.js';
+import { JobStream } from '../../streams/job-streams.js';
 import { Outbox } from '../../streams/outbox.js';
-import { JobStream } from '../../streams/parts.js';
 import type { Execution } from './routines.js';
 import { HANDLER } from '../history/rules.js';
 
 /** Call this before the history's first write, because one without a stream marks the stream as incomplete. */
-export async function attachStream({ job, store }: Execution): Promise<void> {
+export async function attachStream({ job, store }: Execution, choice: Choice): Promise<void> {
   job.streams = true;
   try {
     await store.retry(() => job.space.requireLevel(7, 'stream: true'));
@@ -16,7 +17,14 @@ export async function attachStream({ job, store }: Execution): Promise<void> {
     if (!(error instanceof ConfigError)) throw error;
     return job.space.session.warnOnce(`${error.message} Until then, jobs run without a stream.`);
   }
-  store.stream = new JobStream(new Outbox(job.delivery, store.keepMs));
+  const hasDetails = (await store.retry(() => job.space.featureLevel())) >= 8;
+  if (!hasDetails && (choice.reasoning || choice.tools)) {
+    job.space.session.warnOnce(
+      'streams have no reasoning and no tools until you raise the cluster to feature level 8.',
+    );
+  }
+  const possible = hasDetails ? choice : { ...choice, reasoning: false, tools: false };
+  store.stream = new JobStream(new Outbox(job.delivery, store.keepMs, hasDetails), possible);
   job.delivery.beforeOutcome = () => store.sendPieces();
 }
 
@@ -34,6 +42,7 @@ export async function resumeStream(execution: Execution): Promise<void> {
 /** Returns the job's own pieces. An imported job has none, and its page has an error instead. */
 async function readOwn({ job, store }: Execution): Promise<Wire<'PieceView'>[]> {
   const position: Wire<'StreamPosition'> = { taskId: job.taskId!, own: true };
+  if (store.stream?.outbox.hasDetails) position.include = ['reasoning', 'tools', 'ends'];
   const read: Wire<'PieceView'>[][] = [];
   for (;;) {
     const { pages } = await store.retry(() => job.space.read('POST /streams/read', { body: { streams: [position] } }));

@@ -1,0 +1,73 @@
+/** Puts what a program has chosen of one live model call into its job's stream. */
+
+import type { Routine } from '../operations/durable/state/routines.js';
+import { type CallParts, showResults } from '../operations/streams/call-parts.js';
+import { showsTool } from '../operations/streams/choices.js';
+import type { JobStream } from '../operations/streams/job-streams.js';
+import type { Part } from '../operations/streams/parts.js';
+import type { Json } from './formats/fields.js';
+import { reasoningIn } from './formats/reasoning.js';
+import { Summary } from './formats/summaries.js';
+import { latestResults } from './formats/tool-results.js';
+import type { Api } from './usage.js';
+
+/** One call, from its request to its record. What is not chosen is not even looked for. */
+export class StreamedCall {
+  readonly summary: Summary;
+  readonly #stream: JobStream;
+  readonly #api: Api;
+  readonly #parts: CallParts;
+  /** Until text follows it. */
+  #reasoning: Part | undefined;
+  #hasReasoning = false;
+
+  constructor({ name, number }: Routine, stream: JobStream, api: Api) {
+    this.#stream = stream;
+    this.#api = api;
+    this.#parts = stream.newCall(name, number);
+    this.summary = new Summary(api, stream.choice.text ? this.#parts.add('model') : undefined);
+  }
+
+  /** Notes that the request is being sent, and shows the results of tools that it has. */
+  begin(readBody: () => Json): void {
+    this.#stream.beginCall(this.#parts);
+    const tools = this.#stream.choice.tools ? this.#stream.tools() : [];
+    if (tools.length > 0) showResults(tools, latestResults(readBody()));
+  }
+
+  /** Reads a whole response, or the next event of a stream. */
+  add(event: Json): void {
+    const text = this.#stream.choice.reasoning ? reasoningIn(this.#api, event, !this.#hasReasoning) : '';
+    if (text !== '') {
+      this.#hasReasoning = true;
+      this.#reasoning ??= this.#parts.add('reasoning');
+      this.#reasoning.write(text);
+    }
+    this.summary.add(event);
+    if (this.#reasoning !== undefined && this.summary.hasText && text === '') {
+      this.#reasoning.end();
+      this.#reasoning = undefined;
+    }
+  }
+
+  /** Returns the key that the call's record must name, or `undefined` if nothing of the call may stay. */
+  end({ failed, isCutOff }: { failed: boolean; isCutOff: boolean }): string | undefined {
+    if (failed && !(isCutOff && this.#stream.keepCutOff(this.#parts))) return undefined;
+    if (this.#stream.choice.tools && !failed) this.#showTools();
+    return this.#stream.endCall(this.#parts) ? this.#parts.id.key : undefined;
+  }
+
+  withdraw(): void {
+    this.#parts.clear();
+  }
+
+  /** A call appears only when its response is complete, because its arguments may be cut off until then. */
+  #showTools(): void {
+    const usedIds = new Set(this.#stream.tools().map(({ id }) => id));
+    for (const call of this.summary.toolCalls().filter(({ name }) => showsTool(this.#stream.choice, name))) {
+      const tool = this.#parts.addTool(call, usedIds);
+      usedIds.add(tool.id);
+      if (call.isHosted) tool.show(''); // its result is no message of the program's, and may be encrypted
+    }
+  }
+}

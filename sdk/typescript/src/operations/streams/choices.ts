@@ -1,0 +1,57 @@
+/** What a program has chosen to show in a job's stream. */
+
+import { checkFlag, checkOptions, show } from '../../arguments.js';
+import { ConfigError } from '../../errors.js';
+import { isPlainObject } from '../../json.js';
+import { callStorage } from '../../runtime/call-state.js';
+
+/** Set inside a step with `stream: false`. */
+export const unstreamed = callStorage<true>();
+
+/** What the stream of a queue's jobs has, besides their questions and `part` blocks. */
+export interface StreamContent {
+  /** Whether it has the text of model calls. Defaults to true. */
+  text?: boolean | undefined;
+  /** Whether it has the reasoning that the provider shows. Defaults to false. */
+  reasoning?: boolean | undefined;
+  /** `true`, or the names of the tools whose calls and results it has. Defaults to false. */
+  tools?: boolean | readonly string[] | undefined;
+}
+
+/** Valid `StreamContent`. */
+export interface Choice {
+  text: boolean;
+  reasoning: boolean;
+  tools: boolean | ReadonlySet<string>;
+}
+
+/** Returns what the option `stream` chooses, or `undefined` for no stream. Throws `ConfigError`. */
+export function parseChoice(stream: boolean | StreamContent): Choice | undefined {
+  if (stream === false) return undefined;
+  if (stream !== true && !isPlainObject(stream)) {
+    throw new ConfigError(`stream: must be true or false, or options such as { tools: true }, not ${show(stream)}`);
+  }
+  const given: StreamContent = stream === true ? {} : stream;
+  const {
+    text = true,
+    reasoning = false,
+    tools = false,
+  } = checkOptions(given, ['text', 'reasoning', 'tools'], 'stream');
+  return {
+    text: checkFlag(text, 'stream.text'),
+    reasoning: checkFlag(reasoning, 'stream.reasoning'),
+    tools: parseTools(tools),
+  };
+}
+
+export function showsTool({ tools }: Choice, name: string): boolean {
+  return typeof tools === 'boolean' ? tools : tools.has(name);
+}
+
+function parseTools(tools: unknown): Choice['tools'] {
+  if (typeof tools === 'boolean') return tools;
+  if (!Array.isArray(tools) || !tools.every((name) => typeof name === 'string')) {
+    throw new ConfigError(`stream.tools: must be true, false or an array of names, not ${show(tools)}`);
+  }
+  return tools.length > 0 && new Set(tools);
+}

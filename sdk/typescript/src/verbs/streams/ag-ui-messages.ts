@@ -1,0 +1,153 @@
+/**
+ * The messages that an AG-UI client has, and the events that change them.
+ *
+ * A model call is one assistant message, with its tool calls. Its reasoning and each result are messages of their own. If a
+ * part continues after its message has ended, the rest is a further message, whose ID ends with `@` and a count.
+ */
+
+import type { Chunk, Part } from './chat-formats.js';
+
+export interface Message {
+  id: string;
+  role?: unknown;
+  content?: unknown;
+  toolCalls?: { id: string; type?: string; function?: object }[] | null;
+  toolCallId?: unknown;
+}
+
+/** The messages after the last one of the user are those of the job. */
+export class Messages {
+  readonly #earlier: Message[];
+  readonly #earlierCalls: Set<string>;
+  readonly #own: Map<string, Message>;
+  /** By the IDs of the parts of tool calls and results. */
+  readonly #callIds = new Map<string, string>();
+  #open: { part: Part; message: Message & { content: string } } | undefined;
+  readonly #runId: string;
+  #snapshots = 0;
+
+  constructor(messages: readonly Message[], runId: string) {
+    const turn = messages.findLastIndex(({ role }) => role === 'user') + 1;
+    this.#earlier = messages.slice(0, turn);
+    this.#earlierCalls = new Set(callIdsOf(this.#earlier));
+    this.#own = new Map(messages.slice(turn).map((message) => [message.id, { ...message }]));
+    this.#runId = runId;
+  }
+
+  /** Notes how much of a part the request had. */
+  compare(part: Part): void {
+    if (part.kind === 'model' || part.kind === 'reasoning') {
+      const had = this.#holding(part)
+        .map(({ content }) => (typeof content === 'string' ? content : ''))
+        .join('');
+      part.sent = had.length;
+      part.isWithdrawn = !part.text.startsWith(had);
+      return;
+    }
+    const text = part.text || part.first.text;
+    if (text === '') return;
+    const callId = this.#callId(part, text);
+    const own = [...this.#own.values()];
+    const hasIt =
+      part.kind === 'tool' ? callIdsOf(own).includes(callId) : own.some(({ toolCallId }) => toolCallId === callId);
+    part.sent = hasIt ? text.length : 0;
+    part.isWithdrawn = hasIt && part.text === '';
+  }
+
+  /** Yields the events for the new text of a part. */
+  *add(part: Part, text: string): Iterable<Chunk> {
+    if (this.#open?.part !== part) yield* this.close();
+    if (part.kind === 'tool') {
+      yield* this.#addCall(part);
+    } else if (part.kind === 'tool-result') {
+      const { result: content } = JSON.parse(text) as { result: string };
+      const result = { toolCallId: this.#callId(part, text), role: 'tool', content };
+      this.#own.set(part.id, { id: part.id, ...result });
+      yield { type: 'TOOL_CALL_RESULT', messageId: part.id, ...result };
+    } else {
+      yield* this.#addText(part, text);
+    }
+  }
+
+  /** Ends the message that is growing, if any. */
+  *close(): Iterable<Chunk> {
+    if (this.#open === undefined) return;
+    const { id, role } = this.#open.message;
+    this.#open = undefined;
+    const types = role === 'reasoning' ? ['REASONING_MESSAGE_END', 'REASONING_END'] : ['TEXT_MESSAGE_END'];
+    for (const type of types) yield { type, messageId: id };
+  }
+
+  /** Takes parts back. Only a snapshot does that. */
+  *withdraw(parts: readonly Part[]): Iterable<Chunk> {
+    yield* this.close();
+    for (const part of parts) {
+      this.#remove(part);
+      part.sent = 0;
+      part.isWithdrawn = false;
+    }
+    // assistant-ui restores its latest message after a snapshot, and moves the last reasoning into the next message.
+    // Two empty messages leave it nothing to restore.
+    this.#snapshots++;
+    for (const name of 'ab') {
+      const messageId = `${this.#runId}.${this.#snapshots}.${name}`;
+      yield { type: 'TEXT_MESSAGE_START', messageId, role: 'assistant' };
+      yield { type: 'TEXT_MESSAGE_END', messageId };
+    }
+    yield { type: 'MESSAGES_SNAPSHOT', messages: [...this.#earlier, ...this.#own.values()] };
+  }
+
+  *#addText(part: Part, text: string): Iterable<Chunk> {
+    const isReasoning = part.kind === 'reasoning';
+    const kind = isReasoning ? 'REASONING' : 'TEXT';
+    if (this.#open === undefined) {
+      const count = this.#holding(part).length;
+      const id = count > 0 ? `${part.id}@${count}` : part.id;
+      const role = isReasoning ? 'reasoning' : 'assistant';
+      this.#open = { part, message: { id, role, content: '' } };
+      this.#own.set(id, this.#open.message);
+      if (isReasoning) yield { type: 'REASONING_START', messageId: id };
+      yield { type: `${kind}_MESSAGE_START`, messageId: id, role };
+    }
+    this.#open.message.content += text;
+    yield { type: `${kind}_MESSAGE_CONTENT`, messageId: this.#open.message.id, delta: text };
+  }
+
+  *#addCall(part: Part): Iterable<Chunk> {
+    const id = this.#callId(part, part.text);
+    const called = { name: part.first.name, arguments: (JSON.parse(part.text) as { arguments: string }).arguments };
+    const parentId = part.id.slice(0, part.id.lastIndexOf('.'));
+    const parent: Message = this.#own.get(parentId) ?? { id: parentId, role: 'assistant' };
+    parent.toolCalls = [...(parent.toolCalls ?? []), { id, type: 'function', function: called }];
+    this.#own.set(parentId, parent);
+    yield { type: 'TOOL_CALL_START', toolCallId: id, toolCallName: called.name, parentMessageId: parentId };
+    yield { type: 'TOOL_CALL_ARGS', toolCallId: id, delta: called.arguments };
+    yield { type: 'TOOL_CALL_END', toolCallId: id };
+  }
+
+  /** Some servers use the same IDs in every turn, and clients would then change the card of an earlier one. */
+  #callId(part: Part, text: string): string {
+    const { id } = JSON.parse(text) as { id: string };
+    const callId = this.#earlierCalls.has(id) ? part.id.replace(/\.result$/, '') : id;
+    this.#callIds.set(part.id, callId);
+    return callId;
+  }
+
+  #holding(part: Part): Message[] {
+    return [...this.#own.values()].filter(({ id }) => id.split('@', 1)[0] === part.id);
+  }
+
+  #remove(part: Part): void {
+    const callId = this.#callIds.get(part.id);
+    for (const message of this.#own.values()) {
+      if (part.kind === 'tool' && message.toolCalls)
+        message.toolCalls = message.toolCalls.filter(({ id }) => id !== callId);
+      else if (callId !== undefined && message.toolCallId === callId) this.#own.delete(message.id);
+    }
+    for (const message of this.#holding(part)) message.content = ''; // clients keep the reasoning that a snapshot omits
+  }
+}
+
+function callIdsOf(messages: readonly Message[]): string[] {
+  return messages.flatMap(({ toolCalls }) => toolCalls ?? []).map(({ id }) => id);
+}

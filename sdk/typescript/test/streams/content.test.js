@@ -1,0 +1,217 @@
+// A stream has what its program has chosen, and nothing else.
+
+import assert from 'node:assert/strict';
+import { it } from 'node:test';
+import { ask, ConfigError, DivergedError, NonRetryableError, part, RetryLater, sse, step } from 'runstate-cluster-sdk';
+import { StreamedCall } from '../../dist/llm/streamed-call.js';
+import { parseChoice } from '../../dist/operations/streams/choices.js';
+import { JobStream } from '../../dist/operations/streams/job-streams.js';
+import { connect, REPLY, REQUEST } from '../durable/models.js';
+import { test } from '../durable/scene.js';
+import { cases } from '../support/fixtures.js';
+import { eventually, HANG_SECONDS } from '../support/server.js';
+import { follow, pageOf, readAll, runAgent, startAgent } from './pages.js';
+
+const EVERYTHING = { reasoning: true, tools: true };
+const CHOSEN = { reasoning: true, tools: ['refund', 'web_search_call'] };
+
+/** Returns the kind, name and text of each part, after a response and the request that follows it. */
+function partsAfter(choice, { api, events, next }) {
+  const parts = new Map();
+  const add = (id, text, { reset } = {}) => parts.set(id, (reset ? '' : (parts.get(id) ?? '')) + text);
+  const stream = new JobStream({ add, hasDetails: true }, parseChoice(choice));
+  const call = new StreamedCall({ name: '', number: 0 }, stream, api);
+  events.forEach((event) => call.add(event));
+  const key = call.end({ failed: false, isCutOff: false }) ?? 'none';
+  new StreamedCall({ name: '', number: 0 }, stream, api).begin(() => next);
+  return [...parts].map(([{ kind, name = null }, text]) => [kind, name, text.replace(key, 'KEY')]);
+}
+
+for (const each of cases('stream_content', 'calls')) {
+  it(each.name, () => {
+    assert.deepEqual(partsAfter(CHOSEN, each), each.parts);
+    assert.deepEqual(
+      partsAfter(true, each),
+      each.parts.filter(([kind]) => kind === 'model'),
+    );
+    assert.deepEqual(partsAfter({ text: false }, each), []);
+  });
+}
+
+it('shortens large arguments and results, and marks them', () => {
+  const long = '🌊'.repeat(100_000);
+  const events = [
+    { choices: [{ message: { tool_calls: [{ id: 'c1', function: { name: 'refund', arguments: long } }] } }] },
+  ];
+  const next = { messages: [{ role: 'tool', tool_call_id: 'c1', content: long }] };
+  const kept = '🌊'.repeat(8000);
+  assert.deepEqual(
+    partsAfter(CHOSEN, { api: 'chat', events, next }).map(([, , text]) => JSON.parse(text)),
+    [
+      { id: 'c1', arguments: kept, shortened: true },
+      { id: 'c1', result: kept, shortened: true },
+    ],
+  );
+});
+
+it('refuses an invalid choice', () => {
+  for (const stream of [{ tool: true }, { tools: 'refund' }, { tools: [1] }, { text: 0 }, ['text'], 'all']) {
+    assert.throws(() => parseChoice(stream), ConfigError);
+  }
+  assert.throws(() => step(() => {}, { name: 'screen', stream: 'no' }), ConfigError);
+});
+
+const calls = (...names) => names.map((name) => ({ id: name, function: { name, arguments: '{}' } }));
+
+/** Returns a function that gets a message from the provider. `after` has the results of tools, by name. */
+function replier(s, options = { rpm: 100_000 }) {
+  const respond = ({ body }) => {
+    const { reply } = JSON.parse(body);
+    return Response.json({ ...REPLY, choices: [{ message: reply, finish_reason: 'stop' }] }, { status: reply.status });
+  };
+  const post = connect(s, respond, options);
+  return async (reply, after = {}) => {
+    const results = Object.entries(after).map(([name, content]) => ({ role: 'tool', tool_call_id: name, content }));
+    const messages = [{ role: 'assistant', tool_calls: calls(...Object.keys(after)) }, ...results];
+    await (await post({ ...REQUEST, messages, reply })).text();
+  };
+}
+
+/** Returns what every kind of reader can get. */
+async function allBytes(job) {
+  const request = { threadId: 't', runId: 'r', messages: [] };
+  const formats = [{ ...EVERYTHING, ends: true }, { format: 'ai-sdk' }, { format: 'ag-ui', request }];
+  return (await Promise.all(formats.map((each) => new Response(sse(job, { status: true, ...each })).text()))).join();
+}
+
+test('shows tools once through wakes, and only to readers that ask', async (s) => {
+  const reply = replier(s);
+  const plain = await runAgent(
+    s,
+    async () => {
+      await reply({ reasoning: 'Hm', content: 'Wait.', tool_calls: calls('refund', 'PRIVATE') });
+      if (s.firstTime('called')) throw new RetryLater(0);
+      await step(() => reply({ content: 'Done.' }, { refund: 'done', PRIVATE: 'PRIVATE' }), { name: 'write' })();
+      if (s.firstTime('answered')) throw new RetryLater(0);
+    },
+    { stream: CHOSEN },
+  );
+  const pieces = await readAll(s.job, { ...EVERYTHING, ends: true, wait: false });
+  assert.deepEqual(
+    pieces.filter(({ text }) => text).map((each) => [each.kind, each.step, each.data ?? each.text]),
+    [
+      ['reasoning', undefined, 'Hm'],
+      ['model', undefined, 'Wait.'],
+      ['tool', undefined, { id: 'refund', arguments: '{}' }],
+      ['tool-result', undefined, { id: 'refund', result: 'done' }],
+      ['model', 'write', 'Done.'],
+    ],
+  );
+  assert.deepEqual([pieces.filter(({ end }) => end).length, pieces.some(({ reset }) => reset)], [5, false]);
+  assert.deepEqual(
+    plain.map(({ kind, end }) => [kind, end]),
+    [
+      ['model', undefined],
+      ['model', undefined],
+    ],
+  );
+  assert.doesNotMatch(await allBytes(s.job), /PRIVATE/);
+});
+
+for (const [fromStep, thought] of [
+  [1, 'thought 2'],
+  [2, 'thought 1'],
+]) {
+  test(`keeps only what follows a retry from step ${fromStep}`, async (s) => {
+    const reply = replier(s);
+    let pass = 0;
+    const refund = step(() => `result ${pass}`, { name: 'refund' });
+    await (
+      await startAgent(
+        s,
+        async () => {
+          pass += 1;
+          await reply({ reasoning: fromStep === 1 ? `thought ${pass}` : thought, tool_calls: calls('refund') });
+          await reply({}, { refund: await refund() });
+          if (pass === 1) throw new NonRetryableError('a wrong refund');
+        },
+        { stream: CHOSEN },
+      )
+    ).ended;
+    await s.job.retry({ fromStep });
+    await s.job.result({ timeout: HANG_SECONDS });
+    const tool = ['{"id":"refund","arguments":"{}"}', '{"id":"refund","result":"result 2"}'];
+    assert.deepEqual(pageOf(await readAll(s.job, EVERYTHING)), [thought, ...tool]);
+  });
+}
+
+test('shows only the questions of a step without a stream, at any depth', async (s) => {
+  const reply = replier(s);
+  const check = async (content) => (await reply({ content }), content === 'PRIVATE asked' ? ask('Go on?') : null);
+  const checkers = s.rs.agent('checkers', check, { stream: true });
+  const inner = step(() => reply({ reasoning: 'PRIVATE', content: 'PRIVATE', tool_calls: calls('PRIVATE') }), {
+    name: 'inner',
+  });
+  const screen = async (write) => {
+    write('PRIVATE');
+    part('verdict', (own) => own('PRIVATE'));
+    await inner();
+    await checkers.gather(['PRIVATE gathered']);
+    await checkers('PRIVATE asked');
+  };
+  const reader = await startAgent(
+    s,
+    async () => {
+      await part('status', (write) => step(() => screen(write), { name: 'screen', stream: false })());
+      await checkers('Shown.');
+    },
+    { stream: EVERYTHING },
+  );
+  const question = await eventually(() => reader.pieces.find(({ data }) => data === 'Go on?'));
+  await (await s.rs.question(question.part)).answer(true);
+  assert.deepEqual(pageOf(await reader.ended), ['Shown.']);
+  assert.doesNotMatch(await allBytes(s.job), /PRIVATE/);
+});
+
+test('says that a handler waits for the meter, and reads what is stored without waiting', async (s) => {
+  const reply = replier(s, { rpm: 1, timeout: '1h' });
+  await startAgent(s, async () => (await reply({ content: 'One' }), await reply({ content: 'Two' })));
+  const { pieces, ended } = follow(s.job, { status: true });
+  await eventually(() => pieces.some(({ data }) => data?.state === 'limited'));
+  assert.match((await s.job.status()).limitedBy, /rpm/);
+  assert.deepEqual(pageOf(await readAll(s.job, { wait: false })), ['One']);
+  await s.job.cancel();
+  assert.equal((await ended).at(-1).data.state, 'cancelled');
+});
+
+for (const cause of ['provider', 'error', 'diverged']) {
+  test(`ends with the cause '${cause}' of a sub-agent's failure`, async (s) => {
+    const reply = replier(s);
+    const member = s.rs.agent('members', async () => {
+      await reply({ status: 500 });
+      if (cause !== 'provider') await reply({ content: 'Another model answers.' });
+      throw new (cause === 'diverged' ? DivergedError : NonRetryableError)('PRIVATE');
+    });
+    await (
+      await startAgent(s, () => member.gather([1]))
+    ).ended;
+    const body = await allBytes(s.job);
+    assert.ok(body.includes(`data: {"state":"failed","cause":"${cause}"}`));
+    assert.doesNotMatch(body, /PRIVATE/);
+  });
+}
+
+test('lets a route leave out what a chat format sends by default', async (s) => {
+  const reply = replier(s);
+  await runAgent(s, () => reply({ reasoning: 'Hm', tool_calls: calls('refund') }), { stream: CHOSEN });
+  const request = { threadId: 't', runId: 'r', messages: [] };
+  for (const format of [{ format: 'ai-sdk' }, { format: 'ag-ui', request }]) {
+    for (const omitted of ['reasoning', 'tools']) {
+      const body = await new Response(sse(s.job, { ...format, [omitted]: false })).text();
+      assert.deepEqual(
+        [body.includes('"Hm"'), body.includes('"refund"')],
+        [omitted !== 'reasoning', omitted !== 'tools'],
+      );
+    }
+  }
+});
