@@ -1,5 +1,7 @@
 """The stream on a job's page. This uses the in-memory server."""
 
+import json
+
 import pytest
 from playwright.sync_api import expect
 
@@ -34,6 +36,33 @@ def test_text_arrives_as_plain_text_and_a_repeated_call_disappears(console, job)
     expect(console.main.locator(".stream dt")).to_have_text([HOSTILE, "model", "model in readers"])
     console.main.locator(".stream").get_by_role("link", name="readers").click()
     expect(texts(console)).to_have_text(["Notes"])
+
+
+def test_reasoning_and_tools_are_shown_with_their_titles(console, job):
+    job.write(
+        {"key": "a.1", "kind": "reasoning", "text": "Hm"},
+        {"key": "a.2", "kind": "tool", "name": "refund", "text": json.dumps({"id": "c", "arguments": HOSTILE})},
+        {"key": "a.3", "kind": "tool-result", "name": "refund", "text": '{"id":"c","result":"ok","shortened":true}'},
+    )
+    console.open("tasks", job.id)
+    expect(texts(console)).to_have_text(["Hm", HOSTILE, "ok…"])
+    expect(console.main.locator(".stream dt")).to_have_text(["reasoning", "call of refund", "result of refund"])
+
+
+def test_a_tool_s_part_that_is_not_json_is_shown_as_text(console, job):
+    job.write({"key": "a.1", "kind": "tool", "name": "refund", "text": "by hand"})
+    console.open("tasks", job.id)
+    expect(texts(console)).to_have_text(["by hand"])
+
+
+def test_a_job_whose_handler_waits_for_a_limit_says_so(console, job):
+    quota = job.do("POST", "/allowances", {"name": "openai/rpm", "unitsLimit": 1, "windowSeconds": 3600})
+    run_id = job.do("PUT", "/runs/support", {})["id"]
+    waiting = {"scopeId": run_id, "holder": "worker-1", "units": 1, "ttlSeconds": 3600, "taskId": job.id}
+    for _ in range(2):
+        job.do("POST", f"/allowances/{quota['id']}/wait", waiting)
+    console.open("tasks", job.id)
+    expect(console.main).to_contain_text("Limited: Its handler waits for the quota 'openai/rpm'")
 
 
 def test_a_long_stream_shows_its_end_and_says_what_is_left_out(console, job):

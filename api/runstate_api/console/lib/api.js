@@ -16,6 +16,8 @@ export const hasLevel3 = () => session.featureLevel >= 3;
 export const hasLevel4 = () => session.featureLevel >= 4;
 /** Whether jobs can ask questions, and a message can name the wait that it answers. */
 export const hasLevel7 = () => session.featureLevel >= 7;
+/** Whether streams can have reasoning and tools. */
+export const hasLevel8 = () => session.featureLevel >= 8;
 
 export class ApiError extends Error {
   constructor(status, { code, message, requestId, details }) {

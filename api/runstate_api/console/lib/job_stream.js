@@ -1,5 +1,5 @@
 // Reading the stream of the job that is on screen. Its pieces emit no event, so it has a long poll of its own.
-import { ApiError, hasLevel7, inSpace, send, session } from './api.js';
+import { ApiError, hasLevel7, hasLevel8, inSpace, send, session } from './api.js';
 
 const WAIT_MS = 10000; // shorter than the timeout of a request
 const RETRY_MS = 2000;
@@ -9,7 +9,8 @@ let known = null; // the stream that was read last
 /** Read until nothing more is stored, after waiting up to `waitMs` for the first piece. Return whether it changed. */
 async function read(stream, waitMs) {
   const signal = AbortSignal.any([stream.closing.signal, AbortSignal.timeout(2 * WAIT_MS)]);
-  const body = { streams: [{ taskId: stream.taskId, after: stream.cursor }], waitMs };
+  const include = hasLevel8() ? ['reasoning', 'tools'] : undefined;
+  const body = { streams: [{ taskId: stream.taskId, after: stream.cursor, include }], waitMs };
   const [page] = (await (await send('POST', inSpace('streams/read'), { body, signal })).json()).pages;
   if (!page) return false;
   // Either the job has no stream, or a restore has lost the cursor and the next read starts again.

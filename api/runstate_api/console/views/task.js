@@ -147,6 +147,10 @@ function requirementList({ pools, quotas, budgets }, workLimit, known) {
 
 function statusBanner({ work, why, alert, queue }, onlyWaits) {
   if (alert) return banner(h`<b>Possibly stuck:</b> ${alert.message}`);
+  const limited = why?.reasons.find(({ code }) => code === 'LIMITED');
+  if (limited) {
+    return banner(h`<b>Limited:</b> ${capitalize(limited.message)}. ${work.holder} holds the lease.`, 'wait');
+  }
   if (work.holder) {
     const usual =
       queue?.usualMs != null &&

@@ -7,8 +7,29 @@ import { banner, id, link, mut, section, to } from '../common/widgets.js';
 const PARTS_MAX = 50;
 const SHOWN_CHARACTERS = 20000;
 
-function partEntry({ part, jobId, queue, kind, name, text }, stream) {
-  const what = kind === 'model' ? mut('model') : id(name);
+const TITLES = {
+  model: () => mut('model'),
+  reasoning: () => mut('reasoning'),
+  text: id,
+  tool: (name) => h`${mut('call of')} ${id(name)}`,
+  'tool-result': (name) => h`${mut('result of')} ${id(name)}`,
+};
+
+/** The part of a tool is one piece of JSON. */
+function textOf({ kind, text }) {
+  if (!kind.startsWith('tool')) return text;
+  try {
+    const data = JSON.parse(text);
+    return `${data.arguments ?? data.result}${data.shortened ? '…' : ''}`;
+  } catch {
+    return text; // a client of the HTTP API can write any text
+  }
+}
+
+function partEntry(shown, stream) {
+  const { part, jobId, queue, kind, name } = shown;
+  const text = textOf(shown);
+  const what = TITLES[kind](name);
   const who = jobId !== stream.jobId && h` ${mut('in')} ${link(to('tasks', jobId), queue)}`;
   const omitted = text.length - SHOWN_CHARACTERS;
   const note = omitted > 0 && h` ${mut(`without its first ${num(omitted)} characters`)}`;
@@ -19,7 +40,7 @@ function partEntry({ part, jobId, queue, kind, name, text }, stream) {
 /** Questions are left out, because they have their own section. */
 export function streamSection(stream) {
   const parts = [...stream.parts.values()];
-  const texts = parts.filter(({ kind, text }) => text && ['model', 'text'].includes(kind));
+  const texts = parts.filter(({ kind, text }) => text && kind in TITLES);
   const isIncomplete = parts.some(({ kind }) => kind === 'incomplete');
   if (!texts.length && !isIncomplete) return null;
   const count = `${texts.length > PARTS_MAX ? `the last ${PARTS_MAX} of ` : ''}${pluralize(texts.length, 'part')}`;
