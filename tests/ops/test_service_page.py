@@ -108,6 +108,8 @@ def test_answer_survives_a_reload_and_a_web_deploy_and_is_published_with_an_edit
         wait_for_first_words(page)
         page.reload()
         wait_for_first_words(page)
+        expect(page.locator(".tools")).to_have_text("Calling the tool “study”")
+        expect(page.locator(".status")).to_have_text("Working")
     deployment.web.kill()
     with quiet(deployment.running):
         expect(page.locator("#notice")).to_have_text("Reconnecting…")
@@ -115,6 +117,7 @@ def test_answer_survives_a_reload_and_a_web_deploy_and_is_published_with_an_edit
         deployment.web = deployment.running.start_web("second web")
         page.get_by_role("button", name="Edit").click()
         assert shown_notes(page) == sorted(notes(question))
+        expect(page.locator(".tools")).to_have_text("Called the tool “study”")
         expect(page.locator(".reply")).to_have_text(f"A mock report on “{question}”.")
         page.get_by_label("Report").fill("It melts.")
         with page.expect_response("**/chats/*"):  # a refresh keeps the edit

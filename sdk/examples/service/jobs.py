@@ -87,7 +87,7 @@ async def review(draft: str) -> str:
     return report
 
 
-@runstate.agent("research", stream=True)
+@runstate.agent("research", stream={"tools": True})
 async def research(question: Question) -> str:
     """Answer a message, and each follow-up that arrives meanwhile."""
     while True:

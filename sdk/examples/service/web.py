@@ -71,7 +71,8 @@ Found = Annotated[tuple[str, runstate.Job[str]], Depends(find)]
 
 @app.get(REQUEST + "/stream")
 async def stream(found: Found, last_event_id: Annotated[str | None, Header()] = None) -> StreamingResponse:
-    return StreamingResponse(runstate.sse(found[1], after=last_event_id), headers=runstate.SSE_HEADERS)
+    body = runstate.sse(found[1], after=last_event_id, tools=True, status=True)
+    return StreamingResponse(body, headers=runstate.SSE_HEADERS)
 
 
 @app.post(REQUEST + "/approval", status_code=202)
