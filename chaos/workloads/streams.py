@@ -3,6 +3,8 @@
 Each response has a text of its own, so a reader's text shows which run of a call it is from. The provider cuts one
 response of each lead. A fault rarely replaces a worker in the middle of a response, so one sub-agent acts like a frozen
 worker: it loses its job without the SDK's knowledge, and keeps streaming while another delivery repeats the call.
+
+Each response also has reasoning, and the lead's draft calls two tools. One tool and a step's call must stay hidden.
 """
 
 import asyncio
@@ -18,6 +20,7 @@ import httpx2
 import runstate
 import runstate.llm
 from chaos.testbed.llm_provider import BEHAVIOR_HEADER
+from chaos.testbed.llm_provider.asides import CALL_ID, PRIVATE, SHOWN_TOOL, asides, reasoning_of, results
 from chaos.workloads.evidence import Evidence
 from chaos.workloads.queue import BACKOFF
 from chaos.workloads.wakes import steps_of
@@ -27,11 +30,12 @@ from runstate._runtime.loop import run_async
 
 LEADS = "editors"
 HELPERS = "writers"
-LEVEL = 7
+LEVEL = 8
+STREAM: runstate.StreamContent = {"reasoning": True, "tools": [SHOWN_TOOL]}
 PROMPTS = WHOLE, CUT, FROZEN = "whole", "cut", "frozen"  # a response begins with its prompt
-WORDS = {WHOLE: 6, CUT: 10, FROZEN: 10}
+WORDS = {WHOLE: 6, CUT: 10, FROZEN: 10, PRIVATE: 2}
 CUT_EVENTS = 4
-WORD_SECONDS = {WHOLE: 0.02, CUT: 0.1, FROZEN: 0.1}  # a reader must have time to see the text that is withdrawn
+WORD_SECONDS = {WHOLE: 0.02, CUT: 0.1, FROZEN: 0.1, PRIVATE: 0.02}  # a reader must have time to see withdrawn text
 ANSWER_SECONDS = 0.5  # the longest that a reader takes to answer; most leads are asleep by then
 WAIT_SECONDS = 20.0  # for the job's result, and then for its readers
 
@@ -53,16 +57,17 @@ class _Agents:
         with runstate.part("status") as write:
             write(status)
             delegating = self._worker.queues[HELPERS].agather([f"{WHOLE}-{name}", f"{FROZEN}-{name}"])
-            helpers, _ = await asyncio.gather(delegating, self._draft())
+            screen = runstate.step(self._call_model, name="screen", stream=False)
+            helpers, _, _ = await asyncio.gather(delegating, self._draft(), screen(PRIVATE))
             await runstate.aask(name, timeout=WAIT_SECONDS)  # its reader may have been killed
-            await self._call_model(WHOLE)
+            await self._call_model(WHOLE, tool_result=name)
             write(", and has finished")
         return {"helpers": helpers, "parts": {"title": name, "status": f"{status}, and has finished"}}
 
     async def _draft(self) -> None:
         with suppress(httpx2.TransportError):
             await self._call_model(CUT)
-        await self._call_model(WHOLE)
+        await self._call_model(WHOLE, has_tools=True)
 
     async def help(self, name: str) -> str:
         await self._call_model(FROZEN if name.startswith(FROZEN) and self._is_first(name) else WHOLE)
@@ -78,16 +83,19 @@ class _Agents:
             return False
         return True
 
-    async def _call_model(self, prompt: str) -> None:
+    async def _call_model(self, prompt: str, *, has_tools: bool = False, tool_result: str = "") -> None:
         """Only a header shapes the response, so that all runs of a call have the same request."""
         response_id = self._worker.unique()
+        text = " ".join(f"{prompt}/{response_id}/{number}" for number in range(WORDS[prompt]))
         behavior = {
-            "text": " ".join(f"{prompt}/{response_id}/{number}" for number in range(WORDS[prompt])),
+            "text": text,
+            "message_fields": asides(response_id, has_tools=has_tools),
             "tokens_per_chunk": 1,
             "chunk_delay_seconds": WORD_SECONDS[prompt],
             "cut_after": CUT_EVENTS if prompt == CUT else None,
         }
-        body = {"model": "gpt-4o", "messages": [{"role": "user", "content": "Go on."}], "stream": True}
+        messages = [{"role": "user", "content": "Go on."}, *(results(tool_result) if tool_result else ())]
+        body = {"model": "gpt-4o", "messages": messages, "stream": True}
         # Without `close`, a paused worker could reuse a connection just as it expires.
         headers = {BEHAVIOR_HEADER: json.dumps(behavior), "connection": "close"}
         async with self._http.stream("POST", "/v1/chat/completions", json=body, headers=headers) as response:
@@ -109,7 +117,7 @@ def declare_queues(worker: Worker) -> None:
     agents = _Agents(worker)
     options: dict[str, Any] = {"lease": "3s", "attempts": 100, "concurrency": 6, "backoff": BACKOFF}
     for name, handler in ((LEADS, agents.lead), (HELPERS, agents.help)):
-        worker.queues[name] = worker.verbs.agent(name, handler, stream=True, keep_history="1h", **options)
+        worker.queues[name] = worker.verbs.agent(name, handler, stream=STREAM, keep_history="1h", **options)
 
 
 class _Reader:
@@ -143,7 +151,7 @@ class _Reader:
     async def _read_some(self, count: float) -> bool:
         """Return whether the stream has ended before `count` pieces."""
         self._connections += 1
-        async with aclosing(self._job.astream(after=self._cursor)) as pieces:
+        async with aclosing(self._job.astream(after=self._cursor, reasoning=True, tools=True)) as pieces:
             async for piece in pieces:
                 self._apply(piece)
                 count -= 1
@@ -197,9 +205,21 @@ async def _record_histories(worker: Worker, lead: runstate.Job[Any], result: dic
     histories = await asyncio.gather(*(job.asteps(content=True) for job in jobs))
     for job, steps in zip(jobs, histories, strict=True):
         for step in steps:
-            if step.kind == "model" and step.state == "succeeded":
-                parts.append((job.id, "model", step.content and step.content.text))
+            if step.kind == "model" and step.state == "succeeded" and step.content is not None:
+                parts += [(job.id, *part) for part in _parts_of(step.content, result["parts"]["title"])]
     worker.record("streams.recorded", task=lead.id, parts=parts)
+
+
+def _parts_of(reply: runstate.StepContent, tool_result: str) -> Iterator[tuple[str, str]]:
+    text = reply.text or ""
+    if text.startswith(PRIVATE):
+        return
+    response_id = text.split("/")[1]
+    yield "model", text
+    yield "reasoning", reasoning_of(response_id)
+    if reply.tool_calls:
+        for fields in ({"arguments": response_id}, {"result": tool_result}):
+            yield SHOWN_TOOL, json.dumps({"id": CALL_ID, **fields}, separators=(",", ":"))
 
 
 # ---------------------------------------------------------------------- checker
@@ -219,6 +239,8 @@ def check(evidence: Evidence) -> Iterator[str]:
             yield f"{reader} lacks text that the histories have: {list(missing)}"
         if any(label == "title" for label, _ in fact["withdrawn"]):
             yield f"{reader} got a reset of a part that never changes"
+        if any(PRIVATE in text for _, text in fact["withdrawn"]):
+            yield f"{reader} had hidden text for a while"
 
 
 def check_coverage(evidence: Evidence) -> Iterator[str]:

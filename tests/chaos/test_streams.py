@@ -31,6 +31,9 @@ def read(*parts, task="lead", reader="late", withdrawn=(CUT, FROZEN), connection
         pytest.param(read(TITLE, ANSWER, ["helper", *FROZEN]), "the histories lack", id="a repeated call"),
         pytest.param(read(TITLE, ANSWER, ["lead", "question", "1"]), "the histories lack", id="an open question"),
         pytest.param(read(TITLE, ANSWER, withdrawn=[["title", "Q4"]]), "never changes", id="a wake resends"),
+        pytest.param(
+            read(TITLE, ANSWER, withdrawn=[["model", "PRIVATE/w1"]]), "hidden text", id="a leak that is reset"
+        ),
     ],
 )
 def test_a_reader_ends_with_exactly_the_recorded_text(reader, violation):

@@ -27,9 +27,10 @@ if there is none. All lists and notifications of a question must have one ID. A 
 
 Any node may pass through a queue of the program's own, which knows no job.
 
-Three of four programs run with `stream=True`, some only on a few of their queues. Any node may lie in a `part` block.
-When a trial ends, the streams of each root and each sub-agent must have the text of the live model calls, the parts of
-the last pass through each live routine, and no open question (`streams`). Before a kill or a cancellation, the trial
+Three of four programs stream, some only on a few of their queues. Any node may lie in a `part` block, and a step may
+have `stream=False`. Each reply has reasoning and two tool calls, of which the queues choose one. When a trial ends, the
+streams of each root and each sub-agent must have those parts of the live model calls, the parts of the last pass
+through each live routine, no open question and nothing hidden (`streams`). Before a kill or a cancellation, the trial
 holds streamed model calls after their text, which the next attempt must then withdraw.
 
 A *trial* runs the programs of one seed on an in-memory server, with one worker process at a time (`trial`). Every

@@ -7,6 +7,7 @@ from concurrent.futures import Future
 from dataclasses import dataclass, field, replace
 
 from chaos.testbed.llm_provider import Provider
+from chaos.testbed.llm_provider.asides import asides
 from tests.generator.language.programs import mix
 
 EVENTS_WITH_TEXT = 2  # the role, and one word
@@ -49,7 +50,8 @@ class GatedProvider(Provider):
         self._on_call(call)
         self.calls.append(call)
         delay = 0.1 if call.kind.endswith("-stream") else 0  # so that its check often overtakes it
-        behavior = replace(behavior, text=mix(call.tag), chunk_delay_seconds=delay, payers=[number])
+        text = mix(call.tag)
+        behavior = replace(behavior, text=text, message_fields=asides(text), chunk_delay_seconds=delay, payers=[number])
         if call.kind == "flaky-effect" and call.status:  # as a text, so that the error is held too
             return replace(behavior, text="down")
         return replace(behavior, status=call.status)

@@ -327,6 +327,7 @@ def test_a_stream_must_have_the_last_pass_through_each_live_routine():
     steps = [SimpleNamespace(kind="step", number=number) for number in (2, 6)]
     steps.append(model_call("answer", "succeeded"))
     parts = [("text", "status", "new"), ("text", "status", "replayed"), ("model", None, "answer")]
+    parts += [("reasoning", None, "on answer"), ("tool", "look_up", "answer")]
     assert expected_parts(notes, steps, Counter()) == Counter(parts)
 
 

@@ -79,7 +79,7 @@ EXCLUDED = {f"Missing from the generator. {reason}": names for reason, names in 
     """,
     "These are data that the SDK returns, or conversions of it.": """
         Config JobStatus JobStep Piece ReplayProblem ReplayReport RunContext.run RunEvent RunInfo RunState RunStatus
-        SseBody StepContent ToolCall Waiting WaitsFor WorkerStatus decimal_to_minor minor_to_decimal
+        SseBody StepContent StreamContent ToolCall Waiting WaitsFor WorkerStatus decimal_to_minor minor_to_decimal
         Question.answered_by Question.job Question.job_id Question.label Question.since Question.state Question.step
         Question.until WaitingJob.event WaitingJob.job WaitingJob.label WaitingJob.since WaitingJob.topics
         WaitingJob.until
@@ -105,7 +105,7 @@ EXCLUDED = {f"Missing from the generator. {reason}": names for reason, names in 
         "agent|queue(key) once(attempts,ignore,key)"
     ),
     "These only add data to an event or an error.": "emit(data) Job.cancel(reason) NonRetryableError(**named)",
-    "This only silences a warning about a model's tool calls, which the generator's provider never makes.": (
+    "This only silences a warning about a model's tool calls, and the generator's requests offer no tools.": (
         "agent|queue(repeatable_tools)"
     ),
     "These are other spellings of what the generator uses.": "sleep(until) budget|limit|slots(fn) Meter.transport",

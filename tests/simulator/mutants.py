@@ -1,4 +1,4 @@
-"""Faults that the Python SDK once had, to measure how soon a search finds them.
+"""Faults that the Python SDK once had or could easily get, to measure how soon a search finds them.
 
 A mutant counts as found by the first run that fails with it, and passes without it.
 """
@@ -69,6 +69,20 @@ MUTANTS = {
         "if has_succeeded(ending) or self._results.is_handled(ending):",
         "if has_succeeded(ending):",
         "agent(send(agent(raise_(outage='fatal')), result(in_step=True), result()), raise_(outage='fatal'))",
+    ),
+    # The text of a guardrail's sub-agent reached the page.
+    "hidden-sub-agent": Mutant(
+        "verbs/jobs.py",
+        "if UNSTREAMED.get():",
+        "if False:",
+        "agent(step(call(agent(model(), streams=True)), is_hidden=True), streams=True)",
+    ),
+    # A discarded call lost its text, but kept its reasoning and its tools.
+    "partial-reset": Mutant(
+        "_operations/streams/call_parts.py",
+        "reversed(list(self._parts.values())):",
+        "list(self._parts.values())[:1]:",
+        "agent(step(sequence(model(), raise_()), attempts=8), streams=True)",
     ),
 }
 

@@ -17,6 +17,8 @@ class Behavior:
         tool: The tool to call if the request has tools and no tool result. By default it is the first.
         tool_arguments: The arguments of that call. By default each required parameter gets a sample value.
         repeat_tool: Call the tool even if the request has a tool result.
+        message_fields: Further fields of the message in Chat Completions, such as `reasoning_content` or `tool_calls`.
+            A stream has them in its first event.
         input_tokens: Replaces the provider's count of all input tokens, including cached ones.
         cached_tokens: How many of the input tokens are read from the prompt cache.
         cache_write_tokens: How many of the input tokens are written to the prompt cache (Anthropic only).
@@ -40,6 +42,7 @@ class Behavior:
     tool: str | None = None
     tool_arguments: dict[str, Any] | None = None
     repeat_tool: bool = False
+    message_fields: dict[str, Any] | None = None
     input_tokens: int | None = None
     cached_tokens: int = 0
     cache_write_tokens: int = 0

@@ -37,7 +37,8 @@ def chat_completions(request: Json, reply: Reply) -> Rendered:
     else:
         message = {"content": reply.content}
         deltas = [{"content": chunk} for chunk in ("", *reply.chunks)]
-    message["role"] = deltas[0]["role"] = "assistant"
+    for first in (message, deltas[0]):
+        first.update(reply.message_fields, role="assistant")
     finish = {"index": 0, "finish_reason": "tool_calls" if reply.tool else "length" if reply.truncated else "stop"}
     common: Json = {"id": f"chatcmpl-{reply.id}", "created": _CREATED, "model": reply.model}
     body = common | {"object": "chat.completion", "choices": [finish | {"message": message}]}

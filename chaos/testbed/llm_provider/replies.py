@@ -29,6 +29,7 @@ class Reply:
     truncated: bool
     usage: Usage
     reports_usage: bool
+    message_fields: Json
 
     @property
     def content(self) -> str:
@@ -53,7 +54,8 @@ def compose_reply(body: Json, behavior: Behavior, *, has_output: bool) -> Reply:
     words, step = re.findall(r"\s*\S+\s*", content), behavior.tokens_per_chunk
     chunks = ["".join(words[start : start + step]) for start in range(0, len(words), step)]
     truncated = limit < behavior.output_tokens
-    return Reply(uuid.uuid4().hex, body["model"], tool, chunks, truncated, usage, not behavior.omit_usage)
+    fields = behavior.message_fields or {}
+    return Reply(uuid.uuid4().hex, body["model"], tool, chunks, truncated, usage, not behavior.omit_usage, fields)
 
 
 def _call_tool(tools: list[Json], behavior: Behavior) -> tuple[str, str]:

@@ -15,6 +15,7 @@ from pathlib import Path
 
 import runstate
 import runstate.llm
+from chaos.testbed.llm_provider.asides import SHOWN_TOOL, results
 from runstate._operations.durable.history.store import Store
 from tests.generator.interpreter.blocks import Block
 from tests.generator.interpreter.leads import Lead
@@ -22,6 +23,7 @@ from tests.generator.interpreter.modes import Tasks, Threads
 from tests.generator.interpreter.nodes import JOB, Job, ListedError, OutageError
 from tests.generator.language.programs import label_of, mix
 
+STREAM = {"reasoning": True, "tools": [SHOWN_TOOL]}
 TIMER_SECONDS = 2
 SLEEP_SECONDS = 0.3
 TIMEOUT_DELAY_SECONDS = 0.3
@@ -97,7 +99,7 @@ class Interpreter:
         self.queues = {}
         for name, own in variants.items():
             self.declare(name, handler, options | own)
-            streaming = {"stream": True, "keep_history": None if "ttl" in own else "30d"}
+            streaming = {"stream": STREAM, "keep_history": None if "ttl" in own else "30d"}
             self.declare(f"{name}-streaming", handler, options | own | streaming)
         self.starts = count(1)
 
@@ -242,7 +244,7 @@ class Interpreter:
         attempts = node.get("attempts", 1)
         options = {"name": node["kind"], "attempts": attempts, "backoff": self.settings["backoffSeconds"]}
         identity = IDENTITIES[node.get("identity", "arguments")]
-        step = runstate.step(self.mode.adapt_step(body), **options, **identity)
+        step = runstate.step(self.mode.adapt_step(body), stream=not node.get("is_hidden"), **options, **identity)
         return await self.mode.call(step, node["id"], JOB.get().start if identity else None)
 
     async def act(self, call):
@@ -302,7 +304,7 @@ class Interpreter:
             body = {"model": "gpt-4o", "input": node_id}
         else:
             path = "/chat/completions"
-            messages = [{"role": "user", "content": node_id}]
+            messages = [{"role": "user", "content": node_id}, *results(node_id)]
             body = {"model": "gpt-4o", "messages": messages, "max_tokens": 50, "stream": "stream" in call["kind"]}
         origin = {"key": key, "worker": self.settings["worker"], "start": JOB.get().start if JOB.get(None) else 0}
         # Without `close`, a slow worker could reuse a connection just as it expires.

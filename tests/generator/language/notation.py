@@ -38,7 +38,7 @@ DEFAULTS = {
     "result": _DECISION | {"seconds": None},
     "run": {"is_keyless": False},
     "start-time": _CHOICE,
-    "step": {"attempts": 1, "identity": "arguments"},
+    "step": {"attempts": 1, "identity": "arguments", "is_hidden": False},
     "sub-agents": _CHOICE | PLAIN_GATHER | {"catches": False, "has_progress": False},
     "timeout": _DECISION | {"then": "leave", "seconds": 0.3},
     "timer": {"closes": False},

@@ -165,7 +165,8 @@ class _Node:
         keywords = "" if options["is_agent"] else ", durable=True, fail_at_cap=True"
         keywords += QUEUES[options["queue"]]
         if options["streams"]:
-            keywords += ", stream=True" + ("" if "ttl" in keywords else ', keep_history="30d"')
+            keywords += ', stream={"reasoning": True, "tools": ["look_up"]}'
+            keywords += "" if "ttl" in keywords else ', keep_history="30d"'
         decorator = f'@runstate.{"agent" if options["is_agent"] else "queue"}("{self.id}"{keywords})'
         first = ASK_LEAD.format(id=lead["id"]) if lead and lead["kind"] == "consultation" else ""
         return self.add_comment(f"{decorator}\nasync def {self.id}(task):\n" + indent(first + self.body(), "\t"))
@@ -257,6 +258,7 @@ class _Node:
         identity = self.options["identity"]
         keywords = _keywords(
             attempts=self.options["attempts"] > 1 and self.options["attempts"],
+            stream=self.options["is_hidden"] and "False",
             key=identity == "key" and "without_changing_argument",
             ignore=identity == "ignore" and '"changing_argument"',
         )

@@ -70,7 +70,8 @@ export class Interpreter {
     };
     for (const [name, own] of Object.entries(VARIANTS)) {
       this.declare(name, { ...options, ...own });
-      this.declare(`${name}-streaming`, { ...options, ...own, stream: true, keepHistory: own.ttl ? undefined : '30d' });
+      const streaming = { stream: { reasoning: true, tools: ['look_up'] }, keepHistory: own.ttl ? undefined : '30d' };
+      this.declare(`${name}-streaming`, { ...options, ...own, ...streaming });
     }
   }
 
@@ -227,7 +228,7 @@ export class Interpreter {
     return value;
   }
 
-  step({ kind, id, attempts = 1 }, body) {
+  step({ kind, id, attempts = 1, is_hidden: isHidden }, body) {
     async function enter() {
       jobs.getStore().note('entered', id);
       try {
@@ -239,7 +240,7 @@ export class Interpreter {
     }
     const backoff = this.settings.backoffSeconds ?? undefined;
     const errors = [EffectError, ListedError, OutageError];
-    return runstate.step(enter, { name: kind, attempts, backoff, errors, key: () => id })();
+    return runstate.step(enter, { name: kind, attempts, backoff, errors, key: () => id, stream: !isHidden })();
   }
 
   async act(call) {
@@ -294,7 +295,12 @@ export class Interpreter {
   request(send, call, key = null) {
     const [id] = call.tag.split('.');
     const embeds = call.kind === 'embedding';
-    const chat = { messages: [{ role: 'user', content: id }], max_tokens: 50, stream: call.kind.includes('stream') };
+    const messages = [
+      { role: 'user', content: id },
+      { role: 'tool', tool_call_id: 'call_1', content: id }, // as in chaos/testbed/llm_provider/asides.py
+      { role: 'tool', tool_call_id: 'call_2', content: 'PRIVATE' },
+    ];
+    const chat = { messages, max_tokens: 50, stream: call.kind.includes('stream') };
     const body = JSON.stringify({ model: 'gpt-4o', ...(embeds ? { input: id } : chat) });
     const headers = {
       'content-type': 'application/json',
