@@ -1,5 +1,9 @@
 """The part `streams`: how many answers reach their readers at once beside DBOS, and what a stream costs."""
 
+import itertools
+import os
+import subprocess
+import sys
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
@@ -8,6 +12,7 @@ from importlib.metadata import version
 
 from msgspec.structs import replace
 
+from chaos.testbed.llm_provider import Provider
 from ops.bench.framework.cpu import cpu_seconds
 from ops.bench.framework.figures import Figure, Peer, RejectedRun
 from ops.bench.framework.rounds import OURS, Bench
@@ -22,6 +27,7 @@ _SYSTEMS: dict[str, Start] = {OURS: runstate_system, _DBOS: dbos_system}
 _P99_MS_MAX = 1_000
 _GROWTH_MAX = 1.5  # of the CPU time per kB, from the short stream to one of ten times its length
 _LONG_TOKEN_CHARACTERS = 2_000
+_START_TOKENS = 100  # the time of which lets all answers begin before one ends
 _COLUMNS = {
     "median_ms": ("Median delay", "ms"),
     "p99_ms": ("p99", "ms"),
@@ -44,11 +50,19 @@ class Sizes:
     cost_answers: int = 300
     waiting_jobs: int = 4_000
     long_answers: int = 20
+    client_answers: int = 40
     tokens: int = 100
 
 
 QUICK = Sizes(
-    mock_loads=(5,), worker_loads=(5,), seconds=1.0, cost_answers=5, waiting_jobs=20, long_answers=2, tokens=10
+    mock_loads=(5,),
+    worker_loads=(5,),
+    seconds=1.0,
+    cost_answers=5,
+    waiting_jobs=20,
+    long_answers=2,
+    client_answers=1,
+    tokens=10,
 )
 
 
@@ -167,6 +181,21 @@ def measure_length(bench: Bench, sizes: Sizes) -> list[Figure]:
     return [*costs, *memory]
 
 
+def measure_tokens(bench: Bench, sizes: Sizes) -> list[Figure]:
+    def turn(kind: str) -> dict[str, float]:
+        command = [sys.executable, "-m", "ops.bench.streams.tokens", kind, provider.url]
+        command += [str(sizes.client_answers), str(3 * sizes.tokens + _START_TOKENS)]
+        environ = {**os.environ, **cluster.environment, "RUNSTATE_RUN": f"tokens-{next(runs)}"}
+        return {"token_us": float(subprocess.check_output(command, env=environ))}
+
+    plain = "without runstate"
+    runs = itertools.count()
+    bench.versions.update(openai=version("openai"))
+    with three_nodes() as cluster, Provider() as provider:
+        rounds = bench.alternate({OURS: partial(turn, "agent"), plain: partial(turn, "plain")}, rounds=5)
+    return [rounds.figure("Worker's CPU per token with the OpenAI client", "token_us", "µs", peers=[plain])]
+
+
 def _note_versions(bench: Bench) -> None:
     bench.versions.update(DBOS=version("dbos"), psycopg=version("psycopg"), PostgreSQL=program_version("initdb"))
 
@@ -175,6 +204,7 @@ SECTIONS: dict[str, Callable[[Bench, Sizes], list[Figure]]] = {
     "mock": partial(measure_ladder, over_http=True),
     "worker": partial(measure_ladder, over_http=False),
     "idle": measure_idle,
+    "tokens": measure_tokens,
     "cost": measure_cost,
     "waiting": measure_waiting,
     "length": measure_length,

@@ -38,6 +38,11 @@ def test_the_cost_of_pieces_is_measured():
     assert [figure.value > 0 for figure in quick("cost")] == [True, True, True]
 
 
+def test_the_cost_of_a_token_is_compared_with_the_client_alone():
+    [figure] = quick("tokens")
+    assert figure.ratio(figure.peers[0]) > 0
+
+
 def test_waiting_jobs_keep_their_text_through_a_restart():
     assert quick("waiting")[0].value > 0
 
