@@ -17,15 +17,18 @@ from ops.docgen.pages import DOCS
 from tests.integration.support.doc_examples import Block, blocks, compile_typescript, reader
 from tests.typescript.tools import TOOLS, run
 
-GUIDE = blocks(DOCS / "chats.md")
+BLOCKS = blocks(DOCS / "chats.md")
+NEXT_BLOCKS = [block for block in BLOCKS if block.text.startswith("// app/")]
+GUIDE = [block for block in BLOCKS if block not in NEXT_BLOCKS]
 PAGE_CHARACTERS = 2_000_000
 # The tool returns a large page, and a killed worker's lease ends soon.
 EDITS = {
     '"Flights leave daily."': f"__import__('os').urandom({PAGE_CHARACTERS // 2}).hex()",
     "'Flights leave daily.'": f"randomBytes({PAGE_CHARACTERS // 2}).toString('hex')",
     "import OpenAI from": "import { randomBytes } from 'node:crypto';\nimport OpenAI from",
-    "stream=True": "stream=True, lease=5, backoff=0",
-    "stream: true": "stream: true, lease: 5, backoff: 0",
+    "non_retryable=": "lease=5, backoff=0, non_retryable=",
+    **{f"'./{name}'": f"'./{name}.js'" for name in ("db", "assistant", "chats")},  # as Node needs without a bundler
+    "nonRetryable:": "lease: 5, backoff: 0, nonRetryable:",
 }
 PYTHON_FILES = [
     """# worker.py
@@ -79,11 +82,12 @@ export const names = () => fs.readdirSync('boxes');
     # Node 20 has no SQLite, so the mock's server calls the guide's `db.py`.
     """// db.ts
 const { fetch } = globalThis;
-const remote = <T>(name: string) => async (...values: (string | number)[]) =>
+const remote = <T>(name: string) => async (...values: (string | number | null)[]) =>
   (await fetch(`${process.env.DB_URL}/${name}`, { method: 'POST', body: JSON.stringify(values) })).json() as T;
 export const add = remote<[number, string | null]>('add');
 export const setJob = remote<null>('set_job');
 export const setReply = remote<null>('set_reply');
+export const setEnding = remote<null>('set_ending');
 export const lastJob = remote<string | null>('last_job');
 export const rows = remote<[string, string, string | null, string | null][]>('rows');
 export const transcript = remote<{ role: 'user' | 'assistant'; content: string }[]>('transcript');
@@ -99,10 +103,12 @@ NODE_PACKAGES = ("openai", "hono", "@hono", "@ai-sdk", "react", "react-dom", "@t
 class ChatService(ExitStack):
     """A web server, a worker and a model. The model reads a page, and then names the messages that lack a reply.
 
-    If the last message is "Fly", the model calls the tool that asks a question instead, and adds its result.
+    If the last message is "Fly", the model calls the tool that asks a question instead, and adds its result. It refuses
+    a request that has the message "Bad".
 
     Attributes:
         requests: For each model call, the first words of the messages that lack a reply.
+        notes: The notes on interrupted turns in the latest model call.
         page_sizes: The sizes of the tool's results that the model has seen.
         is_answering: The model waits for this event.
         is_finishing: The model waits for this event after the first word of an answer.
@@ -113,6 +119,7 @@ class ChatService(ExitStack):
         self.language = language
         self.folder = project / "app"
         self.requests = []
+        self.notes = []
         self.page_sizes = set()
         self.is_answering = threading.Event()
         self.is_answering.set()
@@ -175,9 +182,11 @@ class ChatService(ExitStack):
     def _deltas(self, messages):
         latest = list(takewhile(lambda one: one["role"] != "assistant" or not one.get("content"), messages[::-1]))
         words = [one["content"].split()[0] for one in reversed(latest) if one["role"] == "user"]
-        results = [one["content"] for one in latest if one["role"] == "tool"]
+        since_user = takewhile(lambda one: one["role"] != "user", latest)
+        results = [one["content"] for one in since_user if one["role"] == "tool"]
         tool = "book" if words[-1] == "Fly" else "read_page"
         self.requests.append(words)
+        self.notes = [one["content"] for one in messages if str(one.get("content")).startswith("I was interrupted")]
         self.page_sizes.update(map(len, results))
         self.is_answering.wait()
         if not results:
@@ -208,11 +217,17 @@ class ChatService(ExitStack):
 
     def _start_mock(self):
         respond = self._respond
+        requests = self.requests
 
         class Handler(BaseHTTPRequestHandler):
             def do_POST(self):
                 with suppress(ConnectionError, json.JSONDecodeError):  # the worker was killed
                     body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+                    if "/v1/" in self.path and {"role": "user", "content": "Bad"} in body["messages"]:
+                        requests.append(["Bad"])
+                        self.send_response_only(400)
+                        self.end_headers()
+                        return
                     self.send_response_only(200)
                     self.send_header("Content-Type", "text/event-stream" if "/v1/" in self.path else "application/json")
                     self.end_headers()

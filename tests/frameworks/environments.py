@@ -43,6 +43,12 @@ NODE_PACKAGES = {
 ENDPOINT_PACKAGES = {"Claude Agent SDK": "claude-agent-sdk"}
 # `test_limiters.py` loads and bundles these.
 LIMITER_PACKAGES = {"Limiters": "@langchain/openai @langchain/core p-limit p-queue bottleneck next react react-dom"}
+# `test_chat_libraries.py` bundles a page for each of these libraries, and `test_next_chat.py` builds the guide's chat.
+CHAT_PACKAGES = {
+    "Chat libraries": "@ai-sdk/react @ag-ui/client @assistant-ui/react @assistant-ui/react-ag-ui "
+    "@copilotkit/react-core react react-dom zod "
+    "next hono openai typescript @types/react @types/node @pydantic/genai-prices"
+}
 OLDEST_NODE = (22, 13)  # for Mastra; the AI SDK needs 22.0
 DIRECTORY = os.environ.get("FRAMEWORKS", "")
 
@@ -82,7 +88,10 @@ def install_node(folder: Path, packages: list[str]) -> dict[str, str]:
 
 
 def install_all() -> None:
-    installers = {install_python: PYTHON_PACKAGES | ENDPOINT_PACKAGES, install_node: NODE_PACKAGES | LIMITER_PACKAGES}
+    installers = {
+        install_python: PYTHON_PACKAGES | ENDPOINT_PACKAGES,
+        install_node: NODE_PACKAGES | LIMITER_PACKAGES | CHAT_PACKAGES,
+    }
     for install, frameworks in installers.items():
         for title, packages in frameworks.items():
             folder = folder_of(title)

@@ -3,6 +3,7 @@
 For a longer chat and the times of its turns, run this file with `CHAT_TURNS=300 pytest -s`.
 """
 
+import json
 import os
 import random
 import re
@@ -109,6 +110,43 @@ def test_next_turn_answers_the_messages_of_a_stopped_one(service, client):
     assert (service.replies(), service.db["last_job"]("trip")) == (["Book Tuesday Monday"], second)
 
 
+@pytest.mark.parametrize("is_asking", [False, True])
+def test_correction_does_not_wait_for_a_question(service, client, is_asking):
+    service.is_answering.clear()
+    job = remote(client, "turns").job(service.call("post", "acme", "trip", "1", "Fly"))
+    eventually(lambda: service.requests, what="the model call")
+    if is_asking:
+        service.is_answering.set()
+        eventually(job.questions, what="the question")
+    assert service.call("post", "acme", "trip", "2", "Tuesday") == job.id
+    service.is_answering.set()
+    assert job.result(HANG_SECONDS) == "Fly Tuesday"
+
+
+def test_refused_message_holds_up_no_later_one(service, client):
+    turns = remote(client, "turns")
+    refused = turns.job(service.call("post", "acme", "trip", "1", "Bad"))
+    eventually(lambda: refused.status().state == "failed", what="the failure")
+    assert turns.job(service.call("post", "acme", "trip", "2", "Hello")).result(HANG_SECONDS) == "Hello"
+    assert service.requests.count(["Bad"]) == 1
+
+
+def test_turn_after_a_stop_knows_what_the_stopped_one_has_done(service, client):
+    turns = remote(client, "turns")
+    service.is_finishing.clear()
+    stopped = turns.job(service.call("post", "acme", "trip", "1", "Fly"))
+    eventually(stopped.questions, what="the question")[0].answer(True)
+    next(piece for piece in stopped.stream() if piece.text == "Fly")
+    service.call("stop", "acme", "trip")
+    service.is_finishing.set()
+    turns.job(service.call("post", "acme", "trip", "2", "Again")).result(HANG_SECONDS)
+    [note] = service.notes
+    assert json.loads(note.partition(": ")[2]) == [
+        ["book", {"id": "call_1", "arguments": "{}"}],
+        ["book", {"id": "call_1", "result": "booked"}],
+    ]
+
+
 def test_message_starts_a_turn_if_the_customer_has_no_such_previous_one(service):
     service.is_answering.clear()
     first = service.call("post", "acme", "trip", "1", "Book")
@@ -137,15 +175,15 @@ def test_page_streams_a_chat_through_reloads_a_lost_connection_a_kill_a_question
 
         service.is_finishing.clear()
         say("Lisbon")
-        shows("Lisbon", "Lisbon")
+        shows("Lisbon", "read_pageLisbon")
         page.reload()
-        shows("Lisbon", "Lisbon")
+        shows("Lisbon", "read_pageLisbon")
         say("Tuesday")
-        shows("Lisbon", "Tuesday", "Lisbon")
+        shows("Lisbon", "Tuesday", "read_pageLisbon")
         service.call("disconnect")
         expect(page.get_by_role("status")).to_have_text("Reconnecting")
         service.is_finishing.set()
-        shows("Lisbon", "Tuesday", "LisbonTuesday")
+        shows("Lisbon", "Tuesday", "read_pageLisbonread_pageTuesday")
         expect(page.locator("footer")).to_have_text("$0.0024")
         earlier += ["Lisbon", "Lisbon", "Tuesday", "Tuesday"]
         page.reload()
@@ -161,21 +199,21 @@ def test_page_streams_a_chat_through_reloads_a_lost_connection_a_kill_a_question
         for headers, status in (({}, 401), ({"X-Customer": "globex"}, 410)):
             assert httpx.post(asked.value.url, content=asked.value.post_data, headers=headers).status_code == status
         tab.button("Approve").click()
-        shows("Fly", "Fly")
+        shows("Fly", "bookFly")
         service.worker.kill()
         service.is_finishing.set()
         service.start_worker()
-        shows("Fly", "Fly booked")
+        shows("Fly", "bookFly booked")
         earlier += ["Fly", "Fly booked"]
 
         expect(tab.button("Stop")).to_be_hidden()
         service.is_finishing.clear()
         say("Porto")
-        shows("Porto", "Porto")
+        shows("Porto", "read_pagePorto")
         tab.button("Stop").click()
-        shows("Porto", "Portocancelled")
+        shows("Porto", "read_pagePortocancelled")
         page.reload()
-        shows("Porto", "Portocancelled")
+        shows("Porto", "read_pagePortocancelled")
 
 
 def places_with_secret(service, cluster, ids):

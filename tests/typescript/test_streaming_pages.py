@@ -19,7 +19,7 @@ from tests.quiet import MOCK_HOST, assert_quiet
 
 pytestmark = pytest.mark.slow
 
-AGENTS, WATCH, TYPESCRIPT, ROUTES, PAGE = blocks(DOCS / "streaming.md")
+AGENTS, WATCH, TYPESCRIPT, GUARDED, ROUTES, PAGE = blocks(DOCS / "streaming.md")
 ANSWER = "The Nile is longer."
 ASKING_AGENT = """
 import runstate
@@ -31,7 +31,7 @@ def answer(text):
         write("Send it." if is_first else text)
     if is_first:
         raise ValueError("a wrong answer")
-    return runstate.ask("Refund <b>$12</b>?")
+    return runstate.ask({"refund": "<b>$12</b>"})
 """
 SERVER = """
 import socket, sys, threading, uvicorn
@@ -79,6 +79,19 @@ def test_first_program_prints_the_lead_and_its_sub_agents_piece_by_piece(memory,
     assert sum(len(text) for queue, text in pieces if queue == "researchers") == 2 * len(ANSWER * 3)
 
 
+def test_guardrail_stays_out_of_the_stream(memory, tmp_path):
+    (tmp_path / AGENTS.file).write_text(AGENTS.text)
+    watch = WATCH.text.replace("from chat import answer", GUARDED.text).replace("answer.send([", "support.send(str([")
+    command = [sys.executable, "-c", watch.replace("]).stream", "])).stream")]
+    with Provider() as provider:
+        provider.configure(text="Yes.")
+        environ = reader(
+            memory.environ() | {"OPENAI_BASE_URL": f"{provider.url}/v1", "OPENAI_API_KEY": "test"}, "default"
+        )
+        printed = subprocess.check_output(command, cwd=tmp_path, env=environ, text=True, timeout=HANG_SECONDS)
+    assert printed == "support Yes.\n"
+
+
 @pytest.mark.skipif(browser_path() is None, reason="no Chromium here; on Debian: apt-get install chromium")
 def test_page_drops_a_wrong_answer_takes_an_approval_and_ends_with_the_state(memory, tmp_path):
     (tmp_path / "chat.py").write_text(ASKING_AGENT)
@@ -97,7 +110,7 @@ def test_page_drops_a_wrong_answer_takes_an_approval_and_ends_with_the_state(mem
         browser = stack.enter_context(closing(launch(stack.enter_context(sync_playwright()))))
         tab = stack.enter_context(screen(browser, f"http://{HOST}:{port}"))
         tab.page.goto(f"{tab.url}/#{job_id}")
-        expect(tab.page.locator("#answer")).to_have_text("Do not.Refund <b>$12</b>?ApproveReject")
+        expect(tab.page.locator("#answer")).to_have_text('Do not.{"refund":"<b>$12</b>"}ApproveReject')
         with tab.page.expect_request("**/questions/*") as answered:
             tab.button("Approve").click()
         expect(tab.page.locator("#note")).to_have_text("succeeded")
