@@ -104,9 +104,8 @@ def all_bytes(job):
     formats = [{**EVERYTHING, "ends": True}, {"format": "ai-sdk"}, {"format": "ag-ui", "request": request}]
     position = {"taskId": job.id, "include": ["reasoning", "tools", "ends", "status"]}
     stored = run_sync(job._space.request("POST", "/streams/read", {"streams": [position]})).body
-    return b"".join(chunk for each in formats for chunk in runstate.sse(job, status=True, **each)).decode() + str(
-        stored
-    )
+    sent = b"".join(chunk for each in formats for chunk in runstate.sse(job, status=True, **each))
+    return sent.decode() + str(stored)
 
 
 def shown(job):
@@ -304,13 +303,14 @@ def test_reader_and_status_say_that_a_handler_waits_for_a_limit(chat, limit):
                 async with runstate.limit(chat.name, max=1, per="hour", timeout="1h"):
                     pass
             else:
-                await runstate.slots(chat.name, max=1, timeout="1h").__aenter__()
+                async with runstate.slots(chat.name, max=1, timeout="1h"):
+                    pass
 
     chat.name += " scarce"
     job = chat.start(program)
     pieces = job.stream(status=True)
     assert wait_for_state(pieces, "queued")["subAgents"] == []
-    with serving(chat.client):
+    with chat.client.slots(chat.name, max=1), serving(chat.client):
         wait_for_state(pieces, "limited")
         assert "scarce" in job.status().limited_by
         job.cancel()
