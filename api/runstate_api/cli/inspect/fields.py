@@ -70,8 +70,8 @@ _HISTORY_KINDS = {
     **dict.fromkeys(("body", "by", "answered_by"), Kind.PAYLOAD),
 }
 _STREAM_NAMES = """
-ancestors earlier_bytes first is_deleted is_full is_incomplete is_live key pieces questions queue reset stream tail
-writer writes
+ancestors earlier_bytes end first is_deleted is_full is_incomplete is_live key pieces questions queue reset step
+step_number stream tail writer writes
 """
 _STREAM_KINDS = {
     **dict.fromkeys(_STREAM_NAMES.split(), Kind.PUBLIC),
