@@ -10,7 +10,6 @@
 
 import { refusalOf } from '../codes.js';
 import { LeaseLostError, type RunstateError, StoppedError } from '../errors.js';
-import { parse } from '../json.js';
 import { Restart } from '../operations/durable/state/restarts.js';
 import { traceModelCall } from '../operations/consuming/tracing.js';
 import type { StoredSummary } from '../operations/durable/history/content.js';
@@ -26,7 +25,7 @@ import { now } from '../runtime/clock.js';
 import { redact } from '../runtime/log.js';
 import { LinkedController, onAbort } from '../runtime/signals.js';
 import { withBody } from './bodies.js';
-import { type Json, objectAt, textAt } from './formats/fields.js';
+import { exactObject, type Json, textAt } from './formats/fields.js';
 import { Summary } from './formats/summaries.js';
 import type { Reader } from './readers.js';
 import { recordedHeaders, replayedHeaders, withAge } from './recorded-form.js';
@@ -85,15 +84,6 @@ function warnOfTools({ execution: { job } }: Routine, names: readonly string[]):
       "list it in the queue's repeatableTools instead.",
     `tools ${job.delivery.mailboxId} ${listed}`,
   );
-}
-
-/** Returns the JSON object in a text, in which 64-bit IDs stay exact, or `{}`. */
-function exactObject(text: string): Json {
-  try {
-    return objectAt(parse(text));
-  } catch {
-    return {};
-  }
 }
 
 /** Returns a body whose first `size` bytes come at once, and the rest after `turn`. After an interrupt, it never ends. */

@@ -3,6 +3,7 @@
 import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
 import { canonicalJson } from '../../dist/keys.js';
+import { exactObject } from '../../dist/llm/formats/fields.js';
 import { FORMATS } from '../../dist/llm/formats/index.js';
 import { Summary } from '../../dist/llm/formats/summaries.js';
 import { readerFor } from '../../dist/llm/readers.js';
@@ -106,9 +107,8 @@ describe("a response's summary", () => {
   });
 
   it('keeps a 64-bit ID in the arguments of a whole response', () => {
-    const summary = new Summary('messages');
-    summary.addBody('{"content": [{"type": "tool_use", "name": "refund", "input": {"order": 9007199254740993}}]}');
-    assert.equal(summary.stored().calls[0].arguments, '{"order":9007199254740993}');
+    const body = '{"content": [{"type": "tool_use", "name": "refund", "input": {"order": 9007199254740993}}]}';
+    assert.equal(summarize('messages', exactObject(body)).calls[0].arguments, '{"order":9007199254740993}');
   });
 
   it('is shortened and says so', () => {

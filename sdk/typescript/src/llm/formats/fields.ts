@@ -1,5 +1,7 @@
 /** Reads JSON that a provider or a caller wrote. A value of the wrong type counts as missing. */
 
+import { parse as parseExactly } from '../../json.js';
+
 export type Json = Record<string, unknown>;
 
 /** Returns the JSON value in `text`, or `undefined` if there is none. */
@@ -8,6 +10,15 @@ export function parse(text: string): unknown {
     return JSON.parse(text);
   } catch {
     return undefined;
+  }
+}
+
+/** Returns the JSON object in a text, in which 64-bit IDs stay exact, or `{}`. */
+export function exactObject(text: string): Json {
+  try {
+    return objectAt(parseExactly(text));
+  } catch {
+    return {};
   }
 }
 
