@@ -97,9 +97,9 @@ def test_a_parent_continues_when_its_child_ends(steps, violation):
 
 
 def test_a_run_must_exercise_the_workloads_of_its_feature_level():
-    at_2, at_3, at_4, at_6 = (
+    at_2, at_3, at_4, at_7 = (
         {one.invariant for one in check_workers(evidence(feature_level=level)) if not one.passed}
-        for level in (2, 3, 4, 6)
+        for level in (2, 3, 4, 7)
     )
-    assert at_6 - at_2 == {invariant for invariant, _ in COVERAGE.values()}
+    assert at_7 - at_2 == {invariant for invariant, _ in COVERAGE.values()}
     assert at_4 - at_3 == {COVERAGE["durable"][0], COVERAGE["late-messages"][0]}

@@ -24,7 +24,7 @@ function chatWith(respond) {
 }
 
 const partsOf = (chat) => chat.messages.slice(1).flatMap(({ parts }) => parts);
-const textOf = (chat) => partsOf(chat).reduce((all, { text = '' }) => all + text, '');
+const textOf = (chat) => partsOf(chat).reduce((all, { type, text }) => (type === 'text' ? all + text : all), '');
 const dataOf = (chat) => partsOf(chat).filter(({ data }) => data?.text !== undefined);
 
 // Version 6 rejects `reset-step`, which the last test covers.
