@@ -16,6 +16,7 @@ from chaos.harness.waiting import HANG_SECONDS
 from runstate import ConfigError, ConflictError, NonRetryableError, RetryLater, Runstate, TaskFailedError, step
 from runstate._operations.consuming import refusals
 from runstate._operations.durable.history import store
+from runstate._operations.job_context import JOB
 from runstate._session.session import Space
 from runstate.testing import server
 from tests.sdk.durable.scene import PATIENT, until, wait_for
@@ -593,6 +594,17 @@ def test_a_replaced_attempt_cannot_append_and_stops(client, name, memory_server)
         resume.set()
         wait_for(lambda: len(calls) == 2)
     assert calls == [2, "Interrupted"]
+
+
+def test_a_step_that_returns_early_because_its_lease_is_lost_is_not_recorded(client, name):
+    def search():
+        job = JOB.get()
+        if runstate.context().attempt == 1:
+            job.delivery.lease.lose(runstate.LeaseLostError("held for a day", code="LEASE_RENEWALS_EXHAUSTED"))
+        return "partial" if runstate.context().signal.is_set() else "complete"
+
+    queue = client.agent(name, lambda task: step(search, name="search")(), backoff=0)
+    assert finish(client, queue.send("ticket")) == "complete"
 
 
 def test_retry_from_a_step_repeats_it_with_a_new_key(client, name):

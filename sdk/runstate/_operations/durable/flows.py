@@ -157,7 +157,7 @@ async def _own_error(
         raise call.interrupt() from None
     if not isinstance(error, Exception):
         raise error
-    if call.execution.job.has_ended:  # which may be the cause, and the cluster may still accept a record
+    if call.execution.job.has_ended:  # which may be the cause, so the log must not blame the step
         raise call.interrupt() from None
     if not routine.is_unwinding and after_error(routine, error):
         raise call.interrupt() from None
