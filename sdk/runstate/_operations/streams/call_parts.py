@@ -15,7 +15,7 @@ NAME_CHARACTERS = 256
 RESULT_SUFFIX = ".result"  # of its call's key
 
 
-class ToolCall(NamedTuple):
+class StreamedCall(NamedTuple):
     """A call as the provider has described it. `id` may be empty, and need not be unique."""
 
     id: str
@@ -26,7 +26,7 @@ class ToolCall(NamedTuple):
 class ToolResult(NamedTuple):
     """A result in a request. `call` has what that request says about the call, so any of its fields may be empty."""
 
-    call: ToolCall
+    call: StreamedCall
     text: str
     is_error: bool = False
 
@@ -36,7 +36,7 @@ class ShownTool:
     """A tool call in the stream. `id` is unique in the job."""
 
     id: str
-    call: ToolCall
+    call: StreamedCall
     result: Part
     has_result: bool = False
 
@@ -65,9 +65,9 @@ class CallParts:
         key = self.id.key if kind == "model" else f"{self.id.key}.{len(self._parts)}"
         return self._keep(Part(self._outbox, self.id._replace(key=key, kind=kind, name=name)))
 
-    def add_tool(self, call: ToolCall, used_ids: Iterable[str]) -> ShownTool:
+    def add_tool(self, call: StreamedCall, used_ids: Iterable[str]) -> ShownTool:
         """Show a tool call. It keeps the provider's ID, unless that is empty or used."""
-        call = ToolCall(short_name(call.id), short_name(call.name), call.arguments)
+        call = StreamedCall(short_name(call.id), short_name(call.name), call.arguments)
         part = self.add("tool", call.name)
         is_usable = call.id and call.id not in used_ids
         id = call.id if is_usable else f"call_{part.id.key.replace('.', '_')}"
@@ -79,7 +79,7 @@ class CallParts:
         self._keep(part)
         if part.id.kind == "tool":
             fields = json.loads(text)
-            call = ToolCall(fields.get("providerId", fields["id"]), part.id.name or "", fields["arguments"])
+            call = StreamedCall(fields.get("providerId", fields["id"]), part.id.name or "", fields["arguments"])
             self._add_shown(part.id, fields["id"], call)
         for tool in self.tools:
             if tool.result.id.key == part.id.key:
@@ -99,7 +99,7 @@ class CallParts:
         self._parts[part.id.key] = part
         return part
 
-    def _add_shown(self, part: PartId, id: str, call: ToolCall) -> ShownTool:
+    def _add_shown(self, part: PartId, id: str, call: StreamedCall) -> ShownTool:
         result = Part(self._outbox, part._replace(key=part.key + RESULT_SUFFIX, kind="tool-result"))
         self.tools.append(ShownTool(id, call, self._keep(result)))
         return self.tools[-1]

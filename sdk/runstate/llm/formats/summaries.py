@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from runstate._operations.durable.history.content import shorten
-from runstate._operations.streams.call_parts import ToolCall
+from runstate._operations.streams.call_parts import StreamedCall
 from runstate._operations.streams.parts import Part
 from runstate.llm.formats.conversations import listed
 from runstate.llm.formats.fields import Json, at, count_at, object_at, objects_at, text_at
@@ -83,10 +83,10 @@ class Summary:
     def has_text(self) -> bool:
         return bool(self._texts)
 
-    def tool_calls(self) -> list[tuple[ToolCall, bool]]:
+    def tool_calls(self) -> list[tuple[StreamedCall, bool]]:
         """Return the calls of the first choice, each with whether the provider has run it."""
         calls = (call for call in self._calls if call.choice == 0)
-        return [(ToolCall(call.id, call.name, _arguments(call)), call.type not in _PROGRAM_CALLS) for call in calls]
+        return [(StreamedCall(call.id, call.name, _arguments(call)), call.type not in _PROGRAM_CALLS) for call in calls]
 
     def clear(self) -> None:
         self._texts: dict[int, list[str]] = {}  # by choice

@@ -6,19 +6,19 @@ import json
 from collections.abc import Iterator
 from typing import Any
 
-from runstate._operations.streams.call_parts import ToolCall, ToolResult
+from runstate._operations.streams.call_parts import StreamedCall, ToolResult
 from runstate.llm.formats.conversations import listed
 from runstate.llm.formats.fields import Json, at, object_at, objects_at, text_at
 
-Item = ToolCall | ToolResult
+Item = StreamedCall | ToolResult
 
 
 def latest_results(body: Json) -> list[ToolResult]:
     """Return the results after the last call. Frameworks may shorten earlier ones, which must not change the stream."""
     results: list[ToolResult] = []
-    calls: list[ToolCall] = []
+    calls: list[StreamedCall] = []
     for item in _items_backwards(body):
-        if isinstance(item, ToolCall):
+        if isinstance(item, StreamedCall):
             calls.append(item)
         elif calls:
             break
@@ -27,7 +27,7 @@ def latest_results(body: Json) -> list[ToolResult]:
     return [_with_call(result, calls) for result in results][::-1]
 
 
-def _with_call(result: ToolResult, calls: list[ToolCall]) -> ToolResult:
+def _with_call(result: ToolResult, calls: list[StreamedCall]) -> ToolResult:
     """Complete a result with its call, and remove that from `calls`. Both are visited from the last to the first."""
     for call in calls:
         if call.id == result.call.id and result.call.name in ("", call.name):
@@ -72,16 +72,16 @@ def _items_of(block: Json) -> Iterator[Item]:
             yield _call(text_at(call, "id") or text_at(call, "toolUseId"), call)
 
 
-def _call(id: str, call: Json, kind: str = "") -> ToolCall:
+def _call(id: str, call: Json, kind: str = "") -> StreamedCall:
     arguments = call.get("arguments") or call.get("input") or call.get("args") or {}
-    return ToolCall(id, text_at(call, "name") or kind, as_text(arguments))
+    return StreamedCall(id, text_at(call, "name") or kind, as_text(arguments))
 
 
 def _result(id: str, name: str, content: Any, *, is_error: bool = False) -> ToolResult:
     if isinstance(content, list):
         texts = (as_text(at(block, "json")) if at(block, "json") else text_at(block, "text") for block in content)
         content = "\n".join(filter(None, texts))
-    return ToolResult(ToolCall(id, name, ""), "" if content is None else as_text(content), is_error)
+    return ToolResult(StreamedCall(id, name, ""), "" if content is None else as_text(content), is_error)
 
 
 def as_text(value: Any) -> str:

@@ -9,7 +9,7 @@ from typing import Any
 
 from runstate.errors import ConfigError
 from runstate.verbs.streams.ag_ui_messages import Messages
-from runstate.verbs.streams.chat_formats import ChatEncoder, Chunk, Part
+from runstate.verbs.streams.chat_formats import ChatEncoder, ChatPart, Chunk
 from runstate.verbs.streams.sse_formats import error_text, event
 
 QUIET_SECONDS = 2  # after which a message that has not ended gives way to the next
@@ -33,7 +33,7 @@ class AgUiEncoder(ChatEncoder):
         self._state = request["state"] if isinstance(request.get("state"), dict) else {}
         self._answered = [entry["interruptId"] for entry in request.get("resume") or ()]
         self._messages = Messages(request["messages"], request["runId"])
-        self._growing: Part | None = None
+        self._growing: ChatPart | None = None
 
     def _apply(self, piece: Mapping[str, Any], job_id: str, now: float) -> None:
         if piece["part"] in self._answered and piece["part"] not in self._parts:
@@ -43,7 +43,7 @@ class AgUiEncoder(ChatEncoder):
                     part.take()
         super()._apply(piece, job_id, now)
 
-    def _due_at(self, part: Part) -> float:
+    def _due_at(self, part: ChatPart) -> float:
         if not part.is_native:
             return part.due_at
         if self._growing is None or self._growing is part:
@@ -72,7 +72,7 @@ class AgUiEncoder(ChatEncoder):
                 del self._unsent[part]
                 yield from self._native_chunks(part) if part.is_native else self._data_chunks(part)
 
-    def _native_chunks(self, part: Part) -> Iterator[Chunk]:
+    def _native_chunks(self, part: ChatPart) -> Iterator[Chunk]:
         if new := part.take():
             self._growing = part
             yield from self._messages.add(part, new)
@@ -80,7 +80,7 @@ class AgUiEncoder(ChatEncoder):
             self._growing = None
             yield from self._messages.close()
 
-    def _data_chunks(self, part: Part) -> Iterator[Chunk]:
+    def _data_chunks(self, part: ChatPart) -> Iterator[Chunk]:
         if part.take() is None or part.kind == "question":
             return
         if part.kind == "status":
@@ -119,7 +119,7 @@ def _is_valid(request: Mapping[str, Any]) -> bool:
     )
 
 
-def _interrupt(question: Part) -> Chunk:
+def _interrupt(question: ChatPart) -> Chunk:
     data = json.loads(question.text)
     text = data.get("text") if isinstance(data, dict) else data
     message = text if isinstance(text, str) else question.text

@@ -10,7 +10,7 @@ import json
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-from runstate.verbs.streams.chat_formats import Chunk, Part
+from runstate.verbs.streams.chat_formats import ChatPart, Chunk
 
 Message = dict[str, Any]
 
@@ -24,11 +24,11 @@ class Messages:
         self._earlier_calls = {call["id"] for each in self._earlier for call in _calls_of(each)}
         self._own = {message["id"]: dict(message) for message in messages[turn:]}
         self._call_ids: dict[str, str] = {}  # by the IDs of the parts of tool calls and results
-        self._open: tuple[Part, Message] | None = None
+        self._open: tuple[ChatPart, Message] | None = None
         self._run_id = run_id
         self._snapshots = 0
 
-    def compare(self, part: Part) -> None:
+    def compare(self, part: ChatPart) -> None:
         """Note how much of a part the request had."""
         if part.kind in ("model", "reasoning"):
             had = "".join(str(message.get("content") or "") for message in self._holding(part))
@@ -46,7 +46,7 @@ class Messages:
         part.sent = len(text) if has_it else 0
         part.is_withdrawn = has_it and not part.text
 
-    def add(self, part: Part, text: str) -> Iterator[Chunk]:
+    def add(self, part: ChatPart, text: str) -> Iterator[Chunk]:
         """Yield the events for the new text of a part."""
         if self._open is not None and self._open[0] is not part:
             yield from self.close()
@@ -70,7 +70,7 @@ class Messages:
         ):
             yield {"type": type, "messageId": message["id"]}
 
-    def withdraw(self, parts: Sequence[Part]) -> Iterator[Chunk]:
+    def withdraw(self, parts: Sequence[ChatPart]) -> Iterator[Chunk]:
         """Take parts back. Only a snapshot does that."""
         yield from self.close()
         for part in parts:
@@ -85,7 +85,7 @@ class Messages:
             yield {"type": "TEXT_MESSAGE_END", "messageId": id}
         yield {"type": "MESSAGES_SNAPSHOT", "messages": [*self._earlier, *self._own.values()]}
 
-    def _add_text(self, part: Part, text: str) -> Iterator[Chunk]:
+    def _add_text(self, part: ChatPart, text: str) -> Iterator[Chunk]:
         kind = "REASONING" if part.kind == "reasoning" else "TEXT"
         if self._open is None:
             count = len(self._holding(part))
@@ -100,7 +100,7 @@ class Messages:
         message["content"] += text
         yield {"type": f"{kind}_MESSAGE_CONTENT", "messageId": message["id"], "delta": text}
 
-    def _add_call(self, part: Part) -> Iterator[Chunk]:
+    def _add_call(self, part: ChatPart) -> Iterator[Chunk]:
         id = self._call_id(part, part.text)
         function = {"name": part.first["name"], "arguments": json.loads(part.text)["arguments"]}
         parent_id = part.id.rpartition(".")[0]
@@ -115,16 +115,16 @@ class Messages:
         yield {"type": "TOOL_CALL_ARGS", "toolCallId": id, "delta": function["arguments"]}
         yield {"type": "TOOL_CALL_END", "toolCallId": id}
 
-    def _call_id(self, part: Part, text: str) -> str:
+    def _call_id(self, part: ChatPart, text: str) -> str:
         """Some servers use the same IDs in every turn, and clients would then change the card of an earlier one."""
         id: str = json.loads(text)["id"]
         self._call_ids[part.id] = part.id.removesuffix(".result") if id in self._earlier_calls else id
         return self._call_ids[part.id]
 
-    def _holding(self, part: Part) -> list[Message]:
+    def _holding(self, part: ChatPart) -> list[Message]:
         return [message for id, message in self._own.items() if id.partition("@")[0] == part.id]
 
-    def _remove(self, part: Part) -> None:
+    def _remove(self, part: ChatPart) -> None:
         call_id = self._call_ids.get(part.id)
         for message in list(self._own.values()):
             if part.kind == "tool" and "toolCalls" in message:

@@ -6,7 +6,7 @@ import json
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from runstate.verbs.streams.chat_formats import ChatEncoder, Chunk, Part
+from runstate.verbs.streams.chat_formats import ChatEncoder, ChatPart, Chunk
 from runstate.verbs.streams.sse_formats import error_text, event
 
 _BLOCKS = {"model": "text", "reasoning": "reasoning"}
@@ -22,7 +22,7 @@ class AiSdkEncoder(ChatEncoder):
 
     def __init__(self) -> None:
         super().__init__()
-        self._open: dict[Part, None] = {}  # the blocks of text and reasoning that have not ended
+        self._open: dict[ChatPart, None] = {}  # the blocks of text and reasoning that have not ended
 
     def _start(self, job_id: str) -> Iterator[str]:
         # With the same ID in each response, a resumed message replaces the one that the page has.
@@ -41,7 +41,7 @@ class AiSdkEncoder(ChatEncoder):
             del self._unsent[part]
             yield from map(event, self._chunks(part))
 
-    def _chunks(self, part: Part) -> Iterator[Chunk]:
+    def _chunks(self, part: ChatPart) -> Iterator[Chunk]:
         """Yield the chunks that bring the page's copy of a part up to date."""
         new = part.take()
         if part.is_native and part.kind in _BLOCKS:
@@ -51,7 +51,7 @@ class AiSdkEncoder(ChatEncoder):
         elif new is not None:
             yield {"type": f"data-{part.kind}", "id": part.id, "data": part.as_data()}
 
-    def _block_chunks(self, part: Part, new: str | None) -> Iterator[Chunk]:
+    def _block_chunks(self, part: ChatPart, new: str | None) -> Iterator[Chunk]:
         block = _BLOCKS[part.kind]
         if new and part not in self._open:
             self._open[part] = None
@@ -79,12 +79,12 @@ class AiSdkEncoder(ChatEncoder):
         yield "data: [DONE]\n\n"
 
 
-def _must_be_taken_back(part: Part) -> bool:
+def _must_be_taken_back(part: ChatPart) -> bool:
     """A new result simply replaces the old one."""
     return part.is_native and part.is_withdrawn and not (part.kind == "tool-result" and part.text)
 
 
-def _tool_chunk(part: Part) -> Chunk:
+def _tool_chunk(part: ChatPart) -> Chunk:
     data = json.loads(part.text)
     if part.kind == "tool":
         call = {"toolCallId": data["id"], "toolName": part.first["name"], "input": _decoded(data["arguments"])}
@@ -104,6 +104,6 @@ def _decoded(text: str) -> Any:
     return value if isinstance(value, (dict, list)) else text
 
 
-def _step_of(part: Part) -> Chunk:
+def _step_of(part: ChatPart) -> Chunk:
     step = {field: part.first[field] for field in ("step", "stepId") if field in part.first}
     return {"providerMetadata": {"runstate": step}} if step else {}

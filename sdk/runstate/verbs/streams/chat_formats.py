@@ -26,7 +26,7 @@ CHARACTERS_PER_SECOND = 50_000
 
 
 @dataclass(eq=False)
-class Part:
+class ChatPart:
     """A part of the stream, and what the page has of it.
 
     Attributes:
@@ -82,8 +82,8 @@ class ChatEncoder(Encoder):
 
     def __init__(self) -> None:
         super().__init__()
-        self._parts: dict[str, Part] = {}
-        self._unsent: dict[Part, None] = {}  # an ordered set
+        self._parts: dict[str, ChatPart] = {}
+        self._unsent: dict[ChatPart, None] = {}  # an ordered set
         self._has_started = False
         self._is_behind = False
 
@@ -93,7 +93,7 @@ class ChatEncoder(Encoder):
             return super().due_at
         return min([super().due_at, *(self._due_at(part) for part in self._unsent)])
 
-    def _due_at(self, part: Part) -> float:
+    def _due_at(self, part: ChatPart) -> float:
         return part.due_at
 
     def _events(self, page: Page | None, now: float) -> Iterator[str]:
@@ -114,7 +114,7 @@ class ChatEncoder(Encoder):
 
     def _apply(self, piece: Mapping[str, Any], job_id: str, now: float) -> None:
         is_native = piece["kind"] in NATIVE_KINDS and piece["jobId"] == job_id
-        part = self._parts.setdefault(piece["part"], Part(piece, is_native))
+        part = self._parts.setdefault(piece["part"], ChatPart(piece, is_native))
         if piece["reset"]:
             part.text = ""
             part.is_withdrawn = part.sent > 0

@@ -5,7 +5,7 @@
  */
 
 import { shorten, type StoredSummary } from '../../operations/durable/history/content.js';
-import type { ToolCall } from '../../operations/streams/call-parts.js';
+import type { StreamedCall } from '../../operations/streams/call-parts.js';
 import type { Part } from '../../operations/streams/parts.js';
 import type { Api } from '../usage.js';
 import { listed } from './conversations.js';
@@ -74,7 +74,7 @@ export class Summary {
   }
 
   /** Returns the calls of the first choice, each with whether the provider has run it. */
-  toolCalls(): (ToolCall & { isHosted: boolean })[] {
+  toolCalls(): (StreamedCall & { isHosted: boolean })[] {
     return this.#calls
       .filter(({ choice }) => !choice)
       .map((call) => ({

@@ -1,16 +1,16 @@
 /** Finds the results that a request returns for the model's latest tool calls. It accepts any JSON, and omits media. */
 
 import { tryJson } from '../../operations/durable/history/exceptions.js';
-import type { ToolCall, ToolResult } from '../../operations/streams/call-parts.js';
+import type { StreamedCall, ToolResult } from '../../operations/streams/call-parts.js';
 import { listed } from './conversations.js';
 import { at, isObject, isSet, type Json, objectAt, objectsAt, textAt } from './fields.js';
 
-type Item = ToolCall | ToolResult;
+type Item = StreamedCall | ToolResult;
 
 /** Returns the results after the last call. Frameworks may shorten earlier ones, which must not change the stream. */
 export function latestResults(body: Json): ToolResult[] {
   const results: ToolResult[] = [];
-  const calls = new Set<ToolCall>();
+  const calls = new Set<StreamedCall>();
   for (const item of itemsBackwards(body)) {
     if (!('call' in item)) calls.add(item);
     else if (calls.size > 0) break;
@@ -25,7 +25,7 @@ export function asText(value: unknown): string {
 }
 
 /** Completes a result with its call, and removes that from `calls`. Both are visited from the last to the first. */
-function withCall(result: ToolResult, calls: Set<ToolCall>): ToolResult {
+function withCall(result: ToolResult, calls: Set<StreamedCall>): ToolResult {
   const call = [...calls].find(({ id, name }) => id === result.call.id && ['', name].includes(result.call.name));
   if (call === undefined) return result;
   calls.delete(call);
@@ -67,7 +67,7 @@ function* itemsOf(block: Json): Iterable<Item> {
   }
 }
 
-function callOf(id: string, call: Json, kind = ''): ToolCall {
+function callOf(id: string, call: Json, kind = ''): StreamedCall {
   const given = [call.arguments, call.input, call.args].find(isSet) ?? {};
   return { id, name: textAt(call, 'name') || kind, arguments: asText(given) };
 }

@@ -9,7 +9,7 @@ const NAME_CHARACTERS = 256;
 const RESULT_SUFFIX = '.result'; // of its call's key
 
 /** A call as the provider has described it. `id` may be empty, and need not be unique. */
-export interface ToolCall {
+export interface StreamedCall {
   id: string;
   name: string;
   arguments: string;
@@ -17,7 +17,7 @@ export interface ToolCall {
 
 /** A result in a request. `call` has what that request says about the call, so any of its fields may be empty. */
 export interface ToolResult {
-  call: ToolCall;
+  call: StreamedCall;
   text: string;
   isError: boolean;
 }
@@ -28,7 +28,7 @@ export class ShownTool {
 
   constructor(
     readonly id: string,
-    readonly call: ToolCall,
+    readonly call: StreamedCall,
     public result: Part,
   ) {}
 
@@ -63,7 +63,7 @@ export class CallParts {
   }
 
   /** Shows a tool call. It keeps the provider's ID, unless that is empty or used. */
-  addTool(given: ToolCall, usedIds: ReadonlySet<string>): ShownTool {
+  addTool(given: StreamedCall, usedIds: ReadonlySet<string>): ShownTool {
     const call = { id: shortName(given.id), name: shortName(given.name), arguments: given.arguments };
     const part = this.add('tool', call.name);
     const isUsable = call.id !== '' && !usedIds.has(call.id);
@@ -103,7 +103,7 @@ export class CallParts {
     return part;
   }
 
-  #addShown(part: PartId, id: string, call: ToolCall): ShownTool {
+  #addShown(part: PartId, id: string, call: StreamedCall): ShownTool {
     const result = new Part(this.#outbox, { ...part, key: part.key + RESULT_SUFFIX, kind: 'tool-result' });
     const tool = new ShownTool(id, call, this.#keep(result));
     this.tools.push(tool);

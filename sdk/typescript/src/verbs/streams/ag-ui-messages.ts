@@ -5,7 +5,7 @@
  * part continues after its message has ended, the rest is a further message, whose ID ends with `@` and a count.
  */
 
-import type { Chunk, Part } from './chat-formats.js';
+import type { ChatPart, Chunk } from './chat-formats.js';
 
 export interface Message {
   id: string;
@@ -22,7 +22,7 @@ export class Messages {
   readonly #own: Map<string, Message>;
   /** By the IDs of the parts of tool calls and results. */
   readonly #callIds = new Map<string, string>();
-  #open: { part: Part; message: Message & { content: string } } | undefined;
+  #open: { part: ChatPart; message: Message & { content: string } } | undefined;
   readonly #runId: string;
   #snapshots = 0;
 
@@ -35,7 +35,7 @@ export class Messages {
   }
 
   /** Notes how much of a part the request had. */
-  compare(part: Part): void {
+  compare(part: ChatPart): void {
     if (part.kind === 'model' || part.kind === 'reasoning') {
       const had = this.#holding(part)
         .map(({ content }) => (typeof content === 'string' ? content : ''))
@@ -55,7 +55,7 @@ export class Messages {
   }
 
   /** Yields the events for the new text of a part. */
-  *add(part: Part, text: string): Iterable<Chunk> {
+  *add(part: ChatPart, text: string): Iterable<Chunk> {
     if (this.#open?.part !== part) yield* this.close();
     if (part.kind === 'tool') {
       yield* this.#addCall(part);
@@ -79,7 +79,7 @@ export class Messages {
   }
 
   /** Takes parts back. Only a snapshot does that. */
-  *withdraw(parts: readonly Part[]): Iterable<Chunk> {
+  *withdraw(parts: readonly ChatPart[]): Iterable<Chunk> {
     yield* this.close();
     for (const part of parts) {
       this.#remove(part);
@@ -97,7 +97,7 @@ export class Messages {
     yield { type: 'MESSAGES_SNAPSHOT', messages: [...this.#earlier, ...this.#own.values()] };
   }
 
-  *#addText(part: Part, text: string): Iterable<Chunk> {
+  *#addText(part: ChatPart, text: string): Iterable<Chunk> {
     const isReasoning = part.kind === 'reasoning';
     const kind = isReasoning ? 'REASONING' : 'TEXT';
     if (this.#open === undefined) {
@@ -113,7 +113,7 @@ export class Messages {
     yield { type: `${kind}_MESSAGE_CONTENT`, messageId: this.#open.message.id, delta: text };
   }
 
-  *#addCall(part: Part): Iterable<Chunk> {
+  *#addCall(part: ChatPart): Iterable<Chunk> {
     const id = this.#callId(part, part.text);
     const called = { name: part.first.name, arguments: (JSON.parse(part.text) as { arguments: string }).arguments };
     const parentId = part.id.slice(0, part.id.lastIndexOf('.'));
@@ -126,18 +126,18 @@ export class Messages {
   }
 
   /** Some servers use the same IDs in every turn, and clients would then change the card of an earlier one. */
-  #callId(part: Part, text: string): string {
+  #callId(part: ChatPart, text: string): string {
     const { id } = JSON.parse(text) as { id: string };
     const callId = this.#earlierCalls.has(id) ? part.id.replace(/\.result$/, '') : id;
     this.#callIds.set(part.id, callId);
     return callId;
   }
 
-  #holding(part: Part): Message[] {
+  #holding(part: ChatPart): Message[] {
     return [...this.#own.values()].filter(({ id }) => id.split('@', 1)[0] === part.id);
   }
 
-  #remove(part: Part): void {
+  #remove(part: ChatPart): void {
     const callId = this.#callIds.get(part.id);
     for (const message of this.#own.values()) {
       if (part.kind === 'tool' && message.toolCalls)

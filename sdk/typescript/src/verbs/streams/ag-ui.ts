@@ -5,7 +5,7 @@ import { ConfigError } from '../../errors.js';
 import { isPlainObject, parse } from '../../json.js';
 import type { Row } from '../../operations/streams/subscriptions.js';
 import { type Message, Messages } from './ag-ui-messages.js';
-import { ChatEncoder, type Chunk, type Part } from './chat-formats.js';
+import { ChatEncoder, type ChatPart, type Chunk } from './chat-formats.js';
 import { type Ending, errorText, event } from './sse-formats.js';
 
 const QUIET_MS = 2000; // after which a message that has not ended gives way to the next
@@ -27,7 +27,7 @@ export class AgUiEncoder extends ChatEncoder {
   readonly #state: object;
   readonly #answered: readonly string[];
   readonly #messages: Messages;
-  #growing: Part | undefined;
+  #growing: ChatPart | undefined;
 
   /** Throws `ConfigError`. */
   constructor(request: unknown) {
@@ -52,7 +52,7 @@ export class AgUiEncoder extends ChatEncoder {
     super.apply(piece, jobId, now);
   }
 
-  protected override dueAtOf(part: Part): number {
+  protected override dueAtOf(part: ChatPart): number {
     if (!part.isNative) return part.dueAt;
     return this.#growing === undefined || this.#growing === part ? part.unsentAt : this.#growing.changedAt + QUIET_MS;
   }
@@ -84,7 +84,7 @@ export class AgUiEncoder extends ChatEncoder {
     }
   }
 
-  *#nativeChunks(part: Part): Iterable<Chunk> {
+  *#nativeChunks(part: ChatPart): Iterable<Chunk> {
     const added = part.take();
     if (added) {
       this.#growing = part;
@@ -96,7 +96,7 @@ export class AgUiEncoder extends ChatEncoder {
     }
   }
 
-  *#dataChunks(part: Part): Iterable<Chunk> {
+  *#dataChunks(part: ChatPart): Iterable<Chunk> {
     if (part.take() === undefined || part.kind === 'question') return;
     if (part.kind === 'status') yield { type: 'STATE_SNAPSHOT', snapshot: { ...this.#state, status: part.asData() } };
     else yield { type: 'ACTIVITY_SNAPSHOT', messageId: part.id, activityType: part.kind, content: part.asData() };
@@ -136,7 +136,7 @@ function isValid(request: unknown): request is RunInput {
   );
 }
 
-function interruptOf({ id, text, first: { jobId, queue } }: Part): Chunk {
+function interruptOf({ id, text, first: { jobId, queue } }: ChatPart): Chunk {
   const data = parse(text);
   const said = isPlainObject(data) ? data.text : data;
   return {

@@ -2,10 +2,10 @@
 
 import { parse } from '../../json.js';
 import { toJson } from '../../operations/durable/history/exceptions.js';
-import { ChatEncoder, type Chunk, type Part } from './chat-formats.js';
+import { ChatEncoder, type ChatPart, type Chunk } from './chat-formats.js';
 import { type Ending, errorText, event } from './sse-formats.js';
 
-const BLOCKS: Partial<Record<Part['kind'], string>> = { model: 'text', reasoning: 'reasoning' };
+const BLOCKS: Partial<Record<ChatPart['kind'], string>> = { model: 'text', reasoning: 'reasoning' };
 
 /**
  * Only `reset-step` takes native content back. It empties the step, so the remaining parts follow it again.
@@ -15,7 +15,7 @@ const BLOCKS: Partial<Record<Part['kind'], string>> = { model: 'text', reasoning
 export class AiSdkEncoder extends ChatEncoder {
   override readonly wants = ['reasoning', 'tools', 'ends'] as const;
   /** The blocks of text and reasoning that have not ended. */
-  readonly #open = new Set<Part>();
+  readonly #open = new Set<ChatPart>();
 
   protected *start(jobId: string): Iterable<string> {
     // With the same ID in each response, a resumed message replaces the one that the page has.
@@ -40,14 +40,14 @@ export class AiSdkEncoder extends ChatEncoder {
   }
 
   /** Yields the chunks that bring the page's copy of a part up to date. */
-  *#chunks(part: Part): Iterable<Chunk> {
+  *#chunks(part: ChatPart): Iterable<Chunk> {
     const added = part.take();
     if (part.isNative && part.kind in BLOCKS) yield* this.#blockChunks(part, added);
     else if (added !== undefined && part.isNative) yield toolChunk(part);
     else if (added !== undefined) yield { type: `data-${part.kind}`, id: part.id, data: part.asData() };
   }
 
-  *#blockChunks(part: Part, added: string | undefined): Iterable<Chunk> {
+  *#blockChunks(part: ChatPart, added: string | undefined): Iterable<Chunk> {
     const block = BLOCKS[part.kind];
     if (added && !this.#open.has(part)) {
       this.#open.add(part);
@@ -75,11 +75,11 @@ export class AiSdkEncoder extends ChatEncoder {
 }
 
 /** A new result simply replaces the old one. */
-function mustBeTakenBack({ isNative, isWithdrawn, kind, text }: Part): boolean {
+function mustBeTakenBack({ isNative, isWithdrawn, kind, text }: ChatPart): boolean {
   return isNative && isWithdrawn && !(kind === 'tool-result' && text !== '');
 }
 
-function toolChunk(part: Part): Chunk {
+function toolChunk(part: ChatPart): Chunk {
   const data = JSON.parse(part.text) as { id: string; arguments: string; result: string; isError?: true };
   const toolCallId = data.id;
   if (part.kind === 'tool') {
@@ -106,6 +106,6 @@ function decoded(text: string): unknown {
   }
 }
 
-function stepOf({ first: { step, stepId } }: Part): Chunk {
+function stepOf({ first: { step, stepId } }: ChatPart): Chunk {
   return step === undefined ? {} : { providerMetadata: { runstate: { step, stepId } } };
 }

@@ -18,7 +18,7 @@ const DELAY_MS = 500;
 const CHARACTERS_PER_MS = 50;
 
 /** A part of the stream, and what the page has of it. */
-export class Part {
+export class ChatPart {
   readonly id: string;
   readonly kind: Row['kind'];
   text = '';
@@ -63,8 +63,8 @@ export class Part {
 
 /** Sends nothing until the stored pieces have been read, so that a new response omits all withdrawn text. */
 export abstract class ChatEncoder extends Encoder {
-  protected readonly parts = new Map<string, Part>();
-  protected unsent = new Set<Part>();
+  protected readonly parts = new Map<string, ChatPart>();
+  protected unsent = new Set<ChatPart>();
   protected hasStarted = false;
   #isBehind = false;
 
@@ -73,7 +73,7 @@ export abstract class ChatEncoder extends Encoder {
     return [...this.unsent].reduce((due, part) => Math.min(due, this.dueAtOf(part)), super.dueAt);
   }
 
-  protected dueAtOf(part: Part): number {
+  protected dueAtOf(part: ChatPart): number {
     return part.dueAt;
   }
 
@@ -97,7 +97,7 @@ export abstract class ChatEncoder extends Encoder {
 
   protected apply(piece: Row, jobId: string, now: number): void {
     const isNative = NATIVE_KINDS.includes(piece.kind) && piece.jobId === jobId;
-    const part = this.parts.get(piece.part) ?? new Part(piece, isNative);
+    const part = this.parts.get(piece.part) ?? new ChatPart(piece, isNative);
     this.parts.set(piece.part, part);
     if (piece.reset) {
       part.text = '';
