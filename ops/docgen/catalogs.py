@@ -18,8 +18,9 @@ from runstate_statemachine.primitives.calls import steps as call_steps
 from runstate_statemachine.primitives.groups import state as groups
 from runstate_statemachine.primitives.histories import state as histories
 from runstate_statemachine.primitives.pools import handlers as pool_handlers
-from runstate_statemachine.primitives.queues import deliveries, dispatch, lifecycle
+from runstate_statemachine.primitives.queues import deliveries, lifecycle
 from runstate_statemachine.primitives.queues import state as queues
+from runstate_statemachine.primitives.queues.selection import dispatch
 from runstate_statemachine.primitives.quotas import algorithms
 from runstate_statemachine.primitives.quotas import state as quotas
 from runstate_statemachine.primitives.streams import state as streams

@@ -42,7 +42,7 @@ from runstate_statemachine.diagnostics import event_topics
 from runstate_statemachine.idempotency import late_copies
 from runstate_statemachine.idempotency import state as idempotency
 from runstate_statemachine.membership.feature_level import require_fields, require_operation
-from runstate_statemachine.primitives.queues import stored_payloads
+from runstate_statemachine.primitives.queues.operations import stored_payloads
 from runstate_statemachine.runs import owners, purging
 from runstate_statemachine.schema.errors import INTERNAL, UNAVAILABLE, VALIDATION_FAILED, ApiError
 from runstate_statemachine.schema.log_entry import FIRST_ATTEMPT, SYSTEM, Command, Entry, decode_operation

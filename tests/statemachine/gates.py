@@ -36,7 +36,7 @@ EXEMPT = {
     "primitives/budgets/spending_periods.py: _remedy, level 4": "error text",
     "primitives/budgets/state.py: ceiling, level 2": "below it, only assertions use the ceiling",
     "primitives/claims/state.py: _on_head_changed, level 2": "below it, a key with waiters has a record",
-    "primitives/queues/cancellation_handlers.py: cancellations, level 4": "a query",
+    "primitives/queues/operations/cancellation_handlers.py: cancellations, level 4": "a query",
     "primitives/timers/handlers.py: _require_same, level 3": "error text",
     "tenancy/spaces.py: _full, level 3": "error text",
     # These change results, but only at 256 MiB and at 250,000 records. A unit test lowers each limit instead.

@@ -20,7 +20,7 @@ CONSTANTS = str(Path(__file__).with_name("compatibility") / "constants.py")
 NOT_APPLIED = ("diagnostics/", "schema/log_entry.py: FEATURE_LEVEL")
 # The current name of each released constant that was moved or renamed.
 RENAMED = {
-    "primitives/queues/dead_letters.py: PAGE_BYTES_MAX": "store/pagination.py: PAGE_BYTES_MAX",
+    "primitives/queues/operations/dead_letters.py: PAGE_BYTES_MAX": "store/pagination.py: PAGE_BYTES_MAX",
     "primitives/tasks/handlers.py: MERGED_RUNS_MAX": "diagnostics/tasks/queries.py: MERGED_RUNS_MAX",
     "primitives/tasks/history_handlers.py: FORMAT_MAX": "primitives/histories/records.py: FORMAT_MAX",
 }

@@ -11,7 +11,7 @@ from runstate_api.http.request import Call
 from runstate_statemachine.core.context import View
 from runstate_statemachine.core.declarations import QUERIES, Access, Operation, Query
 from runstate_statemachine.machine import Outcome
-from runstate_statemachine.primitives.queues import stored_payloads
+from runstate_statemachine.primitives.queues.operations import stored_payloads
 from runstate_statemachine.schema.errors import ApiError, ErrorCode
 from runstate_statemachine.tenancy.api_keys import ApiKey
 from runstate_statemachine.tenancy.authorization import authenticate, require_permission

@@ -39,7 +39,7 @@ from runstate_statemachine.primitives.holds.resources import API_KINDS, NOUNS
 from runstate_statemachine.primitives.holds.state import Hold
 from runstate_statemachine.primitives.pools import state as pools
 from runstate_statemachine.primitives.queues import activity as queue_activity
-from runstate_statemachine.primitives.queues import dispatch, partitions
+from runstate_statemachine.primitives.queues import partitions
 from runstate_statemachine.primitives.queues import resources as queue_resources
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
 from runstate_statemachine.primitives.queues.records import (
@@ -61,6 +61,7 @@ from runstate_statemachine.primitives.queues.records import (
     wants_of,
 )
 from runstate_statemachine.primitives.queues.resources import Shortage, ShortageCache
+from runstate_statemachine.primitives.queues.selection import dispatch
 from runstate_statemachine.primitives.queues.state import QUEUES, Queue
 from runstate_statemachine.primitives.quotas import algorithms
 from runstate_statemachine.primitives.quotas import state as quotas

@@ -21,12 +21,13 @@ from runstate_statemachine.diagnostics.awaited import WaitingCount, WaitReader
 from runstate_statemachine.diagnostics.partition_stats import PartitionView
 from runstate_statemachine.primitives.histories.records import FORMAT_MAX
 from runstate_statemachine.primitives.queues import activity as queue_activity
-from runstate_statemachine.primitives.queues import dispatch, partitions, requirements
+from runstate_statemachine.primitives.queues import partitions
 from runstate_statemachine.primitives.queues import resources as queue_resources
 from runstate_statemachine.primitives.queues import state as queues
 from runstate_statemachine.primitives.queues.counts import RUNS_MAX, Counts, counts, failed, first_per_run
-from runstate_statemachine.primitives.queues.dispatch import BucketKey
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
+from runstate_statemachine.primitives.queues.operations import requirements
+from runstate_statemachine.primitives.queues.operations.requirements import RequirementsView
 from runstate_statemachine.primitives.queues.records import (
     DISPATCH,
     DURABLE_IN_QUEUE,
@@ -42,8 +43,9 @@ from runstate_statemachine.primitives.queues.records import (
     subtree_place,
     wants_of,
 )
-from runstate_statemachine.primitives.queues.requirements import RequirementsView
 from runstate_statemachine.primitives.queues.resources import NO_REQUIREMENTS, Shortage, ShortageCache
+from runstate_statemachine.primitives.queues.selection import dispatch
+from runstate_statemachine.primitives.queues.selection.dispatch import BucketKey
 from runstate_statemachine.primitives.queues.state import IN_SPACE, QUEUES, Queue
 from runstate_statemachine.primitives.work_limits import state as work_limits
 from runstate_statemachine.runs import state as runs

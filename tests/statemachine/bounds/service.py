@@ -6,7 +6,7 @@ from unittest.mock import patch
 from runstate_statemachine.machine import Machine
 from runstate_statemachine.primitives.histories import state as histories
 from runstate_statemachine.primitives.pools import state as pools
-from runstate_statemachine.primitives.queues import dispatch
+from runstate_statemachine.primitives.queues.selection import dispatch
 from runstate_statemachine.schema.log_entry import FEATURE_LEVEL, decode_entry
 from runstate_statemachine.schema.types import time_text
 from runstate_statemachine.tenancy.spaces import SPACES

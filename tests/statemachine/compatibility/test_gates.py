@@ -10,6 +10,9 @@ pytestmark = pytest.mark.slow
 def test_a_log_detects_the_removal_of_its_own_gate_but_not_that_of_error_text():
     found = {gate.name: gate for gate in gates.find_gates()}
     assert gates.EXEMPT.keys() <= found.keys()
-    own, text = found["primitives/queues/stored_payloads.py: keep, level 2"], found["tenancy/spaces.py: _full, level 3"]
+    own, text = (
+        found["primitives/queues/operations/stored_payloads.py: keep, level 2"],
+        found["tenancy/spaces.py: _full, level 3"],
+    )
     (log,) = gates.logs_of(1, "gates").values()
     assert list(gates.detected_by(log, [own, text])) == [own]

@@ -18,7 +18,8 @@ from runstate_statemachine.primitives.groups import state as groups
 from runstate_statemachine.primitives.histories import state as histories
 from runstate_statemachine.primitives.holds import state as holds
 from runstate_statemachine.primitives.pools import state as pools
-from runstate_statemachine.primitives.queues import backlog, dispatch
+from runstate_statemachine.primitives.queues import backlog
+from runstate_statemachine.primitives.queues.selection import dispatch
 from runstate_statemachine.primitives.quotas import state as quotas
 from runstate_statemachine.primitives.tasks import subscriptions
 from runstate_statemachine.primitives.work_limits import state as work_limits

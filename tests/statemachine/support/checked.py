@@ -12,8 +12,8 @@ from runstate_statemachine.core.declarations import OPERATIONS
 from runstate_statemachine.idempotency.late_copies import FENCES
 from runstate_statemachine.machine import Machine, Outcome
 from runstate_statemachine.primitives.budgets.keys import KEYS
-from runstate_statemachine.primitives.queues import budget_keys
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
+from runstate_statemachine.primitives.queues.selection import budget_keys
 from runstate_statemachine.schema.errors import ApiError
 from runstate_statemachine.schema.log_entry import Command, decode_operation
 from tests.statemachine.support.conformance import conforms

@@ -18,7 +18,7 @@ from runstate_cluster.replica.schedulers import cron
 from runstate_statemachine.core.context import View
 from runstate_statemachine.primitives.budgets import state as budgets
 from runstate_statemachine.primitives.pools import state as pools
-from runstate_statemachine.primitives.queues.requirements import Requirements
+from runstate_statemachine.primitives.queues.operations.requirements import Requirements
 from runstate_statemachine.primitives.quotas import state as quotas
 from runstate_statemachine.primitives.timers import recurrence
 from runstate_statemachine.primitives.timers.handlers import timer_view

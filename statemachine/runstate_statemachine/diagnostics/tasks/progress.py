@@ -15,7 +15,6 @@ from runstate_statemachine.diagnostics.tasks.family import ANCESTORS_MAX, UNFINI
 from runstate_statemachine.diagnostics.waiters import blocked_at
 from runstate_statemachine.leasing import wait_queue
 from runstate_statemachine.leasing.wait_queue import OF_TASK, WAITERS, Waiter
-from runstate_statemachine.primitives.queues import dispatch
 from runstate_statemachine.primitives.queues import resources as queue_resources
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
 from runstate_statemachine.primitives.queues.records import (
@@ -29,6 +28,7 @@ from runstate_statemachine.primitives.queues.records import (
     effective_status,
     task_id_of,
 )
+from runstate_statemachine.primitives.queues.selection import dispatch
 from runstate_statemachine.primitives.queues.state import QUEUES, Queue
 from runstate_statemachine.schema.errors import INSUFFICIENT_BUDGET
 from runstate_statemachine.schema.types import Response

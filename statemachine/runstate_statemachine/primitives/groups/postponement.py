@@ -14,9 +14,10 @@ from runstate_statemachine.primitives.groups import state as groups
 from runstate_statemachine.primitives.groups.handlers import MemberCount
 from runstate_statemachine.primitives.job_waits import state as job_waits
 from runstate_statemachine.primitives.job_waits.state import ENDED, RETRIED, WAITS_MAX, JobWait
-from runstate_statemachine.primitives.queues import deliveries, lifecycle, message_handlers
+from runstate_statemachine.primitives.queues import deliveries, lifecycle
 from runstate_statemachine.primitives.queues.lifecycle import TASK_END_GROUP_EVENTS
-from runstate_statemachine.primitives.queues.message_handlers import RELEASE_EVENTS, MessageSettled
+from runstate_statemachine.primitives.queues.operations import message_handlers
+from runstate_statemachine.primitives.queues.operations.message_handlers import RELEASE_EVENTS, MessageSettled
 from runstate_statemachine.primitives.queues.records import UNSETTLED, Message, effective_status
 from runstate_statemachine.runs import state as runs
 from runstate_statemachine.schema.errors import STALE_CLAIM, VALIDATION_FAILED, ApiError

@@ -19,7 +19,12 @@ from runstate_statemachine.primitives.holds import state as holds
 from runstate_statemachine.primitives.holds.resources import API_KINDS, BUDGET, POOL, QUOTA, Need
 from runstate_statemachine.primitives.holds.state import CANCELLED, HELD, READY, WAITING, Hold
 from runstate_statemachine.primitives.pools import state as pools
-from runstate_statemachine.primitives.queues.requirements import NeededMoney, NeededUnits, Requirements, resolve
+from runstate_statemachine.primitives.queues.operations.requirements import (
+    NeededMoney,
+    NeededUnits,
+    Requirements,
+    resolve,
+)
 from runstate_statemachine.primitives.quotas import state as quotas
 from runstate_statemachine.runs import state as runs
 from runstate_statemachine.schema.errors import (

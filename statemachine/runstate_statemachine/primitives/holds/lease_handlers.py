@@ -22,7 +22,7 @@ from runstate_statemachine.primitives.holds import state as holds
 from runstate_statemachine.primitives.holds.handlers import BUDGETS_MAX, RESOURCE_EVENTS, THIRD_BUDGET
 from runstate_statemachine.primitives.holds.resources import BUDGET, POOL, QUOTA, Need
 from runstate_statemachine.primitives.holds.state import EXPIRED, HELD, READY, SETTLED, WAITING, Hold, Usage
-from runstate_statemachine.primitives.queues.receive_handlers import Withdraw
+from runstate_statemachine.primitives.queues.operations.receive_handlers import Withdraw
 from runstate_statemachine.runs import state as runs
 from runstate_statemachine.schema.errors import (
     CONFLICT,

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from runstate_statemachine.core import steps
 from runstate_statemachine.core.context import Context
 from runstate_statemachine.core.declarations import Audit, operation
-from runstate_statemachine.primitives.queues.message_handlers import find_leased
+from runstate_statemachine.primitives.queues.operations.message_handlers import find_leased
 from runstate_statemachine.primitives.queues.records import Message
 from runstate_statemachine.primitives.streams import task_streams
 from runstate_statemachine.primitives.streams.state import Piece

@@ -17,13 +17,15 @@ from msgspec import UNSET, Meta, Raw, UnsetType
 from runstate_statemachine.core import steps
 from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.core.declarations import Audit, Offer, Park, operation
-from runstate_statemachine.primitives.queues import budget_keys, deliveries, dispatch, lifecycle, requirements
+from runstate_statemachine.primitives.queues import deliveries, lifecycle
 from runstate_statemachine.primitives.queues import resources as queue_resources
 from runstate_statemachine.primitives.queues import state as queues
-from runstate_statemachine.primitives.queues.receive_handlers import HistoryFormat, RollBackDelivery
+from runstate_statemachine.primitives.queues.operations import requirements
+from runstate_statemachine.primitives.queues.operations.receive_handlers import HistoryFormat, RollBackDelivery
+from runstate_statemachine.primitives.queues.operations.requirements import RequirementsView
 from runstate_statemachine.primitives.queues.records import UNDELIVERED, Message, task_id_of
-from runstate_statemachine.primitives.queues.requirements import RequirementsView
 from runstate_statemachine.primitives.queues.resources import ResourceRequirements
+from runstate_statemachine.primitives.queues.selection import budget_keys, dispatch
 from runstate_statemachine.primitives.queues.state import Queue
 from runstate_statemachine.primitives.tasks import bulk, retries
 from runstate_statemachine.runs import state as runs

@@ -12,7 +12,7 @@ from runstate_statemachine.core.context import Context
 from runstate_statemachine.core.declarations import Audit, operation
 from runstate_statemachine.core.events import cursor_of
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
-from runstate_statemachine.primitives.queues.message_handlers import find_leased
+from runstate_statemachine.primitives.queues.operations.message_handlers import find_leased
 from runstate_statemachine.primitives.queues.records import LastEvent
 from runstate_statemachine.runs import state as runs
 from runstate_statemachine.schema.errors import (

@@ -16,8 +16,8 @@ from runstate_statemachine.core.declarations import Audit, operation, query
 from runstate_statemachine.primitives.queues import backlog, counts
 from runstate_statemachine.primitives.queues import state as queues
 from runstate_statemachine.primitives.queues.causes import FailureCauseView, cause_view
-from runstate_statemachine.primitives.queues.dead_letters import BATCH_MAX, ManyChanged
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
+from runstate_statemachine.primitives.queues.operations.dead_letters import BATCH_MAX, ManyChanged
 from runstate_statemachine.primitives.queues.records import (
     FAILED_IN_QUEUE,
     FAILED_IN_SPACE,

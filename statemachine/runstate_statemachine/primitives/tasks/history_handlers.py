@@ -20,7 +20,7 @@ from runstate_statemachine.primitives.histories.records import (
     HistoryRecord,
     Kind,
 )
-from runstate_statemachine.primitives.queues.message_handlers import find_leased
+from runstate_statemachine.primitives.queues.operations.message_handlers import find_leased
 from runstate_statemachine.primitives.queues.records import Message, event_subject
 from runstate_statemachine.primitives.streams import handlers as streams
 from runstate_statemachine.primitives.streams import task_streams

@@ -26,7 +26,7 @@ from runstate_statemachine.primitives.histories.records import (
 )
 from runstate_statemachine.primitives.histories.waits import is_withdrawn_by_worker
 from runstate_statemachine.primitives.queues import lifecycle
-from runstate_statemachine.primitives.queues.message_handlers import find_leased
+from runstate_statemachine.primitives.queues.operations.message_handlers import find_leased
 from runstate_statemachine.primitives.tasks import task_histories
 from runstate_statemachine.primitives.tasks.history_handlers import Count, Number
 from runstate_statemachine.schema.errors import CONFLICT, FORBIDDEN, NOT_FOUND, STALE_CLAIM, ApiError

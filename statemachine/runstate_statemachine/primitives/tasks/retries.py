@@ -33,9 +33,9 @@ from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.core.declarations import event_types
 from runstate_statemachine.primitives.histories import state as histories
 from runstate_statemachine.primitives.job_waits.state import RETRIED
-from runstate_statemachine.primitives.queues import backlog, dispatch, lifecycle
+from runstate_statemachine.primitives.queues import backlog, lifecycle
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
-from runstate_statemachine.primitives.queues.message_handlers import RUN_END_TEXTS
+from runstate_statemachine.primitives.queues.operations.message_handlers import RUN_END_TEXTS
 from runstate_statemachine.primitives.queues.records import (
     BY_KEY,
     CANCELLED,
@@ -49,6 +49,7 @@ from runstate_statemachine.primitives.queues.records import (
     task_id_of,
 )
 from runstate_statemachine.primitives.queues.resources import NO_REQUIREMENTS, ResourceRequirements, without_deleted
+from runstate_statemachine.primitives.queues.selection import dispatch
 from runstate_statemachine.primitives.queues.state import QUEUES
 from runstate_statemachine.primitives.tasks import options, submission, task_histories, waking
 from runstate_statemachine.primitives.tasks.views import state_of

@@ -11,10 +11,12 @@ from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
 from runstate_statemachine.core.context import Context, View
-from runstate_statemachine.primitives.queues import backlog, dispatch, lifecycle, requirements
+from runstate_statemachine.primitives.queues import backlog, lifecycle
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES, TASK_END_GROUP_EVENTS
+from runstate_statemachine.primitives.queues.operations import requirements
+from runstate_statemachine.primitives.queues.operations.requirements import LATER_FIELDS, Requirements
 from runstate_statemachine.primitives.queues.records import BY_KEY, BY_SUBMISSION, FAILED, Message, message_id_of
-from runstate_statemachine.primitives.queues.requirements import LATER_FIELDS, Requirements
+from runstate_statemachine.primitives.queues.selection import dispatch
 from runstate_statemachine.primitives.queues.state import INBOX, Queue
 from runstate_statemachine.primitives.tasks import labels, options
 from runstate_statemachine.primitives.tasks.options import TaskOptions, Traceparent, Tracestate

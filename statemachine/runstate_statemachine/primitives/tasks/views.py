@@ -9,8 +9,9 @@ from msgspec import UNSET, Raw, UnsetType
 from runstate_statemachine.core.context import View
 from runstate_statemachine.core.events import cursor_of
 from runstate_statemachine.primitives.histories import state as histories
-from runstate_statemachine.primitives.queues import budget_keys, requirements
 from runstate_statemachine.primitives.queues.causes import FailureCauseView, cause_view
+from runstate_statemachine.primitives.queues.operations import requirements
+from runstate_statemachine.primitives.queues.operations.requirements import RequirementsView
 from runstate_statemachine.primitives.queues.records import (
     DELAYED,
     LEASED,
@@ -24,7 +25,7 @@ from runstate_statemachine.primitives.queues.records import (
     lease_expiry_error,
     task_id_of,
 )
-from runstate_statemachine.primitives.queues.requirements import RequirementsView
+from runstate_statemachine.primitives.queues.selection import budget_keys
 from runstate_statemachine.primitives.tasks import subscriptions
 from runstate_statemachine.primitives.work_limits import state as work_limits
 from runstate_statemachine.schema.types import NULL, Response, time_text

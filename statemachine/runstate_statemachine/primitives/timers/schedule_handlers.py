@@ -8,10 +8,10 @@ from msgspec.structs import replace
 
 from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.core.declarations import Audit, operation, query
-from runstate_statemachine.primitives.queues import requirements
 from runstate_statemachine.primitives.queues import state as queues
+from runstate_statemachine.primitives.queues.operations import requirements
+from runstate_statemachine.primitives.queues.operations.requirements import Requirements
 from runstate_statemachine.primitives.queues.records import task_id_of
-from runstate_statemachine.primitives.queues.requirements import Requirements
 from runstate_statemachine.primitives.tasks import options
 from runstate_statemachine.primitives.tasks.options import TaskOptions
 from runstate_statemachine.primitives.tasks.submission import NewRunTask, check_options

@@ -16,8 +16,8 @@ from runstate_statemachine.primitives.groups import state as groups
 from runstate_statemachine.primitives.once.state import ONCE, cleared, effective_record, has_expired
 from runstate_statemachine.primitives.pools.state import POOLS
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
+from runstate_statemachine.primitives.queues.operations.requirements import requirements_view
 from runstate_statemachine.primitives.queues.records import UNSETTLED, effective_status, message_id_of, ready_order
-from runstate_statemachine.primitives.queues.requirements import requirements_view
 from runstate_statemachine.primitives.queues.state import QUEUES
 from runstate_statemachine.primitives.quotas.state import QUOTAS
 from runstate_statemachine.primitives.tasks import retries

@@ -7,7 +7,7 @@ from random import Random
 import pytest
 
 from runstate_statemachine.primitives.budgets import keys
-from runstate_statemachine.primitives.queues import budget_keys
+from runstate_statemachine.primitives.queues.selection import budget_keys
 from runstate_statemachine.primitives.tasks import admission
 from runstate_statemachine.schema.log_entry import FEATURE_LEVEL
 from tests.statemachine.support.driver import Driver

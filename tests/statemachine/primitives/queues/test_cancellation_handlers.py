@@ -3,7 +3,7 @@
 import pytest
 
 from runstate_statemachine.core.declarations import QUERIES
-from runstate_statemachine.primitives.queues.cancellation_handlers import WatchWork
+from runstate_statemachine.primitives.queues.operations.cancellation_handlers import WatchWork
 from runstate_statemachine.schema.types import time_text
 from tests.statemachine.support.driver import Driver
 

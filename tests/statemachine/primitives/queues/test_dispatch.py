@@ -11,12 +11,12 @@ import pytest
 
 from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.core.declarations import Offer
-from runstate_statemachine.primitives.queues import dispatch
 from runstate_statemachine.primitives.queues import records as queue_records
-from runstate_statemachine.primitives.queues.dispatch import OFFERED_MAX, SKIPPED_MAX
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
 from runstate_statemachine.primitives.queues.records import DISPATCH, READY, Message
 from runstate_statemachine.primitives.queues.resources import NO_REQUIREMENTS, ResourceRequirements
+from runstate_statemachine.primitives.queues.selection import dispatch
+from runstate_statemachine.primitives.queues.selection.dispatch import OFFERED_MAX, SKIPPED_MAX
 from runstate_statemachine.primitives.queues.state import QUEUES, Queue
 from runstate_statemachine.primitives.tasks import admission
 from runstate_statemachine.primitives.tasks.admission import AdmitTask, TaskAdmitted

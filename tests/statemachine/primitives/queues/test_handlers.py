@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from runstate_statemachine.primitives.queues import handlers as queue_handlers
 from runstate_statemachine.primitives.queues import state as queues
+from runstate_statemachine.primitives.queues.operations import handlers as queue_handlers
 from tests.statemachine.support.driver import Driver
 
 

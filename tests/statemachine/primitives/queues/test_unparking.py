@@ -4,7 +4,8 @@ from random import Random
 
 import pytest
 
-from runstate_statemachine.primitives.queues import dispatch, lifecycle, unparking
+from runstate_statemachine.primitives.queues import lifecycle
+from runstate_statemachine.primitives.queues.selection import dispatch, unparking
 from tests.statemachine.support.driver import Driver, SingleDriver
 from tests.statemachine.support.money import Money
 from tests.statemachine.support.work import executed_lines

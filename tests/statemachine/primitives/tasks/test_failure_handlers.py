@@ -98,7 +98,7 @@ def test_retry_rejected_midway_through_a_batch_is_undone(driver, monkeypatch):
     driver.do("permits.create", name="gpu", units=1)
     jobs.fail("a")
     refused = jobs.fail("b", requirements={"pools": [{"name": "gpu"}]})
-    monkeypatch.setattr("runstate_statemachine.primitives.queues.dispatch.BUCKETS_MAX", 1)
+    monkeypatch.setattr("runstate_statemachine.primitives.queues.selection.dispatch.BUCKETS_MAX", 1)
     assert driver.do("tasks.retry-many")["changed"] == 1
     assert listed(driver) == [jobs.submit("b")] == [refused]
 

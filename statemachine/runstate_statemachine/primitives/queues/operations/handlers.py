@@ -16,10 +16,10 @@ from msgspec import UNSET, Meta, UnsetType
 from runstate_statemachine.core import settings_history
 from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.core.declarations import OPERATIONS, Audit, Permission, operation, query
-from runstate_statemachine.primitives.queues import requirements
 from runstate_statemachine.primitives.queues import state as queues
 from runstate_statemachine.primitives.queues.counts import counts
-from runstate_statemachine.primitives.queues.requirements import LATER_FIELDS, Requirements, RequirementsView
+from runstate_statemachine.primitives.queues.operations import requirements
+from runstate_statemachine.primitives.queues.operations.requirements import LATER_FIELDS, Requirements, RequirementsView
 from runstate_statemachine.primitives.queues.resources import NO_REQUIREMENTS
 from runstate_statemachine.primitives.queues.state import INBOX, QUEUES, WORK, Queue, Settings
 from runstate_statemachine.schema.errors import CONFLICT, NOT_FOUND, VALIDATION_FAILED, ApiError

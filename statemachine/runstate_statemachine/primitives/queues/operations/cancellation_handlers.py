@@ -11,7 +11,7 @@ from runstate_statemachine.core.declarations import query
 from runstate_statemachine.leasing import leases
 from runstate_statemachine.primitives.queues import lifecycle
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
-from runstate_statemachine.primitives.queues.message_handlers import end_of_delivery, not_needed
+from runstate_statemachine.primitives.queues.operations.message_handlers import end_of_delivery, not_needed
 from runstate_statemachine.primitives.queues.records import (
     CANCELLED,
     EXPIRED,

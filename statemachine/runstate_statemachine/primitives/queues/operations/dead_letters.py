@@ -18,7 +18,7 @@ from runstate_statemachine.core.declarations import Audit, operation, query
 from runstate_statemachine.primitives.queues import backlog, lifecycle
 from runstate_statemachine.primitives.queues import state as queues
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
-from runstate_statemachine.primitives.queues.message_handlers import public_state
+from runstate_statemachine.primitives.queues.operations.message_handlers import public_state
 from runstate_statemachine.primitives.queues.records import (
     DEAD,
     DEAD_IN_QUEUE,

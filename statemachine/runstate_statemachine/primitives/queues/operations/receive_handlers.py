@@ -27,10 +27,10 @@ from runstate_statemachine.idempotency import state as idempotency
 from runstate_statemachine.leasing import leases
 from runstate_statemachine.primitives.budgets import reservations
 from runstate_statemachine.primitives.budgets.reservations import ACTIVE
-from runstate_statemachine.primitives.queues import deliveries, dispatch, lifecycle
+from runstate_statemachine.primitives.queues import deliveries, lifecycle
 from runstate_statemachine.primitives.queues import state as queues
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES, TASK_END_GROUP_EVENTS
-from runstate_statemachine.primitives.queues.message_handlers import RELEASE_EVENTS
+from runstate_statemachine.primitives.queues.operations.message_handlers import RELEASE_EVENTS
 from runstate_statemachine.primitives.queues.records import (
     CANCELLED,
     LEASED,
@@ -42,6 +42,7 @@ from runstate_statemachine.primitives.queues.records import (
     emit,
 )
 from runstate_statemachine.primitives.queues.resources import NOTHING_ACQUIRED
+from runstate_statemachine.primitives.queues.selection import dispatch
 from runstate_statemachine.runs import state as runs
 from runstate_statemachine.schema.errors import CONCURRENCY_LIMITED, NOT_FOUND, SCOPE_CANCELLED, STALE_CLAIM
 from runstate_statemachine.schema.types import (

@@ -1,0 +1,1 @@
+"""Choose the message that a worker gets next."""
