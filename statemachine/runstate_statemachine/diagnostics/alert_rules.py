@@ -18,7 +18,7 @@ from msgspec import UNSET
 from runstate_statemachine.core.context import View
 from runstate_statemachine.core.events import Event, events_before, notable_before
 from runstate_statemachine.core.notable_events import classify
-from runstate_statemachine.diagnostics import queue_stats, waiters
+from runstate_statemachine.diagnostics import declined, queue_stats, waiters
 from runstate_statemachine.diagnostics.alert_types import (
     MINUTE_MS,
     SECOND_MS,
@@ -341,7 +341,15 @@ class QueueScanner:
         for queue in self._view.rows(QUEUES).ordered(IN_SPACE, self._view.space):
             yield from self._check_stuck(queue)
             yield from self._check_dead_letters(queue)
+            yield from self._check_declined(queue)
             yield from self._check_stalled(queue)
+
+    def _check_declined(self, queue: Queue) -> Iterator[Finding]:
+        """During a rollout, a worker of the old build takes such a task at once."""
+        groups = declined.leftovers(self._view, queue.id)
+        since_ms = min((queue_stats.ready_since_ms(self._view, each.first) for each in groups), default=None)
+        if since_ms is not None and self._view.read_now_ms - since_ms >= NO_WORKER_MS:
+            yield Finding("DECLINED", since_ms, queue.id, partial(_declined_alert, queue, groups, since_ms))
 
     def _check_stuck(self, queue: Queue) -> Iterator[Finding]:
         view, rows = self._view, self._view.rows(MESSAGES)
@@ -440,6 +448,24 @@ def _dead_letter_alert(queue: Queue, count: int, oldest: Message, newest: Messag
         since=optional_time(oldest.ended_at_ms),
         count=count,
         reason=newest.reason,
+    )
+
+
+def _declined_alert(queue: Queue, groups: list[declined.Leftovers], since_ms: int) -> Trouble:
+    count = sum(each.size for each in groups)
+    remedies = [f"For {each.size}, {declined.remedy(each.first)}." for each in groups]
+    if len(groups) == 1:
+        remedies = [f"To finish {'it' if count == 1 else 'them'}, {declined.remedy(groups[0].first)}."]
+    return Trouble(
+        kind="DECLINED",
+        severity="bad",
+        id=queue.id,
+        name=queue.name,
+        message=f"Queue {queue.name!r} has {pluralize(count, 'job')} that a build could not replay. "
+        + " ".join(remedies),
+        since=optional_time(since_ms),
+        count=count,
+        builds=[each.first.needs_build for each in groups if each.first.needs_build],
     )
 
 

@@ -19,6 +19,7 @@ Kind: TypeAlias = Literal[
     "STORAGE",
     "RETENTION",
     "FAILED",
+    "DECLINED",
     "STUCK",
     "LOST",
     "STARVED",
@@ -85,6 +86,7 @@ class Trouble(Response, frozen=True, kw_only=True):
     arrived: int | UnsetType = UNSET
     target: int | UnsetType = UNSET
     missing_format: int | UnsetType = UNSET
+    builds: list[str] | UnsetType = UNSET
 
 
 @dataclass(frozen=True, slots=True)

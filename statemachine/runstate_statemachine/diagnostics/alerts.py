@@ -10,6 +10,7 @@ oldest first. DISK, MEMORY and NODE do not come from the replicated state: the n
     STORAGE    The space is full, or will be within 7 days at the rate of the last day. `until` is that time.
     RETENTION  Ended runs are purged before their retention period is over, because memory is short.
     FAILED     A queue has failed tasks that can be retried.
+    DECLINED   A task that a build has declined has been ready for 30 seconds. `builds` can finish such tasks.
     STUCK      An attempt has run for 10 minutes and for 10 times the queue's median duration.
     LOST       A holder lost a lease in the last 5 minutes, holds no other and has been inactive since. It is only a
                warning once other holders have taken the work over.

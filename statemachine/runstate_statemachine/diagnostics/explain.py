@@ -22,6 +22,7 @@ from msgspec.structs import replace
 
 from runstate_statemachine.core.context import View
 from runstate_statemachine.core.declarations import READ, query
+from runstate_statemachine.diagnostics import declined
 from runstate_statemachine.diagnostics.awaited import WaitReader
 from runstate_statemachine.diagnostics.holders import hold_name
 from runstate_statemachine.diagnostics.queue_stats import NO_WORKER_MS, last_served_ms, ready_since_ms
@@ -52,6 +53,7 @@ from runstate_statemachine.primitives.queues.records import (
     READY,
     Message,
     bucket_key,
+    decliners_of,
     effective_status,
     message_id_of,
     partition_key,
@@ -89,6 +91,7 @@ Code: TypeAlias = Literal[
     "PARTITION",
     "ENDED",
     "LIMITED",
+    "DECLINED",
 ]
 
 
@@ -111,6 +114,7 @@ class Reason(Response, frozen=True):
     PARTITION: the task's partition `name` is at its limit, or `ahead` of its tasks must start first.
     ENDED: the task has ended.
     LIMITED: the task's handler waits for the quota, pool or budget `name`.
+    DECLINED: a build could not replay the task. `name` is one that can, if that is known.
 
     `until` estimates when the reason will stop applying, and is absent if that is unknown. For quota UNITS, it is when
     the waiter will be served. For OWNED and pool UNITS, it is when the leases expire unless renewed. For TAKE, it is
@@ -130,8 +134,10 @@ class Reason(Response, frozen=True):
 
 
 def message_reasons(view: View, message: Message) -> tuple[int, list[Reason]]:
-    """Return a message's queue position (1 for the first, 0 if it is not ready) and why it has not started."""
+    """Return a message's queue position (1 for the first, 0 if it is not in line) and why it has not started."""
     status, queue = effective_status(view, message), view.rows(QUEUES)[message.mailbox_id]
+    if status.state == READY and message.declined_by:
+        return 0, list(_declined_reasons(view, queue, message))
     if status.state == message.state == READY and message.partition and not message.head:
         ahead = _ahead_in_partition(view, message)
         return ahead + 1, [*_pause_reasons(queue), *_partition_reasons(view, queue, message, ahead)]
@@ -156,6 +162,17 @@ def message_reasons(view: View, message: Message) -> tuple[int, list[Reason]]:
     if message.retried_as is not UNSET:
         text += f"; it was retried as {task_id_of(message.retried_as)}"
     return 0, [Reason("ENDED", text)]
+
+
+def _declined_reasons(view: View, queue: Queue, task: Message) -> Iterator[Reason]:
+    names = task.declined_by or ()
+    builds = f"{'build' if len(names) == 1 else 'builds'} {', '.join(map(repr, names))}"
+    yield Reason("DECLINED", f"{builds} could not replay it; {declined.remedy(task)}", name=task.needs_build)
+    yield from _pause_reasons(queue)
+    if task.partition and not task.head:
+        yield Reason("PARTITION", f"it also waits for its turn in partition {task.partition!r}", name=task.partition)
+    for shortage in queue_resources.shortages(view, *dispatch.bucket_requirements(queue, bucket_key(task))):
+        yield _shortage_reason(view, shortage)
 
 
 def _limit_reasons(view: View, task: Message) -> Iterator[Reason]:
@@ -198,6 +215,8 @@ def _partition_reasons(view: View, queue: Queue, task: Message, ahead: int) -> I
         until = view.lease_text(first.due_ms) if first.state == DELAYED else UNSET
         if until is not UNSET:
             text += f", which is {'paused' if first.postponed else 'delayed'} until {until}"
+        elif first.declined_by:
+            text += f", which a build has declined; {declined.remedy(first)}"
         yield Reason("PARTITION", text, until, ahead=ahead, name=name)
     if first.head:
         for shortage in queue_resources.shortages(view, *dispatch.bucket_requirements(queue, bucket_key(first))):
@@ -277,7 +296,7 @@ def _count_ahead(view: View, queue: Queue, message: Message) -> tuple[int, int]:
         if first_order >= order or scanned >= LANES_MAX:
             break
         wanted = wants_of(bucket)
-        if message.task and wanted == PLAIN:
+        if (message.task and wanted == PLAIN) or decliners_of(bucket):
             continue
         can = wanted == PLAIN or dispatch.bucket_shortage(view, queue, wanted, known) is None
         for head_order, key in index.heads(at, bucket):
@@ -305,7 +324,7 @@ class Explained(Response, frozen=True):
     """The status of a waiter, task or message, and the reasons why it is waiting.
 
     `name` is the pool, quota or budget name, or the key; for a message without a key it is the ID.
-    `position` is 1 for the first in the queue, and 0 if it is not waiting.
+    `position` is 1 for the first in the queue, and 0 if it is not waiting or a build has declined it.
     `reasons` is empty for a waiter that is no longer waiting.
     For a task or message, `holder` is the worker that holds it, or an empty string, and `units` is always 0.
     `label` is present for a task.

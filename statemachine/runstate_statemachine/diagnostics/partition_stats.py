@@ -10,7 +10,7 @@ from runstate_statemachine.core.context import View
 from runstate_statemachine.primitives.queues import partitions
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
 from runstate_statemachine.primitives.queues.partitions import LARGEST, PARTITIONS, Partition
-from runstate_statemachine.primitives.queues.records import DELAYED, IN_PARTITION, LEASED, READY
+from runstate_statemachine.primitives.queues.records import DECLINED, DELAYED, IN_PARTITION, LEASED, READY
 from runstate_statemachine.schema.types import Response
 
 LISTED_MAX = 20
@@ -37,5 +37,6 @@ def largest(view: View, mailbox_id: str) -> list[PartitionView]:
 def _view(view: View, partition: Partition) -> PartitionView:
     tasks, key = view.rows(MESSAGES), partition.key
     running = partitions.running_count(tasks, key)
-    task = next(one for state in (READY, LEASED, DELAYED) for one in tasks.ordered(IN_PARTITION, (key, state)))
+    states = (READY, DECLINED, LEASED, DELAYED)
+    task = next(one for state in states for one in tasks.ordered(IN_PARTITION, (key, state)))
     return PartitionView(partition.name, partition.root_id, partition.size - running, running, task.per_partition)

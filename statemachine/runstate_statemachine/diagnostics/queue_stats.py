@@ -16,7 +16,7 @@ from msgspec import UNSET, UnsetType
 
 from runstate_statemachine.core.context import View
 from runstate_statemachine.core.declarations import READ, query
-from runstate_statemachine.diagnostics import partition_stats
+from runstate_statemachine.diagnostics import declined, partition_stats
 from runstate_statemachine.diagnostics.awaited import WaitingCount, WaitReader
 from runstate_statemachine.diagnostics.partition_stats import PartitionView
 from runstate_statemachine.primitives.histories.records import FORMAT_MAX
@@ -39,6 +39,7 @@ from runstate_statemachine.primitives.queues.records import (
     UNSETTLED_IN_QUEUE,
     Message,
     bucket_key,
+    decliners_of,
     run_place,
     subtree_place,
     wants_of,
@@ -137,7 +138,7 @@ def collect(view: View, queue: Queue, known: ShortageCache) -> QueueStats:
             group.count += partitions.following(view, head)
         group.since_ms = min(group.since_ms, since_ms)
     for first in firsts:  # newer messages with a higher priority can be ahead of it in its lane
-        in_lane = first.state == READY and first.partition is UNSET and first.scope_id in active
+        in_lane = first.state == READY and not (first.partition or first.declined_by) and first.scope_id in active
         if in_lane and (group := found.get(bucket_key(first))) is not None:
             group.since_ms = min(group.since_ms, ready_since_ms(view, first))
     stats.ready = sorted(found.values(), key=lambda group: (-group.count, group.since_ms))
@@ -145,13 +146,16 @@ def collect(view: View, queue: Queue, known: ShortageCache) -> QueueStats:
 
 
 def _lane_heads(view: View, queue: Queue, root_ids: Collection[str]) -> Iterator[tuple[object, Message]]:
-    """Yield the bucket and head of each lane in these run trees, starting with the first lane of every bucket."""
+    """Yield the bucket and head of each lane in these run trees, starting with the first lane of every bucket.
+
+    Declined tasks are left out, because they would look as if the queue had no worker.
+    """
     rows = view.rows(MESSAGES)
     index = rows.dispatch_index(DISPATCH)
     for start, stop in ((0, 1), (1, None)):
         for at in (subtree_place(queue.id, root_id) for root_id in root_ids):
             for _, bucket in index.buckets(at):
-                for _, key in islice(index.heads(at, bucket), start, stop):
+                for _, key in () if decliners_of(bucket) else islice(index.heads(at, bucket), start, stop):
                     yield bucket, rows[key]
 
 
@@ -255,6 +259,19 @@ class Wanted(Response, frozen=True, kw_only=True):
     shortages: list[Short]
 
 
+class Declined(Response, frozen=True, kw_only=True):
+    """Ready tasks that a build has declined, and that `build` can finish. That is absent if no such build is known.
+
+    `taskId` is the oldest of them, and `since` is when that was declined. `remedy` says how to let them go on.
+    """
+
+    build: str | UnsetType = UNSET
+    count: int
+    task_id: str
+    since: str
+    remedy: str
+
+
 class QueueView(Response, frozen=True, kw_only=True):
     """Statistics of a queue.
 
@@ -270,6 +287,7 @@ class QueueView(Response, frozen=True, kw_only=True):
     that they cannot replay. It needs feature level 5.
     `needs` groups the ready messages by requirements, largest group first, without those that a partition holds back.
     `durable` counts those of them that have recorded steps, which only a worker with `durable=True` gets.
+    `declined` groups the declined tasks among `ready`, for up to 20 builds. No other field describes them.
     `partial` is true if the queue was too large to examine completely.
     """
 
@@ -291,6 +309,7 @@ class QueueView(Response, frozen=True, kw_only=True):
     missing_format: int | UnsetType = UNSET
     needs: list[Wanted]
     durable: int | UnsetType = UNSET
+    declined: list[Declined] | UnsetType = UNSET
     waiting: WaitingCount | UnsetType = UNSET
     partition_count: int
     partial: bool | UnsetType = UNSET
@@ -370,9 +389,20 @@ def _queue_view(view: View, stats: QueueStats) -> QueueView:
         missing_format=(waiting.history_format or UNSET) if waiting and is_overdue else UNSET,
         needs=[_ready_group_view(view, queue, group) for group in stats.ready[:READY_GROUPS_MAX]],
         durable=sum(lane.size for group in stats.ready for lane in group.durable) or UNSET,
+        declined=[_declined_view(view, each) for each in declined.leftovers(view, queue.id)] or UNSET,
         waiting=for_messages if for_messages.count or for_messages.partial else UNSET,
         partition_count=partition_stats.count(view, queue.id),
         partial=stats.partial or len(stats.ready) > READY_GROUPS_MAX or UNSET,
+    )
+
+
+def _declined_view(view: View, group: declined.Leftovers) -> Declined:
+    return Declined(
+        build=group.first.needs_build,
+        count=group.size,
+        task_id=group.first.task_id,
+        since=time_text(ready_since_ms(view, group.first)),
+        remedy=declined.remedy(group.first),
     )
 
 

@@ -9,11 +9,11 @@ messages need records, and come from the bounded scan of `queue_stats`.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from runstate_statemachine.core.context import View
-from runstate_statemachine.diagnostics import queue_stats
+from runstate_statemachine.diagnostics import declined, queue_stats
 from runstate_statemachine.leasing import keyed, wait_queue
 from runstate_statemachine.primitives.budgets import caps, reservations
 from runstate_statemachine.primitives.budgets import state as budgets
@@ -54,6 +54,7 @@ class Utilization:
         currency: Currency of a budget.
         digits: A budget's amounts are in units of 10^-digits of its currency.
         scanned: The number of records that the measurement examined.
+        by_build: A queue's amount `declined`, by the build that those tasks need. That is "" if none is known.
     """
 
     space: str
@@ -63,6 +64,7 @@ class Utilization:
     currency: str = ""
     digits: int = 0
     scanned: int = 1
+    by_build: dict[str, int] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, eq=False)
@@ -145,7 +147,10 @@ def _queue(view: View, queue: Queue) -> Utilization:
         if (waiting := queue_stats.unserved(view, stats)) is not None:
             amounts["unpolled_ms"] = _age_ms(view, waiting.since_ms)
         scanned = stats.scanned
-    return Utilization(queue.space, queue.name, (ready + dead + failed, delayed + leased), amounts, scanned=scanned)
+    by_build = {each.first.needs_build or "": each.size for each in declined.leftovers(view, queue.id)}
+    amounts["declined"] = sum(by_build.values())
+    rank = (ready + dead + failed, delayed + leased)
+    return Utilization(queue.space, queue.name, rank, amounts, scanned=scanned + len(by_build), by_build=by_build)
 
 
 def _age_ms(view: View, since_ms: int | None) -> int:

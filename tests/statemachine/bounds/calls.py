@@ -94,6 +94,7 @@ def _variants(service, made, key):
     queue = {name: {"mailbox_id": id_} for name, id_ in service.queues.items()}
     root, run = {"scope_id": service.root}, {"scope_id": made["request"]["id"]}
     polls = [service.poll(name) for name in ("jobs", "blocked", "steps", "approvals")]
+    polls_of_builds = [service.poll("declined") | {"history_format": 1, "build": name} for name in ("new", "old")]
     reservation = {"budget_id": service.total, "reservation_id": made["reservation"]["reservationId"]}
     delivery = {"messageId": made["delivery"]["messageId"], "token": made["delivery"]["token"]}
     hold = {"holdId": made["hold"]["holdId"], "token": made["hold"]["token"]}
@@ -104,7 +105,9 @@ def _variants(service, made, key):
     waiting = [made[kind]["taskId"] for kind in ("jobs", "blocked", "full", "member")]
     waiting += [made[kind]["waiterId"] for kind in ("quota waiter", "pool waiter", "claim waiter")]
     grouped = {
-        "tasks.admit tasks.admit-many messages.receive": polls,
+        "tasks.admit tasks.admit-many": polls + polls_of_builds,
+        "messages.receive": polls,
+        "tasks.wake-declined": [queue["declined"]],
         "tasks.submit tasks.submit-many messages.send": [{}, queue["full"]],
         "mailboxes.get ops.queue": list(queue.values()),
         "mailboxes.change": [{"requirements": {}}],

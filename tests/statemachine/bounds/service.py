@@ -103,6 +103,7 @@ class Service(Driver):
         self.work_limit = create("work-limits.create", name="limit", scope_id=self.root, max_outstanding=1_000_000)
         settings = {"jobs": {"requirements": CENT}, "full": {"backlog_limit": size}}
         names = ("jobs", "full", "approvals", "running", "failed", "dead", "steps", "blocked", "shared", "durable")
+        names += ("declined",)
         self.queues = {name: create("mailboxes.create", name=name, **settings.get(name, {})) for name in names}
         self.shared_task = self.send("shared", self.root)["taskId"]
         self.group = self._gather("", self.root, "N_ACCEPTED", threshold=1)
@@ -144,6 +145,12 @@ class Service(Driver):
         self.make("", "messages.append-steps", format=1, records=[wait], **delivery)
         self.make("", "messages.postpone", delay_ms=HOUR_MS, **delivery)
         self.send("full", run)
+        self.send("declined", run, partition=key if int(key) % 2 else None)
+        delivery = self.take("declined")
+        self.make(
+            "", "messages.append-steps", format=1, records=[{"number": 1, "kind": "step", "body": ""}], **delivery
+        )
+        self.make("", "messages.nack", retry=False, decline={"build": "new", "recordedBy": ["old"]}, **delivery)
 
     def _add_jobs(self, run, n):
         key, queues = str(n), self.queues

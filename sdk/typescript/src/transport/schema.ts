@@ -541,6 +541,17 @@ export interface components {
             messages: components["schemas"]["DeadMessage"][];
             nextCursor: string | null;
         };
+        Decline: {
+            build: string;
+            recordedBy?: string[];
+        };
+        Declined: {
+            build?: string;
+            count: number;
+            taskId: string;
+            since: string;
+            remedy: string;
+        };
         EndStep: {
             completeOnce?: components["schemas"]["CompleteOnceStep"] | null;
             failOnce?: components["schemas"]["FailOnce"] | null;
@@ -1022,6 +1033,7 @@ export interface components {
             messageId: string;
             taskId?: string;
             state?: string;
+            declined?: boolean;
         };
         MessageView: {
             id: string;
@@ -1080,6 +1092,7 @@ export interface components {
             discardInput?: boolean;
             cause?: components["schemas"]["FailureCause"] | null;
             errorSource?: ("child" | "provider" | "replay") | null;
+            decline?: components["schemas"]["Decline"] | null;
         };
         MessagesPostponeRequest: {
             token: string;
@@ -1488,6 +1501,7 @@ export interface components {
             missingFormat?: number;
             needs: components["schemas"]["Wanted"][];
             durable?: number;
+            declined?: components["schemas"]["Declined"][];
             waiting?: components["schemas"]["WaitingCount"];
             partitionCount: number;
             partial?: boolean;
@@ -1513,6 +1527,7 @@ export interface components {
             missingFormat?: number;
             needs: components["schemas"]["Wanted"][];
             durable?: number;
+            declined?: components["schemas"]["Declined"][];
             waiting?: components["schemas"]["WaitingCount"];
             partitionCount: number;
             partial?: boolean;
@@ -1523,7 +1538,7 @@ export interface components {
             key?: string | null;
         };
         Reason: {
-            code: "COOLDOWN" | "DELAYED" | "ENDED" | "LIMITED" | "LINE" | "MONEY" | "OWNED" | "PARTITION" | "PAUSED" | "POSTPONED" | "SLOT" | "TAKE" | "UNITS";
+            code: "COOLDOWN" | "DECLINED" | "DELAYED" | "ENDED" | "LIMITED" | "LINE" | "MONEY" | "OWNED" | "PARTITION" | "PAUSED" | "POSTPONED" | "SLOT" | "TAKE" | "UNITS";
             message: string;
             until?: string;
             ahead?: number;
@@ -2069,6 +2084,7 @@ export interface components {
             parentId?: string;
             waitsFor?: components["schemas"]["WaitsFor"];
             limitedBy?: string;
+            declinedBy?: string[];
         };
         Tasks: {
             tasks: components["schemas"]["TaskView"][];
@@ -2083,6 +2099,8 @@ export interface components {
             waitMs?: number;
             includeDescendants?: boolean;
             historyFormat?: number | null;
+            build?: string | null;
+            leftovers?: boolean;
             maxTasks: number;
         };
         TasksAdmitRequest: {
@@ -2094,6 +2112,8 @@ export interface components {
             waitMs?: number;
             includeDescendants?: boolean;
             historyFormat?: number | null;
+            build?: string | null;
+            leftovers?: boolean;
         };
         TasksAdmitted: {
             tasks: components["schemas"]["TaskAdmitted"][];
@@ -2174,6 +2194,9 @@ export interface components {
         TasksSubmitted: {
             tasks: components["schemas"]["TaskSubmitted"][];
         };
+        TasksWakeDeclinedRequest: {
+            cursor?: string | null;
+        };
         TimerView: {
             id: string;
             scopeId: string;
@@ -2227,7 +2250,7 @@ export interface components {
             subAgents: components["schemas"]["Progress"][];
         };
         Trouble: {
-            kind: "BARRIER" | "BUDGET" | "COOLDOWN" | "DEAD" | "DISK" | "FAILED" | "LOST" | "MEMORY" | "NODE" | "NO_WORKER" | "RETENTION" | "STARVED" | "STORAGE" | "STUCK";
+            kind: "BARRIER" | "BUDGET" | "COOLDOWN" | "DEAD" | "DECLINED" | "DISK" | "FAILED" | "LOST" | "MEMORY" | "NODE" | "NO_WORKER" | "RETENTION" | "STARVED" | "STORAGE" | "STUCK";
             severity: "bad" | "warn";
             id: string;
             name: string;
@@ -2258,6 +2281,7 @@ export interface components {
             arrived?: number;
             target?: number;
             missingFormat?: number;
+            builds?: string[];
         };
         UnitsGranted: {
             grantId: string;
@@ -2658,6 +2682,10 @@ export interface components {
             };
             "POST /mailboxes/{mailboxId}/dead/requeue": {
                 body: components["schemas"]["MessagesRequeueManyRequest"];
+                response: components["schemas"]["ManyChanged"];
+            };
+            "POST /mailboxes/{mailboxId}/declined/wake": {
+                body: components["schemas"]["TasksWakeDeclinedRequest"];
                 response: components["schemas"]["ManyChanged"];
             };
             "POST /mailboxes/{mailboxId}/messages": {

@@ -135,6 +135,8 @@ def _state_fields(view: View, queue: Queue, task: Message) -> dict[str, Any]:
 
 
 def _has_worker(view: View, queue: Queue, task: Message) -> bool:
+    if task.declined_by:
+        return view.read_now_ms - ready_since_ms(view, task) < PICKUP_MS
     if not task.history_format and longest_running(view, queue) is not None:
         return True
     served_ms = last_served_ms(view, queue, task.history_format or 0)

@@ -17,7 +17,7 @@ from runstate_statemachine.primitives.histories import state as histories
 from runstate_statemachine.primitives.histories import waits
 from runstate_statemachine.primitives.histories.records import FORMAT_MAX
 from runstate_statemachine.primitives.queues import activity as queue_activity
-from runstate_statemachine.primitives.queues import lifecycle
+from runstate_statemachine.primitives.queues import builds, lifecycle
 from runstate_statemachine.primitives.queues import resources as queue_resources
 from runstate_statemachine.primitives.queues.causes import ErrorSource, StoredCause
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
@@ -137,6 +137,7 @@ def fail(
     error_source: ErrorSource | UnsetType,
     delay_ms: int | None,
     discard_input: bool,
+    decline: builds.Decline | None,
     returned: bytes,
 ) -> Message:
     """End a failed delivery. With `retry`, schedule another attempt if the run is active and attempts remain."""
@@ -154,6 +155,8 @@ def fail(
         return lifecycle.finish(context, message, CANCELLED, pending, **report)
     queue = context.rows(QUEUES)[message.mailbox_id]
     if not retry or message.attempt >= queue.max_attempts:
+        if decline is not None and message.history_format:
+            return builds.decline(context, message, decline, report)
         if discard_input and message.task:
             report["payload"] = b""
         return lifecycle.give_up(context, message, reason or (ATTEMPTS if retry else REJECTED), **report)

@@ -5,7 +5,8 @@ task that may start next, is in the dispatch index. A task gets its `turn` when 
 sorts it after the heads that are already waiting. Selection therefore needs no knowledge of partitions.
 
 A partition has no head while it is at its limit. With a limit of 1, it also has none while its first task waits for a
-retry. Every state transition of a task with a partition must call `update`.
+retry. With any other limit, its declined tasks wait in a line of their own, with a second head, because no running
+worker may be able to take them. Every state transition of a task with a partition must call `update`.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from msgspec.structs import replace
 
 from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.primitives.queues.records import (
+    DECLINED,
     IN_PARTITION,
     LEASED,
     READY,
@@ -40,6 +42,7 @@ class Partition(Record, frozen=True):
         head_id: The message ID of its head, or "".
         head_needs: What the head's admission requires.
         following: How many further tasks could start right after the head, if they require the same.
+        declined_head_id: From feature level 8, the message ID of the head of its declined tasks.
     """
 
     mailbox_id: str
@@ -49,6 +52,7 @@ class Partition(Record, frozen=True):
     head_id: str = ""
     head_needs: Wants | None = None
     following: int = 0
+    declined_head_id: str | UnsetType = UNSET
 
     @property
     def key(self) -> PartitionKey:
@@ -61,22 +65,31 @@ def update(context: Context, tasks: Rows[Message], changed: Message, unused_turn
     The new head inherits `unused_turn`, so that a partition whose tasks expire or are cancelled is still served.
     """
     rows, key = context.rows(PARTITIONS), partition_key(changed)
-    counts = {state: tasks.count(IN_PARTITION, (key, state)) for state in UNSETTLED}
+    counts = {state: tasks.count(IN_PARTITION, (key, state)) for state in (*UNSETTLED, DECLINED)}
     old, new = rows.get(key), Partition(*key, size=sum(counts.values()))
     if not new.size:
         rows.delete(key)
         return
-    task = first(tasks, key)
-    if task is not None and task.state == READY:
-        startable = min(counts[READY], (task.per_partition or new.size) - counts[LEASED])
-        if startable > 0:
+    for line in (READY, DECLINED):
+        task = tasks.first(IN_PARTITION, (key, line))
+        if task is None or task.state != READY:
+            continue
+        startable = min(counts[line], (task.per_partition or new.size) - counts[LEASED])
+        if startable <= 0:
+            continue
+        if line == READY:
             new = replace(new, head_id=task.id, head_needs=bucket_key(task), following=startable - 1)
-            if not task.head:
-                turn = task.turn or unused_turn or (context.lease_now_ms, context.number())
-                tasks.put(replace(task, head=True, turn=turn))
-    if old is not None and old.head_id not in ("", new.head_id, changed.id):
-        # It keeps its turn. Otherwise a steady flow of higher priorities would starve it.
-        tasks.put(replace(tasks[old.head_id], head=UNSET))
+        else:
+            new = replace(new, declined_head_id=task.id)
+        if not task.head:
+            tasks.put(
+                replace(task, head=True, turn=task.turn or unused_turn or (context.lease_now_ms, context.number()))
+            )
+            unused_turn = UNSET
+    for head_id in () if old is None else (old.head_id, old.declined_head_id):
+        if head_id and head_id not in (new.head_id, new.declined_head_id, changed.id):
+            # It keeps its turn. Otherwise a steady flow of higher priorities would starve it.
+            tasks.put(replace(tasks[head_id], head=UNSET))
     if new != old:
         rows.put(new)
 

@@ -47,6 +47,7 @@ PENDING = "PENDING"
 RUNNING = "RUNNING"
 TASK_STATE_NAMES = {READY: PENDING, DELAYED: PENDING, LEASED: RUNNING}  # other states keep their names
 POSTPONED_CHILD = "POSTPONED"  # replaces DELAYED in the index of children, if the worker asked for the delay
+DECLINED = "declined"  # replaces READY in the index of partitions, if other tasks may overtake a declined one
 
 RESULT_BYTES = 4_096  # extra storage charged to each unsettled task, for its future result
 
@@ -136,6 +137,8 @@ class Message(Record, frozen=True):
         parent_id: From feature level 6, the `family_id` of the task whose handler sent this one. It is only shown.
         unstreamed: From feature level 8, whether streams show only its questions.
         error_source: From feature level 8, what has caused `error`, if the worker has named that.
+        declined_by: From feature level 8, the builds that could not replay the task, oldest first (see `builds`).
+        needs_build: A build that has recorded some of its calls, and has not declined it.
     """
 
     id: str
@@ -205,6 +208,8 @@ class Message(Record, frozen=True):
     parent_id: str | UnsetType = UNSET
     unstreamed: bool | UnsetType = UNSET
     error_source: ErrorSource | UnsetType = UNSET
+    declined_by: tuple[str, ...] | UnsetType = UNSET
+    needs_build: str | UnsetType = UNSET
 
     @property
     def scope_id(self) -> str:
@@ -252,12 +257,13 @@ def message_id_of(task_id: str) -> str:
 class RestrictedBucket(Record, frozen=True):
     """The key of a dispatch bucket that only some workers get: of suspects, or of tasks with recorded steps.
 
-    `wants` is their `bucket_key`.
+    `wants` is their `bucket_key`. `declined_by` is sorted, so that the same builds give the same bucket.
     """
 
     wants: Any
     suspect: bool
     history_format: int
+    declined_by: tuple[str, ...]
 
 
 class KeySection(Record, frozen=True):
@@ -267,6 +273,7 @@ class KeySection(Record, frozen=True):
     suspect: bool
     parked: bool
     history_format: int
+    declined_by: tuple[str, ...]
 
 
 def without_key(wants: Any) -> Any:
@@ -277,6 +284,11 @@ def without_key(wants: Any) -> Any:
 def wants_of(bucket: Any) -> Any:
     """Return the `bucket_key` of the messages in a dispatch bucket."""
     return bucket.wants if isinstance(bucket, RestrictedBucket) else bucket
+
+
+def decliners_of(bucket: Any) -> tuple[str, ...]:
+    """Return the builds that have declined the tasks in a dispatch bucket."""
+    return bucket.declined_by if isinstance(bucket, RestrictedBucket) else ()
 
 
 def subtree_place(mailbox_id: str, scope_id: str) -> tuple[str, str]:
@@ -326,16 +338,23 @@ def _bucket(message: Message) -> Placement | None:
 
 
 def _dispatch_bucket(message: Message) -> Hashable:
-    if message.suspect or message.history_format:
-        return RestrictedBucket(bucket_key(message), bool(message.suspect), message.history_format or 0)
+    if message.suspect or message.history_format or message.declined_by:
+        history_format = message.history_format or 0
+        return RestrictedBucket(bucket_key(message), bool(message.suspect), history_format, _decliners(message))
     return bucket_key(message)
+
+
+def _decliners(task: Message) -> tuple[str, ...]:
+    return tuple(sorted(task.declined_by or ()))
 
 
 def _section(message: Message) -> KeySection | None:
     if message.awaits is UNSET:
         return None
     wants = without_key(bucket_key(message))
-    return KeySection(wants, bool(message.suspect), bool(message.parked), message.history_format or 0)
+    return KeySection(
+        wants, bool(message.suspect), bool(message.parked), message.history_format or 0, _decliners(message)
+    )
 
 
 @lru_cache(maxsize=1_024)
@@ -349,9 +368,21 @@ def partition_key(task: Message) -> PartitionKey:
     return task.mailbox_id, task.path[0], task.partition
 
 
+def stands_aside(task: Message) -> bool:
+    """Return whether a task is declined, and its partition promises no order, so that its other tasks may go first."""
+    return bool(task.declined_by) and task.state == READY and task.per_partition != 1
+
+
+def _order_in_partition(task: Message) -> tuple[int, int, int]:
+    """A task that has just been declined goes last, or it would keep that build from trying the others."""
+    return (0, task.due_ms, task.number) if stands_aside(task) else (-task.priority, task.ready_ms, task.number)
+
+
 def _partition_and_state(task: Message) -> tuple[PartitionKey, str] | None:
     if task.partition is UNSET:
         return None
+    if stands_aside(task):
+        return partition_key(task), DECLINED
     holds_back = task.state == DELAYED and task.per_partition == 1 and task.due_ms > task.ready_ms
     return partition_key(task), READY if holds_back else task.state
 
@@ -445,6 +476,8 @@ def weight(message: Message) -> int:
         size += len(message.reason)
     if message.cause is not UNSET:
         size += len(message.cause[1]) + len(message.cause[2])
+    if message.declined_by is not UNSET:
+        size += sum(map(len, message.declined_by)) + len(message.needs_build or "")
     return size + (RESULT_BYTES if message.task and message.state in UNSETTLED else 0)
 
 
@@ -460,9 +493,7 @@ PARKED_ON_BUDGET: Ordered[Message] = Ordered(
 )
 
 # By partition and state. A delayed task that holds back its partition is listed as READY.
-IN_PARTITION: Ordered[Message] = Ordered(
-    group=_partition_and_state, order=lambda m: (-m.priority, m.ready_ms, m.number), states=UNSETTLED
-)
+IN_PARTITION: Ordered[Message] = Ordered(group=_partition_and_state, order=_order_in_partition, states=UNSETTLED)
 BY_KEY: Unique[Message] = Unique(by=_unique_key, many=True)
 # Tasks that have given up their key, for retries of the request that created them.
 BY_SUBMISSION: Unique[Message] = Unique(
@@ -499,6 +530,12 @@ DURABLE_IN_QUEUE: Ordered[Message] = Ordered(
 )
 DURABLE_IN_SPACE: Ordered[Message] = Ordered(
     group=lambda m: m.space if m.history_format else None, order=lambda m: m.number, states=UNSETTLED, key=_key
+)
+# Declined tasks. The ready ones come first, sorted by the build that they need.
+DECLINED_IN_QUEUE: Ordered[Message] = Ordered(
+    group=lambda m: m.mailbox_id if m.declined_by else None,
+    order=lambda m: (int(m.state != READY), m.needs_build or "", m.number),
+    states=UNSETTLED,
 )
 # The newest generation of each child, by its parent and its state.
 CHILDREN: Ordered[Message] = Ordered(group=_parent_and_state, order=lambda m: m.number, key=_key)
@@ -583,6 +620,7 @@ INDEXES = (
     UNSETTLED_TASKS,
     DURABLE_IN_QUEUE,
     DURABLE_IN_SPACE,
+    DECLINED_IN_QUEUE,
     CHILDREN,
     UNSUCCESSFUL,
     HELD_IN_RUN,
@@ -647,7 +685,8 @@ event_types(
     "`previousHolder` is the previous worker and `previousEnd` is RETURNED (nack) or LAPSED (lease expired)",
     task_retried="a task was returned to its queue for redelivery, by a nack (with its `error`) or a rollback",
     task_postponed="a worker returned a task to its queue for `delayMs`, without using an attempt",
-    task_woken="a client woke a delayed or running task",
+    task_declined="a `build` could not replay a task (with its `error`), which waits for another, such as `needsBuild`",
+    task_woken="a client woke a delayed, running or declined task",
     task_lapsed="a worker's lease on a task expired",
     task_succeeded="a worker completed a task",
     task_failed="a task failed and gets no further attempt; `reason` says why, and `error` is the last attempt's",
@@ -676,6 +715,7 @@ TASK_EVENTS = {
     DELIVERED: "task.started",
     RETRIED: "task.retried",
     POSTPONED: "task.postponed",
+    DECLINED: "task.declined",
     WOKEN: "task.woken",
     LEASE_EXPIRED: "task.lapsed",
     SUCCEEDED: "task.succeeded",

@@ -20,6 +20,7 @@ from runstate_statemachine.core.declarations import Audit, Offer, Park, operatio
 from runstate_statemachine.primitives.queues import deliveries, lifecycle
 from runstate_statemachine.primitives.queues import resources as queue_resources
 from runstate_statemachine.primitives.queues import state as queues
+from runstate_statemachine.primitives.queues.builds import Build
 from runstate_statemachine.primitives.queues.operations import requirements
 from runstate_statemachine.primitives.queues.operations.receive_handlers import HistoryFormat, RollBackDelivery
 from runstate_statemachine.primitives.queues.operations.requirements import RequirementsView
@@ -48,6 +49,7 @@ PASSED_OVER_MAX = 256  # tasks that the keys of budgets keep from starting, befo
 
 Omitted: TypeAlias = list[Literal["label", "ttl"]]
 
+LATER_FIELDS = {"history_format": 4, "build": 8, "leftovers": 8}
 ADMIT_ERRORS = (NOT_FOUND, SCOPE_CANCELLED, CONCURRENCY_LIMITED)
 ADMIT_EVENTS = (
     "task.started",
@@ -73,6 +75,8 @@ class AdmitTask(Request, frozen=True):
     wait_ms: WaitMs = 0
     include_descendants: bool = False
     history_format: HistoryFormat | None = None
+    build: Name | None = None
+    leftovers: bool = False
 
 
 class AdmitTasks(AdmitTask, frozen=True, kw_only=True):
@@ -151,6 +155,7 @@ def _offer(view: View, request: AdmitTask) -> Offer:
         descendants=request.include_descendants,
         admission=True,
         history_format=request.history_format or 0,
+        build=Build(request.build, request.leftovers),
     )
     if offer.count:
         agent_limit.require_capacity(view, *worker)
@@ -158,7 +163,8 @@ def _offer(view: View, request: AdmitTask) -> Offer:
 
 
 def _waiter_group_key(request: AdmitTask) -> Hashable:
-    return request.scope_id, request.mailbox_id, request.include_descendants, request.history_format
+    abilities = request.history_format, request.build, request.leftovers
+    return request.scope_id, request.mailbox_id, request.include_descendants, abilities
 
 
 def _undo(admitted: TaskAdmitted) -> list[RollBackDelivery]:
@@ -177,7 +183,7 @@ def _undo_many(admitted: TasksAdmitted) -> list[RollBackDelivery]:
     errors=ADMIT_ERRORS,
     events=ADMIT_EVENTS,
     park=Park(offer=_offer, group=_waiter_group_key, rollback="messages.take-back", undo=_undo),
-    later_fields={"history_format": 4},
+    later_fields=LATER_FIELDS,
 )
 def admit(context: Context, request: AdmitTask) -> TaskAdmitted | None:
     """Lease the first task that can start now, together with the resources that it requires.
@@ -185,6 +191,8 @@ def admit(context: Context, request: AdmitTask) -> TaskAdmitted | None:
     Waits up to `waitMs`, and returns 204 if no task can start. `includeDescendants` also admits tasks of descendant
     runs. A task with recorded steps is skipped unless `historyFormat` covers them. Fails with SCOPE_CANCELLED if the
     run has ended for any reason.
+
+    A task that `build` has declined is skipped too. With `leftovers`, so is every task that no build has declined.
 
     A split budget reserves from the key of the task's run. A task fails here, without an attempt, if its run lacks the
     budget's tag or has spent its budget per run.
@@ -205,7 +213,7 @@ def admit(context: Context, request: AdmitTask) -> TaskAdmitted | None:
     ),
     items_field="tasks",
     since=2,
-    later_fields={"history_format": 4},
+    later_fields=LATER_FIELDS,
 )
 def admit_many(context: Context, request: AdmitTasks) -> TasksAdmitted | None:
     """Lease up to `maxTasks` tasks that can start now, each as `POST /tasks/admit` does.
@@ -242,6 +250,7 @@ def _next_task(view: View, queue: Queue, request: AdmitTask) -> Message | None:
         descendants=descendants,
         admission=True,
         history_format=request.history_format or 0,
+        build=Build(request.build, request.leftovers),
     )
 
 

@@ -14,7 +14,7 @@ from msgspec import UNSET, Meta
 from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.core.declarations import Audit, operation
 from runstate_statemachine.core.steps import ITEMS_MAX
-from runstate_statemachine.primitives.queues import backlog, lifecycle
+from runstate_statemachine.primitives.queues import backlog, builds, lifecycle
 from runstate_statemachine.primitives.queues import state as queues
 from runstate_statemachine.primitives.queues.records import (
     CANCELLED_BY_CALLER,
@@ -231,10 +231,12 @@ def cancel(context: Context, request: CancelTask) -> TaskView:
 def wake(context: Context, request: WakeTask) -> TaskView:
     """End the delay of a task.
 
-    If the task is running, a nack or postponement of that delivery has no delay. A task that is ready or has ended is
-    unchanged.
+    If the task is running, a nack or postponement of that delivery has no delay. The builds that have declined it
+    may take it again. Any other task that is ready or has ended is unchanged.
     """
     task = lifecycle.catch_up(context, lifecycle.find_task(context, request.task_id))
+    if task.declined_by and task.state in UNSETTLED:
+        task = builds.give_back(context, task)
     return task_view(context, lifecycle.wake(context, task))
 
 

@@ -117,7 +117,7 @@ class TaskView(Response, frozen=True):
 
     `waitsFor` is present while the task waits for a message or for other tasks. Only reads of `/tasks` return it.
     From feature level 8, `limitedBy` is the quota, pool or budget for which a running task's handler waits. Only
-    `GET /tasks/{taskId}` returns it.
+    `GET /tasks/{taskId}` returns it. `declinedBy` lists the builds that could not replay an unfinished task.
     """
 
     id: str
@@ -162,6 +162,7 @@ class TaskView(Response, frozen=True):
     parent_id: str | UnsetType = UNSET
     waits_for: WaitsFor | UnsetType = UNSET
     limited_by: str | UnsetType = UNSET
+    declined_by: list[str] | UnsetType = UNSET
 
 
 class TaskAwaited(TaskView, frozen=True):
@@ -238,6 +239,7 @@ def task_view(view: View, task: Message, into: type[TaskView] = TaskView, *, det
         cause=cause_view(task.cause),
         steps=UNSET if history is None else history.last_record,
         parent_id=UNSET if task.parent_id is UNSET else task_id_of(task.parent_id),
+        declined_by=list(task.declined_by) if task.declined_by and not ended else UNSET,
     )
 
 

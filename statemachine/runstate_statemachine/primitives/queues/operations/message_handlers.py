@@ -21,6 +21,7 @@ from runstate_statemachine.core.declarations import Audit, operation, query
 from runstate_statemachine.leasing import leases
 from runstate_statemachine.primitives.queues import backlog, deliveries, lifecycle
 from runstate_statemachine.primitives.queues import state as queues
+from runstate_statemachine.primitives.queues.builds import Decline
 from runstate_statemachine.primitives.queues.causes import ErrorSource, FailureCause
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES, TASK_END_GROUP_EVENTS
 from runstate_statemachine.primitives.queues.records import (
@@ -189,6 +190,7 @@ class NackMessage(Request, frozen=True):
     discard_input: bool = False
     cause: FailureCause | None = None
     error_source: ErrorSource | None = None
+    decline: Decline | None = None
 
 
 class RenewMessage(Request, frozen=True):
@@ -211,6 +213,7 @@ class MessageSettled(Response, frozen=True):
     message_id: str
     task_id: str | UnsetType = UNSET
     state: str | UnsetType = UNSET
+    declined: bool | UnsetType = UNSET
 
 
 class Completion(Response, frozen=True):
@@ -352,12 +355,13 @@ def complete_many(context: Context, request: CompleteMessages) -> MessagesComple
         "message.discarded",
         "message.cancelled",
         "task.retried",
+        "task.declined",
         "task.failed",
         "task.cancelled",
         *RELEASE_EVENTS,
         *TASK_END_GROUP_EVENTS,
     ),
-    later_fields={"delay_ms": 2, "traceback": 2, "discard_input": 2, "cause": 4, "error_source": 8},
+    later_fields={"delay_ms": 2, "traceback": 2, "discard_input": 2, "cause": 4, "error_source": 8, "decline": 8},
 )
 def nack(context: Context, request: NackMessage) -> MessageSettled:
     """Report that processing a message or task failed.
@@ -367,6 +371,9 @@ def nack(context: Context, request: NackMessage) -> MessageSettled:
     letter. `error` is truncated to 4,096 characters, and `traceback` to its last 8 KiB. A task that fails keeps its
     input for a retry, unless `discardInput` is true. Readers of the task get `cause` until its next attempt fails.
     `errorSource` blames a model's `provider`, a `replay` that has diverged, or a `child` task that has failed.
+
+    With `decline`, a task that has recorded steps does not fail. It becomes ready for other builds instead, with all
+    its attempts, and the response has `declined`.
     """
     error = None if request.error is None else request.error[:ERROR_LENGTH_MAX]
     traceback = (request.traceback or "").encode()[-TRACEBACK_BYTES_MAX:].decode(errors="ignore")
@@ -390,9 +397,11 @@ def nack(context: Context, request: NackMessage) -> MessageSettled:
             error_source=request.error_source or UNSET,
             delay_ms=delay_ms,
             discard_input=request.discard_input,
+            decline=request.decline,
             returned=digest,
         )
-    return settled_response(message)
+    is_declined = request.decline is not None and message.declined_by is not UNSET and message.attempt == 0
+    return msgspec.structs.replace(settled_response(message), declined=is_declined or UNSET)
 
 
 @operation(

@@ -7,7 +7,8 @@ ignores requirements. A paused queue delivers nothing. Of a partition, only the 
 Selection does not scan messages. The dispatch index groups them into buckets with equal requirements, so one check
 covers a whole bucket. The number of buckets per queue and run tree is limited to BUCKETS_MAX.
 Suspects have buckets of their own, at most as many again, which a worker skips while it runs a suspect.
-So do the tasks of each history format, which a worker skips unless it supports that format.
+So do the tasks of each history format, which a worker skips unless it supports that format, and those that the
+same builds have declined (see `builds`).
 Each awaited budget key has a bucket too (see `budget_keys`), but a selection considers only the first of those.
 
 Messages that have ended but are not yet swept are skipped. After SKIPPED_MAX of them, a selection examines only the
@@ -26,6 +27,7 @@ from runstate_statemachine.core.declarations import Offer
 from runstate_statemachine.primitives.queues import partitions, suspects
 from runstate_statemachine.primitives.queues import resources as queue_resources
 from runstate_statemachine.primitives.queues import state as queues
+from runstate_statemachine.primitives.queues.builds import Build
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES, subtree_topic, topic
 from runstate_statemachine.primitives.queues.records import (
     DISPATCH,
@@ -53,6 +55,8 @@ SKIPPED_MAX = 256
 BUCKETS_MAX = 1_000  # distinct requirements of unsettled tasks, per queue and run tree
 KEY_BUCKETS_MAX = 64  # buckets of budget keys that one selection or offer considers, but at least one per section
 OFFERED_MAX = 1_000  # maximum count of an offer
+
+ANY_BUILD = Build()
 
 BucketKey: TypeAlias = Any  # the result of `records.bucket_key`
 
@@ -84,6 +88,7 @@ def next_message(
     descendants: bool,
     admission: bool,
     history_format: int = 0,
+    build: Build = ANY_BUILD,
 ) -> Message | None:
     """Return the next message for a worker, or None. With `admission`, consider only tasks that can start now."""
     if queue.paused:
@@ -96,6 +101,9 @@ def next_message(
     for order, bucket in _candidates(view, index, at, admission):
         if best is not None and order >= best[0]:
             break
+        if build.skips(bucket):
+            view.search()
+            continue
         if isinstance(bucket, RestrictedBucket) and (
             bucket.history_format > history_format
             or (bucket.suspect and suspects.blocking(view, rows, worker) is not None)
@@ -131,6 +139,7 @@ def offer(
     descendants: bool,
     admission: bool,
     history_format: int = 0,
+    build: Build = ANY_BUILD,
 ) -> Offer:
     """Return how many long polls could be served now, starting with that of `worker`, and when to check again."""
     rows = view.rows(MESSAGES)
@@ -147,7 +156,7 @@ def offer(
     blocking: Message | None = None
     for _, bucket in _candidates(view, index, at, admission):
         wants = wants_of(bucket)
-        if admission and wants == PLAIN:
+        if (admission and wants == PLAIN) or build.skips(bucket):
             continue
         restricted = isinstance(bucket, RestrictedBucket)
         if restricted and bucket.history_format > history_format:
@@ -175,7 +184,14 @@ def offer(
         if count >= OFFERED_MAX:
             break
     if count and not next_message(
-        view, queue, scope_id, worker, descendants=descendants, admission=admission, history_format=history_format
+        view,
+        queue,
+        scope_id,
+        worker,
+        descendants=descendants,
+        admission=admission,
+        history_format=history_format,
+        build=build,
     ):
         count = 0  # all counted messages have ended; the sweep will notify the topics
     if blocking is not None:
