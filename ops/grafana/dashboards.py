@@ -240,6 +240,11 @@ WORK = Dashboard(
                 "s",
             ),
             Panel(
+                "Declined jobs",
+                "Jobs that a build could not replay, by the build that can finish them.",
+                {_legend("queue") + " {{build}}": _largest("runstate_queue_declined")},
+            ),
+            Panel(
                 "In progress",
                 "Messages and jobs that are leased to a worker.",
                 {_legend("queue"): _largest("runstate_queue_leased")},

@@ -180,6 +180,13 @@ groups:
         annotations:
           summary: 'no worker has taken the ready jobs of {{ or $labels.queue "a queue" }} for {{ $value | humanizeDuration }}'
           description: 'The queue has no workers, or they cannot replay its durable jobs. `runstate queues` says which. Start a worker, for durable jobs with durable=True and a current SDK.'
+      - alert: RunstateJobsDeclined
+        expr: max by (job, namespace, app_kubernetes_io_instance, space_id, space, queue, build) (runstate_queue_declined) > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: '{{ $value }} jobs of {{ or $labels.queue "a queue" }} wait for {{ if $labels.build }}build {{ $labels.build }}{{ else }}another build{{ end }}'
+          description: 'The deployed code cannot replay them. {{ if $labels.build }}Start the image or commit of that build with RUNSTATE_BUILD={{ $labels.build }} RUNSTATE_LEFTOVERS=1.{{ else }}`runstate queues` says what to start.{{ end }}'
       - alert: RunstateQueueStuck
         expr: runstate_queue_oldest_seconds > 900
         for: 5m

@@ -342,3 +342,10 @@ def test_an_agent_cannot_reverse_the_direction_of_text(console, job):
     job.append("step", name="refund \u202e004$")
     console.open("tasks", job.id)
     expect(rows(console)).to_contain_text([r"refund \u202e004$"])
+
+
+def test_a_declined_job_and_its_queue_name_the_build_to_start(console, job):
+    job.decline()
+    for page in (("tasks", job.id), ("queues",)):
+        console.open(*page)
+        expect(console.main).to_contain_text("RUNSTATE_BUILD=3f2a RUNSTATE_LEFTOVERS=1")

@@ -376,6 +376,20 @@ tests:
               summary: "no worker has taken the ready jobs of absent for 3m 0s"
               description: "The queue has no workers, or they cannot replay its durable jobs. `runstate queues` says which. Start a worker, for durable jobs with durable=True and a current SDK."
 
+  - name: declined jobs raise an alert that names their build, and a rollout does not
+    interval: 1m
+    input_series:
+      - {series: 'runstate_queue_declined{job="runstate", instance="a", queue="refunds", build="3f2a"}', values: "4x30"}
+      - {series: 'runstate_queue_declined{job="runstate", instance="a", queue="rolling", build="3f2a"}', values: "0 0 2 stale"}
+    alert_rule_test:
+      - eval_time: 5m
+        alertname: RunstateJobsDeclined
+        exp_alerts:
+          - exp_labels: {job: runstate, queue: refunds, build: 3f2a, severity: warning}
+            exp_annotations:
+              summary: "4 jobs of refunds wait for build 3f2a"
+              description: "The deployed code cannot replay them. Start the image or commit of that build with RUNSTATE_BUILD=3f2a RUNSTATE_LEFTOVERS=1."
+
   - name: a space that is purged for low memory reports its retention until the purge ends
     interval: 1m
     input_series:

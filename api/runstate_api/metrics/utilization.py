@@ -198,11 +198,24 @@ class UtilizationMetrics:
             return
         for family in FAMILIES:
             yield self._gauge(family, self._found[family.kind])
+        yield self._declined_gauge(self._found["queue"])
         yield GaugeMetricFamily(
             "runstate_levels_left_out",
             "Objects omitted from the utilization metrics because the scan reached its limit.",
             value=self._left_out,
         )
+
+    def _declined_gauge(self, queues: TopObjects) -> Metric:
+        labels = (*SPACE_LABELS, "queue", "build")
+        description = "Ready tasks that a build has declined, by the build that can finish them."
+        gauge = GaugeMetricFamily("runstate_queue_declined", description, labels=labels)
+        for level in queues.named():
+            space = self._replica.machine.store.rows(SPACES).get(level.space)
+            for build, count in level.by_build.items():
+                values = (level.space, "" if space is None else space.name, level.name, build)
+                gauge.add_metric([*map(escape_label, values)], count)
+        gauge.add_metric([""] * len(labels), queues.sums.get("declined", 0))
+        return gauge
 
     def _gauge(self, family: Family, found: TopObjects) -> Metric:
         money, spaces = family.others is None, self._replica.machine.store.rows(SPACES)

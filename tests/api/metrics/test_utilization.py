@@ -173,3 +173,20 @@ async def test_reports_plan_usage_per_organization(api: Api) -> None:
         found = await told(api, KEY)
     names = ("operations", "operations_used_ratio", "agents")
     assert [found[f"runstate_organization_{name}"]["acme", made["id"]] for name in names] == [2, 0.5, 1]
+
+
+@served
+async def test_declined_jobs_are_counted_by_the_build_that_can_finish_them(api: Api) -> None:
+    run = await api.call("PUT", "/runs/support", {})
+    queue = await api.call("POST", "/mailboxes", {"name": "refunds"})
+    where = {"scopeId": run["id"], "mailboxId": queue["id"]}
+    await api.call("POST", "/tasks", {**where, "taskKey": "A-1"})
+    work = await api.call("POST", "/tasks/admit", {**where, "holder": "ann", "holderSession": "s", "historyFormat": 1})
+    path = f"/messages/{work['messageId']}"
+    records = [{"number": 1, "kind": "step", "body": ""}]
+    await api.call("POST", f"{path}/steps", {"token": work["token"], "format": 1, "records": records})
+    decline = {"build": "new", "recordedBy": ["3f2a"]}
+    await api.call("POST", f"{path}/nack", {"token": work["token"], "retry": False, "decline": decline})
+    assert (await told(api))["runstate_queue_declined"] == {("", "", ""): 1}
+    async with naming(api):
+        assert (await told(api, KEY))["runstate_queue_declined"] == {("3f2a", "refunds", "default"): 1, ("", "", ""): 0}

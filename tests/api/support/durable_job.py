@@ -33,6 +33,12 @@ class DurableJob:
     def settle(self, how, **body):
         return self.do("POST", f"/messages/{self._work['messageId']}/{how}", {"token": self._work["token"], **body})
 
+    def decline(self):
+        """Let the build `new` decline the job, which the build `3f2a` has begun."""
+        self.append("step")
+        self.settle("nack", retry=False, error="DivergedError", decline={"build": "new", "recordedBy": ["3f2a"]})
+        return self
+
     def append(self, kind, count=1, **fields):
         """Append `count` equal records, and return the number of the last."""
         records = [{"number": self.last + 1 + i, "kind": kind, "body": "secret", **fields} for i in range(count)]

@@ -58,6 +58,10 @@ def status_details(task: Row, now: datetime) -> str:
         details.append(f"lease expires {relative(task['leaseExpiresAt'], now)}")
     elif is_paused(task):
         details.append(f"wakes {relative(task['delayedUntil'], now)}")
+    elif "declinedBy" in task and "delayedUntil" not in task:
+        details.append(
+            f"declined by build {task['declinedBy'][-1]!r}; `runstate explain {task['id']}` says which to start"
+        )
     else:
         if "delayedUntil" in task:
             details.append(f"ready {relative(task['delayedUntil'], now)}")

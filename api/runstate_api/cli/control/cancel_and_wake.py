@@ -4,9 +4,10 @@ import argparse
 from typing import TYPE_CHECKING
 
 from runstate_api.cli.client.space_writer import SpaceWriter
-from runstate_api.cli.common.listing import Row
+from runstate_api.cli.common.listing import Row, find_queue
 from runstate_api.cli.common.task_lookup import TASK_HELP, UNFINISHED, describe_task, find_task
 from runstate_api.cli.control.changes import configure_command, report
+from runstate_statemachine.schema.plurals import pluralize
 
 if TYPE_CHECKING:
     from runstate_api.cli.core.types import Commands
@@ -30,12 +31,20 @@ def register(commands: "Commands") -> None:
         "wake",
         help="end a job's pause or delay",
         description="Make a job ready at once, whether it is paused, is waiting to be retried or was sent with a "
-        "delay. If the job is running, skip the delay with which that attempt ends. Requires feature "
-        "level 3.",
+        "delay. If the job is running, skip the delay with which that attempt ends. If builds have declined it, they "
+        "may take it again. Requires feature level 3.",
     )
-    for parser, run in ((cancel, _cancel), (wake, _wake)):
-        parser.add_argument("task", metavar="JOB", help=TASK_HELP)
-        configure_command(parser, run)
+    cancel.add_argument("task", metavar="JOB", help=TASK_HELP)
+    target = wake.add_mutually_exclusive_group(required=True)
+    target.add_argument("task", metavar="JOB", nargs="?", help=TASK_HELP)
+    target.add_argument(
+        "--declined",
+        metavar="QUEUE",
+        help="give all declined jobs of this queue back to the builds that have declined them, for example after an "
+        "outage of a service that their replay needs (requires feature level 8)",
+    )
+    configure_command(cancel, _cancel)
+    configure_command(wake, _wake)
 
 
 def _cancel(arguments: argparse.Namespace) -> int:
@@ -51,6 +60,8 @@ def _cancel(arguments: argparse.Namespace) -> int:
 
 def _wake(arguments: argparse.Namespace) -> int:
     space = SpaceWriter.from_arguments(arguments)
+    if arguments.declined is not None:
+        return _wake_declined(arguments, space)
     space.require_feature_level(3, "`runstate wake`")
     task = space.change("POST", f"/tasks/{find_task(space, arguments.task)['id']}/wake", {})
     if task["state"] == "RUNNING":
@@ -58,6 +69,19 @@ def _wake(arguments: argparse.Namespace) -> int:
     if task["state"] == "PENDING":
         return _report(arguments, task, "has no delay left, and starts in its turn")
     return _report_ended(arguments, task)
+
+
+def _wake_declined(arguments: argparse.Namespace, space: SpaceWriter) -> int:
+    space.require_feature_level(8, "`runstate wake --declined`")
+    queue_id = find_queue(space.get("/mailboxes")["mailboxes"], arguments.declined)
+    path = f"/mailboxes/{queue_id}/declined/wake"
+    batch = space.change("POST", path, {})
+    count = batch["changed"]
+    while batch["nextCursor"] is not None:
+        batch = space.change("POST", path, {"cursor": batch["nextCursor"]})
+        count += batch["changed"]
+    summary = f"gave {pluralize(count, 'declined job')} of queue {arguments.declined!r} back to all builds"
+    return report(arguments, {"changed": count}, summary)
 
 
 def _report(arguments: argparse.Namespace, task: Row, outcome: str) -> int:

@@ -89,7 +89,9 @@ def blocked_by(queue: Row, now: datetime) -> str:
         if not need["could"]
         for shortage in need["shortages"][:1]
     ]
-    held_back = queue["ready"] - sum(need["count"] for need in queue["needs"])
+    declined = queue.get("declined", [])
+    reasons[:0] = [f"{each['count']} declined: {each['remedy']}" for each in declined]
+    held_back = queue["ready"] - sum(each["count"] for each in (*queue["needs"], *declined))
     if held_back > 0 and queue.get("partitionCount") and not queue.get("partial"):
         reasons.append(f"{held_back} held back by a partition")
     if "missingFormat" in queue:

@@ -20,6 +20,10 @@ async function load() {
 /** Why ready messages are not being delivered, or null if the queue is paused or not blocked. */
 export function blockedReason(queue) {
   if (!queue.ready || queue.paused) return null;
+  if (queue.declined) {
+    const reasons = queue.declined.map(({ count, remedy }) => `${num(count)} declined: ${remedy}`);
+    return reasons.join('; ').replaceAll('`', '');
+  }
   const untaken = queue.untakenSince && now() - Date.parse(queue.untakenSince);
   if (queue.missingFormat) {
     const skipped = `its workers have skipped jobs of history format ${queue.missingFormat} for ${span(untaken)}`;

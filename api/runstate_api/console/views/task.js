@@ -19,6 +19,7 @@ import { taskButtons } from '../components/jobs/task_actions.js';
 import { isPaused, taskState, waitBanners } from '../components/jobs/waits.js';
 import {
   banner, button, crumbs, detailList, emptyState, head, historyList, icon, id, link, mut, section, state, to,
+  withCode,
 } from '../components/common/widgets.js';
 
 const EVENTS_MAX = 200;
@@ -161,11 +162,11 @@ function statusBanner({ work, why, alert, queue }, onlyWaits) {
   const reasons = shown?.map(({ code, message, until }) =>
     code === 'POSTPONED'
       ? h`Its handler paused it until ${time(until)}, or until it is woken. `
-      : h`${capitalize(message)}. `);
+      : h`${withCode(capitalize(message))}. `);
   if (onlyWaits && !reasons?.length) return null; // each wait has its own banner
   const hasStarted = work.attempt || work.startedAt || work.steps; // a pause uses no attempt
   const idle = hasStarted ? 'Waiting to run again' : 'Not started';
-  const title = isPaused(work) ? 'Job paused' : idle;
+  const title = isPaused(work) ? 'Job paused' : work.declinedBy ? 'Declined' : idle;
   return banner(
     h`<b>${title}:</b> ${reasons?.length ? reasons : 'Ready for the next worker that polls the queue.'}`,
     'wait',

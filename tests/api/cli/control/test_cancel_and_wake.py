@@ -2,6 +2,8 @@
 
 import json
 
+from tests.api.support.durable_job import DurableJob
+
 
 def test_a_cancelled_task_can_be_retried_and_its_id_follows_the_retry(space):
     task = space.submit(space.scope(), space.queue(), input="report")
@@ -69,3 +71,13 @@ def test_wakes_a_paused_task_whose_deliveries_use_no_attempt(space):
         ["-", "bob"],
         ["1", "cy"],
     ]
+
+
+def test_a_declined_job_names_its_build_until_it_is_given_back(space):
+    job = DurableJob(space.do).start().decline()
+    for command in (["queues"], ["explain", job.id]):
+        assert "`RUNSTATE_BUILD=3f2a RUNSTATE_LEFTOVERS=1`" in space.run(*command).out
+    assert "declined by build 'new'" in space.run("jobs").out
+    given_back = space.run("wake", "--declined", "ticket-17").out
+    assert given_back == "gave 1 declined job of queue 'ticket-17' back to all builds\n"
+    assert "declinedBy" not in space.do("GET", f"/tasks/{job.id}")

@@ -26,6 +26,7 @@ const TITLES = {
   STORAGE: (n) => (n.severity === 'bad' ? 'The space is full: new work is rejected' : 'The space is filling up'),
   RETENTION: () => 'Low memory: ended runs are purged early',
   FAILED: (n) => `Queue ${n.name} has ${pluralize(n.count, 'failed job')} to retry`,
+  DECLINED: (n) => `Queue ${n.name} has ${pluralize(n.count, 'declined job')}`,
   STUCK: (n) => `${taskName(n)} may be stuck`,
   LOST: (n) => `Lease expired for worker ${n.name || n.id}`,
   STARVED: (n) =>
@@ -57,6 +58,7 @@ const DETAILS = {
   },
   STORAGE: (n) => withCode(`${capitalize(n.message)}.`),
   NO_WORKER: (n) => withCode(n.message),
+  DECLINED: (n) => withCode(n.message),
   RETENTION: (n) => `${capitalize(n.message)}.`,
   FAILED: (n) => `Latest failure: ${shorten(n.reason, ERROR_LENGTH)}`,
   DEAD: (n) => n.reason && `Latest failure: ${n.reason}`,
