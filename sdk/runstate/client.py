@@ -82,6 +82,8 @@ class Runstate(
         proxy: str | None = None,
         discover_nodes: bool | None = None,
         outage_grace: Duration | None = None,
+        build: str | None = None,
+        leftovers: bool | None = None,
     ) -> None:
         super().__init__(
             Options.given(
@@ -100,6 +102,8 @@ class Runstate(
                 proxy=proxy,
                 discover_nodes=discover_nodes,
                 outage_grace=outage_grace,
+                build=build,
+                leftovers=leftovers,
             )
         )
 

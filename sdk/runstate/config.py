@@ -9,6 +9,8 @@
     RUNSTATE_PROXY          the URL of a forward proxy, or `env` for the standard proxy variables
     RUNSTATE_RUN            the name of the run to join
     RUNSTATE_PAYLOAD_STORE  an fsspec URL or a directory for large values
+    RUNSTATE_BUILD          the name of this version of the program, such as its commit
+    RUNSTATE_LEFTOVERS      1 to take only the jobs that another build has declined
 
 If the API key or the space is not configured, the client reads them and the endpoints from `./.runstate/env`, which
 `runstate up` writes. It ignores that file if a configured key, space or endpoint differs from the file's, so the
@@ -78,6 +80,11 @@ class Options:
             the cluster does not respond. If only this process is cut off, another worker can run the same work
             meanwhile. At most 10 minutes. Defaults to `RUNSTATE_OUTAGE_GRACE`, then to 5 minutes for an `agent` and to
             0 for other work.
+        build: The name of this version of the program, such as its commit. A durable job that it cannot replay then
+            waits for the build that began it, instead of failing. Defaults to `RUNSTATE_BUILD`. Requires feature level
+            8.
+        leftovers: Whether workers take only the jobs that another build has declined. Defaults to `RUNSTATE_LEFTOVERS`
+            (`1` or `0`), then to False. Requires `build` and feature level 8.
     """
 
     api_key: str | None = field(default=None, repr=False)
@@ -95,6 +102,8 @@ class Options:
     proxy: str | None = field(default=None, repr=False)
     discover_nodes: bool | None = None
     outage_grace: Duration | None = None
+    build: str | None = None
+    leftovers: bool | None = None
 
     @classmethod
     def given(cls, *, endpoints: str | Iterable[str] | None = None, **values: Any) -> Options:
@@ -134,6 +143,8 @@ class Config:
         proxy: The `proxy` setting, which also applies to discovered nodes.
         discover_nodes: Whether the client also uses the URLs that the members advertise.
         outage_grace: How long running work continues without the cluster, in seconds, or None for the defaults.
+        build: The name of this version of the program, or None.
+        leftovers: Whether workers take only declined jobs.
     """
 
     api_key: str = field(repr=False)
@@ -151,6 +162,8 @@ class Config:
     proxy: str = field(default=_proxy.DIRECT, repr=False)
     discover_nodes: bool = False
     outage_grace: float | None = None
+    build: str | None = None
+    leftovers: bool = False
 
     @property
     def base_url(self) -> str:
@@ -200,6 +213,13 @@ def resolve(options: Options) -> Config:
     grace = parse_outage_grace(options.outage_grace)
     if grace is None:
         grace = parse_outage_grace(_environ(GRACE_VARIABLE), GRACE_VARIABLE)
+    build = _environ("RUNSTATE_BUILD") if options.build is None else options.build
+    leftovers = _parse_flag("leftovers", options.leftovers, _environ("RUNSTATE_LEFTOVERS"))
+    if leftovers and build is None:
+        raise ConfigError(
+            "RUNSTATE_LEFTOVERS: needs RUNSTATE_BUILD, because a worker without a build fails the jobs that it cannot "
+            "replay. If this code had no build before, choose any new name."
+        )
     return Config(
         api_key=api_key,
         space_id=space_id,
@@ -216,6 +236,8 @@ def resolve(options: Options) -> Config:
         proxy=_proxy.find_setting(options.proxy)[1],
         discover_nodes=parse_discover_nodes(options.discover_nodes, discover),
         outage_grace=grace,
+        build=None if build is None else _name(build, "RUNSTATE_BUILD" if options.build is None else "build"),
+        leftovers=leftovers,
     )
 
 
@@ -231,13 +253,17 @@ def parse_outage_grace(given: Duration | None, name: str = "outage_grace") -> fl
 
 def parse_discover_nodes(given: object, variable: str | None) -> bool:
     """Return the option, or else the value of its variable. Raises ConfigError."""
+    return _parse_flag("discover_nodes", given, variable)
+
+
+def _parse_flag(option: str, given: object, variable: str | None) -> bool:
     if given is not None:
         if not isinstance(given, bool):
-            raise ConfigError(f"discover_nodes: must be True or False, not {given!r:.80}")
+            raise ConfigError(f"{option}: must be True or False, not {given!r:.80}")
         return given
     word = (variable or "0").lower()
     if word not in ("1", "true", "0", "false"):
-        raise ConfigError(f"{DISCOVER_VARIABLE}: must be 1, true, 0 or false, not {variable!r:.80}")
+        raise ConfigError(f"RUNSTATE_{option.upper()}: must be 1, true, 0 or false, not {variable!r:.80}")
     return word in ("1", "true")
 
 

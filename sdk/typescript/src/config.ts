@@ -5,7 +5,7 @@ import { readFileSync } from 'node:fs';
 import { homedir, hostname } from 'node:os';
 import { resolve } from 'node:path';
 import { threadId } from 'node:worker_threads';
-import { checkCount, checkName, checkOptions, show } from './arguments.js';
+import { checkCount, checkFlag, checkName, checkOptions, show } from './arguments.js';
 import { type Duration, durationMs, timeoutMs } from './durations.js';
 import { ENV_FILE, readEnvFile } from './env-file.js';
 import { ConfigError } from './errors.js';
@@ -102,6 +102,16 @@ export interface RunstateOptions {
    * needs the same store. Defaults to `RUNSTATE_PAYLOAD_STORE` if that is a directory, then to no store.
    */
   payloadStore?: string | PayloadStore | undefined;
+  /**
+   * The name of this version of the program, such as its commit. A durable job that it cannot replay then waits for the
+   * build that began it, instead of failing. Defaults to `RUNSTATE_BUILD`. Needs feature level 8.
+   */
+  build?: string | undefined;
+  /**
+   * Whether workers take only the jobs that another build has declined. Defaults to `RUNSTATE_LEFTOVERS`, then `false`.
+   * Needs `build` and feature level 8.
+   */
+  leftovers?: boolean | undefined;
   /** By default, messages go to stderr. */
   logger?: Logger | ErrorLogger | undefined;
 }
@@ -134,6 +144,8 @@ export interface Config {
   hasTimeout: boolean;
   /** A string is the absolute path of a directory. */
   payloadStore: string | PayloadStore | undefined;
+  build: string | undefined;
+  leftovers: boolean;
 }
 
 /** How to reach a cluster. */
@@ -167,6 +179,8 @@ const OPTION_NAMES = [
   'maxBlocked',
   'outageGrace',
   'payloadStore',
+  'build',
+  'leftovers',
   'logger',
 ] as const;
 
@@ -194,6 +208,17 @@ export function resolveConfig(options: RunstateOptions): Config {
   const totalMs = options.timeout === undefined ? Math.max(30_000, attemptMs) : durationMs(options.timeout, 'timeout');
   if (totalMs === 0) throw new ConfigError('timeout: must be more than 0 seconds');
   const { apiKey, spaceId, endpoints = [DEFAULT_ENDPOINT], caFile, discover } = readAccess(options);
+  const build = options.build ?? environment('RUNSTATE_BUILD');
+  const leftovers = checkFlag(
+    options.leftovers ?? readFlag('RUNSTATE_LEFTOVERS', environment('RUNSTATE_LEFTOVERS')),
+    'leftovers',
+  );
+  if (leftovers && build === undefined) {
+    throw new ConfigError(
+      'RUNSTATE_LEFTOVERS: needs RUNSTATE_BUILD, because a worker without a build fails the jobs that it cannot ' +
+        'replay. If this code had no build before, choose any new name.',
+    );
+  }
   return {
     transport: {
       apiKey,
@@ -212,6 +237,8 @@ export function resolveConfig(options: RunstateOptions): Config {
     outageGraceMs: outageGraceMs(options.outageGrace) ?? outageGraceMs(environment(GRACE_VARIABLE), GRACE_VARIABLE),
     hasTimeout: options.timeout !== undefined,
     payloadStore: readPayloadStore(options.payloadStore),
+    build: build === undefined ? undefined : checkName(build, options.build === undefined ? 'RUNSTATE_BUILD' : 'build'),
+    leftovers,
   };
 }
 
@@ -250,11 +277,15 @@ function directoryOf(text = ''): string | undefined {
   return path.trim() === '' || path.includes('://') ? undefined : resolve(path.replace(/^~(?=\/|$)/, homedir));
 }
 
-function readDiscovery(given: unknown, text = '0'): boolean {
+function readDiscovery(given: unknown, text: string | undefined): boolean {
   if (typeof given === 'boolean') return given;
   if (given !== undefined) throw new ConfigError(`discoverNodes: must be true or false, not ${show(given)}`);
+  return readFlag('RUNSTATE_DISCOVER_NODES', text);
+}
+
+function readFlag(name: string, text = '0'): boolean {
   if (/^(1|true|0|false)$/i.test(text)) return /^(1|true)$/i.test(text);
-  throw new ConfigError(`RUNSTATE_DISCOVER_NODES: must be 1, true, 0 or false, not ${show(text)}`);
+  throw new ConfigError(`${name}: must be 1, true, 0 or false, not ${show(text)}`);
 }
 
 /** Without an API key or space, this uses the local cluster, provided that all other settings agree with it. */

@@ -35,7 +35,17 @@ describe('settings', () => {
       outageGraceMs: undefined,
       hasTimeout: false,
       payloadStore: undefined,
+      build: undefined,
+      leftovers: false,
     });
+  });
+
+  it('take the build from its variable, and need one for leftovers', () => {
+    process.env.RUNSTATE_LEFTOVERS = '1';
+    assert.throws(() => resolveConfig(REQUIRED), /RUNSTATE_LEFTOVERS: needs RUNSTATE_BUILD/);
+    process.env.RUNSTATE_BUILD = '3f2a';
+    const { build, leftovers } = resolveConfig(REQUIRED);
+    assert.deepEqual([build, leftovers], ['3f2a', true]);
   });
 
   it('take a grace period of at most ten minutes from the option or the variable', () => {

@@ -305,7 +305,8 @@ def test_a_check_shows_its_progress_and_limits_its_concurrency(client, name, cap
         f"1). It came to the wait for 'ok 1' instead. {NO_MODEL_CALL}",
         f"jobs of queue {name!r}: 5 of version 1",
         "4 passed, 1 diverged, 0 unchecked",
-        "raise the queue's version=, and keep the old code for old jobs with `runstate.job_version()`",
+        "keep the code without RUNSTATE_BUILD for 1 job",
+        'with RUNSTATE_BUILD, such jobs wait for their build. See "Deploying changes" in the manual',
     ]
 
 

@@ -73,7 +73,7 @@ def test_a_later_version_rescues_the_jobs_from_both_sides_of_a_forgotten_one(sho
     old = shop.park("old")
     shop.deploy(lambda: 3)
     new = shop.park("new")
-    with pytest.raises(TaskFailedError, match=r"raise the queue's version=, keep the old code for .* <= 1`"):
+    with pytest.raises(TaskFailedError, match=r"restore it and retry the job.* With RUNSTATE_BUILD"):
         shop.approve(old)
     shop.deploy(runstate.job_version, version=3)
     finish(shop.client, old.retry()), shop.approve(new)

@@ -66,6 +66,7 @@ class LeasedMessage:
         queue_id: The ID of its queue.
         state: How far the delivery has come.
         task_state: A task's state after the reported outcome, or None before that.
+        is_declined: Whether that outcome has left the task to other builds.
         grace_seconds: The grace period that its lease gets when the work begins.
         before_outcome: Sends what must precede the outcome. It is part of each try, so it precedes a late result too.
     """
@@ -78,6 +79,7 @@ class LeasedMessage:
         self.queue_id = queue_id
         self.state = State.RECEIVED
         self.task_state: str | None = None
+        self.is_declined = False
         self.grace_seconds = 0.0
         self.before_outcome: Callable[[], Awaitable[None]] | None = None
         self._key = key
@@ -197,7 +199,9 @@ class LeasedMessage:
                 self.space.leases.let_expire(self.lease)  # its work has stopped
             send = partial(self._send, how, {**self.lease.body, **drop_none(**fields)})
             try:
-                self.task_state = (await self.space.leases.finish(self.lease, send, is_result=is_result)).get("state")
+                outcome = await self.space.leases.finish(self.lease, send, is_result=is_result)
+                self.task_state = outcome.get("state")
+                self.is_declined = "declined" in outcome
             finally:
                 if self.lease.ended:
                     self.advance(State.ENDED)
@@ -258,6 +262,8 @@ class Source:
         descendants: Also receive from descendant runs.
         history_format: The format of the histories that the worker can replay, or None.
         outage_grace: The queue's grace period in seconds, or None for the client's.
+        build: The worker's build, which gets no job that it has declined, or None.
+        leftovers: Receive only declined jobs.
     """
 
     space: Space
@@ -269,6 +275,8 @@ class Source:
     descendants: bool
     history_format: int | None = None
     outage_grace: float | None = None
+    build: str | None = None
+    leftovers: bool = False
 
 
 async def receive(source: Source) -> LeasedMessage | None:
@@ -302,6 +310,7 @@ async def _poll(source: Source, path: str, key: str, **fields: Any) -> Reply:
         "waitMs": wait_ms,
         "includeDescendants": source.descendants,
         **drop_none(leaseSeconds=source.lease_seconds, historyFormat=source.history_format),
+        **drop_none(build=source.build, leftovers=source.leftovers or None),
         **fields,
     }
     if source.admission:

@@ -77,7 +77,8 @@ class Check:
         self._lease = Lease(f"job {message['taskId']}", space.id, "", proof, _FOREVER, clock.now(), "", ("", 0))
         delivery = _NoDelivery(space, message, self._lease)
         self.job = JobContext(delivery, delivery, set())
-        self.store = Store(self.job, settings.version, None, is_agent=settings.is_agent, read_only=True)
+        build = space.session.config.build
+        self.store = Store(self.job, settings.version, None, build=build, is_agent=settings.is_agent, read_only=True)
         self._settings = settings
         self._refused: str | None = None
 

@@ -200,6 +200,7 @@ async def _fail(call: DurableCall, inner: DurableCall, step: Step, start: Record
     if (unread := early_errors.find_unread(inner.routine)) is not None:
         if not is_listed:
             await early_errors.restart_after(inner, error, unread)
+            await early_errors.decline_after(call, start, error, unread)
         early_errors.report_unread(call, start, unread)
     inner.routine.ending = "failed"
     body: dict[str, Any] = {"error": exceptions.describe(error, call.execution.secrets)}

@@ -33,6 +33,7 @@ from runstate._operations.durable.engine.held_up import HoldUpWatch
 from runstate._operations.durable.handlers import end_without, run_handler
 from runstate._operations.durable.history.store import Store
 from runstate._operations.durable.other_jobs.pauses import Pauser
+from runstate._operations.durable.state import builds
 from runstate._operations.durable.state.identity import open_history
 from runstate._operations.durable.state.routines import Execution
 from runstate._operations.job_context import JobContext
@@ -109,7 +110,8 @@ class Attempt(CallHooks):
         self.tracker = call_tracking.CallTracker()
         self._durable: Execution | None = None
         if (durable := queue.settings.durable) is not None:
-            store = Store(job, durable.version, durable.keep_ms, is_agent=durable.is_agent)
+            build = received.space.session.config.build
+            store = Store(job, durable.version, durable.keep_ms, build=build, is_agent=durable.is_agent)
             seconds = (self._policy.backoff or DEFAULT_BACKOFF).delay(task["attempt"])
             self._durable = Execution(job, store, durable, stopping, backoff_seconds=seconds)
         self._checks_replay = check_replay and durable is not None
@@ -332,6 +334,10 @@ class Attempt(CallHooks):
         if source is not None and await self._received.space.feature_level() >= 8:
             fields["errorSource"] = source
         if self._durable is not None:
+            # A framework raises its own error for a tool that is gone. Any other final error is the handler's decision.
+            is_early = verdict.job == "retry" and builds.is_in_replay(self._durable)
+            if is_early or isinstance(error, DivergedError):
+                fields["decline"] = await builds.decline_fields(self._durable)
             with self._durable.store.lock:
                 fields["written"] = self._durable.store.flush()
         await self._received.give_up(error, remedy=self._job.remedy, **fields)
@@ -353,8 +359,14 @@ class Attempt(CallHooks):
         if "run" in job and state == "CANCELLED":
             logger.info("job %s of queue %r was cancelled with its run", job["taskId"], self._queue.name)
             return
-        outcome = {"PENDING": " and will be retried", "FAILED": " and will not be retried"}
         label = self._queue.settings.options.name_in_log(job)
+        if self._received.is_declined:
+            report(
+                f"job {job['taskId']} ({label}) of queue {self._queue.name!r} waits for another build, because this "
+                f"one cannot replay it. `runstate explain {job['taskId']}` says which to start. {format_error(error)}"
+            )
+            return
+        outcome = {"PENDING": " and will be retried", "FAILED": " and will not be retried"}
         report(
             f"job {job['taskId']} ({label}) of queue {self._queue.name!r} failed on "
             f"attempt {self.context.attempt}{outcome.get(state or '', '')}: {format_error(error)}",

@@ -62,12 +62,15 @@ class ReplayReport:
         diverged: The jobs that would not resume.
         unchecked: The jobs whose replay had to stop early, so that nothing is known about the rest.
         versions: For each queue, the number of these jobs by the version under which they run.
+        builds: The number of the jobs that would not resume, by the build that recorded their newest call. That is `""`
+            for a worker without one.
     """
 
     passed: int = 0
     diverged: list[ReplayProblem] = field(default_factory=list)
     unchecked: list[ReplayProblem] = field(default_factory=list)
     versions: dict[str, dict[int, int]] = field(default_factory=dict)
+    builds: dict[str, int] = field(default_factory=dict, compare=False)
 
     @property
     def ok(self) -> bool:
@@ -191,7 +194,8 @@ class DeployCheck:
             stored = await _get(space, f"/messages/{task['messageId']}")  # last, to know that the history is whole
         except NotFoundError:  # it has been deleted meanwhile
             return
-        if stored["state"] not in ("PENDING", "RUNNING") or check.store.history.newest_call() is None:
+        newest = check.store.history.newest_call()
+        if stored["state"] not in ("PENDING", "RUNNING") or newest is None:
             return
         finding = await _replay(queue, check, "history", run, stored["payload"])
         self._versions[queue.name][check.store.version] += 1
@@ -200,6 +204,9 @@ class DeployCheck:
             return
         problem = ReplayProblem(task["id"], queue.name, shorten(finding.cause, CAUSE_CHARACTERS))
         (self._report.diverged if finding.is_certain else self._report.unchecked).append(problem)
+        if finding.is_certain:
+            build = newest.body.get("build", "")
+            self._report.builds[build] = self._report.builds.get(build, 0) + 1
         verdict = "would not resume" if finding.is_certain else "cannot be checked"
         self._show(f"job {problem.job_id} of queue {queue.name!r} {verdict}: {problem.cause}")
 
@@ -210,8 +217,13 @@ class DeployCheck:
             listed = ", ".join(f"{count} of version {version}" for version, count in counts.items())
             self._show(f"jobs of queue {name!r}: {listed or 'none that has a history and is unfinished'}")
         self._show(self._counts())
+        for build, count in sorted(report.builds.items()):
+            jobs = f"{count} {'job' if count == 1 else 'jobs'}"
+            self._show(
+                f"keep build {build!r} for {jobs}" if build else f"keep the code without RUNSTATE_BUILD for {jobs}"
+            )
         if report.diverged:
-            self._show("raise the queue's version=, and keep the old code for old jobs with `runstate.job_version()`")
+            self._show('with RUNSTATE_BUILD, such jobs wait for their build. See "Deploying changes" in the manual')
         return report
 
     def _counts(self) -> str:

@@ -14,7 +14,7 @@ from runstate._operations.consuming.deliveries import LeasedMessage, Source
 from runstate._operations.durable.history import store
 from runstate._operations.job_context import JobContext
 from runstate._runtime.loop import running_loop
-from runstate._runtime.reporting import report
+from runstate._runtime.reporting import report, report_once
 from runstate._session.session import Space
 from runstate.errors import RunstateError, StoppedError
 from runstate.signals import AnyOf, Flag, Signal
@@ -107,8 +107,16 @@ class _QueueConsumer(Consumer):
         seconds = self._queue.settings.lease_seconds
         source = Source(space, address.run.id, address.mailbox_id, True, seconds, WAIT_MS, descendants=True)
         source = replace(source, outage_grace=self._outage_grace(space))
+        if space.session.config.leftovers:
+            await space.require_feature_level(8, "RUNSTATE_LEFTOVERS")
+            source = replace(source, leftovers=True)
         if (durable := self._queue.settings.durable) is None:
             return source
+        if (build := space.session.config.build) is not None:
+            if await space.feature_level() >= 8:
+                source = replace(source, build=build)
+            else:
+                report_once("a job that this build cannot replay still fails, until the cluster has feature level 8.")
         feature = "agent" if durable.is_agent else "durable=True of queue"
         await space.require_feature_level(4, f"{feature} {self._queue.name!r}")
         if durable.is_agent and self._queue.settings.attempts is None:

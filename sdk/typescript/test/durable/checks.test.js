@@ -246,7 +246,8 @@ describe('the check before a deploy', { concurrency: true }, () => {
           `within 0.5 s. It came to the wait for 'ok 1' instead. ${NO_MODEL_CALL}`,
         "jobs of queue 'tickets': 5 of version 1",
         '4 passed, 1 diverged, 0 unchecked',
-        "raise the queue's version, and keep the old code for old jobs with `jobVersion()`",
+        'keep the code without RUNSTATE_BUILD for 1 job',
+        'with RUNSTATE_BUILD, such jobs wait for their build. See "Deploying changes" in the manual',
       ],
     );
   });

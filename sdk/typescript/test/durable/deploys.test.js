@@ -82,7 +82,7 @@ describe('with versions', () => {
       deploy(scene, () => 'ask2'),
       'b',
     );
-    assert.match(await approve(scene, old), /^failed: DivergedError.*`jobVersion\(\) <= 1`/);
+    assert.match(await approve(scene, old), /^failed: DivergedError.*With RUNSTATE_BUILD/);
     deploy(scene, byVersion, { version: 2 });
     await old.retry();
     assert.deepEqual([await scene.finish(), await approve(scene, young)], [null, null]);
@@ -261,7 +261,7 @@ describe('a divergence names', () => {
   ]) {
     test(`a request that ${cause}`, async (scene) => {
       const result = await deployBetween(scene, before, after);
-      assert.ok(result.includes(` ${cause} If its code has changed`), result);
+      assert.ok(result.includes(` ${cause} If the job's code has changed`), result);
     });
   }
 
@@ -277,7 +277,7 @@ describe('a divergence names', () => {
   ]) {
     test(what, async (scene) => {
       const result = await diverge(scene, before, after);
-      assert.ok(result.includes(` ${cause} ${NO_MODEL_CALL} If its code has changed`), result);
+      assert.ok(result.includes(` ${cause} ${NO_MODEL_CALL} If the job's code has changed`), result);
     });
   }
 

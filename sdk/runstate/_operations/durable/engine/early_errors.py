@@ -11,11 +11,13 @@ from runstate._operations.durable.engine.calls import LOGGED_CHARACTERS, Durable
 from runstate._operations.durable.history import exceptions
 from runstate._operations.durable.history.content import shorten
 from runstate._operations.durable.history.rules import Record
+from runstate._operations.durable.state import builds
 from runstate._operations.durable.state.identity import next_try, report_try
 from runstate._operations.durable.state.restarts import Restart
 from runstate._operations.durable.state.routines import Routine
 from runstate._operations.durable.warnings.divergence import describe
 from runstate._runtime.reporting import report
+from runstate.errors import DivergedError
 
 
 def find_unread(routine: Routine) -> Record | None:
@@ -57,6 +59,13 @@ async def try_other_version(call: DurableCall) -> None:
         report_try(call.execution, note)
         await call.append("note", note)
         raise interrupted
+
+
+async def decline_after(call: DurableCall, start: Record, error: BaseException, unread: Record) -> None:
+    """Raise Interrupted if another build may get past an early error of a step, which its record would prevent."""
+    if await call.request(builds.decline_fields(call.execution)) is not None:
+        text = shorten(exceptions.redact(format_error(error), call.execution.secrets), LOGGED_CHARACTERS)
+        raise call.interrupt(DivergedError(f"{describe(start)} fails before it is back at {describe(unread)}: {text}"))
 
 
 def report_unread(call: DurableCall, start: Record, unread: Record) -> None:

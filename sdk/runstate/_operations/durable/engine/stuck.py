@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from runstate._operations.durable.engine.calls import DurableCall
 from runstate._operations.durable.history.rules import Record
+from runstate._operations.durable.state.builds import other_builds
 from runstate._operations.durable.state.restarts import UNFIT_RESULT, Restart
 from runstate._operations.durable.warnings.divergence import (
     BLOCKED_LOOP,
@@ -17,7 +18,14 @@ from runstate._operations.durable.warnings.divergence import (
 )
 from runstate._runtime.reporting import report
 from runstate._runtime.sync_bridge import in_a_loop
+from runstate._transport.encoding import drop_none
 from runstate.errors import DivergedError, RunstateError
+
+NEEDS_OLD_CODE = (
+    "restore it and retry the job, which keeps its answers. With RUNSTATE_BUILD, a job waits for its old code instead "
+    'of failing: see "Deploying changes" in the manual'
+)
+NEEDS_OWN_BUILD = "give that code a RUNSTATE_BUILD of its own, and retry the job, which keeps its answers"
 
 
 def end_stuck_replay(call: DurableCall, awaited: Record, *, is_certain: bool) -> Exception:
@@ -28,7 +36,8 @@ def end_stuck_replay(call: DurableCall, awaited: Record, *, is_certain: bool) ->
         return Restart(UNFIT_RESULT)
     if doubted := routine.replay.doubted:
         try:
-            store.append("note", routine.number, {"keeps": [each.number for each in doubted]})
+            note = drop_none(keeps=[each.number for each in doubted], build=store.history.build)
+            store.append("note", routine.number, note)
         except RunstateError as full:
             return full
         return Restart("one of its later calls depends on an error that it has raised")
@@ -73,10 +82,14 @@ def _divergence(call: DurableCall, awaited: Record, cause: str, *, is_certain: b
     problem = f"the handler did not repeat {describe(awaited)}{within}{after}. {cause}"
     if execution.check is not None:
         return DivergedError(problem)
+    if other_builds(call.store):
+        return DivergedError(f"{problem} Another build has recorded the job.")
+    remedy = NEEDS_OLD_CODE if call.store.history.build is None else NEEDS_OWN_BUILD
+    if execution.settings.version > 1:
+        remedy = f"raise version=, keep the old code for `runstate.job_version() <= {call.store.version}`, and retry it"
     return DivergedError(
-        f"{problem} If its code has changed, raise "
-        f"the queue's version=, keep the old code for `runstate.job_version() <= {call.store.version}`, and retry "
-        "the job. Otherwise it may depend on a value that no step returned, such as the time, a tool's result or a "
+        f"{problem} If the job's code has changed, {remedy}. "
+        "Otherwise it may depend on a value that no step returned, such as the time, a tool's result or a "
         'session: see "Replayable handlers" in the manual. To repeat all work '
         f"from there, including side effects and approvals, run `runstate retry {execution.task_id} --from-step "
         f"{awaited.ends or awaited.number}`.{'' if is_certain else ' If it is only slow, raise replay_timeout=.'}"

@@ -63,9 +63,10 @@ class Record:
 
 
 class History:
-    """The records of a job that have not been discarded."""
+    """The records of a job that have not been discarded, as the worker of a `build` reads them."""
 
-    def __init__(self, records: Iterable[Record] = ()) -> None:
+    def __init__(self, records: Iterable[Record] = (), build: str | None = None) -> None:
+        self.build = build
         self._routines: defaultdict[int, dict[int, Record]] = defaultdict(dict)
         self._outcomes: dict[int, Record] = {}
         for record in records:
@@ -90,8 +91,12 @@ class History:
         return [each for each in self.records_in(routine) if each.kind == "note" and field in each.body]
 
     def listed_in(self, routine: int, field: str) -> set[int]:
-        """Return the record numbers that a field of the routine's notes lists."""
-        return {number for note in self.notes_in(routine, field) for number in note.body[field]}
+        """Return the record numbers that a field of the routine's notes lists.
+
+        A note that names a build has what its code has found out, which says nothing about other code.
+        """
+        notes = (note for note in self.notes_in(routine, field) if note.body.get("build") in (None, self.build))
+        return {number for note in notes for number in note.body[field]}
 
     def valid_in(self, routine: int) -> list[Record]:
         """Return the records of a routine that no note has made void, in the order of a replay."""

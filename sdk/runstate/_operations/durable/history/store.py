@@ -126,12 +126,13 @@ class Store:
         worker_version: int,
         keep_ms: int | None,
         *,
+        build: str | None = None,
         is_agent: bool = False,
         read_only: bool = False,
     ) -> None:
         self.lock = _native.Lock()
         self.id = ""
-        self.history = History()
+        self.history = History(build=build)
         self.first_format = FORMAT if is_agent else PLAIN_FORMAT
         self.is_agent = is_agent
         self.imported: set[int] = set()
@@ -372,6 +373,7 @@ class Store:
                 worker=None if self._worker_version == self.version else self._worker_version,
                 firstFormat=self.first_format if self.first_format >= 3 else None,
                 agent=self.is_agent or None,
+                build=self.history.build,
             )
             body = {**body, **facts}
             self._format = max(self._format, self.first_format if self.is_complete else 1)

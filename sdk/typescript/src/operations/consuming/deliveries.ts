@@ -41,6 +41,8 @@ export type Nack = Omit<Wire<'MessagesNackRequest'>, 'token'>;
 export class LeasedMessage {
   /** A task's state after the outcome that was reported. */
   state: string | undefined;
+  /** Whether that outcome has left the task to other builds. */
+  isDeclined = false;
   /** What `description` calls the job. Without it, the key does. */
   label: string | undefined;
   /** The jobs and groups whose end also ends a postponement. */
@@ -173,8 +175,10 @@ export class LeasedMessage {
   #finish(report: () => Promise<object>, how: 'finish' | 'record' = 'finish'): Promise<void> {
     const send = (): Promise<object> => this.beforeOutcome?.().then(report) ?? report();
     const finishing = this.#finishing.then(async () => {
-      if (this.lease.ended) this.lease.throwIfLost();
-      else this.state = (await this.lease[how]<Completed>(send)).state;
+      if (this.lease.ended) return this.lease.throwIfLost();
+      const outcome = await this.lease[how]<Completed>(send);
+      this.state = outcome.state;
+      this.isDeclined = 'declined' in outcome;
     });
     this.#finishing = finishing.catch(() => {});
     return finishing;

@@ -35,6 +35,10 @@ export interface Receive {
   includeDescendants: boolean;
   /** The format of the histories that the worker can replay, if its queue is durable. */
   historyFormat?: number | undefined;
+  /** The worker's build, which gets no job that it has declined. */
+  build?: string | undefined;
+  /** Whether to admit only declined jobs. */
+  leftovers?: true | undefined;
   /** The queue's grace period. Without it, the client's applies. */
   outageGraceMs?: number | undefined;
   signal: AbortSignal | undefined;
@@ -107,12 +111,13 @@ async function poll(
 ): Promise<{ offers: Offer[]; sentAt: Instant }> {
   const { scopeId, mailboxId, admission, max, leaseSeconds, waitMs, includeDescendants, historyFormat } = request;
   const fields = { ...space.identity, scopeId, leaseSeconds, waitMs, includeDescendants, historyFormat };
+  const admit = { ...fields, mailboxId, build: request.build, leftovers: request.leftovers };
   const maxTasks = Math.min(max, ADMIT_MAX);
   const { status, body, sentAt } = await (!admission
     ? space.request('POST /mailboxes/{mailboxId}/recv', { params: { mailboxId }, body: fields, ...options })
     : max === 1
-      ? space.request('POST /tasks/admit', { body: { ...fields, mailboxId }, ...options })
-      : space.request('POST /tasks/admit-many', { body: { ...fields, mailboxId, maxTasks }, ...options }));
+      ? space.request('POST /tasks/admit', { body: admit, ...options })
+      : space.request('POST /tasks/admit-many', { body: { ...admit, maxTasks }, ...options }));
   if (status === 204) return { offers: [], sentAt };
   if ('message' in body) return { offers: [body], sentAt };
   const offers = ('tasks' in body ? body.tasks : [body]).map(({ token, leaseExpiresAt, ...task }) => ({

@@ -8,7 +8,7 @@ import { describeError, redact } from '../../runtime/log.js';
 import { RetryLater } from '../consuming/delays.js';
 import { shorten } from './history/content.js';
 import { describe as describeCall, type Made } from './warnings/divergence.js';
-import { findUnread, forgetRestart, reportUnread, restartAfter } from './engine/early-errors.js';
+import { declineAfter, findUnread, forgetRestart, reportUnread, restartAfter } from './engine/early-errors.js';
 import { describe, type Description, listedErrors, rebuild, toJson } from './history/exceptions.js';
 import { admitNextTry, live, throwIfCutShortByCap } from './engine/gate.js';
 import { openResults } from './other-jobs/results.js';
@@ -154,7 +154,10 @@ async function tryStep(routine: Routine, step: Step, start: HistoryRecord, tries
     // Record whether it is final, because the rebuilt error may lack the class that `nonRetryable` lists.
     const listed = isFinal(execution, error);
     const unread = findUnread(inner);
-    if (unread && !listed) await restartAfter(inner, error, unread);
+    if (unread && !listed) {
+      await restartAfter(inner, error, unread);
+      await declineAfter(routine, start, error, unread);
+    }
     if (unread) reportUnread(routine, start, unread);
     inner.ending = 'failed';
     const body = { error: describe(error, step.errors, execution.secrets), listed: listed || undefined };

@@ -17,6 +17,7 @@ import { type JobSpan, traceAttempt } from '../../operations/consuming/tracing.j
 import { classify, followsFailedJob } from '../../operations/consuming/verdicts.js';
 import { listedErrors } from '../../operations/durable/history/exceptions.js';
 import { runHandler } from '../../operations/durable/handlers.js';
+import { declineFields, isInReplay } from '../../operations/durable/state/builds.js';
 import { openHistory } from '../../operations/durable/state/identity.js';
 import { Execution } from '../../operations/durable/state/routines.js';
 import { Store } from '../../operations/durable/history/store.js';
@@ -81,8 +82,9 @@ export class Attempt {
     const [{ handler, retries, durable: settings }, { message }, call] = [this.#queue, this.#received, this.#call];
     const isListed = (error: unknown): boolean => this.#isListed(error);
     const backoffMs = (): number => retries.delayMs(message.attempt, false)!;
+    const { build } = this.#received.space.connection.config;
     const store =
-      settings && new Store(this.#received, settings.version, settings.keepMs, { isAgent: settings.isAgent });
+      settings && new Store(this.#received, settings.version, settings.keepMs, { isAgent: settings.isAgent, build });
     const durable = store && new Execution(this.#job, store, { ...settings, isStopping, isListed, backoffMs });
     this.#durable = durable;
     const check = durable && checkReplay ? resultCheck(this.#queue, this.#received, this.#run) : undefined;
@@ -203,8 +205,12 @@ export class Attempt {
     const ms = retry ? this.#queue.retries.delayMs(message.attempt, this.#address.hasRetryDelay) : undefined;
     const { remedy } = this.#job;
     const errorSource = this.#sourceOf(error);
+    // A framework throws its own error for a tool that is gone. Any other final error is the handler's decision.
+    const durable = this.#durable;
+    const isStuck = durable && (error instanceof DivergedError || (retry && isInReplay(durable)));
     const failing = this.#job.fail(error, {
       retry,
+      ...(isStuck && { decline: await declineFields(durable) }),
       ...(errorSource !== undefined && (await space.featureLevel()) >= 8 && { errorSource }),
       ...(ms !== undefined && (await delayField(space, ms))),
       ...(remedy !== undefined && { error: `${describeError(error)}\n${remedy}` }),
@@ -230,6 +236,12 @@ export class Attempt {
   async #report(error: unknown, isRoutine: boolean): Promise<void> {
     const [{ space, message, description, state = '' }, queue] = [this.#received, this.#queue.name];
     const { taskId: jobId = '', attempt } = message;
+    if (this.#received.isDeclined) {
+      return space.session.warn(
+        `${description} of queue '${queue}' waits for another build, because this one cannot replay it. ` +
+          `\`runstate explain ${jobId}\` says which to start. ${describeError(error)}`,
+      );
+    }
     const summary = `${description} of queue '${queue}' failed in attempt ${attempt}${OUTCOMES[state] ?? ''}`;
     // An outcome that could not be reported may be final.
     if (state !== 'FAILED' && state !== '') {

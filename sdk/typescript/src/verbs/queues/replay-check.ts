@@ -59,6 +59,11 @@ export interface ReplayReport {
   unchecked: ReplayProblem[];
   /** For each queue, the number of these jobs by the version under which they run. */
   versions: Record<string, Record<number, number>>;
+  /**
+   * The number of the jobs that would not resume, by the `RUNSTATE_BUILD` that recorded their newest call. That is `''` for
+   * a worker without one. It is absent if there are no such jobs.
+   */
+  builds?: Record<string, number>;
 }
 
 /** Runs a check in a context like that of a worker. `run` must be a new object, which no handler has finished. */
@@ -161,8 +166,13 @@ class DeployCheck {
       this.#show(`jobs of queue '${name}': ${listed.join(', ') || 'none that has a history and is unfinished'}`);
     }
     this.#show(this.#counts());
-    if (report.diverged[0])
-      this.#show("raise the queue's version, and keep the old code for old jobs with `jobVersion()`");
+    for (const [build, count] of Object.entries(report.builds ?? {}).sort()) {
+      const jobs = `${count} ${count === 1 ? 'job' : 'jobs'}`;
+      this.#show(build ? `keep build '${build}' for ${jobs}` : `keep the code without RUNSTATE_BUILD for ${jobs}`);
+    }
+    if (report.diverged[0]) {
+      this.#show('with RUNSTATE_BUILD, such jobs wait for their build. See "Deploying changes" in the manual');
+    }
     return report;
   }
 
@@ -193,7 +203,8 @@ class DeployCheck {
       if (error instanceof NotFoundError) return; // it has been deleted meanwhile
       throw error;
     }
-    if (!['PENDING', 'RUNNING'].includes(stored.state) || !check.store.history.newestCall()) return;
+    const newest = check.store.history.newestCall();
+    if (!['PENDING', 'RUNNING'].includes(stored.state) || !newest) return;
     const { cause, isUncertain } = await replay(queue, check, 'history', Run.admitted(space, run), stored.payload);
     const [counts, { version }] = [report.versions[queue.name]!, check.store];
     counts[version] = (counts[version] ?? 0) + 1;
@@ -202,6 +213,8 @@ class DeployCheck {
       const problem = { jobId: taskId, queue: queue.name, cause: shorten(cause, CAUSE_CHARACTERS) };
       (isUncertain ? report.unchecked : report.diverged).push(problem);
       report.ok = false;
+      const build = newest.body.build ?? '';
+      if (!isUncertain) report.builds = { ...report.builds, [build]: (report.builds?.[build] ?? 0) + 1 };
       const verdict = isUncertain ? 'cannot be checked' : 'would not resume';
       this.#show(`job ${taskId} of queue '${queue.name}' ${verdict}: ${problem.cause}`);
     }

@@ -4,7 +4,8 @@ import { checkCount, checkOptions } from '../../arguments.js';
 import { type Duration, timeoutMs } from '../../durations.js';
 import { StoppedError } from '../../errors.js';
 import { Consumer, type ConsumerSettings, StopRequest } from '../../operations/consuming/consumer.js';
-import { receive } from '../../operations/consuming/receive.js';
+import { type Receive, receive } from '../../operations/consuming/receive.js';
+import type { Space } from '../../session/space.js';
 import { loadTracing } from '../../operations/consuming/tracing.js';
 import { FORMAT } from '../../operations/durable/history/store.js';
 import { HOLD_MS } from '../../operations/long-poll.js';
@@ -125,7 +126,16 @@ function serveQueue(
         settings.served?.set(worker, mailboxId);
         const poll = { scopeId, mailboxId, leaseSeconds, waitMs: HOLD_MS, admission: true, includeDescendants: true };
         const { outageGraceMs } = queue;
-        return await receive(run.space, { ...poll, historyFormat, outageGraceMs, max, automatic: true, signal });
+        const routing = await routingOf(run.space, historyFormat !== undefined, signal);
+        return await receive(run.space, {
+          ...poll,
+          ...routing,
+          historyFormat,
+          outageGraceMs,
+          max,
+          automatic: true,
+          signal,
+        });
       } catch (error) {
         if (error instanceof StoppedError && !signal.aborted) run.markStopped(error.message, error);
         else if (run.noteIfPurged(error)) run.signal.throwIfAborted();
@@ -140,4 +150,19 @@ function serveQueue(
       );
     },
   }).run();
+}
+
+/** Returns the fields by which the cluster decides which declined jobs a poll gets. */
+async function routingOf(
+  space: Space,
+  isDurable: boolean,
+  signal: AbortSignal,
+): Promise<Pick<Receive, 'build' | 'leftovers'>> {
+  const { build, leftovers } = space.connection.config;
+  if (leftovers) await space.requireLevel(8, 'RUNSTATE_LEFTOVERS', signal);
+  const routing = { leftovers: leftovers || undefined };
+  if (build === undefined || !isDurable) return routing;
+  if ((await space.featureLevel(signal)) >= 8) return { ...routing, build };
+  space.session.warnOnce('a job that this build cannot replay still fails, until the cluster has feature level 8.');
+  return routing;
 }

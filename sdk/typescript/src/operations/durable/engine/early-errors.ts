@@ -5,8 +5,10 @@
  * became a step's outcome at once, a framework could catch it, and the job would succeed with its approval unread.
  */
 
+import { DivergedError } from '../../../errors.js';
 import { describeError, redact } from '../../../runtime/log.js';
 import { shorten } from '../history/content.js';
+import { declineFields } from '../state/builds.js';
 import { describe } from '../warnings/divergence.js';
 import { nextTry, reportTry } from '../state/identity.js';
 import { Restart } from '../state/restarts.js';
@@ -46,6 +48,20 @@ async function tryOtherVersion(routine: Routine): Promise<void> {
   reportTry(routine.execution, note);
   await routine.append({ kind: 'note' }, note);
   throw interrupted;
+}
+
+/** Throws `Interrupted` if another build may get past an early error of a step, which its record would prevent. */
+export async function declineAfter(
+  routine: Routine,
+  start: HistoryRecord,
+  error: unknown,
+  unread: HistoryRecord,
+): Promise<void> {
+  if ((await declineFields(routine.execution)) === undefined) return;
+  const text = shorten(redact(describeError(error), routine.execution.secrets), LOGGED_CHARACTERS);
+  throw routine.interrupt(
+    new DivergedError(`${describe(start)} fails before it is back at ${describe(unread)}: ${text}`),
+  );
 }
 
 /** Warns that an early error has become the outcome of a step. */

@@ -2,9 +2,15 @@
 
 import { DivergedError } from '../../../errors.js';
 import type { HistoryRecord } from '../history/rules.js';
+import { otherBuilds } from '../state/builds.js';
 import { Restart, UNFIT_RESULT } from '../state/restarts.js';
 import type { NotedCall, Routine } from '../state/routines.js';
 import { CHANGED_QUESTION, describe, explain, HELD_SLOT, NO_MODEL_CALL, repairAdvice } from '../warnings/divergence.js';
+
+const NEEDS_OLD_CODE =
+  'restore it and retry the job, which keeps its answers. With RUNSTATE_BUILD, a job waits for its old code instead ' +
+  'of failing: see "Deploying changes" in the manual';
+const NEEDS_OWN_BUILD = 'give that code a RUNSTATE_BUILD of its own, and retry the job, which keeps its answers';
 
 /** Returns what the attempt ends with. */
 export function endStuckReplay(routine: Routine, call: NotedCall | undefined): Error {
@@ -13,7 +19,10 @@ export function endStuckReplay(routine: Routine, call: NotedCall | undefined): E
   if (results.restore?.()) return new Restart(UNFIT_RESULT);
   if (replay.doubted.length > 0) {
     try {
-      store.appendNote(routine.number, { keeps: replay.doubted.map(({ number }) => number) });
+      store.appendNote(routine.number, {
+        keeps: replay.doubted.map(({ number }) => number),
+        build: store.history.build,
+      });
     } catch (full) {
       return full as Error;
     }
@@ -49,10 +58,13 @@ function divergence({ replay, execution }: Routine, awaited: HistoryRecord, caus
   const after = then ? `, and ${describe(then)} comes after it` : '';
   const problem = `the handler did not repeat ${describe(awaited)} within ${settings.stallMs / 1000} s${after}. ${cause}`;
   if (check) return new DivergedError(problem);
+  if (otherBuilds(store.history).length > 0) return new DivergedError(`${problem} Another build has recorded the job.`);
+  let remedy = store.history.build === undefined ? NEEDS_OLD_CODE : NEEDS_OWN_BUILD;
+  if (settings.version > 1)
+    remedy = `raise version, keep the old code for \`jobVersion() <= ${store.version}\`, and retry it`;
   return new DivergedError(
-    `${problem} If its code ` +
-      `has changed, raise the queue's version, keep the old code for \`jobVersion() <= ${store.version}\`, and retry ` +
-      "the job. Otherwise it may depend on a value that no step returned, such as the time, a tool's result or a " +
+    `${problem} If the job's code has changed, ${remedy}. ` +
+      "Otherwise it may depend on a value that no step returned, such as the time, a tool's result or a " +
       'session: see "Replayable handlers" in the manual. To repeat all work from ' +
       'there, including side effects and approvals, run ' +
       `\`runstate retry ${job.taskId} --from-step ${awaited.ends ?? awaited.number}\`. ` +

@@ -35,6 +35,8 @@ export interface Body {
   parts?: Record<string, string> | undefined;
   /** The format in which the history began, from format 3 on. */
   firstFormat?: number;
+  /** The `RUNSTATE_BUILD` of the worker that has recorded a call. */
+  build?: string | undefined;
   /** Whether the job follows the rules of `agent`. */
   agent?: boolean;
   /** The end of a step's idempotency key. */
@@ -114,6 +116,8 @@ export function placeOf({ number, body: { turn } }: HistoryRecord): number {
 
 /** The records of a job that have not been discarded. */
 export class History {
+  /** That of the worker that reads it. */
+  build: string | undefined;
   readonly #routines = new Map<number, Set<HistoryRecord>>();
   readonly #outcomes = new Map<number, HistoryRecord>();
 
@@ -141,7 +145,9 @@ export class History {
 
   /** Returns the record numbers that a field of the routine's notes lists. */
   listedIn(routine: number, field: string): Set<number> {
-    return new Set(this.notesIn(routine, field).flatMap(({ body }) => body[field] as number[]));
+    // A note that names a build has what its code has found out, which says nothing about other code.
+    const notes = this.notesIn(routine, field).filter(({ body }) => (body.build ?? this.build) === this.build);
+    return new Set(notes.flatMap(({ body }) => body[field] as number[]));
   }
 
   /** Returns the records of a routine that no note has made void, in the order of a replay. */

@@ -167,8 +167,13 @@ export class Store {
     delivery: LeasedMessage,
     workerVersion: number,
     keepMs: number | undefined,
-    { readOnly = false, isAgent = false } = {},
+    {
+      readOnly = false,
+      isAgent = false,
+      build,
+    }: { readOnly?: boolean; isAgent?: boolean; build?: string | undefined } = {},
   ) {
+    this.history.build = build;
     this.isAgent = isAgent;
     this.firstFormat = isAgent ? FORMAT : PLAIN_FORMAT;
     this.#readOnly = readOnly;
@@ -404,6 +409,7 @@ export class Store {
       const [{ version }, worker] = [this, this.#workerVersion];
       body = { ...body, job: this.jobId, ...(version > 1 && { version }), ...(worker > version && { worker }) };
       if (this.firstFormat >= 3) body.firstFormat = this.firstFormat;
+      if (this.history.build !== undefined) body.build = this.history.build;
       if (this.isAgent) body.agent = true;
       if (this.isComplete) this.#format = Math.max(this.#format, this.firstFormat);
     }
