@@ -151,6 +151,8 @@ def _check_errors(trace):
         error = task.get("lastError") if task["state"] != "CANCELLED" else None
         if error and error.startswith("UnavailableError") and trace.had_outage and not trace.is_agent:
             continue  # without a grace period, a request can time out in an outage just before the lease does
+        if error and error.startswith("DivergedError") and "step 'build-" in error and trace.had_deploy:
+            continue  # a job that had failed on it would be reported as such
         if error and "lease" not in error and not (trace.style.is_tree and re.search(TREE_ERRORS, error)):
             yield f"an attempt of {task['label']} has failed: {error}"
 

@@ -4,6 +4,7 @@ import json
 import math
 from dataclasses import dataclass, field
 from functools import cached_property
+from itertools import takewhile
 
 from tests.generator.language.compositions import draw_composition
 from tests.generator.language.programs import STYLES, Style, add_queues, generate, mix, queue_of, walk, walk_own
@@ -47,6 +48,8 @@ def worker_settings(mode, number, version, provider, traces):
         "run": "generated",
         "worker": number,
         "version": version,
+        "build": None,  # with a name, each handler begins with a step that no other build has
+        "leftovers": False,
         "provider": f"{provider.url}/v1",
         "queues": sorted(queues),
         "queueOptions": {"concurrency": 200, "attempts": 5},
@@ -104,6 +107,8 @@ class Trace:
         lost: The agents, each with a worker that could not record its work, because of a kill or a cancellation.
         stopped_by: The workers that were shut down.
         had_outage: Whether a worker has been cut off from the cluster.
+        builds: The build of each worker that has one.
+        had_deploy: Whether a build has been replaced by one that cannot replay its jobs.
     """
 
     name: str
@@ -123,6 +128,8 @@ class Trace:
     lost: set[tuple[str, int]] = field(default_factory=set)
     stopped_by: set[int] = field(default_factory=set)
     had_outage: bool = False
+    builds: dict[int, str] = field(default_factory=dict)
+    had_deploy: bool = False
     _started_at: dict[tuple[int, int], float] = field(default_factory=dict)
 
     @cached_property
@@ -180,6 +187,9 @@ class Trace:
         if note.kind == "started":
             # If its history arrives late, a handler that has lost its job starts after the one that replaces it.
             own = (each for each in self.notes if each.owner == note.owner)
+            # The count of attempts starts again when another build has declined the job.
+            build = self.builds.get(note.worker)
+            own = list(takewhile(lambda each: self.builds.get(each.worker) == build, reversed(list(own))))[::-1]
             retries = (each for each in own if (each.task, each.attempt) > (note.task, note.attempt))
             retried_at = next((math.nextafter(each.at, 0) for each in retries), None)
             self._started_at[note.worker, note.start] = retried_at or note.at

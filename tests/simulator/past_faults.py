@@ -175,4 +175,10 @@ PAST_FAULTS = {
         "agent(consultation(agent(effect(takes=30.02))), queue='keeping')",
         "--style trees --seed 24",
     ),
+    "declining_build_makes_an_error_final": (
+        "agent(draft(), parallel(sequence(effect(queued=True), sub_agents(agent(effect(takes=0.7), streams=True)), "
+        "part='fleeting'), sub_agents(agent(sequence(effect(), effect(part='changing')), streams=True))), "
+        "effect(part='steady'), streams=True)",
+        "--seed 300025 --incident cancel-any@9 --incident cancel@20 --incident deploy@28 --incident deploy@29",
+    ),
 }

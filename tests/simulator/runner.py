@@ -17,13 +17,14 @@ import tempfile
 import traceback
 import zlib
 from dataclasses import asdict, dataclass, field
+from functools import partial
 from pathlib import Path
 
 from tests.simulator.world import patches
 from tests.simulator.world.kernel import BEGIN, KERNEL
 
 SDK = Path(__file__).parents[2] / "sdk"
-WORKERS_MAX = 4  # one, and one more for each incident
+PRELOADED_WORKERS = 4  # one, and one more for each incident. Only those for leftovers are loaded during a run.
 REAL_SECONDS_MAX = 120  # for one run, in case something blocks outside the kernel
 
 
@@ -56,7 +57,8 @@ class Runner:
         from tests.simulator.world import node_worker, sdk_copies, server, workers
 
         self._server = server.Server()
-        self._copies = [sdk_copies.import_copy(sdk, self._server, workers.INTERPRETER) for _ in range(WORKERS_MAX)]
+        self._import_copy = partial(sdk_copies.import_copy, sdk, self._server, workers.INTERPRETER)
+        self._copies = [self._import_copy() for _ in range(PRELOADED_WORKERS)]
         KERNEL.current.process.modules = sdk_copies.import_copy(SDK, self._server)
         self._workers = workers
         self._node_worker = node_worker.NodeWorker
@@ -113,6 +115,8 @@ class Runner:
     def _start_worker(self, settings, server, provider):
         if settings["mode"] == "typescript":
             return self._node_worker(settings, server, provider, self._node_host)
+        if len(self._copies) < settings["worker"]:
+            self._copies.append(self._import_copy())
         return self._workers.PythonWorker(settings, server, provider, self._copies[settings["worker"] - 1])
 
 

@@ -20,6 +20,8 @@ INCIDENTS = {
     "outage": 3,  # of the cluster, for longer than a lease or a `replay_timeout`
     "partition": 2,  # of that worker, for so long that another takes over
     "shutdown": 2,  # of that worker, while one of a later version starts
+    "deploy": 3,  # of a build that cannot replay the earlier ones. Workers for leftovers start when jobs need them.
+    "rollback": 1,  # to the first build
     "cancel-any": 3,  # the root or a sub-agent, and retry it within seconds
     "repair": 2,  # retry the root from its draft
     "move": 2,  # the space, with an export and an import

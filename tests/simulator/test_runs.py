@@ -23,6 +23,8 @@ EFFECTS = {
     "outage": "refused",
     "partition": "of worker 2",
     "shutdown": "it received SIGTERM",
+    "deploy": "waits for another build",
+    "rollback": "it received SIGTERM",
     "cancel-any": "/retry",
     "repair": "fromStep",
     "move": "of worker 2",

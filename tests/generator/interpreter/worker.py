@@ -52,6 +52,10 @@ def delay_timeouts():
     Store._write = write_late
 
 
+async def do_nothing(_):
+    pass
+
+
 class EffectError(Exception):
     """The error of a `failing-effect` node."""
 
@@ -64,7 +68,12 @@ class Interpreter:
 
     def __init__(self, settings, transport=None):
         self.settings = settings
-        runstate.configure(run=settings["run"], timeout=settings["hangSeconds"])
+        runstate.configure(
+            run=settings["run"],
+            timeout=settings["hangSeconds"],
+            build=settings["build"],
+            leftovers=settings["leftovers"],
+        )
         meter = runstate.llm.Meter("openai", budget="1000", prices={"gpt-4o": {"input": "2.50", "output": "10"}})
         mode = {"async": Tasks, "threads": Threads}[settings["mode"]]
         # The provider has no TLS, and loading the trust store is slow.
@@ -124,6 +133,8 @@ class Interpreter:
         JOB.set(job)
         job.note("started", f"{agent['id']}.{task.get('value')}")
         try:
+            if self.settings["build"]:
+                await self.mode.call(runstate.step(self.mode.adapt(do_nothing), name=self.settings["build"]), None)
             value = task.get("value") or mix(job.request, str(runstate.job_version()))
             if "lead" in task:
                 value = await Lead(self, agent, value).ask_lead(**task["lead"])

@@ -54,7 +54,12 @@ export class Interpreter {
     const { queueOptions } = settings;
     const hangTimeout = settings.hangSeconds ? `${settings.hangSeconds}s` : undefined;
     const act = (call) => this.act(call);
-    runstate.configure({ run: settings.run, timeout: hangTimeout });
+    runstate.configure({
+      run: settings.run,
+      timeout: hangTimeout,
+      build: settings.build ?? undefined,
+      leftovers: settings.leftovers,
+    });
     this.settings = settings;
     this.meter = new Meter('openai', { budget: '1000', prices: { 'gpt-4o': { input: '2.50', output: '10' } } });
     this.once = runstate.once(act, { name: 'once', lease: queueOptions.lease });
@@ -103,6 +108,7 @@ export class Interpreter {
     job.note('started', `${agent.id}.${task.value}`);
     return jobs.run(job, async () => {
       try {
+        if (this.settings.build) await runstate.step(() => {}, { name: this.settings.build })();
         let value = task.value ?? mix(request, runstate.jobVersion());
         if (lead) value = await new Lead(this, agent, value).askLead(lead);
         return `${agent.id}-${await this.runEach(agent.children, value)}`;
