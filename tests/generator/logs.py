@@ -30,7 +30,8 @@ EXPECTED_WARNINGS = [
     r"step '(step|decide)' \(record \d+\) has failed before it came back",
     r"is stopping because it received SIGTERM",
     r"waits for another build, because this one cannot replay it.* step 'build-",
-    r"failed [io]n attempt \d+: DivergedError: .* step 'build-",  # it was cancelled before the build could decline it
+    # The build could not decline the job: a cancellation or a takeover came first, or the cluster was unreachable.
+    r"failed [io]n attempt \d+: DivergedError: .* step 'build-",
     r"because it waits for jobs that no worker has taken",
     r"so it waits for a worker with at least that version",
 ]
