@@ -20,9 +20,17 @@ CONSTANTS = str(Path(__file__).with_name("compatibility") / "constants.py")
 NOT_APPLIED = ("diagnostics/", "schema/log_entry.py: FEATURE_LEVEL")
 # The current name of each released constant that was moved or renamed.
 RENAMED = {
-    "primitives/queues/operations/dead_letters.py: PAGE_BYTES_MAX": "store/pagination.py: PAGE_BYTES_MAX",
+    "primitives/queues/dead_letters.py: PAGE_BYTES_MAX": "store/pagination.py: PAGE_BYTES_MAX",
     "primitives/tasks/handlers.py: MERGED_RUNS_MAX": "diagnostics/tasks/queries.py: MERGED_RUNS_MAX",
     "primitives/tasks/history_handlers.py: FORMAT_MAX": "primitives/histories/records.py: FORMAT_MAX",
+}
+MOVED_FILES = {
+    f"primitives/queues/{name}.py": f"primitives/queues/{package}/{name}.py"
+    for package, names in {
+        "operations": ("dead_letters", "message_handlers", "stored_payloads"),
+        "selection": ("budget_keys", "dispatch", "unparking"),
+    }.items()
+    for name in names
 }
 
 
@@ -38,7 +46,7 @@ def test_constants_and_declared_gates_keep_their_released_values(level):
     """No log reaches every limit, or uses an operation before its level. Gate a new value by giving it a new name."""
     released, current = constants_of(baseline_tree(level)), constants_of(ROOT)
     assert released["core/steps.py: CHANGES_MAX"] == 1000
-    frozen = {RENAMED.get(name, name): value for name, value in released.items() if not name.startswith(NOT_APPLIED)}
+    frozen = {current_name(name): value for name, value in released.items() if not name.startswith(NOT_APPLIED)}
     assert [name for name in frozen if name not in current] == [], "add the new name of each to RENAMED"
     assert {name: current[name] for name in frozen} == frozen, WHAT_TO_DO
 
@@ -47,6 +55,11 @@ def test_each_side_of_the_comparison_runs_its_own_build():
     for tree in (ROOT, *map(baseline_tree, RELEASED_LEVELS)):
         source = Path(run(tree, REPLAY, "--source").decode().strip())
         assert source.is_relative_to(tree / "statemachine")
+
+
+def current_name(name):
+    file, _, constant = name.partition(": ")
+    return RENAMED.get(name, f"{MOVED_FILES.get(file, file)}: {constant}")
 
 
 @cache
