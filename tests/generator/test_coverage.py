@@ -174,6 +174,7 @@ def covering_scenarios(mode):
         for seed in SEEDS[style]
     ]
     yield Scenario(mode, "agent(send(agent(raise_(outage='fatal')), retry()))")  # only a failure reaches `Job.retry`
+    yield Scenario(mode, "agent(model())", ((1, "deploy"),))
     shapes = [set(shapes_in(program)) for _, program in drawn]
     while any(shapes):
         best = max(range(len(drawn)), key=lambda at: len(shapes[at]))
