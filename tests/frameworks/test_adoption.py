@@ -4,6 +4,7 @@ import pytest
 
 import runstate
 from chaos.harness.waiting import HANG_SECONDS, eventually
+from chaos.testbed.llm_provider import replies
 from tests.frameworks.environments import NODE_PACKAGES
 from tests.frameworks.recipe_workers import (
     EXPECTED_WARNINGS,
@@ -35,6 +36,15 @@ async function fail({ order }: { order: string }): Promise<string> {
   return 'refunded';
 }
 """
+
+MALFORMED_CALLS = {
+    "wrong type": ("refund", '{"order": "17", "amount": "much", "name": []}'),
+    "missing argument": ("refund", "{}"),
+    "broken JSON": ("refund", '{"order": "17",'),
+    "unknown tool": ("repay", "{}"),
+}
+# Gemini returns the arguments as an object, and LangChain ignores such a call.
+WITHOUT_BROKEN_JSON = ("Google ADK", "LangGraph", "LangChain.js")
 
 # The provider's first reply to an agent, and its later ones.
 TOOL_TURNS = ({"tool": "refund", "tool_arguments": {"order": "17", "amount": 12}}, {})
@@ -96,6 +106,28 @@ def test_sub_agents_resume_after_a_wait_and_a_kill_and_stop_at_a_cap(title, star
     with pytest.raises(runstate.TaskFailedError, match=f"budget '{budget}' has 0"):
         runstate.queue("plain").send("Say hello.").result(HANG_SECONDS)
     assert len(provider.requests) == 1
+
+
+@pytest.mark.parametrize("title", [title for title in TITLES if title != "smolagents"])  # whose model writes code
+def test_a_malformed_tool_call_is_returned_to_the_model(title, start_worker, provider, monkeypatch, tmp_path):
+    """If it failed the attempt, the step of another call in the same reply would make that failure final."""
+    pending = []
+    call_tool = replies._call_tool
+    monkeypatch.setattr(replies, "_call_tool", lambda *arguments: pending.pop() if pending else call_tool(*arguments))
+    serving = NODE_WORKER if title in NODE_PACKAGES else PYTHON_WORKER
+    worker = start_worker("worker", write_worker(title, recipe_of(title) + serving, tmp_path))
+    provider.configure(**TURNS.get(title, TOOL_TURNS)[1])
+    for mistake, call in MALFORMED_CALLS.items():
+        if mistake == "broken JSON" and title in WITHOUT_BROKEN_JSON:
+            continue
+        pending[:] = [call]
+        before = len(provider.requests)
+        job = runstate.queue("clerks").send(f"Refund order 17, with a {mistake}.")
+        eventually(lambda job=job: job.questions() or job.status().state == "succeeded", what=worker.log_tail)
+        for question in job.questions():  # some frameworks do not check the types
+            question.answer(True)
+        job.result(HANG_SECONDS)
+        assert (job.status().attempt, len(provider.requests) - before) == (1, 2), mistake
 
 
 @needs_environments
