@@ -48,6 +48,7 @@ from runstate_statemachine.primitives.queues.resources import NO_REQUIREMENTS, S
 from runstate_statemachine.primitives.queues.selection import dispatch
 from runstate_statemachine.primitives.queues.selection.dispatch import BucketKey
 from runstate_statemachine.primitives.queues.state import IN_SPACE, QUEUES, Queue
+from runstate_statemachine.primitives.tasks import hooks
 from runstate_statemachine.primitives.work_limits import state as work_limits
 from runstate_statemachine.runs import state as runs
 from runstate_statemachine.runs.state import ACTIVE, RUNS
@@ -288,6 +289,7 @@ class QueueView(Response, frozen=True, kw_only=True):
     `needs` groups the ready messages by requirements, largest group first, without those that a partition holds back.
     `durable` counts those of them that have recorded steps, which only a worker with `durable=True` gets.
     `declined` groups the declined tasks among `ready`, for up to 20 builds. No other field describes them.
+    `pendingHooks` counts the endings for which this queue of a failure hook has no job yet.
     `partial` is true if the queue was too large to examine completely.
     """
 
@@ -310,6 +312,7 @@ class QueueView(Response, frozen=True, kw_only=True):
     needs: list[Wanted]
     durable: int | UnsetType = UNSET
     declined: list[Declined] | UnsetType = UNSET
+    pending_hooks: int | UnsetType = UNSET
     waiting: WaitingCount | UnsetType = UNSET
     partition_count: int
     partial: bool | UnsetType = UNSET
@@ -390,6 +393,7 @@ def _queue_view(view: View, stats: QueueStats) -> QueueView:
         needs=[_ready_group_view(view, queue, group) for group in stats.ready[:READY_GROUPS_MAX]],
         durable=sum(lane.size for group in stats.ready for lane in group.durable) or UNSET,
         declined=[_declined_view(view, each) for each in declined.leftovers(view, queue.id)] or UNSET,
+        pending_hooks=hooks.count_unsubmitted(view, queue.id) or UNSET,
         waiting=for_messages if for_messages.count or for_messages.partial else UNSET,
         partition_count=partition_stats.count(view, queue.id),
         partial=stats.partial or len(stats.ready) > READY_GROUPS_MAX or UNSET,

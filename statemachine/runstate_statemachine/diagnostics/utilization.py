@@ -35,6 +35,7 @@ from runstate_statemachine.primitives.queues.state import QUEUES, Queue
 from runstate_statemachine.primitives.quotas import algorithms
 from runstate_statemachine.primitives.quotas import state as quotas
 from runstate_statemachine.primitives.quotas.state import QUOTAS, Quota
+from runstate_statemachine.primitives.tasks import hooks
 from runstate_statemachine.runs import retention
 from runstate_statemachine.store.tables import Ordered, Table, Usage
 from runstate_statemachine.tenancy import metering, organizations, spaces
@@ -148,6 +149,7 @@ def _queue(view: View, queue: Queue) -> Utilization:
             amounts["unpolled_ms"] = _age_ms(view, waiting.since_ms)
         scanned = stats.scanned
     by_build = {each.first.needs_build or "": each.size for each in declined.leftovers(view, queue.id)}
+    amounts["pending_hooks"] = hooks.count_unsubmitted(view, queue.id)
     amounts["declined"] = sum(by_build.values())
     rank = (ready + dead + failed, delayed + leased)
     return Utilization(queue.space, queue.name, rank, amounts, scanned=scanned + len(by_build), by_build=by_build)

@@ -20,7 +20,6 @@ from runstate_statemachine.runs.state import (
     CANCELLED,
     CHILDREN,
     COMPLETED,
-    EXPIRED,
     IN_SPACE,
     IN_STATE,
     RUNS,
@@ -31,6 +30,7 @@ from runstate_statemachine.runs.state import (
     find,
     has_tag,
     is_hidden,
+    join,
     own_state,
     parse_tag,
     require_active,
@@ -233,12 +233,9 @@ def _joined(view: View, request: JoinRun) -> ScopeView | None:
     statuses=(200, 201),
     events=("scope.created", "scope.expired"),
 )
-def join(context: Context, request: JoinRun) -> ScopeView:
+def join_run(context: Context, request: JoinRun) -> ScopeView:
     """Join or create the active root run with this name. `deadline` applies only if the request creates the run."""
-    past = context.rows(RUNS).find(BY_NAME, (context.space, request.name))
-    if past is not None:  # its deadline has passed, but it has not been swept yet
-        end(context, past, EXPIRED)
-    run = add(context, request.name, _ms(request.deadline), named=True)
+    run = join(context, request.name, _ms(request.deadline))
     context.mark_created()
     return _view(context, run)
 

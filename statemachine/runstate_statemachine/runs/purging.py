@@ -5,7 +5,7 @@ A `Purge` is a job that takes ended runs oldest first, in bounded steps. For eac
 1. It waits for the teardown, so that every waiter has been told that the run has ended.
 2. It walks the subtree, and skips the run if a client still holds a lease or reservation there. Deleting those would
    hand out a slot or money that is in use. An ended run grants nothing new, so the result of the walk stays valid.
-   It also skips a run that has results for which a task outside it waits.
+   It also skips a run that has results for which a task outside it waits, or an unfinished failure hook.
 3. It marks the run as purged. From that entry on the subtree is not found, so no reader sees a part of it.
 4. It deletes the records, with the hooks that the end of the retention period uses.
 
@@ -73,6 +73,7 @@ class Purge(Record, frozen=True):
             purge sleeps, because the leader then turns to other spaces.
         tags: For a purge by tags, those that a run must have, as `name=value`.
         erased_events: The number of events that its erasure has changed.
+        hook_queue: The queue of a failure hook for which a run was skipped.
     """
 
     id: str
@@ -94,6 +95,7 @@ class Purge(Record, frozen=True):
     records_max: int | UnsetType = UNSET
     tags: tuple[str, ...] | UnsetType = UNSET
     erased_events: int | UnsetType = UNSET
+    hook_queue: str | UnsetType = UNSET
 
     @property
     def automatic(self) -> bool:
@@ -130,7 +132,7 @@ def add_erasure(context: Context, purge: Purge) -> None:
 
 def _from_start(view: View, purge: Purge) -> Purge:
     run = view.rows(RUNS).get(purge.scope_id)
-    purge = replace(purge, after=None, skipped=0)
+    purge = replace(purge, after=None, skipped=0, hook_queue=UNSET)
     return purge if run is None else _take(purge, run)
 
 
@@ -244,7 +246,8 @@ def _walk(context: Context, purge: Purge, grace_ms: int, budget: int) -> tuple[P
     if any(run.id in teardowns for run in runs.lineage(context, top)):
         return purge, budget
     if cleanup_hooks.run_is_awaited(context, top.id):
-        return replace(purge, current=None, path=(), skipped=purge.skipped + 1), 1
+        hook_queue = cleanup_hooks.pending_failure_hook(context, top.id) or purge.hook_queue
+        return replace(purge, current=None, path=(), skipped=purge.skipped + 1, hook_queue=hook_queue), 1
     for spent in range(1, budget + 1):
         run = rows.get(path[-1])
         if run is not None and run.id in teardowns:

@@ -17,7 +17,9 @@ from runstate_statemachine.schema.errors import VALIDATION_FAILED, ApiError
 
 _PLAIN = r"\A(?!\.\.?\Z)[^\x00]+\Z"  # excludes U+0000, and "." and "..", which HTTP clients remove from URLs
 
-Name: TypeAlias = Annotated[str, Meta(min_length=1, max_length=256, pattern=_PLAIN)]
+NAME_LENGTH_MAX = 256
+
+Name: TypeAlias = Annotated[str, Meta(min_length=1, max_length=NAME_LENGTH_MAX, pattern=_PLAIN)]
 ShortName: TypeAlias = Annotated[str, Meta(min_length=1, max_length=64, pattern=_PLAIN)]
 Key: TypeAlias = Annotated[str, Meta(min_length=1, max_length=512, pattern=_PLAIN)]
 LimitKey: TypeAlias = Annotated[

@@ -107,6 +107,8 @@ def _variants(service, made, key):
     grouped = {
         "tasks.admit tasks.admit-many": polls + polls_of_builds,
         "messages.receive": polls,
+        "messages.failure": [{"message_id": made["hook"]["messageId"], "token": made["hook"]["token"]}],
+        "messages.hold-hook": [{"hold_ms": 1}],
         "tasks.wake-declined": [queue["declined"]],
         "tasks.submit tasks.submit-many messages.send": [{}, queue["full"]],
         "mailboxes.get ops.queue": list(queue.values()),

@@ -7,6 +7,7 @@ from runstate_statemachine.machine import Machine
 from runstate_statemachine.primitives.histories import state as histories
 from runstate_statemachine.primitives.pools import state as pools
 from runstate_statemachine.primitives.queues.selection import dispatch
+from runstate_statemachine.primitives.tasks import hooks
 from runstate_statemachine.schema.log_entry import FEATURE_LEVEL, decode_entry
 from runstate_statemachine.schema.types import time_text
 from runstate_statemachine.tenancy.spaces import SPACES
@@ -43,6 +44,7 @@ class Service(Driver):
         for _ in range(others):
             self._gather("", None, "ALL_TERMINAL")
         self.raise_feature_level(FEATURE_LEVEL)
+        self.make("", "mailboxes.change", mailbox_id=self.queues["hooked"], on_failure="UNDO")
         for n in range(size):
             self._add_customer(str(n))
         for n in range(others):
@@ -51,6 +53,7 @@ class Service(Driver):
             self._add_leases(run, str(n))
             self._add_waits(run, str(n))
         self._add_family(others)
+        self._add_hook_job()
         self._add_histories(min(others, histories.PENDING_MAX))
 
     def append(self, data):
@@ -103,7 +106,7 @@ class Service(Driver):
         self.work_limit = create("work-limits.create", name="limit", scope_id=self.root, max_outstanding=1_000_000)
         settings = {"jobs": {"requirements": CENT}, "full": {"backlog_limit": size}}
         names = ("jobs", "full", "approvals", "running", "failed", "dead", "steps", "blocked", "shared", "durable")
-        names += ("declined",)
+        names += ("declined", "hooked", "hooked.on_failure")
         self.queues = {name: create("mailboxes.create", name=name, **settings.get(name, {})) for name in names}
         self.shared_task = self.send("shared", self.root)["taskId"]
         self.group = self._gather("", self.root, "N_ACCEPTED", threshold=1)
@@ -133,6 +136,13 @@ class Service(Driver):
                 "", "messages.postpone", delay_ms=DAY_MS, waits=[{"taskId": self.shared_task}], **self.take("approvals")
             )
 
+    def _add_hook_job(self):
+        """The jobs of the customers get their hooks later, when their runs end together."""
+        self.make("", "tasks.cancel", task_id=self.send("hooked", self.root)["taskId"])
+        self.apply(advance_ms=1)
+        run = self.make("", "runs.join", name=hooks.RUN_NAME)["id"]
+        self.make("hook", "tasks.admit", **self.poll("hooked.on_failure") | {"scope_id": run})
+
     def _add_customer(self, key):
         facts = {"key": key, "tags": {"customer": key}, "deadline": _after(3 * DAY_MS)}
         run = self.make("", "scopes.create", parent_id=self.root, **facts)["id"]
@@ -145,6 +155,7 @@ class Service(Driver):
         self.make("", "messages.append-steps", format=1, records=[wait], **delivery)
         self.make("", "messages.postpone", delay_ms=HOUR_MS, **delivery)
         self.send("full", run)
+        self.send("hooked", run)
         self.send("declined", run, partition=key if int(key) % 2 else None)
         delivery = self.take("declined")
         self.make(
@@ -219,6 +230,7 @@ class Service(Driver):
 
     def incidents(self):
         """Make much work due at once, and yield what happened. The caller must `drain` after each."""
+        self.make("", "messages.hold-hook", hold_ms=1, **self.take("hooked"))
         self.make("", "permits.resize", permit_id=self.pool, units=2 * pools.CHANGES_MAX)
         self.make("", "allowances.change", allowance_id=self.quota, units_limit=2)
         self.make("", "barriers.reset", barrier_id=self.barrier)

@@ -60,6 +60,7 @@ BOUNDS = {
     "primitives.streams.state": "STEP_RECORDS",
     "primitives.tasks.counts": "UNSWEPT_MAX",
     "primitives.tasks.history_query": "PAGE_ROWS",
+    "primitives.tasks.hooks": "SUBMITTED_MAX",
     "primitives.tasks.subscriptions": "STEP_RECORDS",
     "runs.erasure": "STEP_RECORDS",
     "runs.purging": "STEP_RECORDS",

@@ -44,7 +44,7 @@ def test_queue_reports_message_counts_and_oldest_age(driver: Driver) -> None:
     driver.advance(2_000)  # without an entry
     level = found(driver)["queue", "jobs"]
     states = {"ready": 2, "paused": 0, "delayed": 1, "leased": 1, "dead": 1, "failed": 0, "declined": 0}
-    assert level.amounts == states | {"oldest_ms": 7_000, "unpolled_ms": 0}
+    assert level.amounts == states | {"oldest_ms": 7_000, "unpolled_ms": 0, "pending_hooks": 0}
 
 
 class Requests:

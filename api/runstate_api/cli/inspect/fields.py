@@ -50,8 +50,9 @@ settle_by settle_hold settle_reservation since size skipped slot soft_limit spac
 stored_state suspect suspected suspended target task task_key task_state tasks tentative terms threshold through
 time_zone totals traceparent transient turn type uncharged undelivered under unheard units units_limit units_total
 unneeded update use_run used verdict void_reservation waiter waiter_ids waits window_start woken work_key work_limit
-build decline declined_by declined_head_id error_source leftovers needs_build other_bytes recorded_by
-refuses_copies unstreamed
+build decline declined_by declined_head_id error_source leftovers needs_build other_bytes recorded_by refuses_copies
+failed has_hook held_until hook hook_for hook_queue left_out offer on_failure orphans queue skip_sub_agents undo undoes
+undone unstreamed
 """
 
 _KINDS = {

@@ -644,11 +644,24 @@ export interface components {
             obstacle?: string;
             runKey?: string;
             cause?: components["schemas"]["FailureCauseView"];
+            parentId?: string;
         };
         FailedTasks: {
             tasks: components["schemas"]["FailedTask"][];
             total?: number;
             nextCursor: string | null;
+        };
+        Failure: {
+            taskId: string;
+            jobId: string;
+            state: "CANCELLED" | "EXPIRED" | "FAILED" | "PENDING" | "RUNNING" | "SUCCEEDED";
+            reason: string;
+            input: unknown;
+            tags: {
+                [key: string]: string;
+            };
+            undo: boolean;
+            cause?: components["schemas"]["FailureCauseView"];
         };
         FailureCause: {
             code: string;
@@ -905,6 +918,14 @@ export interface components {
         HoldsWithdrawRequest: {
             idempotencyKey: string;
         };
+        HookHeld: Record<string, never>;
+        HookView: {
+            queue: string;
+            undo: boolean;
+            failed: boolean;
+            taskId?: string;
+            heldUntil?: string;
+        };
         IdempotencyAcknowledgeRequest: {
             keys: string[];
         };
@@ -961,6 +982,7 @@ export interface components {
             requirements: components["schemas"]["RequirementsView"] | null;
             createdAt: string;
             paused?: boolean;
+            onFailure?: string;
         };
         MailboxView: {
             id: string;
@@ -973,6 +995,7 @@ export interface components {
             requirements: components["schemas"]["RequirementsView"] | null;
             createdAt: string;
             paused?: boolean;
+            onFailure?: string;
             ready: number;
             delayed: number;
             leased: number;
@@ -984,6 +1007,7 @@ export interface components {
             retryDelaySeconds?: number | null;
             deadLetter?: boolean | null;
             requirements?: components["schemas"]["Requirements"] | null;
+            onFailure?: ("NONE" | "NOTIFY" | "UNDO") | null;
         };
         MailboxesCreateRequest: {
             name: string;
@@ -993,6 +1017,7 @@ export interface components {
             retryDelaySeconds?: number | null;
             deadLetter?: boolean | null;
             requirements?: components["schemas"]["Requirements"] | null;
+            onFailure?: ("NONE" | "NOTIFY" | "UNDO") | null;
         };
         MailboxesDeclareRequest: {
             mode?: string | null;
@@ -1001,6 +1026,7 @@ export interface components {
             retryDelaySeconds?: number | null;
             deadLetter?: boolean | null;
             requirements?: components["schemas"]["Requirements"] | null;
+            onFailure?: ("NONE" | "NOTIFY" | "UNDO") | null;
             acceptEarlier?: boolean;
         };
         ManyChanged: {
@@ -1081,6 +1107,10 @@ export interface components {
             reason?: string | null;
             limit?: number;
             cursor?: string | null;
+        };
+        MessagesHoldHookRequest: {
+            token: string;
+            holdMs: number;
         };
         MessagesNackRequest: {
             token: string;
@@ -1449,6 +1479,7 @@ export interface components {
             freedRecords: number;
             freedBytes: number;
             erasedEvents?: number;
+            hookQueue?: string;
         };
         PurgesCreateRequest: {
             scopeId?: string | null;
@@ -1502,6 +1533,7 @@ export interface components {
             needs: components["schemas"]["Wanted"][];
             durable?: number;
             declined?: components["schemas"]["Declined"][];
+            pendingHooks?: number;
             waiting?: components["schemas"]["WaitingCount"];
             partitionCount: number;
             partial?: boolean;
@@ -1528,6 +1560,7 @@ export interface components {
             needs: components["schemas"]["Wanted"][];
             durable?: number;
             declined?: components["schemas"]["Declined"][];
+            pendingHooks?: number;
             waiting?: components["schemas"]["WaitingCount"];
             partitionCount: number;
             partial?: boolean;
@@ -1916,6 +1949,8 @@ export interface components {
             importedDelivery?: number;
             keepMs?: number;
             keptUntil?: string;
+            input?: unknown;
+            undone?: boolean;
             lastRecord: number;
             recordCount: number;
             bytes: number;
@@ -2016,6 +2051,7 @@ export interface components {
             tracestate?: string;
             omitted?: ("label" | "ttl")[];
             redelivered?: boolean;
+            hasHook?: boolean;
         };
         TaskEvent: {
             eventId: string;
@@ -2085,6 +2121,8 @@ export interface components {
             waitsFor?: components["schemas"]["WaitsFor"];
             limitedBy?: string;
             declinedBy?: string[];
+            hookFor?: string;
+            hook?: components["schemas"]["HookView"];
         };
         Tasks: {
             tasks: components["schemas"]["TaskView"][];
@@ -2142,6 +2180,15 @@ export interface components {
             records?: components["schemas"]["RestoredRecord"][];
             messages?: components["schemas"]["RestoredMessage"][];
             keptUntil?: string | null;
+            input?: unknown;
+            undone?: boolean;
+        };
+        TasksRetried: {
+            changed: number;
+            skipped: number;
+            nextCursor: string | null;
+            leftOut?: number;
+            orphans?: number;
         };
         TasksRetryManyRequest: {
             scopeId?: string | null;
@@ -2149,6 +2196,7 @@ export interface components {
             limit?: number;
             cursor?: string | null;
             tag?: string | null;
+            skipSubAgents?: boolean;
         };
         TasksRetryRequest: {
             fromStep?: number | null;
@@ -2159,6 +2207,8 @@ export interface components {
             key?: string | null;
             step?: number | null;
             by?: string | null;
+            offer?: boolean;
+            queue?: string | null;
         };
         TasksSubmitManyRequest: {
             scopeId: string;
@@ -2595,7 +2645,7 @@ export interface components {
             };
             "POST /failed-tasks/retry": {
                 body: components["schemas"]["TasksRetryManyRequest"];
-                response: components["schemas"]["ManyChanged"];
+                response: components["schemas"]["TasksRetried"];
             };
             "POST /grants/{grantId}/release": {
                 body: components["schemas"]["GrantsReleaseRequest"];
@@ -2723,6 +2773,16 @@ export interface components {
             };
             "POST /messages/{messageId}/discard": {
                 response: components["schemas"]["DeadMessageState"];
+            };
+            "GET /messages/{messageId}/failure": {
+                query: {
+                    token?: string;
+                };
+                response: components["schemas"]["Failure"];
+            };
+            "POST /messages/{messageId}/hold-hook": {
+                body: components["schemas"]["MessagesHoldHookRequest"];
+                response: components["schemas"]["HookHeld"];
             };
             "POST /messages/{messageId}/nack": {
                 body: components["schemas"]["MessagesNackRequest"];

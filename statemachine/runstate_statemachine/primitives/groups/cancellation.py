@@ -6,7 +6,8 @@ own such groups too, so the cancellation reaches any depth.
 A group outlasts its owner's timeout and its owner's end. From feature level 7, the cancellation therefore also
 continues below a member that has already ended, or that completes although it was told to stop.
 
-From feature level 8, a retry from a step starts the same walk, over the groups of the steps that it discards.
+From feature level 8, a retry from a step starts the same walk, over the groups of the steps that it discards. So
+does a failure that a hook undoes, because the task's retry would send new members.
 """
 
 from __future__ import annotations
@@ -23,12 +24,13 @@ from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
 from runstate_statemachine.primitives.queues.records import (
     CANCELLED,
     EXPIRED,
+    FAILED,
     UNSETTLED,
     Message,
     job_key,
     message_id_of,
 )
-from runstate_statemachine.primitives.tasks import retries
+from runstate_statemachine.primitives.tasks import hooks, retries
 from runstate_statemachine.schema.types import Record
 from runstate_statemachine.store.tables import Due, Ordered, Table
 
@@ -80,7 +82,8 @@ def begin_for_steps(context: Context, task: Message, first: int, last: int) -> N
 
 
 def _task_ended(context: Context, task: Message) -> None:
-    if task.state in (CANCELLED, EXPIRED) or (task.unneeded and context.feature_level >= 7):
+    is_unneeded = task.unneeded and context.feature_level >= 7
+    if task.state in (CANCELLED, EXPIRED) or is_unneeded or (task.state == FAILED and hooks.starts_over(context, task)):
         _begin(context, task)
 
 

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from itertools import islice
-
 from msgspec import UNSET
 
 from runstate_statemachine.core.context import View
@@ -20,14 +18,14 @@ from runstate_statemachine.primitives.queues.records import (
     cancellation_reason,
     effective_status,
 )
-from runstate_statemachine.primitives.tasks import retries, task_histories
+from runstate_statemachine.primitives.tasks import hooks, retries, task_histories
 
 OWNERS_MAX = 128  # generations of the tasks above a cancelled member that one request reads
 
 
 def can_run_again(view: View, task: Message, after: tuple[str, ...] = (FAILED, CANCELLED)) -> bool:
-    """Return whether a task that has ended can get a successor, by the retry of a task in one of the states `after`."""
-    if task.retried_as is not UNSET:
+    """Return whether a task that has ended can be resumed, by the retry of a task in one of the states `after`."""
+    if task.retried_as is not UNSET or hooks.starts_over(view, task):
         return False
     if view.feature_level >= 7 and _is_cancelled_by_group(view, task):
         return _is_resumed_by_owner(view, task, after)
@@ -59,7 +57,7 @@ def _is_below_discarded_step(view: View, task: Message) -> bool:
             return False
         if group.cancel_with_step and _has_discarded(view, owner, group):
             return True
-        task = _newest_generation(view, owner)
+        task = task_histories.newest_generation(view, owner)
     return False
 
 
@@ -76,6 +74,8 @@ def _is_resumed_by_owner(view: View, member: Message, after: tuple[str, ...]) ->
         view.search()
         if owner.retried_as is not UNSET:
             owner = view.rows(MESSAGES).get(owner.retried_as)
+        elif hooks.starts_over(view, owner):
+            return False
         elif _is_cancelled_by_group(view, owner):
             owner = _find_reopener(view, owner)
         elif effective_status(view, owner).state in UNSETTLED:
@@ -112,12 +112,6 @@ def _has_discarded(view: View, owner: Message, group: Group) -> bool:
     """Return whether a retry has discarded the step that needed a group, so that no replay joins it again."""
     if group.owner_step is UNSET:
         return False
-    history = histories.find(view, _newest_generation(view, owner).history_id)
+    history = histories.find(view, task_histories.newest_generation(view, owner).history_id)
     step = None if history is None else histories.find_record(view, history, group.owner_step)
     return step is not None and step.discarded is True
-
-
-def _newest_generation(view: View, task: Message) -> Message:
-    """Stop before the limit at which `generations` raises, because one job must not fail a list of many."""
-    *_, newest = islice(task_histories.generations(view, task), task_histories.GENERATIONS_MAX)
-    return newest

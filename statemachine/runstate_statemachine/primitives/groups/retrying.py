@@ -11,7 +11,7 @@ from runstate_statemachine.primitives.groups import cancellation
 from runstate_statemachine.primitives.groups import state as groups
 from runstate_statemachine.primitives.queues import lifecycle
 from runstate_statemachine.primitives.queues.records import Message
-from runstate_statemachine.primitives.tasks import retries, task_histories
+from runstate_statemachine.primitives.tasks import hooks, retries, task_histories
 from runstate_statemachine.primitives.tasks.failure_handlers import RETRY_EVENTS
 from runstate_statemachine.primitives.tasks.history_handlers import Count
 from runstate_statemachine.primitives.tasks.views import State, state_of
@@ -22,6 +22,7 @@ from runstate_statemachine.schema.errors import (
     NOT_FOUND,
     RESOURCE_EXHAUSTED,
     SCOPE_CANCELLED,
+    ApiError,
 )
 from runstate_statemachine.schema.types import Id, Payload, Request, Response, Time, time_ms
 
@@ -81,8 +82,17 @@ def retry(context: Context, request: RetryTask) -> TaskRetried:
 
     From feature level 5, no history is left behind if another task has the key. One successor serves both tasks if it
     can inherit the only history. Otherwise the new task is `resent`: it resumes the history, and does not take the key.
+
+    If the task's queue has an `onFailure` of UNDO, the new task starts from the first step. Until the hook has
+    succeeded, the error is CONFLICT, with the `reason` "undoing" or "hook_failed", and the hook's job in `hookId`.
     """
     task = lifecycle.find_task(context, request.task_id)
+    if (request.from_step or 0) > 1 and task.retried_as is UNSET and hooks.starts_over(context, task):
+        raise ApiError(
+            CONFLICT,
+            f"failed to retry job {task.task_id} from step {request.from_step}: its failure hook undoes all its steps; "
+            "omit the step",
+        )
     successor, created = retries.retry(context, task)
     if request.from_step is None:
         return _retried(context, successor, created)

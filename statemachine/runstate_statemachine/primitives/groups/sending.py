@@ -12,15 +12,24 @@ from runstate_statemachine.core.declarations import Audit, operation
 from runstate_statemachine.primitives.groups import resumption
 from runstate_statemachine.primitives.histories import state as histories
 from runstate_statemachine.primitives.histories import waits
-from runstate_statemachine.primitives.histories.records import OPEN, QUESTION_BY_ID, RECORDS, History, HistoryRecord
+from runstate_statemachine.primitives.histories.records import (
+    OPEN,
+    QUESTION_BY_ID,
+    RECORDS,
+    History,
+    HistoryMessage,
+    HistoryRecord,
+)
 from runstate_statemachine.primitives.histories.waits import WaitState, WaitStates
 from runstate_statemachine.primitives.queues import lifecycle
-from runstate_statemachine.primitives.queues.records import DELAYED, LEASED, UNSETTLED, Message
+from runstate_statemachine.primitives.queues.records import DELAYED, LEASED, UNSETTLED, Message, effective_status
+from runstate_statemachine.primitives.queues.state import QUEUES
 from runstate_statemachine.primitives.streams import task_streams
 from runstate_statemachine.primitives.tasks import task_histories
 from runstate_statemachine.primitives.tasks.history_handlers import Number, emit_about_question, stored_message
 from runstate_statemachine.primitives.tasks.submission import ENDED_EVENTS
 from runstate_statemachine.primitives.tasks.views import state_of
+from runstate_statemachine.runs import state as runs
 from runstate_statemachine.schema.errors import CONFLICT, NOT_FOUND, RESOURCE_EXHAUSTED, VALIDATION_FAILED, ApiError
 from runstate_statemachine.schema.types import NULL, Id, Key, Name, Payload, Request, Response, time_text
 
@@ -34,6 +43,8 @@ class SendToTask(Request, frozen=True):
     key: Key | None = None
     step: Number | None = None
     by: Name | None = None
+    offer: bool = False
+    queue: Name | None = None
 
 
 class SentToTask(Response, frozen=True):
@@ -56,7 +67,7 @@ class SentToTask(Response, frozen=True):
     errors=(NOT_FOUND, CONFLICT, RESOURCE_EXHAUSTED),
     events=("task.woken", "question.answered", *ENDED_EVENTS),
     since=4,
-    later_fields={"step": 7, "by": 7},
+    later_fields={"step": 7, "by": 7, "offer": 8, "queue": 8},
 )
 def send(context: Context, request: SendToTask) -> SentToTask:
     """Add a message to the history of a task's newest generation.
@@ -73,10 +84,20 @@ def send(context: Context, request: SendToTask) -> SentToTask:
     of the task's questions. That wait then receives it, and no other does. `by` says who has answered. Unless the wait
     is open, the error is CONFLICT, and its `reason` is the `state` that `GET /questions/{questionId}` describes. Any
     other message fails with CONFLICT and the `reason` "closed" if the task has closed its topic.
+
+    From feature level 8, an `offer` is kept for no retry. It fails with CONFLICT and the `reason` "unread" if the task
+    or its run has ended, or if the message with its `key` can no longer be received. A task that is not in the `queue`
+    of that name is NOT_FOUND, with `otherQueue`.
     """
     *_, task = task_histories.generations(context, lifecycle.find_task(context, request.task_id))
+    if request.queue is not None and request.queue != (name := context.rows(QUEUES)[task.mailbox_id].name):
+        text = f"job {request.task_id} belongs to queue {name!r}, not to {request.queue!r}; use that queue"
+        raise ApiError(NOT_FOUND, text, otherQueue=True)
     known = histories.find(context, task.history_id)
-    if known is not None and (number := task_histories.find_key(context, known, request.topic, request.key)):
+    number = 0 if known is None else task_histories.find_key(context, known, request.topic, request.key)
+    if request.offer:
+        _require_reader(context, task, histories.find_message(context, known, number) if known and number else None)
+    if known is not None and number:
         return SentToTask(number, duplicate=True, discarded=_was_discarded(context, known, number) or UNSET)
     task = lifecycle.catch_up(context, task)
     wait = _find_answered_wait(context, task, known, request)
@@ -103,6 +124,17 @@ def send(context: Context, request: SendToTask) -> SentToTask:
     elif task.state == LEASED and task.first_arrival is UNSET:  # its postponement then checks the messages
         context.rows(lifecycle.MESSAGES).put(replace(task, first_arrival=message.number))
     return SentToTask(message.number, duplicate=False)
+
+
+def _require_reader(view: View, task: Message, earlier: HistoryMessage | None) -> None:
+    """Raise CONFLICT unless a task has read an offered message or still can. `earlier` is the one with its key."""
+    # The task of a run that has ended counts as running until its lease ends.
+    run = view.rows(runs.RUNS)[task.scope_id]
+    is_live = effective_status(view, task).state in UNSETTLED and runs.effective(view, run) == runs.ACTIVE
+    state = "pending" if earlier is None else earlier.state
+    if state == "discarded" or (state == "pending" and not is_live):
+        text = f"job {task.task_id} will not read the offered message; submit a new job"
+        raise ApiError(CONFLICT, text, reason="unread", state=state_of(view, task))
 
 
 def _was_discarded(view: View, history: History, number: int) -> bool:

@@ -50,6 +50,9 @@ class History(Record, frozen=True):
         sweep_at_ms: The lease time of the sweep's next step, or None if nothing is left to do.
         keep_ms: From feature level 5, how long its content outlasts the job's success, as the last append asked.
         kept_until_ms: While it is KEPT, the wall time at which its content is deleted.
+        input: From feature level 8, the job's input, while it is KEPT.
+        undone: From feature level 8, whether a failure hook has undone its steps, so that a retry discards them.
+        restarted_at_ms: The wall time of the last such retry.
     """
 
     id: str
@@ -75,6 +78,9 @@ class History(Record, frozen=True):
     sweep_at_ms: int | None = None
     keep_ms: int | UnsetType = UNSET
     kept_until_ms: int | UnsetType = UNSET
+    input: bytes | UnsetType = UNSET
+    undone: bool | UnsetType = UNSET
+    restarted_at_ms: int | UnsetType = UNSET
 
     def is_cut(self, number: int) -> bool:
         return bisect_right(self.cuts, number) % 2 == 1

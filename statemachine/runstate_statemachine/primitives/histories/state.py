@@ -201,9 +201,16 @@ def rewind(context: Context, history: History, first: int) -> History:
     return _start_sweep(context, history if any(history.counts) else replace(history, format=0))
 
 
-def succeed(context: Context, history_id: str) -> None:
+def start_over(context: Context, history: History) -> History:
+    """Discard all of a history whose steps have been undone. A replay would return results that are no longer true."""
+    return replace(rewind(context, history, 1), undone=UNSET, restarted_at_ms=context.wall_now_ms)
+
+
+def succeed(context: Context, history_id: str, input_: bytes) -> None:
     """End the history of a task that has succeeded. Its content is kept for as long as its worker asked."""
     if (history := find(context, history_id)) is not None:
+        if context.feature_level >= 8:
+            history = replace(history, input=input_)
         keep_content(context, history, context.wall_now_ms + (history.keep_ms or 0))
 
 
@@ -216,8 +223,8 @@ def keep_content(context: Context, history: History, until_ms: int) -> None:
 
 
 def _drop_content(context: Context, history: History) -> None:
-    """Drop bodies, the data of messages, and the records that are not listed."""
-    history = replace(history, state=SUCCEEDED, sizes=(0,) * len(history.sizes), kept_until_ms=UNSET)
+    """Drop the input, bodies, the data of messages, and the records that are not listed."""
+    history = replace(history, state=SUCCEEDED, sizes=(0,) * len(history.sizes), kept_until_ms=UNSET, input=UNSET)
     context.rows(HISTORIES).put(_start_sweep(context, history))
 
 
@@ -288,7 +295,8 @@ HISTORIES = Table(
     History,
     key=lambda h: h.id,
     space=lambda h: h.space,
-    weight=lambda _: 512,
+    weight=lambda h: 512 + len(h.input or b""),
+    size=lambda h: len(h.input or b""),
     indexes=(IN_RUN,),
     due=(
         Due("histories.sweep", "lease", at=lambda h: h.sweep_at_ms, run=_on_sweep_due),

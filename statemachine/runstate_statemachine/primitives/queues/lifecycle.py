@@ -11,7 +11,7 @@ the sweep updates the records in bounded steps. A worker can still complete a me
 delivery ends in any other way, the message is cancelled.
 
 An ended message is deleted after its retention period, unless it is an earlier generation of a durable job that can
-still run (`_continued_by`), or a postponed task needs its result (`_is_awaited`).
+still run (`_continued_by`), or a postponed task or a failure hook needs it (`_is_awaited`).
 
 `deliveries` starts and ends deliveries, and `dispatch` selects the next message.
 """
@@ -106,6 +106,10 @@ _TASK_ENDED_HOOKS: dict[str, TaskEndedHook] = {}
 # Hooks for the end of a delivery, and for a deletion from a run that continues. A second one needs an explicit order.
 DELIVERY_ENDED_HOOKS: list[TaskEndedHook] = []
 DELETED_HOOKS: list[TaskEndedHook] = []
+# Failure hooks register these. An observer gets a task's records from before and after its end, if the task has not
+# succeeded or is a hook's own job. A check says whether an ended task is still needed.
+FAILURE_OBSERVERS: list[Callable[[Context, Message, Message], None]] = []
+KEEP_CHECKS: list[Callable[[View, Message], bool]] = []
 
 
 def on_task_ended(name: str, hook: TaskEndedHook) -> None:
@@ -270,7 +274,10 @@ def finish(
         if message.state == LEASED:
             runs.note_result(context, ended.scope_id)
         if ended.history_id is not UNSET and state == SUCCEEDED:
-            histories.succeed(context, ended.history_id)
+            histories.succeed(context, ended.history_id, message.payload)
+        if state != SUCCEEDED or ended.hook_for is not UNSET:
+            for observe in FAILURE_OBSERVERS:
+                observe(context, message, ended)
         for name in TASK_ENDED_ORDER:
             _TASK_ENDED_HOOKS[name](context, ended)
     return ended
@@ -382,9 +389,11 @@ def _continued_by(view: View, task: Message) -> Message | None:
 
 
 def _is_awaited(view: View, task: Message) -> bool:
-    """Return whether a parent needs any generation of a job, or the group in which that job began."""
+    """Return whether a hook needs a task, or a parent any generation of its job or the group in which that began."""
     if not task.task:
         return False
+    if any(check(view, task) for check in KEEP_CHECKS):
+        return True
     origin = view.rows(MESSAGES).get(message_id_of(task.origin_id)) if task.origin_id else None
     run_ids = (task.scope_id, (origin or task).scope_id)
     in_group = any(job_waits.is_kept(view, id_) and view.rows(RUNS)[id_].belongs_to_group for id_ in run_ids)

@@ -134,11 +134,12 @@ class Message(Record, frozen=True):
             it marks a job as durable before its first record.
         first_arrival: From feature level 5, the number of the first message that was sent during the last delivery.
         first_id: From feature level 6, the `family_id` of the task that this one retries.
-        parent_id: From feature level 6, the `family_id` of the task whose handler sent this one. It is only shown.
+        parent_id: From feature level 6, the `family_id` of the task whose handler sent this one.
         unstreamed: From feature level 8, whether streams show only its questions.
         error_source: From feature level 8, what has caused `error`, if the worker has named that.
         declined_by: From feature level 8, the builds that could not replay the task, oldest first (see `builds`).
         needs_build: A build that has recorded some of its calls, and has not declined it.
+        hook_for: From feature level 8, for the job of a failure hook, the message ID of the task that has ended.
     """
 
     id: str
@@ -210,6 +211,7 @@ class Message(Record, frozen=True):
     error_source: ErrorSource | UnsetType = UNSET
     declined_by: tuple[str, ...] | UnsetType = UNSET
     needs_build: str | UnsetType = UNSET
+    hook_for: str | UnsetType = UNSET
 
     @property
     def scope_id(self) -> str:
@@ -680,7 +682,8 @@ event_types(
     message_discarded="a dead letter was discarded, or a message failed in a queue that keeps no dead letters",
     message_cancelled="a message was cancelled because its run ended",
     message_expired="a message's deadline passed",
-    task_submitted="a task was submitted; `retryOf` and `generation` are set if it replaces a failed task",
+    task_submitted="a task was submitted; `retryOf` and `generation` are set if it replaces a failed task, and "
+    "`hookFor` if it is the failure hook of one",
     task_started="a task was delivered to a worker; `attempt` counts its deliveries. On a redelivery, "
     "`previousHolder` is the previous worker and `previousEnd` is RETURNED (nack) or LAPSED (lease expired)",
     task_retried="a task was returned to its queue for redelivery, by a nack (with its `error`) or a rollback",

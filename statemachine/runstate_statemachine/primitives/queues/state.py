@@ -19,12 +19,16 @@ from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.core.declarations import event_types
 from runstate_statemachine.primitives.budgets import state as budgets
 from runstate_statemachine.primitives.queues.resources import NO_REQUIREMENTS, ResourceRequirements
-from runstate_statemachine.schema.errors import NOT_FOUND, RESOURCE_EXHAUSTED, ApiError
-from runstate_statemachine.schema.types import Record
+from runstate_statemachine.schema.errors import NOT_FOUND, RESOURCE_EXHAUSTED, VALIDATION_FAILED, ApiError
+from runstate_statemachine.schema.types import NAME_LENGTH_MAX, Record
 from runstate_statemachine.store.tables import Ordered, Table, Topic, Unique
 
 WORK = "WORK"
 INBOX = "INBOX"
+NO_HOOK = "NONE"  # the values of `on_failure`
+NOTIFY = "NOTIFY"
+UNDO = "UNDO"
+HOOK_SUFFIX = ".on_failure"  # of the name of a hook's queue
 ATTEMPTS_DEFAULT = 5
 QUEUES_MAX = 10_000  # per space; the list is not paginated
 
@@ -45,6 +49,7 @@ class Settings(Record, frozen=True):
         retry_delay_seconds: Backoff after the first failed attempt. It doubles with each further attempt.
         dead_letter: Whether failed plain messages are kept as dead letters.
         needs: Resource requirements of tasks that have none of their own.
+        on_failure: From feature level 8, the kind of its failure hook. UNSET means undeclared.
     """
 
     backlog_limit: int | None = None
@@ -52,6 +57,7 @@ class Settings(Record, frozen=True):
     retry_delay_seconds: int | None = None
     dead_letter: bool | None = None
     needs: ResourceRequirements | None = None
+    on_failure: str | UnsetType = UNSET
 
 
 class Queue(Record, frozen=True):
@@ -64,6 +70,7 @@ class Queue(Record, frozen=True):
     settings: Settings
     created_at_ms: int
     paused_at_ms: int | UnsetType = UNSET  # wall time
+    hook_id: str | UnsetType = UNSET  # the queue of its failure hook, while it has one
 
     @property
     def paused(self) -> bool:
@@ -85,6 +92,10 @@ class Queue(Record, frozen=True):
     def needs(self) -> ResourceRequirements:
         return self.settings.needs or NO_REQUIREMENTS
 
+    @property
+    def on_failure(self) -> str:
+        return self.settings.on_failure or NO_HOOK
+
 
 # ---------------------------------------------------------------------- changes
 
@@ -92,24 +103,38 @@ class Queue(Record, frozen=True):
 def create(context: Context, name: str, mode: str, settings: Settings) -> Queue:
     """Create a queue. The name must be unused in the space. Raises RESOURCE_EXHAUSTED."""
     rows = context.rows(QUEUES)
+    hook_id = _hook_id(context, name, settings)
     if rows.count(IN_SPACE, context.space) >= QUEUES_MAX:
         raise ApiError(
             RESOURCE_EXHAUSTED,
             f"failed to create queue {name!r}: the space has reached the limit of {QUEUES_MAX} queues",
         )
-    queue = rows.put(Queue(context.new_id("mbx"), context.space, name, mode, settings, context.wall_now_ms))
+    queue = rows.put(
+        Queue(context.new_id("mbx"), context.space, name, mode, settings, context.wall_now_ms, hook_id=hook_id)
+    )
     context.emit("mailbox.created", ("mailbox", queue.id), name=name, mode=mode, **event_fields(settings))
     return queue
 
 
 def change(context: Context, queue: Queue, settings: Settings) -> Queue:
-    """Replace the settings of a queue."""
-    changed = context.rows(QUEUES).put(msgspec.structs.replace(queue, settings=settings))
+    """Replace the settings of a queue. Raises RESOURCE_EXHAUSTED or VALIDATION_FAILED for a new hook."""
+    hook_id = _hook_id(context, queue.name, settings)
+    changed = context.rows(QUEUES).put(msgspec.structs.replace(queue, settings=settings, hook_id=hook_id))
     context.emit("mailbox.changed", ("mailbox", queue.id), name=queue.name, **event_fields(settings))
     if changed.needs != queue.needs:
         for budget_id, _ in queue.needs.budgets:
             budgets.wake_tasks(context, budget_id)
     return changed
+
+
+def _hook_id(context: Context, name: str, settings: Settings) -> str | UnsetType:
+    """Return the ID of the hook's queue if the settings have a hook, and create that queue if necessary."""
+    if settings.on_failure not in (NOTIFY, UNDO):
+        return UNSET
+    if len(name + HOOK_SUFFIX) > NAME_LENGTH_MAX:
+        longest = NAME_LENGTH_MAX - len(HOOK_SUFFIX)
+        raise ApiError(VALIDATION_FAILED, f"onFailure: the queue's name must have at most {longest} characters")
+    return (find_by_name(context, name + HOOK_SUFFIX) or create(context, name + HOOK_SUFFIX, WORK, Settings())).id
 
 
 def set_paused(context: Context, queue: Queue, *, paused: bool) -> Queue:
@@ -151,6 +176,7 @@ def event_fields(settings: Settings) -> dict[str, Any]:
         "retryDelaySeconds": settings.retry_delay_seconds,
         "deadLetter": settings.dead_letter,
         "hasRequirements": None if settings.needs is None else settings.needs != NO_REQUIREMENTS,
+        "onFailure": settings.on_failure or None,
     }
     return {name: value for name, value in fields.items() if value is not None}
 

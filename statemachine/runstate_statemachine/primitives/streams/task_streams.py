@@ -19,7 +19,7 @@ from runstate_statemachine.primitives.histories.waits import WaitStates
 from runstate_statemachine.primitives.queues import lifecycle
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
 from runstate_statemachine.primitives.queues.records import FAILED, SUCCEEDED, UNSETTLED, Message, task_id_of
-from runstate_statemachine.primitives.queues.state import QUEUES
+from runstate_statemachine.primitives.queues.state import QUEUES, UNDO
 from runstate_statemachine.primitives.streams import state as streams
 from runstate_statemachine.primitives.streams.state import COPIES, STREAMS, Chunk, Copies, Kind, Part, Piece, Stream
 from runstate_statemachine.runs import state as runs
@@ -162,9 +162,10 @@ def _ancestors(view: View, task: Message) -> Iterator[Message]:
 
 
 def _open_questions(view: View, task: Message) -> dict[str, bytes]:
-    """Return a job's oldest open questions by their IDs. Those of a failed job stay open for its retry."""
+    """Return a job's oldest open questions by their IDs. Those of a failed job stay open if its retry resumes."""
     history = histories.find(view, task.history_id)
-    if history is None or not (task.state in UNSETTLED or task.state == FAILED):
+    can_resume = task.state == FAILED and view.rows(QUEUES)[task.mailbox_id].on_failure != UNDO
+    if history is None or not (task.state in UNSETTLED or can_resume):
         return {}
     states = WaitStates(view, history)
     keys = islice(view.rows(RECORDS).ordered_keys(QUESTIONS_IN_HISTORY, history.id), QUESTIONS_MAX)

@@ -104,7 +104,7 @@ class TaskAdmitted(Response, frozen=True):
     time of that retry, with which its handler can reopen earlier failures. `traceparent` and `tracestate` are as
     submitted. `omitted` lists the options that the producer did not give although they would have applied.
     `redelivered` is true if a handler may have started this work before: in an earlier attempt, before a postponement,
-    or in the task that this one retries.
+    or in the task that this one retries. `hasHook` is true if a failure hook follows unless the task succeeds.
     """
 
     task_id: str
@@ -131,6 +131,7 @@ class TaskAdmitted(Response, frozen=True):
     tracestate: str | UnsetType = UNSET
     omitted: Omitted | UnsetType = UNSET
     redelivered: bool | UnsetType = UNSET
+    has_hook: bool | UnsetType = UNSET
 
 
 class TasksAdmitted(Response, frozen=True):
@@ -325,6 +326,7 @@ def _admit(
         tracestate=task.tracestate,
         omitted=(at_level_4 and _omitted(context, task)) or UNSET,
         redelivered=redelivered or UNSET,
+        has_hook=(queue.hook_id is not UNSET and task.hook_for is UNSET) or UNSET,
     )
 
 

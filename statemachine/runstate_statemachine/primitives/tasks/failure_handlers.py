@@ -7,6 +7,7 @@ them by run, so no request scans other tasks.
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Annotated, NamedTuple
 
 from msgspec import UNSET, Meta, UnsetType
@@ -22,10 +23,12 @@ from runstate_statemachine.primitives.queues.records import (
     FAILED_IN_QUEUE,
     FAILED_IN_SPACE,
     FAILED_IN_TREE,
+    UNSETTLED,
     Message,
+    task_id_of,
 )
 from runstate_statemachine.primitives.queues.state import QUEUES
-from runstate_statemachine.primitives.tasks import retries
+from runstate_statemachine.primitives.tasks import retries, task_histories
 from runstate_statemachine.primitives.tasks.submission import ENDED_EVENTS
 from runstate_statemachine.primitives.tasks.views import failure_text
 from runstate_statemachine.runs import state as runs
@@ -70,7 +73,8 @@ class ListFailedTasks(Request, frozen=True):
 class RetryFailedTasks(Request, frozen=True):
     """Request to retry up to `limit` failed tasks. `scopeId` includes the run's descendants.
 
-    `tag` selects the runs that have or inherit a tag, given as `name=value`.
+    `tag` selects the runs that have or inherit a tag, given as `name=value`. `skipSubAgents` leaves out the tasks
+    that have a `parentId`. The retry of their parent reopens those that it still needs.
     """
 
     scope_id: Id | None = None
@@ -78,6 +82,19 @@ class RetryFailedTasks(Request, frozen=True):
     limit: Annotated[int, Meta(ge=1, le=BATCH_MAX)] = BATCH_MAX
     cursor: Cursor | None = None
     tag: Name | None = None
+    skip_sub_agents: bool = False
+
+
+class TasksRetried(ManyChanged, frozen=True):
+    """The result of a bulk retry. `skipped` counts the tasks that cannot be retried.
+
+    `nextCursor` continues the operation, and is null after the last batch. From feature level 8, `leftOut` counts the
+    tasks that `skipSubAgents` has left out, and `orphans` those that were retried although their parent has ended.
+    Both are absent if they are 0.
+    """
+
+    left_out: int | UnsetType = UNSET
+    orphans: int | UnsetType = UNSET
 
 
 class FailedTask(Response, frozen=True):
@@ -86,7 +103,8 @@ class FailedTask(Response, frozen=True):
     `queue` is the name of its queue. `runId` and `runName` identify the run in which a retry would start it, which
     differs from `scopeId` for a member of a task group. `attempt` is the number of its last attempt, and `error` says
     why that attempt failed. `retryable` is false if a retry would fail with CONFLICT, and `obstacle` then says why.
-    `runKey` is present if that run has a key, and `cause` if a budget refused the last attempt.
+    `runKey` is present if that run has a key, and `cause` if a budget refused the last attempt. `parentId` is
+    the task whose handler sent this one.
     """
 
     id: str
@@ -105,6 +123,7 @@ class FailedTask(Response, frozen=True):
     obstacle: str | UnsetType = UNSET
     run_key: str | UnsetType = UNSET
     cause: FailureCauseView | UnsetType = UNSET
+    parent_id: str | UnsetType = UNSET
 
 
 class FailedTasks(Response, frozen=True, kw_only=True):
@@ -178,6 +197,7 @@ def _failed_task_view(view: View, task: Message) -> FailedTask:
         retryable=obstacle is None,
         obstacle=obstacle or UNSET,
         cause=cause_view(task.cause),
+        parent_id=UNSET if task.parent_id is UNSET else task_id_of(task.parent_id),
     )
 
 
@@ -190,9 +210,9 @@ def _failed_task_view(view: View, task: Message) -> FailedTask:
     audit=Audit.FULL,
     errors=(NOT_FOUND, SCOPE_CANCELLED, DEADLINE_EXCEEDED, BACKLOG_FULL, RESOURCE_EXHAUSTED),
     events=RETRY_EVENTS,
-    later_fields={"tag": 4},
+    later_fields={"tag": 4, "skip_sub_agents": 8},
 )
-def retry_many(context: Context, request: RetryFailedTasks) -> ManyChanged:
+def retry_many(context: Context, request: RetryFailedTasks) -> TasksRetried:
     """Retry up to 100 failed tasks, and skip those that cannot be retried.
 
     To continue, repeat the request with `cursor` set to `nextCursor`. The cursor covers only tasks submitted before the
@@ -212,28 +232,57 @@ def retry_many(context: Context, request: RetryFailedTasks) -> ManyChanged:
         by_size=by_size,
         on_row=context.search,
     )
-    begun, changed, skipped = len(store.changes), 0, 0
+    begun = len(store.changes)
+    tally = _Tally()
     for listed in found:
         if listed.number > until:
             break
-        if changed and (len(store.changes) - begun >= CHANGES_MAX or spaces.full_error(context) is not None):
-            return ManyChanged(changed, skipped, encode_cursor((after, until)))
+        if tally.changed and (len(store.changes) - begun >= CHANGES_MAX or spaces.full_error(context) is not None):
+            return tally.response(encode_cursor((after, until)))
         marks = len(store.changes), len(store.events)
         try:
-            if (task := rows[listed.id]).retried_as is UNSET:  # otherwise it was replaced along with an earlier task
-                retries.retry(context, task)
-            changed += 1
+            _retry_listed(context, rows[listed.id], request, tally)
         except ApiError as refusal:
             store.undo(*marks)
             if refusal.error is CONFLICT:
-                skipped += 1
-            elif changed:
-                return ManyChanged(changed, skipped, encode_cursor((after, until)))
+                tally.skipped += 1
+            elif tally.changed:
+                return tally.response(encode_cursor((after, until)))
             else:
                 raise
         after = listed.number
     after = until if more is None else decode_cursor(more)
-    return ManyChanged(changed, skipped, encode_cursor((after, until)) if after < until else None)
+    return tally.response(encode_cursor((after, until)) if after < until else None)
+
+
+@dataclass
+class _Tally:
+    changed: int = 0
+    skipped: int = 0
+    left_out: int = 0
+    orphans: int = 0
+
+    def response(self, cursor: str | None) -> TasksRetried:
+        return TasksRetried(self.changed, self.skipped, cursor, self.left_out or UNSET, self.orphans or UNSET)
+
+
+def _retry_listed(context: Context, task: Message, request: RetryFailedTasks, tally: _Tally) -> None:
+    if task.retried_as is UNSET:  # otherwise it was replaced along with an earlier task
+        if request.skip_sub_agents and task.parent_id is not UNSET:
+            tally.left_out += 1
+            return
+        is_orphan = context.feature_level >= 8 and _has_parent_ended(context, task)
+        retries.retry(context, task)
+        tally.orphans += is_orphan
+    tally.changed += 1
+
+
+def _has_parent_ended(view: View, task: Message) -> bool:
+    if task.parent_id is UNSET:
+        return False
+    view.search()
+    parent = view.rows(MESSAGES).get(task.parent_id)
+    return parent is None or task_histories.newest_generation(view, parent).state not in UNSETTLED
 
 
 def _bounds(context: Context, cursor: str | None) -> tuple[int, int]:

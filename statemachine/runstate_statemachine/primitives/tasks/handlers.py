@@ -122,6 +122,8 @@ def submit(context: Context, request: SubmitTask) -> TaskSubmitted:
     `workLimit` names a work limit of the run or an ancestor. `subscriberId` also subscribes to the task. `label` names
     the task for people, and defaults to a short preview of the input.
 
+    If a failure hook has undone the steps of `parentId`, a task that it had sent and that has ended gives up its key.
+
     Tasks with the same `partition` in one queue and run tree start in order, and partitions take turns within a
     priority. The task starts only while fewer than `perPartition` tasks of its partition are running. With 1, it also
     holds back the later ones while it waits for a retry. A delayed task takes its position when the delay ends or, with
@@ -171,6 +173,10 @@ def _find_run(view: View, scope_id: str) -> Run:
 
 def _submit(run: Run, queue: Queue, context: Context, new: NewRunTask) -> TaskSubmitted:
     task = task_submission.find_existing(context, run, queue, new.task_key, new.ttl_ms, new.submission_id)
+    if task is not None and task_submission.predates_undo(context, task, new.parent_id):
+        task_submission.release_early(context, task)
+        run = runs.find(context, run.id)  # for its new generation floor
+        task = None
     created = task is None
     if run.key is not UNSET and (created or new.subscriber_id is not None):
         runs.require_active(context, run.id)

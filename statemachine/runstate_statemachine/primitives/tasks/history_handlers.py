@@ -148,6 +148,7 @@ def append(context: Context, request: AppendSteps) -> StepsAppended:
 
     A history holds 10,000 records and 16 MiB. Beyond that, the error is RESOURCE_EXHAUSTED with `historyFull`. A full
     space rejects only a request with a `step` or `wait`, because the other records store work that is already done.
+    It rejects no request of a failure hook.
     """
     task = find_leased(context, request.message_id, request.token)
     if not task.task:
@@ -157,7 +158,9 @@ def append(context: Context, request: AppendSteps) -> StepsAppended:
     delivery = (history.delivery_floor or 0) + task.lease.generation
     first_own = history.appender[1] if history.appender[0] == delivery else history.last_record + 1
     new = [record for record in request.records if not first_own <= record.number <= history.last_record]
-    if any(record.kind in STARTS for record in new) and (full := spaces.full_error(context)) is not None:
+    # A failure hook holds up the purge that would make room.
+    needs_room = task.hook_for is UNSET and any(record.kind in STARTS for record in new)
+    if needs_room and (full := spaces.full_error(context)) is not None:
         raise full
     context.search(len(request.discard) + len(new))
     streamed = UNSET if request.stream is None else streams.write(context, task, request.stream)

@@ -10,6 +10,7 @@ from msgspec import UNSET, Raw, UnsetType
 
 from runstate_statemachine.core.context import View
 from runstate_statemachine.core.declarations import CONTENT_OR_ADMIN, WORK, WORK_OR_READ, query
+from runstate_statemachine.leasing import leases
 from runstate_statemachine.primitives.histories import state as histories
 from runstate_statemachine.primitives.histories.records import (
     LISTED,
@@ -27,7 +28,7 @@ from runstate_statemachine.primitives.histories.records import (
 from runstate_statemachine.primitives.histories.waits import is_withdrawn_by_worker
 from runstate_statemachine.primitives.queues import lifecycle
 from runstate_statemachine.primitives.queues.operations.message_handlers import find_leased
-from runstate_statemachine.primitives.tasks import task_histories
+from runstate_statemachine.primitives.tasks import hooks, task_histories
 from runstate_statemachine.primitives.tasks.history_handlers import Count, Number
 from runstate_statemachine.schema.errors import CONFLICT, FORBIDDEN, NOT_FOUND, STALE_CLAIM, ApiError
 from runstate_statemachine.schema.types import Id, Request, Response, Token, time_text
@@ -106,7 +107,8 @@ class Steps(Response, frozen=True, kw_only=True):
     `historyId` is the same for all generations and after an import, and differs between clusters. `recordCount` and
     `bytes` count against the limits. Records with a `delivery` up to `importedDelivery` were appended before an import,
     so the IDs in their bodies are invalid. `keepMs` is that of the last append. A task that has succeeded has its
-    content only if there is a `keptUntil`.
+    content only if there is a `keptUntil`. With `bodies`, the first page then has its `input`, from feature level 8.
+    `undone` is true if a failure hook has undone the steps, so that a retry discards them.
     While `more` is true, continue after `nextRecord` and `nextMessage`, even if this page is empty.
     """
 
@@ -115,6 +117,8 @@ class Steps(Response, frozen=True, kw_only=True):
     imported_delivery: int | UnsetType = UNSET
     keep_ms: int | UnsetType = UNSET
     kept_until: str | UnsetType = UNSET
+    input: Raw | UnsetType = UNSET
+    undone: bool | UnsetType = UNSET
     last_record: int
     record_count: int
     bytes: int
@@ -135,8 +139,8 @@ def get(view: View, request: GetSteps) -> Steps:
     """List the model calls, steps, waits and messages of a task and its other generations.
 
     `bodies` adds the other kinds of records, all bodies and the data of messages. It needs the permission `content` or
-    `admin`, or else `work` and the `token` of the task's current delivery. Success deletes all that `bodies` adds,
-    unless the worker asked to keep it.
+    `admin`, or else `work` and the `token` of the task's current delivery or of the failure hook that undoes it.
+    Success deletes all that `bodies` adds, unless the worker asked to keep it.
 
     `number` selects one record, its outcome, their parts and the message that it received.
     """
@@ -144,7 +148,8 @@ def get(view: View, request: GetSteps) -> Steps:
         if (history := histories.find(view, task.history_id)) is not None:
             break
     if request.bodies:
-        _require_access(view, task.id if history is None else history.message_id, request.token)
+        owner_id = task.id if history is None else history.message_id
+        require_content(view, _reader_id(view, owner_id, request.token), request.token, "the history's bodies")
     if history is None:
         return Steps(
             history_id=task_histories.public_id(view, task),
@@ -179,12 +184,15 @@ def get(view: View, request: GetSteps) -> Steps:
             messages.append(_sent_view(message, bodies=request.bodies))
         if size >= PAGE_BYTES:
             break
+    shows_input = request.bodies and not (request.after_record or request.after_message or request.number)
     return Steps(
         history_id=history.public_id,
         format=history.format or UNSET,
         imported_delivery=history.delivery_floor or UNSET,
         keep_ms=history.keep_ms,
         kept_until=UNSET if history.kept_until_ms is UNSET else time_text(history.kept_until_ms),
+        input=Raw(history.input) if history.input and shows_input else UNSET,
+        undone=history.undone,
         last_record=history.last_record,
         record_count=sum(history.counts),
         bytes=sum(history.sizes),
@@ -217,19 +225,29 @@ def _selected(
     return chain.from_iterable(map(with_parts, heads)), iter([received] if received > after_message else [])
 
 
-def _require_access(view: View, message_id: str, token: str | None) -> None:
-    """A token is checked even for a key that needs none, because a worker that uses such a key must be fenced too."""
+def _reader_id(view: View, owner_id: str, token: str | None) -> str:
+    """Return the message whose lease the token must prove: the history's owner, or the hook's job that undoes it."""
+    hook = view.rows(hooks.HOOKS).get(owner_id)
+    is_hook = hook is not None and hook.undoes and token is not None and leases.resource_of(token) == hook.job_id
+    return hook.job_id if hook is not None and is_hook else owner_id
+
+
+def require_content(view: View, message_id: str, token: str | None, what: str) -> None:
+    """Raise unless the caller holds the message's lease or may read content.
+
+    A token is checked even for a key that needs none, because a worker that uses such a key must be fenced too.
+    """
     key = view.rows(KEYS).find(BY_HASH, view.actor)
     if key is None or (WORK | CONTENT_OR_ADMIN).isdisjoint(key.permissions):
-        text = "failed to read the history's bodies: the API key lacks the permission content, admin or work"
-        raise ApiError(FORBIDDEN, f"{text}; omit `bodies`")
+        text = f"failed to read {what}: the API key lacks the permission content, admin or work"
+        raise ApiError(FORBIDDEN, f"{text}; use a key that has one")
     if token is not None:
         find_leased(view, message_id, token)
     elif CONTENT_OR_ADMIN.isdisjoint(key.permissions):
         raise ApiError(
             STALE_CLAIM,
-            "failed to read the history's bodies: there is no token; pass that of the task's current delivery, or use "
-            "an API key with the permission content",
+            f"failed to read {what}: there is no token; pass that of the task's current delivery, or use an API key "
+            "with the permission content",
         )
 
 

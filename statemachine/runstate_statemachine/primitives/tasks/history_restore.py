@@ -13,7 +13,7 @@ from runstate_statemachine.primitives.histories import state as histories
 from runstate_statemachine.primitives.histories.records import Ending, History, HistoryRecord, MessageState
 from runstate_statemachine.primitives.histories.state import HISTORIES
 from runstate_statemachine.primitives.queues import lifecycle
-from runstate_statemachine.primitives.queues.records import LEASED, SUCCEEDED
+from runstate_statemachine.primitives.queues.records import LEASED, SUCCEEDED, UNSETTLED
 from runstate_statemachine.primitives.tasks import task_histories
 from runstate_statemachine.primitives.tasks.history_handlers import (
     APPENDED_MAX,
@@ -75,6 +75,8 @@ class RestoreSteps(Request, frozen=True):
     records: Annotated[tuple[RestoredRecord, ...], Meta(max_length=APPENDED_MAX)] = ()
     messages: Annotated[tuple[RestoredMessage, ...], Meta(max_length=APPENDED_MAX)] = ()
     kept_until: Time | None = None
+    input: Payload | UnsetType = UNSET
+    undone: bool = False
 
 
 @operation(
@@ -85,14 +87,15 @@ class RestoreSteps(Request, frozen=True):
     audit=Audit.NONE,
     errors=(NOT_FOUND, CONFLICT, RESOURCE_EXHAUSTED),
     since=4,
-    later_fields=LATER_FIELDS | {"kept_until": 5} | dict.fromkeys(ANSWER_FIELDS, 7),
+    later_fields=LATER_FIELDS | {"kept_until": 5, "input": 8, "undone": 8} | dict.fromkeys(ANSWER_FIELDS, 7),
 )
 def restore(context: Context, request: RestoreSteps) -> StepsAppended:
     """Give a task the history that it had in another space, as an import does.
 
     To add more, repeat the request with the next records or messages. Those that exist are skipped. `lastRecord` is the
     number up to which the records are then complete. A task that has succeeded keeps their content only until
-    `keptUntil`. Fails with CONFLICT if the task is running, was retried, or has a history of its own.
+    `keptUntil`, and so does its `input`. With `undone`, a retry discards the records. Fails with CONFLICT if the task
+    is running, was retried, or has a history of its own.
     """
     task = lifecycle.find_task(context, request.task_id)
     found = histories.find(context, task.history_id)
@@ -121,6 +124,10 @@ def restore(context: Context, request: RestoreSteps) -> StepsAppended:
         last_record=max(history.last_record, request.last_record),
         delivery_floor=max([history.delivery_floor or 0, *(record.delivery for record in request.records)]),
     )
+    if request.input is not UNSET and task.state == SUCCEEDED:
+        history = replace(history, input=bytes(request.input))
+    if request.undone and task.state not in (*UNSETTLED, SUCCEEDED):
+        history = replace(history, undone=True)
     task_histories.store(context, task, history)
     if task.state == SUCCEEDED and history != found:
         until_ms = 0 if request.kept_until is None else time_ms(request.kept_until)

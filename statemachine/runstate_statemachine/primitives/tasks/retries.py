@@ -25,6 +25,7 @@ inherit the time, so one retry reopens each failure once, at any depth. A member
 from __future__ import annotations
 
 from enum import Enum, auto
+from typing import Any, NamedTuple
 
 import msgspec
 from msgspec import UNSET
@@ -51,7 +52,7 @@ from runstate_statemachine.primitives.queues.records import (
 from runstate_statemachine.primitives.queues.resources import NO_REQUIREMENTS, ResourceRequirements, without_deleted
 from runstate_statemachine.primitives.queues.selection import dispatch
 from runstate_statemachine.primitives.queues.state import QUEUES
-from runstate_statemachine.primitives.tasks import options, submission, task_histories, waking
+from runstate_statemachine.primitives.tasks import hooks, options, submission, task_histories, waking
 from runstate_statemachine.primitives.tasks.views import state_of
 from runstate_statemachine.primitives.work_limits.state import LIMITS
 from runstate_statemachine.runs import state as runs
@@ -72,6 +73,11 @@ class Plan(Enum):
     RESEND = auto()  # a new task runs without the key
     JOIN = auto()  # the holder becomes the successor
     HAND_OVER = auto()  # the same, and the holder inherits the history before its first delivery
+
+
+class _Undo(NamedTuple):
+    text: str
+    details: dict[str, Any]
 
 
 def reopen(context: Context, task: Message, retried_at_ms: int | None, input_: bytes | None) -> tuple[Message, bool]:
@@ -107,7 +113,7 @@ def retry(context: Context, task: Message, retried_at_ms: int | None = None) -> 
     holder = None if run is None else _key_holder(context, run, task)
     if holder is not None and holder.mailbox_id == task.mailbox_id:
         holder = lifecycle.catch_up(context, holder)
-    if (cause := obstacle(context, task)) is not None:
+    if (cause := _lasting_obstacle(context, task)) is not None:
         raise ApiError(CONFLICT, f"failed to retry job {task.task_id}: {cause}", state=state_of(context, task))
     assert run is not None, task
     match decide(context, task, holder):
@@ -200,6 +206,7 @@ def _create(
             worker_format=task.worker_format,
             first_id=task.family_id if context.feature_level >= 6 else UNSET,
             parent_id=task.parent_id,
+            hook_for=task.hook_for,
             **options.given(task),
         ),
         generation=generation,
@@ -218,6 +225,7 @@ def _create(
         _link(context, old, successor.id, run, generation)
     successor = lifecycle.add(context, successor, generation=generation, retryOf=task.task_id)
     dispatch.check_bucket_limit(context, queue, successor.path[0])
+    hooks.note_retry(context, task, successor)
     return task_histories.inherit(context, task, successor)
 
 
@@ -239,9 +247,12 @@ def _hand_over(context: Context, run: Run, task: Message, holder: Message, retri
 
 
 def _link(context: Context, old: Message, successor_id: str, run: Run, generation: int) -> None:
-    """Record the successor of an ended task. `run` and `generation` are those of the successor."""
+    """Record the successor of an ended task. `run` and `generation` are those of the successor. Raises CONFLICT."""
     assert old.state not in UNSETTLED, old
     assert old.retried_as is UNSET, old
+    if (undo := _unfinished_undo(context, old)) is not None:
+        text = f"failed to retry job {old.task_id}: {undo.text}"
+        raise ApiError(CONFLICT, text, state=state_of(context, old), taskId=old.task_id, **undo.details)
     released = old.scope_id == run.id or (old.key_released if context.feature_level >= 4 else UNSET)
     context.rows(MESSAGES).put(msgspec.structs.replace(old, retried_as=successor_id, key_released=released))
     facts = event_subject(old) | {"retriedAs": task_id_of(successor_id), "generation": generation}
@@ -297,6 +308,35 @@ def can_retry_in(view: View, scope_id: str) -> bool:
 
 def obstacle(view: View, task: Message) -> str | None:
     """Return why a task that has no successor cannot be retried, with the remedy, or None if it can."""
+    undo = _unfinished_undo(view, task)
+    return _lasting_obstacle(view, task) or (None if undo is None else undo.text)
+
+
+def _unfinished_undo(view: View, task: Message) -> _Undo | None:
+    """Return what keeps a task from being retried until its hook has succeeded."""
+    hook = hooks.find(view, task)
+    if hook is None or not hook.undoes or not can_hook_run(view, hook):
+        return None
+    job = {"hookId": task_id_of(hook.job_id)} if hook.job_id else {}
+    if hook.state == FAILED:
+        text = f"its failure hook has failed to undo its steps; retry job {job['hookId']} first"
+        return _Undo(text, {"reason": "hook_failed", **job})
+    queue = view.rows(QUEUES)[hook.mailbox_id]
+    text = f"its failure hook in queue {queue.name!r} has yet to undo its steps; retry it when that has ended"
+    return _Undo(text, {"reason": "undoing", **job})
+
+
+def can_hook_run(view: View, hook: hooks.Hook) -> bool:
+    """Return whether a hook has yet to end, or has failed and can be retried."""
+    if hook.state != FAILED:
+        return True
+    job = view.rows(MESSAGES).get(hook.job_id)
+    return job is not None and job.retried_as is UNSET and _lasting_obstacle(view, job) is None
+
+
+def _lasting_obstacle(view: View, task: Message) -> str | None:
+    if task.hook_for is not UNSET and task.state in (FAILED, CANCELLED) and hooks.served_by(view, task) is None:
+        return "it is a failure hook that was cancelled or has expired, or whose job was purged; do its work by hand"
     if (task.state, task.reason) == (CANCELLED, GROUP_FINALIZED):
         return (
             "its group cancelled it; retry the job that called `gather`, or repeat that call, which sends it again if "

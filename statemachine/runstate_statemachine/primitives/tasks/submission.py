@@ -11,6 +11,7 @@ from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
 from runstate_statemachine.core.context import Context, View
+from runstate_statemachine.primitives.histories import state as histories
 from runstate_statemachine.primitives.queues import backlog, lifecycle
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES, TASK_END_GROUP_EVENTS
 from runstate_statemachine.primitives.queues.operations import requirements
@@ -21,6 +22,7 @@ from runstate_statemachine.primitives.queues.state import INBOX, Queue
 from runstate_statemachine.primitives.tasks import labels, options
 from runstate_statemachine.primitives.tasks.options import TaskOptions, Traceparent, Tracestate
 from runstate_statemachine.primitives.work_limits import state as work_limits
+from runstate_statemachine.runs import state as runs
 from runstate_statemachine.runs.state import Run
 from runstate_statemachine.schema.errors import CONFLICT, VALIDATION_FAILED, ApiError
 from runstate_statemachine.schema.types import (
@@ -63,8 +65,8 @@ class NewTask(TaskOptions, frozen=True):
     """A task to submit. `input` defaults to null, and `requirements` to those of the queue.
 
     With `useRun`, the task's admission names its run for the handler to work in, and its resources count for that run.
-    A handler passes the `retriedAt` of its own task on. It passes that task's ID as `parentId`, which is only shown,
-    and is ignored if no such task exists. An import passes `originId`. With `unstreamed`, streams show only the
+    A handler passes the `retriedAt` of its own task on. It passes that task's ID as `parentId`, which is ignored
+    if no such task exists. An import passes `originId`. With `unstreamed`, streams show only the
     questions of the task and of those below it. `POST /tasks` describes the other fields.
     """
 
@@ -159,6 +161,21 @@ def release_key(context: Context, run: Run, key: str) -> int:
     assert has_expired(context, old), old
     context.rows(MESSAGES).put(replace(old, key_released=True))
     return max(run.generation_floor, old.last_lease_generation)
+
+
+def predates_undo(view: View, task: Message, parent_id: str | None) -> bool:
+    """Return whether a sender had sent this task before a hook undid its steps, which may include the task's work."""
+    if view.feature_level < 8 or parent_id is None or task.ended_at_ms is None or task.key_released:
+        return False
+    parent = _find_parent(view, parent_id)
+    history = None if parent is None or parent.family_id != task.parent_id else histories.find(view, parent.history_id)
+    return history is not None and task.ended_at_ms < (history.restarted_at_ms or 0)
+
+
+def release_early(context: Context, task: Message) -> None:
+    """Take the key from a task that has ended, although its TTL has not passed."""
+    runs.raise_generation_floor(context, task.scope_id, task.last_lease_generation)
+    context.rows(MESSAGES).put(replace(task, key_released=True))
 
 
 def _shorten_ttl(context: Context, task: Message, ttl_ms: int) -> Message:

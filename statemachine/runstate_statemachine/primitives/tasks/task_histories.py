@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from hashlib import blake2b
+from itertools import islice
 
 from msgspec import UNSET
 from msgspec.structs import replace
@@ -41,6 +42,12 @@ def generations(view: View, task: Message) -> Iterator[Message]:
         f"failed to find the job's newest generation: it was retried too often; repeat the request for {task.task_id}"
     )
     raise ApiError(CONFLICT, text)
+
+
+def newest_generation(view: View, task: Message) -> Message:
+    """Stop before the limit at which `generations` raises, because one job must not fail a list of many."""
+    *_, newest = islice(generations(view, task), GENERATIONS_MAX)
+    return newest
 
 
 def find_or_new(context: Context, task: Message) -> History:
@@ -80,6 +87,8 @@ def inherit(context: Context, task: Message, successor: Message) -> Message:
     """Pass a task's history and stream on to its new generation, and return that task's current record."""
     task_streams.inherit(context, successor)
     history = histories.find(context, task.history_id)
+    if history is not None and history.undone:
+        history = histories.start_over(context, history)
     return successor if history is None else store(context, successor, history)
 
 

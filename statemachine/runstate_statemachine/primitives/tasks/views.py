@@ -14,6 +14,7 @@ from runstate_statemachine.primitives.queues.operations import requirements
 from runstate_statemachine.primitives.queues.operations.requirements import RequirementsView
 from runstate_statemachine.primitives.queues.records import (
     DELAYED,
+    FAILED,
     LEASED,
     SUCCEEDED,
     TASK_FINAL_STATES,
@@ -26,7 +27,8 @@ from runstate_statemachine.primitives.queues.records import (
     task_id_of,
 )
 from runstate_statemachine.primitives.queues.selection import budget_keys
-from runstate_statemachine.primitives.tasks import subscriptions
+from runstate_statemachine.primitives.queues.state import QUEUES
+from runstate_statemachine.primitives.tasks import hook_holds, hooks, subscriptions
 from runstate_statemachine.primitives.work_limits import state as work_limits
 from runstate_statemachine.schema.types import NULL, Response, time_text
 
@@ -81,6 +83,19 @@ class WaitsFor(Response, frozen=True):
     groups: list[AwaitedGroup]
 
 
+class HookView(Response, frozen=True):
+    """An unfinished failure hook. `queue` is the name of its queue, and `taskId` is its job, once it has one.
+
+    `heldUntil` is present while it waits for a worker that may still run code of the task.
+    """
+
+    queue: str
+    undo: bool
+    failed: bool
+    task_id: str | UnsetType = UNSET
+    held_until: str | UnsetType = UNSET
+
+
 class TaskView(Response, frozen=True):
     """A task.
 
@@ -118,6 +133,8 @@ class TaskView(Response, frozen=True):
     `waitsFor` is present while the task waits for a message or for other tasks. Only reads of `/tasks` return it.
     From feature level 8, `limitedBy` is the quota, pool or budget for which a running task's handler waits. Only
     `GET /tasks/{taskId}` returns it. `declinedBy` lists the builds that could not replay an unfinished task.
+    `hookFor` is present in the job of a failure hook, and is the task that has ended. That task has a `hook` until the
+    hook has succeeded or is given up.
     """
 
     id: str
@@ -163,6 +180,8 @@ class TaskView(Response, frozen=True):
     waits_for: WaitsFor | UnsetType = UNSET
     limited_by: str | UnsetType = UNSET
     declined_by: list[str] | UnsetType = UNSET
+    hook_for: str | UnsetType = UNSET
+    hook: HookView | UnsetType = UNSET
 
 
 class TaskAwaited(TaskView, frozen=True):
@@ -240,6 +259,21 @@ def task_view(view: View, task: Message, into: type[TaskView] = TaskView, *, det
         steps=UNSET if history is None else history.last_record,
         parent_id=UNSET if task.parent_id is UNSET else task_id_of(task.parent_id),
         declined_by=list(task.declined_by) if task.declined_by and not ended else UNSET,
+        hook_for=UNSET if task.hook_for is UNSET else task_id_of(task.hook_for),
+        hook=_hook_view(view, task) if ended and status.state != SUCCEEDED else UNSET,
+    )
+
+
+def _hook_view(view: View, task: Message) -> HookView | UnsetType:
+    if (hook := hooks.find(view, task)) is None:
+        return UNSET
+    until_ms = hook_holds.held_until_ms(view, task) if hook.state == hooks.DUE else None
+    return HookView(
+        queue=view.rows(QUEUES)[hook.mailbox_id].name,
+        undo=hook.undoes,
+        failed=hook.state == FAILED,
+        task_id=task_id_of(hook.job_id) if hook.job_id else UNSET,
+        held_until=UNSET if until_ms is None else view.lease_text(min(until_ms, hook.held_until_ms)),
     )
 
 

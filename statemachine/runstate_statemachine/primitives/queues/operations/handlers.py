@@ -8,7 +8,7 @@ worker that knows the settings. The mode is fixed at creation.
 from __future__ import annotations
 
 from operator import itemgetter
-from typing import Annotated, Any, TypeAlias
+from typing import Annotated, Any, Literal, TypeAlias
 
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
@@ -32,6 +32,9 @@ Mode: TypeAlias = Annotated[str, Meta(min_length=1, max_length=16)]
 BacklogLimit: TypeAlias = Annotated[int, Meta(ge=1, le=COUNT_MAX)]
 MaxAttempts: TypeAlias = Annotated[int, Meta(ge=1, le=1000)]
 RetryDelaySeconds: TypeAlias = Annotated[int, Meta(ge=0, le=86_400)]
+OnFailure: TypeAlias = Literal["NONE", "NOTIFY", "UNDO"]
+
+_LATER_FIELDS = LATER_FIELDS | {"on_failure": 8}
 
 SETTINGS = {  # attribute to JSON name, in the order in which conflicts are reported
     "backlog_limit": "backlogLimit",
@@ -39,6 +42,7 @@ SETTINGS = {  # attribute to JSON name, in the order in which conflicts are repo
     "retry_delay_seconds": "retryDelaySeconds",
     "dead_letter": "deadLetter",
     "needs": "requirements",
+    "on_failure": "onFailure",
 }
 
 
@@ -52,6 +56,7 @@ class CreateQueue(Request, frozen=True):
     retry_delay_seconds: RetryDelaySeconds | None = None
     dead_letter: bool | None = None
     requirements: Requirements | None = None
+    on_failure: OnFailure | None = None
 
 
 class DeclareQueue(Request, frozen=True):
@@ -64,6 +69,7 @@ class DeclareQueue(Request, frozen=True):
     retry_delay_seconds: RetryDelaySeconds | None = None
     dead_letter: bool | None = None
     requirements: Requirements | None = None
+    on_failure: OnFailure | None = None
     accept_earlier: bool = False
 
 
@@ -76,6 +82,7 @@ class ChangeQueue(Request, frozen=True):
     retry_delay_seconds: RetryDelaySeconds | None = None
     dead_letter: bool | None = None
     requirements: Requirements | None = None
+    on_failure: OnFailure | None = None
 
 
 class GetQueue(Request, frozen=True):
@@ -98,7 +105,7 @@ class MailboxSettings(Response, frozen=True):
     """A queue and its settings.
 
     `backlogLimit` is null if there is no limit. `requirements` apply to tasks that have none of their own, and are null
-    if the queue has none. `paused` may be absent if it is false.
+    if the queue has none. `paused` may be absent if it is false. `onFailure` is absent unless it has been declared.
     """
 
     id: str
@@ -111,6 +118,7 @@ class MailboxSettings(Response, frozen=True):
     requirements: RequirementsView | None
     created_at: str
     paused: bool | UnsetType = UNSET
+    on_failure: str | UnsetType = UNSET
 
 
 class MailboxView(MailboxSettings, frozen=True, kw_only=True):
@@ -142,7 +150,7 @@ class MailboxList(Response, frozen=True):
     statuses=(200, 201),
     errors=(CONFLICT, NOT_FOUND),
     events=("mailbox.created",),
-    later_fields=LATER_FIELDS,
+    later_fields=_LATER_FIELDS,
 )
 def create(context: Context, request: CreateQueue) -> MailboxSettings:
     """Create a queue.
@@ -155,6 +163,10 @@ def create(context: Context, request: CreateQueue) -> MailboxSettings:
     (default 5). `retryDelaySeconds` is the backoff after the first failed attempt, and doubles with each further one
     (default 0). `deadLetter` keeps failed messages as dead letters (default true). `requirements` apply to tasks that
     have none of their own.
+
+    With an `onFailure` of NOTIFY or UNDO, the queue `<name>.on_failure` gets a job for each task that fails, expires or
+    is cancelled. That queue is created if necessary, and its jobs are in the run `runstate.hooks`. With UNDO, the task
+    cannot be retried until that job has ended, and then starts from its first step.
     """
     mode, wanted = _mode(request.mode), _requested_settings(context, request)
     found = queues.find_by_name(context, request.name)
@@ -178,7 +190,7 @@ def _lookup_declared(view: View, request: DeclareQueue) -> MailboxSettings | Non
     if found is None:
         return None
     wanted = _declared_settings(view, found, request)
-    undeclared = [name for name in wanted if getattr(found.settings, name) is None]
+    undeclared = [name for name in wanted if getattr(found.settings, name) in (None, UNSET)]
     declared = {name: wanted[name] for name in wanted if name not in undeclared}
     _require_same(found, _differences(found, declared), _earlier(view, found, declared))
     # Exact amounts replace their rounded form. A key that may not configure keeps working with the rounded one.
@@ -197,7 +209,7 @@ def _lookup_declared(view: View, request: DeclareQueue) -> MailboxSettings | Non
     statuses=(200, 201),
     errors=(CONFLICT, NOT_FOUND),
     events=("mailbox.created", "mailbox.changed"),
-    later_fields=LATER_FIELDS | settings_history.LATER_FIELDS,
+    later_fields=_LATER_FIELDS | settings_history.LATER_FIELDS,
 )
 def declare(context: Context, request: DeclareQueue) -> MailboxSettings:
     """Get a queue by name, creating it if necessary.
@@ -224,8 +236,8 @@ def declare(context: Context, request: DeclareQueue) -> MailboxSettings:
     when_full=True,
     audit=Audit.FULL,
     errors=(NOT_FOUND,),
-    events=("mailbox.changed",),
-    later_fields=LATER_FIELDS,
+    events=("mailbox.changed", "mailbox.created"),
+    later_fields=_LATER_FIELDS,
 )
 def change(context: Context, request: ChangeQueue) -> MailboxSettings:
     """Update the settings of a queue.
@@ -295,6 +307,7 @@ def _requested_settings(view: View, request: CreateQueue | DeclareQueue | Change
         "retry_delay_seconds": request.retry_delay_seconds,
         "dead_letter": request.dead_letter,
         "needs": None if request.requirements is None else requirements.resolve(view, request.requirements),
+        "on_failure": request.on_failure,
     }
     return {name: value for name, value in wanted.items() if value is not None}
 
@@ -342,6 +355,7 @@ def _effective_settings(queue: Queue) -> dict[str, Any]:
         "retry_delay_seconds": queue.retry_delay_seconds,
         "dead_letter": queue.keeps_dead_letters,
         "needs": queue.needs,
+        "on_failure": queue.on_failure,
     }
 
 
@@ -413,4 +427,5 @@ def _settings(view: View, queue: Queue) -> MailboxSettings:
         requirements=None if queue.needs == NO_REQUIREMENTS else requirements.requirements_view(view, queue.needs),
         created_at=time_text(queue.created_at_ms),
         paused=queue.paused or UNSET,
+        on_failure=queue.settings.on_failure,
     )
