@@ -255,6 +255,11 @@ WORK = Dashboard(
                 {_legend("queue"): _largest("runstate_queue_failed")},
             ),
             Panel(
+                "Pending failure hooks",
+                "Jobs that have ended, and whose failure hook has no job yet.",
+                {_legend("queue"): _largest("runstate_queue_pending_hooks")},
+            ),
+            Panel(
                 "Dead letters",
                 "Messages that failed permanently. Requeue or discard them.",
                 {_legend("queue"): _largest("runstate_queue_dead")},

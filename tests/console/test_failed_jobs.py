@@ -8,6 +8,7 @@ from playwright.sync_api import Browser, expect
 import runstate.testing
 from runstate.keys import work_key
 from runstate.testing import Server
+from tests.api.support.durable_job import DurableJob
 from tests.console.screen import PHONE, Screen, screen
 from tests.console.swarm import HOSTILE, Swarm, empty_swarm
 
@@ -138,3 +139,29 @@ def test_feature_level_1_has_the_pages_without_the_new_controls(console: Screen,
         expect(console.main).to_contain_text(text)
         labels = console.main.locator("button.btn").all_text_contents()
         assert [label for label in labels if label != "Cancel run…"] == ["Change limit…"] * (path == ["capacity"])
+
+
+def test_retry_all_leaves_sub_agents_out_unless_they_are_chosen(console, server, swarm):
+    lead = DurableJob(swarm.do).start()
+    DurableJob(swarm.do, "flight", parentId=lead.id).start().fail()
+    lead.fail()
+    console.sign_in(server.api_key)
+    for choice, toast in ((None, "1 job retried; 1 left out."), ("retry", "1 job retried.")):
+        console.button("Retry all…").click()
+        expect(console.dialog).to_contain_text("1 job was sent by another job")
+        if choice:
+            console.dialog.get_by_label("Sub-agents").select_option(choice)
+        console.dialog.get_by_role("button", name="Retry all").click()
+        console.expect_toast(toast)
+
+
+def test_a_job_and_its_failure_hook_link_to_each_other(console, server, swarm):
+    job = DurableJob(swarm.do).add_hook().start()
+    job.fail()
+    hook = job.start_hook()
+    swarm.do("POST", f"/messages/{hook['messageId']}/nack", {"token": hook["token"], "retry": False})
+    console.sign_in(server.api_key)
+    console.open("tasks", job.id)
+    expect(console.main).to_contain_text("Its failure hook has failed. A retry has to wait")
+    console.main.get_by_role("link", name="failure hook").click()
+    expect(console.main).to_contain_text("This is the failure hook of another job.")

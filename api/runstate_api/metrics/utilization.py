@@ -91,6 +91,7 @@ FAMILIES = (
     Family("queue_leased", "queue", "leased", "Messages and tasks that are leased to a worker."),
     Family("queue_dead", "queue", "dead", "Dead letters kept in the queue."),
     Family("queue_failed", "queue", "failed", "Failed tasks that have not been retried."),
+    Family("queue_pending_hooks", "queue", "pending_hooks", "Endings for which a failure hook has no job yet."),
     Family(
         "queue_oldest_seconds",
         "queue",

@@ -39,6 +39,18 @@ class DurableJob:
         self.settle("nack", retry=False, error="DivergedError", decline={"build": "new", "recordedBy": ["3f2a"]})
         return self
 
+    def add_hook(self):
+        """Give the queue a failure hook that undoes steps."""
+        self._queue = self.do("PATCH", f"/mailboxes/{self._where['mailboxId']}", {"onFailure": "UNDO"})["name"]
+        return self
+
+    def start_hook(self):
+        """Return the delivery of the hook's job, after this job has ended."""
+        run = self.do("PUT", "/runs/runstate.hooks", {})
+        queue = self.do("PUT", f"/mailboxes/by-name/{self._queue}.on_failure", {})
+        who = {"holder": "hooks", "holderSession": "hooks", "waitMs": 30_000}
+        return self.do("POST", "/tasks/admit", {"scopeId": run["id"], "mailboxId": queue["id"], **who})
+
     def append(self, kind, count=1, **fields):
         """Append `count` equal records, and return the number of the last."""
         records = [{"number": self.last + 1 + i, "kind": kind, "body": "secret", **fields} for i in range(count)]

@@ -29,13 +29,15 @@ def fetch_history(space: SpaceReader, task: Row, *, content: bool = False) -> Ro
 
     A record has `restart` if an earlier delivery appended the one before it. `discards` counts the discarded records,
     including the kinds that are not listed. With `content`, each record has that unless it has been deleted.
-    `keptUntil` is present while a task that has succeeded keeps its content. A wait has `abandonedAfterMs` if a step
-    around it ended before it did.
+    `keptUntil` is present while a task that has succeeded keeps its content, and with `content` so is its `input`.
+    `undone` is present if a failure hook has undone the steps. A wait has `abandonedAfterMs` if a step around it ended
+    before it did.
     """
     if "steps" not in task:
         return None
     records: list[Row] = []
     messages: list[Row] = []
+    kept: Row = {}
     page: Row = {"more": True, "nextRecord": 0, "nextMessage": 0}
     while page["more"]:
         after = {"afterRecord": page["nextRecord"], "afterMessage": page["nextMessage"]}
@@ -43,6 +45,7 @@ def fetch_history(space: SpaceReader, task: Row, *, content: bool = False) -> Ro
             page = space.get(f"/tasks/{task['id']}/steps", **after, bodies="true" if content else None)
         records += page["records"]
         messages += page["messages"]
+        kept |= {name: page[name] for name in ("keptUntil", "input", "undone") if name in page}
     if content:
         records = add_contents(records, messages)
     for before, record in pairwise(records):
@@ -50,7 +53,6 @@ def fetch_history(space: SpaceReader, task: Row, *, content: bool = False) -> Ro
             record["restart"] = True
     _mark_abandoned_waits(records)
     discards = page["lastRecord"] - page["recordCount"]
-    kept = {"keptUntil": page["keptUntil"]} if "keptUntil" in page else {}
     return {"records": records, "messages": messages, "discards": discards, "totals": _totals(records), **kept}
 
 
@@ -171,7 +173,7 @@ def _message_lines(history: Row, task: Row) -> Iterator[str]:
     if pending := _count_by_topic(history, "pending"):
         if task["state"] in UNFINISHED:
             yield f"Pending messages: {pending}"
-        elif _can_retry(task):
+        elif _can_retry(task) and not starts_over(history, task):
             yield f"Unread messages: {pending}. A retry can still receive them"
         else:
             yield f"Unread messages: {pending}"
@@ -207,6 +209,8 @@ def _advice(history: Row, task: Row, now: datetime) -> Iterator[str]:
                 yield f"{summary}. To send one:"
                 for topic in wait["topics"][:SHOWN_NAMES_MAX]:
                     yield f"  runstate send {task['id']} {shlex.quote(topic)} JSON"
+    elif starts_over(history, task):
+        yield "Its failure hook undoes these steps, so a retry starts from the first"
     elif live and _can_retry(task):
         yield "A plain retry replays the recorded steps. To run a step and all later ones again:"
         yield f"  runstate retry {task['id']} --from-step STEP"
@@ -222,6 +226,11 @@ def find_open_wait(history: Row, at: str) -> Row | None:
             if 0 <= elapsed / timedelta(milliseconds=1) < open_ms:
                 return record
     return None
+
+
+def starts_over(history: Row, task: Row) -> bool:
+    """Return whether a retry of an ended task discards its history."""
+    return "undone" in history or bool(task.get("hook", {}).get("undo"))
 
 
 def _can_retry(task: Row) -> bool:

@@ -91,8 +91,9 @@ def detail_lines(
     elif task.get("outcomeReason") == GATHER_ENDED:
         advice = "; if the gather has a name and failed, retrying the job that called it runs this one again"
         yield "Its gather ended before it did" + (advice if feature_level >= 4 else "")
-    if "input" in task:
-        yield from _block("Input", _format_json(task["input"]))
+    yield from _hook_lines(task)
+    if "input" in (kept := {**(history or {}), **task}):
+        yield from _block("Input", _format_json(kept["input"]))
     if event := task.get("lastEvent"):
         title = f"Latest application event, {age(event['createdAt'], now)} ago"
         yield from _block(title, f"{event['type']} {_format_json(event['data'])}")
@@ -108,6 +109,20 @@ def detail_lines(
     missing = task["attempt"] - sum("postponements" not in attempt for attempt in attempts)
     if missing > 0:
         yield f"Attempts: {task['attempt']}; the events of {missing} were not found"
+
+
+def _hook_lines(task: Row) -> Iterator[str]:
+    if "hookFor" in task:
+        yield f"It is the failure hook of {task['hookFor']}"
+    if hook := task.get("hook"):
+        if hook["failed"]:
+            state = f"has failed: see `runstate explain {hook['taskId']}`"
+        elif "heldUntil" in hook:
+            state = "waits for a worker that may still run a step"
+        else:
+            state = f"is job {hook['taskId']}" if "taskId" in hook else "has yet to start"
+        blocks = ". A retry has to wait until that has undone its steps" if hook["undo"] else ""
+        yield f"Its failure hook in queue {hook['queue']!r} {state}{blocks}"
 
 
 def _attempt_cells(attempt: Row, history: Row | None, now: datetime) -> tuple[object, ...]:

@@ -23,7 +23,8 @@ ERASES = " It also erases the text from events, stored responses and the audit l
 DETAILS = (
     "Their results, jobs, messages and dead letters are deleted, and budgets keep their spending. This is "
     "irreversible. It works in a full space, and while the cluster rejects new work for lack of disk space or memory. "
-    f"A run is skipped while {IN_USE} in it. Requires feature level 2."
+    f"A run is skipped while {IN_USE} in it, or while one of its jobs has an unfinished failure hook. "
+    "Requires feature level 2."
 )
 
 
@@ -93,6 +94,7 @@ def report_purge(arguments: argparse.Namespace, purge: dict[str, Any]) -> int:
 
 def _freed(purge: dict[str, Any]) -> str:
     skipped = f"; skipped {_runs(purge['skipped'])} in which {IN_USE}" if purge["skipped"] else ""
+    skipped += f", or which a failure hook in queue {purge['hookQueue']!r} needs" if "hookQueue" in purge else ""
     return f"freed {purge['freedRecords']:,} records, {purge['freedBytes']:,} bytes{skipped}"
 
 
@@ -122,11 +124,20 @@ def _run(arguments: argparse.Namespace) -> int:
         body = {"scopeId": run["id"]}
     purge = wait_until_done(space.change("POST", "/purges", body), space.get)
     if purge["skipped"] and arguments.of_run is not None:
+        _raise_for_hook(purge, f"purge run {arguments.of_run!r}")
         raise CommandError(
             f"failed to purge run {arguments.of_run!r}: {IN_USE} in it. Retry when the lease has expired, or the "
             "reservation has been settled or voided"
         )
     return report_purge(arguments, purge)
+
+
+def _raise_for_hook(purge: dict[str, Any], action: str) -> None:
+    if "hookQueue" in purge:
+        raise CommandError(
+            f"failed to {action}: a failure hook in queue {purge['hookQueue']!r} has yet to handle a job there. Repeat "
+            "the command when it has run; `runstate queues` shows whether it has a worker"
+        )
 
 
 def _erase_run(arguments: argparse.Namespace) -> int:
@@ -161,6 +172,7 @@ def _purge_tagged(arguments: argparse.Namespace) -> int:
 def _erase(space: SpaceWriter, arguments: argparse.Namespace, body: dict[str, object]) -> int:
     purge = wait_until_done(space.change("POST", "/purges", body | {"erase": True}), space.get)
     if purge["skipped"]:
+        _raise_for_hook(purge, f"erase {_runs(purge['skipped'])}")
         raise CommandError(
             f"failed to erase {_runs(purge['skipped'])}: {IN_USE} there, or a job elsewhere waits for a result. "
             "Repeat the command when the lease has expired, the reservation is settled or voided, or that job has ended"

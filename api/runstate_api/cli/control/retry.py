@@ -3,12 +3,13 @@
 import argparse
 import json
 import sys
+from collections import Counter
 from typing import TYPE_CHECKING
 
 from runstate_api.cli.client.http import ApiResponseError
 from runstate_api.cli.client.space_reader import segment
 from runstate_api.cli.client.space_writer import SpaceWriter
-from runstate_api.cli.common.history import fetch_history
+from runstate_api.cli.common.history import fetch_history, starts_over
 from runstate_api.cli.common.listing import SHOWN_NAMES_MAX, Row, positive_integer
 from runstate_api.cli.common.task_lookup import (
     UNFINISHED,
@@ -47,6 +48,12 @@ def register(commands: "Commands") -> None:
     retry.add_argument(
         "--all", action="store_true", help="retry every failed job that matches --queue, --run and --tag"
     )
+    retry.add_argument(
+        "--skip-sub-agents",
+        action="store_true",
+        help="with --all, leave out the jobs that another job has sent. That lead may have dealt with their failure, "
+        "and its own retry reopens those that it needs (requires feature level 8)",
+    )
     add_failure_options(retry, "retry")
     retry.add_argument(
         "--from-step",
@@ -64,6 +71,8 @@ def _run(arguments: argparse.Namespace) -> int:
         raise CommandError("pass either the jobs to retry or --all; `runstate failed` lists them", EXIT_USAGE)
     if arguments.from_step and len(arguments.tasks) != 1:
         raise CommandError("--from-step applies to one job's history; pass exactly one job", EXIT_USAGE)
+    if arguments.skip_sub_agents and not arguments.all:
+        raise CommandError("--skip-sub-agents applies only to --all", EXIT_USAGE)
     space = SpaceWriter.from_arguments(arguments)
     space.require_feature_level(2, "`runstate retry`")
     filters = failure_filter(arguments, space)
@@ -73,22 +82,33 @@ def _run(arguments: argparse.Namespace) -> int:
 
 
 def _retry_all(arguments: argparse.Namespace, space: SpaceWriter, filters: Row) -> int:
-    changed, skipped, body = 0, 0, filters
+    if arguments.skip_sub_agents:
+        space.require_feature_level(8, "`runstate retry --skip-sub-agents`")
+        filters = filters | {"skipSubAgents": True}
+    counts = Counter({"changed": 0, "skipped": 0})
+    body = filters
     while True:
         try:
             page = space.change("POST", "/failed-tasks/retry", body)
         except CommandError as error:
-            if not changed:
+            if not counts["changed"]:
                 raise
-            raise CommandError(f"retried {pluralize(changed, 'job')}, then failed: {error}") from None
-        changed, skipped = changed + page["changed"], skipped + page["skipped"]
+            raise CommandError(f"retried {pluralize(counts['changed'], 'job')}, then failed: {error}") from None
+        counts.update({name: value for name, value in page.items() if name != "nextCursor"})
         if page["nextCursor"] is None:
             break
         body = filters | {"cursor": page["nextCursor"]}
-    summary = f"retried {pluralize(changed, 'job')}" if changed or skipped else "no failed jobs to retry"
-    if skipped:
-        summary += f"; skipped {skipped} that cannot be retried now (`runstate retry JOB` gives the cause)"
-    return report(arguments, {"changed": changed, "skipped": skipped}, summary)
+    summary = f"retried {pluralize(counts['changed'], 'job')}" if counts.total() else "no failed jobs to retry"
+    if counts["orphans"]:
+        summary += (
+            f", including {counts['orphans']} whose lead has ended and may have dealt with the failure "
+            "(--skip-sub-agents leaves such jobs out)"
+        )
+    if counts["skipped"]:
+        summary += f"; skipped {counts['skipped']} that cannot be retried now (`runstate retry JOB` gives the cause)"
+    if counts["leftOut"]:
+        summary += f"; left out {counts['leftOut']} that another job had sent (`runstate failed` lists them)"
+    return report(arguments, dict(counts), summary)
 
 
 def _retry_named(arguments: argparse.Namespace, space: SpaceWriter, filters: Row) -> int:
@@ -124,13 +144,16 @@ def _retry_from_step(arguments: argparse.Namespace, space: SpaceWriter, filters:
     history = fetch_history(space, task)
     if history is None or not any(record["number"] >= step for record in history["records"]):
         raise CommandError(f"{failure}: it has no such step. List its steps with `runstate explain {task['id']}`")
+    if starts_over(history, task):
+        raise CommandError(f"{failure}: its failure hook undoes all its steps. Omit --from-step")
     steps = sum(record["number"] >= step and not record.get("discarded") for record in history["records"])
     pending = sum(message["state"] == "pending" for message in history["messages"])
     confirm(
         arguments,
         f"This permanently discards {pluralize(steps, 'step')} of {name}, from step {step} on, and "
         f"{pluralize(pending, 'pending message')}. The retry pays for those model calls again, repeats those steps' "
-        "side effects with new keys, and needs new messages for those waits.",
+        "side effects with new keys, and needs new messages for those waits. It replays the earlier steps as done, "
+        "even if a discarded step has undone their work.",
     )
     since = min(record["at"] for record in history["records"] if record["number"] >= step)
     children = _unfinished_children(space, task, since)  # before the new generation sends its own

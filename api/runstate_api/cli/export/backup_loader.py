@@ -29,6 +29,7 @@ from runstate_statemachine.primitives.pools.state import POOLS
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
 from runstate_statemachine.primitives.queues.state import QUEUES
 from runstate_statemachine.primitives.quotas.state import QUOTAS
+from runstate_statemachine.primitives.tasks.hooks import HOOKS
 from runstate_statemachine.primitives.timers.state import FIRINGS, TIMERS
 from runstate_statemachine.primitives.work_limits.state import LIMITS
 from runstate_statemachine.runs.state import RUNS
@@ -42,7 +43,7 @@ ON_DISK: tuple[Table[Any], ...] = (MESSAGES, ONCE, histories.HISTORIES, RECORDS,
 IN_MEMORY: tuple[Table[Any], ...] = (
     *(CLUSTER, SPACES, RUNS, LIMITS, TIMERS, FIRINGS, GROUPS, MEMBERS),
     *(QUEUES, QUOTAS, POOLS, BUDGETS, KEYS, BY_MODEL, BY_TAG, UPGRADES, SETTINGS_HISTORIES),
-    *(JOB_WAITS, CANCELLATIONS),
+    *(JOB_WAITS, CANCELLATIONS, HOOKS),
 )
 BATCH_RECORDS = 8  # batches load faster, but a record can have over 100 KB
 SIZE_BITS = 32  # a locator is a record's offset in the file, followed by its size

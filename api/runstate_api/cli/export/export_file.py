@@ -29,7 +29,7 @@ REMEMBERED = ("run", "mailbox", "timer", "schedule", "group")
 LIMIT_FIELDS = {"quota": "unitsLimit", "pool": "units", "mailboxSettings": "backlogLimit"}  # by line type
 OWN_RUN = "import-of-a-space"
 # These are passed through as raw JSON, because parsing numbers can lose digits.
-PAYLOADS = ("payload", "result", "outcome", "messages", "question")
+PAYLOADS = ("payload", "result", "outcome", "messages", "question", "input")
 OPTION_LEVELS = {JSON_NAMES[name]: level for name, level in options.LEVELS.items()}  # of tasks and schedules
 LEVEL_2_FIELDS = {"spent", "fingerprint", "label", "traceback", "paused", "earlier"}
 LEVEL_3_FIELDS = {  # by type
@@ -46,7 +46,7 @@ Line = dict[str, Any]
 
 def format_of(line: Line) -> int:
     """Return the lowest format that has this line."""
-    if line.keys() & {"ownerStep", "unstreamed"}:
+    if line.keys() & {"ownerStep", "unstreamed", "onFailure", "input", "undone"}:
         return 8
     rows = line.get("records", ())
     if any(row.keys() & {"isQuestion", "answer", "closes"} for row in rows):

@@ -5,7 +5,8 @@ with a `type` and the fields that the API needs to create it. IDs are the source
 lines. The first line describes the space and gives the number of lines, so that the importer detects truncation.
 
 Order matters. An object's dependencies come before it. Finished tasks and messages come first, then queue settings,
-then pending ones in queue order, so the importer can replay finished work through empty, unrestricted queues.
+then pending ones in queue order, so the importer can replay finished work through empty, unrestricted queues, and
+starts no failure hook.
 
 Exported: the space's settings, queues, quotas, pools and budgets with their spending, keys and earlier settings; active
 runs with their keys, tags, once results, tasks and outcomes, messages, timers, schedules, work limits and named groups
@@ -60,6 +61,7 @@ from runstate_api.cli.export.history_lines import with_histories
 from runstate_api.cli.export.line_fields import expiry, optional_time, plain, space_records, without_none
 from runstate_api.cli.export.message_lines import select_messages, selected_line
 from runstate_api.cli.export.timer_lines import timer_lines
+from runstate_api.cli.export.unfinished_hooks import refuse_unfinished_hooks
 from runstate_cluster.backup.format import BackupError, Reader
 from runstate_statemachine.core import settings_history
 from runstate_statemachine.core.context import View
@@ -126,7 +128,15 @@ SETTINGS = {
     ),
     "mailboxes.list": ("mailbox", "mailboxes", ("id", "name", "mode")),
 }
-MAILBOX_SETTINGS = ("backlogLimit", "maxAttempts", "retryDelaySeconds", "deadLetter", "requirements", "paused")
+MAILBOX_SETTINGS = (
+    "backlogLimit",
+    "maxAttempts",
+    "retryDelaySeconds",
+    "deadLetter",
+    "requirements",
+    "paused",
+    "onFailure",
+)
 
 
 def lines(machine: Machine, space_id: str, cluster_id: str, taken_at: str) -> Iterator[Line]:
@@ -168,6 +178,7 @@ def _contents(view: View) -> Iterator[Line]:
             else:
                 yield line if type_ == "mailbox" else line | earlier
     refuse_unfinished_retries(view)
+    refuse_unfinished_hooks(view)
     yield from with_histories(view, _run_lines(view, settings))
 
 

@@ -43,15 +43,18 @@ def with_histories(view: View, lines: Iterable[Line]) -> Iterator[Line]:
         exported.add(history.id)
         yield line | {"hasHistory": True}
         head = {"type": "history", "taskId": task.id, "historyId": history.public_id}
-        head |= without_none(format=history.format or None, keptUntil=_kept_until(history))
+        head |= without_none(
+            format=history.format or None, keptUntil=_kept_until(history), undone=history.undone or None
+        )
         for batch in _batches(_messages(view, history)):
             yield head | {"lastRecord": 0, "messages": batch}
         last = 0
         for batch in _batches(_records(view, history)):
             last = batch[-1]["number"]
             yield head | {"lastRecord": last, "records": batch}
-        if last < history.last_record:  # success has deleted the last records
-            yield head | {"lastRecord": history.last_record}
+        if last < history.last_record or history.input:  # success can have deleted the last records
+            kept = without_none(input=Raw(history.input) if history.input else None)
+            yield head | {"lastRecord": history.last_record} | kept
     if view.feature_level >= 5:
         _refuse_omitted(view, exported)
 

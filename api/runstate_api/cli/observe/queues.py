@@ -94,6 +94,8 @@ def blocked_by(queue: Row, now: datetime) -> str:
     held_back = queue["ready"] - sum(each["count"] for each in (*queue["needs"], *declined))
     if held_back > 0 and queue.get("partitionCount") and not queue.get("partial"):
         reasons.append(f"{held_back} held back by a partition")
+    if "pendingHooks" in queue:
+        reasons.append(f"{queue['pendingHooks']} more to come, for jobs that have ended")
     if "missingFormat" in queue:
         skipped = (
             f"its workers have skipped jobs of history format {queue['missingFormat']} for "

@@ -184,6 +184,16 @@ function generations({ work, successor }) {
   return (before || after) && banner(h`${before}${after}`, 'swap');
 }
 
+/** Links between a job that has ended and its unfinished failure hook. */
+function hookBanner({ hook, hookFor }) {
+  if (hookFor) return banner(h`This is the failure hook of ${link(to('tasks', hookFor), 'another job')}.`, 'swap');
+  if (!hook) return null;
+  const name = hook.taskId ? link(to('tasks', hook.taskId), 'failure hook') : 'failure hook';
+  const blocks = hook.undo && ' A retry has to wait until it has undone the steps, and then starts from the first.';
+  return banner(h`Its ${name} ${hook.failed ? 'has failed' : 'has yet to finish'}.${blocks}`,
+    hook.failed ? 'bad' : 'wait');
+}
+
 function outcomeBanner(work) {
   const reason = work.outcomeReason ?? work.reason;
   if (!reason) return null;
@@ -222,6 +232,7 @@ ${head(h`<span class="kind">${kind === 'task' ? 'Job' : 'Message'}</span> ${task
 ${open && statusBanner(data, onlyWaits)}
 ${waitBanners(work)}
 ${outcomeBanner(work)}
+${hookBanner(work)}
 ${generations(data)}
 ${questions && openQuestions(questions, query)}
 ${stream && streamSection(stream)}

@@ -1,6 +1,6 @@
 // Failed jobs that have not been retried: the list that several pages show, and the actions that retry them.
 // A `filter` is {scopeId, mailboxId}. Either can be absent.
-import { at, change, find, get, hasLevel2, hasLevel3, hasLevel4, hasPermission } from '../../lib/api.js';
+import { at, change, find, get, hasLevel2, hasLevel3, hasLevel4, hasLevel8, hasPermission } from '../../lib/api.js';
 import { ago } from '../../lib/clock.js';
 import { capitalize, joinNames, num, pluralize, shorten } from '../../lib/format.js';
 import { h } from '../../lib/html.js';
@@ -75,6 +75,12 @@ export function failedJobs(failures) {
 const RETRY_EFFECT = 'A retry is a new job with the same input and a fresh count of attempts.';
 const REOPENS = 'It reopens the failed steps that it waits for, and those that its named gather cancelled.';
 const FIX_FIRST = 'If the cause is in the code, fix it and restart the workers first.';
+const LEADS_DECIDE = 'That lead may have dealt with the failure, and its own retry reopens the jobs that it needs.';
+const SUB_AGENTS_FIELD = {
+  label: 'Sub-agents',
+  value: 'skip',
+  options: [['skip', 'Leave them out'], ['retry', 'Retry them too']],
+};
 
 async function retryJob(taskId) {
   const task = await get(at`tasks/${taskId}`);
@@ -109,13 +115,15 @@ function commonest(values) {
 const obstacles = (tasks) => commonest(tasks.map((task) => task.obstacle).filter(Boolean));
 
 /** Retry every matching failure, in batches. An error says how many jobs were retried before it. */
-async function retryInBatches(filter, key) {
+async function retryInBatches(filter, key, skipSubAgents) {
   let [changed, skipped, cursor, batch] = [0, 0, null, 0];
+  let leftOut = 0;
   try {
     do {
-      const body = { ...filter, ...(cursor && { cursor }) };
+      const body = { ...filter, ...(cursor && { cursor }), ...(skipSubAgents && { skipSubAgents }) };
       const response = await change('POST', 'failed-tasks/retry', body, `${key}-${batch++}`);
       [changed, skipped, cursor] = [changed + response.changed, skipped + response.skipped, response.nextCursor];
+      leftOut += response.leftOut ?? 0;
     } while (cursor);
   } catch (error) {
     if (error.status && changed) error.message += ` (${pluralize(changed, 'job was', 'jobs were')} retried first)`;
@@ -124,7 +132,8 @@ async function retryInBatches(filter, key) {
   // The retries have been applied, so a failure to read the reasons must not be reported as theirs.
   const left = skipped > 0 && (await fetchFailures(filter).catch(() => null));
   const why = left && obstacles(left.tasks);
-  return `${pluralize(changed, 'job')} retried${skipped ? `; ${num(skipped)} skipped` : ''}${why ? `: ${why}` : ''}.`;
+  const retried = `${pluralize(changed, 'job')} retried${leftOut ? `; ${num(leftOut)} left out` : ''}`;
+  return `${retried}${skipped ? `; ${num(skipped)} skipped` : ''}${why ? `: ${why}` : ''}.`;
 }
 
 async function retryFailed(filter) {
@@ -135,19 +144,24 @@ async function retryFailed(filter) {
     : filter.scopeId ? `run ${runName(filter.scopeId)}` : 'this space';
   const among = (text) => (complete ? capitalize(text) : `Among the oldest ${num(tasks.length)}, ${text}`);
   const errors = commonest(ready.map((task) => shorten(task.error, ERROR_LENGTH / 2)));
+  const subAgents = ready.filter((task) => task.parentId).length;
+  const offersSkip = hasLevel8() && (subAgents > 0 || !complete);
+  const isExact = complete && !offersSkip;
   confirmAction({
-    title: `Retry ${complete ? '' : 'up to '}${pluralize(complete ? ready.length : total, 'failed job')} in ${where}?`,
+    title: `Retry ${isExact ? '' : 'up to '}${pluralize(complete ? ready.length : total, 'failed job')} in ${where}?`,
     what: [
       RETRY_EFFECT,
       hasLevel4() && REOPENS,
       errors && among(`the errors were ${errors}.`),
       FIX_FIRST,
+      offersSkip && among(`${pluralize(subAgents, 'job was', 'jobs were')} sent by another job. ${LEADS_DECIDE}`),
       blocked.length > 0 && among(`${pluralize(blocked.length, 'job')} will be skipped: ${obstacles(blocked)}.`),
     ],
+    fields: offersSkip ? [SUB_AGENTS_FIELD] : [],
     verb: 'Retry all',
     keep: 'Cancel',
     safe: true,
-    run: (_, key) => retryInBatches(filter, key),
+    run: ([choice], key) => retryInBatches(filter, key, choice === 'skip'),
   });
 }
 

@@ -113,7 +113,7 @@ async function retryFromStep(taskId, fromStep) {
         await discardedList(taskId, steps)}`,
       'The retry pays for those model calls again, repeats those steps’ side effects with new keys, and needs new ' +
         'messages for those waits.',
-      'Steps that ended before it are replayed from the history.',
+      'Steps that ended before it are replayed as done, even if a discarded step has undone their work.',
     ],
     verb: 'Discard and retry',
     keep: 'Cancel',

@@ -1,0 +1,46 @@
+"""A move keeps a queue's failure hook, what that hook has undone, and the input of a kept history."""
+
+import pytest
+
+from runstate_api.cli.core.errors import CommandError
+from tests.api.cli.export.test_jobs import HOUR_MS, admit, end, locate, post, tasks
+from tests.api.cli.export.test_jobs import move as move
+from tests.api.support.server import served
+
+
+async def start_step(api, where, **options):
+    await post(api, "/tasks", where, taskKey="trip", input={"to": "Lisbon"})
+    taken = await admit(api, where)
+    step = {"number": 1, "kind": "step", "body": "seat"}
+    await post(api, f"/messages/{taken['messageId']}/steps", token=taken["token"], format=1, records=[step], **options)
+    return taken
+
+
+@served
+async def test_export_waits_for_an_undo_after_which_the_moved_job_starts_over(api, move):
+    where = await locate(api)
+    queue = await api.call("PATCH", f"/mailboxes/{where['mailboxId']}", {"onFailure": "UNDO"})
+    await end(api, await start_step(api, where), "nack", retry=False)
+    with pytest.raises(CommandError, match=r"unfinished failure hooks: q\.on_failure"):
+        await move(api)
+
+    run = await api.call("PUT", "/runs/runstate.hooks", {})
+    hook_queue = await api.call("PUT", "/mailboxes/by-name/q.on_failure", {})
+    api.replica.advance(1)
+    await end(api, await admit(api, {"scopeId": run["id"], "mailboxId": hook_queue["id"]}))
+    await move(api, format_=8)
+    moved_queue = await api.call("PUT", "/mailboxes/by-name/q", {})
+    assert moved_queue["onFailure"] == queue["onFailure"]
+    failed = (await tasks(api))["trip"]
+    assert "hook" not in failed
+    retried = await post(api, f"/tasks/{failed['id']}/retry")
+    assert (await api.call("GET", f"/tasks/{retried['taskId']}/steps"))["recordCount"] == 0
+
+
+@served
+async def test_kept_history_keeps_its_input(api, move):
+    await end(api, await start_step(api, await locate(api), keepMs=HOUR_MS))
+    await move(api, format_=8)
+    api.key = await api.make_key("read", "content")
+    history = await api.call("GET", f"/tasks/{(await tasks(api))['trip']['id']}/steps?bodies=true")
+    assert history["input"] == {"to": "Lisbon"}
