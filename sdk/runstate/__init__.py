@@ -92,6 +92,7 @@ from runstate.verbs.job_status import JobStatus, WaitsFor
 from runstate.verbs.job_steps import JobStep, StepContent, ToolCall
 from runstate.verbs.jobs import Job, Question
 from runstate.verbs.once import OnceFunction
+from runstate.verbs.queues.failures import Failure
 from runstate.verbs.queues.queue import Queue
 from runstate.verbs.queues.replay_check import ReplayProblem, ReplayReport
 from runstate.verbs.queues.retries import Backoff
@@ -209,6 +210,7 @@ __all__ = [
     "DivergedError",
     "Duration",
     "EventsAPI",
+    "Failure",
     "GroupHandle",
     "GroupsAPI",
     "InternalError",

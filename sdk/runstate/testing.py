@@ -48,9 +48,10 @@ from runstate._session.session import Session, all_sessions
 from runstate.errors import ConfigError
 from runstate.handles.clients import AsyncRunstate
 from runstate.units import Duration, check_count, parse_duration
+from runstate.verbs.durable.fake_failure import failure
 from runstate.verbs.durable.fake_job import EmittedEvent, FakeJob, job
 
-__all__ = ["EmittedEvent", "FakeJob", "Server", "job", "server"]
+__all__ = ["EmittedEvent", "FakeJob", "Server", "failure", "job", "server"]
 
 
 class Server:

@@ -28,7 +28,13 @@ async def purge_run(space: Space, scope_id: str, erase: bool = False) -> None:
         if is_missing_run(error, scope_id) and not erase:  # its events can no longer be found
             return
         raise
-    if (await _wait(space, reply.body))["skipped"]:
+    purge = await _wait(space, reply.body)
+    if "hookQueue" in purge:
+        raise ConflictError(
+            f"failed to purge run {scope_id}: a failure hook in queue {purge['hookQueue']!r} has yet to handle one of "
+            "its jobs; retry when it has run. `runstate queues` shows whether it has a worker"
+        )
+    if purge["skipped"]:
         raise ConflictError(
             f"failed to purge run {scope_id}: a client still holds a lease or a budget reservation in it, or a job "
             "elsewhere waits for its results; retry when the lease has expired, the reservation has been settled or "

@@ -195,6 +195,8 @@ async def _as_arguments(space: Space, fields: Mapping[str, Any]) -> dict[str, An
     if "limitMinor" in fields:
         return _budget_arguments(fields)
     arguments = {"attempts": fields["maxAttempts"]} if "maxAttempts" in fields else {}
+    if "onFailure" in fields:
+        arguments["on_failure"] = fields["onFailure"].lower()
     if "requirements" in fields:
         needs = fields["requirements"] or {}
         arguments["slots"] = _only([_units(needed) for needed in needs.get("pools", ())])

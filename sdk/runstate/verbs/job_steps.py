@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, nullcontext
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import Any, Literal
 
 from runstate._operations.durable.history.content import read_contents
-from runstate._operations.durable.history.store import read_pages
+from runstate._operations.durable.history.rules import HANDLER, Record
+from runstate._operations.durable.history.store import decode_body, read_pages
+from runstate._operations.durable.state.step_keys import step_key
 from runstate._runtime.reporting import report_once
 from runstate._runtime.timestamps import from_rfc3339
 from runstate._session.session import Space
@@ -76,6 +78,7 @@ class JobStep:
         cost: What a model call was charged in dollars, such as `"0.0004"`. `None` unless its meter has a budget.
         content: What it has recorded. `None` without `content=True`, or if the job's success has deleted it.
         answered_by: The `by` of a wait's answer, or `None`.
+        key: In a `Failure`, the step's idempotency key, which it saw as `context().key`. Otherwise `None`.
     """
 
     number: int
@@ -90,6 +93,7 @@ class JobStep:
     cost: str | None
     content: StepContent | None = None
     answered_by: str | None = field(default=None, metadata={OMIT_NONE: True})
+    key: str | None = field(default=None, metadata={OMIT_NONE: True})
 
 
 @contextmanager
@@ -124,6 +128,20 @@ async def read_steps(space: Space, task_id: str, *, content: bool) -> list[JobSt
             "deleted content",
         )
     return [_job_step(row, contents.get(row["number"])) for row in listed]
+
+
+async def read_steps_to_undo(space: Space, task_id: str, proof: Mapping[str, Any]) -> list[JobStep]:
+    """Return the steps with their keys and contents, newest first. `proof` has the token of the hook's job."""
+    pages = [page async for page in read_pages(space, task_id, bodies="true", **proof)]
+    rows = [row for page in pages for row in page["records"] if row["kind"] in ("step", "outcome", "part")]
+    contents = await asyncio.to_thread(read_contents, rows, [], space.session.config.payload_store, strict=True)
+    steps = []
+    for row in reversed(rows):
+        if row["kind"] == "step" and not row.get("discarded"):
+            start = Record(row["number"], "step", HANDLER, decode_body(row["body"]) or {})
+            key = step_key(pages[0]["historyId"], start)
+            steps.append(replace(_job_step(row, contents[row["number"]]), key=key))
+    return steps
 
 
 def _content(fields: Mapping[str, Any]) -> StepContent:

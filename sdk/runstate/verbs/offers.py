@@ -6,13 +6,30 @@ from collections.abc import Mapping
 from typing import Any
 
 from runstate._session.session import Space
+from runstate._transport.encoding import drop_none, quote_segment
 from runstate.errors import ConflictError, NotFoundError
 
 NO_STEP = 1_000_000  # beyond the last record of any history
 
 
+async def offer_at_once(space: Space, task_id: str, message: Mapping[str, Any], queue_name: str) -> bool:
+    """Return whether the job has read the message or can still read it. A `queue_name` is checked. Needs level 8."""
+    body = {**message, "offer": True, **drop_none(queue=queue_name or None)}
+    try:
+        await space.request("POST", f"/tasks/{quote_segment(task_id)}/send", body)
+    except NotFoundError as error:
+        if "otherQueue" in error.details:
+            raise
+        return False
+    except ConflictError as error:
+        if "reason" in error.details:  # the job has ended, or has closed the topic
+            return False
+        raise
+    return True
+
+
 async def offer_message(space: Space, task_id: str, message: Mapping[str, Any], *, has_ended: bool) -> bool:
-    """Return whether the job has read the message or can still read it.
+    """Like `offer_at_once`, at feature level 7.
 
     A job that ends just after the caller has read its state keeps the message, as if it had ended just after this call.
     """

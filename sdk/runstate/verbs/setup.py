@@ -25,6 +25,7 @@ from runstate.verbs.runs import Verbs
 T = TypeVar("T")
 
 REQUIREMENTS = ("slots", "limit", "budget")
+HOOK_KINDS = ("notify", "undo", "none")
 
 Settings = Mapping[str, Mapping[str, Any]]  # by resource name
 Budgets = Mapping[str, Amount | Mapping[str, Any]]
@@ -46,21 +47,27 @@ class _QueueSettings:
 
     attempts: int | None
     requirements: JobRequirements | None
+    on_failure: str | None
 
     async def to_wire(self, space: Space) -> dict[str, Any]:
+        if self.on_failure is not None:
+            await space.require_feature_level(8, "on_failure")
         needs = None if self.requirements is None else await self.requirements.to_wire(space) or {}
-        return drop_none(maxAttempts=self.attempts, requirements=needs)
+        return drop_none(maxAttempts=self.attempts, requirements=needs, onFailure=self.on_failure)
 
 
-def queues(attempts: int | None = None, **required: Any) -> _QueueSettings:
+def queues(attempts: int | None = None, on_failure: str | None = None, **required: Any) -> _QueueSettings:
     """Validate one entry of `queues=`."""
     if unknown := [key for key in required if key not in REQUIREMENTS]:
         raise ConfigError(
-            f"{unknown[0]!r} is not a setting that the cluster stores; use attempts, slots, limit or budget"
+            f"{unknown[0]!r} is not a setting that the cluster stores; use attempts, slots, limit, budget or on_failure"
         )
+    if on_failure not in (None, *HOOK_KINDS):
+        raise ConfigError(f"on_failure: must be 'notify', 'undo' or 'none', not {on_failure!r:.80}")
     return _QueueSettings(
         None if attempts is None else check_attempts(attempts),
         JobRequirements.from_arguments(*map(required.get, REQUIREMENTS)) if required else None,
+        None if on_failure is None else on_failure.upper(),
     )
 
 
@@ -135,6 +142,7 @@ class SetupVerbs(Verbs):
                 `budget`. A plain amount means `{"limit": amount}`.
             queues: Maps each queue's name to its `attempts`, `slots`, `limit` and `budget`, as in `queue`. The last
                 three are set together: if any is given, even as `None`, the queue requires only those given.
+                `on_failure` is the kind of its failure hook: `"notify"`, `"undo"` or `"none"`.
             update: Whether to change existing resources to these settings, for all workers at once. Code that declares
                 the earlier settings keeps running, with one warning. A change requires feature level 2.
 

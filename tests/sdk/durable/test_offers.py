@@ -9,10 +9,18 @@ from pydantic import BaseModel
 import runstate
 import runstate.testing
 from runstate import ConfigError, NotFoundError, ResultTooLargeError, areceive
+from runstate._session.session import Space
 from tests.sdk.durable.scene import define, wait_for
 from tests.sdk.support.workers import serving
 
 pytestmark = pytest.mark.usefixtures("replay_clock")
+
+
+@pytest.fixture(params=[7, 8], ids="level {}".format)
+def client(request, name):
+    """From level 8, the cluster decides about an offer. Below it, the SDK does."""
+    with runstate.testing.server(feature_level=request.param) as server:
+        yield server.client(run=name)
 
 
 class FollowUp(BaseModel):
@@ -91,3 +99,13 @@ def test_replay_gets_the_first_answer_but_a_fake_job_asks_the_cluster(scene):
     other.cancel()
     scene.job.send("ok", True)
     assert scene.finish() == [True, False]
+
+
+@pytest.mark.parametrize("client", [8], indirect=True)
+def test_offer_is_one_request(scene, monkeypatch):
+    scene.start(partial(areceive, "ok"))
+    paths = []
+    request = Space.request
+    monkeypatch.setattr(Space, "request", lambda *call, **options: paths.append(call[2]) or request(*call, **options))
+    assert scene.job.offer("more", "text")
+    assert paths == [f"/tasks/{scene.job.id}/send"]

@@ -101,7 +101,7 @@ def test_drop_block_is_added_only_where_it_applies(case):
 
 @pytest.mark.parametrize(("text", "body"), cases("durable", "bodies"))
 def test_reads_a_stored_body(text, body):
-    assert store._decode(text) == body
+    assert store.decode_body(text) == body
 
 
 @each("keys")

@@ -35,7 +35,7 @@ CHARGE_WAIT_SECONDS = 1.0  # how long a shutdown waits for the budget charges of
 STARVED_SECONDS = 10.0  # how long a shutdown lets other workers start the tasks that a handler waits for
 
 CANCELLED = StoppedError("its task was cancelled")
-_RUN_ENDED = StoppedError("its run has ended")
+RUN_ENDED = StoppedError("its run has ended")
 
 logger = logging.getLogger("runstate")
 
@@ -74,6 +74,10 @@ class Consumer:
     def has_ended(self, error: RunstateError) -> bool:
         """Return whether a poll failed because the run has ended."""
         return isinstance(error, StoppedError)
+
+    def can_rejoin(self, error: RunstateError) -> bool:
+        """Return whether the next poll may succeed, because `locate` will return another run."""
+        return False
 
     def expects_end(self) -> bool:
         """Return whether the end of the run is no news to the program."""
@@ -115,8 +119,10 @@ class Consumer:
             try:
                 batch = await run_async(self._intake.next(), withdraw_all)
             except Exception as error:
+                if isinstance(error, RunstateError) and self.can_rejoin(error):
+                    continue
                 if isinstance(error, RunstateError) and self.has_ended(error):
-                    self._stop.set(_RUN_ENDED)
+                    self._stop.set(RUN_ENDED)
                 else:
                     self._fail(error)
                 return
@@ -174,9 +180,7 @@ class Consumer:
         count = sum(not (received.is_reporting or received.lease.ended) for received, _ in self._working.values())
         text = f"worker of queue {self._name!r} is stopping because {reason or 'the program asked it to'}"
         text += f"; waiting for {count} running job{'s' * (count > 1)}" if count else ""
-        expected = (
-            reason is None or (reason is CANCELLED and not count) or (reason is _RUN_ENDED and self.expects_end())
-        )
+        expected = reason is None or (reason is CANCELLED and not count) or (reason is RUN_ENDED and self.expects_end())
         (logger.info if expected else report)(text)
 
     async def _drain(self, seconds: float) -> None:

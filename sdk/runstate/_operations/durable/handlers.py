@@ -149,7 +149,8 @@ async def _note_failure(call: DurableCall, error: BaseException) -> None:
         report(
             f"job {job_id} failed after it had only replayed its history. A response or an error that a step follows "
             f"is final. If one is the cause, find it with `runstate explain {job_id} --content`, and retry with "
-            "--from-step. If the handler's code is the cause, fix it and retry without that option."
+            "--from-step, from the first step that the job has undone if there is one. If the handler's code is the "
+            "cause, fix it and retry without that option."
         )
     elif isinstance(error, RetryLater):
         report_once(

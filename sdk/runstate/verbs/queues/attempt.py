@@ -26,6 +26,7 @@ from runstate._operations.consuming.delays import RetryLater
 from runstate._operations.consuming.deliveries import LeasedMessage, format_error
 from runstate._operations.consuming.django import call_and_close
 from runstate._operations.consuming.handlers import await_handler, call_handler
+from runstate._operations.consuming.hook_hold import HookHold
 from runstate._operations.consuming.verdicts import Verdict, classify, follows_failed_job
 from runstate._operations.durable.engine import stored_values
 from runstate._operations.durable.engine.calls import run_blocking
@@ -114,6 +115,8 @@ class Attempt(CallHooks):
             store = Store(job, durable.version, durable.keep_ms, build=build, is_agent=durable.is_agent)
             seconds = (self._policy.backoff or DEFAULT_BACKOFF).delay(task["attempt"])
             self._durable = Execution(job, store, durable, stopping, backoff_seconds=seconds)
+        self._is_in_handler = False
+        self._hook_hold = HookHold(received, self._is_running) if "hasHook" in task else None
         self._checks_replay = check_replay and durable is not None
         # The consumer renews the lease. Only a history, budgets, a timer and a lost lease need the private loop.
         has_budget = task["reservations"] or queue.settings.requirements.budget is not None
@@ -199,7 +202,7 @@ class Attempt(CallHooks):
             run_blocking(stored_values.load_recorded(self._durable, blocking=True))
         data = payloads.unpack(self._store, self._received.message["payload"], self.context.signal)
         input = self._decode_input(data)
-        with call_tracking.calling(self._handler) as returned:
+        with self._in_handler(), call_tracking.calling(self._handler) as returned:
             if self._durable is None:
                 return returned(call_handler(loop, self._handler, input))
 
@@ -213,12 +216,24 @@ class Attempt(CallHooks):
             await stored_values.load_recorded(self._durable, blocking=False)
         data = await payloads.aunpack(self._store, self._received.message["payload"], self.context.signal)
         input = self._decode_input(data)
-        with call_tracking.calling(self._handler) as returned:
+        with self._in_handler(), call_tracking.calling(self._handler) as returned:
             if self._durable is None:
                 return returned(await await_handler(self._handler(input)))
             return returned(
                 await run_handler(self._durable, lambda: await_handler(self._handler(input)), blocking=False)
             )
+
+    @contextmanager
+    def _in_handler(self) -> Iterator[None]:
+        self._is_in_handler = True
+        try:
+            yield
+        finally:
+            self._is_in_handler = False
+
+    def _is_running(self) -> bool:
+        """Return whether the handler or a step is running. A step in a thread can outlast its handler."""
+        return self._is_in_handler or bool(self._durable and self._durable.routines)
 
     def _decode_input(self, data: Any) -> Any:
         if self._durable is not None:
@@ -340,6 +355,8 @@ class Attempt(CallHooks):
                 fields["decline"] = await builds.decline_fields(self._durable)
             with self._durable.store.lock:
                 fields["written"] = self._durable.store.flush()
+        if self._hook_hold is not None:
+            await self._hook_hold.precede_outcome()
         await self._received.give_up(error, remedy=self._job.remedy, **fields)
 
     def _source_of(self, error: BaseException) -> str | None:

@@ -6,6 +6,7 @@ import math
 from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping
 from contextlib import ExitStack, nullcontext
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
 
 from runstate._operations.consuming.delays import parse_delay
@@ -23,6 +24,7 @@ from runstate.signals import Flag
 from runstate.units import Duration, check_count, parse_duration
 from runstate.verbs.declarations import check_attempts, lease_seconds, parse_ttl_ms
 from runstate.verbs.queues.executor import hook_thread_pools, install_executor
+from runstate.verbs.queues.hook_queues import define_hook
 from runstate.verbs.queues.options import JobOptions
 from runstate.verbs.queues.queue import AsyncQueue, BlockingQueue, OpenQueue, Queue, Settings, with_handler
 from runstate.verbs.queues.redefinitions import ServedQueue
@@ -214,6 +216,7 @@ class QueueVerbs(Verbs):
             ),
             fail_at_cap,
             grace_seconds,
+            partial(define_hook, self.agent),
         )
         queue = OpenQueue(self._run, name, settings)
         _warn_if_history_expires(queue)
@@ -306,8 +309,9 @@ class QueueVerbs(Verbs):
 
         Args:
             concurrency: The number of jobs to run at once for each queue. Overrides the queues' own settings.
-            queues: The queues to serve. Defaults to all that were defined with a handler through this client. The
-                worker then also adopts a handler that replaces one of theirs, as in a notebook.
+            queues: The queues to serve, together with their failure hooks. Defaults to all that were defined with a
+                handler through this client. The worker then also adopts a handler that replaces one of theirs, as in a
+                notebook.
             signal: An `asyncio.Event` or `threading.Event` that stops the worker.
             shutdown_timeout: How long to wait for running jobs when stopping. They then return to the queue without
                 using an attempt. By default, there is no limit.
@@ -418,6 +422,8 @@ class QueueVerbs(Verbs):
     async def _choose(self, verb: str, queues: Iterable[Queue[Any, Any]] | None) -> list[Queue[Any, Any]]:
         """Return the queues whose handlers will run. Raises ConfigError."""
         chosen = list(self._run.space.session.served.values() if queues is None else queues)
+        hooks = (queue.hook for queue in chosen if isinstance(queue, Queue) and queue.hook is not None)
+        chosen += [hook for hook in hooks if hook not in chosen]
         if not chosen:
             raise ConfigError(f'{verb}: no queue has a handler; define one with @runstate.queue("name")')
         for queue in chosen:

@@ -26,9 +26,12 @@ async def list_failed(space: Space, locate: Locate, tag: str | None) -> list[Tas
         query["cursor"] = page["nextCursor"]
 
 
-async def retry_failed(space: Space, locate: Locate, tag: str | None) -> int:
+async def retry_failed(space: Space, locate: Locate, tag: str | None, skip_sub_agents: bool) -> int:
     """Retry every failed task that can be retried, and return their number."""
     body = await _filter(space, locate, tag, "retrying failed jobs")
+    if skip_sub_agents:
+        await space.require_feature_level(8, "skip_sub_agents=")
+        body["skipSubAgents"] = True
     retried, cursor = 0, None
     while True:
         page = (await space.request_with_backoff("POST", "/failed-tasks/retry", body | drop_none(cursor=cursor))).body

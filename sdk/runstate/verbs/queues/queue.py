@@ -17,7 +17,7 @@ import functools
 import secrets
 import sys
 import warnings
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Callable, Coroutine, Iterable, Mapping
 from dataclasses import dataclass
 from datetime import tzinfo
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, overload
@@ -56,6 +56,7 @@ from runstate.verbs.jobs import (
 )
 from runstate.verbs.question_rows import list_questions
 from runstate.verbs.queues import failed_jobs, schedules
+from runstate.verbs.queues.failures import HOOKS_RUN
 from runstate.verbs.queues.gather import GatherCall
 from runstate.verbs.queues.gather_group import Group
 from runstate.verbs.queues.gather_step import GatherStep
@@ -70,6 +71,7 @@ from runstate.verbs.wrapper import check_function
 
 I = TypeVar("I")  # noqa: E741  the input of a job
 R = TypeVar("R")
+H = TypeVar("H", bound=Callable[..., Any])
 
 PRIORITY_MAX = 1_000_000
 
@@ -92,7 +94,7 @@ class Settings:
     """The validated settings of a queue.
 
     `attempts`, `lease_seconds` and `outage_grace` are None if this definition does not declare them, and
-    `durable` unless the queue is durable.
+    `durable` unless the queue is durable. `define_hook` returns the queue of a failure hook, in the same client.
     """
 
     requirements: JobRequirements
@@ -104,10 +106,20 @@ class Settings:
     durable: ExecutionSettings | None
     fail_at_cap: bool | None
     outage_grace: float | None
+    define_hook: Callable[[HookOf, Mapping[str, Any]], Queue[Any, Any]]
 
     @property
     def is_agent(self) -> bool:
         return self.durable is not None and self.durable.is_agent
+
+
+@dataclass(frozen=True)
+class HookOf:
+    """What a queue is the failure hook of. `function` is the program's."""
+
+    queue: Queue[Any, Any]
+    function: Callable[..., Any]
+    undo: bool
 
 
 class Queue(Generic[I, R]):
@@ -120,6 +132,7 @@ class Queue(Generic[I, R]):
     Attributes:
         name: The queue's name.
         handler: The undecorated function, or `None` for a queue that only sends jobs.
+        hook: The queue of its `on_failure` hook, or `None`. Its `failed` and `retry_failed` cover the hook's jobs.
     """
 
     def __init__(self, run: Run, name: str, settings: Settings, handler: Callable[[I], Any] | None = None) -> None:
@@ -128,6 +141,8 @@ class Queue(Generic[I, R]):
         self.run = run
         self.settings = settings
         self.handler = handler
+        self.hook: Queue[Any, Any] | None = None
+        self.hook_of: HookOf | None = None
         self.codecs = JobCodecs() if handler is None else JobCodecs(input_codec(handler), result_codec(handler))
         if handler is not None:
             functools.update_wrapper(self, handler, updated=())
@@ -183,6 +198,41 @@ class Queue(Generic[I, R]):
             failed = set[str]()
             job_id, queue_id = await self._sending(run, task, order, failed).asend()
         return Job(run.space, job_id, queue_id, self.codecs, had_failed=job_id in failed)
+
+    @overload
+    def on_failure(self, hook: H, *, undo: bool = False, **options: Any) -> H: ...
+
+    @overload
+    def on_failure(self, hook: None = None, *, undo: bool = False, **options: Any) -> Callable[[H], H]: ...
+
+    def on_failure(self, hook: Any = None, *, undo: bool = False, **options: Any) -> Any:
+        """Decorate the function that gets a `Failure` for each job that fails for good, is cancelled or expires.
+
+        The hook is an agent on the queue `<name>.on_failure`, which `serve` runs together with this one. It works in
+        the worker's run, because that of the job may have ended. The cluster remembers that this queue has a hook,
+        until `setup` removes it. Requires feature level 8.
+
+        Args:
+            hook: A synchronous or async function that takes the `Failure`. It is returned unchanged.
+            undo: Whether the hook undoes the job's steps. It then gets them. A retry of the job is refused until the
+                hook has succeeded, and then starts from the first step, with new keys.
+            **options: Those of `agent`, except `key`, `label`, `ttl`, `partition`, `per_partition`, `keep_history` and
+                `stream`.
+
+        Raises:
+            ConfigError: An argument is invalid, this queue has no handler or already has another hook, or it has no
+                steps to undo because it is not durable.
+            ConflictError: On first use, the queue has another value of `undo`, or `setup` has declared it without a
+                hook.
+
+        Example:
+            @book.on_failure(undo=True)
+            def apologize(failure: runstate.Failure[Order]) -> None: ...
+        """
+        if hook is None:
+            return functools.partial(self.on_failure, undo=undo, **options)
+        self.hook = self.settings.define_hook(HookOf(self, hook, undo), options)
+        return hook
 
     def job(self, id: str, *, within: Verbs | Omitted = OMITTED) -> Job[R]:
         """Return a handle for the job with this ID, without sending a request.
@@ -305,20 +355,22 @@ class Queue(Generic[I, R]):
         errors = [await ajob_error(self.run.space, self.codecs, task) for task in tasks]
         return [error for error in errors if isinstance(error, TaskFailedError)]
 
-    def retry_failed(self, *, tag: str | None = None) -> int:
+    def retry_failed(self, *, tag: str | None = None, skip_sub_agents: bool = False) -> int:
         """Retry the jobs that `failed` lists, and return how many were retried. Jobs of ended runs are skipped.
 
         Args:
             tag: As for `failed`.
+            skip_sub_agents: Whether to leave out the jobs that another job has sent. That lead may have dealt with
+                their failure, and its own retry reopens those that it needs. Requires feature level 8.
 
         Raises:
-            ConfigError: The cluster is at feature level 1.
+            ConfigError: The cluster's feature level is too low.
         """
-        return run_sync(failed_jobs.retry_failed(self.run.space, self._locator(), tag))
+        return run_sync(failed_jobs.retry_failed(self.run.space, self._locator(), tag, skip_sub_agents))
 
-    async def aretry_failed(self, *, tag: str | None = None) -> int:
+    async def aretry_failed(self, *, tag: str | None = None, skip_sub_agents: bool = False) -> int:
         """Async version of `retry_failed`."""
-        return await run_async(failed_jobs.retry_failed(self.run.space, self._locator(), tag))
+        return await run_async(failed_jobs.retry_failed(self.run.space, self._locator(), tag, skip_sub_agents))
 
     @overload
     def gather(
@@ -473,6 +525,8 @@ class Queue(Generic[I, R]):
 
     def _encode(self, input: I) -> tuple[str, Any]:
         """Return a job's key and its input as JSON. Raises ConfigError."""
+        if self.hook_of is not None:
+            raise ConfigError(f"queue {self.name!r} gets its jobs from the cluster; to test it, use `testing.failure`")
         self.codecs.check()
         served = self.run.space.session.served.get((self.run, self.name), self)
         if self.handler is not None and served.handler is not self.handler:
@@ -516,6 +570,9 @@ class Queue(Generic[I, R]):
             run.raise_if_stopped()
         needs = drop_none(requirements=await self.settings.requirements.to_wire(space))
         declared = drop_none(maxAttempts=self.settings.attempts, **(needs if self.handler is not None else {}))
+        if self.hook is not None and self.hook.hook_of is not None:
+            await space.require_feature_level(8, f"on_failure of queue {self.name!r}")
+            declared["onFailure"] = "UNDO" if self.hook.hook_of.undo else "NOTIFY"
         queue = await declare(space, "mailboxes", self.name, declared)
         replaced = "requirements" in queue.get("replaced", ())
         has_delay = bool(queue.get("retryDelaySeconds"))
@@ -528,7 +585,8 @@ class Queue(Generic[I, R]):
         return [question_of(row, asking_job(space, row, self.codecs)) for row in rows]
 
     def _locator(self) -> Locate:
-        return functools.partial(self.address, self.run.current(), may_have_ended=True)
+        run = self.run.current() if self.hook_of is None else Run(self.run.space, HOOKS_RUN)
+        return functools.partial(self.address, run, may_have_ended=True)
 
     async def _destination(self, run: Run, *, may_have_ended: bool = False) -> Address:
         """Like `address`, for sending jobs. Raises ConfigError if the cluster lacks a feature that they need."""
@@ -644,6 +702,7 @@ def with_handler(queue: Queue[Any, Any], handler: Callable[[Any], Any]) -> Queue
         )
     kind: type[Queue[Any, Any]] = AsyncQueue if is_async(handler) else BlockingQueue
     created = kind(queue.run, queue.name, queue.settings, handler)
+    created.hook_of = queue.hook_of
     queue.run.space.session.served[queue.run, queue.name] = created
     for notify in list(ON_DEFINITION):
         notify(created)

@@ -9,12 +9,13 @@ from dataclasses import replace
 from typing import Any
 from weakref import WeakValueDictionary
 
-from runstate._operations.consuming.consumer import CANCELLED, Consumer
+from runstate._operations.consuming.consumer import CANCELLED, RUN_ENDED, Consumer
 from runstate._operations.consuming.deliveries import LeasedMessage, Source
 from runstate._operations.durable.history import store
 from runstate._operations.job_context import JobContext
 from runstate._runtime.loop import running_loop
 from runstate._runtime.reporting import report, report_once
+from runstate._runtime.shutdown import Event
 from runstate._session.session import Space
 from runstate.errors import RunstateError, StoppedError
 from runstate.signals import AnyOf, Flag, Signal
@@ -22,6 +23,7 @@ from runstate.units import Duration
 from runstate.verbs.declarations import declare_agent_attempts
 from runstate.verbs.jobs import Address
 from runstate.verbs.queues.attempt import Attempt
+from runstate.verbs.queues.failures import HOOKS_RUN
 from runstate.verbs.queues.queue import Queue
 from runstate.verbs.queues.redefinitions import ServedQueue
 from runstate.verbs.runs import USE, Run, Use, run_info
@@ -49,9 +51,10 @@ async def serve(
     loop = running_loop()
     served: dict[Consumer, str | None] = {}
     entered = Entered()
-    consumers = [
-        _QueueConsumer(queue, concurrency, stop, served, entered, reuse_threads, check_replay) for queue in queues
-    ]
+    consumers = []
+    for each in queues:
+        kind = _QueueConsumer if each.queue.hook_of is None else _HookConsumer
+        consumers.append(kind(each, concurrency, stop, served, entered, reuse_threads, check_replay))
     serving = [loop.create_task(consumer.run(stop, shutdown_timeout)) for consumer in consumers]
     try:
         await asyncio.wait(serving, return_when=asyncio.FIRST_EXCEPTION)
@@ -168,3 +171,33 @@ class _QueueConsumer(Consumer):
 
     def expects_end(self) -> bool:
         return self._run.end_requested
+
+
+class _HookConsumer(_QueueConsumer):
+    """Polls the run of the hooks, but works in the worker's run, and stops when that ends."""
+
+    _polled: Run | None = None
+
+    async def run(self, stop_event: Event | None, shutdown_timeout: Duration | None) -> None:
+        remove = self._run.signal.add_callback(lambda: self._stop.set(RUN_ENDED))
+        try:
+            with self._run.monitor():
+                await super().run(stop_event, shutdown_timeout)
+        finally:
+            remove()
+
+    async def locate(self) -> Source:
+        assert self._queue.hook_of is not None
+        await self._queue.hook_of.queue.address(self._run)  # this declares the hook
+        source = await super().locate()
+        self._polled = self._polled or Run(self._run.space, HOOKS_RUN)
+        return replace(source, scope_id=await self._polled.id())
+
+    def can_rejoin(self, error: RunstateError) -> bool:
+        """An operator can stop the run of the hooks to give them up. The next hook starts a new one."""
+        if self._polled is None or self._run.signal.is_set():
+            return False
+        if not (isinstance(error, StoppedError) or self._polled.note_if_purged(error)):
+            return False
+        self._polled = None
+        return True

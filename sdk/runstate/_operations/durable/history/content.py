@@ -30,16 +30,17 @@ def shorten(text: str, limit: int) -> str:
 
 
 def read_contents(
-    records: Sequence[Fields], messages: Sequence[Fields], payload_store: str | None = None
+    records: Sequence[Fields], messages: Sequence[Fields], payload_store: str | None = None, *, strict: bool = False
 ) -> dict[int, dict[str, Any]]:
     """Return the content of each model call, step and wait that still has any, by its number.
 
     The arguments are the rows of a history with its bodies. A content has those of the fields of `StepContent` that are
-    set, with their JSON names. The newest come first, because they matter most if the total is too large.
+    set, with their JSON names. The newest come first, because they matter most if the total is too large. With
+    `strict`, a failure of the payload store is raised.
     """
     live = {row["number"]: row for row in records if "body" in row}
     outcomes = {row["ends"]: row for row in live.values() if "ends" in row}
-    reader, sent = _Reader(live, payload_store), {message["number"]: message for message in messages}
+    reader, sent = _Reader(live, payload_store, strict=strict), {message["number"]: message for message in messages}
     contents = {}
     for number, row in reversed(live.items()):
         try:
@@ -64,8 +65,9 @@ def read_contents(
 
 
 class _Reader:
-    def __init__(self, rows: Mapping[int, Fields], payload_store: str | None) -> None:
+    def __init__(self, rows: Mapping[int, Fields], payload_store: str | None, *, strict: bool) -> None:
         self._payload_store = payload_store
+        self._is_strict = strict
         self._store_failure: str | None = None  # each further read would take as long to fail
         self._rows = rows
         self._left = TOTAL_BYTES_MAX
@@ -97,6 +99,8 @@ class _Reader:
         try:
             return {"result": payloads.unpack(self._payload_store, reference)}
         except RunstateError as error:
+            if self._is_strict:
+                raise
             if self._payload_store is not None and isinstance(error, (ConfigError, UnavailableError)):
                 self._store_failure = error.message
             return {"omitted": error.message}

@@ -180,7 +180,7 @@ class Store:
                 heads[-1][1].append(row["body"])
         with self.lock:
             for row, parts in heads:
-                if (body := _decode("".join(parts))) is None:  # its worker died between two parts
+                if (body := decode_body("".join(parts))) is None:  # its worker died between two parts
                     self._discard(range(row["number"], row["number"] + len(parts)))
                     continue
                 self._add(_record(row, body, parts))
@@ -556,7 +556,7 @@ def _encode(body: Fields) -> str:
     return base64.b64encode(compressor.compress(data) + compressor.flush()).decode()
 
 
-def _decode(text: str) -> Fields | None:
+def decode_body(text: str) -> Fields | None:
     """Return a body, or None if its last parts are missing."""
     stream = zlib.decompressobj()
     data = stream.decompress(base64.b64decode(text))

@@ -1,0 +1,73 @@
+"""A made-up `Failure`, with which a unit test calls a failure hook. `runstate.testing` exports it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from datetime import datetime, timezone
+from typing import Any, Literal, TypeVar
+
+from runstate._values.codec import PLAIN
+from runstate.errors import ConfigError
+from runstate.keys import check_name
+from runstate.verbs.job_steps import JobStep, StepContent
+from runstate.verbs.queues.failures import Failure
+
+I = TypeVar("I")  # noqa: E741
+
+REASONS = {"failed": "RuntimeError: a made-up failure", "cancelled": "cancelled", "expired": "deadline"}
+
+
+def failure(
+    input: I,
+    *,
+    state: Literal["failed", "cancelled", "expired"] = "failed",
+    reason: str | None = None,
+    budget: str | None = None,
+    tags: Mapping[str, str] | None = None,
+    steps: Sequence[str | tuple[str, Any]] = (),
+) -> Failure[I]:
+    """Return a `Failure` to call a hook with. Inside `job()`, that needs no server.
+
+    Args:
+        input: The input of the job that has ended.
+        state: How it has ended.
+        reason: Its error or reason. By default, it is a typical one for the state.
+        budget: The budget that has refused it.
+        tags: The tags of its run.
+        steps: Its steps in the order in which they ran: a name with a result for one that has succeeded, or only a
+            name for one that was cut off. Their keys are `"test-step-1"`, `"test-step-2"` and so on.
+
+    Raises:
+        ConfigError: An argument is invalid.
+
+    Example:
+        with runstate.testing.job():
+            apologize(runstate.testing.failure(order, steps=[("reserve", "seat 7"), "charge"]))
+    """
+    if state not in REASONS:
+        raise ConfigError(f"state: must be 'failed', 'cancelled' or 'expired', not {state!r:.80}")
+    if not isinstance(steps, (list, tuple)):
+        raise ConfigError(f"steps: must be a list, such as [('reserve', 'seat 7'), 'charge'], not {steps!r:.80}")
+    made = [_step(number, step) for number, step in enumerate(steps, 1)]
+    return Failure("test-failed-job", state, reason or REASONS[state], budget, input, dict(tags or {}), made[::-1])
+
+
+def _step(number: int, step: str | tuple[str, Any]) -> JobStep:
+    is_cut_off = isinstance(step, str)
+    if not is_cut_off and not (isinstance(step, (list, tuple)) and len(step) == 2):
+        raise ConfigError(f"steps: each must be a name, or a pair of a name and a result, not {step!r:.80}")
+    name, result = (step, None) if isinstance(step, str) else step
+    return JobStep(
+        number=number,
+        kind="step",
+        name=check_name(name, "step"),
+        state="started" if is_cut_off else "succeeded",
+        parent=None,
+        at=datetime.now(timezone.utc),
+        seconds=None if is_cut_off else 0.0,
+        input_tokens=None,
+        output_tokens=None,
+        cost=None,
+        content=StepContent(result=PLAIN.encode(result)),
+        key=f"test-step-{number}",
+    )

@@ -1,0 +1,287 @@
+"""A queue's `on_failure` hook learns of each job that ends without success, and can undo its steps."""
+
+import asyncio
+import threading
+import time
+from dataclasses import dataclass
+
+import pytest
+
+import runstate
+from chaos.harness.waiting import HANG_SECONDS
+from runstate import ConfigError, ConflictError, NonRetryableError, TaskFailedError, step, testing
+from runstate._runtime.loop import run_sync
+from runstate._runtime.timestamps import from_rfc3339
+from tests.sdk.durable.scene import wait_for
+from tests.sdk.support.workers import serving
+
+pytestmark = pytest.mark.usefixtures("short_timers")
+
+
+@dataclass
+class Order:
+    flight: str
+
+
+class Airline:
+    """A booking that reserves a seat and then fails while the airline `is_down`, and a hook that releases seats."""
+
+    def __init__(self, client, name, **options):
+        self.seats = {}
+        self.failures = []
+        self.is_down = True
+        self.may_undo = threading.Event()
+        self.may_undo.set()
+        self.reserve = step(self._reserve, name="reserve")
+        self.book = client.agent(name, self._book, attempts=1, **options)
+        self.book.on_failure(self._release, undo=True, attempts=1)
+
+    def _reserve(self, flight):
+        self.seats[runstate.context().key] = flight
+        return f"seat on {flight}"
+
+    def _book(self, order: Order) -> bool:
+        self.reserve(order.flight)
+        if self.is_down:
+            raise ConnectionError("the airline is down")
+        return order.flight in self.seats.values()
+
+    def _release(self, failure):
+        self.failures.append(failure)
+        assert self.may_undo.wait(HANG_SECONDS)
+        for each in failure.steps:
+            self.seats.pop(each.key, None)
+
+
+@pytest.fixture
+def server():
+    with testing.server() as started:
+        yield started
+
+
+@pytest.fixture
+def client(server, name):
+    return server.client(run=name)
+
+
+def hook_of(client, job):
+    return run_sync(client._space.request("GET", f"/tasks/{job.id}")).body.get("hook")
+
+
+def has_failed(job):
+    return job.status().state == "failed"
+
+
+def test_hook_gets_the_typed_input_and_the_steps_and_a_retry_then_starts_over(client, name):
+    airline = Airline(client, name)
+    airline.may_undo.clear()
+    with serving(client, queues=[airline.book]):
+        with runstate.use(client.child("request", tags={"customer": "acme"})):
+            job = airline.book.send(Order("LH 400"))
+        (failure,) = wait_for(lambda: airline.failures)
+        assert (failure.job_id, failure.state, failure.budget) == (job.id, "failed", None)
+        assert (failure.input, failure.tags) == (Order("LH 400"), {"customer": "acme"})
+        assert failure.reason == "ConnectionError: the airline is down"
+        assert [(each.name, each.content.result) for each in failure.steps] == [("reserve", "seat on LH 400")]
+        with pytest.raises(ConflictError, match="has yet to undo its steps"):
+            job.retry()
+        airline.is_down = False
+        airline.may_undo.set()
+        wait_for(lambda: hook_of(client, job) is None)
+        assert job.retry().result(HANG_SECONDS) is True
+    assert len(airline.seats) == 1
+    assert failure.steps[0].key not in airline.seats
+
+
+def test_async_hook_of_a_plain_queue_works_in_the_workers_run_after_a_stop(client, name):
+    told = []
+    mail = client.queue(f"{name} mail", told.append)
+    book = client.queue(name, lambda _: runstate.context().signal.wait(HANG_SECONDS) and 1 / 0)
+
+    @book.on_failure
+    async def apologize(failure):
+        await mail.acall([failure.input, failure.state, failure.reason, failure.steps])
+
+    request = client.child("request")
+    with serving(client):
+        with runstate.use(request):
+            job = book.send("LH 400")
+        wait_for(lambda: job.status().state == "running")
+        request.stop()
+        request.purge(erase=True)
+    assert told == [["LH 400", "cancelled", "scope_cancelled", []]]
+
+
+@pytest.mark.parametrize("end", ["cancel", "timeout"])
+@pytest.mark.parametrize("is_async", [False, True])
+def test_hook_waits_for_a_step_that_outlasts_its_attempt(server, client, name, end, is_async):
+    order = []
+    may_return = threading.Event()
+
+    @step
+    def reserve():
+        order.append("started")
+        assert may_return.wait(HANG_SECONDS)
+        order.append("reserved")
+
+    async def book_async(_):
+        await asyncio.to_thread(reserve)
+
+    handler = book_async if is_async else lambda _: reserve()
+    book = client.agent(name, handler, attempts=1, lease="5s", timeout=0.5 if end == "timeout" else None)
+    book.on_failure(lambda failure: order.append(f"hook: {failure.steps[0].state}"), undo=True)
+    with serving(client):
+        job = book.send("LH 400")
+        wait_for(lambda: order)
+        if end == "cancel":
+            job.cancel()
+        wait_for(lambda: job.status().state in ("failed", "cancelled"))
+        wait_for(lambda: from_rfc3339(hook_of(client, job)["heldUntil"]).timestamp() > time.time() + 20)
+        server.advance("20s")  # beyond the lease
+        assert "taskId" not in hook_of(client, job)
+        may_return.set()
+        wait_for(lambda: len(order) == 3)
+    assert order == ["started", "reserved", "hook: started"]
+
+
+def test_worker_that_has_stopped_a_cancelled_job_lets_the_hook_start_before_the_lease_ends(client, name):
+    told = []
+
+    async def book(_):
+        await asyncio.Event().wait()
+
+    queue = client.agent(name, book, lease="10m")
+    queue.on_failure(told.append)
+    with serving(client):
+        job = queue.send("LH 400")
+        wait_for(lambda: job.status().state == "running")
+        job.cancel("the customer has left")
+        assert wait_for(lambda: told)[0].reason == "the customer has left"
+
+
+@pytest.mark.parametrize("how", ["call", "gather"])
+def test_retried_lead_pauses_until_the_hook_of_its_sub_agent_has_ended(client, name, how):
+    airline = Airline(client, f"{name} flights")
+    airline.may_undo.clear()
+    wait = airline.book if how == "call" else lambda order: airline.book.gather([order])[0]
+    trip = client.agent(name, lambda flight: wait(Order(flight)), attempts=1, pause_after=0.05)
+    with serving(client):
+        job = trip.send("LH 400")
+        wait_for(lambda: has_failed(job) and airline.failures)
+        airline.is_down = False
+        job.retry()
+        wait_for(lambda: job.status().state == "delayed")
+        airline.may_undo.set()
+        assert job.result(HANG_SECONDS) is True
+
+
+def test_failed_hook_is_listed_and_blocks_the_retry_until_it_has_succeeded(client, name):
+    attempts = []
+
+    def release(failure):
+        attempts.append(failure)
+        if len(attempts) == 1:
+            raise NonRetryableError("a bug")
+
+    book = client.agent(name, lambda _: 1 / 0, attempts=1)
+    book.on_failure(release, undo=True)
+    with serving(client):
+        job = book.send("LH 400")
+        (failed,) = wait_for(book.hook.failed)
+        with pytest.raises(ConflictError, match=f"retry job {failed.job.id} first"):
+            job.retry()
+        assert book.hook.retry_failed() == 1
+        failed.job.result(HANG_SECONDS)
+        job.retry()
+
+
+def test_worker_of_only_a_hook_outlasts_the_run_of_the_hooks_but_not_its_own(client, name):
+    told = []
+    book = client.agent(name, lambda _: None)
+    book.on_failure(lambda failure: told.append(failure.input))
+    worker = threading.Thread(target=client.serve, kwargs={"queues": [book.hook]}, daemon=True)
+    worker.start()
+    for flight in ("first", "second"):
+        book.send(flight).cancel()
+        wait_for(lambda flight=flight: flight in told)
+        client.run("runstate.hooks").stop()
+    client.stop()
+    worker.join(HANG_SECONDS)
+    assert not worker.is_alive()
+
+
+def test_purge_names_the_hook_that_has_no_worker(client, name):
+    book = client.agent(name, lambda _: None)
+    book.on_failure(print)
+    request = client.child("request")
+    with runstate.use(request):
+        book.send("LH 400")
+    request.stop()
+    with pytest.raises(ConflictError, match=f"failure hook in queue '{name}.on_failure'"):
+        request.purge()
+
+
+def test_change_of_undo_needs_setup_and_old_code_then_leaves_the_undo_to_new_code(server, client, name):
+    def deploy(undo):
+        deployed = server.client(run=name)
+        book = deployed.agent(name, lambda _: None)
+        book.on_failure(print, undo=undo, attempts=1)
+        return deployed, book
+
+    old, old_book = deploy(False)
+    old_book.send("first")
+    with pytest.raises(ConflictError, match=r"on_failure='notify', not on_failure='undo'.*update=True"):
+        deploy(True)[1].send("second")
+    client.setup(queues={name: {"on_failure": "undo"}}, update=True)
+    deploy(True)[1].send("second").cancel()
+    with serving(old, queues=[old_book.hook]):
+        (failed,) = wait_for(old_book.hook.failed)
+    assert "defines it without undo=True" in str(failed)
+
+
+def test_bulk_retry_can_leave_out_sub_agents(client, name):
+    def handle(role):
+        if role == "lead":
+            with pytest.raises(TaskFailedError):
+                queue.gather(["member"])
+        raise NonRetryableError(role)
+
+    queue = client.agent(name, handle)
+    with serving(client):
+        job = queue.send("lead")
+        wait_for(lambda: has_failed(job))
+    assert queue.retry_failed(skip_sub_agents=True) == 1
+    assert [each.input for each in queue.failed()] == ["member"]
+
+
+def test_invalid_definitions_are_refused(client, name):
+    book = client.agent(name, lambda _: None)
+    book.on_failure(print)
+    for problem, define in {
+        "has no handler": lambda: client.agent("other").on_failure(print),
+        "has no steps to undo": lambda: client.queue("other", lambda _: None).on_failure(print, undo=True),
+        "already has the hook": lambda: book.on_failure(repr),
+        "is a hook itself": lambda: book.hook.on_failure(print),
+        "ttl= does not apply": lambda: book.on_failure(print, ttl="1h"),
+        "gets its jobs from the cluster": lambda: book.hook.send("tsk_1"),
+        "must be 'notify', 'undo' or 'none'": lambda: client.setup(queues={name: {"on_failure": True}}),
+    }.items():
+        with pytest.raises(ConfigError, match=problem):
+            define()
+
+
+def test_hook_needs_feature_level_8(name):
+    with testing.server(feature_level=7) as old:
+        book = old.client(run=name).agent(name, lambda _: None)
+        book.on_failure(print)
+        with pytest.raises(ConfigError, match=r"on_failure of queue .* level 8"):
+            book.send("LH 400")
+
+
+def test_made_up_failure_has_its_steps_newest_first():
+    failure = testing.failure(Order("LH 400"), state="cancelled", steps=[("reserve", {"seat": 7}), "charge"])
+    assert (failure.input, failure.reason) == (Order("LH 400"), "cancelled")
+    assert [(each.name, each.state, each.key, each.content.result) for each in failure.steps] == [
+        ("charge", "started", "test-step-2", None),
+        ("reserve", "succeeded", "test-step-1", {"seat": 7}),
+    ]
