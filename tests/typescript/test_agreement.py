@@ -87,6 +87,8 @@ PYTHON_ONLY = {
     *("Config", "map_error", "resolve_config"),
     # Internals that `gather` uses, and the awaitable form of calling a queue.
     *("Queue.address", "Queue.task", "Queue.acall"),
+    # Only a failure hook gets it, and TypeScript has the type `StepToUndo` for that.
+    "JobStep.key",
 }
 
 

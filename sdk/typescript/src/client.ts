@@ -217,13 +217,14 @@ export class Runstate implements AsyncDisposable {
 
   #define(verb: QueueVerb, name: string, handler: object | undefined, options: object | undefined): Queue {
     const runOf = (client: unknown): Run | undefined => (client instanceof Runstate ? client.#current : undefined);
+    const origin = { runOf, register };
     if (!isPlainObject(handler)) {
-      return register(queue(verb, this.#run, name, handler as AnyFunction | undefined, options ?? {}, runOf));
+      return register(queue(verb, this.#run, name, handler as AnyFunction | undefined, options ?? {}, origin));
     }
     if (options !== undefined) {
       throw new ConfigError(`${verb}: the options must come last: ${verb}(name, handler, options)`);
     }
-    return queue(verb, this.#run, name, undefined, handler, runOf);
+    return queue(verb, this.#run, name, undefined, handler, origin);
   }
 
   /**

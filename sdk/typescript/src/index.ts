@@ -63,14 +63,17 @@ export type { BudgetOptions } from './verbs/budget.js';
 export type { OptionalBudget } from './verbs/budget-settings.js';
 export type { LimitOptions, SlotsOptions, TakeOptions } from './verbs/capacity.js';
 export type { LimitDeclaration, SlotsDeclaration } from './verbs/declarations.js';
-export type { JobStep } from './verbs/job-steps.js';
+export type { FakeFailureOptions } from './verbs/durable/fake-failure.js';
+export type { JobStep, StepToUndo } from './verbs/job-steps.js';
 export type { StepContent, ToolCall } from './operations/durable/history/content.js';
 export type { JobMessage } from './operations/durable/history/store.js';
 export type { AskOptions } from './verbs/durable/asking.js';
 export type { AnswerOptions, QuestionsOptions } from './verbs/questions.js';
 export type { FakeJob, FakeJobOptions, Testing } from './verbs/durable/fake-job.js';
 export type { ReceiveMessageOptions, ReceiveTopicOptions, StepOptions, StepResult } from './verbs/durable/steps.js';
-export type { FailedOptions } from './verbs/queues/failed-jobs.js';
+export type { FailedOptions, RetryFailedOptions } from './verbs/queues/failed-jobs.js';
+export type { Failure } from './verbs/queues/failures.js';
+export type { HookOptions } from './verbs/queues/hook-queues.js';
 export type { GatherOptions } from './verbs/queues/gather.js';
 export {
   Job,

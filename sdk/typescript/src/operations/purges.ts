@@ -39,7 +39,14 @@ export async function purgeRun(space: Space, scopeId: string, options: PurgeOpti
     if (isMissingRun(error, scopeId) && !erase) return; // its events can no longer be found
     throw error;
   }
-  if ((await wait(space, started)).skipped > 0) {
+  const { skipped, hookQueue } = await wait(space, started);
+  if (hookQueue !== undefined) {
+    throw new ConflictError(
+      `failed to purge run ${scopeId}: a failure hook in queue '${hookQueue}' has yet to handle one of its jobs; ` +
+        'retry when it has run. `runstate queues` shows whether it has a worker',
+    );
+  }
+  if (skipped > 0) {
     throw new ConflictError(
       `failed to purge run ${scopeId}: a client still holds a lease or a budget reservation in it, or a job ` +
         'elsewhere waits for its results; retry when the lease has expired, the reservation has been settled or ' +

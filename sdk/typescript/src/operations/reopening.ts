@@ -1,28 +1,45 @@
 /** How a retry reaches the jobs that its handler waits for. They inherit its time, so it reaches any depth. */
 
-import { hasCode } from '../codes.js';
+import { ConflictError, NotFoundError } from '../errors.js';
+import { now, sleep } from '../runtime/clock.js';
 import type { Space } from '../session/space.js';
 import type { BodyOf } from '../transport/routes.js';
 import { retryTransient, type Wait } from './long-poll.js';
-import type { Task } from './tasks.js';
+import { type Task, waitForTask } from './tasks.js';
+
+const UNDO_POLL_MS = 1000; // while a hook has no job yet
 
 /** Returns whether a job has failed, and was sent before the retry. A retry thus reopens each job only once. */
 export function isOldFailure({ state, createdAt }: Task, retriedAt: string | undefined): boolean {
   return state === 'FAILED' && retriedAt !== undefined && Date.parse(createdAt) < Date.parse(retriedAt);
 }
 
-/** Returns the ID of the job's successor, or `undefined` if the job cannot run again. */
+/** A failure hook that has yet to undo the steps of a job. It has no `hookId` until the cluster has submitted it. */
+export interface Undo {
+  hookId: string | undefined;
+}
+
+/** Returns the ID of the job's successor, or the hook to wait for first. With neither, the job cannot run again. */
 export async function reopen(
   space: Space,
   taskId: string,
   body: BodyOf<'POST /tasks/{taskId}/reopen'>,
   wait: Wait,
-): Promise<string | undefined> {
+): Promise<{ successorId?: string; undo?: Undo }> {
   const send = () => space.call('POST /tasks/{taskId}/reopen', { params: { taskId }, body, signal: wait.signal });
   try {
-    return (await retryTransient(space, send, wait)).taskId;
+    return { successorId: (await retryTransient(space, send, wait)).taskId };
   } catch (error) {
-    if (hasCode(error, 'CONFLICT')) return undefined;
-    throw error;
+    if (!(error instanceof ConflictError)) throw error;
+    const { reason, hookId } = error.details;
+    return reason === 'undoing' ? { undo: { hookId: hookId as string | undefined } } : {};
   }
+}
+
+/** Resolves when `reopen` is worth repeating, or when the wait is over. */
+export async function waitForUndo(space: Space, { hookId }: Undo, wait: Wait): Promise<void> {
+  if (hookId === undefined) return sleep(Math.min(UNDO_POLL_MS, (wait.until ?? Infinity) - now()), wait.signal);
+  await waitForTask(space, hookId, wait).catch((error: unknown) => {
+    if (!(error instanceof NotFoundError)) throw error;
+  });
 }

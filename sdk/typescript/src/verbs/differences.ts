@@ -91,9 +91,12 @@ async function asOptions(space: Space, kind: Kind, fields: object): Promise<Opti
       scale,
     };
   }
-  const { maxAttempts, requirements } = fields as SettingsOf<'mailboxes'>;
-  const attempts = maxAttempts === undefined ? {} : { attempts: maxAttempts };
-  if (requirements === undefined) return attempts;
+  const { maxAttempts, requirements, onFailure } = fields as SettingsOf<'mailboxes'>;
+  const plain = {
+    ...(maxAttempts !== undefined && { attempts: maxAttempts }),
+    ...(onFailure && { onFailure: onFailure.toLowerCase() }),
+  };
+  if (requirements === undefined) return plain;
   const { pools, quotas, budgets } = requirements ?? {};
   const reserves = (budgets ?? []).map(async (each) => {
     const reserve =
@@ -101,7 +104,7 @@ async function asOptions(space: Space, kind: Kind, fields: object): Promise<Opti
     return { name: each.name, reserve: amount(parseAmount(reserve, 'reserve')) };
   });
   return {
-    ...attempts,
+    ...plain,
     slots: only(pools?.map(units)),
     limit: only(quotas?.map(units)),
     budget: only(await Promise.all(reserves)),

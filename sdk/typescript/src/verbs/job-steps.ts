@@ -3,9 +3,11 @@
 import { hasCode } from '../codes.js';
 import { AuthError } from '../errors.js';
 import { readContents, type StepContent } from '../operations/durable/history/content.js';
-import { readPages } from '../operations/durable/history/store.js';
+import { decode, readPages } from '../operations/durable/history/store.js';
+import { stepKey } from '../operations/durable/state/step-keys.js';
 import { unpack } from '../operations/payloads.js';
 import type { Space } from '../session/space.js';
+import type { Wire } from '../transport/routes.js';
 
 /** A model call, a step or a wait of a durable job. */
 export interface JobStep {
@@ -31,6 +33,13 @@ export interface JobStep {
   content?: StepContent;
   /** The `by` of a wait's answer, if it has one. */
   answeredBy?: string;
+}
+
+/** A step in a `Failure`. */
+export interface StepToUndo extends JobStep {
+  /** Its idempotency key, which it saw as `context().key`. */
+  key: string;
+  content: StepContent;
 }
 
 /** Turns the refusal of a request for bodies into advice. A key with `work` is asked for a lease's token. */
@@ -64,7 +73,33 @@ export async function readSteps(
       'deleted content',
     );
   }
-  return listed.map((row) => ({
+  return listed.map((row) => jobStep(row, contents.get(row.number)));
+}
+
+/** Returns the steps with their keys and contents, newest first. `token` is that of the hook's job. */
+export async function readStepsToUndo(
+  space: Space,
+  taskId: string,
+  token: string | undefined,
+  signal: AbortSignal,
+): Promise<StepToUndo[]> {
+  const pages = await readPages(space, taskId, { bodies: true, token }, signal);
+  const rows = pages.flatMap(({ records }) => records).filter(({ kind }) => ['step', 'outcome', 'part'].includes(kind));
+  const failures: unknown[] = []; // of the payload store, which `readContents` would only describe
+  const contents = await readContents(rows, [], (reference) =>
+    unpack(space, reference, { signal }).catch((error: unknown) => void failures.push(error)),
+  );
+  if (failures.length > 0) throw failures[0];
+  const starts = rows.filter(({ kind, discarded }) => kind === 'step' && !discarded).reverse();
+  return starts.map((row) => ({
+    ...jobStep(row, undefined),
+    content: contents.get(row.number)!,
+    key: stepKey(pages[0]!.historyId, { number: row.number, body: decode(row.body!) ?? {} }),
+  }));
+}
+
+function jobStep(row: Wire<'StepView'>, content: StepContent | undefined): JobStep {
+  return {
     number: row.number,
     kind: row.kind as JobStep['kind'],
     name: row.name ?? '',
@@ -75,7 +110,7 @@ export async function readSteps(
     inputTokens: row.inputTokens ?? null,
     outputTokens: row.outputTokens ?? null,
     cost: row.cost ?? null,
-    ...(contents.has(row.number) && { content: contents.get(row.number)! }),
+    ...(content && { content }),
     ...(row.answeredBy !== undefined && { answeredBy: row.answeredBy }),
-  }));
+  };
 }

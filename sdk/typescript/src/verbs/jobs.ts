@@ -19,7 +19,7 @@ import { callingJob, duringAttempt, type JobContext, waitingForQueue } from '../
 import { retryTransient, type Wait } from '../operations/long-poll.js';
 import type { ResourceRef } from '../operations/lookup.js';
 import { isReference, needsUpload, pack, type Packed, unescaped, unpack } from '../operations/payloads.js';
-import { isOldFailure, reopen } from '../operations/reopening.js';
+import { isOldFailure, reopen, waitForUndo } from '../operations/reopening.js';
 import { unstreamed } from '../operations/streams/choices.js';
 import { checkCursor, type Extra, Subscription } from '../operations/streams/subscriptions.js';
 import { isUnfinished, type Task, waitForTask } from '../operations/tasks.js';
@@ -33,7 +33,7 @@ import { sendAsStep } from './implicit-steps.js';
 import { nextJobPage, positionAfter } from './job-events.js';
 import { failureText, jobStatus, type JobStatus } from './job-status.js';
 import { type JobStep, readSteps } from './job-steps.js';
-import { offerMessage } from './offers.js';
+import { offerAtOnce, offerMessage } from './offers.js';
 import {
   type AnswerOptions,
   listQuestions,
@@ -170,23 +170,34 @@ export class Job<R = unknown> {
           `Check that a worker serves its queue in its run or an ancestor; \`runstate explain ${this.id}\` shows ` +
           'what else it waits for. Then wait again or raise timeout.',
       );
-    const latest = async (wait: Wait): Promise<Task> => {
+    let awaitedId: string | undefined; // once the call has had to wait for a failure hook
+    const latest = async (wait: Wait, observer?: JobWait): Promise<Task> => {
+      const waitFor = (taskId: string): void => {
+        awaitedId = taskId;
+        if (observer) observer.targets = [{ taskId }];
+      };
       const task = await this.#latest(wait);
-      const successorId = isOldFailure(task, retriedAt) && (await reopen(space, task.id, { retriedAt }, wait));
-      if (!successorId) return task;
-      this.id = successorId;
-      return latest(wait);
+      if (!isOldFailure(task, retriedAt)) return task;
+      const { successorId, undo } = await reopen(space, task.id, { retriedAt }, wait);
+      if (undo) {
+        if (now() >= (wait.until ?? Infinity)) return { ...task, state: 'PENDING' };
+        waitFor(undo.hookId ?? task.id);
+        await waitForUndo(space, undo, wait);
+      } else if (successorId === undefined) return task;
+      this.id = successorId ?? this.id;
+      if (awaitedId !== undefined) waitFor(this.id);
+      return latest(wait, observer);
     };
     const follow = async (signal: AbortSignal | undefined, observer?: JobWait): Promise<Task> => {
       const wait = {
-        target: () => ({ taskId: this.id }),
+        target: () => ({ taskId: awaitedId ?? this.id }),
         until: observer?.expiresAt ?? until,
         signal,
         abortable,
         observer,
       };
       const untilEnded = async (signal: AbortSignal | undefined): Promise<Task> => {
-        const task = await latest({ until: wait.until, signal, isForJob: true });
+        const task = await latest({ until: wait.until, signal, isForJob: true }, observer);
         if (isUnfinished(task) && !observer) throw timedOut(); // here, so that it names a suspected deadlock
         return task;
       };
@@ -302,6 +313,12 @@ export class Job<R = unknown> {
     return sendAsStep(`offer:${topic}`, { topic, data: packed.data, key }, async (defaultKey) => {
       await space.requireLevel(7, 'job.offer()', signal);
       if (this.#within) await this.#mailboxId(signal); // here, a deleted job must not differ from another run's
+      const message = { topic, data: packed.sent, key: key ?? defaultKey };
+      if ((await space.featureLevel(signal)) >= 8) {
+        if (needsUpload(packed.sent)) await writePrepared(space, packed.sent, signal);
+        const queue = 'name' in this.#queue ? this.#queue.name : undefined;
+        return offerAtOnce(space, this.id, { ...message, queue }, signal);
+      }
       let task: Task;
       let isLive: boolean;
       try {
@@ -316,7 +333,6 @@ export class Job<R = unknown> {
       }
       await this.#checkQueue(task, signal);
       if (isLive && needsUpload(packed.sent)) await writePrepared(space, packed.sent, signal);
-      const message = { topic, data: packed.sent, key: key ?? defaultKey };
       return offerMessage(space, task.id, message, { hasEnded: !isLive, signal });
     });
   }

@@ -6,8 +6,25 @@ import type { BodyOf } from '../transport/routes.js';
 
 const NO_STEP = 1_000_000; // beyond the last record of any history
 
+/** Returns whether the job has read the message or can still read it. Its `queue` is checked. Needs feature level 8. */
+export async function offerAtOnce(
+  space: Space,
+  taskId: string,
+  message: BodyOf<'POST /tasks/{taskId}/send'>,
+  signal: AbortSignal | undefined,
+): Promise<boolean> {
+  try {
+    await space.call('POST /tasks/{taskId}/send', { params: { taskId }, body: { ...message, offer: true }, signal });
+    return true;
+  } catch (error) {
+    if (error instanceof NotFoundError && !('otherQueue' in error.details)) return false;
+    if (error instanceof ConflictError && 'reason' in error.details) return false; // it has ended, or closed the topic
+    throw error;
+  }
+}
+
 /**
- * Returns whether the job has read the message or can still read it.
+ * Like `offerAtOnce`, at feature level 7.
  *
  * A job that ends just after the caller has read its state keeps the message, as if it had ended just after this call.
  */

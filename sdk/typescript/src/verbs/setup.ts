@@ -18,6 +18,8 @@ import {
 } from './declarations.js';
 import { Requirements, type UnitsOption } from './requirements.js';
 
+const HOOK_KINDS = { notify: 'NOTIFY', undo: 'UNDO', none: 'NONE' } as const;
+
 /**
  * The options of `queue` that the cluster stores.
  *
@@ -28,6 +30,8 @@ export interface QueueDeclaration {
   slots?: UnitsOption | null | undefined;
   limit?: UnitsOption | null | undefined;
   budget?: { name: string; reserve: Amount } | null | undefined;
+  /** The kind of its failure hook. */
+  onFailure?: 'notify' | 'undo' | 'none' | undefined;
 }
 
 /** The resources of a space, by name. Empty settings only check that a quota, pool or budget exists. */
@@ -64,22 +68,29 @@ export async function setup(space: Space, options: SetupOptions): Promise<void> 
   ]);
   // Queues may require those resources.
   await finishAll(
-    queues.map(async ([name, { maxAttempts, required }]) => {
+    queues.map(async ([name, { maxAttempts, required, onFailure }]) => {
+      if (onFailure) await space.requireLevel(8, 'onFailure');
       const requirements = required && ((await required.toWire(space, undefined)) ?? {});
-      return declare('mailboxes', name, { maxAttempts, requirements });
+      return declare('mailboxes', name, { maxAttempts, requirements, onFailure });
     }),
   );
 }
 
-function queueSettings(declaration: QueueDeclaration): { maxAttempts?: number; required?: Requirements } {
-  const { attempts, slots, limit, budget } = checkOptions(
+function queueSettings(
+  declaration: QueueDeclaration,
+): Pick<SettingsOf<'mailboxes'>, 'maxAttempts' | 'onFailure'> & { required?: Requirements } {
+  const { attempts, slots, limit, budget, onFailure } = checkOptions(
     declaration,
-    ['attempts', 'slots', 'limit', 'budget'],
+    ['attempts', 'slots', 'limit', 'budget', 'onFailure'],
     'setup',
   );
+  if (onFailure !== undefined && !Object.hasOwn(HOOK_KINDS, onFailure)) {
+    throw new ConfigError(`onFailure: must be 'notify', 'undo' or 'none', not ${show(onFailure)}`);
+  }
   const required = { slots: slots ?? undefined, limit: limit ?? undefined, budget: budget ?? undefined };
   return {
     maxAttempts: attempts === undefined ? undefined : checkAttempts(attempts),
+    onFailure: onFailure && HOOK_KINDS[onFailure],
     required: [slots, limit, budget].some((each) => each !== undefined) ? new Requirements(required) : undefined,
   };
 }

@@ -19,8 +19,8 @@ const opening = (system, user) => [
 ];
 
 /** Defines a test that gets a new scene. */
-export function test(name, run) {
-  it(name, async (t) => run(new Scene(await start(t)), t));
+export function test(name, run, serverOptions) {
+  it(name, async (t) => run(new Scene(await start(t, serverOptions)), t));
 }
 
 /** The world of one program. The provider numbers its replies: `draft-2` is the second, and its system prompt was `draft`. */

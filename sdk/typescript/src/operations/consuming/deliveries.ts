@@ -29,6 +29,7 @@ export type Message = Wire<'ReceivedMessage'> &
       | 'originId'
       | 'retriedAt'
       | 'redelivered'
+      | 'hasHook'
       | 'omitted'
       | 'traceparent'
       | 'tracestate'

@@ -26,6 +26,7 @@ export async function runHandler(execution: Execution, handler: () => Promise<un
   const { job, store, settings, end } = execution;
   const routine = new Routine(execution, openResults);
   const region = new Region(job.signal, execution.end.closed, settings.stallMs);
+  execution.region = region;
   const cancelWarning = warnIfHeldUp(execution);
   const pauser = new Pauser(routine, region);
   job.resources = []; // a pause releases those of the queue
@@ -108,7 +109,8 @@ async function noteFailure(routine: Routine, error: unknown): Promise<void> {
     job.space.session.warn(
       `job ${job.taskId} failed after it had only replayed its history. A response or an error that a step follows is ` +
         `final. If one is the cause, find it with \`runstate explain ${job.taskId} --content\`, and retry with ` +
-        "--from-step. If the handler's code is the cause, fix it and retry without that option.",
+        "--from-step, from the first step that the job has undone if there is one. If the handler's code is the " +
+        'cause, fix it and retry without that option.',
     );
   } else if (error instanceof RetryLater) {
     job.space.session.warnOnce(

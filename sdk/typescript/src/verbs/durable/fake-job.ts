@@ -14,6 +14,8 @@ import { callStorage } from '../../runtime/call-state.js';
 import { describeError } from '../../runtime/log.js';
 import { context, contexts, type RunContext } from '../context.js';
 import type { QuestionFields } from '../questions.js';
+import type { Failure } from '../queues/failures.js';
+import { fakeFailure, type FakeFailureOptions } from './fake-failure.js';
 
 const EVENT_BYTES_MAX = 4096; // the cluster's limit
 const KEY_CHARACTERS = 32;
@@ -54,6 +56,14 @@ export interface Testing {
    * const result = await runstate.testing.job({ answers: [true] }, () => refund('17'));
    */
   job<R>(options: FakeJobOptions, fn: (job: FakeJob) => R): Promise<Awaited<R>>;
+
+  /**
+   * Returns a `Failure` to call a hook with. Inside `job`, that needs no server.
+   *
+   * @example
+   * await runstate.testing.job({}, () => apologize(runstate.testing.failure(order, { steps: [['reserve', 'seat 7']] })));
+   */
+  failure<I>(input: I, options?: FakeFailureOptions): Failure<I>;
 }
 
 /** What the routines of a fake job share. */
@@ -71,6 +81,7 @@ interface Execution {
 const fakeRoutines = callStorage<FakeRoutine>();
 
 export const testing: Testing = {
+  failure: fakeFailure,
   async job<R>(options: FakeJobOptions, fn: (job: FakeJob) => R): Promise<Awaited<R>> {
     const {
       answers = [],

@@ -13,6 +13,7 @@ import { Bill } from '../../operations/billing/charges.js';
 import { type CallTracker, abortsWork } from '../../operations/call-tracking.js';
 import { handlerError, RetryLater } from '../../operations/consuming/delays.js';
 import type { LeasedMessage } from '../../operations/consuming/deliveries.js';
+import { HookHold } from '../../operations/consuming/hook-hold.js';
 import { type JobSpan, traceAttempt } from '../../operations/consuming/tracing.js';
 import { classify, followsFailedJob } from '../../operations/consuming/verdicts.js';
 import { listedErrors } from '../../operations/durable/history/exceptions.js';
@@ -50,6 +51,9 @@ export class Attempt {
   readonly #call: CallTracker;
   #bills: Bill[] = [];
   #span!: JobSpan;
+  /** Whether a handler that is not durable is running. */
+  #isInHandler = false;
+  readonly #hookHold: HookHold | undefined;
 
   constructor(queue: QueueDefinition, run: Run, address: Address, job: JobContext, call: CallTracker) {
     this.#queue = queue;
@@ -61,6 +65,8 @@ export class Attempt {
     job.failsAtCap = queue.failAtCap === true;
     job.isAgent = queue.isAgent;
     job.ownRuns = [address.scopeId, job.delivery.message.scopeId, run.knownId];
+    const isRunning = (): boolean => this.#durable?.region?.hasRunningCode ?? this.#isInHandler;
+    this.#hookHold = job.delivery.message.hasHook ? new HookHold(job.delivery, isRunning) : undefined;
   }
 
   /** Runs the handler and reports the outcome. After a timeout it does not wait for the handler. Throws only a refusal. */
@@ -116,7 +122,10 @@ export class Attempt {
           input = await unpack(this.#job.space, message.payload, { signal: call.signal, waitsOutOutage: true });
         }
         if (durable) await loadRecorded(durable);
-        const value = await this.#received.start(durable ? runDurably : invoke);
+        this.#isInHandler = true;
+        const value = await this.#received.start(durable ? runDurably : invoke).finally(() => {
+          this.#isInHandler = false;
+        });
         this.#checkCap();
         return value;
       };
@@ -195,6 +204,7 @@ export class Attempt {
     const listed = (each: unknown): boolean => this.#isListed(each);
     const { job: verdict, refusal } = classify(error, { unstarted: !started, unstorable, listed });
     if (verdict === 'return') throw error;
+    if (this.#hookHold) await this.#hookHold.precedeOutcome();
     if (verdict === 'postpone') return this.#job.fail(error);
     const wasLost = lease.isLost; // the lease has reported that itself
     // Charge first, because returning a job frees its reservation for other workers.

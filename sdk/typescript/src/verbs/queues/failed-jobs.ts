@@ -3,7 +3,6 @@
 import { type Abortable, checkOptions, show } from '../../arguments.js';
 import { ConfigError } from '../../errors.js';
 import { retryWhileBusy } from '../../session/batch.js';
-import { currentRun } from '../current-run.js';
 import { type Address, jobError, TaskFailedError } from '../jobs.js';
 import type { Run } from '../runs.js';
 
@@ -14,9 +13,18 @@ export interface FailedOptions extends Abortable {
   tag?: string | undefined;
 }
 
+export interface RetryFailedOptions extends FailedOptions {
+  /**
+   * Whether to leave out the jobs that another job has sent. That lead may have dealt with their failure, and its own
+   * retry reopens those that it needs. Needs feature level 8.
+   */
+  skipSubAgents?: boolean | undefined;
+}
+
 /** What these functions need from a queue. */
 export interface Source {
   run: Run;
+  runOfJobs(): Run;
   address(run: Run, signal: AbortSignal | undefined): Promise<Address>;
 }
 
@@ -27,18 +35,18 @@ async function select(
   method: string,
   action: string,
 ): Promise<{ scopeId: string; mailboxId: string; tag: string | undefined }> {
-  const { tag, signal } = checkOptions(options, ['tag', 'signal'], method);
+  const { tag, signal } = options;
   if (tag !== undefined && !(typeof tag === 'string' && tag.includes('='))) {
     throw new ConfigError(`${method}: tag must have the form 'name=value', such as 'customer=acme', not ${show(tag)}`);
   }
-  const { scopeId, mailboxId } = await queue.address(currentRun(queue.run), signal);
+  const { scopeId, mailboxId } = await queue.address(queue.runOfJobs(), signal);
   await queue.run.space.requireLevel(tag ? 4 : 2, `${action} failed jobs${tag ? ' by tag' : ''}`, signal);
   return { scopeId, mailboxId, tag };
 }
 
 export async function listFailed(queue: Source, options: FailedOptions): Promise<TaskFailedError[]> {
   const space = queue.run.space.pin();
-  const selection = await select(queue, options, 'failed', 'listing');
+  const selection = await select(queue, checkOptions(options, ['tag', 'signal'], 'failed'), 'failed', 'listing');
   const { signal } = options;
   const errors: Error[] = [];
   let cursor: string | undefined;
@@ -53,13 +61,15 @@ export async function listFailed(queue: Source, options: FailedOptions): Promise
 }
 
 /** Returns the number of jobs that were retried. */
-export async function retryFailed(queue: Source, options: FailedOptions): Promise<number> {
+export async function retryFailed(queue: Source, options: RetryFailedOptions): Promise<number> {
+  const { skipSubAgents } = checkOptions(options, ['tag', 'skipSubAgents', 'signal'], 'retryFailed');
   const space = queue.run.space.pin();
   const selection = await select(queue, options, 'retryFailed', 'retrying');
+  if (skipSubAgents) await space.requireLevel(8, 'skipSubAgents', options.signal);
   let retried = 0;
   let cursor: string | undefined;
   do {
-    const body = { ...selection, cursor };
+    const body = { ...selection, cursor, ...(skipSubAgents && { skipSubAgents }) };
     const page = await retryWhileBusy(
       space,
       (sending) => space.call('POST /failed-tasks/retry', { body, ...sending }),

@@ -17,7 +17,7 @@ import type { JobWait } from '../../operations/durable/state/routines.js';
 import { writePrepared } from '../../operations/durable/engine/stored-values.js';
 import { callingJob, currentJob, type JobContext } from '../../operations/job-context.js';
 import { HOLD_MS, retryTransient } from '../../operations/long-poll.js';
-import { isOldFailure, reopen } from '../../operations/reopening.js';
+import { isOldFailure, reopen, type Undo, waitForUndo } from '../../operations/reopening.js';
 import { isUnfinished, type Task } from '../../operations/tasks.js';
 import { now, startTimer } from '../../runtime/clock.js';
 import { debug } from '../../runtime/log.js';
@@ -315,13 +315,22 @@ export class GatherGroup {
     const lead = isPrivate ? this.#caller?.delivery.message : undefined;
     const tasks = ended.map(([task]) => task);
     const times = lead && (await retryTimes(lead, tasks, (id) => this.#readTask(id), threshold !== undefined));
+    const undoing: [Ended, Undo][] = [];
     const resend = async ([task, member]: Ended): Promise<void> => {
       const body = { retriedAt: times?.get(task.id) ?? this.#retriedAt, input: member.request.input };
-      const successorId = await reopen(this.#space, task.id, body, { signal: this.#signal });
-      if (successorId === undefined) refused.push([task, member]);
+      const { successorId, undo } = await reopen(this.#space, task.id, body, { signal: this.#signal });
+      if (undo) undoing.push([[task, member], undo]);
+      else if (successorId === undefined) refused.push([task, member]);
       else this.#replace(member, successorId);
     };
-    while (ended.length > 0) await Promise.all(ended.splice(0, MAX_REOPENS).map(resend));
+    while (ended.length > 0) {
+      await Promise.all(ended.splice(0, MAX_REOPENS).map(resend));
+      if (ended.length > 0 || undoing.length === 0) continue;
+      const [[task], undo] = undoing[0]!;
+      const targets = [{ taskId: undo.hookId ?? task.id }, { groupId: this.id, keepOnly: true }];
+      await this.#block(targets, waitForUndo(this.#space, undo, { signal: this.#signal, isForJob: true }));
+      ended.push(...undoing.splice(0).map(([each]) => each));
+    }
     if (refused.length > 0) await this.#confirmOwner(); // a retry from a step may have closed the group
     return refused;
   }
@@ -437,10 +446,15 @@ export class GatherGroup {
     const signal = this.#signal;
     const send = (): Promise<Reply<ResponseOf<R>>> => this.#space.send(operation(route, parts), { holdMs, signal });
     const reading = retryTransient(this.#space, send, { signal });
+    return (await (holdMs === 0 ? reading : this.#block(undefined, reading))).body;
+  }
+
+  /** Passes on a long poll, during which a durable caller can pause. The default targets are the pending jobs. */
+  #block<T>(targets: Target[] | undefined, poll: Promise<T>): Promise<T> {
     const { wait, timeOut } = this.#plan;
-    if (wait === undefined || holdMs === 0) return (await reading).body;
+    if (wait === undefined) return poll;
     // After a pause, only the long polls have a deadline, because the jobs may have ended in time.
     const cancelTimer = wait.isResumed ? startTimer(wait.expiresAt - now(), timeOut) : undefined;
-    return (await block(wait, this.#wakeTargets(), reading).finally(cancelTimer)).body;
+    return block(wait, targets ?? this.#wakeTargets(), poll).finally(cancelTimer);
   }
 }

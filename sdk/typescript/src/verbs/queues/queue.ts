@@ -36,11 +36,13 @@ import {
 } from '../jobs.js';
 import { listQuestions, type QuestionsOptions } from '../questions.js';
 import { type RequirementOptions, Requirements } from '../requirements.js';
-import type { Run } from '../runs.js';
+import { Run } from '../runs.js';
 import { type RunOf, Within } from '../within.js';
 import { checkFunction } from '../wrapper.js';
-import { type FailedOptions, listFailed, retryFailed } from './failed-jobs.js';
+import { type FailedOptions, listFailed, retryFailed, type RetryFailedOptions } from './failed-jobs.js';
+import { type Failure, HOOKS_RUN } from './failures.js';
 import { gather, type GatherOptions } from './gather.js';
+import { defineHook, type HookOf, type HookOptions } from './hook-queues.js';
 import { checkPriority, JOB_OPTIONS, type JobOptions, JobSettings } from './options.js';
 import { delayField, type RetryOptions, RetryPolicy } from './retries.js';
 import { schedule, type ScheduleOptions, unschedule } from './schedules.js';
@@ -237,7 +239,25 @@ export interface Queue<I = unknown, R = unknown> {
   failed(options?: FailedOptions): Promise<TaskFailedError<I, R>[]>;
 
   /** Retries the jobs that `failed` lists, and returns how many were retried. Jobs of ended runs are skipped. */
-  retryFailed(options?: FailedOptions): Promise<number>;
+  retryFailed(options?: RetryFailedOptions): Promise<number>;
+
+  /**
+   * Sets the function that gets a `Failure` for each job that fails for good, is cancelled or expires. Needs feature level 8.
+   *
+   * The hook is an agent on the queue `<name>.on_failure`, which `serve` runs together with this one. It works in the
+   * worker's run, because that of the job may have ended. The cluster remembers that this queue has a hook, until `setup`
+   * removes it.
+   *
+   * @returns The function, unchanged.
+   * @throws ConfigError This queue has no handler or already has a hook, or it has no steps to undo because it is not durable.
+   *
+   * @example
+   * book.onFailure(async ({ input }) => mail.send(input.customer), { undo: true });
+   */
+  onFailure<H extends (failure: Failure<I>) => unknown>(hook: H, options?: HookOptions): H;
+
+  /** The queue of its `onFailure` hook. Its `failed` and `retryFailed` cover the hook's jobs. */
+  readonly hook: Queue<string> | undefined;
 }
 
 /** The validated definition of a queue. `run` is that of its client, which its workers serve. */
@@ -251,6 +271,9 @@ export class QueueDefinition {
   /** `undefined` unless the queue is durable. */
   readonly durable: ExecutionSettings | undefined;
   readonly isAgent: boolean;
+  /** The definition of its failure hook. */
+  hook: QueueDefinition | undefined;
+  hookOf: HookOf | undefined;
   readonly #attempts: number | undefined;
   readonly #outageGraceMs: number | undefined;
 
@@ -320,7 +343,9 @@ export class QueueDefinition {
     const { space } = run;
     const { id: scopeId } = await run.identify(signal);
     const requirements = await this.requirements.toWire(space, signal);
-    const settings = { maxAttempts: this.#attempts, requirements: this.handler && requirements };
+    if (this.hook) await space.requireLevel(8, `onFailure of queue '${this.name}'`, signal);
+    const onFailure = this.hook && (this.hook.hookOf!.undo ? 'UNDO' : 'NOTIFY');
+    const settings = { maxAttempts: this.#attempts, requirements: this.handler && requirements, onFailure } as const;
     const queue = await declare(space, 'mailboxes', this.name, settings, signal);
     const requirementsReplaced = queue.replaced?.includes('requirements') ?? false;
     return {
@@ -331,6 +356,11 @@ export class QueueDefinition {
       hasRetryDelay: Boolean(queue.retryDelaySeconds),
       useRun: undefined,
     };
+  }
+
+  /** Returns the run whose jobs the caller lists or retries now. */
+  runOfJobs(): Run {
+    return this.hookOf ? new Run(this.run.space, { kind: 'name', name: HOOKS_RUN }) : currentRun(this.run);
   }
 
   /** Declares an agent's default attempts. Only a worker does, because a producer cannot know the worker's options. */
@@ -344,6 +374,9 @@ export class QueueDefinition {
     submit: (address: Address) => Promise<T>,
     run = currentRun(this.run),
   ): Promise<T> {
+    if (this.hookOf) {
+      throw new ConfigError(`queue '${this.name}' gets its jobs from the cluster; to test it, use \`testing.failure\``);
+    }
     const useRun = followsUse(this.run) || undefined;
     return run.monitor(async () => {
       if (useRun) await run.space.requireLevel(3, 'sending a job under use()', signal);
@@ -468,13 +501,20 @@ export function definitionOf(queue: object): QueueDefinition | undefined {
   return definitions.get(queue);
 }
 
+/** What a queue needs from the client that defines it. */
+interface Origin {
+  runOf: RunOf;
+  /** Makes a queue known to `serve`, and returns it. */
+  register: (queue: Queue) => Queue;
+}
+
 export function queue(
   verb: QueueVerb,
   run: Run,
   name: string,
   handler: AnyFunction | undefined,
   options: QueueOptions<never, never>,
-  runOf: RunOf,
+  origin: Origin,
 ): Queue {
   const definition = new QueueDefinition(verb, run, name, handler, options);
   // `inputs.map(queue)` passes an index in place of the options.
@@ -495,7 +535,8 @@ export function queue(
         throw new ConfigError(`job: expected an ID, such as job.id or context().jobId, not ${show(id)}`);
       }
       const space = run.space.pin();
-      const within = given === undefined || typeof given === 'number' ? undefined : new Within(space, given, runOf);
+      const within =
+        given === undefined || typeof given === 'number' ? undefined : new Within(space, given, origin.runOf);
       return new Job(space, id, { name }, false, within);
     },
     schedule: (scheduleName: string, given: ScheduleOptions) => schedule(definition, scheduleName, given),
@@ -504,13 +545,24 @@ export function queue(
     async questions<Data>(given: QuestionsOptions = {}) {
       const space = run.space.pin();
       const rows = await listQuestions(space, given, async (signal) => {
-        const { scopeId, mailboxId } = await definition.address(currentRun(run), signal);
+        const { scopeId, mailboxId } = await definition.address(definition.runOfJobs(), signal);
         return { scopeId, mailboxId };
       });
       return rows.map((row) => questionOf(space, row) as Question<Data>);
     },
     failed: (given: FailedOptions = {}) => listFailed(definition, given),
-    retryFailed: (given: FailedOptions = {}) => retryFailed(definition, given),
+    retryFailed: (given: RetryFailedOptions = {}) => retryFailed(definition, given),
+    hook: undefined,
+    onFailure<H extends AnyFunction>(hook: H, given: HookOptions = {}): H {
+      const hookQueue = defineHook(definition, hook, given, (hookName, hookHandler, hookOptions, hookOf) => {
+        const agent = queue('agent', run, hookName, hookHandler, hookOptions, origin);
+        definitionOf(agent)!.hookOf = hookOf;
+        return origin.register(agent);
+      });
+      definition.hook = definitionOf(hookQueue);
+      Object.assign(created, { hook: hookQueue });
+      return hook;
+    },
   });
   definitions.set(created, definition);
   return created;

@@ -126,6 +126,7 @@ export function chooseQueues(session: Session, given: Iterable<object> | undefin
     throw new ConfigError(`${verb}: ${show(queue)} has no handler; queues takes the results of queue('name', handler)`);
   };
   const queues = given === undefined ? registered(session) : [...given].map(withHandler);
-  if (queues.length > 0) return queues;
+  if (queues.length > 0)
+    return [...queues, ...queues.flatMap(({ hook }) => (hook && !queues.includes(hook) ? hook : []))];
   throw new ConfigError(`${verb}: no queue has a handler; define one with queue('name', handler)`);
 }

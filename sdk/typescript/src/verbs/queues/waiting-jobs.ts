@@ -4,7 +4,6 @@ import { type Abortable, checkCount, checkOptions, show } from '../../arguments.
 import { ConfigError, ValidationError } from '../../errors.js';
 import type { Task } from '../../operations/tasks.js';
 import type { Space } from '../../session/space.js';
-import { currentRun } from '../current-run.js';
 import type { RunEvent } from '../events.js';
 import { jobStatus } from '../job-status.js';
 import { Job } from '../jobs.js';
@@ -53,7 +52,7 @@ export async function listWaiting(queue: Source, options: WaitingOptions): Promi
   const { limit, signal } = checkOptions(options, ['limit', 'signal'], 'waiting');
   const wanted = limit === undefined ? Infinity : checkCount(limit, 'limit');
   const space = queue.run.space.pin();
-  const { scopeId, mailboxId } = await queue.address(currentRun(queue.run), signal);
+  const { scopeId, mailboxId } = await queue.address(queue.runOfJobs(), signal);
   const selection = { scopeId, mailboxId, includeDescendants: true, waitsFor: 'message' } as const;
   const found: WaitingJob[] = [];
   let cursor: string | undefined;

@@ -21,8 +21,8 @@ import { chooseQueues, ServedQueue } from './redefinitions.js';
 
 export interface ServeOptions {
   /**
-   * The queues to serve. Defaults to all that were defined with a handler through this client. Without this option, a
-   * later definition of one of them replaces its handler.
+   * The queues to serve, together with their failure hooks. Defaults to all that were defined with a handler through this
+   * client. Without this option, a later definition of one of them replaces its handler.
    */
   queues?: Iterable<Pick<Queue<never>, 'send'>> | undefined;
   /** The number of jobs to run at once for each queue. Overrides the queues' own settings. */
@@ -109,8 +109,9 @@ function serveQueue(
   const feature = queue.isAgent ? `agent '${queue.name}'` : `queue '${queue.name}' with durable`;
   const isStopping = (): boolean => settings.stop.some((signal) => signal?.aborted);
   let address: Address; // as of the last poll
+  let hooksRun: Run | undefined; // which the worker of a hook polls instead of its own
   settings.served?.set(worker, undefined);
-  return new Consumer(run.space, {
+  const consumer = new Consumer(run.space, {
     ...settings,
     label: `queue '${queue.name}'`,
     endRequested: () => run.endRequested,
@@ -119,10 +120,13 @@ function serveQueue(
         if (historyFormat) await run.space.requireLevel(4, feature, signal);
         if (queue.durable?.keepMs) await run.space.requireLevel(5, `queue '${queue.name}' with keepHistory`, signal);
         await loadTracing();
+        await queue.hookOf?.queue.address(run, signal); // this declares the hook
         address = await queue.address(run, signal);
+        if (queue.hookOf) hooksRun ??= queue.runOfJobs();
         await queue.declareDefaults(run.space, signal);
         worker.notePoll(address);
-        const { scopeId, mailboxId } = address;
+        const { mailboxId } = address;
+        const scopeId = hooksRun ? (await hooksRun.join(signal)).id : address.scopeId;
         settings.served?.set(worker, mailboxId);
         const poll = { scopeId, mailboxId, leaseSeconds, waitMs: HOLD_MS, admission: true, includeDescendants: true };
         const { outageGraceMs } = queue;
@@ -137,6 +141,11 @@ function serveQueue(
           signal,
         });
       } catch (error) {
+        // An operator can stop the run of the hooks to give them up. The next hook starts a new one.
+        if (hooksRun && !signal.aborted && (error instanceof StoppedError || hooksRun.noteIfPurged(error))) {
+          hooksRun = undefined;
+          return [];
+        }
         if (error instanceof StoppedError && !signal.aborted) run.markStopped(error.message, error);
         else if (run.noteIfPurged(error)) run.signal.throwIfAborted();
         throw error;
@@ -149,7 +158,8 @@ function serveQueue(
         new Attempt(current, jobRun, address, job, call).run(isStopping, checkReplay),
       );
     },
-  }).run();
+  });
+  return queue.hookOf ? run.monitor(() => consumer.run()) : consumer.run();
 }
 
 /** Returns the fields by which the cluster decides which declined jobs a poll gets. */

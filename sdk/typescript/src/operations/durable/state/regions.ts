@@ -27,6 +27,10 @@ export class Region {
   state: 'running' | 'cut short' | 'left' = 'running';
   /** When work in it last ended. */
   activeAt = 0;
+  /** Whether a call that its code has made was interrupted, so that the code may never return. */
+  #wasCut = false;
+  /** The program's code that has not settled, in all regions of the attempt. It can outlast the wait for it. */
+  readonly #unsettled: Set<{ region: Region }>;
   /** The unfinished steps, waits and model calls in it, at any depth. */
   readonly #running = new Set<Promise<unknown>>();
   readonly #left = new LinkedController();
@@ -44,7 +48,14 @@ export class Region {
     private readonly graceMs: number,
     private readonly parent?: Region,
     private readonly isStep = false,
-  ) {}
+  ) {
+    this.#unsettled = parent === undefined ? new Set() : parent.#unsettled;
+  }
+
+  /** Whether any code of the attempt is still running. Code that awaits an interrupted call is not. */
+  get hasRunningCode(): boolean {
+    return [...this.#unsettled].some(({ region }) => !region.#wasCut);
+  }
 
   /** Aborts once the region is cut, and the work in it has finished. */
   get left(): AbortSignal {
@@ -71,7 +82,9 @@ export class Region {
       this.state = 'cut short';
       void this.#untilIdle().then(() => this.#leave());
     }
-    return (this.isStep ? undefined : this.parent?.cut()) ?? new Interrupted(!this.ended.aborted);
+    if (this.isStep || this.parent === undefined) return new Interrupted(!this.ended.aborted);
+    this.parent.#wasCut = true;
+    return this.parent.cut();
   }
 
   /** After a wait, other branches may still make calls. One that is between two calls has no running work. */
@@ -115,13 +128,18 @@ export class Region {
 
   /** Waits for the program's code. Throws `Interrupted` if that will never return. */
   async waitFor<T>(result: T): Promise<Awaited<T>> {
+    const promise = Promise.resolve(result);
+    const code = { region: this };
+    const forget = (): boolean => this.#unsettled.delete(code);
+    this.#unsettled.add(code);
+    promise.then(forget, forget);
     let cancelTimer = (): void => {};
     const remove = onAbort(
       this.ended,
       () => (cancelTimer = detach(() => startTimer(this.graceMs, () => this.#leave()))),
     );
     try {
-      return await abortable(Promise.resolve(result), this.left);
+      return await abortable(promise, this.left);
     } finally {
       remove();
       cancelTimer();

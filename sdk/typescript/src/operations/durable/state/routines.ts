@@ -184,6 +184,8 @@ export class Execution {
   progressAt: number;
   /** The waits for other jobs that are open or were cut off. */
   readonly jobWaits = new Set<JobWait>();
+  /** The region of the handler, once that has started. */
+  region: Region | undefined;
   #now = -Infinity;
 
   constructor(

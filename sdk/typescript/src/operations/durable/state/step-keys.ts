@@ -15,7 +15,7 @@ export function keyFields(routine: Routine, callKey: string): Body {
 }
 
 /** Returns a step's idempotency key. The manual promises at most 39 characters for a short one. */
-export function stepKey(historyId: string, { number, body }: HistoryRecord): string {
+export function stepKey(historyId: string, { number, body }: Pick<HistoryRecord, 'number' | 'body'>): string {
   const prefix = body.shortKey ? hashArguments([historyId]).slice(0, PREFIX_CHARACTERS) : historyId;
   return `${prefix}/${number}${body.suffix ?? ''}`;
 }
