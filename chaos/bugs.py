@@ -464,6 +464,18 @@ def ignore_an_ended_child() -> None:
 
 
 @bug
+def skip_the_hook_of_a_running_job() -> None:
+    """A job that is cancelled while it is running gets no failure hook."""
+    [observe] = lifecycle.FAILURE_OBSERVERS
+
+    def skip(context: Context, before: Message, ended: Message) -> None:
+        if (before.state, ended.state) != ("LEASED", "CANCELLED"):
+            observe(context, before, ended)
+
+    lifecycle.FAILURE_OBSERVERS[:] = [skip]
+
+
+@bug
 def accept_a_second_answer() -> None:
     """A question that has an answer takes another."""
     replace(sending, "answer_state", lambda old: lambda *given: old(*given).replace("answered", "open"))

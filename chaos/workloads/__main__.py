@@ -18,6 +18,7 @@ from chaos.workloads import (
     gather,
     groups,
     holds,
+    hooks,
     late_messages,
     parents,
     partitions,
@@ -36,7 +37,7 @@ from chaos.workloads.worker import EXPECTED_ERRORS, RUN, Worker
 # Concurrent loops per worker. The default is 2.
 LANES = dict.fromkeys(("forget", "once-ttl", "task-ttl", "children", "gather", "groups", "timers"), 1)
 LANES |= dict.fromkeys(("ledgers", "tenants", "schedules", "wakes", "durable", "late-messages", "parents"), 1)
-LANES |= dict.fromkeys(("questions", "streams"), 1)
+LANES |= dict.fromkeys(("questions", "streams", "hooks"), 1)
 PAUSE_SECONDS = 0.15
 
 
@@ -72,6 +73,7 @@ async def main(
             workload.declare_queues(worker)
     await prepare(worker)
     always = [asyncio.create_task(worker.verbs.aserve()), asyncio.create_task(watch.watch(worker))]
+    always.append(asyncio.create_task(hooks.serve(worker)))
     rounds = [
         worker.rounds(kind, lane, work, PAUSE_SECONDS)
         for kind, work in at_level(ROUNDS, int(feature_level)).items()

@@ -16,6 +16,7 @@ from chaos.workloads import (
     gather,
     groups,
     holds,
+    hooks,
     late_messages,
     limit_keys,
     node_worker,
@@ -68,6 +69,7 @@ ROUNDS: dict[str, Callable[[Worker], Awaitable[None]]] = {
     "parents": parents.work,
     "questions": questions.work,
     "streams": streams.work,
+    "hooks": hooks.work,
 }
 # The feature level of the rounds and workloads that need more than level 2.
 LEVELS = dict.fromkeys(("once-ttl", "task-ttl", "expiry", "children", "caps"), 3)
@@ -77,6 +79,7 @@ LEVELS |= dict.fromkeys(("durable in Node", "late-messages in Node"), 4)
 LEVELS["parents"] = 5  # a run that starts there is raised to level 6
 LEVELS["questions"] = questions.LEVEL - 1  # likewise; its rounds wait for the raise
 LEVELS["streams"] = streams.LEVEL - 1
+LEVELS["hooks"] = hooks.LEVEL - 1
 RECOVERY_SECONDS = 15.0  # how long the clients continue after the last fault
 ROUND_SECONDS = 10.0  # the maximum duration of a round during recovery, on an idle machine
 ROUND_FACTORS = {"streams": 2}  # its round has four deliveries in a row, each with a model call
@@ -111,6 +114,7 @@ INVARIANTS: dict[str, tuple[str, Callable[[Evidence], Iterator[str]]]] = {
     "parents": ("the end of its children wakes a paused job", parents.check),
     "questions": ("a job gets an answer if and only if the cluster has accepted it", questions.check),
     "streams": ("a reader has each finished model call's text once, and none of a repeated call", streams.check),
+    "hooks": ("each ending without success gets one failure hook", hooks.check),
 }
 # What a workload must have exercised. Otherwise its checker would pass without evidence.
 COVERAGE: dict[str, tuple[str, Callable[[Evidence], Iterator[str]]]] = {
@@ -121,6 +125,7 @@ COVERAGE: dict[str, tuple[str, Callable[[Evidence], Iterator[str]]]] = {
     "parents": ("children end during and just before a pause", parents.check_coverage),
     "questions": ("answers race with each other, a deadline and a timeout", questions.check_coverage),
     "streams": ("readers resume, and discard cut and replaced responses", streams.check_coverage),
+    "hooks": ("jobs with a failure hook end in every way", hooks.check_coverage),
     "durable": (
         "durable jobs are replaced and replayed, and try stale tokens",
         partial(node_worker.check_each_sdk, durable.check_coverage),

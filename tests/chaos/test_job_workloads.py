@@ -3,7 +3,7 @@
 import pytest
 
 from chaos.checks.verdicts import check_workers
-from chaos.workloads import parents, partitions, schedules, timers, wakes
+from chaos.workloads import hooks, parents, partitions, schedules, timers, wakes
 from chaos.workloads.registry import COVERAGE
 from tests.chaos.test_generations import event, expect
 from tests.chaos.test_workloads import evidence, fact
@@ -94,6 +94,24 @@ def test_a_job_continues_when_it_is_woken(steps, delay_ms, violation):
 def test_a_parent_continues_when_its_child_ends(steps, violation):
     events = [event(f"task.{step}", "a", delayMs=86_400_000) for step in steps.split()]
     expect(parents.check(evidence(fact(1, "parents.sent", task="a"), events=events)), violation)
+
+
+@pytest.mark.parametrize(
+    ("state", "jobs", "told", "violation"),
+    [
+        ("failed", 1, ["failed", "failed"], None),
+        ("succeeded", 0, [], None),
+        ("failed", 2, ["failed"], "has 2 hooks"),
+        ("cancelled", 0, [], "were told []"),
+        ("cancelled", 1, ["failed"], "were told [("),
+        ("succeeded", 1, [], "has succeeded"),
+    ],
+)
+def test_each_ending_without_success_has_one_hook(state, jobs, told, violation):
+    events = [event("task.submitted", f"hook {number}", hookFor="a") for number in range(jobs)]
+    facts = [fact(1, "hooks.told", task="a", name="x", state=each) for each in told]
+    settled = fact(2, "hooks.settled", task="a", name="x", state=state)
+    expect(hooks.check(evidence(*facts, settled, events=events)), violation)
 
 
 def test_a_run_must_exercise_the_workloads_of_its_feature_level():
