@@ -173,6 +173,7 @@ fuzz: SEEDS = 2000
 fuzz: $(VENV)/.installed-dev
 	@$(BIN)/python -m tests.simulator random --seeds $(SEEDS) --seed-from $(SEED_FROM) --jobs $(JOBS)
 	@$(BIN)/python -m tests.simulator enumerate --jobs $(JOBS)
+	@$(BIN)/python -m tests.simulator booking --jobs $(JOBS)
 	@$(BIN)/python -m tests.generator --seeds 2 --seed-from $(SEED_FROM) --jobs $(JOBS)
 
 # CHAOS comes last, so it overrides these defaults.

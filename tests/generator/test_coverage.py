@@ -23,7 +23,7 @@ from tests.generator.language.notation import defaults_of, write
 from tests.generator.language.programs import STYLES, walk
 from tests.generator.traces import draw_program
 from tests.simulator.runner import Runner
-from tests.simulator.scenarios import Scenario
+from tests.simulator.scenarios import BOOKING, Scenario
 
 pytestmark = pytest.mark.slow
 
@@ -82,9 +82,10 @@ EXCLUDED = {f"Missing from the generator. {reason}": names for reason, names in 
         SseBody StepContent StreamContent ToolCall Waiting WaitsFor WorkerStatus decimal_to_minor minor_to_decimal
         Question.answered_by Question.job Question.job_id Question.label Question.since Question.state Question.step
         Question.until WaitingJob.event WaitingJob.job WaitingJob.label WaitingJob.since WaitingJob.topics
-        WaitingJob.until
+        WaitingJob.until Failure.budget Failure.input Failure.job_id Failure.reason Failure.state Failure.tags
     """,
     "These belong to a producer or an operator, not to a handler.": "purge run setup Queue.schedule Queue.unschedule",
+    "A hook takes the options of `agent`, which the generator uses.": "Queue.on_failure(**options)",
     "These set up a worker's process or its connection, not its handlers.": """
         configure(api_key,base_url,ca_file,discover_nodes,endpoints,holder,proxy,request_timeout_ms,retries,space_id)
         configure(worker) resolve_config serve(concurrency,reuse_threads,shutdown_timeout) Meter(runstate)
@@ -175,6 +176,7 @@ def covering_scenarios(mode):
     ]
     yield Scenario(mode, "agent(send(agent(raise_(outage='fatal')), retry()))")  # only a failure reaches `Job.retry`
     yield Scenario(mode, "agent(model())", ((1, "deploy"),))
+    yield Scenario(mode, BOOKING)
     shapes = [set(shapes_in(program)) for _, program in drawn]
     while any(shapes):
         best = max(range(len(drawn)), key=lambda at: len(shapes[at]))

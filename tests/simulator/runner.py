@@ -20,6 +20,7 @@ from dataclasses import asdict, dataclass, field
 from functools import partial
 from pathlib import Path
 
+from tests.simulator.scenarios import BOOKING
 from tests.simulator.world import patches
 from tests.simulator.world.kernel import BEGIN, KERNEL
 
@@ -57,13 +58,14 @@ class Runner:
         from tests.simulator.world import node_worker, sdk_copies, server, workers
 
         self._server = server.Server()
-        self._import_copy = partial(sdk_copies.import_copy, sdk, self._server, workers.INTERPRETER)
+        self._import_copy = partial(sdk_copies.import_copy, sdk, self._server, workers.INTERPRETER, workers.BOOKING)
         self._copies = [self._import_copy() for _ in range(PRELOADED_WORKERS)]
         KERNEL.current.process.modules = sdk_copies.import_copy(SDK, self._server)
         self._workers = workers
         self._node_worker = node_worker.NodeWorker
         self._node_host = node_worker.NodeHost()
         self._trial = importlib.import_module("tests.simulator.trial").Trial
+        self._booking_trial = importlib.import_module("tests.simulator.booking").BookingTrial
         patches.seed_hashes(each for name, each in sys.modules.items() if name.startswith("runstate_api."))
         gc.collect()
         gc.freeze()
@@ -104,7 +106,8 @@ class Runner:
                 events.append(format_event(*event))
 
         KERNEL.on_event = on_event
-        trial = self._trial(scenario, self._server, self._start_worker)
+        kind = self._booking_trial if scenario.program == BOOKING else self._trial
+        trial = kind(scenario, self._server, self._start_worker)
         try:
             problems = trial.run()
         except Exception:

@@ -30,6 +30,7 @@ INCIDENTS = {
 }
 STYLE_WEIGHTS = {"compositions": 36, "trees": 2, "step-branches": 1, "bare-branches": 1}
 REQUESTS_PER_NODE = 5  # about
+BOOKING = "booking"  # in place of a program, the agent of `booking.py`
 
 
 @dataclass(frozen=True)
@@ -38,7 +39,7 @@ class Scenario:
 
     Attributes:
         mode: The kind of worker.
-        program: In the generator's `notation`.
+        program: In the generator's `notation`, or `BOOKING`.
         incidents: Pairs of the number of a request and one of the `INCIDENTS`. Requests count from the first effect.
         seed: Of the schedule, the network and the operator. With 0, the network is fast and loses nothing.
     """
@@ -60,7 +61,9 @@ class Scenario:
 
 
 def add_scenario_arguments(parser):
-    parser.add_argument("program", type=_program, help="in the generator's notation, such as 'agent(model(), ask())'")
+    parser.add_argument(
+        "program", type=_program, help="in the generator's notation, such as 'agent(ask())', or booking"
+    )
     parser.add_argument("--mode", choices=MODES, default="async", help="the kind of worker (default: async)")
     parser.add_argument("--seed", type=int, default=0, help="of the schedule and the network (default: 0, a calm one)")
     parser.add_argument("--style", choices=STYLES, default="compositions", help="the style that drew the program")
@@ -79,6 +82,8 @@ def parse_scenario(text):
 
 
 def _program(text):
+    if text == BOOKING:
+        return text
     try:
         if read(text)["kind"] != "agent":
             raise ValueError("the outermost node must be an agent")

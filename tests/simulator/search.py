@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 from tests.generator.language.compositions import enumerate_failures_beside_waits, enumerate_programs
-from tests.simulator.scenarios import Scenario, draw_scenario
+from tests.simulator.scenarios import BOOKING, INCIDENTS, Scenario, draw_scenario
 
 # With these bounds, the enumeration for all kinds of worker takes about an hour on two cores.
 SIZE_WITH_INCIDENTS = 2
@@ -32,6 +32,15 @@ def _with_incidents(scenario, requests):
     # A cancellation takes a lease to reach the members of a gather.
     kinds = [*ENUMERATED_INCIDENTS, *(["long-cancel"] if "sub_agents" in scenario.program else [])]
     return [replace(scenario, incidents=((number, kind),)) for number in range(1, requests + 1) for kind in kinds]
+
+
+def search_booking(simulator, mode, stride=1):
+    """Run the booking agent, and then again with each kind of incident at each request, or at every Nth pair."""
+    calm = Scenario(mode, BOOKING)
+    outcome = simulator.run(calm)
+    yield calm, outcome
+    pairs = [(number, kind) for number in range(1, outcome.requests + 1) for kind in INCIDENTS]
+    yield from simulator.run_all(replace(calm, incidents=(pair,)) for pair in pairs[::stride])
 
 
 def search_at_random(simulator, mode, seeds):

@@ -7,6 +7,7 @@ import threading
 from tests.simulator.world.kernel import KERNEL, Process
 
 INTERPRETER = "tests.generator.interpreter.worker"
+BOOKING = "tests.generator.interpreter.booking"
 
 
 class Worker:
@@ -42,7 +43,8 @@ class PythonWorker(Worker):
     def main(self):
         modules = self.process.modules
         modules["runstate"].configure(**self.server.options(), worker=f"worker-{self.number}")
-        interpreter = modules[INTERPRETER].Interpreter(self.settings, transport=self.provider)
+        program = modules[BOOKING if "booking" in self.settings else INTERPRETER]
+        interpreter = program.Interpreter(self.settings, transport=self.provider)
         with asyncio.Runner() as runner:
             self._loop = runner.get_loop()
             runner.run(interpreter.serve())
