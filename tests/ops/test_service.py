@@ -191,7 +191,7 @@ def test_every_request_of_three_customers_finishes_through_six_incidents_and_is_
                 assert worker.terminate() == 0, worker.log_tail()
             with quiet(running):
                 worker = running.start_worker("fixed", second_version)
-                retried = command(running, "retry", "--all")
+                retried = command(running, "retry", "--all", "--skip-sub-agents")
                 assert retried == {"changed": 3 * len(CUSTOMERS), "skipped": 0}  # two leads and a reader of each
                 customers.wait_for("draft", questions)
                 customers.wait_for("report", killed)
@@ -201,6 +201,8 @@ def test_every_request_of_three_customers_finishes_through_six_incidents_and_is_
                 command(running, "limits", "set", "per-customer", "--key=acme", f"--limit={cap}")
                 capped, *others = customers.ask("cap")
                 assert customers.wait_for("failure", [capped]) == ["The account acme needs a top-up."]
+                mail = f"mail to acme: We could not answer {capped!r}, because a spending limit was reached."
+                wait(lambda: any(mail in log.read_text() for log in running.logs), "the hook tells the customer")
                 assert any(provider.answered[capped, topic] for topic in TOPICS)
                 assert charges(running)["acme"] <= cap
                 customers.wait_for("draft", others)

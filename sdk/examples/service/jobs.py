@@ -102,5 +102,18 @@ async def research(question: Question) -> str:
         question = Question(**follow_up)
 
 
+@runstate.step
+async def notify(customer: str, text: str) -> None:
+    print(f"mail to {customer}: {text}", flush=True)  # stands for a mail service
+
+
+@research.on_failure
+async def apologize(failure: runstate.Failure[Question]) -> None:
+    """Tell a customer who may have left the page. One who has clicked Stop already knows."""
+    if failure.state == "failed":
+        cause = "a spending limit was reached" if failure.budget else "something went wrong"
+        await notify(failure.input.customer, f"We could not answer {failure.input.text!r}, because {cause}.")
+
+
 if __name__ == "__main__":
     runstate.serve()

@@ -121,7 +121,7 @@ async def show(found: Found) -> dict[str, Any]:
 
 @app.post("/customers/{customer}/retry", status_code=202)  # call it after a top-up
 async def retry(customer: str) -> int:
-    return await research.aretry_failed(tag=f"customer={customer}")
+    return await research.aretry_failed(tag=f"customer={customer}", skip_sub_agents=True)
 
 
 @app.get("/")
