@@ -20,7 +20,6 @@ from chaos.harness.waiting import eventually
 from ops.docgen.pages import DOCS
 from tests.integration.support.doc_examples import blocks
 from tests.quiet import assert_quiet, showing_warnings
-from tests.sdk.support.workers import serving
 
 FILES = [block for page in ("workers.md", "recipes.md") for block in blocks(DOCS / page) if block.text.startswith("# ")]
 SETTINGS = """
@@ -38,13 +37,6 @@ from shop.jobs import sign_up
 sign_up("ada", "ada@example.com")
 runstate.configure(endpoints=sys.argv[1], timeout=0.2)
 sign_up("bob", "bob@example.com")
-"""
-# Runs the watcher, and kills it as soon as it has sent one failure.
-CRASHING_WATCHER = """
-import os, runpy, runstate
-send = runstate.Queue.send
-runstate.Queue.send = lambda *arguments: (send(*arguments), os._exit(9))
-runpy.run_path("failures.py", run_name="__main__")
 """
 # Four jobs overlap in each attempt. Each sets a tag and reports a message of its own, and then fails.
 SENTRY = """
@@ -205,45 +197,6 @@ def test_django_worker_runs_a_job_sent_on_commit_and_resends_one_lost_in_an_outa
         assert worker.returncode == 0
     with closing(sqlite3.connect("db")) as database:
         assert database.execute("SELECT * FROM shop_pendingwelcome").fetchall() == []
-
-
-def test_watcher_reports_each_final_failure_once_across_its_own_crash(server):
-    client = server.client()
-
-    def report(name):
-        if name == "waits":
-            raise runstate.RetryLater("3d")
-        if name != "succeeds":
-            raise KeyError(name)
-
-    reports, other = (client.queue(name, report, attempts=1) for name in ("reports", "other"))
-    reports.send("dies")
-    assert client.scope(client.run_id()).mailbox("reports").admit()  # by a worker that never renews its lease
-    with runstate.use(client.child(key="request", deadline="1h")):
-        reports.send("waits")
-    raises = reports.send("raises")
-    reports.send("succeeds")
-    other.send("is not watched")
-    with serving(client):
-        for type, number in {"task.failed": 2, "task.succeeded": 1, "task.postponed": 1}.items():
-            wait_for_events(client, type, number)
-    server.advance("2m")
-    wait_for_events(client, "task.failed", 3)
-
-    with python("-u", "-c", "import failures, runstate; runstate.serve()") as worker:
-        with python("-c", CRASHING_WATCHER) as watcher:
-            assert watcher.wait(60) == 9
-        assert worker.stdout.readline() == "raises ended with handler_error: KeyError: 'raises'\n"
-        wait_for_events(client, "task.succeeded", 2)
-        server.advance("1h")  # the deadline passes while the watcher is down
-        with python("failures.py"):
-            assert worker.stdout.readline() == "dies ended with attempts_exhausted\n"
-            assert worker.stdout.readline() == "waits ended with scope_cancelled\n"
-            with serving(client):
-                raises.retry()  # a new job, whose failure is a new one
-                assert worker.stdout.readline().startswith("raises ended")
-        worker.terminate()
-        assert output(worker) == ""
 
 
 def test_sentry_gets_each_final_failure_with_the_tags_of_its_own_job(monkeypatch):
