@@ -93,7 +93,7 @@ def retry(context: Context, request: RetryTask) -> TaskRetried:
             f"failed to retry job {task.task_id} from step {request.from_step}: its failure hook undoes all its steps; "
             "omit the step",
         )
-    successor, created = retries.retry(context, task)
+    successor, created = retries.retry_directly(context, task)
     if request.from_step is None:
         return _retried(context, successor, created)
     discarded = task_histories.rewind(context, task, successor, request.from_step, created=created)

@@ -179,7 +179,7 @@ def list_failed(view: View, request: ListFailedTasks) -> FailedTasks:
 def _failed_task_view(view: View, task: Message) -> FailedTask:
     assert task.ended_at_ms is not None, task
     run = retries.destination(view, task.scope_id) or view.rows(RUNS)[task.scope_id]
-    obstacle = retries.obstacle(view, task)
+    obstacle = retries.obstacle(view, task) or retries.undone_caller(view, task)
     return FailedTask(
         id=task.task_id,
         label=task.display_name,
@@ -272,7 +272,7 @@ def _retry_listed(context: Context, task: Message, request: RetryFailedTasks, ta
             tally.left_out += 1
             return
         is_orphan = context.feature_level >= 8 and _has_parent_ended(context, task)
-        retries.retry(context, task)
+        retries.retry_directly(context, task)
         tally.orphans += is_orphan
     tally.changed += 1
 

@@ -162,6 +162,7 @@ def _submit(context: Context, hook: Hook, task: Message) -> Message:
         runs.join(context, RUN_NAME),
         task=True,
         key=task.task_id,
+        label=f"hook of {task.task_id}",
         payload=f'"{task.task_id}"'.encode(),
         deadline_ms=hook.deadline_ms,
         ttl_ms=0,

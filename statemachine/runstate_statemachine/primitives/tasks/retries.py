@@ -63,6 +63,8 @@ event_types(task_resubmitted="a failed or cancelled task was retried; `retriedAs
 
 _SUBMIT_AGAIN = "submit its input again with another key or in a new run"
 
+CALLERS_MAX = 8  # the jobs above a task whose hooks its retry considers
+
 
 class Plan(Enum):
     """How a task is retried. The *holder* is another task that has its key in the run of the retry."""
@@ -99,6 +101,13 @@ def reopen(context: Context, task: Message, retried_at_ms: int | None, input_: b
         return retry(context, task, retried_at_ms)
     runs.require_active(context, run.id)
     return _create(context, run, task, [task], 0, retried_at_ms, resend=input_), True
+
+
+def retry_directly(context: Context, task: Message) -> tuple[Message, bool]:
+    """Like `retry`, for a client that does not wait for the task."""
+    if task.retried_as is UNSET and (cause := undone_caller(context, task)) is not None:
+        raise ApiError(CONFLICT, f"failed to retry job {task.task_id}: {cause}", state=state_of(context, task))
+    return retry(context, task)
 
 
 def retry(context: Context, task: Message, retried_at_ms: int | None = None) -> tuple[Message, bool]:
@@ -310,6 +319,19 @@ def obstacle(view: View, task: Message) -> str | None:
     """Return why a task that has no successor cannot be retried, with the remedy, or None if it can."""
     undo = _unfinished_undo(view, task)
     return _lasting_obstacle(view, task) or (None if undo is None else undo.text)
+
+
+def undone_caller(view: View, task: Message) -> str | None:
+    """Return a refusal if a hook undoes the steps of a job above a task. Nothing would undo what its retry does."""
+    for _ in range(CALLERS_MAX if view.feature_level >= 8 else 0):
+        if task.parent_id is UNSET or (first := view.rows(MESSAGES).get(task.parent_id)) is None:
+            break
+        view.search()
+        parent = task_histories.newest_generation(view, first)
+        if hooks.starts_over(view, parent) or submission.has_restarted_since(view, parent, task):
+            return f"it was sent for job {first.task_id}, whose failure hook undoes that work; retry only that job"
+        task = parent
+    return None
 
 
 def _unfinished_undo(view: View, task: Message) -> _Undo | None:

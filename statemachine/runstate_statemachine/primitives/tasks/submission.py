@@ -165,11 +165,16 @@ def release_key(context: Context, run: Run, key: str) -> int:
 
 def predates_undo(view: View, task: Message, parent_id: str | None) -> bool:
     """Return whether a sender had sent this task before a hook undid its steps, which may include the task's work."""
-    if view.feature_level < 8 or parent_id is None or task.ended_at_ms is None or task.key_released:
+    if view.feature_level < 8 or parent_id is None or task.key_released:
         return False
     parent = _find_parent(view, parent_id)
-    history = None if parent is None or parent.family_id != task.parent_id else histories.find(view, parent.history_id)
-    return history is not None and task.ended_at_ms < (history.restarted_at_ms or 0)
+    return parent is not None and parent.family_id == task.parent_id and has_restarted_since(view, parent, task)
+
+
+def has_restarted_since(view: View, parent: Message, child: Message) -> bool:
+    """Return whether the newest generation of a task has started over after its child had ended."""
+    history = histories.find(view, parent.history_id)
+    return history is not None and child.ended_at_ms is not None and child.ended_at_ms < (history.restarted_at_ms or 0)
 
 
 def release_early(context: Context, task: Message) -> None:

@@ -237,6 +237,32 @@ def test_job_that_starts_over_sends_its_sub_agents_again(undone):
     assert not send("car", lead)
 
 
+def test_failure_below_an_undone_lead_cannot_be_retried_before_or_after_the_lead_starts_over(undone):
+    plain = undone.do("mailboxes.create", name="plain")["id"]
+
+    def fail_below(parent, key):
+        where = {"scope_id": undone.run, "mailbox_id": plain}
+        undone.do("tasks.submit", task_key=key, input=1, parent_id=parent, **where)
+        task = undone.do("tasks.admit", **where, **WORKER)
+        undone.do("messages.nack", message_id=task["messageId"], token=task["token"], retry=False)
+        return task["taskId"]
+
+    def retried_and_listed():
+        changed = undone.do("tasks.retry-many", mailbox_id=plain)["changed"]
+        listed = undone.driver.ask("tasks.list-failed", mailbox_id=plain)["tasks"]
+        return changed, [f"sent for job {lead}" in task["obstacle"] for task in listed]
+
+    lead = undone.reserve()
+    hotel = fail_below(lead, "hotel")
+    fail_below(hotel, "room")
+    undone.fail(lead)
+    undone.complete(undone.take_hook())
+    assert undone.driver.do("tasks.retry", task_id=hotel).code == "CONFLICT"
+    assert retried_and_listed() == (0, [True, True])
+    fail_below(undone.retry(lead), "another hotel")
+    assert retried_and_listed() == (1, [True, True])
+
+
 def test_hook_keeps_only_the_runs_of_its_job_until_it_has_ended(notified):
     runs = [notified.do("scopes.create", parent_id=notified.run)["id"] for _ in range(3)]
     notified.pause(notified.reserve(scope_id=runs[1]))
