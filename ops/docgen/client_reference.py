@@ -20,7 +20,7 @@ from ops.docgen.markdown import GENERATED_NOTE
 SECTIONS = {
     "Context, jobs and status": (
         "context use call_through acall_through "
-        "RunInfo RunContext BudgetContext LimitContext Signal OnceFunction Queue Backoff RetryLater "
+        "RunInfo RunContext BudgetContext LimitContext Signal OnceFunction Queue Failure Backoff RetryLater "
         "step ask aask Question receive areceive receive_any areceive_any job_version job_started_at "
         "ReplayReport ReplayProblem "
         "Job JobStatus WaitsFor WaitingJob StreamContent part Piece sse SseBody "
