@@ -73,7 +73,6 @@ export type { FakeJob, FakeJobOptions, Testing } from './verbs/durable/fake-job.
 export type { ReceiveMessageOptions, ReceiveTopicOptions, StepOptions, StepResult } from './verbs/durable/steps.js';
 export type { FailedOptions, RetryFailedOptions } from './verbs/queues/failed-jobs.js';
 export type { Failure } from './verbs/queues/failures.js';
-export type { HookOptions } from './verbs/queues/hook-queues.js';
 export type { GatherOptions } from './verbs/queues/gather.js';
 export {
   Job,
@@ -88,7 +87,7 @@ export {
 export type { JobStatus, WaitsFor } from './verbs/job-status.js';
 export type { AnswerWaitOptions, WaitingJob, WaitingOptions } from './verbs/queues/waiting-jobs.js';
 export type { OnceFunction, OnceOptions } from './verbs/once.js';
-export type { AgentOptions, Queue, QueueOptions, SendOptions } from './verbs/queues/queue.js';
+export type { AgentOptions, HookOptions, Queue, QueueOptions, SendOptions } from './verbs/queues/queue.js';
 export type { UnitsOption } from './verbs/requirements.js';
 export type { Backoff, ErrorClass } from './verbs/queues/retries.js';
 export type { ChildOptions, RunOptions } from './verbs/run-origins.js';

@@ -42,7 +42,7 @@ import { checkFunction } from '../wrapper.js';
 import { type FailedOptions, listFailed, retryFailed, type RetryFailedOptions } from './failed-jobs.js';
 import { type Failure, HOOKS_RUN } from './failures.js';
 import { gather, type GatherOptions } from './gather.js';
-import { defineHook, type HookOf, type HookOptions } from './hook-queues.js';
+import { hookAgent, type REFUSED_OPTIONS } from './hook-queues.js';
 import { checkPriority, JOB_OPTIONS, type JobOptions, JobSettings } from './options.js';
 import { delayField, type RetryOptions, RetryPolicy } from './retries.js';
 import { schedule, type ScheduleOptions, unschedule } from './schedules.js';
@@ -135,6 +135,15 @@ export interface QueueOptions<I = unknown, R = unknown> extends RequirementOptio
    * or to leave out the text of models.
    */
   stream?: boolean | StreamContent | undefined;
+}
+
+/** The options of `agent` that apply to a failure hook, and `undo`. */
+export interface HookOptions extends Omit<AgentOptions, (typeof REFUSED_OPTIONS)[number]> {
+  /**
+   * Whether the hook undoes the job's steps. It then gets them. A retry of the job is refused until the hook has
+   * succeeded, and then starts from the first step, with new keys.
+   */
+  undo?: boolean | undefined;
 }
 
 /** The options of `queue` without `durable`. Those that are listed here have other defaults. */
@@ -273,7 +282,8 @@ export class QueueDefinition {
   readonly isAgent: boolean;
   /** The definition of its failure hook. */
   hook: QueueDefinition | undefined;
-  hookOf: HookOf | undefined;
+  /** What it is the failure hook of. */
+  hookOf: { queue: QueueDefinition; undo: boolean } | undefined;
   readonly #attempts: number | undefined;
   readonly #outageGraceMs: number | undefined;
 
@@ -554,13 +564,11 @@ export function queue(
     retryFailed: (given: RetryFailedOptions = {}) => retryFailed(definition, given),
     hook: undefined,
     onFailure<H extends AnyFunction>(hook: H, given: HookOptions = {}): H {
-      const hookQueue = defineHook(definition, hook, given, (hookName, hookHandler, hookOptions, hookOf) => {
-        const agent = queue('agent', run, hookName, hookHandler, hookOptions, origin);
-        definitionOf(agent)!.hookOf = hookOf;
-        return origin.register(agent);
-      });
-      definition.hook = definitionOf(hookQueue);
-      Object.assign(created, { hook: hookQueue });
+      const agent = hookAgent(definition, hook, given);
+      const hookQueue = queue('agent', run, agent.name, agent.handler, agent.options, origin);
+      definition.hook = definitionOf(hookQueue)!;
+      definition.hook.hookOf = { queue: definition, undo: agent.undo };
+      Object.assign(created, { hook: origin.register(hookQueue) });
       return hook;
     },
   });
