@@ -15,7 +15,7 @@ import {
 } from 'runstate-cluster-sdk';
 import { routines } from '../../dist/operations/durable/state/routines.js';
 import { GatherGroup } from '../../dist/verbs/queues/gather-group.js';
-import { eventually, HANG_SECONDS } from '../support/server.js';
+import { deferred, eventually, HANG_SECONDS } from '../support/server.js';
 import { paused, reaches, result, serve, subAgents, warned } from './agents.js';
 import { STUCK, test } from './scene.js';
 
@@ -458,18 +458,22 @@ describe('a lead', { concurrency: true }, () => {
     }
   }
 
-  const holds = (scene) => () => warned(scene, 'cannot pause, because its code holds');
+  const holds = (scene, begin) => () => (begin(), warned(scene, 'cannot pause, because its code holds'));
   const OTHER_WORK = {
-    step: (scene) => scene.work('search', 2000),
-    slot: (scene) => scene.rs.slots('gpu', holds(scene), { max: 1 })(),
-    budget: (scene) => scene.rs.budget('tools', holds(scene), { limit: '1', reserve: '0.0004' })(),
+    step: (scene, begin) => (begin(), scene.work('search', 2000)),
+    slot: (scene, begin) => scene.rs.slots('gpu', holds(scene, begin), { max: 1 })(),
+    budget: (scene, begin) => scene.rs.budget('tools', holds(scene, begin), { limit: '1', reserve: '0.0004' })(),
   };
   for (const [what, work] of Object.entries(OTHER_WORK)) {
     test(`pauses only after a parallel ${what}`, async (scene) => {
       const { queue } = subAgents(scene);
-      await serve(scene, () => Promise.all([queue('slow'), work(scene).then(() => scene.act('done'))]), {
-        pauseAfter: 0.5,
-      });
+      const begun = deferred(); // a job can pause while it still waits for a slot or a budget
+      const lead = () =>
+        Promise.all([
+          begun.promise.then(() => queue('slow')),
+          work(scene, begun.resolve).then(() => scene.act('done')),
+        ]);
+      await serve(scene, lead, { pauseAfter: 0.5 });
       await paused(scene);
       assert.deepEqual(scene.effects, ['done']);
     });
