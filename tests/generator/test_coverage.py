@@ -78,11 +78,13 @@ EXCLUDED = {f"Missing from the generator. {reason}": names for reason, names in 
         Queue.failed Queue.questions Queue.waiting
     """,
     "These are data that the SDK returns, or conversions of it.": """
-        Config JobStatus JobStep Piece ReplayProblem ReplayReport RunContext.run RunEvent RunInfo RunState RunStatus
+        Config JobStatus Piece ReplayProblem ReplayReport RunContext.run RunEvent RunInfo RunState RunStatus
         SseBody StepContent StreamContent ToolCall Waiting WaitsFor WorkerStatus decimal_to_minor minor_to_decimal
         Question.answered_by Question.job Question.job_id Question.label Question.since Question.state Question.step
         Question.until WaitingJob.event WaitingJob.job WaitingJob.label WaitingJob.since WaitingJob.topics
         WaitingJob.until Failure.budget Failure.input Failure.job_id Failure.reason Failure.state Failure.tags
+        JobStep.at JobStep.content JobStep.cost JobStep.input_tokens JobStep.kind JobStep.number JobStep.output_tokens
+        JobStep.answered_by JobStep.parent JobStep.seconds JobStep.state
     """,
     "These belong to a producer or an operator, not to a handler.": "purge run setup Queue.schedule Queue.unschedule",
     "A hook takes the options of `agent`, which the generator uses.": "Queue.on_failure(**options)",

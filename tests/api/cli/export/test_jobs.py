@@ -380,7 +380,7 @@ async def test_kept_content_moves_with_its_deadline(api, move):
     await end(api, taken)
     before = await history(api, taken["taskId"])
     assert before[1][0]["body"] == "b"
-    await move(api, format_=5)
+    await move(api, format_=8)  # for the input
     assert await history(api, (await tasks(api))["kept"]["id"]) == before
 
 
