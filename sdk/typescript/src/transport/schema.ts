@@ -918,7 +918,9 @@ export interface components {
         HoldsWithdrawRequest: {
             idempotencyKey: string;
         };
-        HookHeld: Record<string, never>;
+        HookHeld: {
+            held: boolean;
+        };
         HookView: {
             queue: string;
             undo: boolean;

@@ -51,7 +51,9 @@ class Failure(Response, frozen=True):
 
 
 class HookHeld(Response, frozen=True):
-    pass
+    """`held` is false after a release, and if the task's queue has no hook."""
+
+    held: bool
 
 
 @query(
@@ -114,4 +116,5 @@ def hold_hook(context: Context, request: HoldHook) -> HookHeld:
         raise ApiError(RESOURCE_EXHAUSTED, text)
     elif task.task and context.rows(QUEUES)[task.mailbox_id].hook_id is not UNSET:
         hook_holds.put(context, task, request.token, context.lease_now_ms + request.hold_ms)
-    return HookHeld()
+        return HookHeld(held=True)
+    return HookHeld(held=False)
