@@ -51,7 +51,7 @@ stored_state suspect suspected suspended target task task_key task_state tasks t
 time_zone totals traceparent transient turn type uncharged undelivered under unheard units units_limit units_total
 unneeded update use_run used verdict void_reservation waiter waiter_ids waits window_start woken work_key work_limit
 build decline declined_by declined_head_id error_source leftovers needs_build other_bytes recorded_by refuses_copies
-failed has_hook held_until hook hook_for hook_queue left_out offer on_failure orphans queue skip_sub_agents undo undoes
+failed has_hook held_until hook hook_for hook_queue left_out offer on_failure orphans skip_sub_agents undo undoes
 undone unstreamed
 """
 
@@ -132,7 +132,7 @@ _KINDS_BY_SOURCE = {
     "stream_chunks": _STREAM_KINDS,
     "stream_copies": {"chunk": Kind.PUBLIC},
     "streams": _STREAM_KINDS,
-    "tasks": _HISTORY_KINDS,
+    "tasks": _HISTORY_KINDS | {"queue": Kind.PUBLIC},
     "tombstones": {"key_digest": Kind.PUBLIC},
     "unparkings": {"until": Kind.PUBLIC},
     "wait_reports": {"key": Kind.PUBLIC},
