@@ -47,7 +47,7 @@ from runstate_statemachine.primitives.quotas.state import QUOTAS
 from runstate_statemachine.primitives.streams import handlers as stream_handlers
 from runstate_statemachine.primitives.streams import task_streams
 from runstate_statemachine.primitives.streams.state import STREAMS, Stream
-from runstate_statemachine.primitives.tasks import history_handlers, retries, submission
+from runstate_statemachine.primitives.tasks import history_handlers, hooks, retries, submission
 from runstate_statemachine.primitives.timers import scheduled_tasks
 from runstate_statemachine.primitives.timers import state as timers
 from runstate_statemachine.runs import handlers as run_handlers
@@ -466,12 +466,13 @@ def ignore_an_ended_child() -> None:
 @bug
 def skip_the_hook_of_a_running_job() -> None:
     """A job that is cancelled while it is running gets no failure hook."""
-    [observe] = lifecycle.FAILURE_OBSERVERS
+    observe = hooks._task_ended
 
-    def skip(context: Context, before: Message, ended: Message) -> None:
-        if (before.state, ended.state) != ("LEASED", "CANCELLED"):
-            observe(context, before, ended)
+    def skip(context: Context, before: Message, task: Message) -> None:
+        if (before.state, task.state) != ("LEASED", "CANCELLED"):
+            observe(context, before, task)
 
+    hooks._task_ended = skip
     lifecycle.FAILURE_OBSERVERS[:] = [skip]
 
 

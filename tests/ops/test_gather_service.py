@@ -277,7 +277,7 @@ def retry_in_console(running, watched_path):
             console.sign_in(running.environment["RUNSTATE_API_KEY"])
             console.button("Retry all…").click()
             console.dialog_button("Retry all").click()
-            console.expect_toast("jobs retried.")
+            console.expect_toast("jobs retried")
 
         yield retry
         expect(page.locator("#report")).to_contain_text("A mock report")

@@ -192,7 +192,11 @@ def test_every_request_of_three_customers_finishes_through_six_incidents_and_is_
             with quiet(running):
                 worker = running.start_worker("fixed", second_version)
                 retried = command(running, "retry", "--all", "--skip-sub-agents")
-                assert retried == {"changed": 3 * len(CUSTOMERS), "skipped": 0}  # two leads and a reader of each
+                assert retried == {
+                    "changed": 2 * len(CUSTOMERS),
+                    "skipped": 0,
+                    "leftOut": len(CUSTOMERS),
+                }  # a reader of each
                 customers.wait_for("draft", questions)
                 customers.wait_for("report", killed)
 
@@ -221,7 +225,8 @@ def test_every_request_of_three_customers_finishes_through_six_incidents_and_is_
         charged, estimated = charges(running), {name: Decimal(row["estimated"]) for name, row in spending().items()}
         published = re.findall(r"publishing '(.*)'", "".join(log.read_text() for log in running.logs))
         assert command(running, "failed") == []
-        assert {row["name"] for row in command(running, "runs")} == {"research-service", "chat"}  # requests have ended
+        active = {row["name"] for row in command(running, "runs")}
+        assert active == {"research-service", "chat", "runstate.hooks"}  # requests have ended
 
     # Every request was published once, with its reviewer's edit. Only the killed worker's open calls were repeated.
     assert reports == [f"A mock report on “{question}”. Checked." for question in pages]

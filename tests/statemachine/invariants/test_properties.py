@@ -112,7 +112,8 @@ class Chaos:
         self._polls.after(driver.first, driver.applied.touched)
         self._parked.after(driver.first, driver.applied.touched)
         for (said, operation), result in zip(calls, results, strict=True):
-            assert result.code != "INTERNAL"
+            # Below level 4, a retry has a released defect. The driver fails on it, unless the test expects it.
+            assert result.code != "INTERNAL" or (result.name == "tasks.retry" and driver.first.feature_level < 4)
             self._parked.asked(operation, result)
             if not result.code:
                 self._remember({**said, "$family": result.name.partition(".")[0]}, result)

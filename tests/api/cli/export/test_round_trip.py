@@ -6,6 +6,7 @@ more seeds, and all golden scripts.
 
 import asyncio
 import os
+import traceback
 from contextlib import suppress
 from functools import partialmethod
 from pathlib import Path
@@ -145,8 +146,12 @@ def test_state_after_random_requests_survives_a_move(seed):
     random = Random(seed)
     level = random.choice([*range(1, FEATURE_LEVEL), FEATURE_LEVEL, FEATURE_LEVEL])
     chaos = Chaos(random, lambda reload_every: Driver(reload_every=1000, checked=False, feature_level=level))
-    for _ in range(150):
-        chaos.entry()
+    with chaos.driver.expecting_defects() as defects:
+        for _ in range(150):
+            chaos.entry()
+    for defect in defects:  # below level 4, the retry of a group's job fails if its key was reused
+        assert level < 4, defect
+        assert "_link" in [frame.name for frame in traceback.extract_tb(defect.__traceback__)], defect
     for timer in list(chaos.driver.first.store.rows(TIMERS).all()):
         if timer.recurrence and timer.recurrence.cron:  # a node checks these fields, but the generator bypasses it
             valid = replace(timer.recurrence, cron="30 2 * * *", time_zone="Europe/Berlin")
