@@ -234,7 +234,10 @@ def _read_header(line: bytes) -> BackupHeader:
     if not line:
         raise BackupError("the backup is empty")
     if not line.startswith(_HEADER_PREFIX):
-        raise BackupError("the data is not a runstate backup")
+        raise BackupError(
+            "the data is not a runstate backup; if a node wrote it through a backup_filter, reverse that first, for "
+            "example with `age --decrypt`, and pass the result on standard input as `-`"
+        )
     if not line.endswith(b"\n"):
         raise BackupError("the backup is truncated in its header")
     try:

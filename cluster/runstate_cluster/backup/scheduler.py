@@ -26,6 +26,7 @@ from pathlib import Path
 from typing import Any, BinaryIO, Protocol, TypeVar
 
 from runstate_cluster.backup.create import STALLED_S
+from runstate_cluster.backup.filter import BackupFilter
 from runstate_cluster.backup.format import BackupError
 from runstate_cluster.config.node_config import NodeConfig
 from runstate_cluster.raft.proposer import Unavailable
@@ -72,6 +73,7 @@ class BackupScheduler:
         self._folder = config.backup_directory
         self._every_s = config.backup_minutes * 60
         self._kept = config.backups_kept
+        self._filter_command = config.backup_filter
         self._low_bytes = config.disk_low_mib << 20
         self._node_id = config.id
         self._first_check_s = 0.0
@@ -107,23 +109,34 @@ class BackupScheduler:
         at = datetime.fromtimestamp(self._now(), UTC).strftime(_TIME)
         path = self._folder / f"runstate-{at}-{self._node_id}-{self._cluster}{_BACKUP}"
         unfinished = path.with_suffix(_UNFINISHED)
-        size = 0
         try:
             file = await self._in_thread(partial(self._create, unfinished))
             try:
-                async with aclosing(
-                    await self._replica.backup(asyncio.get_running_loop().time() + READ_INDEX_TIMEOUT_S)
-                ) as parts:
-                    async for part in parts:
-                        await self._in_thread(partial(self._write, file, part))
-                        size += len(part)
+                if self._filter_command is None:
+                    await self._copy(file.write)
+                else:
+                    await self._copy_through_filter(self._filter_command, file)
             finally:
                 await self._in_thread(file.close)
-            await self._in_thread(partial(self._publish, unfinished, path))
+            size = await self._in_thread(partial(self._publish, unfinished, path))
         finally:
             with suppress(OSError):
                 await self._in_thread(partial(unfinished.unlink, missing_ok=True))
         log.info("wrote the backup %s (%d bytes)", path, size)
+
+    async def _copy(self, write: Callable[[bytes], object]) -> None:
+        deadline = asyncio.get_running_loop().time() + READ_INDEX_TIMEOUT_S
+        async with aclosing(await self._replica.backup(deadline)) as parts:
+            async for part in parts:
+                await self._in_thread(partial(self._write, write, part))
+
+    async def _copy_through_filter(self, command: str, file: BinaryIO) -> None:
+        process = await self._in_thread(partial(BackupFilter, command, file))
+        try:
+            await self._copy(process.write)
+            await self._in_thread(process.finish)
+        finally:
+            await self._in_thread(process.close)
 
     # ------------------------------------------------------------------ in a thread, because the disk may hang
 
@@ -190,10 +203,10 @@ class BackupScheduler:
                 leftover.unlink(missing_ok=True)
         return os.fdopen(os.open(unfinished, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb")
 
-    def _write(self, file: BinaryIO, part: bytes) -> None:
+    def _write(self, write: Callable[[bytes], object], part: bytes) -> None:
         if free_bytes(self._folder) < self._low_bytes:
             self._free_space()
-        file.write(part)
+        write(part)
 
     def _free_space(self) -> None:
         """Delete backups that the new one would displace, until enough space is free. Raises BackupError otherwise."""
@@ -206,11 +219,13 @@ class BackupScheduler:
             f"(backups_kept = {self._kept}); enlarge the disk or lower backups_kept"
         )
 
-    def _publish(self, unfinished: Path, path: Path) -> None:
-        """Sync the backup, rename it to its final name and delete the oldest backups."""
+    def _publish(self, unfinished: Path, path: Path) -> int:
+        """Sync the backup, rename it to its final name and delete the oldest backups. Return its size in bytes."""
+        size = unfinished.stat().st_size
         with unfinished.open("rb") as file:
             sync_file(file.fileno())
         unfinished.rename(path)
         sync_directory(self._folder)
         for _, old in self._backups()[: -self._kept]:
             old.unlink(missing_ok=True)
+        return size

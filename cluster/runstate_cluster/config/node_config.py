@@ -12,6 +12,7 @@ This module never reads a clock, opens a socket or creates a file. Options hold 
 
 import os
 import re
+import shlex
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Annotated, Any, Literal, get_args, get_type_hints
@@ -196,6 +197,18 @@ def _backups(config: "NodeConfig") -> Violations:
     # A missing directory, as after a failed mount, must not prevent startup. The node logs it while running.
     if config.backup_directory is not None and config.backup_directory.is_file():
         yield "backup_directory", "must be a directory"
+    if config.backup_filter is not None:
+        if config.backup_directory is None:
+            yield "backup_filter", "applies only to scheduled backups, so it needs backup_directory"
+        if not _is_command(config.backup_filter):
+            yield "backup_filter", "must be a command with its arguments, in which every quote is closed"
+
+
+def _is_command(text: str) -> bool:
+    try:
+        return bool(shlex.split(text))
+    except ValueError:
+        return False
 
 
 def _files(config: "NodeConfig") -> Violations:
@@ -361,6 +374,14 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
         _option(
             "directory for scheduled backups; if nodes share it, only one of them writes each backup",
             "/backup/runstate",
+        ),
+    ] = None
+    backup_filter: Annotated[
+        str | None,
+        _option(
+            "command that reads each scheduled backup on standard input and writes what is stored instead, for example "
+            "to encrypt it; runs without a shell",
+            "age -R /etc/runstate/recipients",
         ),
     ] = None
     backup_minutes: Annotated[int, _option("interval between scheduled backups, in minutes", "60")] = 60

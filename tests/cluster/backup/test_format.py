@@ -72,7 +72,7 @@ def test_detects_truncation_and_trailing_data(backup: bytes) -> None:
 
 @pytest.mark.parametrize("other", [b"\x7fELF", b"{}\n", b"PK\x03\x04" * 9, b"SQLite format 3\x00"])
 def test_rejects_other_file_formats(other: bytes) -> None:
-    assert refusal(other) == "the data is not a runstate backup"
+    assert refusal(other).startswith("the data is not a runstate backup; if a node wrote it through a backup_filter")
 
 
 def test_rejects_a_backup_of_a_newer_release(backup: bytes) -> None:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import base64
+import io
 import os
 import threading
 import time
@@ -13,9 +15,12 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+import psutil
 import pytest
 
 from chaos.harness.tmpfs import MIB, fill, free_bytes
+from chaos.harness.waiting import HANG_SECONDS, eventually
+from runstate_cluster.backup import filter as backup_filter
 from runstate_cluster.backup import scheduler as backup_scheduler
 from runstate_cluster.backup.create import back_up_machine
 from runstate_cluster.backup.format import BackupError, Reader
@@ -54,6 +59,7 @@ class Node:
         self.ready = True
         self.cluster_id = "0123abcd" * 4
         self.parts = 1_000_000
+        self.padding = b""
         self.now = T0
         self.backups = BackupScheduler(self, now=lambda: self.now)
 
@@ -67,6 +73,7 @@ class Node:
                 if number == self.parts:
                     raise BackupError("the disk fails")
                 yield part
+            yield self.padding
 
         return parts()
 
@@ -128,6 +135,71 @@ def test_failed_backup_leaves_the_directory_unchanged(tmp_path: Path) -> None:
         node.look(HOUR_S)
     assert len(list(tmp_path.iterdir())) == 1
     assert node.metrics.backup_seconds == T0
+
+
+def test_only_the_output_of_the_filter_is_stored(tmp_path):
+    node = Node(tmp_path, backup_filter="base64 --wrap '0'")
+    node.padding = os.urandom(MIB)  # more than a pipe holds
+    node.look()
+    (stored,) = tmp_path.iterdir()
+    assert stored.stat().st_mode & 0o777 == 0o600
+    decoded = base64.b64decode(stored.read_bytes(), validate=True)
+    assert decoded[-MIB:] == node.padding
+    assert verify_backup(Reader(io.BytesIO(decoded[:-MIB]))).head.records == content_of(machine().store).records
+
+
+@pytest.mark.parametrize(
+    ("command", "said"),
+    [
+        ("no-such-program -R recipients", "cannot start 'no-such-program': No such file"),
+        ("sh -c 'cat; exit 3'", "exited with status 3"),
+        ("sh -c 'exit 4'", "exited with status 4"),
+        ("head -c 100", "exited before it had read the whole backup"),
+        ("sh -c 'cat >/dev/null'", "wrote nothing"),
+    ],
+)
+def test_failed_filter_displaces_no_backup(tmp_path, command, said):
+    Node(tmp_path).look()
+    before = list(tmp_path.iterdir())
+    node = Node(tmp_path, backup_filter=command, backups_kept=1)
+    node.padding = bytes(MIB)
+    with pytest.raises(BackupError, match=f"backup_filter {said}"):
+        node.look(HOUR_S)
+    assert list(tmp_path.iterdir()) == before
+
+
+@pytest.mark.parametrize("reads", ["true", "cat"], ids=["before reading", "before exiting"])
+def test_stalled_filter_is_killed_with_its_children(tmp_path, monkeypatch, reads):
+    child_file = tmp_path / "child"
+    node = Node(tmp_path, backup_filter=f"sh -c 'sleep 600 & echo $! >{child_file}; {reads}; wait'")
+    node.padding = bytes(MIB)
+    write = backup_filter.BackupFilter.write
+
+    def write_once_started(self, part):
+        eventually(lambda: child_file.exists() and child_file.read_text(), within_seconds=HANG_SECONDS, what="a child")
+        write(self, part)
+
+    monkeypatch.setattr(backup_filter.BackupFilter, "write", write_once_started)
+    monkeypatch.setattr(backup_filter, "TIMEOUT_S", 0.5)
+    with pytest.raises(BackupError, match="backup_filter has stalled"):
+        node.look()
+    assert list(tmp_path.iterdir()) == [child_file]
+
+    def has_ended():
+        try:
+            return psutil.Process(int(child_file.read_text())).status() == psutil.STATUS_ZOMBIE
+        except psutil.NoSuchProcess:
+            return True
+
+    eventually(has_ended, within_seconds=HANG_SECONDS, what="the end of the child")
+
+
+def test_backup_that_fails_in_front_of_a_filter_is_not_published(tmp_path):
+    node = Node(tmp_path, backup_filter="cat")
+    node.parts = 1
+    with pytest.raises(BackupError, match="the disk fails"):
+        node.look()
+    assert list(tmp_path.iterdir()) == []
 
 
 def test_fails_below_the_low_disk_threshold(tmp_path: Path) -> None:
