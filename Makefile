@@ -1,4 +1,4 @@
-# These targets need make and Python 3.11 to 3.14, but no compiler. The tests and benchmarks need Linux.
+# These targets need make and Python 3.15, but no compiler. The tests and benchmarks need Linux.
 # The TypeScript SDK also needs Node and npm. Without them, the targets skip it and say so.
 # Stamp files in the virtual environment skip the installation steps that are already done.
 
@@ -70,7 +70,7 @@ help:
 	@echo "make test-slow that lint and the other tests: faults, released clients, browser, packaging, upgrades (CONTRIBUTING.md)"
 	@echo "make test-commit  the part of make test-slow that .ci/run includes for each commit"
 	@echo "make test-pauses  find races: pause the processes of the SDK and API tests at random (TESTS=tests/sdk/llm)"
-	@echo "make test-frameworks  test the recipes for agent frameworks on their newest releases; needs Node 22.13+"
+	@echo "make test-frameworks  test the recipes for agent frameworks on their newest releases"
 	@echo "make install-frameworks  only install those releases, or upgrade them"
 	@echo "make check     format, lint, types, import contracts, generated files"
 	@echo "make simulate  inject faults into simulated clusters under virtual time (SEEDS=1000 SEED_FROM=1 JOBS=2)"
@@ -137,7 +137,6 @@ test-pauses: $(VENV)/.installed-dev $(VENV)/.installed-test-slow
 
 # After `make install-frameworks`, this needs no network.
 test-frameworks: $(FRAMEWORKS_DIR)/.installed $(VENV)/.installed-dev $(VENV)/.installed-test-slow
-	@$(ENVIRONMENTS) node
 	FRAMEWORKS=$(FRAMEWORKS_DIR) $(BIN)/python -m pytest -n 2 --verbose \
 		tests/frameworks/test_adoption.py tests/frameworks/test_customers.py tests/frameworks/test_limiters.py \
 		tests/frameworks/test_chat_libraries.py tests/frameworks/test_next_chat.py \
@@ -220,11 +219,11 @@ UV_PINS := $(BIN)/uv pip compile --quiet --universal $(UPGRADE) --custom-compile
 # Only uv is installed, because the old pins may contradict pyproject.toml. Hatchling needs `editables` for --editable.
 pins: $(VENV)/.made
 	@$(PIP) $(VERSIONS) uv
-	$(UV_PINS) --python-version 3.11 --generate-hashes --extra certs --output-file ops/pinned.txt pyproject.toml
-	printf 'hatchling\nsetuptools\n' | $(UV_PINS) --python-version 3.11 --generate-hashes --output-file ops/pinned-build.txt -
-	echo editables | $(UV_PINS) --python-version 3.11 --no-annotate --all-extras --constraint ops/pinned.txt \
+	$(UV_PINS) --python-version 3.15 --generate-hashes --extra certs --output-file ops/pinned.txt pyproject.toml
+	printf 'hatchling\nsetuptools\n' | $(UV_PINS) --python-version 3.15 --generate-hashes --output-file ops/pinned-build.txt -
+	echo editables | $(UV_PINS) --python-version 3.15 --no-annotate --all-extras --constraint ops/pinned.txt \
 		--output-file ops/pinned-dev.txt pyproject.toml ops/pinned-build.txt -
-	$(UV_PINS) --python-version 3.10 --no-annotate --output-file ops/pinned-sdk-tests.txt \
+	$(UV_PINS) --python-version 3.13 --no-annotate --output-file ops/pinned-sdk-tests.txt \
 		sdk/pyproject.toml tests/sdk/support/pythons.in
 
 release: $(addprefix $(VENV)/.installed-,dev helm release)
@@ -234,13 +233,11 @@ clean:
 	rm -rf $(VENV) build dist *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
 	rm -rf sdk/typescript/node_modules sdk/typescript/dist
 
-# The upper bound is the newest Python for which the pinned lmdb has wheels. .ci/run has the same check.
+# .ci/run has the same check.
 $(VENV)/.made:
-	@$(PYTHON) -c 'import sys; sys.exit(not (3, 11) <= sys.version_info < (3, 15))' 2>/dev/null || { \
-		echo "$(PYTHON) is $$($(PYTHON) --version 2>/dev/null || echo missing), but the server needs Python 3.11 to 3.14."; \
-		echo "Its dependency lmdb has no wheel for versions after 3.14."; \
-		found=$$(for p in python3.14 python3.13 python3.12 python3.11; do command -v $$p; done | tr '\n' ' '); \
-		echo "Choose an interpreter, for example: make $(MAKECMDGOALS) PYTHON=python3.12 (found here: $${found:-none})"; \
+	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 15))' 2>/dev/null || { \
+		echo "$(PYTHON) is $$($(PYTHON) --version 2>/dev/null || echo missing), but the server needs Python 3.15 or newer."; \
+		echo "Install it, and name it like this: make $(MAKECMDGOALS) PYTHON=python3.15"; \
 		exit 1; }
 	@$(BIN)/python -m pip --version >/dev/null 2>&1 || $(PYTHON) -m venv $(VENV) || { \
 		echo "$(PYTHON) cannot create a virtual environment. On Debian and Ubuntu: apt-get install python3-venv"; \
@@ -252,10 +249,8 @@ $(VENV)/.mode-$(MODE): $(VENV)/.made
 	@rm -f $(VENV)/.mode-*
 	@touch $@
 
-# The pip that comes with Python 3.11 has no --build-constraint, and needs twice as long for the extras.
 $(VENV)/.installed: $(VENV)/.mode-$(MODE) pyproject.toml sdk/runstate/version.py ops/pinned.txt ops/pinned-dev.txt
 	@echo "installing the server and its dependencies"
-	@$(PIP) $(VERSIONS) --no-compile pip
 ifeq ($(MODE),pinned)
 	@$(PIP) $(BUILD_VERSIONS) --no-deps --require-hashes -r ops/pinned.txt
 endif

@@ -4,7 +4,7 @@
 #
 # The build is reproducible: the base image is pinned by digest, and all packages by the hashes in pinned.txt and
 # pinned-build.txt. `make pins` updates the packages. Look up the tag's digest at https://hub.docker.com/_/python.
-FROM python:3.13.18-slim-trixie@sha256:e48f59cdba69a3cbd9ed2cf0f348d90d45a8d350d98134cf1070bc106ee9ed90 AS python
+FROM python:3.15.1-slim-trixie@sha256:533b0b2f9b5d46fd097091cf826f27902f1d6c3bca714b6dc74551356aa97a51 AS python
 
 FROM python AS build
 WORKDIR /src

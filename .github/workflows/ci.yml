@@ -40,16 +40,14 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: |
-            3.10
+            3.13
             3.14
             3.15
-            3.11
       - uses: actions/setup-node@v5
         with:
-          node-version: 22
+          node-version: 26
       - run: .ci/run ${{ (github.event_name == 'schedule' || github.ref_type == 'tag' || inputs.full) && '--full' || '' }}
         env:
-          PYTHON: python3.11
           UNPINNED: ${{ (github.event.schedule == '17 4 * * 1' || inputs.unpinned) && '1' || '' }}
 
   frameworks:
@@ -62,8 +60,10 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version: |
+            3.13
+            3.15
       - uses: actions/setup-node@v5
         with:
-          node-version: 22
+          node-version: 26
       - run: make test-frameworks

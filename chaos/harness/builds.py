@@ -28,7 +28,6 @@ def unpack_baseline(folder: Path, level: int = 1) -> Path:
     """Extract a level's baseline into the folder and return it. Raises CalledProcessError if git does not have it."""
     archive = subprocess.run(["git", "archive", baseline_commit(level)], cwd=ROOT, stdout=subprocess.PIPE, check=True)
     with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as files:
-        files.extraction_filter = getattr(tarfile, "data_filter", None)  # Python 3.11.4 added it
         files.extractall(folder)
     return folder
 

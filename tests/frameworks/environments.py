@@ -1,6 +1,5 @@
 """Install the newest release of each framework of `frameworks.md`, in an environment of its own.
 
-    python -m tests.frameworks.environments node      exit with status 1 unless the Node on PATH is new enough
     python -m tests.frameworks.environments install   replace the environments in the directory FRAMEWORKS
 
 The frameworks conflict with each other and with the pins. The tests use these environments if the variable FRAMEWORKS
@@ -9,13 +8,13 @@ is set, as in `make test-frameworks`. The environments lack the SDKs, which the 
 
 import json
 import os
-import re
 import shutil
 import subprocess
 import sys
 from pathlib import Path
 
 from chaos.harness import node_sdk
+from tests.sdk.support import pythons
 from tests.source_files import ROOT
 
 # The keys are the titles of the recipes.
@@ -49,7 +48,8 @@ CHAT_PACKAGES = {
     "@copilotkit/react-core react react-dom zod "
     "next hono openai typescript @types/react @types/node @pydantic/genai-prices"
 }
-OLDEST_NODE = (22, 13)  # for Mastra; the AI SDK needs 22.0
+# These frameworks do not support the Python of the server.
+OLDER_PYTHONS = {"CrewAI": "3.13"}
 DIRECTORY = os.environ.get("FRAMEWORKS", "")
 
 
@@ -57,29 +57,30 @@ def folder_of(title: str) -> Path:
     return Path(DIRECTORY, title.lower().replace(" ", "-")).absolute()
 
 
-def node_problem() -> str | None:
-    """Return why the Node on PATH cannot run the frameworks, or None if it can. npm would only warn."""
-    version = subprocess.check_output(["node", "--version"], text=True).strip() if shutil.which("node") else "missing"
-    if tuple(map(int, re.findall(r"\d+", version))) >= OLDEST_NODE:
-        return None
-    needed = ".".join(map(str, OLDEST_NODE))
-    return f"The newest TypeScript frameworks need Node {needed}+, but node is {version}. Put a newer one on PATH."
+def interpreter_of(title: str) -> Path:
+    release = OLDER_PYTHONS.get(title)
+    interpreter = pythons.found(release) if release else Path(sys.executable)
+    if interpreter is None:
+        sys.exit(f"{title} needs Python {release}. Put python{release} on PATH.")
+    return interpreter
 
 
-def install_python(folder: Path, packages: list[str]) -> dict[str, str]:
+def install_python(title: str, packages: list[str]) -> dict[str, str]:
     """Create a virtual environment, and return the versions of the packages."""
+    folder = folder_of(title)
     uv = [sys.executable, "-m", "uv"]
     target = ["--python", str(folder)]
     sdk_dependencies = ["--requirements", str(ROOT / "sdk/pyproject.toml"), "--extra", "llm"]
-    subprocess.run([*uv, "venv", "--quiet", "--python", sys.executable, str(folder)], check=True)
+    subprocess.run([*uv, "venv", "--quiet", "--python", str(interpreter_of(title)), str(folder)], check=True)
     subprocess.run([*uv, "pip", "install", "--quiet", *target, *sdk_dependencies, *packages], check=True)
     installed = json.loads(subprocess.check_output([*uv, "pip", "list", "--quiet", *target, "--format", "json"]))
     names = [package.partition("[")[0] for package in packages]
     return {each["name"]: each["version"] for each in installed if each["name"] in names}
 
 
-def install_node(folder: Path, packages: list[str]) -> dict[str, str]:
+def install_node(title: str, packages: list[str]) -> dict[str, str]:
     """Create an npm project, and return the versions of the packages."""
+    folder = folder_of(title)
     folder.mkdir(parents=True)
     (folder / "package.json").write_text('{ "private": true }\n')
     node_sdk.npm("install", "--ignore-scripts", *packages, cwd=folder)
@@ -94,19 +95,16 @@ def install_all() -> None:
     }
     for install, frameworks in installers.items():
         for title, packages in frameworks.items():
-            folder = folder_of(title)
-            shutil.rmtree(folder, ignore_errors=True)
-            versions = install(folder, packages.split())
+            shutil.rmtree(folder_of(title), ignore_errors=True)
+            versions = install(title, packages.split())
             print(f"{title}:", ", ".join(f"{name} {version}" for name, version in versions.items()), flush=True)
 
 
 def main(task: str) -> str | None:
     """Run a task, and return the error message if it cannot run."""
-    if task == "node":
-        return node_problem()
     if task != "install" or not DIRECTORY:
         return __doc__
-    if problem := node_problem():
+    if problem := node_sdk.node_problem():
         return problem
     install_all()
     return None

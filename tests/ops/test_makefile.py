@@ -17,7 +17,7 @@ esac
 """
 
 
-@pytest.mark.parametrize(("minor", "supported"), [(10, False), (11, True), (14, True), (15, False)])
+@pytest.mark.parametrize(("minor", "supported"), [(14, False), (15, True), (16, True)])
 def test_only_a_supported_python_gets_an_environment(tmp_path: Path, minor: int, supported: bool) -> None:
     python, venv = tmp_path / "python", tmp_path / "venv"
     python.write_text(PRETENDING_PYTHON.format(minor=minor, python=sys.executable))
@@ -25,9 +25,9 @@ def test_only_a_supported_python_gets_an_environment(tmp_path: Path, minor: int,
     command = ["make", f"{venv}/.made", f"PYTHON={python}", f"VENV={venv}"]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
     assert (done.returncode == 0, venv.exists()) == (supported, supported)
-    assert (f"is Python 3.{minor}.1, but the server needs Python 3.11 to 3.14" in done.stdout) != supported
+    assert (f"is Python 3.{minor}.1, but the server needs Python 3.15 or newer" in done.stdout) != supported
 
 
 @pytest.mark.parametrize("file", ["Makefile", ".ci/run"])
 def test_ci_chooses_a_python_that_the_makefile_accepts(file: str) -> None:
-    assert "sys.exit(not (3, 11) <= sys.version_info < (3, 15))" in read(Path(file))
+    assert "sys.exit(sys.version_info < (3, 15))" in read(Path(file))

@@ -1,4 +1,4 @@
-"""Run the SDK on the oldest and the two newest supported Pythons, against a server on this interpreter."""
+"""Run the SDK on each supported Python, against a server on this interpreter."""
 
 import subprocess
 import sys

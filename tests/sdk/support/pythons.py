@@ -1,4 +1,4 @@
-"""Find the oldest and the two newest Pythons that the SDK supports, and build an environment for each.
+"""Find the Pythons that the SDK supports, and build an environment for each.
 
 Run as a module, it prints the versions that are missing.
 """
@@ -15,8 +15,7 @@ from pathlib import Path
 
 from tests.pins import SDK_PINS, constraints
 
-# 3.14 is the newest that the server supports, and its bytecode differs from that of 3.15.
-RELEASES = ("3.10", "3.14", "3.15")
+RELEASES = ("3.13", "3.14", "3.15")
 SDK = Path(__file__).resolve().parents[3] / "sdk"
 TEST_PACKAGES = re.findall(r"^\w.*", Path(__file__).with_suffix(".in").read_text(), re.MULTILINE)
 
