@@ -10,8 +10,6 @@ import pytest
 
 # Each entry is the beginning of a test's ID, and a pattern for the reason.
 EXPECTED = [
-    # `tests/sdk/test_pythons.py` runs this file on a newer Python.
-    ("tests/sdk/values/test_lazy_annotations.py", "added in Python 3.14"),
     # These frameworks are not pinned.
     ("tests/frameworks/", "only `make test-frameworks` installs this framework"),
     # CI does not install the systems that the benchmarks compare with.

@@ -39,14 +39,14 @@ def run_pytest(folder, files, *options):
 @pytest.mark.parametrize(
     ("source", "status"),
     [
-        (SKIPPED.format("added in Python 3.14"), 0),
+        (SKIPPED.format("only `make test-frameworks` installs this framework"), 0),
         (SKIPPED.format("no Chromium here"), 1),
         ("import pytest\npytest.importorskip('absent')", 1),
     ],
     ids=["listed", "another reason", "whole file"],
 )
 def test_only_an_unlisted_skip_fails_a_strict_run(tmp_path, source, status):
-    name = "tests/sdk/values/test_lazy_annotations.py"
+    name = "tests/frameworks/test_adoption.py"
     files = {name: source, "test_other.py": "def test_it(): pass"}
     done = run_pytest(tmp_path, files, "-ptests.skips", "--strict-skips", "-n1")
     assert done.returncode == status, done.stdout

@@ -24,7 +24,7 @@ class BackgroundLoop:
         self._open: weakref.WeakSet[asyncio.WriteTransport] = weakref.WeakSet()
         self._thread = threading.Thread(target=self._loop.run_forever, name="background", daemon=True)
 
-    def __enter__(self) -> "BackgroundLoop":
+    def __enter__(self) -> BackgroundLoop:
         self._thread.start()
         return self
 

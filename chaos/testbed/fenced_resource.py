@@ -39,7 +39,7 @@ class FencedResource:
             while line := await reader.readline():
                 writer.write(json.dumps(self.try_write(**json.loads(line))).encode() + b"\n")
                 await writer.drain()
-        except (OSError, asyncio.CancelledError):  # the worker was killed, or the suite is stopping
+        except OSError, asyncio.CancelledError:  # the worker was killed, or the suite is stopping
             pass
         finally:
             writer.close()

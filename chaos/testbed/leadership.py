@@ -28,7 +28,7 @@ class LeadershipMonitor:
         self._stopped = threading.Event()
         self._threads = [threading.Thread(target=self._poll, args=(node,), daemon=True) for node in cluster.all_nodes]
 
-    def __enter__(self) -> "LeadershipMonitor":
+    def __enter__(self) -> LeadershipMonitor:
         for thread in self._threads:
             thread.start()
         return self

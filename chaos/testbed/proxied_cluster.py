@@ -65,7 +65,7 @@ class ProxiedCluster(Cluster):
             return False
         return True
 
-    def __enter__(self) -> "ProxiedCluster":
+    def __enter__(self) -> ProxiedCluster:
         return self
 
     def __exit__(

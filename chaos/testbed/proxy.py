@@ -79,7 +79,7 @@ class Link:
         renewal_delay_s: The latency added to each request that renews a lease.
     """
 
-    def __init__(self, background: BackgroundLoop, target: str, seed: str, opposite: "Link | None" = None) -> None:
+    def __init__(self, background: BackgroundLoop, target: str, seed: str, opposite: Link | None = None) -> None:
         """Start listening. `target` is a host:port. `opposite` leads the other way, and has the same faults."""
         self.stalls = 0.0
         self.renewal_delay_s = 0.0
@@ -129,7 +129,7 @@ class Link:
                 asyncio.create_task(self.downstream.forward(lambda: far_reader.read(_CHUNK_BYTES), writer)),
             ]
             await asyncio.wait(carrying, return_when=asyncio.FIRST_COMPLETED)
-        except (OSError, asyncio.CancelledError):  # the target is unreachable, or the suite is stopping
+        except OSError, asyncio.CancelledError:  # the target is unreachable, or the suite is stopping
             pass
         finally:
             for task in carrying:
@@ -183,7 +183,7 @@ class Switch:
                 if (link := self._link_for(received)) is not None:
                     await link.carry(reader, writer, received)
                     return
-        except (OSError, asyncio.CancelledError):  # the client is gone, or the suite is stopping
+        except OSError, asyncio.CancelledError:  # the client is gone, or the suite is stopping
             pass
         finally:
             writer.close()

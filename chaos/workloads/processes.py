@@ -43,7 +43,7 @@ class WorkerProcesses:
         if with_node:
             self.programs.append(self._start(in_node=True))
 
-    def __enter__(self) -> "WorkerProcesses":
+    def __enter__(self) -> WorkerProcesses:
         return self
 
     def __exit__(

@@ -247,7 +247,7 @@ class Replica:
         raft.schedule()
         return await future
 
-    async def backup(self, deadline: float) -> AsyncGenerator[bytes, None]:
+    async def backup(self, deadline: float) -> AsyncGenerator[bytes]:
         """Return a backup stream that includes every write committed before the call. The caller must close it.
 
         Raises Unavailable if this node has not caught up by the deadline.

@@ -76,7 +76,7 @@ class _Usage:
     cpu: float
 
     @classmethod
-    def read(cls, cluster: LocalCluster, pid: int) -> "_Usage":
+    def read(cls, cluster: LocalCluster, pid: int) -> _Usage:
         process = psutil.Process(pid)
         (directory,) = (path for path in cluster.data.glob("n*/data") if (path / "lock").read_text() == str(pid))
         disk = sum(512 * file.stat().st_blocks for file in directory.glob("image/*/*"))

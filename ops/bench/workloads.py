@@ -24,13 +24,13 @@ class Target:
     mailbox_id: str
 
     @classmethod
-    def create(cls, cluster: LocalCluster) -> "Target":
+    def create(cls, cluster: LocalCluster) -> Target:
         def put(path: str) -> str:
             return str(call(cluster.nodes[0].url, "PUT", cluster.space_path + path, {}, key=cluster.api_key).body["id"])
 
         return cls(cluster, put("/runs/bench"), put("/mailboxes/by-name/bench"))
 
-    def client(self, workload: "Workload", nodes: Sequence[Node] = ()) -> Client:
+    def client(self, workload: Workload, nodes: Sequence[Node] = ()) -> Client:
         """Return a client of the workload. Its connections are spread over the nodes, or go to the current leader."""
 
         @asynccontextmanager

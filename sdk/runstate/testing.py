@@ -19,7 +19,7 @@
 Inside the `with` block, this server is the default for the functions of `runstate`, for clients created without
 settings, and for child processes. The code under test needs no changes.
 
-The test server needs the `runstate-cluster` distribution, with Python 3.11 to 3.14. Install it from a clone of the
+The test server needs the `runstate-cluster` distribution, with Python 3.15 or newer. Install it from a clone of the
 repository, with `pip install /path/to/clone` or `uv add --dev /path/to/clone`. It runs on Linux, and should run on
 macOS, which is tested only by simulation. On Windows, run the tests in WSL.
 
@@ -236,7 +236,7 @@ class _ServerProcess:
                     return response
         raise ConfigError(
             f"the test server exited with status {process.wait()}; see stderr for the cause. runstate.testing needs "
-            "the runstate-cluster distribution, with Python 3.11 to 3.14. It is not on PyPI, so install it from a "
+            "the runstate-cluster distribution, with Python 3.15 or newer. It is not on PyPI, so install it from a "
             "clone of the repository: `pip install /path/to/clone` or `uv add --dev /path/to/clone`."
         )
 

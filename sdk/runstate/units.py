@@ -16,13 +16,12 @@ import re
 from datetime import timedelta
 from decimal import ROUND_HALF_UP, Context, Decimal
 from itertools import pairwise
-from typing import Union
 
 from runstate.errors import ConfigError
 
-Duration = Union[int, float, str, timedelta]  # noqa: UP007  evaluated on Python 3.10 by tools that read annotations
-Per = Union[int, float, str, timedelta]  # noqa: UP007
-Amount = Union[int, float, str, Decimal]  # noqa: UP007
+Duration = int | float | str | timedelta
+Per = int | float | str | timedelta
+Amount = int | float | str | Decimal
 
 _AMOUNT = re.compile(r"[0-9]+(?:\.[0-9]+)?")
 _TERM = re.compile(rf"({_AMOUNT.pattern})\s*([A-Za-z]+)")

@@ -55,7 +55,7 @@ class ClientProgram:
         )
         space.cluster.programs.append(self.program)
 
-    def __enter__(self) -> "ClientProgram":
+    def __enter__(self) -> ClientProgram:
         return self
 
     def __exit__(

@@ -27,7 +27,7 @@ class WorkerGroup:
         self._known: list[Node] = []
         self._stack = ExitStack()
 
-    def __enter__(self) -> "WorkerGroup":
+    def __enter__(self) -> WorkerGroup:
         return self
 
     def __exit__(

@@ -26,7 +26,7 @@ async def report_used_keys(rate_limiter: RateLimiter, replica: Replica) -> None:
         operation = uses_operation(used[first : first + USES_MAX])
         try:
             await replica.propose(operation, urgent=False, deadline=now + LEADER_WAIT_SECONDS)
-        except (OutcomeUnknown, Unavailable):
+        except OutcomeUnknown, Unavailable:
             return
 
 

@@ -19,7 +19,7 @@ eval {script}
 if [[ $funcstack[1] == _runstate ]]; then _shtab_runstate "$@"; fi"""
 
 
-def register(commands: "Commands", root: argparse.ArgumentParser) -> None:
+def register(commands: Commands, root: argparse.ArgumentParser) -> None:
     completion = commands.add_parser(
         "completion",
         help="print a shell completion script",

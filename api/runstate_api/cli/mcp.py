@@ -10,7 +10,7 @@ if TYPE_CHECKING:
     from runstate_api.cli.core.types import Commands
 
 
-def register(commands: "Commands") -> None:
+def register(commands: Commands) -> None:
     serve = commands.add_parser(
         "mcp",
         help="give an agent locks, jobs and messages over MCP",

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from runstate_api.cli.core.types import Commands
 
 
-def register(commands: "Commands") -> None:
+def register(commands: Commands) -> None:
     space = commands.add_parser(
         "space", help="create, list, change, suspend, purge, export and import spaces"
     ).add_subparsers(metavar="ACTION", required=True)
@@ -74,7 +74,7 @@ def register(commands: "Commands") -> None:
     import_.set_defaults(run=_import)
 
 
-def _register_storage_commands(space: "Commands") -> None:
+def _register_storage_commands(space: Commands) -> None:
     change = space.add_parser(
         "change",
         help="change a space's storage limits and automatic purging",

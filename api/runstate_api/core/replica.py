@@ -133,7 +133,7 @@ class Replica(Protocol):
     async def read(self, deadline: float) -> int:
         """Wait for a ReadIndex, after which local state has every earlier committed write. Raises Unavailable."""
 
-    async def backup(self, deadline: float) -> AsyncGenerator[bytes, None]:
+    async def backup(self, deadline: float) -> AsyncGenerator[bytes]:
         """Return the chunks of a backup that includes every write committed before this call.
 
         The caller must close the generator. The call raises Unavailable, and the generator raises BackupError.

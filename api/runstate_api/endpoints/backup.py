@@ -69,7 +69,7 @@ class BackupStream:
         finally:
             self._running -= 1
 
-    async def _send(self, call: Call, parts: AsyncGenerator[bytes, None]) -> Result:
+    async def _send(self, call: Call, parts: AsyncGenerator[bytes]) -> Result:
         call.waited = True
         response = StreamedResponse(call, OCTETS)
         try:

@@ -84,7 +84,7 @@ async def read_body(call: Call, content: StreamReader, budget: BodyBudget) -> by
                 parts.append(part)
     except TimeoutError:
         raise ApiError(VALIDATION_FAILED, f"body: not received within {BODY_SECONDS:g} s") from None
-    except (web.RequestPayloadError, HttpProcessingError):  # their text may quote the request
+    except web.RequestPayloadError, HttpProcessingError:  # their text may quote the request
         raise ApiError(VALIDATION_FAILED, "body: invalid chunked encoding") from None
     return b"".join(parts)
 

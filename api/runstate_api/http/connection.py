@@ -115,7 +115,7 @@ class Connection(asyncio.Protocol):
             opened = self.transport.get_extra_info("socket")
             info = opened.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
             return int(_TCP_INFO.unpack(info)[0])
-        except (OSError, struct.error):  # a sandbox may not support TCP_INFO
+        except OSError, struct.error:  # a sandbox may not support TCP_INFO
             return 0
 
     @property

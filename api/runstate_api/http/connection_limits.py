@@ -137,6 +137,6 @@ def connections_allowed(limit: int = CONNECTIONS) -> int:
             try:
                 resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
                 soft = wanted
-            except (OSError, ValueError):  # macOS reports no hard limit, but enforces one
+            except OSError, ValueError:  # macOS reports no hard limit, but enforces one
                 wanted //= 2
     return limit if soft == resource.RLIM_INFINITY else max(1, min(limit, soft - RESERVED_FILES))

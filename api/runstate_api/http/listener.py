@@ -100,7 +100,7 @@ class _Acceptor:
         for _ in range(ACCEPTS_MAX):
             try:
                 connection, _ = self._listening.accept()
-            except (BlockingIOError, ConnectionAbortedError):
+            except BlockingIOError, ConnectionAbortedError:
                 break
             except OSError as error:
                 _log.warning("failed to accept a client connection: %s", error.strerror)

@@ -148,8 +148,8 @@ class MemoryReplica:
     async def read(self, deadline: float) -> int:
         return self.machine.index
 
-    async def backup(self, deadline: float) -> AsyncGenerator[bytes, None]:
-        async def parts() -> AsyncGenerator[bytes, None]:
+    async def backup(self, deadline: float) -> AsyncGenerator[bytes]:
+        async def parts() -> AsyncGenerator[bytes]:
             for part in list(back_up_machine(self.machine, NODE)):
                 yield part
 

@@ -190,7 +190,7 @@ def explain(body: bytes, error: Exception) -> str:
 def _by_field(text: str) -> str:
     try:
         value = json.loads(text, parse_constant=_NotANumber, parse_int=len, parse_float=len)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return ""
     for name, inner in value.items() if isinstance(value, dict) else ():
         if found := _find_invalid_value([inner, name]):

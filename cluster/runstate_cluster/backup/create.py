@@ -29,7 +29,7 @@ PART_BYTES = 256 << 10
 
 async def back_up(
     coordinator: SnapshotCoordinator, resources: SnapshotResources, index: int, node_id: str, now_ms: int
-) -> AsyncGenerator[bytes, None]:
+) -> AsyncGenerator[bytes]:
     """Yield the parts of a backup. Close the generator if it is not read to the end.
 
     Args:

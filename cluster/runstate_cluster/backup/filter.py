@@ -72,7 +72,9 @@ class BackupFilter:
         except subprocess.TimeoutExpired:
             raise _stalled() from None
         if status:
-            raise BackupError(f"backup_filter exited with status {status}; see its messages on the node's standard error")
+            raise BackupError(
+                f"backup_filter exited with status {status}; see its messages on the node's standard error"
+            )
 
 
 def _stalled() -> BackupError:

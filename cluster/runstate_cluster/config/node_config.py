@@ -60,7 +60,7 @@ def is_node_id(text: str) -> bool:
     return _NODE_ID.fullmatch(text) is not None
 
 
-def find_violations(config: "NodeConfig") -> list[tuple[str, str]]:
+def find_violations(config: NodeConfig) -> list[tuple[str, str]]:
     """Return (option, requirement) for every rule that the configuration violates."""
     return [
         *_identity(config),
@@ -76,7 +76,7 @@ def find_violations(config: "NodeConfig") -> list[tuple[str, str]]:
     ]
 
 
-def _identity(config: "NodeConfig") -> Violations:
+def _identity(config: NodeConfig) -> Violations:
     if not is_node_id(config.id):
         yield "id", "must be 1 to 63 letters, digits, - and _, starting with a letter or digit"
     for name in config.peers:
@@ -89,7 +89,7 @@ def _identity(config: "NodeConfig") -> Violations:
         yield "peers", f"must list at most {MEMBERS_MAX} members, not {len(config.peers)}"
 
 
-def _addresses(config: "NodeConfig") -> Violations:
+def _addresses(config: NodeConfig) -> Violations:
     if parse_address(config.listen) is None:
         yield "listen", _ADDRESS
     elif not config.advertise:
@@ -108,7 +108,7 @@ def _addresses(config: "NodeConfig") -> Violations:
         yield "peer_listen", "must differ from listen: clients and members are served on different ports"
 
 
-def _https(config: "NodeConfig") -> Violations:
+def _https(config: NodeConfig) -> Violations:
     if (config.https_certificate is None) != (config.https_key is None):
         missing = "https_certificate" if config.https_certificate is None else "https_key"
         yield missing, "is also required: set https_certificate and https_key together"
@@ -116,7 +116,7 @@ def _https(config: "NodeConfig") -> Violations:
         yield "advertise", "must start with https://, because https_certificate is set"
 
 
-def _clients(config: "NodeConfig") -> Violations:
+def _clients(config: NodeConfig) -> Violations:
     for name in ("rate_of_key", "rate_of_space", "rate_of_node", "polls_of_key", "connections_of_address"):
         if not 0 <= getattr(config, name) <= CLIENTS_MAX:
             yield name, f"must be between 0 (no limit) and {CLIENTS_MAX}"
@@ -124,7 +124,7 @@ def _clients(config: "NodeConfig") -> Violations:
         yield "connections", f"must be 1 to {CLIENTS_MAX}"
 
 
-def _tls(config: "NodeConfig") -> Violations:
+def _tls(config: NodeConfig) -> Violations:
     paths = {"tls_ca": config.tls_ca, "tls_certificate": config.tls_certificate, "tls_key": config.tls_key}
     missing = [name for name, path in paths.items() if path is None]
     if 0 < len(missing) < len(paths):
@@ -144,7 +144,7 @@ def _tls(config: "NodeConfig") -> Violations:
             return
 
 
-def _timing(config: "NodeConfig") -> Violations:
+def _timing(config: NodeConfig) -> Violations:
     shortest, longest = config.election_timeout_ms
     if config.heartbeat_ms < 1:
         yield "heartbeat_ms", "must be 1 or more"
@@ -162,7 +162,7 @@ def _timing(config: "NodeConfig") -> Violations:
         )
 
 
-def _disk(config: "NodeConfig") -> Violations:
+def _disk(config: NodeConfig) -> Violations:
     low, ballast, stop, size = (
         config.disk_low_mib,
         config.disk_ballast_mib,
@@ -184,12 +184,12 @@ def _disk(config: "NodeConfig") -> Violations:
         )
 
 
-def _memory(config: "NodeConfig") -> Violations:
+def _memory(config: NodeConfig) -> Violations:
     if config.memory_limit_mib and config.memory_limit_mib < MEMORY_LIMIT_MIN_MIB:
         yield "memory_limit_mib", f"must be 0 (detected limits only) or at least {MEMORY_LIMIT_MIN_MIB}"
 
 
-def _backups(config: "NodeConfig") -> Violations:
+def _backups(config: NodeConfig) -> Violations:
     if not 1 <= config.backup_minutes <= 525_600:
         yield "backup_minutes", "must be 1 to 525600 (one year)"
     if config.backups_kept < 1:
@@ -211,7 +211,7 @@ def _is_command(text: str) -> bool:
         return False
 
 
-def _files(config: "NodeConfig") -> Violations:
+def _files(config: NodeConfig) -> Violations:
     for name in _FILES:
         path: Path | None = getattr(config, name)
         if path is None:

@@ -51,7 +51,7 @@ class DiskThresholds:
     size: int
 
     @staticmethod
-    def from_config(config: NodeConfig) -> "DiskThresholds":
+    def from_config(config: NodeConfig) -> DiskThresholds:
         return DiskThresholds(
             config.disk_low_mib * MIB,
             config.disk_ballast_mib * MIB,

@@ -15,7 +15,7 @@ class BackgroundTasks:
         self._what = what
         self._running: set[asyncio.Task[None]] = set()
 
-    def start(self, work: Callable[[], Coroutine[Any, Any, None]]) -> "asyncio.Task[None]":
+    def start(self, work: Callable[[], Coroutine[Any, Any, None]]) -> asyncio.Task[None]:
         task = asyncio.get_running_loop().create_task(self._guard(work))
         self._running.add(task)
         task.add_done_callback(self._running.discard)

@@ -149,5 +149,5 @@ def _parse_action(word: str) -> Action | None:
         return ACTIONS[name]
     try:
         return NUMERIC_ACTIONS[name][1](float(number))
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         return None

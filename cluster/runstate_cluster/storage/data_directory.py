@@ -107,7 +107,7 @@ def cluster_of(path: Path) -> str | None:
     """Return the cluster ID recorded in a data directory, or None. Does not lock the directory."""
     try:
         return _read((path / IDENTITY_FILE).read_bytes()).cluster_id
-    except (OSError, msgspec.DecodeError):
+    except OSError, msgspec.DecodeError:
         return None
 
 
@@ -118,7 +118,7 @@ def check_location(path: Path) -> Unsuitable | None:
     return check_file_system(file_system_type(path), in_use=os.path.exists(path / IDENTITY_FILE))
 
 
-def open_data_directory(path: str | Path, node_id: str, *, recovering: bool = False) -> "DataDirectory":
+def open_data_directory(path: str | Path, node_id: str, *, recovering: bool = False) -> DataDirectory:
     """Lock the directory, creating it if necessary, and check that it belongs to this node.
 
     With `recovering`, also accept a directory that is disabled or whose recovery was interrupted. Raises

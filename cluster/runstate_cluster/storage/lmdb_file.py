@@ -158,7 +158,7 @@ class LmdbFile:
 
 
 class _Transaction:
-    def __init__(self, transaction: "lmdb.Transaction[bytes]") -> None:
+    def __init__(self, transaction: lmdb.Transaction[bytes]) -> None:
         self.get = transaction.get
         self.replace = transaction.replace
         self.pop = transaction.pop

@@ -24,7 +24,7 @@ class CertificateInfo(NamedTuple):
     ends_at: float
 
 
-def peer_certificate(connection: "ssl.SSLObject | ssl.SSLSocket") -> CertificateInfo:
+def peer_certificate(connection: ssl.SSLObject | ssl.SSLSocket) -> CertificateInfo:
     """Return the other side's verified certificate. It has no names if none was presented."""
     fields: Any = connection.getpeercert() or {}
     names = frozenset(value for kind, value in fields.get("subjectAltName", ()) if kind == "DNS")

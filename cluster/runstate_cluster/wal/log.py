@@ -120,7 +120,7 @@ class Wal:
         *,
         failpoints: Failpoints | None = None,
         segment_bytes: int = SEGMENT_BYTES,
-    ) -> "Wal":
+    ) -> Wal:
         """Durably create a WAL in the directory `path` and open it. Raises WalError if one already exists.
 
         `genesis` is the encoded entry that becomes the committed entry 1 of term 1. Without it the log starts empty,

@@ -84,7 +84,7 @@ def sector_at(data: bytes, offset: int) -> Sector | None:
     """Return the sector at `offset`, or None if it is all zeros, corrupt or incomplete."""
     try:
         return decode(data[offset : offset + SECTOR_BYTES])
-    except (CorruptionError, struct.error):
+    except CorruptionError, struct.error:
         return None
 
 

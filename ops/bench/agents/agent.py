@@ -50,7 +50,7 @@ class Shared:
     budget: str
 
     @classmethod
-    def create(cls, urls: list[str], space_path: str, api_key: str) -> "Shared":
+    def create(cls, urls: list[str], space_path: str, api_key: str) -> Shared:
         def put(path: str, **body: object) -> str:
             return str(call(urls[0], "PUT", space_path + path, body, key=api_key).body["id"])
 

@@ -89,7 +89,7 @@ class Result(msgspec.Struct, frozen=True, rename="camel"):
         return control.drift(self.control_ms)
 
     @classmethod
-    def read(cls, directory: Path, part: str) -> "Result | None":
+    def read(cls, directory: Path, part: str) -> Result | None:
         """Return the part's published result, or None if it has none."""
         file = directory / f"{part}.json"
         return msgspec.json.decode(file.read_bytes(), type=cls) if file.exists() else None

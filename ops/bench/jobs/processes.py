@@ -34,13 +34,13 @@ class Reply:
 class Program:
     """A running caller or worker. `programs/protocol.py` is the other end."""
 
-    def __init__(self, name: str, process: "subprocess.Popen[bytes]", log: Path) -> None:
+    def __init__(self, name: str, process: subprocess.Popen[bytes], log: Path) -> None:
         self.pid = process.pid
         self._name = name
         self._process = process
         self._log = log
 
-    def ask(self, command: str, *arguments: object, needs: "Program | None" = None) -> Reply:
+    def ask(self, command: str, *arguments: object, needs: Program | None = None) -> Reply:
         """Run a command. Raises RuntimeError if this program or the one that it needs exits, or after a timeout."""
         assert self._process.stdin is not None
         with suppress(BrokenPipeError):  # `read` reports the exit, with the program's log
@@ -48,7 +48,7 @@ class Program:
             self._process.stdin.flush()
         return Reply(**self.read(needs))
 
-    def read(self, needs: "Program | None" = None) -> Any:
+    def read(self, needs: Program | None = None) -> Any:
         """Wait for the program's next line of JSON."""
         assert self._process.stdout is not None
         deadline = time.monotonic() + _REPLY_SECONDS
@@ -111,7 +111,7 @@ def start_program(
                 _kill_with_children(process)
 
 
-def _kill_with_children(process: "subprocess.Popen[bytes]") -> None:
+def _kill_with_children(process: subprocess.Popen[bytes]) -> None:
     if process.poll() is None:
         children = psutil.Process(process.pid).children(recursive=True)
         process.kill()  # first, so that a process pool cannot replace its children

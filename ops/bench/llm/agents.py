@@ -71,7 +71,7 @@ async def run_agents(assignment: Assignment) -> ProcessReport:
     print("ready", flush=True)
     sys.stdin.read()
     async with client:
-        await asyncio.gather(*map(agent, numbers, plans))
+        await asyncio.gather(*map(agent, numbers, plans, strict=False))
         return ProcessReport(completed, dict(errors.most_common(_REPORTED_CAUSES)), time.monotonic())
 
 

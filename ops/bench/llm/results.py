@@ -82,7 +82,7 @@ class Results(msgspec.Struct, frozen=True, rename="camel"):
     uncoordinated: Traffic
 
     @classmethod
-    def read(cls, file: Path) -> "Results":
+    def read(cls, file: Path) -> Results:
         return msgspec.json.decode(file.read_bytes(), type=cls)
 
     def write(self, file: Path) -> None:

@@ -119,7 +119,7 @@ def _run_agents(
     )
 
 
-def _read_line(process: "subprocess.Popen[bytes]") -> bytes:
+def _read_line(process: subprocess.Popen[bytes]) -> bytes:
     assert process.stdout is not None
     if not (line := process.stdout.readline()):
         raise ChildProcessError(f"an agent process exited with status {process.wait()}; see its error output")

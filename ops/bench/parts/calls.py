@@ -44,7 +44,7 @@ class _Caller:
     """A cluster and a running `caller.py`."""
 
     cluster: LocalCluster
-    process: "subprocess.Popen[str]"
+    process: subprocess.Popen[str]
 
     def turn(self, case: str, calls: int) -> dict[str, float]:
         self._call(case, _WARM_UP_CALLS)

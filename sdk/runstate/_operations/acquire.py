@@ -8,6 +8,7 @@ task checks whether the request was granted, and releases the grant.
 from __future__ import annotations
 
 import asyncio
+import builtins
 import logging
 import math
 import random
@@ -167,7 +168,7 @@ async def _wait_and_acquire(
                 space, request, fields, cleanups, long_poll_seconds=open_seconds, busy_until=deadline
             )
             return await asyncio.wait_for(attempt, deadline - time() + OVERTIME_SECONDS)
-        except asyncio.TimeoutError:
+        except builtins.TimeoutError:
             raise _timeout(request, timeout_ms, shortage) from None
         except (ConflictError, RateLimitError) as error:
             if error.code not in (request.busy_code, "CONCURRENCY_LIMITED"):

@@ -11,7 +11,6 @@ import asyncio
 import sys
 import threading
 import weakref
-from collections.abc import Callable
 from contextlib import suppress
 from types import FrameType
 from typing import Any, Generic, TypeVar
@@ -59,14 +58,12 @@ class LeaseGuard:
 
 
 def _cancelling(task: asyncio.Task[Any] | None) -> int:
-    """Return the number of pending cancellations: 0 on Python 3.10, and for a task that was collected."""
-    count: Callable[[], int] | None = getattr(task, "cancelling", None)
-    return 0 if count is None else count()
+    """Return the number of pending cancellations, which is 0 for a task that was collected."""
+    return 0 if task is None else task.cancelling()
 
 
 def _uncancel(task: asyncio.Task[Any] | None) -> int:
-    uncancel: Callable[[], int] | None = getattr(task, "uncancel", None)
-    return 0 if uncancel is None else uncancel()
+    return 0 if task is None else task.uncancel()
 
 
 class ContextStack(Generic[T]):

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, replace
 from enum import Enum
-from typing import Any, TypedDict, TypeVar, Union
+from typing import Any, TypedDict, TypeVar
 from uuid import UUID
 
 from runstate._session.session import Space
@@ -34,7 +34,7 @@ class Omitted(Enum):
 
 OMITTED = Omitted.OMITTED
 
-Key = Union[str, int, UUID, Enum]  # noqa: UP007  evaluated on Python 3.10 by tools that read annotations
+Key = str | int | UUID | Enum
 
 
 class KeyCount(TypedDict, total=False):

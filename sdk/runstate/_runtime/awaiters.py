@@ -104,13 +104,13 @@ def coroutines(awaitable: Any) -> Iterator[tuple[Any, FrameType]]:
             return
 
 
-def frame_values(coroutine: Any, frame: FrameType) -> Iterator[tuple[Any, Any]]:
+def frame_values(coroutine: Any) -> Iterator[tuple[Any, Any]]:
     """Iterate over the values of a suspended frame, each with the timeout that it belongs to, or None.
 
     The value stack has the exit method of each open `with` block, outermost first. From Python 3.14, it has the
     function and the object separately.
     """
-    for value in gc.get_referents(coroutine if sys.version_info >= (3, 11) else frame):
+    for value in gc.get_referents(coroutine):
         manager = value.__self__ if inspect.ismethod(value) else value
         kind = type(manager)
         is_timeout = kind.__name__ in _TIMEOUT_TYPES and (hasattr(kind, "__aexit__") or hasattr(kind, "__exit__"))
@@ -120,7 +120,7 @@ def frame_values(coroutine: Any, frame: FrameType) -> Iterator[tuple[Any, Any]]:
 def _blocks_inside_timeout(coroutine: Any, frame: FrameType) -> int | None:
     """Return how many of the SDK's `with` blocks a frame has opened inside its innermost timeout, or None."""
     count = None
-    for value, timeout in frame_values(coroutine, frame):
+    for value, timeout in frame_values(coroutine):
         if timeout is not None:
             count = 0
         elif count is not None and (inspect.ismethod(value) or inspect.isfunction(value)):
@@ -152,8 +152,6 @@ def _woken_by(callback: Any, future: Any) -> Link:
     name = function.__qualname__.replace(".<locals>", "")
     if name == "TaskGroup._on_task_done":
         return getattr(owner, "_on_completed_fut", None), True
-    if name == "_release_waiter":  # `wait_for` before Python 3.12; `_task_leases` finds its timeout
-        return callback.args[0], True
     if name == "_run_until_complete_cb":
         return _Stack(future.get_loop()._thread_id, runs_loop=True), True
     if name in ("gather._done_callback", "shield._inner_done_callback"):
@@ -171,7 +169,7 @@ def _woken_by(callback: Any, future: Any) -> Link:
 
 
 def _stack_frames(stack: _Stack) -> list[FrameType]:
-    frames = frame_leases.stack(None if stack.thread is None else frame_leases.thread_frames().get(stack.thread))
+    frames = frame_leases.stack(None if stack.thread is None else sys._current_frames().get(stack.thread))
     if stack.runs_loop:
         return list(dropwhile(lambda frame: not is_in(frame, "asyncio.base_events", "run_until_complete"), frames))
     return list(frames)
@@ -191,7 +189,7 @@ def _completed_by(frame: FrameType) -> Iterator[Any]:
 def _blocked_threads(period: int) -> weakref.WeakKeyDictionary[Any, list[Link]]:
     """Return the stacks that wait for each future or thread. All calls in one `period` share a scan."""
     waiting: weakref.WeakKeyDictionary[Any, list[Link]] = weakref.WeakKeyDictionary()
-    for thread, top in frame_leases.thread_frames().items():
+    for thread, top in sys._current_frames().items():
         for frame in islice(frame_leases.stack(top), BLOCKING_CALL_DEPTH):
             with suppress(LookupError, RuntimeError):  # the thread is entering or leaving the call
                 for awaited, needed in _awaited_by(frame):

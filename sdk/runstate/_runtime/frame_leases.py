@@ -8,7 +8,6 @@ that the holder starts but never awaits.
 from __future__ import annotations
 
 import asyncio
-import gc
 import sys
 import threading
 import weakref
@@ -81,21 +80,6 @@ def inherited_leases() -> list[Any]:
 def is_held(lease: object) -> bool:
     """Return whether a lease's block is still open."""
     return lease in _held
-
-
-def thread_frames() -> dict[int, FrameType]:
-    """Return the top frame of each thread. Use this in place of `sys._current_frames`.
-
-    Python 3.11 can collect garbage during that call, while it holds a lock that finalizers and new threads need. The
-    whole process then freezes (CPython issue 106883).
-    """
-    if sys.version_info[:2] != (3, 11) or not gc.isenabled():
-        return sys._current_frames()
-    gc.disable()
-    try:
-        return sys._current_frames()
-    finally:
-        gc.enable()
 
 
 def stack(frame: FrameType | None) -> Iterator[FrameType]:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import sys
 import threading
 from collections.abc import Iterable, Iterator
 from concurrent.futures import FIRST_COMPLETED
@@ -53,7 +54,7 @@ def find_plain_work(task: asyncio.Task[Any]) -> FrameType | None:
 
 def takes_results_as_they_come(thread: threading.Thread) -> bool:
     """Return whether a thread is blocked until the first of several others has a result."""
-    top = frame_leases.thread_frames().get(thread.ident or 0)
+    top = sys._current_frames().get(thread.ident or 0)
     return any(
         is_in(frame, "queue", "get")
         or is_in(frame, "concurrent.futures._base", "as_completed")
@@ -73,7 +74,7 @@ def _own_chain(task: asyncio.Task[Any]) -> list[tuple[Any, FrameType]]:
         while chain and _package(chain[-1][1]) in ("runstate", *_ASYNC_PACKAGES):
             inner = chain.pop()
             if is_in(inner[1], "asyncio.tasks", "wait_for") and chain and _package(chain[-1][1]) != "runstate":
-                return [*chain, inner]  # from Python 3.12, it awaits the call in the same task
+                return [*chain, inner]  # it awaits the call in the same task
     return chain
 
 
@@ -99,7 +100,7 @@ def _tasks_in(futures: Iterable[Any]) -> Iterator[asyncio.Task[Any]]:
 def _has_timer(coroutine: Any, frame: FrameType) -> bool:
     if is_in(frame, "asyncio.tasks", "wait_for", "_wait"):
         return frame.f_locals["timeout"] is not None
-    timeouts = (timeout for _, timeout in frame_values(coroutine, frame) if timeout is not None)
+    timeouts = (timeout for _, timeout in frame_values(coroutine) if timeout is not None)
     return any(map(_has_deadline, timeouts))
 
 

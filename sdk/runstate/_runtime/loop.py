@@ -48,7 +48,7 @@ class _EventLoop(asyncio.SelectorEventLoop):
 
     def __init__(self) -> None:
         super().__init__()
-        self._spare: SimpleQueue[Callable[[], None]] = SimpleQueue()  # Python 3.12 also refuses new threads then
+        self._spare: SimpleQueue[Callable[[], None]] = SimpleQueue()  # for when no new thread can be started
         _native.start_thread(self._serve_spare, "runstate-dns")
 
     def time(self) -> float:

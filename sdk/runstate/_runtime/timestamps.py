@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import re
 from datetime import date, datetime
-from typing import Union, overload
+from typing import overload
 
 from runstate.errors import ConfigError
 from runstate.units import Duration, parse_duration
 
-Moment = Union[str, datetime]  # noqa: UP007  evaluated on Python 3.10 by tools that read annotations
+Moment = str | datetime
 
 _DATE = re.compile(r"\s*[0-9]{4}-[0-9]{2}-[0-9]{2}")
 _TIMESTAMP = re.compile(
@@ -44,7 +44,7 @@ def parse_moment(moment: object, what: str) -> datetime:
     cause = ""
     if isinstance(moment, str) and (match := _TIMESTAMP.fullmatch(moment.strip())):
         day, minute, second, fraction, hours, minutes = match.groups()
-        try:  # in the one form that Python 3.10 parses
+        try:
             return datetime.fromisoformat(
                 f"{day}T{minute}:{second or '00'}.{fraction or '':0<6.6}{hours or '+00'}:{minutes or '00'}"
             )
@@ -65,4 +65,4 @@ def parse_deadline(deadline: Duration | datetime, what: str) -> float | datetime
 
 def from_rfc3339(text: str) -> datetime:
     """Parse a timestamp from a response."""
-    return datetime.fromisoformat(text.replace("Z", "+00:00"))  # Python 3.10 does not parse "Z"
+    return datetime.fromisoformat(text)

@@ -5,8 +5,8 @@ request. A transient failure is retried until the lease is lost. A permanent rej
 
 After a slow renewal, the client stretches its leases for a while, so that an overloaded cluster gets fewer renewals.
 
-While any lease is held, the renewer reads the clock at least once a second, because no timer in Python 3.10 counts time
-spent suspended.
+While any lease is held, the renewer reads the clock at least once a second, because asyncio's timers do not count
+time spent suspended.
 """
 
 from __future__ import annotations

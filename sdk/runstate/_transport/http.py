@@ -205,7 +205,7 @@ class HttpClient:
                 return Response(response.status, response.headers, await response.read())
         except AttemptError as error:
             failure = error
-        except (aiohttp.ClientError, OSError, asyncio.TimeoutError) as error:
+        except (TimeoutError, aiohttp.ClientError, OSError) as error:
             failure = _classify(error, proxy, within_seconds)
         # Raised out here to keep aiohttp's error out of `__context__`: its repr can show the proxy's credentials.
         if watch.sends > 1 and isinstance(failure, NotSent):

@@ -19,7 +19,7 @@ import math
 import random
 from collections.abc import Awaitable, Mapping
 from dataclasses import dataclass, replace
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from functools import partial
 from typing import Any, TypeVar
 from urllib.parse import quote, urlencode
@@ -265,7 +265,7 @@ class Transport:
         if estimate.offset_seconds is None:
             await self.request("GET", "/v1/whoami")
         assert estimate.offset_seconds is not None
-        return datetime.fromtimestamp(clock.now() + estimate.offset_seconds, timezone.utc)
+        return datetime.fromtimestamp(clock.now() + estimate.offset_seconds, UTC)
 
     async def feature_level(self, *, refresh: bool = False) -> int:
         """Return the cluster's feature level. Every response reports it, so this rarely costs a request."""

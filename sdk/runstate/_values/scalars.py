@@ -5,7 +5,7 @@ from __future__ import annotations
 import base64
 import re
 import sys
-from datetime import date, datetime, time, timedelta
+from datetime import date, time, timedelta
 from decimal import Decimal, InvalidOperation
 from pathlib import PurePath
 from typing import Any
@@ -41,11 +41,7 @@ def parse_scalar(kind: Any, data: Any) -> Any:
             return kind(seconds=data)
     if not isinstance(data, str):
         raise ValueError("it is not a string")
-    if issubclass(kind, (datetime, time)):
-        # Python 3.10 reads neither "Z" nor fractions of other lengths than 3 and 6.
-        padded = re.sub(r"\.(\d+)", lambda found: f".{found[1]:0<6.6}", data)
-        return kind.fromisoformat(re.sub("Z$", "+00:00", padded))
-    if issubclass(kind, date):
+    if issubclass(kind, (date, time)):
         return kind.fromisoformat(data)
     if issubclass(kind, timedelta):
         return kind(microseconds=_parse_duration(data))

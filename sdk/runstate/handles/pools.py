@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Literal, TypedDict, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Literal, TypedDict, TypeVar, Unpack, cast, overload
 
 from runstate._operations import resource_settings
 from runstate._operations.acquire import Acquisition, AsyncLease, BlockingLease, release_in_background
@@ -32,7 +32,6 @@ T = TypeVar("T")
 TIMEOUT_MS = DefaultTimeout(60_000)
 
 if TYPE_CHECKING:
-    from typing_extensions import Unpack
 
     class _AcquireOptions(TypedDict, total=False):
         units: int

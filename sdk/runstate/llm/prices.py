@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 _FIELDS = ("input", "output", "cache_read", "cache_write", "cache_write_1h", "cache_write_12h")
 _EXAMPLE = '{"input": "0.15", "output": "0.60"}'
 _OPTION = re.compile(f" (?=(?:{'|'.join(guesses.OPTIONS)})=)")
-_INSTALL = "install genai-prices (the `llm` extra, which needs Python 3.11)"
+_INSTALL = "install genai-prices (the `llm` extra)"
 _FEES = {"web_searches": "web_searches_kcount", "storage_searches": "storage_searches_kcount"}
 _REPORTS_COST = ("openrouter", "x-ai")
 _REPORTS_COST_URL = re.compile(r"https://((api\.)?openrouter\.ai|api\.x\.ai)/")

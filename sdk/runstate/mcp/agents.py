@@ -300,7 +300,7 @@ class Agents:
 
         try:
             await asyncio.wait_for(close(), EXIT_SECONDS)
-        except asyncio.TimeoutError:
+        except TimeoutError:
             logger.warning("the cluster did not confirm every release in time; the remaining leases will expire")
 
 

@@ -69,8 +69,6 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def _serve(settings: Settings) -> int:
-    if sys.version_info < (3, 11):
-        return _fail("the MCP server needs Python 3.11 or newer, as the mcp package does; use a newer one", EXIT_FAILED)
     try:
         from runstate.mcp.server import serve
     except ImportError as error:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Literal, TypedDict, get_args, overload
+from typing import TYPE_CHECKING, Any, Literal, TypedDict, Unpack, get_args, overload
 
 from runstate._operations.billing.budgets import Charge, expiry_fields, reserve
 from runstate._operations.billing.charges import Bill
@@ -36,7 +36,6 @@ Reserve = Amount | Callable[..., Amount]
 OnExpiry = Literal["release", "charge"]
 
 if TYPE_CHECKING:
-    from typing_extensions import Unpack
 
     class _BudgetOptions(TypedDict, total=False):
         cost: Callable[[Any], Amount] | None

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from decimal import Decimal
-from typing import Any, Union
+from typing import Any
 
 from runstate._operations.lookup import get_by_name
 from runstate._runtime import money
@@ -19,7 +19,7 @@ from runstate.errors import ConfigError
 from runstate.keys import check_name
 from runstate.units import Amount, check_count, to_minor
 
-Resource = Union[str, Mapping[str, Any]]  # noqa: UP007  evaluated on Python 3.10 by tools that read annotations
+Resource = str | Mapping[str, Any]
 
 
 @dataclass(frozen=True)

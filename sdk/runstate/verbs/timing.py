@@ -15,7 +15,7 @@ import math
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from typing import Any
 
 from runstate._operations.barriers import arrive, create_barrier, wait_released
@@ -38,7 +38,7 @@ async def _sleep(run: Run, name: str, duration: Duration | None, until: datetime
     if duration is not None:
         when: dict[str, Any] = {"afterSeconds": math.ceil(parse_duration(duration, "duration"))}
     elif isinstance(until, datetime):
-        when = {"at": until.astimezone(timezone.utc).isoformat()}  # a naive datetime is in local time
+        when = {"at": until.astimezone(UTC).isoformat()}  # a naive datetime is in local time
     else:
         when = {"at": parse_moment(until, "until").isoformat()}
     if is_checking():  # it ends at the last record, so the job has slept already

@@ -97,5 +97,5 @@ def decode_cursor(cursor: str | None) -> Any:
 
 def _comparable(left: Any, right: Any) -> bool:
     if isinstance(left, tuple) and isinstance(right, tuple):
-        return len(left) == len(right) and all(map(_comparable, left, right))
+        return len(left) == len(right) and all(map(_comparable, left, right, strict=False))
     return type(left) is type(right)

@@ -43,14 +43,14 @@ class SharedStrings:
         if kinds <= _TEXT:
             if len(self._known) >= REMEMBERED_MAX:
                 self._known.clear()
-            return list(map(self._known.setdefault, values, values))
+            return list(map(self._known.setdefault, values, values, strict=False))
         if not any(map(_can_hold_strings, kinds)):
             return values
         if len(kinds) > 1:
             return self._share_by_type(values)
         (kind,) = kinds
         if kind is not tuple:
-            return list(map(kind, *self._share_fields(list(map(astuple, values)))))
+            return list(map(kind, *self._share_fields(list(map(astuple, values))), strict=False))
         lengths = list(map(len, values))
         if 0 < min(lengths) == max(lengths) <= len(values):
             return list(zip(*self._share_fields(values), strict=True))

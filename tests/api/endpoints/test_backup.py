@@ -49,7 +49,7 @@ async def test_backup_requires_the_operator_key(api: Api) -> None:
 
 @served
 async def test_failure_during_the_download_aborts_the_response(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def broken() -> AsyncGenerator[bytes, None]:
+    async def broken() -> AsyncGenerator[bytes]:
         yield b'{"runstateBackup":1'
         raise BackupError("the disk fails")
 
@@ -60,7 +60,7 @@ async def test_failure_during_the_download_aborts_the_response(api: Api, monkeyp
 
 @served
 async def test_failure_before_the_first_byte_is_503(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def none() -> AsyncGenerator[bytes, None]:
+    async def none() -> AsyncGenerator[bytes]:
         raise BackupError("the disk fails")
         yield b""
 
@@ -76,7 +76,7 @@ async def test_concurrent_backups_are_limited_and_stalled_ones_are_dropped(
 ) -> None:
     closed = 0
 
-    async def endless() -> AsyncGenerator[bytes, None]:
+    async def endless() -> AsyncGenerator[bytes]:
         nonlocal closed
         try:
             while True:
@@ -84,7 +84,7 @@ async def test_concurrent_backups_are_limited_and_stalled_ones_are_dropped(
         finally:
             closed += 1
 
-    async def given(deadline: float) -> AsyncGenerator[bytes, None]:
+    async def given(deadline: float) -> AsyncGenerator[bytes]:
         return endless()
 
     monkeypatch.setattr(api.replica, "backup", given)

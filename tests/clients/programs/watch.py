@@ -9,7 +9,7 @@ from runstate import AsyncRunstate
 scope_id, here, there, types = sys.argv[1], sys.argv[2], sys.argv[3], sys.argv[4].split(",")
 
 
-async def take(client: AsyncRunstate, cursor: "str | None", count: int) -> list:
+async def take(client: AsyncRunstate, cursor: str | None, count: int) -> list:
     events = []
     async for event in client.events.watch(scope_id=scope_id, types=types, cursor=cursor, wait_seconds=5):
         events.append(event)

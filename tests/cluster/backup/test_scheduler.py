@@ -67,8 +67,8 @@ class Node:
         members = [SimpleNamespace(id=name) for name in self.config.peers]
         return replace(initial_status(self.config.id), leader_id="n1", members=members)
 
-    async def backup(self, deadline: float) -> AsyncGenerator[bytes, None]:
-        async def parts() -> AsyncGenerator[bytes, None]:
+    async def backup(self, deadline: float) -> AsyncGenerator[bytes]:
+        async def parts() -> AsyncGenerator[bytes]:
             for number, part in enumerate(back_up_machine(machine(), self.config.id)):
                 if number == self.parts:
                     raise BackupError("the disk fails")

@@ -38,7 +38,7 @@ class Dialled:
         self.ends_at = peer_certificate(writer.get_extra_info("ssl_object")).ends_at
 
     @classmethod
-    async def dial(cls, address: str, context: ssl.SSLContext) -> "Dialled":
+    async def dial(cls, address: str, context: ssl.SSLContext) -> Dialled:
         host, port = address.rsplit(":", 1)
         return cls(*await asyncio.open_connection(host, int(port), ssl=context, server_hostname="n1"))
 

@@ -78,7 +78,7 @@ class Raw:
         self.reader, self.writer = reader, writer
 
     @classmethod
-    async def dial(cls, address: str) -> "Raw":
+    async def dial(cls, address: str) -> Raw:
         host, port = address.rsplit(":", 1)
         return cls(*await asyncio.open_connection(host, int(port)))
 

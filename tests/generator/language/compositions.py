@@ -137,7 +137,7 @@ def _terms(size, place):
         holes = _holes(operator, place)
         for sizes in product(range(1, size + 1), repeat=len(holes)):
             if own + sum(sizes) == size:
-                fillings = product(*map(_terms, sizes, holes))
+                fillings = product(*map(_terms, sizes, holes, strict=False))
                 terms += [operator.format(*each) for each in fillings if _is_canonical(operator, each)]
     return terms
 

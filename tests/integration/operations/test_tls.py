@@ -70,7 +70,7 @@ def greet(encrypted: Encrypted, node: Node, context: ssl.SSLContext | None, said
             connection.sendall(said)
             while chunk := connection.recv(65536):
                 received += chunk
-        except (ConnectionResetError, BrokenPipeError, ssl.SSLError):
+        except ConnectionResetError, BrokenPipeError, ssl.SSLError:
             pass
         return received
 

@@ -34,7 +34,7 @@ class EventReader(threading.Thread):
         self._goes_on.set()
         self._left = False
 
-    def __enter__(self) -> "EventReader":
+    def __enter__(self) -> EventReader:
         self.start()
         return self
 

@@ -3,6 +3,7 @@
 import asyncio
 import concurrent.futures
 import contextvars
+import sys
 import threading
 import traceback
 
@@ -12,7 +13,6 @@ import runstate
 from chaos.harness.waiting import HANG_SECONDS
 from runstate import step
 from runstate._operations.durable.history import store
-from runstate._runtime.frame_leases import thread_frames
 from tests.sdk.durable.scene import wait_for
 from tests.sdk.support.workers import serving
 
@@ -134,7 +134,7 @@ def test_a_half_full_history_reports_what_it_does_not_record(scene, agents, monk
 
 
 def stack_of(thread):
-    return [frame for frame, _ in traceback.walk_stack(thread_frames()[thread])]
+    return [frame for frame, _ in traceback.walk_stack(sys._current_frames()[thread])]
 
 
 def first_draft(calls):

@@ -26,7 +26,7 @@ async def main(run_id: str) -> None:
         held = await run.claim("a").acquire()
         try:
             await asyncio.wait_for(run.claim("a").acquire(wait=True), 0.2)
-        except asyncio.TimeoutError:  # noqa: UP041  two classes on Python 3.10
+        except TimeoutError:
             pass
         else:
             raise AssertionError

@@ -2,9 +2,7 @@
 
 from collections.abc import AsyncIterator, Iterator
 from datetime import datetime
-from typing import Any, Literal
-
-from typing_extensions import assert_type  # noqa: UP035  Python 3.10 has it nowhere else
+from typing import Any, Literal, assert_type
 
 import runstate
 from runstate import (

@@ -19,7 +19,6 @@ from runstate._runtime.threads import run_in_thread
 
 LEASE = "lease"
 CERTAIN, UNCERTAIN, UNRELATED = True, False, None
-since_3_11 = pytest.mark.skipif(sys.version_info < (3, 11), reason="added in Python 3.11")
 
 
 @pytest.fixture(autouse=True)
@@ -136,8 +135,8 @@ async def back_to_the_loop(probe):
     await run_in_thread(lambda: resolve_awaitable(probe.wait(), loop))
 
 
-def awaiting(name, expected, reach, *marks):
-    return pytest.param(expected, reach, id=name, marks=marks)
+def awaiting(name, expected, reach):
+    return pytest.param(expected, reach, id=name)
 
 
 @pytest.mark.parametrize(
@@ -147,7 +146,7 @@ def awaiting(name, expected, reach, *marks):
         awaiting("a task", CERTAIN, lambda probe: asyncio.ensure_future(probe.wait())),
         awaiting("gather", CERTAIN, lambda probe: asyncio.gather(asyncio.gather(probe.wait()), asyncio.sleep(0))),
         awaiting("shield", CERTAIN, lambda probe: asyncio.shield(probe.wait())),
-        awaiting("TaskGroup", CERTAIN, task_group, since_3_11),
+        awaiting("TaskGroup", CERTAIN, task_group),
         awaiting("wait for all", CERTAIN, lambda probe: asyncio.wait([asyncio.ensure_future(probe.wait())])),
         awaiting("wait_for without a limit", CERTAIN, lambda probe: asyncio.wait_for(probe.wait(), None)),
         awaiting("a blocking call in a task", CERTAIN, lambda probe: asyncio.ensure_future(blocking_call(probe))),
@@ -155,7 +154,7 @@ def awaiting(name, expected, reach, *marks):
         awaiting("to_thread", CERTAIN, lambda probe: asyncio.to_thread(probe.block)),
         awaiting("a thread that uses the loop", CERTAIN, back_to_the_loop),
         awaiting("wait_for", UNCERTAIN, lambda probe: asyncio.wait_for(probe.wait(), HANG_SECONDS)),
-        awaiting("timeout", UNCERTAIN, timeout_block, since_3_11),
+        awaiting("timeout", UNCERTAIN, timeout_block),
         awaiting(
             "wait with a timeout",
             UNCERTAIN,
@@ -173,7 +172,6 @@ def test_an_async_holder_waits_through(expected, reach):
     check(case, expected)
 
 
-@since_3_11
 @pytest.mark.parametrize("inside", [True, False])
 def test_only_a_timeout_inside_the_block_makes_it_uncertain(inside):
     async def timeout_inside(probe):

@@ -413,7 +413,7 @@ def test_slow_lookup_does_not_block_the_loop(monkeypatch: pytest.MonkeyPatch, th
 
     private_loop()
     monkeypatch.setattr(socket, "getaddrinfo", look_up)
-    if threads == "refused":  # as during the shutdown of Python 3.12
+    if threads == "refused":
         monkeypatch.setattr(threading.Thread, "start", mock.Mock(side_effect=RuntimeError))
     with pytest.raises(socket.gaierror, match="unknown name"):
         run_sync(resolve())

@@ -21,7 +21,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from pydantic import AliasChoices, AliasPath, BaseModel, Field
-from typing_extensions import TypedDict as ModelDict  # pydantic refuses that of `typing` before Python 3.12
+from typing_extensions import TypedDict as ModelDict
 
 from runstate import ConfigError, ValidationError
 from runstate._values import dropped

@@ -102,7 +102,7 @@ def test_local_classes_resolve_even_if_defined_later_by_a_function_that_has_retu
 
 PROGRAM = """
 from __future__ import annotations
-import dataclasses, datetime, enum, sys, typing
+import dataclasses, datetime, enum, typing
 from runstate._values.codec import result_codec
 
 class Event(typing.TypedDict):
@@ -117,10 +117,7 @@ class Node:
     pairs: dict[int, typing.Annotated[Pair, ""]]
     next: typing.Optional[Node] = None
 
-if sys.version_info >= (3, 12):
-    exec("type Many[T] = list[Many[T]] | T")
-else:
-    Many = typing.List
+type Many[T] = list[Many[T]] | T
 
 def work() -> Many[Node]: ...
 

@@ -353,5 +353,5 @@ async def attempt(write: Coroutine[Any, Any, Outcome]) -> Outcome | None:
     """Return the outcome, or None if the call produced none."""
     try:
         return await write
-    except (Unavailable, OutcomeUnknown):
+    except Unavailable, OutcomeUnknown:
         return None

@@ -68,7 +68,7 @@ class Requester:
                 urgent = OPERATIONS[name].urgent
                 try:
                     outcome = await self.cluster.propose(node_id, operation, rng.uniform(0.05, 4.0), urgent=urgent)
-                except (Unavailable, OutcomeUnknown):
+                except Unavailable, OutcomeUnknown:
                     pass
                 else:
                     if outcome.code != "UNAVAILABLE":  # UNAVAILABLE: it timed out before it was applied

@@ -203,7 +203,7 @@ class SingleNode:
         )
         await self.replica.start()
 
-    async def _ground(self, config: NodeConfig, end: Fatal) -> "_Resources":
+    async def _ground(self, config: NodeConfig, end: Fatal) -> _Resources:
         incarnation = INCARNATIONS["n1"]
         self.thread = SimulatedThread(end, random.Random(self.starts))
         owner = WalIdentity("lone", "n1", incarnation)
@@ -309,7 +309,7 @@ class _Resources:
     snapshots: SnapshotResources
     transport: ScriptedTransport
     incarnation: int
-    syncer: "ScriptedSyncs"
+    syncer: ScriptedSyncs
     memory: SimulatedMemory
     joined_index: int = 0
 

@@ -17,7 +17,7 @@ class NodeEnded(BaseException):
 class _JumpingSelector(selectors.SelectSelector):
     """A selector without I/O, which advances the loop's time instead of blocking."""
 
-    loop: "VirtualLoop"
+    loop: VirtualLoop
 
     def select(self, timeout: float | None = None) -> list[Any]:
         if timeout is None:

@@ -59,7 +59,7 @@ class Operator:
         operation = encode_operation(name, "", OPERATOR, deadline_ms, None, json.dumps(arguments).encode())
         try:
             return await self.cluster.propose(through, operation, REQUEST_S, urgent=True)
-        except (Unavailable, OutcomeUnknown):
+        except Unavailable, OutcomeUnknown:
             return None
 
     # ------------------------------------------------------------------ whole changes in a healthy cluster

@@ -177,7 +177,7 @@ class _Session:
         try:
             async with asyncio.timeout(timeout.total):
                 outcome = await ended
-        except (asyncio.CancelledError, TimeoutError):
+        except asyncio.CancelledError, TimeoutError:
             exchange.close()
             raise
         if outcome == REFUSED:

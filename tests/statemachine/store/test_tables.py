@@ -230,7 +230,7 @@ def test_random_changes_keep_derived_data_consistent(steps: list[Specimen | str]
                         assert not differences(kept, snapshot(store))
                     case _:
                         rows.delete(step)
-            except (AssertionError, TypeError, KeyError):
+            except AssertionError, TypeError, KeyError:
                 assert not differences(before, snapshot(store)), step
             assert not differences(derived(store), rebuilt(store))
             assert counted(store) == derived(store)["usage"]

@@ -87,7 +87,7 @@ class CheckedMachine(Replica):
         try:
             request = msgspec.json.decode(command.arguments, type=declared.request)
             found = self.look_up(command.name, request, command.space, command.actor)
-        except (ApiError, msgspec.ValidationError, msgspec.DecodeError):
+        except ApiError, msgspec.ValidationError, msgspec.DecodeError:
             return None
         return None if found is None else msgspec.json.encode(found)
 
@@ -99,7 +99,7 @@ class CheckedMachine(Replica):
         try:
             request = msgspec.json.decode(command.arguments, type=declared.request)
             found = declared.shortcut(self.view(command.space, command.actor), request)
-        except (ApiError, msgspec.ValidationError, msgspec.DecodeError):
+        except ApiError, msgspec.ValidationError, msgspec.DecodeError:
             return None
         return None if found is None else msgspec.json.encode(found)
 
@@ -111,7 +111,7 @@ class CheckedMachine(Replica):
         try:
             request = msgspec.json.decode(command.arguments, type=declared.request)
             offer = self.offer(command.name, request, command.space, command.actor)
-        except (ApiError, msgspec.ValidationError, msgspec.DecodeError):
+        except ApiError, msgspec.ValidationError, msgspec.DecodeError:
             return None
         assert all(often > 0 for _, often in offer.shared), "a waiter group would wait for available resources"
         return offer.count > 0

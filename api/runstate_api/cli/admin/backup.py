@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from runstate_cluster.backup.verify import BackupSummary
 
 
-def register(commands: "Commands") -> None:
+def register(commands: Commands) -> None:
     backup = commands.add_parser(
         "backup",
         help="back up a running cluster to a file",
@@ -81,7 +81,7 @@ def _verify(arguments: argparse.Namespace) -> int:
     return 0
 
 
-def _format_summary(summary: "BackupSummary") -> str:
+def _format_summary(summary: BackupSummary) -> str:
     head = summary.head
     lines = [
         f"cluster {head.cluster_id} at {head.taken_at}, up to entry {head.index} of term {head.term}",
@@ -93,7 +93,7 @@ def _format_summary(summary: "BackupSummary") -> str:
     return "\n".join(lines)
 
 
-def _as_json(summary: "BackupSummary") -> str:
+def _as_json(summary: BackupSummary) -> str:
     head = summary.head
     return json.dumps(
         {

@@ -8,7 +8,7 @@ if TYPE_CHECKING:
     from runstate_api.cli.core.types import Commands
 
 
-def register(commands: "Commands") -> None:
+def register(commands: Commands) -> None:
     cluster = commands.add_parser("cluster", help="show status, transfer leadership or raise the feature level")
     actions = cluster.add_subparsers(metavar="ACTION", required=True)
     for module in (status, transfer, feature_level):

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from runstate_api.cli.core.types import Commands
 
 
-def register(actions: "Commands") -> None:
+def register(actions: Commands) -> None:
     level = actions.add_parser(
         "feature-level",
         help="show or raise the feature level",

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 PERMISSIONS = [str(permission) for permission in Permission]
 
 
-def register(commands: "Commands") -> None:
+def register(commands: Commands) -> None:
     key = commands.add_parser("key", help="create, list, rotate and revoke API keys").add_subparsers(
         metavar="ACTION", required=True
     )

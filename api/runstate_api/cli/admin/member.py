@@ -21,7 +21,7 @@ REMOVE_WAIT_SECONDS = 60
 _NOT_ADMITTED = "not admitted"
 
 
-def register(commands: "Commands") -> None:
+def register(commands: Commands) -> None:
     member = commands.add_parser(
         "member",
         help="list, add or remove the nodes of a running cluster",

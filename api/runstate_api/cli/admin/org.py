@@ -24,7 +24,7 @@ LIMITS = {
 }
 
 
-def register(commands: "Commands") -> None:
+def register(commands: Commands) -> None:
     org = commands.add_parser("org", help="manage organizations (tenants) and their plans").add_subparsers(
         metavar="ACTION", required=True
     )

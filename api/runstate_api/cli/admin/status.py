@@ -84,7 +84,7 @@ class ClusterDetails(msgspec.Struct, frozen=True):
     upgrade: str = ""
 
 
-def register(commands: "Commands") -> None:
+def register(commands: Commands) -> None:
     status = commands.add_parser(
         "status",
         help="show the role and health of each node",

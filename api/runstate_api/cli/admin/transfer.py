@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from runstate_api.cli.core.types import Commands
 
 
-def register(commands: "Commands") -> None:
+def register(commands: Commands) -> None:
     transfer = commands.add_parser(
         "transfer",
         help="transfer leadership to another node",

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from runstate_api.cli.core.types import Commands
 
 
-def register(commands: "Commands") -> None:
+def register(commands: Commands) -> None:
     parser = commands.add_parser(
         "usage",
         help="show a space's storage and its organization's plan limits",

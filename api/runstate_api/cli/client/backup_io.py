@@ -72,7 +72,7 @@ def open_backup(file: str) -> BinaryIO:
         raise CommandError(f"failed to read {file!r}: {reason}", EXIT_INVALID_BACKUP) from None
 
 
-def back_up_to(connection: Connection, path: Path) -> "BackupSummary":
+def back_up_to(connection: Connection, path: Path) -> BackupSummary:
     """Write a verified backup to `path` atomically. On failure, keep any existing file and raise CommandError."""
     try:
         with atomic_write(path) as file:
@@ -81,7 +81,7 @@ def back_up_to(connection: Connection, path: Path) -> "BackupSummary":
         raise CommandError(f"failed to write {path}: {error.strerror}") from None
 
 
-def take_backup(connection: Connection, sink: BinaryIO) -> "BackupSummary":
+def take_backup(connection: Connection, sink: BinaryIO) -> BackupSummary:
     """Download a backup into `sink` and verify it, trying each node in turn.
 
     Raises:
@@ -103,7 +103,7 @@ def take_backup(connection: Connection, sink: BinaryIO) -> "BackupSummary":
     raise CommandError("\n  ".join(["failed to download a backup from any node:", *failures]))
 
 
-def _download(endpoint: str, key: str, proxy: ProxyChoice, sink: BinaryIO) -> "BackupSummary":
+def _download(endpoint: str, key: str, proxy: ProxyChoice, sink: BinaryIO) -> BackupSummary:
     from runstate_cluster.backup.format import BackupError, Reader
     from runstate_cluster.backup.verify import verify_backup
 
@@ -151,5 +151,5 @@ def _error_message(response: http.client.HTTPResponse) -> str:
     try:
         error = json.loads(response.read())["error"]
         return f"{error['code']}: {error['message']}"
-    except (OSError, http.client.HTTPException, ValueError, LookupError, TypeError):
+    except OSError, http.client.HTTPException, ValueError, LookupError, TypeError:
         return f"HTTP {response.status}"

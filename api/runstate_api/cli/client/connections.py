@@ -64,7 +64,7 @@ def is_permanent(error: BaseException) -> bool:
 class _Proxied(http.client.HTTPConnection):
     """A connection for requests to `host` whose socket leads to a proxy."""
 
-    def __init__(self, host: str, port: int, timeout_seconds: float, proxy: "Proxy") -> None:
+    def __init__(self, host: str, port: int, timeout_seconds: float, proxy: Proxy) -> None:
         super().__init__(host, port, timeout=timeout_seconds)
         self._timeout_seconds = timeout_seconds
         self._proxy = proxy

@@ -43,7 +43,7 @@ class ClusterUnavailableError(CommandError):
 class ApiResponseError(CommandError):
     """The cluster returned an error response. `code` is the API error code."""
 
-    def __init__(self, response: "NodeResponse") -> None:
+    def __init__(self, response: NodeResponse) -> None:
         super().__init__(response.error)
         error = response.body.get("error")
         self.code = str(error.get("code")) if isinstance(error, dict) else ""

@@ -31,7 +31,7 @@ def find_proxy(flag: str | None) -> ProxyChoice:
     return lambda endpoint: _choose(flag, [endpoint]).get(endpoint)
 
 
-def _choose(flag: str | None, endpoints: list[str]) -> "dict[str, Proxy]":
+def _choose(flag: str | None, endpoints: list[str]) -> dict[str, Proxy]:
     from runstate._proxy import choose
     from runstate.errors import ConfigError
 

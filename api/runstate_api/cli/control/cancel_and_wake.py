@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from runstate_api.cli.core.types import Commands
 
 
-def register(commands: "Commands") -> None:
+def register(commands: Commands) -> None:
     cancel = commands.add_parser(
         "cancel",
         help="cancel a job",

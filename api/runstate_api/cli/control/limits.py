@@ -44,7 +44,7 @@ BALANCE = ("available", "availableMinor", "spentMinor", "reservedMinor")  # fiel
 Found = tuple[Kind, Row]
 
 
-def register(commands: "Commands") -> None:
+def register(commands: Commands) -> None:
     limits = commands.add_parser(
         "limits",
         help="list, change and delete rate limits, slots and budgets",

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 STATES = {"pause": "is paused: it accepts jobs, but starts none", "resume": "is delivering"}
 
 
-def register(commands: "Commands") -> None:
+def register(commands: Commands) -> None:
     pause = commands.add_parser(
         "pause",
         help="stop delivering a queue's jobs",

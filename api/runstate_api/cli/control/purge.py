@@ -28,7 +28,7 @@ DETAILS = (
 )
 
 
-def register(commands: "Commands") -> None:
+def register(commands: Commands) -> None:
     purge = commands.add_parser(
         "purge",
         help="delete ended runs or old results to free storage",

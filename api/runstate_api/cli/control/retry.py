@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from runstate_api.cli.core.types import Commands
 
 
-def register(commands: "Commands") -> None:
+def register(commands: Commands) -> None:
     retry = commands.add_parser(
         "retry",
         help="run failed or cancelled jobs again",

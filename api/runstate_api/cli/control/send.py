@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from runstate_api.cli.core.types import Commands
 
 
-def register(commands: "Commands") -> None:
+def register(commands: Commands) -> None:
     send = commands.add_parser(
         "send",
         help="send a message to a durable job",

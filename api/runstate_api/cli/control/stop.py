@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from runstate_api.cli.core.types import Commands
 
 
-def register(commands: "Commands") -> None:
+def register(commands: Commands) -> None:
     stop = commands.add_parser(
         "stop",
         help="cancel a run and its unfinished jobs",

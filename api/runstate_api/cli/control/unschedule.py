@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from runstate_api.cli.core.types import Commands
 
 
-def register(commands: "Commands") -> None:
+def register(commands: Commands) -> None:
     unschedule = commands.add_parser(
         "unschedule",
         help="delete a queue's schedule",

@@ -31,7 +31,7 @@ NAME_COLUMNS = 14
 WIDTH_MIN = 40
 
 
-def format_groups(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> str:
+def format_groups(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> str:
     """List the commands with their summaries under the group headings, wrapped to the terminal's width."""
     summaries = {choice.dest: choice.help or "" for choice in commands._choices_actions}
     width = max(shutil.get_terminal_size().columns - 2, WIDTH_MIN)

@@ -26,7 +26,7 @@ Line = tuple[str, str]  # (key of STYLES, text)
 class Screen:
     """A context manager that takes over the terminal and restores it on exit, even after SIGTERM or SIGHUP."""
 
-    def __enter__(self) -> "Screen":
+    def __enter__(self) -> Screen:
         self._stdin_fd = sys.stdin.fileno()
         self._saved_mode = termios.tcgetattr(self._stdin_fd)
         self._handlers = {number: signal.signal(number, _exit_on_signal) for number in (signal.SIGTERM, signal.SIGHUP)}

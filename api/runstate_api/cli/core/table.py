@@ -29,7 +29,8 @@ def table(
     if width is not None:
         _narrow(widths, [column for column, heading in enumerate(headings) if heading in cut], width)
     return "\n".join(
-        "  ".join([*map(_fit_cell, line[:-1], widths), truncate(line[-1], widths[-1])]).rstrip() for line in lines
+        "  ".join([*map(_fit_cell, line[:-1], widths, strict=False), truncate(line[-1], widths[-1])]).rstrip()
+        for line in lines
     )
 
 

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from runstate_api.cli.core.types import Commands
 
 
-def register(commands: "Commands") -> None:
+def register(commands: Commands) -> None:
     demo = commands.add_parser(
         "demo",
         help="watch a temporary cluster survive the loss of a worker and the leader",

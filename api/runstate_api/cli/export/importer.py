@@ -122,7 +122,7 @@ class Importer:
         if self._progress.stat().st_size:
             try:
                 return self._load_progress(export, cluster_id)
-            except (ValueError, LookupError, TypeError):
+            except ValueError, LookupError, TypeError:
                 raise CommandError(
                     f"{self._progress} is corrupt; delete it and the partially imported space, then retry"
                 ) from None

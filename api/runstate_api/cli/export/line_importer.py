@@ -404,7 +404,7 @@ class LineImporter:
         path = f"/scopes/{line['scopeId']}/cancel" if line["cancelled"] else f"/task-groups/{line['groupId']}/close"
         self._call("POST", path, {})
 
-    CREATORS: ClassVar[dict[str, Callable[["LineImporter", Line], str | None]]] = {
+    CREATORS: ClassVar[dict[str, Callable[[LineImporter, Line], str | None]]] = {
         "quota": lambda self, line: self._limit("/allowances", line),
         "pool": lambda self, line: self._limit("/permits", line),
         "budget": _budget,

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from runstate_api.cli.core.types import Commands
 
 
-def register(commands: "Commands") -> None:
+def register(commands: Commands) -> None:
     parser = commands.add_parser(
         "inspect",
         help="print a node's WAL or snapshot as JSON",

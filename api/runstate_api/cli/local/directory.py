@@ -131,7 +131,7 @@ def read_state(directory: Path) -> State | None:
     path = directory / "cluster.json"
     try:
         return msgspec.json.decode(decode_text(path.read_bytes()), type=State)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None
     except EncodingError as error:
         raise CommandError(f"failed to read {path}: it {error}") from None

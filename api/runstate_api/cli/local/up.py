@@ -48,7 +48,7 @@ QUIET_SECONDS = 5.0
 RESTORE_QUIET_SECONDS = 2.0
 
 
-def register(commands: "Commands") -> None:
+def register(commands: Commands) -> None:
     up = commands.add_parser(
         "up",
         usage="%(prog)s [OPTIONS] [-- COMMAND [ARGUMENT ...]]",
@@ -144,7 +144,7 @@ def _directory(text: str) -> Path:
         text.encode()  # the path must be valid UTF-8, because it is written to node.toml
     except OSError as error:
         raise CommandError(f"--data {text!r} is not a valid path: {error.strerror}", EXIT_USAGE) from None
-    except (RuntimeError, ValueError):
+    except RuntimeError, ValueError:
         raise CommandError(f"--data {text!r} is not a valid path", EXIT_USAGE) from None
     return path
 

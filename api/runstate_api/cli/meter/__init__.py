@@ -22,7 +22,7 @@ RATE_LIMITS = {
 }
 
 
-def register(commands: "Commands") -> None:
+def register(commands: Commands) -> None:
     meter = commands.add_parser(
         "meter",
         usage="%(prog)s [OPTIONS] -- COMMAND [ARGUMENT ...]",

@@ -56,7 +56,7 @@ def _read_version(launch: Sequence[str], environ: Mapping[str, str]) -> str:
         done = subprocess.run(
             [*launch, "--version"], env=environ, stdin=subprocess.DEVNULL, capture_output=True, timeout=VERSION_SECONDS
         )
-    except (OSError, subprocess.TimeoutExpired):
+    except OSError, subprocess.TimeoutExpired:
         return ""
     found = re.search(rb"(?<= v)\d+\.\d+", done.stdout)  # a bare number may be the version of a launcher
     return found[0].decode() if found else ""

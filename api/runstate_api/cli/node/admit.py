@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 WAIT_SECONDS = 60
 
 
-def register(actions: "Commands") -> None:
+def register(actions: Commands) -> None:
     admit = actions.add_parser(
         "admit",
         help="promote a node with a new disk from learner to voter",

@@ -16,7 +16,7 @@ WAIT_SECONDS = 30
 WAIT_SECONDS_MAX = 86_400
 
 
-def register(commands: "Commands") -> None:
+def register(commands: Commands) -> None:
     parser = commands.add_parser(
         "bootstrap",
         help="initialize a new cluster from running, empty nodes",

@@ -20,7 +20,7 @@ DAYS_MAX = 36_500
 RESERVED_NAMES = ("ca", "https-ca")  # file names reserved for the CAs
 
 
-def register(commands: "Commands") -> None:
+def register(commands: Commands) -> None:
     certs = commands.add_parser(
         "certs",
         help="create TLS certificates for the nodes",

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from runstate_cluster.config.node_config import NodeConfig
 
 
-def register(commands: "Commands") -> None:
+def register(commands: Commands) -> None:
     config = commands.add_parser("config", help="check a node's configuration")
     check = config.add_subparsers(metavar="ACTION", required=True).add_parser(
         "check",
@@ -53,7 +53,7 @@ def _run(arguments: argparse.Namespace) -> int:
     return 0
 
 
-def find_problems(config: "NodeConfig") -> Iterator[str]:
+def find_problems(config: NodeConfig) -> Iterator[str]:
     """Check the files and the data directory that a valid configuration refers to, and yield one line per problem."""
     from runstate_api.auth.credentials import KeyFileError, read_keys
     from runstate_api.http.tls import load_certificate

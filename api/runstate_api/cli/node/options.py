@@ -30,7 +30,7 @@ def node_config_with_origins(arguments: argparse.Namespace) -> LoadedConfig:
         raise CommandError("invalid node configuration:\n  " + str(error).replace("\n", "\n  "), EXIT_USAGE) from None
 
 
-def _add(group: "argparse._ArgumentGroup", option: Option) -> None:
+def _add(group: argparse._ArgumentGroup, option: Option) -> None:
     help_text = f"{option.description} [{option.variable}]"
     if option.type is bool:
         group.add_argument(option.flag, dest=option.name, action=argparse.BooleanOptionalAction, help=help_text)

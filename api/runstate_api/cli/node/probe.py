@@ -27,7 +27,7 @@ POLL_INTERVAL_SECONDS = 0.2
 WAIT_SECONDS_MAX = 86_400
 
 
-def register(actions: "Commands") -> None:
+def register(actions: Commands) -> None:
     probe = actions.add_parser(
         "probe",
         help="check whether the local node is live or ready",
@@ -58,7 +58,7 @@ def _run(arguments: argparse.Namespace) -> int:
     return 0
 
 
-def _check(config: "NodeConfig", path: str) -> str:
+def _check(config: NodeConfig, path: str) -> str:
     """Return the reason why the check failed, or "" if it passed."""
     connection = _connection(config)
     try:
@@ -70,13 +70,13 @@ def _check(config: "NodeConfig", path: str) -> str:
         return "" if response.status == 200 else str(body["reason"])
     except OSError as error:
         return error.strerror or str(error)
-    except (http.client.HTTPException, KeyError, TypeError, ValueError):
+    except http.client.HTTPException, KeyError, TypeError, ValueError:
         return "the server at this address is not a runstate node"
     finally:
         connection.close()
 
 
-def _connection(config: "NodeConfig") -> http.client.HTTPConnection:
+def _connection(config: NodeConfig) -> http.client.HTTPConnection:
     address = parse_address(config.listen)
     assert address is not None, config.listen
     host, port = address

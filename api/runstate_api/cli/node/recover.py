@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 ACCEPT_FLAG = "--accept-loss-of-acknowledged-writes"
 
 
-def register(commands: "Commands") -> None:
+def register(commands: Commands) -> None:
     parser = commands.add_parser(
         "recover",
         help="recover from permanent quorum loss (may lose acknowledged writes)",
@@ -57,7 +57,7 @@ def _run(arguments: argparse.Namespace) -> int:
     return 0
 
 
-def _format_dry_run(replica: "ReplicaSummary") -> str:
+def _format_dry_run(replica: ReplicaSummary) -> str:
     others = _join_with_and(replica.others) or "other nodes"
     lines = [
         f"{replica.node_id} stores cluster {replica.cluster_id} up to log entry {replica.last_index} "
@@ -78,7 +78,7 @@ def _format_dry_run(replica: "ReplicaSummary") -> str:
     return "\n".join(lines)
 
 
-def _format_result(recovered: "ReplicaSummary") -> str:
+def _format_result(recovered: ReplicaSummary) -> str:
     lines = [
         f"Recovered as cluster {recovered.cluster_id} with {recovered.node_id} as the only voter: entry "
         f"{recovered.last_index}, epoch {recovered.epoch}.",

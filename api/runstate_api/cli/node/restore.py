@@ -23,7 +23,7 @@ WAIT_SECONDS = 30
 WAIT_SECONDS_MAX = 86_400
 
 
-def register(commands: "Commands") -> None:
+def register(commands: Commands) -> None:
     parser = commands.add_parser(
         "restore",
         help="create a new cluster from a backup",
@@ -83,7 +83,7 @@ def _run(arguments: argparse.Namespace) -> int:
     return 0
 
 
-def restore(file: str, config: "NodeConfig", quiet_seconds: float) -> "ReplicaSummary":
+def restore(file: str, config: NodeConfig, quiet_seconds: float) -> ReplicaSummary:
     """Restore the backup into this node's data directory. Raises CommandError.
 
     Unless `quiet_seconds` is 0, first look for a running cluster for that long.

@@ -75,7 +75,7 @@ def _can_reload_peers(loaded: NodeConfig, running: NodeConfig) -> bool:
 DRAIN_SECONDS = 5.0
 
 
-def register(commands: "Commands") -> None:
+def register(commands: Commands) -> None:
     node = commands.add_parser(
         "node",
         help="run one node in the foreground",

@@ -68,7 +68,7 @@ def details(event: Row) -> str:
 KINDS = ("TAKEOVER", "DECISION", "LOSS")
 
 
-def register(commands: "Commands") -> None:
+def register(commands: Commands) -> None:
     events = commands.add_parser(
         "events",
         help="list recent events",

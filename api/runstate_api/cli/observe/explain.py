@@ -251,7 +251,7 @@ def _workers(workers: list[Row], now: datetime) -> list[str]:
     return ["", table(headings, rows, width=terminal_width(), cut=("RESOURCES", "HOLDER"))]
 
 
-def register(commands: "Commands") -> None:
+def register(commands: Commands) -> None:
     explain = commands.add_parser(
         "explain",
         help="explain why work is waiting, or why a job failed",

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 HEADINGS = ("ID", "QUEUE", "RUN", "LABEL", "ATTEMPTS", "FAILED", "RETRYABLE", "ERROR")
 
 
-def register(commands: "Commands") -> None:
+def register(commands: Commands) -> None:
     failed = commands.add_parser(
         "failed",
         help="list failed jobs that have not been retried",

@@ -20,7 +20,7 @@ TYPES = ("claim", "once", "permit", "job", "message", "hold")
 LATE_LEASE_DIVISOR = 6
 
 
-def register(commands: "Commands") -> None:
+def register(commands: Commands) -> None:
     holders = commands.add_parser(
         "holders",
         help="list current leases and their holders",

@@ -21,7 +21,7 @@ STATES = ("UNFINISHED", *UNFINISHED, "PAUSED", "SUCCEEDED", "FAILED", "CANCELLED
 WAITING_HEADINGS = ("ID", "QUEUE", "LABEL", "TOPIC", "WAITED", "DEADLINE")
 
 
-def register(commands: "Commands") -> None:
+def register(commands: Commands) -> None:
     jobs = commands.add_parser(
         "jobs",
         aliases=["tasks"],

@@ -30,7 +30,7 @@ STATES = {
 }
 
 
-def register(commands: "Commands") -> None:
+def register(commands: Commands) -> None:
     questions = commands.add_parser(
         "questions",
         help="list open questions, or show one",

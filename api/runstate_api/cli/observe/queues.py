@@ -19,7 +19,7 @@ TRUNCATED = ("QUEUE", "BLOCKED BY")
 LONG_POLL = timedelta(seconds=30)  # the longest one, so a free worker takes a job within this time
 
 
-def register(commands: "Commands") -> None:
+def register(commands: Commands) -> None:
     queues = commands.add_parser(
         "queues",
         help="list queues with their backlog and what blocks them",

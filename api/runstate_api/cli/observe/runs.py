@@ -19,7 +19,7 @@ STATES = ("ACTIVE", "COMPLETED", "CANCELLED", "EXPIRED", "ALL")
 HEADINGS = ("ID", "NAME", "KEY", "STATE", "AGE", "DEADLINE", "PARENT", "TAGS")
 
 
-def register(commands: "Commands") -> None:
+def register(commands: Commands) -> None:
     runs = commands.add_parser(
         "runs",
         help="list runs",

@@ -27,7 +27,7 @@ LABELS = {
 }
 
 
-def register(commands: "Commands") -> None:
+def register(commands: Commands) -> None:
     spending = commands.add_parser(
         "spending",
         help="list spending by run, model or tag",

@@ -70,7 +70,7 @@ LAST_DEFAULT = 10
 TYPE_COLUMNS = 20
 
 
-def register(commands: "Commands") -> None:
+def register(commands: Commands) -> None:
     tail = commands.add_parser(
         "tail",
         help="follow events as they happen",

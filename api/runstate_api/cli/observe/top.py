@@ -169,7 +169,7 @@ REFRESH_SECONDS = 2.0
 KEY_SECONDS = 0.25  # key poll timeout, which is also the redraw interval
 
 
-def register(commands: "Commands") -> None:
+def register(commands: Commands) -> None:
     top = commands.add_parser(
         "top",
         help="show a live view of alerts, queues, capacity and cluster health",

@@ -25,7 +25,7 @@ TYPES = {
 }
 
 
-def register(commands: "Commands") -> None:
+def register(commands: Commands) -> None:
     waits = commands.add_parser(
         "waits",
         help="list waiters and the holders that block them",

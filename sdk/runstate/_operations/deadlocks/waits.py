@@ -113,4 +113,5 @@ class Wait:
         for reporter in self._reporters:
             reporter.remove(self)
         for _ in range(self._cancellations):
-            getattr(self._task, "uncancel", lambda: 0)()  # from Python 3.11
+            assert self._task is not None  # only a task is cancelled
+            self._task.uncancel()

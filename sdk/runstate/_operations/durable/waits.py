@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from typing import Any
 
 from runstate._operations.consuming.delays import DELAY_SECONDS_MAX
@@ -61,7 +61,7 @@ async def _replay_or_wait(
 
 async def start_wait(call: DurableCall, body: Mapping[str, Any], until: float | None, **fields: Any) -> Record:
     """Record the start of a wait. `until` is its deadline in the cluster's time, in seconds."""
-    shown = None if until is None else datetime.fromtimestamp(until, timezone.utc).isoformat()
+    shown = None if until is None else datetime.fromtimestamp(until, UTC).isoformat()
     return await call.append("wait", {**body, "until": until}, until=shown, **fields)
 
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Literal, TypedDict, get_args, overload
+from typing import TYPE_CHECKING, Any, Literal, TypedDict, Unpack, get_args, overload
 
 from runstate._operations.billing.charges import Bill, UnitsBill
 from runstate._operations.billing.holds import hold_stage, record_hold
@@ -37,7 +37,6 @@ from runstate.verbs.wrapper import F, wrap_function
 Cost = Callable[[Any], int] | Literal["reported"]
 
 if TYPE_CHECKING:
-    from typing_extensions import Unpack
 
     class _LimitOptions(TypedDict, total=False):
         max: int | None

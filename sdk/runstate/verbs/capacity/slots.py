@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, TypedDict, overload
+from typing import TYPE_CHECKING, Any, TypedDict, Unpack, overload
 
 from runstate._operations.acquire import Acquisition, release_quietly
 from runstate._operations.capacity.pools import acquire_slots, record_slots
@@ -25,7 +25,6 @@ from runstate.verbs.runs import Run, Verbs
 from runstate.verbs.wrapper import F, check_callable, wrap_function
 
 if TYPE_CHECKING:
-    from typing_extensions import Unpack
 
     class _SlotsOptions(TypedDict, total=False):
         max: int | None

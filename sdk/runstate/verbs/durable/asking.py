@@ -6,7 +6,7 @@ import dataclasses
 import inspect
 import json
 from collections.abc import Callable
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from functools import partial
 from typing import Any
 
@@ -114,8 +114,8 @@ def _recorded_question(routine: Routine, start: Record, data: Any) -> Question:
         job_id=routine.execution.store.job_id,
         label=delivery.message.get("label", ""),
         step=start.number,
-        since=datetime.fromtimestamp(start.body["askedAt"], timezone.utc),
-        until=None if until is None else datetime.fromtimestamp(until, timezone.utc),
+        since=datetime.fromtimestamp(start.body["askedAt"], UTC),
+        until=None if until is None else datetime.fromtimestamp(until, UTC),
     )
     return with_job(question, Job(delivery.space, delivery.message["taskId"], delivery.queue_id))
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from typing import Any, Literal, TypeVar
 
 from runstate._values.codec import PLAIN
@@ -63,7 +63,7 @@ def _step(number: int, step: str | tuple[str, Any]) -> JobStep:
         name=check_name(name, "step"),
         state="started" if is_cut_off else "succeeded",
         parent=None,
-        at=datetime.now(timezone.utc),
+        at=datetime.now(UTC),
         seconds=None if is_cut_off else 0.0,
         input_tokens=None,
         output_tokens=None,

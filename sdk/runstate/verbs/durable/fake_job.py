@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 from typing import Any, NamedTuple
 
 from runstate._operations.call_tracking import call_variable, setting
@@ -137,7 +137,7 @@ class _Execution:
         self.pending = pending
         self.answer = answer
         self.version = version
-        self.started_at = datetime.now(timezone.utc)
+        self.started_at = datetime.now(UTC)
         self.outcomes: dict[str, str] = {}
         self.lock = threading.Lock()
 
@@ -206,7 +206,7 @@ class FakeRoutine:
         if key not in execution.outcomes:
             execution.job.questions.append(data)
             if notify is not None:
-                now = datetime.now(timezone.utc)
+                now = datetime.now(UTC)
                 until = None if seconds is None else now + timedelta(seconds=seconds)
                 number = len(execution.job.questions)
                 question = Question(f"qst_{key}", data, "open", "test-job", "test", number, now, until)

@@ -7,7 +7,7 @@ import functools
 import inspect
 from collections.abc import Callable, Collection
 from contextlib import nullcontext
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from typing import Any, TypeVar, overload
 
 from runstate._operations import call_tracking
@@ -255,9 +255,9 @@ def job_started_at() -> datetime:
         if (fake := fake_routine()) is not None:
             return fake.execution.started_at
         warn_if_unrecorded("job_started_at()")
-        return datetime.now(timezone.utc)
+        return datetime.now(UTC)
     with routine.execution.store.lock:
-        return datetime.fromtimestamp(routine.execution.store.started_at_ms() / 1000, timezone.utc)
+        return datetime.fromtimestamp(routine.execution.store.started_at_ms() / 1000, UTC)
 
 
 def receive(topic: str, *, timeout: Duration | None = None, close: bool = False) -> Any:

@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping
 from contextlib import ExitStack, nullcontext
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Generic, TypedDict, TypeVar, Unpack, overload
 
 from runstate._operations.consuming.delays import parse_delay
 from runstate._operations.durable.state.routines import ExecutionSettings
@@ -42,7 +42,6 @@ AGENT_CONCURRENCY = 10
 KEPT_AFTER_TTL_MS = 15 * 60_000  # for which the cluster keeps a job whose TTL has passed
 
 if TYPE_CHECKING:
-    from typing_extensions import TypedDict, Unpack
 
     class _AgentOptions(TypedDict, Generic[I], total=False):
         slots: Resource | None
@@ -347,8 +346,8 @@ class QueueVerbs(Verbs):
     ) -> None:
         """Async version of `serve`. It handles SIGTERM only if the program, or a server such as uvicorn, does not.
 
-        Cancel it once to finish the current jobs and stop, as Ctrl-C does under `asyncio.run` from Python 3.11. Cancel
-        it again to return them to the queue immediately.
+        Cancel it once to finish the current jobs and stop, as Ctrl-C does under `asyncio.run`. Cancel it again to
+        return them to the queue immediately.
         """
         stop = Flag()
         with handle_shutdown_signals(stop, replace=False) if handle_signals else nullcontext(), share_loop():

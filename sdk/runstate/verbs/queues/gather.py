@@ -7,6 +7,7 @@ The last two run on the caller's loop, because `accept`, `progress` and the vali
 from __future__ import annotations
 
 import asyncio
+import builtins
 import inspect
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -60,7 +61,7 @@ class GatherCall:
         limit = None if math.isinf(seconds) or is_resumed else seconds
         try:
             await asyncio.wait_for(self._collect(tasks, until), limit)
-        except asyncio.TimeoutError as error:
+        except builtins.TimeoutError as error:
             if asyncio.get_running_loop().time() < until and not isinstance(error, DeadlinePassedError):
                 raise  # raised by user code or a request, not by this timeout
             outcome = "so the remaining jobs were cancelled"

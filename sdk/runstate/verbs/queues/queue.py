@@ -20,7 +20,7 @@ import warnings
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from dataclasses import dataclass
 from datetime import tzinfo
-from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Generic, Literal, TypedDict, TypeVar, Unpack, overload
 
 from runstate._operations.consuming.delays import parse_delay
 from runstate._operations.durable.engine import stored_values
@@ -78,7 +78,6 @@ PRIORITY_MAX = 1_000_000
 ON_DEFINITION: set[Callable[[Queue[Any, Any]], None]] = set()  # of this process's running workers
 
 if TYPE_CHECKING:
-    from typing_extensions import TypedDict, Unpack
 
     class _GatherOptions(TypedDict, Generic[I, R], total=False):
         need: Need | Omitted

@@ -6,14 +6,14 @@ import builtins
 import math
 import random
 from dataclasses import dataclass
-from typing import Any, Union
+from typing import Any
 
 from runstate._operations.consuming.delays import parse_delay
 from runstate._session.session import Space
 from runstate.errors import ConfigError
 from runstate.units import Duration, parse_duration
 
-ErrorTypes = Union[type[Exception], tuple[type[Exception], ...]]  # noqa: UP007  evaluated on Python 3.10
+ErrorTypes = type[Exception] | tuple[type[Exception], ...]
 
 
 class Backoff:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from datetime import timezone, tzinfo
+from datetime import UTC, tzinfo
 from typing import Any
 
 from runstate._runtime.reporting import report_once
@@ -35,7 +35,7 @@ def parse(name: str, cron: str | None, every: Duration | None, time_zone: str | 
 
 
 def _zone_name(zone: str | tzinfo) -> str:
-    name = "UTC" if zone is timezone.utc else getattr(zone, "key", zone)
+    name = "UTC" if zone is UTC else getattr(zone, "key", zone)
     if not isinstance(name, str):
         raise ConfigError(f'time_zone: must be a name such as "Europe/Berlin", or a ZoneInfo, not {zone!r:.80}')
     return name

@@ -6,13 +6,13 @@ import inspect
 import sys
 from collections import deque
 from collections.abc import Callable, Sequence
-from typing import Any, Literal, Union
+from typing import Any, Literal
 
 from runstate._runtime.reporting import report
 from runstate.errors import ConfigError, TaskFailedError
 
-Need = Union[int, Literal["all"]]  # noqa: UP007  evaluated on Python 3.10 by tools that read annotations
-Progress = Union[Callable[[int, int], object], bool, None]  # noqa: UP007
+Need = int | Literal["all"]
+Progress = Callable[[int, int], object] | bool | None
 # What a call that waits for all jobs does about a failed one. Only an agent's raises by default.
 OnFailure = Literal["raise", "omit by default", "omit"]
 

@@ -66,7 +66,7 @@ def extras(**flags: object) -> list[str]:
     return [name for name, value in flags.items() if value]
 
 
-def iterate(subscribe: Subscribe, *, wait: bool) -> Generator[Piece, None, None]:
+def iterate(subscribe: Subscribe, *, wait: bool) -> Generator[Piece]:
     worker_loop.warn_if_blocking("a read of a job's stream", "`async for piece in job.astream()`")
     subscription = run_sync(subscribe())
     with subscription if wait else nullcontext():
@@ -76,7 +76,7 @@ def iterate(subscribe: Subscribe, *, wait: bool) -> Generator[Piece, None, None]
             yield from map(_piece, page.get("pieces", ()))
 
 
-async def aiterate(subscribe: Subscribe, *, wait: bool) -> AsyncGenerator[Piece, None]:
+async def aiterate(subscribe: Subscribe, *, wait: bool) -> AsyncGenerator[Piece]:
     subscription = await run_async(subscribe())
     with subscription if wait else nullcontext():
         page: Page = {"more": True}

@@ -112,13 +112,13 @@ class SseBody:
         self._make_encoder = partial(encoder_for, format, request)
         self._include = include
         self._optional = optional
-        self._chunks: Generator[bytes, None, None] | None = None
+        self._chunks: Generator[bytes] | None = None
 
-    def __iter__(self) -> Generator[bytes, None, None]:
+    def __iter__(self) -> Generator[bytes]:
         self._chunks = self._iterate()
         return self._chunks
 
-    async def __aiter__(self) -> AsyncGenerator[bytes, None]:
+    async def __aiter__(self) -> AsyncGenerator[bytes]:
         encoder = self._make_encoder()
         yield COMMENT.encode()
         try:
@@ -138,7 +138,7 @@ class SseBody:
         if self._chunks is not None:
             self._chunks.close()
 
-    def _iterate(self) -> Generator[bytes, None, None]:
+    def _iterate(self) -> Generator[bytes]:
         worker_loop.warn_if_blocking("a `for` loop over `sse()`", "`async for`")
         encoder = self._make_encoder()
         yield COMMENT.encode()
@@ -163,7 +163,7 @@ class SseBody:
         try:
             subscribing = self._job._subscribe(after, self._include, self._optional)
             return await asyncio.wait_for(subscribing, COMMENT_SECONDS)
-        except asyncio.TimeoutError:
+        except TimeoutError:
             return None
 
     def _fail(self, encoder: Encoder, error: RunstateError) -> bytes:

@@ -7,7 +7,7 @@ it stays quiet if any such source has that date, in any spelling.
 from __future__ import annotations
 
 import re
-from datetime import date, datetime, timezone
+from datetime import UTC, date, datetime
 from functools import lru_cache
 
 from runstate._operations.durable.history.store import Store
@@ -31,7 +31,7 @@ def spellings(day: date) -> re.Pattern[str]:
 
 def _find_today(data: object) -> str | None:
     text = str(data)
-    now = datetime.now(timezone.utc)
+    now = datetime.now(UTC)
     for day in {now.date(), now.astimezone().date()}:
         if str(day.year) in text and (found := spellings(day).search(text)):
             return found[0]
