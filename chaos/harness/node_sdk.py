@@ -23,6 +23,7 @@ from pathlib import Path
 NAME = "runstate-cluster-sdk"
 PACKAGE = Path(__file__).resolve().parents[2] / "sdk" / "typescript"
 
+_OLDEST_NODE = 26
 # npm writes this file at the end of a successful installation.
 _INSTALLED = PACKAGE / "node_modules" / ".package-lock.json"
 _BUILT = PACKAGE / "dist" / ".built"
@@ -34,15 +35,14 @@ class NodeError(RuntimeError):
 
 def is_supported(version: str) -> bool:
     """Return whether the output of `node --version` satisfies `engines` in package.json."""
-    found = re.match(r"v(\d+)\.(\d+)\.", version)
-    release = (int(found[1]), int(found[2])) if found else (0, 0)
-    return (20, 19) <= release < (21, 0) or release >= (22, 12)
+    found = re.match(r"v(\d+)\.", version)
+    return found is not None and int(found[1]) >= _OLDEST_NODE
 
 
 @cache
 def node_problem() -> str | None:
     """Return why the SDK cannot be built on this machine, or None if it can."""
-    needed = "Node 20.19+ or 22.12+ and npm are required"
+    needed = f"Node {_OLDEST_NODE}+ and npm are required"
     if shutil.which("node") is None:
         return f"{needed}, but node is not on PATH"
     version = subprocess.run(["node", "--version"], capture_output=True, text=True, check=False).stdout.strip()

@@ -172,7 +172,7 @@ class Exchange {
     private init: RequestInit | undefined,
     private readonly request: Request | undefined,
   ) {
-    this.#url = new URL(request?.url ?? input);
+    this.#url = new URL(request?.url ?? (input as string | URL));
     this.#path = unescape(this.#url.pathname);
     this.#mayBeMetered = apiOf(this.#path) !== undefined;
     if (this.#mayBeMetered) [this.input, this.init] = copyOf(input, init);

@@ -52,8 +52,9 @@ function hookHttp2(observer: Observer): void {
     const origin = (args[0] as Partial<URL>).origin ?? (args[0] as string);
     const request = session.request.bind(session);
     session.request = (headers, options) => {
-      const { ':method': method, ':path': path } = headers ?? {};
       const stream = request(headers, options);
+      // The caller may pass an object or a flat array. The stream has an object in both cases.
+      const { ':method': method, ':path': path } = stream.sentHeaders;
       if (method === 'POST') notify(observer, stream, String(path), origin, 'node:http2');
       return stream;
     };
