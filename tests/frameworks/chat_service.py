@@ -1,4 +1,4 @@
-"""Run the files of `chats.md` as processes, in either language, with a mock model."""
+"""Run the example of sdk/examples/chat as processes, in either language, with a mock model."""
 
 import json
 import shutil
@@ -6,62 +6,41 @@ import subprocess
 import sys
 import threading
 from contextlib import ExitStack, closing, suppress
-from dataclasses import replace
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from itertools import takewhile
 
-from chaos.harness.node_sdk import PACKAGE
+from chaos.harness.node_sdk import PACKAGE, prepare_project
 from chaos.harness.ports import HOST
 from chaos.harness.processes import Program
-from ops.docgen.pages import DOCS
-from tests.integration.support.doc_examples import Block, blocks, compile_typescript, reader
+from tests.integration.support.doc_examples import reader
+from tests.source_files import ROOT
 from tests.typescript.tools import TOOLS, run
 
-BLOCKS = blocks(DOCS / "chats.md")
-NEXT_BLOCKS = [block for block in BLOCKS if block.text.startswith("// app/")]
-GUIDE = [block for block in BLOCKS if block not in NEXT_BLOCKS]
+EXAMPLE = ROOT / "sdk/examples/chat"
 PAGE_CHARACTERS = 2_000_000
-# The tool returns a large page, and a killed worker's lease ends soon.
+# The tool returns a large page, a killed worker's lease ends soon, and a deploy cuts off the calls in progress.
 EDITS = {
     '"Flights leave daily."': f"__import__('os').urandom({PAGE_CHARACTERS // 2}).hex()",
     "'Flights leave daily.'": f"randomBytes({PAGE_CHARACTERS // 2}).toString('hex')",
     "import OpenAI from": "import { randomBytes } from 'node:crypto';\nimport OpenAI from",
     "non_retryable=": "lease=5, backoff=0, non_retryable=",
-    **{f"'./{name}'": f"'./{name}.js'" for name in ("db", "assistant", "chats")},  # as Node needs without a bundler
     "nonRetryable:": "lease: 5, backoff: 0, nonRetryable:",
+    "runstate.serve()\n": "runstate.serve(shutdown_timeout=0.1)\n",
+    "runstate.serve();": "runstate.serve({ shutdownTimeout: 0.1 });",
 }
-PYTHON_FILES = [
-    """# worker.py
-import assistant, coder, runstate
-runstate.serve(shutdown_timeout=0.1)
-""",
-    """# web.py
-import chats, json, sys
+PYTHON_WEB = """
+import json, sys
+from chat import chats
 for name, *arguments in map(json.loads, sys.stdin):
     print(json.dumps(getattr(chats, name)(*arguments), default=str), flush=True)
-""",
-    """# sandboxes.py
-from pathlib import Path
-def create(name): Path("boxes", name).touch()
-def run(name, command): return Path("boxes", name).read_text() + command
-def delete(name): Path("boxes", name).unlink(missing_ok=True)
-def names(): return [path.name for path in Path("boxes").iterdir()]
-""",
-]
-TYPESCRIPT_FILES = [
-    """// worker.ts
-import runstate from 'runstate-cluster-sdk';
-import './assistant.js';
-import './coder.js';
-await runstate.serve({ shutdownTimeout: 0.1 });
-""",
-    """// web.ts
+"""
+TYPESCRIPT_WEB = """
 import { createInterface } from 'node:readline';
 import { serve } from '@hono/node-server';
 import { serveStatic } from '@hono/node-server/serve-static';
 import { Hono } from 'hono';
-import * as chats from './chats.js';
-import { app } from './routes.js';
+import * as chats from './chats.ts';
+import { app } from './routes.ts';
 const site = new Hono().route('/', app).use(serveStatic({ root: 'public' }));
 let server: any;
 const listen = (hostname: string) =>
@@ -71,33 +50,19 @@ for await (const line of createInterface(process.stdin)) {
   const [name, ...values] = JSON.parse(line);
   console.log(JSON.stringify((await functions[name](...values)) ?? null));
 }
-""",
-    """// sandboxes.ts
-import fs from 'node:fs';
-export const create = (name: string) => fs.writeFileSync(`boxes/${name}`, '');
-export const run = (name: string, command: string) => fs.readFileSync(`boxes/${name}`, 'utf8') + command;
-export const remove = (name: string) => fs.rmSync(`boxes/${name}`, { force: true });
-export const names = () => fs.readdirSync('boxes');
-""",
-    # Node 20 has no SQLite, so the mock's server calls the guide's `db.py`.
-    """// db.ts
-const { fetch } = globalThis;
-const remote = <T>(name: string) => async (...values: (string | number | null)[]) =>
-  (await fetch(`${process.env.DB_URL}/${name}`, { method: 'POST', body: JSON.stringify(values) })).json() as T;
-export const add = remote<[number, string | null]>('add');
-export const setJob = remote<null>('set_job');
-export const setReply = remote<null>('set_reply');
-export const setEnding = remote<null>('set_ending');
-export const lastJob = remote<string | null>('last_job');
-export const rows = remote<[string, string, string | null, string | null][]>('rows');
-export const transcript = remote<{ role: 'user' | 'assistant'; content: string }[]>('transcript');
-""",
-]
+"""
 MAIN = """
 import { createRoot } from 'react-dom/client';
-createRoot(document.body.firstElementChild!).render(<Conversation id="trip" />);
+import Page from './app/page.tsx';
+createRoot(document.body.firstElementChild!).render(<Page />);
 """
 NODE_PACKAGES = ("openai", "hono", "@hono", "@ai-sdk", "react", "react-dom", "@types")
+
+
+def copy_example(source, folder):
+    """Copy a folder of the example without what running it has left there."""
+    ignored = shutil.ignore_patterns(".*", "__pycache__", "node_modules", "typescript", "boxes", "chats.db", "*.d.ts")
+    shutil.copytree(source, folder, ignore=ignored, dirs_exist_ok=True)
 
 
 class ChatService(ExitStack):
@@ -127,9 +92,9 @@ class ChatService(ExitStack):
         self.is_finishing.set()
         self._write_files(project)
         self.db = {}
-        exec(GUIDE[0].text.replace("chats.db", str(self.folder / "chats.db")), self.db)
+        exec((EXAMPLE / "db.py").read_text().replace("chats.db", str(self.folder / "chats.db")), self.db)
         url = self._start_mock()
-        settings = {"OPENAI_BASE_URL": f"{url}/v1", "OPENAI_API_KEY": "dummy", "DB_URL": f"{url}/db"}
+        settings = {"OPENAI_BASE_URL": f"{url}/v1", "OPENAI_API_KEY": "dummy"}
         self.environ = reader(environ | settings | {"RUNSTATE_PAYLOAD_STORE": str(project / "store")}, "service")
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
         self._web = self.enter_context(
@@ -148,12 +113,8 @@ class ChatService(ExitStack):
         self.worker = self.enter_context(closing(worker))
 
     def serve_page(self):
-        """Check and bundle the guide's page, and return the URL at which the TypeScript web server has it."""
-        [page] = (block.text for block in GUIDE if block.language == "tsx")
-        (self.folder / "page.tsx").write_text(page + MAIN)
-        options = ["--strict", "--skipLibCheck", "--noEmit", "--jsx", "react-jsx", "--module", "preserve"]
-        run(TOOLS / "tsc", *options, "--target", "es2023", "--types", "node", "page.tsx", cwd=self.folder)
-        run(TOOLS / "esbuild", "page.tsx", "--bundle", "--jsx=automatic", "--outdir=public", cwd=self.folder)
+        """Bundle the example's page, and return the URL at which the TypeScript web server has it."""
+        run(TOOLS / "esbuild", "page.tsx", "--bundle", "--outdir=public", cwd=self.folder)
         html = '<!doctype html><link rel="icon" href="data:,"><body><div></div><script src="page.js"></script>'
         (self.folder / "public/index.html").write_text(html)
         return f"http://{HOST}:{self.call('listen', HOST)}"
@@ -162,22 +123,30 @@ class ChatService(ExitStack):
         return [reply for (reply,) in self.db["query"]("SELECT reply FROM messages ORDER BY rowid") if reply]
 
     def _command(self, name):
-        return [sys.executable, f"{name}.py"] if self.language == "python" else [shutil.which("node"), f"{name}.js"]
+        if self.language == "python":
+            return [sys.executable, "-m", f"chat.{name}"]
+        return [shutil.which("node"), f"{name}.ts"]
 
     def _write_files(self, project):
-        files = [block for block in GUIDE if block.language == self.language]
-        for old, new in EDITS.items():
-            files = [replace(block, text=block.text.replace(old, new)) for block in files]
-        if self.language == "ts":
-            (project / "node_modules").mkdir()
-            for name in NODE_PACKAGES:
-                (project / "node_modules" / name).symlink_to(PACKAGE / "node_modules" / name)
-            compile_typescript({"app": files + [Block("ts", text) for text in TYPESCRIPT_FILES]}, project)
-        else:
-            self.folder.mkdir()
-            for block in files + [Block("python", text) for text in PYTHON_FILES]:
-                (self.folder / block.file).write_text(block.text)
-        (self.folder / "boxes").mkdir()
+        if self.language == "python":
+            self._copy_with_edits(EXAMPLE, self.folder / "chat")
+            (self.folder / "chat/web.py").write_text(PYTHON_WEB)
+            return
+        self._copy_with_edits(EXAMPLE / "typescript", self.folder)
+        (self.folder / "web.ts").write_text(TYPESCRIPT_WEB)
+        (self.folder / "page.tsx").write_text(MAIN)
+        prepare_project(project)
+        for name in NODE_PACKAGES:
+            (project / "node_modules" / name).symlink_to(PACKAGE / "node_modules" / name)
+
+    @staticmethod
+    def _copy_with_edits(source, folder):
+        copy_example(source, folder)
+        for file in (*folder.glob("*.py"), *folder.glob("*.ts")):
+            text = file.read_text()
+            for old, new in EDITS.items():
+                text = text.replace(old, new)
+            file.write_text(text)
 
     def _deltas(self, messages):
         latest = list(takewhile(lambda one: one["role"] != "assistant" or not one.get("content"), messages[::-1]))
@@ -199,11 +168,8 @@ class ChatService(ExitStack):
         for word in words[1:] + (results if tool == "book" else []):
             yield {"content": f" {word}"}
 
-    def _respond(self, path, body):
+    def _respond(self, body):
         """Yield the pieces of a response's body."""
-        if path.startswith("/db/"):
-            yield json.dumps(self.db[path.removeprefix("/db/")](*body))
-            return
 
         def event(**fields):
             chunk = {"id": "chat", "object": "chat.completion.chunk", "created": 0, "model": body["model"], **fields}
@@ -223,15 +189,15 @@ class ChatService(ExitStack):
             def do_POST(self):
                 with suppress(ConnectionError, json.JSONDecodeError):  # the worker was killed
                     body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
-                    if "/v1/" in self.path and {"role": "user", "content": "Bad"} in body["messages"]:
+                    if {"role": "user", "content": "Bad"} in body["messages"]:
                         requests.append(["Bad"])
                         self.send_response_only(400)
                         self.end_headers()
                         return
                     self.send_response_only(200)
-                    self.send_header("Content-Type", "text/event-stream" if "/v1/" in self.path else "application/json")
+                    self.send_header("Content-Type", "text/event-stream")
                     self.end_headers()
-                    for piece in respond(self.path, body):
+                    for piece in respond(body):
                         self.wfile.write(piece.encode())
 
         server = self.enter_context(ThreadingHTTPServer((HOST, 0), Handler))

@@ -1,4 +1,4 @@
-"""Take the code of `chats.md` through follow-ups, kills, deploys, a stop and an erasure, on three nodes.
+"""Take the example of `chats.md` through follow-ups, kills, deploys, a stop and an erasure, on three nodes.
 
 For a longer chat and the times of its turns, run this file with `CHAT_TURNS=300 pytest -s`.
 """
@@ -10,7 +10,7 @@ import re
 import statistics
 import subprocess
 import time
-from contextlib import closing
+from contextlib import closing, suppress
 from urllib.parse import urlencode
 
 import httpx
@@ -21,11 +21,14 @@ import runstate
 from chaos.harness import http, node_sdk
 from chaos.harness.local_cluster import local_cluster
 from chaos.harness.waiting import HANG_SECONDS, eventually
+from ops.docgen.pages import DOCS
 from runstate_cluster.backup.format import Reader
 from runstate_statemachine import registry
 from runstate_statemachine.core.declarations import QUERIES, Access
 from tests.console.screen import browser_path, launch, screen
-from tests.frameworks.chat_service import GUIDE, PAGE_CHARACTERS, ChatService
+from tests.frameworks.chat_service import PAGE_CHARACTERS, ChatService
+from tests.integration.support.doc_examples import blocks
+from tests.typescript.tools import tsc
 
 TURNS = int(os.environ.get("CHAT_TURNS", 30))
 SECRET = "4111-1111-1111-1111"
@@ -54,6 +57,12 @@ def client(cluster):
 
 def remote(client, name):
     return client.queue(name, lambda _: None)
+
+
+@pytest.mark.skipif(not node_sdk.has_node(), reason=f"the TypeScript SDK is not tested: {node_sdk.node_problem()}")
+def test_typescript_passes_a_strict_type_check(memory, tmp_path):
+    with ChatService("ts", memory.environ(), tmp_path) as service:
+        tsc(service.folder)
 
 
 @pytest.mark.timeout(300 + 3 * TURNS)
@@ -246,7 +255,7 @@ def test_erased_customer_is_in_no_read_export_or_backup_and_its_money_stays(serv
     assert [turns.job(id_).result(HANG_SECONDS) for id_ in job_ids] == [SECRET, "Hello"]
     assert service.call("cost", "acme", SECRET) == "0.0012"
     with runstate.use(client.child(key="acme")):
-        asker = remote(client, "coders").send(SECRET)
+        asker = remote(client, "builders").send(SECRET)
     [question] = eventually(asker.questions, what="the question")
     events = http.call(cluster.leader().url, "GET", f"{cluster.space_path}/events?limit=1000", key=cluster.api_key)
     ids = {question.id, *re.findall(r"[a-z]{3}_[0-9a-f]{20}", re.sub(r"evt_\w+", "", str(events.body)))}
@@ -254,8 +263,8 @@ def test_erased_customer_is_in_no_read_export_or_backup_and_its_money_stays(serv
     cluster.kill_leader()
     if by_operator:
         cluster.wait_all_ready()
-        commands = next(block.text for block in GUIDE if block.language == "sh").replace("\n", " --yes\n")
-        subprocess.run(["bash", "-ec", commands], env=service.environ, check=True)
+        commands = next(block.text for block in blocks(DOCS / "chats.md") if block.language == "sh")
+        subprocess.run(["bash", "-ec", commands.replace("\n", " --yes\n")], env=service.environ, check=True)
     else:
         service.call("erase", "acme")
     assert places_with_secret(service, cluster, ids) == set()
@@ -268,15 +277,22 @@ def test_sandbox_outlasts_a_wait_and_is_deleted_however_its_job_ends(service, cl
     def boxes():
         return {path.name for path in (service.folder / "boxes").iterdir()}
 
-    coders = remote(client, "coders")
-    approved, cancelled = map(coders.send, ["ls", "rm"])
+    def is_retried():
+        with suppress(runstate.ConflictError):
+            cancelled.retry()
+            return True
+
+    builders = remote(client, "builders")
+    approved, cancelled = map(builders.send, ["ls", "rm"])
     with runstate.use(client.child("customer", key="acme", tags={"customer": "acme"})):
-        coders.send("cat")
-    eventually(lambda: len(coders.questions()) == 3, what="the questions")
+        builders.send("cat")
+    eventually(lambda: len(builders.questions()) == 3, what="the questions")
+    assert len(boxes()) == 3
     cancelled.cancel()
     service.call("erase", "acme")
-    assert len(boxes()) == 3
-    remote(client, "sweeps").send(None).result(HANG_SECONDS)
-    assert boxes() == {approved.id}
+    eventually(lambda: boxes() == {approved.id}, what="the failure hooks")
     approved.questions()[0].answer(True)
-    assert (approved.result(HANG_SECONDS), boxes()) == ("ls", set())
+    assert (approved.result(HANG_SECONDS), boxes()) == ("ran ls", set())
+    eventually(is_retried, what="the end of the hook")
+    eventually(cancelled.questions, what="the retry's question")[0].answer(True)
+    assert (cancelled.result(HANG_SECONDS), boxes()) == ("ran rm", set())

@@ -1,4 +1,4 @@
-"""The TypeScript chat of `chats.md` works as a Next.js application, in production and under `next dev`."""
+"""The TypeScript chat of sdk/examples/chat works as a Next.js application, in production and under `next dev`."""
 
 import json
 import re
@@ -16,16 +16,13 @@ from chaos.harness.ports import HOST, PortBlock
 from chaos.harness.processes import Program
 from chaos.harness.waiting import HANG_SECONDS, eventually
 from tests.console.screen import launch, screen
-from tests.frameworks.chat_service import BLOCKS, ChatService
+from tests.frameworks.chat_service import EXAMPLE, ChatService, copy_example
 from tests.frameworks.environments import folder_of
 from tests.frameworks.recipe_workers import OFFLINE, copy_sdk, needs_environments
 
 pytestmark = [needs_environments, pytest.mark.timeout(600)]
 
 NEXT = [shutil.which("node"), str(folder_of("Chat libraries") / "node_modules/next/dist/bin/next")]
-LAYOUT = """export default function Layout({ children }: { children: React.ReactNode }) {
-  return <html><head><link rel="icon" href="data:," /></head><body>{children}</body></html>;
-}"""
 
 
 @pytest.fixture
@@ -35,23 +32,13 @@ def service(memory, tmp_path):
 
 
 @pytest.fixture
-def project(service):
+def project():
     """The application lies inside the environment, because Next.js follows no link out of its root."""
     with TemporaryDirectory(dir=folder_of("Chat libraries")) as name:
         folder = Path(name)
-        files = {
-            block.text[3 : block.text.index("\n")]: block.text for block in BLOCKS if block.language in ("ts", "tsx")
-        }
-        del files["coder.ts"]
-        files["db.ts"] = (service.folder / "db.ts").read_text()
-        files["package.json"] = '{ "private": true, "type": "module" }'
-        files["app/layout.tsx"] = LAYOUT
-        files["next.config.mjs"] = (
-            f"export default {json.dumps({'turbopack': {'root': str(folder.resolve().parent)}})};"
-        )
-        for path, text in files.items():
-            (folder / path).parent.mkdir(parents=True, exist_ok=True)
-            (folder / path).write_text(text)
+        copy_example(EXAMPLE / "typescript", folder)
+        settings = {"turbopack": {"root": str(folder.resolve().parent)}}
+        (folder / "next.config.mjs").write_text(f"export default {json.dumps(settings)};")
         copy_sdk(folder / "node_modules")
         yield folder
 
@@ -99,7 +86,7 @@ def turn(text):
 def test_built_server_exits_at_sigterm_and_the_page_resumes_from_the_next(service, project, port, tab):
     without_settings = {name: service.environ[name] for name in ("PATH", "HOME") if name in service.environ}
     build = subprocess.run(
-        [*NEXT, "build", project], env=without_settings | OFFLINE, capture_output=True, text=True, check=False
+        [*NEXT, "build"], cwd=project, env=without_settings | OFFLINE, capture_output=True, text=True, check=False
     )
     assert build.returncode == 0, build.stdout + build.stderr
     with serving("start", service, project, port) as web:

@@ -1,0 +1,59 @@
+// The functions for your web routes. Call them after you have checked that the chat belongs to the customer.
+
+import runstate, { ConflictError, type Job, NotFoundError, type Piece } from 'runstate-cluster-sdk';
+import { answer } from './assistant.ts';
+import * as db from './db.ts';
+
+const NOTE = 'I was interrupted. These were my tool calls, and one without a result may have run:';
+
+export const customerRun = (customer: string) => runstate.child('customer', { key: customer, tags: { customer } });
+
+const ignore = (type: Function) => (error: unknown) => (error instanceof type ? false : Promise.reject(error));
+
+/** Gives a message to the previous turn. If that has been stopped or has failed, saves what it has done. */
+async function offer(job: Job, message: { number: number }): Promise<boolean> {
+  if (await job.offer('follow-up', message, { key: String(message.number) })) {
+    // The message must not wait for an answer.
+    for (const question of await job.questions()) await question.answer(false).catch(ignore(ConflictError));
+    return true;
+  }
+  const { state } = await job.status();
+  if (state === 'cancelled' || state === 'failed') {
+    const parts = new Map<string, Piece>();
+    for await (const piece of job.stream({ tools: true, wait: false })) parts.set(piece.part, piece);
+    const tools = [...parts.values()].filter(({ kind, data }) => kind.startsWith('tool') && data);
+    const note = `${NOTE} ${JSON.stringify(tools.map(({ name, data }) => [name, data]))}`;
+    await db.setEnding(job.id, state, tools.length > 0 ? note : null);
+  }
+  return false;
+}
+
+/** Returns the ID of the job that answers a message. */
+export async function post(customer: string, chat: string, id: string, text: string): Promise<string> {
+  const [number, known] = await db.add(chat, id, text);
+  if (known) return known;
+  const message = { chat, number, text };
+  let jobId = await db.lastJob(chat);
+  const last = jobId && answer.job(jobId, { within: customerRun(customer) }); // it may have been deleted
+  if (!(jobId && last && (await offer(last, message).catch(ignore(NotFoundError))))) {
+    const run = customerRun(customer).child('chat', { key: chat });
+    jobId = (await runstate.use(run, () => answer.send(message))).id;
+  }
+  await db.setJob(number, jobId);
+  return jobId;
+}
+
+export async function stop(customer: string, chat: string): Promise<void> {
+  const jobId = await db.lastJob(chat);
+  if (jobId) await answer.job(jobId, { within: customerRun(customer) }).cancel();
+}
+
+export async function cost(customer: string, chat: string): Promise<string> {
+  return customerRun(customer).child('chat', { key: chat }).spent('openai');
+}
+
+export async function erase(customer: string): Promise<void> {
+  const run = customerRun(customer);
+  await run.stop();
+  await run.purge({ erase: true });
+}
