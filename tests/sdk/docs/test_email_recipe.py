@@ -1,4 +1,4 @@
-"""Serve the page behind the link of `ops/docs/messages.md` in each language, and use it as a browser would."""
+"""Serve the page behind the email of `sdk/examples/approvals` in each language, and use it as a browser would."""
 
 import shutil
 import sys
@@ -12,11 +12,12 @@ from chaos.harness import node_sdk
 from chaos.harness.ports import PortBlock
 from chaos.harness.processes import Program
 from chaos.harness.waiting import HANG_SECONDS, eventually
-from ops.docgen.pages import DOCS
-from tests.integration.support.doc_examples import Block, compile_typescript, reader, sections
+from tests.integration.support.doc_examples import Block, compile_typescript, reader
+from tests.sdk.support.pythons import SDK
 
 pytestmark = pytest.mark.slow
 
+EXAMPLES = SDK / "examples/approvals"
 PYTHON_SERVER = """
 import sys, threading, uvicorn
 threading.Thread(target=runstate.serve, daemon=True).start()
@@ -36,12 +37,12 @@ await runstate.serve();
 
 @pytest.fixture(params=["python", "ts"])
 def command(request, tmp_path):
-    python, typescript = dict(sections((DOCS / "messages.md").read_text(encoding="utf-8")))["Send a link in an email"]
     if request.param == "python":
-        return [sys.executable, "-u", "-c", python.text + PYTHON_SERVER]
+        return [sys.executable, "-u", "-c", (EXAMPLES / "email_link.py").read_text(encoding="utf-8") + PYTHON_SERVER]
     if problem := node_sdk.node_problem():
         pytest.skip(problem)
-    compile_typescript({"page": [Block("ts", f"// server.ts\n{typescript.text}{NODE_SERVER}")]}, tmp_path)
+    text = (EXAMPLES / "email-link.ts").read_text(encoding="utf-8")
+    compile_typescript({"page": [Block("ts", f"// server.ts\n{text}{NODE_SERVER}")]}, tmp_path)
     return [shutil.which("node"), str(tmp_path / "page/server.js")]
 
 
@@ -57,7 +58,7 @@ def test_only_the_first_post_of_the_approver_answers(command, tmp_path):
         )
         with closing(program), browser:
             eventually(lambda: "running" in program.output(), what=program.log_tail)
-            refunds = server.client(run="mail").queue("refunds")
+            refunds = server.client(run="mail").queue("returns")
             for choice, result in [("yes", "refunded"), ("no", "declined")]:
                 job = refunds.send(f"<script>{choice}")
                 (question,) = eventually(job.questions, what=program.log_tail)

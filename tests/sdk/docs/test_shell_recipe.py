@@ -1,4 +1,4 @@
-"""Kill the worker of the shell tool in `ops/docs/messages.md` during an approved command, in each language."""
+"""Kill the worker of the shell tool in `sdk/examples/approvals` during an approved command, in each language."""
 
 import shutil
 import sys
@@ -10,27 +10,26 @@ import runstate.testing
 from chaos.harness import node_sdk
 from chaos.harness.processes import Program
 from chaos.harness.waiting import HANG_SECONDS, eventually
-from ops.docgen.pages import DOCS
-from tests.integration.support.doc_examples import Block, compile_typescript, reader, sections
+from tests.integration.support.doc_examples import Block, compile_typescript, reader
+from tests.sdk.support.pythons import SDK
 
 pytestmark = pytest.mark.slow
 
 
-def worker_of(block, start, serve):
-    """Return the block's definitions as a worker, with a command that counts its runs and kills that worker."""
-    definitions = block.text.partition(start)[0]
+def worker_of(name, serve):
+    """Return the example as a worker, with a command that counts its runs and kills that worker."""
+    definitions = (SDK / "examples/approvals" / name).read_text(encoding="utf-8")
     assert definitions.count("echo hello") == 1
     return definitions.replace("echo hello", "echo ran >> runs; kill -9 $PPID") + serve
 
 
 @pytest.fixture(params=["python", "ts"])
 def command(request, tmp_path):
-    python, typescript = dict(sections((DOCS / "messages.md").read_text(encoding="utf-8")))["Ask for an approval"]
     if request.param == "python":
-        return [sys.executable, "-c", worker_of(python, "Thread(target", "runstate.serve()")]
+        return [sys.executable, "-c", worker_of("shell_tool.py", "runstate.serve()")]
     if problem := node_sdk.node_problem():
         pytest.skip(problem)
-    text = worker_of(typescript, "const worker", "await runstate.serve();")
+    text = worker_of("shell-tool.ts", "await runstate.serve();")
     compile_typescript({"tool": [Block("ts", f"// worker.ts\n{text}")]}, tmp_path)
     return [shutil.which("node"), str(tmp_path / "tool/worker.js")]
 

@@ -1,0 +1,1 @@
+"""Recipes for approvals, in Python and TypeScript. See ops/docs/messages.md."""
