@@ -24,7 +24,7 @@ ANSWER = "The Nile is longer."
 ASKING_AGENT = """
 import runstate
 
-@runstate.agent("leads", stream=True, backoff=0)
+@runstate.agent("comparisons", stream=True, backoff=0)
 def answer(text):
     is_first = runstate.context().attempt == 1
     with runstate.part("answer") as write:
@@ -73,15 +73,15 @@ def test_first_program_prints_the_lead_and_its_sub_agents_piece_by_piece(memory,
     assert done.returncode == 0, done.stderr
     assert_quiet(done.stderr, MOCK_HOST)
     pieces = [line.split(" ", 1) for line in done.stdout.splitlines()]
-    leads = [text for queue, text in pieces if queue == "leads"]
+    leads = [text for queue, text in pieces if queue == "comparisons"]
     assert len(leads) > 1
     assert "".join(leads) == ANSWER * 3
-    assert sum(len(text) for queue, text in pieces if queue == "researchers") == 2 * len(ANSWER * 3)
+    assert sum(len(text) for queue, text in pieces if queue == "geographers") == 2 * len(ANSWER * 3)
 
 
 def test_guardrail_stays_out_of_the_stream(memory, tmp_path):
     (tmp_path / AGENTS.file).write_text(AGENTS.text)
-    watch = WATCH.text.replace("from chat import answer", GUARDED.text).replace("answer.send([", "support.send(str([")
+    watch = WATCH.text.replace("from chat import answer", GUARDED.text).replace("answer.send([", "helpdesk.send(str([")
     command = [sys.executable, "-c", watch.replace("]).stream", "])).stream")]
     with Provider() as provider:
         provider.configure(text="Yes.")
@@ -89,7 +89,7 @@ def test_guardrail_stays_out_of_the_stream(memory, tmp_path):
             memory.environ() | {"OPENAI_BASE_URL": f"{provider.url}/v1", "OPENAI_API_KEY": "test"}, "default"
         )
         printed = subprocess.check_output(command, cwd=tmp_path, env=environ, text=True, timeout=HANG_SECONDS)
-    assert printed == "support Yes.\n"
+    assert printed == "helpdesk Yes.\n"
 
 
 @pytest.mark.skipif(browser_path() is None, reason="no Chromium here; on Debian: apt-get install chromium")
@@ -116,4 +116,4 @@ def test_page_drops_a_wrong_answer_takes_an_approval_and_ends_with_the_state(mem
         expect(tab.page.locator("#note")).to_have_text("succeeded")
         expect(tab.page.locator("#answer")).to_have_text("Do not.")
         assert tab.page.request.post(answered.value.url).status == 410
-    assert memory.client().queue("leads", str).job(job_id).result(0) is True
+    assert memory.client().queue("comparisons", str).job(job_id).result(0) is True
