@@ -1,4 +1,4 @@
-"""Drive the example service of sdk/examples/service as its customers do, through the incidents that its guide lists."""
+"""Drive the service of sdk/examples/service as its customers do, through kills, deploys, an outage and a cap."""
 
 import json
 import re
@@ -26,7 +26,7 @@ CUSTOMERS = ("acme", "globex", "initech")
 LATE = TOPICS[2:]  # an incident strikes when a request is reading these topics, and has read the others
 PROMPTS = {'instructions="Take': 'instructions="Briefly: take', 'instructions="Study': 'instructions="Briefly: study'}
 CHECKED = {"runstate.serve(": "runstate.serve(check_replay=True, "}
-NEW_MESSAGE = {"writer.run(question.text": 'writer.run(f"Question: {question.text}"'}
+NEW_MESSAGE = {"writer.run(message.text": 'writer.run(f"Question: {message.text}"'}
 BUGS = {
     "write(topic)": "write(topic)\n    if topic.startswith('causes') and '/bad' in topic: raise KeyError('secret')",
     '    print(f"publishing': "    raise KeyError('secret')\n    print(f\"publishing",

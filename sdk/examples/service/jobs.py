@@ -9,7 +9,7 @@ from pydantic_ai.providers.openai import OpenAIProvider
 import runstate
 
 from . import store
-from .store import Question
+from .store import ChatMessage
 
 meter = runstate.llm.Meter(
     "openai",
@@ -48,13 +48,13 @@ writer = Agent(model, tools=[study], instructions="Study up to four topics, then
 
 
 @runstate.step
-async def load(question: Question) -> list[tuple[str, str | None]]:
-    return store.transcript_before(question)
+async def load(message: ChatMessage) -> list[tuple[str, str | None]]:
+    return store.transcript_before(message)
 
 
 @runstate.step
-async def save(question: Question, draft: str, report: str) -> None:
-    store.set_reply(question, draft, report)
+async def save(message: ChatMessage, draft: str, report: str) -> None:
+    store.set_reply(message, draft, report)
 
 
 @runstate.step
@@ -62,15 +62,15 @@ async def publish(report: str) -> None:
     print(f"publishing {report!r}")  # stands for an API; give it context().key as an idempotency key
 
 
-async def write_draft(question: Question) -> str:
+async def write_draft(message: ChatMessage) -> str:
     with runstate.part("message") as write:  # tells the page which message the following text answers
-        write(question.id)
+        write(message.id)
     history: list[ModelMessage] = []
-    for text, reply in await load(question):
+    for text, reply in await load(message):
         history.append(ModelRequest.user_text_prompt(text))
         if reply:
             history.append(ModelResponse([TextPart(reply)]))
-    return (await writer.run(question.text, message_history=history, event_stream_handler=word_by_word)).output
+    return (await writer.run(message.text, message_history=history, event_stream_handler=word_by_word)).output
 
 
 async def review(draft: str) -> str:
@@ -88,18 +88,18 @@ async def review(draft: str) -> str:
 
 
 @runstate.agent("research", stream={"tools": True})
-async def research(question: Question) -> str:
+async def research(message: ChatMessage) -> str:
     """Answer a message, and each follow-up that arrives meanwhile."""
     while True:
-        draft = await write_draft(question)
+        draft = await write_draft(message)
         follow_up = await runstate.areceive("follow-up", timeout=0)
         report = "" if follow_up else await review(draft)  # a follow-up makes the draft obsolete
-        await save(question, draft, report)
+        await save(message, draft, report)
         follow_up = follow_up or await runstate.areceive("follow-up", timeout=0, close=True)
         if not follow_up:
             await runstate.afinish()  # ends the request's run
             return report
-        question = Question(**follow_up)
+        message = ChatMessage(**follow_up)
 
 
 @runstate.step
@@ -108,7 +108,7 @@ async def notify(customer: str, text: str) -> None:
 
 
 @research.on_failure
-async def apologize(failure: runstate.Failure[Question]) -> None:
+async def apologize(failure: runstate.Failure[ChatMessage]) -> None:
     """Tell a customer who may have left the page. One who has clicked Stop already knows."""
     if failure.state == "failed":
         cause = "a spending limit was reached" if failure.budget else "something went wrong"

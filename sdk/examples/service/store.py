@@ -14,7 +14,7 @@ db.execute(
 db.execute("CREATE INDEX IF NOT EXISTS by_chat ON messages (customer, chat)")
 
 
-class Question(BaseModel):
+class ChatMessage(BaseModel):
     """A customer's message. The page chooses its `id` and that of its `chat`."""
 
     customer: str
@@ -39,36 +39,36 @@ def messages(customer: str, chat: str) -> list[sqlite3.Row]:
     return db.execute(select, (customer, chat)).fetchall()
 
 
-def add(question: Question) -> sqlite3.Row:
+def add(message: ChatMessage) -> sqlite3.Row:
     """Store a message unless its ID exists, and return the row with that ID."""
     insert = "INSERT OR IGNORE INTO messages (customer, id, chat, text) VALUES (:customer, :id, :chat, :text)"
-    db.execute(insert, question.model_dump())
+    db.execute(insert, message.model_dump())
     select = "SELECT * FROM messages WHERE customer = :customer AND id = :id"
-    return db.execute(select, question.model_dump()).fetchone()
+    return db.execute(select, message.model_dump()).fetchone()
 
 
-def rows_before(question: Question) -> list[sqlite3.Row]:
+def rows_before(message: ChatMessage) -> list[sqlite3.Row]:
     """Return the last 20 messages of the chat before this one, oldest first."""
     own_row = "SELECT rowid FROM messages WHERE customer = :customer AND id = :id"
     earlier = f"SELECT * FROM messages WHERE customer = :customer AND chat = :chat AND rowid < ({own_row})"
-    return db.execute(f"{earlier} ORDER BY rowid DESC LIMIT 20", question.model_dump()).fetchall()[::-1]
+    return db.execute(f"{earlier} ORDER BY rowid DESC LIMIT 20", message.model_dump()).fetchall()[::-1]
 
 
-def transcript_before(question: Question) -> list[tuple[str, str | None]]:
+def transcript_before(message: ChatMessage) -> list[tuple[str, str | None]]:
     """Return the earlier messages with their replies. A message whose turn was stopped or has failed has none."""
-    return [(row["text"], row["report"] or row["draft"]) for row in rows_before(question)]
+    return [(row["text"], row["report"] or row["draft"]) for row in rows_before(message)]
 
 
-def last_turn_before(question: Question) -> Turn | None:
-    turns = [Turn(row["run"], row["job"]) for row in rows_before(question) if row["job"]]
+def last_turn_before(message: ChatMessage) -> Turn | None:
+    turns = [Turn(row["run"], row["job"]) for row in rows_before(message) if row["job"]]
     return turns[-1] if turns else None
 
 
-def set_turn(question: Question, turn: Turn) -> None:
+def set_turn(message: ChatMessage, turn: Turn) -> None:
     update = "UPDATE messages SET run = ?, job = ? WHERE customer = ? AND id = ?"
-    db.execute(update, (turn.run, turn.job, question.customer, question.id))
+    db.execute(update, (turn.run, turn.job, message.customer, message.id))
 
 
-def set_reply(question: Question, draft: str, report: str) -> None:
+def set_reply(message: ChatMessage, draft: str, report: str) -> None:
     update = "UPDATE messages SET draft = ?, report = ? WHERE customer = ? AND id = ?"
-    db.execute(update, (draft, report, question.customer, question.id))
+    db.execute(update, (draft, report, message.customer, message.id))

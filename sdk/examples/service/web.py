@@ -1,7 +1,7 @@
 """The service's front end. Run it with `uvicorn service.web:app`."""
 
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, NamedTuple
 
 from fastapi import Body, Depends, FastAPI, Header, HTTPException, Request
 from fastapi.responses import FileResponse, JSONResponse, StreamingResponse
@@ -10,7 +10,7 @@ import runstate
 
 from . import store
 from .jobs import research
-from .store import Question
+from .store import ChatMessage
 
 app = FastAPI()
 cluster = runstate.AsyncRunstate()
@@ -34,10 +34,10 @@ def chat_run(customer: str, chat: str) -> runstate.Runstate:
     return runstate.child("chat", key=f"{customer}/chats/{chat}", tags={"customer": customer}, deadline="30d")
 
 
-async def offer(turn: store.Turn, question: Question) -> bool:
-    job = research.job(turn.job, within=chat_run(question.customer, question.chat))
+async def offer(turn: store.Turn, message: ChatMessage) -> bool:
+    job = research.job(turn.job, within=chat_run(message.customer, message.chat))
     try:
-        return await job.aoffer("follow-up", question, key=question.id)
+        return await job.aoffer("follow-up", message, key=message.id)
     except runstate.NotFoundError:  # the turn has been deleted
         return False
 
@@ -46,32 +46,39 @@ async def offer(turn: store.Turn, question: Question) -> bool:
 async def submit(
     customer: str, id: str, text: Annotated[str, Body(embed=True, max_length=2000)], chat: str = ""
 ) -> None:
-    row = store.add(Question(customer=customer, text=text, id=id, chat=chat or id))
-    question = Question(**row)
+    row = store.add(ChatMessage(customer=customer, text=text, id=id, chat=chat or id))
+    message = ChatMessage(**row)
     if row["job"]:
         return  # the page has sent the message again
-    turn = store.last_turn_before(question)
-    if not (turn and await offer(turn, question)):
-        request = chat_run(customer, question.chat).child("research", key=f"{customer}/{id}")
+    turn = store.last_turn_before(message)
+    if not (turn and await offer(turn, message)):
+        request = chat_run(customer, message.chat).child("research", key=f"{customer}/{id}")
         with runstate.use(request):
-            job = await research.asend(question)
+            job = await research.asend(message)
         turn = store.Turn(await request.arun_id(), job.id)
-    store.set_turn(question, turn)
+    store.set_turn(message, turn)
 
 
-async def find(customer: str, id: str) -> tuple[str, runstate.Job[str]]:
+class FoundTurn(NamedTuple):
+    """The turn that answers the message in a route's path."""
+
+    run_id: str
+    job: runstate.Job[str]
+
+
+async def find(customer: str, id: str) -> FoundTurn:
     row = store.get(customer, id)
     if row is None or row["job"] is None:
         raise HTTPException(404, "no such request")
-    return row["run"], research.job(row["job"], within=chat_run(customer, row["chat"]))
+    return FoundTurn(row["run"], research.job(row["job"], within=chat_run(customer, row["chat"])))
 
 
-Found = Annotated[tuple[str, runstate.Job[str]], Depends(find)]
+Found = Annotated[FoundTurn, Depends(find)]
 
 
 @app.get(REQUEST + "/stream")
 async def stream(found: Found, last_event_id: Annotated[str | None, Header()] = None) -> StreamingResponse:
-    body = runstate.sse(found[1], after=last_event_id, tools=True, status=True)
+    body = runstate.sse(found.job, after=last_event_id, tools=True, status=True)
     return StreamingResponse(body, headers=runstate.SSE_HEADERS)
 
 
@@ -79,7 +86,7 @@ async def stream(found: Found, last_event_id: Annotated[str | None, Header()] = 
 async def approve(
     found: Found, text: Annotated[str, Body(max_length=10_000)], draft_id: Annotated[str | None, Body()] = None
 ) -> None:
-    for question in await found[1].aquestions():
+    for question in await found.job.aquestions():
         if draft_id in (question.id, None):
             return await question.aanswer({"text": text})
     raise HTTPException(409, "this draft is not waiting for an approval")
@@ -87,7 +94,7 @@ async def approve(
 
 @app.delete(REQUEST, status_code=202)
 async def cancel(found: Found) -> None:
-    await runstate.run(id=found[0]).astop()
+    await runstate.run(id=found.run_id).astop()
 
 
 @app.get("/customers/{customer}/chats/{chat}")
@@ -104,13 +111,12 @@ async def show_chat(customer: str, chat: str) -> dict[str, Any]:
 
 @app.get(REQUEST)
 async def show(found: Found) -> dict[str, Any]:
-    run, job = found
-    cost = await runstate.run(id=run).aspent("per-request")
-    view: dict[str, Any] = {"steps": await job.asteps(), "draft": None, "cost": str(cost)}
-    for question in await job.aquestions():
+    cost = await runstate.run(id=found.run_id).aspent("per-request")
+    view: dict[str, Any] = {"steps": await found.job.asteps(), "draft": None, "cost": str(cost)}
+    for question in await found.job.aquestions():
         view |= {"draft": question.data["text"], "draft_id": question.id}
     try:
-        return {**view, "report": await job.aresult(timeout=0)}
+        return {**view, "report": await found.job.aresult(timeout=0)}
     except runstate.TimeoutError:
         return view
     except runstate.StoppedError:
