@@ -32,7 +32,7 @@ from typing import IO, Literal
 
 from chaos.harness.builds import ROOT, cli_module, tree_environ
 from chaos.harness.die_with_parent import die_with
-from chaos.harness.waiting import wait_readable
+from chaos.harness.waiting import open_pidfd, wait_readable
 
 # The modules that `runstate node` imports, by the module of the command.
 PRELOADED_MODULES = {
@@ -182,7 +182,7 @@ def main(role: str, tree: Path) -> int:
             asked.send(str(pid).encode())
             os.close(out)
             os.close(err)
-            children[os.pidfd_open(pid)] = (pid, status_end)
+            children[open_pidfd(pid)] = (pid, status_end)
 
 
 def _set_up_child(out: int, err: int, environ: dict[str, str], directory: str) -> None:

@@ -23,6 +23,8 @@ from pathlib import Path
 
 import psutil
 
+from chaos.harness.waiting import open_pidfd
+
 EXEMPTIONS_VARIABLE = "PAUSER_EXEMPTIONS"
 PAUSE_SECONDS = 5.0
 RECOVERY_SECONDS = 2.0  # without this gap, consecutive pauses would act as a longer one
@@ -71,7 +73,7 @@ def _run_command(mean_seconds: float, command: list[str]) -> int:
     with tempfile.TemporaryDirectory() as folder:
         os.environ[EXEMPTIONS_VARIABLE] = folder
         with subprocess.Popen(command) as child:
-            for pause in pause_until_readable(os.pidfd_open(child.pid), psutil.Process(child.pid), mean_seconds):
+            for pause in pause_until_readable(open_pidfd(child.pid), psutil.Process(child.pid), mean_seconds):
                 print(pause, file=sys.stderr)
     return child.returncode
 

@@ -1,5 +1,6 @@
 """Poll for a condition with a timeout. Tests use this instead of sleeping."""
 
+import ctypes
 import select
 import socket
 import time
@@ -14,6 +15,7 @@ HANG_SECONDS = 120
 BEFORE_EXPIRY_SECONDS = 20
 POLL_SECONDS = 0.02
 SLOWEST_POLL_SECONDS = 0.2
+_SYS_PIDFD_OPEN = 434  # on x86-64 and ARM64
 
 
 def eventually(condition: Callable[[], T], *, within_seconds: float = HANG_SECONDS, what: Callable[[], str] | str) -> T:
@@ -32,6 +34,17 @@ def eventually(condition: Callable[[], T], *, within_seconds: float = HANG_SECON
             description = what if isinstance(what, str) else what()
             raise AssertionError(f"timed out after {within_seconds:g} s waiting for: {description}")
         time.sleep(min(max(POLL_SECONDS, waited / 10), SLOWEST_POLL_SECONDS))
+
+
+def open_pidfd(pid: int) -> int:
+    """Return a descriptor that becomes readable when the process exits.
+
+    A Python that was built against old kernel headers, such as that of conda-forge, lacks `os.pidfd_open`.
+    """
+    descriptor: int = ctypes.CDLL(None, use_errno=True).syscall(_SYS_PIDFD_OPEN, pid, 0)
+    if descriptor < 0:
+        raise OSError(ctypes.get_errno(), f"pidfd_open({pid}) failed")
+    return descriptor
 
 
 def wait_readable(connection: socket.socket, timeout_seconds: float | None) -> bool:
