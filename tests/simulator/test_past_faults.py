@@ -1,5 +1,6 @@
 """The scenario of each past fault passes, and each mutant makes a scenario fail that passes without it."""
 
+import re
 from dataclasses import replace
 
 import pytest
@@ -12,6 +13,7 @@ from tests.simulator.mutants import MUTANTS, mutated_sdk
 from tests.simulator.past_faults import PAST_FAULTS
 from tests.simulator.pool import Simulator
 from tests.simulator.scenarios import parse_scenario
+from tests.source_files import ROOT
 
 
 def scenario_of(program, options):
@@ -25,6 +27,13 @@ def scenario_of(program, options):
 def test_a_past_fault_is_gone(simulator, name, kind):
     require(kind)
     assert simulator.run(replace(scenario_of(*PAST_FAULTS[name]), mode=kind)).problems == []
+
+
+def test_the_page_on_chaos_testing_lists_every_past_fault():
+    listed = re.findall(
+        r"^\| [^|]+ \| `(\w+)` \|$", (ROOT / "chaos/README.md").read_text(encoding="utf-8"), re.MULTILINE
+    )
+    assert listed == list(PAST_FAULTS)
 
 
 @pytest.mark.parametrize("name", MUTANTS)
