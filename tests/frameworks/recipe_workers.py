@@ -1,8 +1,9 @@
-"""Run a recipe of `frameworks.md` as a worker process.
+"""Run a recipe of `frameworks.md`, or a file that its table links to, as a worker process.
 
 `make test-frameworks` runs all recipes, in the environments of `environments.py`. Other runs use those in `PINNED`.
 """
 
+import re
 import shutil
 import sys
 from contextlib import ExitStack, closing
@@ -11,6 +12,7 @@ import pytest
 
 from chaos.harness.builds import tree_environ
 from chaos.harness.node_sdk import NAME, PACKAGE, ensure_built, node_problem
+from ops.docgen.pages import DOCS
 from tests.frameworks.conftest import GUIDE
 from tests.frameworks.environments import DIRECTORY, NODE_PACKAGES, PYTHON_PACKAGES, folder_of
 from tests.integration.support.doc_examples import Block, compile_typescript
@@ -20,6 +22,10 @@ from tests.typescript.peers import Peer
 
 PINNED = ("OpenAI Agents SDK", "pydantic-ai", "LangGraph", "LiteLLM", "AI SDK")
 TITLES = (*PYTHON_PACKAGES, *NODE_PACKAGES) if DIRECTORY else PINNED
+_FILE_ROW = re.compile(r"^\| \[(.+?)\]\((\S+\.(?:py|ts))\)", re.MULTILINE)
+FILES = {
+    title: (DOCS / link).resolve() for title, link in _FILE_ROW.findall((DOCS / "frameworks.md").read_text("utf-8"))
+}
 OFFLINE = {
     "AGNO_TELEMETRY": "false",
     "CLAUDE_CODE_DISABLE_NONESSENTIAL_TRAFFIC": "1",
@@ -42,13 +48,11 @@ def shell_turn(command):
 
 def recipe_of(title):
     """Return a recipe's code. In Python, it also names its handler `handle`, and its agent's options `options`."""
-    recipe = GUIDE[title][0].text
+    recipe = FILES[title].read_text("utf-8") if title in FILES else GUIDE[title][0].text
     if title in NODE_PACKAGES:
-        return recipe.partition("const solve =")[0]
-    if "import runstate" not in recipe:
-        recipe = GUIDE["More frameworks"][0].text + recipe
-    options = {"thread_pools": True} if "thread_pools=True" in recipe else {}
-    return f'{recipe}\nhandle = getattr(run_agent, "handler", run_agent)\noptions = {options}\n'
+        return recipe.partition("const solve =")[0].removesuffix("export ")
+    options = {"thread_pools": True} if "run_agent, thread_pools=True" in recipe else {}
+    return f"{recipe}\nhandle = run_agent\noptions = {options}\n"
 
 
 def write_worker(title, program, folder):

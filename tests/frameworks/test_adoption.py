@@ -1,10 +1,13 @@
 """Each recipe of `frameworks.md` stops at a cap, and resumes as a sub-agent after a wait and a kill."""
 
+from decimal import Decimal
+
 import pytest
 
 import runstate
 from chaos.harness.waiting import HANG_SECONDS, eventually
 from chaos.testbed.llm_provider import replies
+from tests.frameworks.conftest import GUIDE
 from tests.frameworks.environments import NODE_PACKAGES
 from tests.frameworks.recipe_workers import (
     EXPECTED_WARNINGS,
@@ -15,7 +18,9 @@ from tests.frameworks.recipe_workers import (
     write_worker,
 )
 from tests.frameworks.recipe_workers import start_worker as start_worker
+from tests.frameworks.test_recipes import spend_the_rest
 from tests.quiet import assert_quiet
+from tests.sdk.streams.chat import page_of
 
 PYTHON_WORKER = """
 clerks = runstate.agent("clerks", handle, attempts=2, backoff=0, lease="10m", **options)
@@ -36,6 +41,15 @@ async function fail({ order }: { order: string }): Promise<string> {
   return 'refunded';
 }
 """
+# The application first lets the model call a tool, which is no step. The worker runs where `openai` is installed.
+APPLICATION_WITH_A_TOOL = """
+    tools = [{"type": "function", "name": "order", "parameters": {"type": "object", "properties": {}}}]
+    prompt = [{"role": "user", "content": prompt}]
+    (call,) = client.responses.create(model="gpt-4o-mini", input=prompt, tools=tools, max_output_tokens=200).output
+    with open("orders", "a") as orders:
+        print("ordered", file=orders)
+    prompt += [call, {"type": "function_call_output", "call_id": call.call_id, "output": "ordered"}]
+    return client"""
 
 MALFORMED_CALLS = {
     "wrong type": ("refund", '{"order": "17", "amount": "much", "name": []}'),
@@ -95,7 +109,7 @@ def test_sub_agents_resume_after_a_wait_and_a_kill_and_stop_at_a_cap(title, star
     assert_quiet(victim.output() + heir.output(), *EXPECTED_WARNINGS)
 
     provider.reset()
-    with runstate.budget(budget, reserve="49"):
+    with runstate.budget(budget, reserve="4"):
         provider.configure(**first, input_tokens=10_000_000)  # at least $1.50
     capped = clerks.send("Refund order 17 for Hooli.")
     eventually(lambda: capped.questions() or capped.status().state == "failed", what=heir.log_tail)
@@ -139,3 +153,58 @@ def test_the_error_of_a_tool_reaches_its_job(title, start_worker, provider, tmp_
     for queue, order in (("plain", "17"), ("clerks", "18")):
         provider.configure(tool_arguments={"order": order, "amount": 12})
         assert runstate.queue(queue).send(f"Refund order {order}.").result(HANG_SECONDS) == "refunded"
+
+
+def whole_application(folder, old="", new=""):
+    """Return the command of a worker that runs the guide's example, with one replacement."""
+    (block,) = GUIDE["Whole applications"]
+    assert old in block.text
+    program = block.text.replace(old, new).replace("stream=True", 'stream=True, pause_after=0, lease="10m"')
+    return write_worker("OpenAI Agents SDK", f"{program}runstate.serve()\n", folder)
+
+
+def approve_after_a_pause(job, worker):
+    eventually(lambda: job.status().state == "delayed" and job.questions(), what=worker.log_tail)
+    (question,) = job.questions()
+    question.answer(True)
+
+
+def test_a_whole_application_in_one_step_survives_an_approval(start_worker, provider, memory, tmp_path):
+    provider.configure(text="A red kettle.")
+    worker = start_worker("worker", whole_application(tmp_path))
+    job = runstate.queue("errands").send("Find a kettle.")
+    approve_after_a_pause(job, worker)
+    assert job.result(HANG_SECONDS) == "A red kettle."
+    assert (page_of(job.stream()), len(provider.requests)) == (["A red kettle."], 1)
+    assert Decimal(memory.client().budgets.spending("openai")["total"]) == provider.bill > 0
+    assert_quiet(worker.output(), *EXPECTED_WARNINGS)
+
+    spend_the_rest("openai")
+    with pytest.raises(runstate.TaskFailedError, match="budget 'openai' has 0"):
+        runstate.queue("errands").send("Find a teapot.").result(HANG_SECONDS)
+    assert len(provider.requests) == 1
+
+
+def test_a_whole_application_outside_a_step_diverges_after_an_approval(start_worker, tmp_path):
+    worker = start_worker("worker", whole_application(tmp_path, "@runstate.step\n"))
+    job = runstate.queue("errands").send("Find a kettle.")
+    approve_after_a_pause(job, worker)
+    with pytest.raises(runstate.TaskFailedError, match="DivergedError"):
+        job.result(HANG_SECONDS)
+
+
+def test_a_whole_application_starts_over_after_a_kill(start_worker, provider, memory, tmp_path):
+    command = whole_application(tmp_path, "\n    return client", APPLICATION_WITH_A_TOOL)
+    provider.enqueue()
+    provider.enqueue(delay_seconds=3600)
+    victim = start_worker("victim", command)
+    job = runstate.queue("errands").send("Order a kettle.")
+    eventually(lambda: len(provider.requests) == 2, what=victim.log_tail)
+    victim.kill()
+
+    memory.advance(601)
+    heir = start_worker("heir", command)
+    approve_after_a_pause(job, heir)
+    job.result(HANG_SECONDS)
+    assert (len(provider.requests), (tmp_path / "orders").read_text()) == (4, "ordered\n" * 2)
+    assert_quiet(victim.output() + heir.output(), *EXPECTED_WARNINGS, "restarts and pays again")

@@ -15,7 +15,6 @@ import runstate
 from chaos.harness.waiting import HANG_SECONDS
 from tests.frameworks import clouds
 from tests.frameworks.clouds import TEXT
-from tests.frameworks.conftest import BLOCKS
 from tests.frameworks.test_recipes import spend_the_rest, status
 from tests.sdk.support.workers import serving
 
@@ -307,6 +306,17 @@ def test_boto3_with_record_replays_responses_streams_and_errors(boto, cloud, war
 LITELLM_CALLS = """
 import asyncio, contextlib, json, sys
 
+import litellm
+
+import runstate
+
+meter = runstate.llm.Meter("litellm", budget="5")
+
+def ask(model, provider_url, question):
+    with meter.endpoint(provider_url) as url:
+        reply = litellm.completion(model, [{"role": "user", "content": question}], api_base=url, max_tokens=200)
+    return reply.choices[0].message.content
+
 litellm.telemetry, litellm.suppress_debug_info = False, True
 complete, acomplete = litellm.completion, litellm.acompletion
 url, models, messages, way = json.loads(sys.argv[1])
@@ -352,7 +362,7 @@ def test_litellm_is_metered_for_each_provider(cloud, monkeypatch, way):
         "groq/gpt-4o-mini": "0.00021",  # a loopback URL selects no provider, so the model's name does
     }
     monkeypatch.setenv("AWS_BEARER_TOKEN_BEDROCK", "test")
-    program = [sys.executable, "-c", BLOCKS["LiteLLM"][0].text + LITELLM_CALLS]
+    program = [sys.executable, "-c", LITELLM_CALLS]
     done = subprocess.run([*program, json.dumps([cloud.url, [*costs], MESSAGES, way])], capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
     total = 0

@@ -98,9 +98,9 @@ def serve(start_worker, provider, memory, tmp_path):
 
     def run(title, recipe, stages):
         if title in NODE_PACKAGES:
-            program = replaced(recipe, {"budget: '50'": f"budgets: {json.dumps(BUDGETS)}"}) + NODE_WORKER
+            program = replaced(recipe, {"budget: '5'": f"budgets: {json.dumps(BUDGETS)}"}) + NODE_WORKER
         else:
-            program = replaced(recipe, {'budget="50"': f"budgets={BUDGETS}"}) + PYTHON_WORKER
+            program = replaced(recipe, {'budget="5"': f"budgets={BUDGETS}"}) + PYTHON_WORKER
         worker = start_worker("worker", write_worker(title, program, tmp_path))
         return serve_customers(worker, provider, memory.client(), stages)
 

@@ -1,17 +1,16 @@
-"""Run the fallback recipes of `reference/llm.md` in an agent, which replays after each of its questions."""
+"""Run the fallback recipes of `sdk/examples/frameworks` in an agent, which replays after each of its questions."""
 
-from dataclasses import replace
 from decimal import Decimal
 
 import pytest
 
 from chaos.harness.node_sdk import PACKAGE
 from chaos.testbed.llm_provider import Provider
-from ops.docgen.pages import DOCS
-from tests.integration.support.doc_examples import blocks, compile_typescript, reader, run
+from tests.integration.support.doc_examples import Block, compile_typescript, reader, run
 from tests.quiet import MOCK_HOST
+from tests.source_files import ROOT
 
-NOTE = "runs: by tests/frameworks/test_fallbacks.py"
+FILES = {"python": "fallback.py", "ts": "fallback.ts"}
 AGENTS = {
     "python": """
 import asyncio
@@ -71,9 +70,8 @@ await worker;
 
 @pytest.mark.parametrize("language", AGENTS)
 def test_an_agent_falls_back_after_a_429_and_during_its_pause(memory, provider, tmp_path, language):
-    shown = blocks(DOCS / "reference/llm.md")
-    (recipe,) = (each for each in shown if (each.note, each.language) == (NOTE, language))
-    program = replace(recipe, text=recipe.text + AGENTS[language], printed="Nile Nile")
+    recipe = (ROOT / "sdk/examples/frameworks" / FILES[language]).read_text("utf-8")
+    program = Block(language, recipe + AGENTS[language], printed="Nile Nile")
     if language == "ts":
         (tmp_path / "node_modules").mkdir()
         for name in ("ai", "@ai-sdk", "@pydantic"):

@@ -1,4 +1,4 @@
-"""Run the recipes of `ops/docs/frameworks.md`, and their variants in `reference/llm.md`, with the real frameworks."""
+"""Run the recipes of `ops/docs/frameworks.md` with the real frameworks, and with each API of their providers."""
 
 import asyncio
 import inspect
@@ -12,6 +12,8 @@ import runstate
 from chaos.harness.waiting import eventually
 from tests.frameworks.conftest import BLOCKS
 from tests.frameworks.environments import NODE_PACKAGES, PYTHON_PACKAGES
+from tests.frameworks.recipe_workers import FILES
+from tests.source_files import ROOT
 
 AGENTS, PYDANTIC, LANGGRAPH = "OpenAI Agents SDK", "pydantic-ai", "LangGraph"
 QUESTION, ANSWER = "How large is acme?", "acme has 120 employees"
@@ -73,11 +75,29 @@ CALLS = {
 MODELS = [(framework, api) for framework in CALLS for api in PATHS if (framework, api) != (AGENTS, "anthropic")]
 
 
+def claude(framework, meter):
+    """Return a model that has the meter's clients, which `reference/llm.md` offers instead of `instrument`."""
+    if framework == LANGGRAPH:
+        from langchain_anthropic import ChatAnthropic
+
+        clients = {"http_client": meter.client(), "http_async_client": meter.async_client()}
+        return ChatAnthropic(model="claude-haiku-4-5", max_tokens=1000, **clients)
+
+    from pydantic_ai.models.anthropic import AnthropicModel
+    from pydantic_ai.providers.anthropic import AnthropicProvider
+
+    provider = AnthropicProvider(http_client=meter.async_client())
+    return AnthropicModel("claude-haiku-4-5", provider=provider, settings={"max_tokens": 1000})
+
+
 @pytest.fixture
 def recipe(load, framework, api):
-    """The recipe, with its model replaced if the page shows OpenAI's other API."""
-    made = load(framework, f"{framework} with Anthropic") if api == "anthropic" else load(framework)
-    if (framework, api) == (AGENTS, "chat"):
+    """The recipe, with its model replaced if the page shows another API."""
+    made = load(framework)
+    if api == "anthropic":
+        made.meter = runstate.llm.Meter("anthropic", rpm=500, input_tpm=200_000, output_tpm=80_000, budget="5")
+        made.model = claude(framework, made.meter)
+    elif (framework, api) == (AGENTS, "chat"):
         from agents import OpenAIChatCompletionsModel
         from openai import AsyncOpenAI
 
@@ -116,16 +136,21 @@ def spend_the_rest(budget):
 
 def test_every_block_of_the_pages_is_run() -> None:
     counts = {title: len(blocks) for title, blocks in BLOCKS.items()}
-    agents = (*CALLS, f"{PYDANTIC} with Anthropic", f"{LANGGRAPH} with Anthropic")
-    clients = ("Gemini", "Claude on Bedrock and Vertex", "boto3", "LiteLLM")  # in test_clients.py
+    clients = ("Gemini", "Claude on Bedrock and Vertex", "boto3")  # in test_clients.py
     # The first runs in test_tools.py. The second and the AI SDK run in tests/typescript/test_provider_examples.py.
     others = ("Tenants", "Current prices in TypeScript")
     # Their Python blocks run in test_durable_recipes.py.
     mcp = ("MCP in the Agents SDK", "MCP in pydantic-ai", "MCP in the AI SDK")
     in_both_languages = ("A tool that writes to the context", "Sessions")
     fallback = "Fall back to another provider"  # in test_fallbacks.py
-    single = dict.fromkeys((*agents, *clients, *others, *mcp, "More frameworks", *PYTHON_PACKAGES, *NODE_PACKAGES), 1)
-    assert counts == single | dict.fromkeys((*in_both_languages, fallback, "AI SDK"), 2)
+    whole = "Whole applications"  # in test_adoption.py
+    single = dict.fromkeys((*CALLS, *clients, *others, *mcp, whole, fallback), 1)
+    assert counts == single | dict.fromkeys((*in_both_languages, "AI SDK"), 2)
+
+
+def test_every_file_of_a_recipe_is_in_the_guide_and_is_run() -> None:
+    assert set(FILES.values()) == set((ROOT / "sdk/examples/frameworks").glob("*agent.*"))
+    assert {*FILES, *CALLS, "AI SDK"} == {*PYTHON_PACKAGES, *NODE_PACKAGES}
 
 
 @pytest.mark.parametrize(("framework", "api"), MODELS)

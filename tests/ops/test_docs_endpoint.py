@@ -1,4 +1,4 @@
-"""Run the Python recipes of endpoint.md. A stand-in replaces the Claude Agent SDK, which starts Claude Code."""
+"""Run the Python recipe of endpoint.md. A stand-in replaces the Claude Agent SDK, which starts Claude Code."""
 
 import asyncio
 import sys
@@ -55,13 +55,7 @@ def scene(monkeypatch):
         yield SimpleNamespace(load=load, server=server, provider=provider, sessions=agent_sdk.sessions)
 
 
-def test_agent_is_charged_through_the_endpoint(scene):
-    assert asyncio.run(scene.load("ask")("Name a river.")) == "Done."
-    spent = scene.server.client().scopes.join("default").budget("anthropic").status()["spent"]
-    assert Decimal(spent) == scene.provider.bill > 0
-
-
-def test_step_continues_its_session_in_the_next_attempt(scene):
+def test_step_is_charged_and_continues_its_session_in_the_next_attempt(scene):
     work = scene.load("work")
     scene.provider.enqueue(status=500)
 
@@ -78,3 +72,4 @@ def test_step_continues_its_session_in_the_next_attempt(scene):
 
     assert asyncio.run(main()) == "Done."
     assert list(scene.sessions.values()) == [["Fix the test.", "Continue."]]
+    assert Decimal(scene.server.client().budgets.spending("anthropic")["total"]) == scene.provider.bill > 0

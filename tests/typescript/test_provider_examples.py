@@ -20,7 +20,6 @@ pytestmark = pytest.mark.slow
 NOTE = "runs: by tests/typescript/test_provider_examples.py"
 ANSWER = "The Nile."
 CHECKED = ("runstate.serve()", "runstate.serve({ checkReplay: true })")
-FOR_VERSION_6 = ("result.responseMessages", "result.response.messages")
 STAND_IN_FOR_CLAUDE = """#!/usr/bin/env node
 const body = JSON.stringify({ model: 'claude-haiku-4-5', max_tokens: 128_000, messages: [] });
 fetch(`${process.env.ANTHROPIC_BASE_URL}/v1/messages`, { method: 'POST', body })
@@ -95,18 +94,16 @@ def extended(recipe: Block, extension: Block, program: str, printed: str) -> Blo
 
 @pytest.fixture(scope="module", params=["pinned", "newest"] if environments.DIRECTORY else ["pinned"])
 def ai_sdk(request: pytest.FixtureRequest) -> str:
-    """The release of the AI SDK. The pinned one is version 6, because version 7 needs Node 22."""
+    """The release of the AI SDK."""
     return request.param
 
 
 @pytest.fixture(scope="module")
-def programs(ai_sdk: str) -> dict[str, list[Block]]:
+def programs() -> dict[str, list[Block]]:
     """The programs of each test, by the name of their folder in `project`."""
     recipe, stream, mcp, session = examples_in("frameworks.md")
     prices, context = examples_in("reference/llm.md")
     extensions = {"stream": stream, "mcp": mcp, "context": context, "session": session}
-    if ai_sdk == "pinned":
-        extensions["session"].text = extensions["session"].text.replace(*FOR_VERSION_6)
     answering = [*examples_in("llm.md", "../../sdk/typescript/README.md"), recipe]
     (endpoint,) = examples_in("endpoint.md")
     return {

@@ -33,7 +33,7 @@ from threading import Thread
 import runstate
 from openai import OpenAI
 
-meter = runstate.llm.Meter("openai", rpm=500, tpm=200_000, budget="50")
+meter = runstate.llm.Meter("openai", rpm=500, tpm=200_000, budget="5")
 meter.instrument()
 client = OpenAI()
 
