@@ -125,7 +125,7 @@ def test_the_manuals_command_prints_the_bill(space):
     (block,) = (block for block in blocks(DOCS / "budgets.md") if block.note and "test_spending.py" in block.note)
     bill(space, 2)
     space.server.advance(86_400)
-    _, *arguments = block.text.replace("per-customer", "openai").partition(">")[0].split()
+    _, *arguments = block.text.replace("monthly-cap", "openai").partition(">")[0].split()
     assert [row["amount"] for row in json.loads(space.run(*arguments).out)] == ["1.0004"] * 2
 
 
