@@ -31,7 +31,7 @@ def test_a_past_fault_is_gone(simulator, name, kind):
 
 def test_the_page_on_chaos_testing_lists_every_past_fault():
     listed = re.findall(
-        r"^\| [^|]+ \| `(\w+)` \|$", (ROOT / "chaos/README.md").read_text(encoding="utf-8"), re.MULTILINE
+        r"^\| [^|]+ \| `([a-z_]+)` \|$", (ROOT / "chaos/README.md").read_text(encoding="utf-8"), re.MULTILINE
     )
     assert listed == list(PAST_FAULTS)
 
