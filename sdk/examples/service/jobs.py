@@ -12,7 +12,7 @@ from . import store
 from .store import ChatMessage
 
 meter = runstate.llm.Meter(
-    "openai",
+    "research",
     provider="openai",  # its prices also apply behind a gateway or a mock
     budgets={
         "per-request": {"limit": "0.50", "per": "run"},
