@@ -18,7 +18,7 @@ CLAIMS = [
     Figure("Latency", "ms", [2.0], [Peer("etcd", [1.6]), Peer("Redis", [0.5])], headline=True),
     Figure("CPU", "µs", [400, 400, 400], [Peer("etcd", [380, 800, 900])]),
 ]
-FAILOVER = [Figure("Failover", "s", [0.6, 0.763, 1.1], headline=True)]
+FAILOVER = [Figure("Failover", "s", [0.6, 0.763, 1.1])]
 
 
 @pytest.fixture(autouse=True)
@@ -40,6 +40,19 @@ def test_a_table_shows_ranges_and_calls_a_small_or_inconsistent_difference_a_tie
         "|  |  | Redis | 0.5 ms | 4 | worse |",
         "| CPU | 400 µs | etcd | 800 µs (380–900) | 0.5 (0.444–1.05) | tie |",
     ]
+
+
+def test_figures_without_a_peer_have_their_own_table(figures: Path) -> None:
+    result("claims", [*FAILOVER, CLAIMS[0]]).publish(figures)
+    assert "| better |\n\n| Measurement | runstate |\n| --- | --- |\n| Failover | 0.763 s (0.6–1.1) |\n" in section(
+        "Claims"
+    )
+
+
+def test_the_steps_of_streams_stay_in_the_data_file(figures: Path) -> None:
+    result("streams", [Figure("Answers", "", [200]), Figure("p99", "ms", [718], step="200")]).publish(figures)
+    assert "| Answers | 200 |" in section("Streams")
+    assert "718" not in section("Streams")
 
 
 def test_steps_have_their_own_table_with_a_row_each(figures: Path) -> None:
@@ -77,18 +90,25 @@ def test_the_chart_points_right_where_runstate_is_faster() -> None:
     assert [(bar.get("class"), int(bar.get("width", ""))) for bar in bars] == [("more", 73), ("less", 15), ("less", 92)]
 
 
-def test_the_readme_shows_the_headlines() -> None:
+def test_the_readme_shows_the_headlines_of_its_parts_beside_the_best_peer(figures: Path) -> None:
+    answers = Figure("Answers", "", [200], [Peer("weak", [50]), Peer("strong", [300])], headline=True, is_capacity=True)
+    result("turns", CLAIMS[1:]).publish(figures)
+    result("streams", [answers]).publish(figures)
+    result("agents", [Figure("Agents", "", [5_040], headline=True)]).publish(figures)
     text = benchmarks.readme()
-    assert "| Claims | 9,000/s | etcd: 3,000/s |" in text
-    assert "| Latency | 2 ms | etcd: 1.6 ms; Redis: 0.5 ms |" in text
-    assert "| Failover | 0.76 s |  |" in text
-    assert "| CPU |" not in text
+    assert (
+        "--- |\n| Latency | 2 ms | Redis: 0.5 ms |\n| Answers | 200 | strong: 300 |\n| Agents | 5,000 |  |\n\n" in text
+    )
+    assert "an empty decorated function, and not a model" in " ".join(text.split())
     assert text.count("## ") == benchmarks.README.read_text().count("## ")
 
 
-def test_the_readme_names_only_the_machines_of_its_own_figures(figures: Path) -> None:
-    result("streams", [Figure("Delay", "ms", [60])], processor="Xeon").publish(figures)
-    assert "Measured on 2 cores (EPYC) with Python 3.11.2. " in benchmarks.readme()
+def test_the_readme_describes_only_its_own_figures(figures: Path) -> None:
+    result("turns", CLAIMS).publish(figures)
+    result("streams", CLAIMS, python="3.11.7 (main)").publish(figures)
+    result("agents", [Figure("Memory", "kB", [24])], processor="Xeon").publish(figures)
+    note = "Measured with Python 3.11 on 2 cores (EPYC), which runstate's three nodes shared with all clients."
+    assert f"\n{note}\n" in benchmarks.readme()
 
 
 def test_the_llm_table_has_its_own_date_and_no_targets(figures: Path) -> None:

@@ -25,7 +25,7 @@ class Figure(msgspec.Struct, frozen=True, omit_defaults=True, rename="camel"):
     Attributes:
         unit: A rate, which ends with `/s`, is better when higher. So is a capacity. Everything else is a cost.
         peers: Other systems, measured in the same rounds.
-        headline: Whether the README and the chart show the figure.
+        headline: Whether the figure stands for its part in the chart and the README, if they show that part.
         step: The level of load, if the part measures the same labels at several. Such figures have their own table.
         is_capacity: Whether the figure is the highest load that a system carries.
     """

@@ -11,33 +11,33 @@ Table = tuple[Sequence[str], Sequence[Sequence[str]]]  # a header and rows
 
 
 def build(figures: Sequence[Figure]) -> list[Table]:
-    """Return the table of a part's figures, and a table with a row for each step if the part has steps."""
+    """Return the tables of a part's comparisons, of its other figures and of its steps, without any that is empty."""
     single = [figure for figure in figures if not figure.step]
-    width = len(HEADER) if any(figure.peers for figure in single) else 2
-    header, *body = (row[:width] for row in (HEADER, *_rows(single)))
-    steps: dict[str, dict[str, str]] = {}
-    for figure in figures:
-        if figure.step:
-            steps.setdefault(figure.step, {})[figure.label] = amount(figure.value, figure.unit)
-    if not steps:
-        return [(header, body)]
-    labels = list(dict.fromkeys(label for cells in steps.values() for label in cells))
-    by_step = [[step, *(cells.get(label, "") for label in labels)] for step, cells in steps.items()]
-    return [(header, body), (["Load", *labels], by_step)]
+    alone = [(figure.label, _with_range(figure.values, figure.unit)) for figure in single if not figure.peers]
+    found: list[Table] = [(HEADER, _comparisons(single)), (HEADER[:2], alone), _steps(figures)]
+    return [(header, rows) for header, rows in found if rows]
 
 
-def _rows(figures: Sequence[Figure]) -> list[tuple[str, ...]]:
-    """Return a row for each comparison, and one for each figure that has none."""
+def _comparisons(figures: Sequence[Figure]) -> list[tuple[str, ...]]:
+    """Return a row for each peer of each figure."""
     found: list[tuple[str, ...]] = []
     for figure in figures:
         ours = (figure.label, _with_range(figure.values, figure.unit))
-        if not figure.peers:
-            found.append((*ours, "", "", "", ""))
         for peer in figure.peers:
             theirs, ratio = _with_range(peer.values, figure.unit), _with_range(figure.ratios(peer), "")
             found.append((*ours, peer.name, theirs, ratio, figure.verdict(peer)))
             ours = ("", "")
     return found
+
+
+def _steps(figures: Sequence[Figure]) -> Table:
+    """Return a table with a row for each level of load."""
+    steps: dict[str, dict[str, str]] = {}
+    for figure in figures:
+        if figure.step:
+            steps.setdefault(figure.step, {})[figure.label] = amount(figure.value, figure.unit)
+    labels = list(dict.fromkeys(label for cells in steps.values() for label in cells))
+    return ["Load", *labels], [[step, *(cells.get(label, "") for label in labels)] for step, cells in steps.items()]
 
 
 def amount(value: float, unit: str) -> str:

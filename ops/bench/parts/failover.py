@@ -41,7 +41,7 @@ def _measure_kills(bench: Bench) -> list[Figure]:
 
         rounds = bench.alternate({OURS: turn}, KILLS)
     label = f"Writes work again after the leader is killed, election timeout {shortest}–{longest} ms"
-    return [rounds.figure(label, "seconds", "s", headline=True)]
+    return [rounds.figure(label, "seconds", "s")]
 
 
 def _measure_waits(bench: Bench) -> list[Figure]:
@@ -66,7 +66,7 @@ def _measure_waits(bench: Bench) -> list[Figure]:
 
         rounds = bench.alternate({OURS: turn}, PARTITIONS)
     return [
-        rounds.figure("Waits work again after the leader's host goes silent", "silent", "s", headline=True),
+        rounds.figure("Waits work again after the leader's host goes silent", "silent", "s"),
         rounds.figure("Waits work again after the leader is cut off from its peers", "isolated", "s"),
     ]
 
