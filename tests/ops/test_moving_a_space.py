@@ -1,7 +1,6 @@
 """Move a space between two clusters with the commands of the manual, and check the effects that it lists."""
 
 import json
-import shutil
 from pathlib import Path
 
 import pytest
@@ -26,7 +25,6 @@ def research(client: Runstate, executed: list[str], company: str) -> str:
     return call(company)
 
 
-@pytest.mark.skipif(shutil.which("jq") is None, reason="needs jq")
 def test_finished_work_moves_and_leases_do_not(tmp_path: Path) -> None:
     with Cluster(tmp_path / "old", 1) as old, Cluster(tmp_path / "new", 1) as new:
         space, executed = old.start().space("research"), list[str]()
