@@ -234,10 +234,13 @@ clean:
 	rm -rf sdk/typescript/node_modules sdk/typescript/dist
 
 # .ci/run has the same check.
-$(VENV)/.made:
+$(VENV)/.made: .python-version
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 15))' 2>/dev/null || { \
 		echo "$(PYTHON) is $$($(PYTHON) --version 2>/dev/null || echo missing), but the server needs Python 3.15 or newer."; \
 		echo "Install it, and name it like this: make $(MAKECMDGOALS) PYTHON=python3.15"; \
+		exit 1; }
+	@[ ! -x $(BIN)/python ] || $(BIN)/python -c 'import sys; sys.exit(sys.version_info < (3, 15))' || { \
+		echo "$(VENV) has an older Python than the server needs. Delete it, and run make again."; \
 		exit 1; }
 	@$(BIN)/python -m pip --version >/dev/null 2>&1 || $(PYTHON) -m venv $(VENV) || { \
 		echo "$(PYTHON) cannot create a virtual environment. On Debian and Ubuntu: apt-get install python3-venv"; \
