@@ -15,9 +15,9 @@ class AsyncioLoop(asyncio.SelectorEventLoop):
     the socket unclosed. uvloop, on which nodes run, does both at once.
     """
 
-    async def _accept_connection2(self, factory, connection, extra, context, server, *more, **options):
+    async def _accept_connection2(self, factory, connection, extra, tls, server, *more, **options):
         if server.is_serving():
-            await super()._accept_connection2(factory, connection, extra, context, server, *more, **options)
+            await super()._accept_connection2(factory, connection, extra, tls, server, *more, **options)
         else:
             connection.close()
 

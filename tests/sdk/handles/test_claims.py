@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import inspect
 import pickle  # noqa: TID251  users hand handles to other processes
 import threading
 import time
@@ -100,7 +101,7 @@ def test_blocking_claim_lifecycle(shared_space: Space, blocking: Runstate) -> No
         await lease.renew()
         return 2 * int(lease.generation)
 
-    assert asyncio.iscoroutinefunction(double)
+    assert inspect.iscoroutinefunction(double)
     assert run.claim("k").run(double) == 10
 
 
