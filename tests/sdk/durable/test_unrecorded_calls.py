@@ -10,8 +10,9 @@ from runstate import ConfigError, areceive, step
 from runstate._runtime.checking import is_checking
 from runstate.llm import Meter
 from runstate.llm.adapters import instrument
-from tests.sdk.durable.scene import STUCK
+from tests.sdk.durable.scene import STUCK, wait_for
 from tests.sdk.durable.test_first_run import warned as warned
+from tests.sdk.support.workers import serving
 
 pytestmark = pytest.mark.usefixtures("replay_clock", "short_stall")
 
@@ -108,6 +109,19 @@ def test_a_job_that_succeeds_before_any_call_has_reached_a_meter_is_reported(sce
     meter.instrument("http://provider.test")
     assert scene.run(program) is None
     assert sum("no model call of this process has reached a meter" in text for text in warned()) == (work == "no call")
+
+
+def test_a_failure_hook_without_a_model_call_is_not_reported(scene, meter, warned):
+    async def program():
+        raise ValueError("the card was declined")
+
+    meter.instrument("http://provider.test")
+    queue = scene.deploy(program, attempts=1)
+    queue.on_failure(lambda failure: scene.effects.append(failure.state))
+    queue.send("ticket")
+    with serving(scene.client):  # which lets the hook's job finish
+        wait_for(lambda: scene.effects == ["failed"])
+    assert not [text for text in warned() if "has reached a meter" in text]
 
 
 def test_a_strict_refusal_fails_the_job_at_once_although_its_handler_hides_it(scene, meter):

@@ -71,7 +71,7 @@ async def _result_stands(call: DurableCall) -> bool:
     job_waits.report_open(execution)
     if execution.conclude() is not None:
         return False
-    if not execution.check:
+    if not execution.check and not execution.settings.is_hook:  # a hook rarely calls a model
         warn_of_idle_meters(call.store, execution.task_id)
     return True
 

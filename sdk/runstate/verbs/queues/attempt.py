@@ -15,6 +15,7 @@ import logging
 from collections.abc import Callable, Coroutine, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -114,6 +115,8 @@ class Attempt(CallHooks):
             build = received.space.session.config.build
             store = Store(job, durable.version, durable.keep_ms, build=build, is_agent=durable.is_agent)
             seconds = (self._policy.backoff or DEFAULT_BACKOFF).delay(task["attempt"])
+            if queue.hook_of is not None:
+                durable = replace(durable, is_hook=True)
             self._durable = Execution(job, store, durable, stopping, backoff_seconds=seconds)
         self._is_in_handler = False
         self._hook_hold = HookHold(received, self._is_running) if "hasHook" in task else None

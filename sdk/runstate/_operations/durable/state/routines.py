@@ -75,6 +75,7 @@ class ExecutionSettings:
         is_agent: Whether new jobs follow the rules of `agent`.
         stream: What its jobs stream, or None.
         thread_pools: Whether the work that a job submits to any thread pool belongs to that job.
+        is_hook: Whether the queue is the failure hook of another.
     """
 
     stall_seconds: float
@@ -86,6 +87,7 @@ class ExecutionSettings:
     is_agent: bool = False
     stream: Choice | None = None
     thread_pools: bool = False
+    is_hook: bool = False
 
 
 @dataclass(eq=False)

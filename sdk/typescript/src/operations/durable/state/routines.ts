@@ -77,6 +77,8 @@ export interface ExecutionSettings {
   isAgent: boolean;
   /** What its jobs stream. */
   stream: Choice | undefined;
+  /** Whether the queue is the failure hook of another. */
+  isHook?: boolean;
   /** Returns whether the worker is shutting down. */
   isStopping?(): boolean;
   /** Returns the queue's delay after a failure of this attempt. */

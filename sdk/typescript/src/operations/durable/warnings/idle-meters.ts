@@ -10,8 +10,8 @@ import type { Execution } from '../state/routines.js';
 export const idleMeters = new Set<string>();
 
 /** Looks at a job that has succeeded. One that has waited for other jobs may have left its model calls to them. */
-export function warnOfIdleMeters({ job, store: { history }, check }: Execution): void {
-  if (idleMeters.size === 0 || check) return;
+export function warnOfIdleMeters({ job, store: { history }, check, settings }: Execution): void {
+  if (idleMeters.size === 0 || check || settings.isHook) return; // a hook rarely calls a model
   const hasModelCall = history.recordsWith('key').some(({ kind }) => kind === 'model');
   if (hasModelCall || history.recordsWith('child').length > 0) return;
   for (const label of idleMeters) {
