@@ -80,7 +80,7 @@ class Meter:
         ConfigError: An argument is invalid, or there is a budget but neither `prices` nor genai-prices.
 
     Example:
-        meter = runstate.llm.Meter("openai", rpm=500, tpm=200_000, budget="50")
+        meter = runstate.llm.Meter("openai", rpm=500, tpm=200_000, budget="5")
         meter.instrument()
     """
 
@@ -161,7 +161,7 @@ class Meter:
                 version of httpx2 or httpx cannot be intercepted.
 
         Example:
-            runstate.llm.Meter("openai", rpm=500, budget="50").instrument()
+            runstate.llm.Meter("openai", rpm=500, budget="5").instrument()
         """
         if not isinstance(strict, bool):
             raise ConfigError(f"strict: must be True or False, not {strict!r:.80}")

@@ -34,7 +34,7 @@ _PARTS = re.compile(
     re.MULTILINE | re.DOTALL,
 )
 # The warnings that a page's examples are meant to cause, in either language. Any other fails the page's test.
-PAGE_WARNINGS = {"jobs": ["not an HTTPS URL"], "failures": ["the card was declined"]}
+PAGE_WARNINGS = {"jobs": ["not an HTTPS URL"]}
 
 
 @dataclass

@@ -105,7 +105,7 @@ export interface InstrumentOptions {
  * meters of the same name set it. Give them all the same options.
  *
  * @example
- * const meter = new Meter('openai', { rpm: 500, tpm: 200_000, budget: '50' });
+ * const meter = new Meter('openai', { rpm: 500, tpm: 200_000, budget: '5' });
  * meter.instrument();
  */
 export class Meter {
@@ -165,7 +165,7 @@ export class Meter {
    * @throws ConfigError A URL is invalid, or a meter of another name instruments one of the servers.
    *
    * @example
-   * new Meter('openai', { rpm: 500, budget: '50' }).instrument();
+   * new Meter('openai', { rpm: 500, budget: '5' }).instrument();
    */
   instrument(...args: string[] | [...urls: string[], options: InstrumentOptions]): void {
     const last = args.at(-1);
