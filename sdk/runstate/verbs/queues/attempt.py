@@ -15,7 +15,6 @@ import logging
 from collections.abc import Callable, Coroutine, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
-from dataclasses import replace
 from functools import partial
 from typing import Any
 
