@@ -102,7 +102,7 @@ def test_built_server_exits_at_sigterm_and_the_page_resumes_from_the_next(servic
 
 def test_routes_work_after_an_edit_in_development(service, project, port, tab):
     with serving("dev", service, project, port) as web:
-        tab.page.goto(tab.url)
+        tab.page.goto(tab.url, timeout=HANG_SECONDS * 1000)  # the first request compiles the page
         say(tab, "Lisbon")
         expect(tab.page.get_by_role("article")).to_have_text(turn("Lisbon"))
         with (project / "assistant.ts").open("a") as file:
