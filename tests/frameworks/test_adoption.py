@@ -50,6 +50,11 @@ APPLICATION_WITH_A_TOOL = """
         print("ordered", file=orders)
     prompt += [call, {"type": "function_call_output", "call_id": call.call_id, "output": "ordered"}]
     return client"""
+# The guard of `messages.md`.
+AT_MOST_ONCE = '''
+    token = uuid.uuid4().hex
+    if runstate.step(lambda: token, name="start")() != token:
+        return "interrupted"'''
 
 MALFORMED_CALLS = {
     "wrong type": ("refund", '{"order": "17", "amount": "much", "name": []}'),
@@ -159,7 +164,8 @@ def whole_application(folder, old="", new=""):
     """Return the command of a worker that runs the guide's example, with one replacement."""
     (block,) = GUIDE["Whole applications"]
     assert old in block.text
-    program = block.text.replace(old, new).replace("stream=True", 'stream=True, pause_after=0, lease="10m"')
+    options = 'stream=True, pause_after=0, attempts=2, backoff=0, lease="10m"'
+    program = block.text.replace(old, new).replace("stream=True", options)
     return write_worker("OpenAI Agents SDK", f"{program}runstate.serve()\n", folder)
 
 
@@ -193,8 +199,11 @@ def test_a_whole_application_outside_a_step_diverges_after_an_approval(start_wor
         job.result(HANG_SECONDS)
 
 
-def test_a_whole_application_starts_over_after_a_kill(start_worker, provider, memory, tmp_path):
-    command = whole_application(tmp_path, "\n    return client", APPLICATION_WITH_A_TOOL)
+@pytest.mark.parametrize(("guard", "runs"), [("", 2), (AT_MOST_ONCE, 1)], ids=["unguarded", "guarded"])
+def test_a_whole_application_starts_over_after_a_kill_unless_it_is_guarded(
+    guard, runs, start_worker, provider, memory, tmp_path
+):
+    command = whole_application(tmp_path, "\n    return client", guard + APPLICATION_WITH_A_TOOL)
     provider.enqueue()
     provider.enqueue(delay_seconds=3600)
     victim = start_worker("victim", command)
@@ -205,6 +214,7 @@ def test_a_whole_application_starts_over_after_a_kill(start_worker, provider, me
     memory.advance(601)
     heir = start_worker("heir", command)
     approve_after_a_pause(job, heir)
-    job.result(HANG_SECONDS)
-    assert (len(provider.requests), (tmp_path / "orders").read_text()) == (4, "ordered\n" * 2)
-    assert_quiet(victim.output() + heir.output(), *EXPECTED_WARNINGS, "restarts and pays again")
+    assert (job.result(HANG_SECONDS) == "interrupted") == bool(guard)
+    assert (len(provider.requests), (tmp_path / "orders").read_text()) == (2 * runs, "ordered\n" * runs)
+    idle = ["no model call of this process has reached a meter"] if guard else []
+    assert_quiet(victim.output() + heir.output(), *EXPECTED_WARNINGS, "restarts and pays again", *idle)

@@ -1,6 +1,7 @@
 """Resume the recipes of `frameworks.md` and `reference/llm.md`, and the programs that those recipes repair."""
 
 import asyncio
+from contextlib import closing
 
 import pytest
 
@@ -90,6 +91,7 @@ def test_each_turn_of_a_session_is_stored_once(load, resume, provider, loop, mon
     recipe = load(AGENTS, "Sessions")
     monkeypatch.chdir(tmp_path)
     resume(recipe.answer, {"chat": "acme", "text": "Hello"}, {"chat": "acme", "text": "And then?"})
-    items = loop.run_until_complete(recipe.SQLiteSession("acme", "chats.db").get_items())
+    with closing(recipe.SQLiteSession("acme", "chats.db")) as session:
+        items = loop.run_until_complete(session.get_items())
     assert [item["content"] for item in items if item.get("role") == "user"] == ["Hello", "And then?"]
     assert len(provider.requests) == 3
