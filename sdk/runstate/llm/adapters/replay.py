@@ -386,7 +386,8 @@ def _warn_of_date(routine: Routine, date: str) -> None:
     delivery = routine.execution.job.delivery
     report_once(
         f"job {delivery.message['taskId']} has today's date, {date!r}, in a user message. If that comes from the "
-        "clock, the job cannot resume on another day. Take the date from `runstate.job_started_at()`.",
+        "clock, the job cannot resume on another day. Take the date from `runstate.job_started_at()`. If a library "
+        'writes that message, see "Whole applications" in the manual.',
         ("date", delivery.queue_id),
     )
 

@@ -70,7 +70,8 @@ export interface ModelRequest {
 function warnOfDate({ execution: { job } }: Routine, date: string): void {
   job.space.session.warnOnce(
     `job ${job.taskId} has today's date, '${date}', in a user message. If that comes from the clock, the job cannot ` +
-      'resume on another day. Take the date from `jobStartedAt()`.',
+      'resume on another day. Take the date from `jobStartedAt()`. If a library writes that message, see ' +
+      '"Whole applications" in the manual.',
     `date ${job.delivery.mailboxId}`,
   );
 }
