@@ -1,8 +1,9 @@
-"""Run the recipes of `ops/docs/workers.md` and `recipes.md` as processes, through deploys, crashes and outages."""
+"""Run the recipes of `sdk/examples/recipes` as processes, through deploys, crashes and outages."""
 
 import json
 import os
 import re
+import shutil
 import signal
 import sqlite3
 import subprocess
@@ -17,11 +18,9 @@ import runstate
 import runstate.testing
 from chaos.harness.ports import PortBlock
 from chaos.harness.waiting import eventually
-from ops.docgen.pages import DOCS
-from tests.integration.support.doc_examples import blocks
 from tests.quiet import assert_quiet, showing_warnings
+from tests.sdk.support.pythons import SDK
 
-FILES = [block for page in ("workers.md", "recipes.md") for block in blocks(DOCS / page) if block.text.startswith("# ")]
 SETTINGS = """
 INSTALLED_APPS = ["django.contrib.auth", "django.contrib.contenttypes", "shop"]
 DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "db", "CONN_MAX_AGE": None}}
@@ -134,10 +133,7 @@ finally:
 
 @pytest.fixture(autouse=True)
 def project(tmp_path, monkeypatch):
-    for block in FILES:
-        path = tmp_path / block.text.partition("\n")[0].removeprefix("# ")
-        path.parent.mkdir(parents=True, exist_ok=True)
-        path.write_text(block.text)
+    shutil.copytree(SDK / "examples/recipes", tmp_path, dirs_exist_ok=True)
     (tmp_path / "shop/migrations").mkdir()
     (tmp_path / "shop/migrations/__init__.py").touch()
     (tmp_path / "settings.py").write_text(SETTINGS)
@@ -222,7 +218,7 @@ def test_a_reused_thread_inherits_no_open_transaction():
 
 
 def test_fastapi_server_finishes_its_running_job_on_sigterm():
-    with PortBlock() as block, python("-m", "uvicorn", "app:app", "--port", str(block.ports[0])) as server:
+    with PortBlock() as block, python("-m", "uvicorn", "fastapi_worker:app", "--port", str(block.ports[0])) as server:
 
         def post():
             try:

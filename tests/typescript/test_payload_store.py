@@ -1,4 +1,4 @@
-"""Both SDKs read each other's values from a directory, and the manual's recipe for S3 works with a real server."""
+"""Both SDKs read each other's values from a directory, and the example's store for S3 works with a real server."""
 
 import json
 import os
@@ -14,8 +14,8 @@ from chaos.harness import node_sdk
 from chaos.harness.builds import ROOT
 from chaos.harness.ports import HOST, PortBlock
 from chaos.harness.processes import Program
-from ops.docgen.pages import DOCS
-from tests.integration.support.doc_examples import Block, blocks, compile_typescript, reader, run
+from tests.integration.support.doc_examples import Block, compile_typescript, reader, run
+from tests.sdk.support.pythons import SDK
 from tests.sdk.support.workers import serving
 
 pytestmark = pytest.mark.slow
@@ -155,7 +155,7 @@ def s3_environ():
 
 
 def test_the_recipe_for_s3_stores_an_agents_values_and_reports_a_missing_one(tmp_path, s3_environ):
-    (recipe,) = (block for block in blocks(DOCS / "values.md") if block.file == "store.ts")
+    recipe = Block("ts", "// store.ts\n" + (SDK / "examples/recipes/s3-store.ts").read_text(encoding="utf-8"))
     user = Block("ts", S3_USER)
     (tmp_path / "node_modules").mkdir()
     (tmp_path / "node_modules/@aws-sdk").symlink_to(node_sdk.PACKAGE / "node_modules/@aws-sdk")

@@ -1,11 +1,11 @@
-"""Type-check and run the TypeScript recipe for Sentry in `ops/docs/recipes.md`, with a transport that sends nothing."""
+"""Type-check and run `sdk/examples/recipes/monitoring.ts`, with a transport that sends nothing."""
 
 import pytest
 
 import runstate.testing
 from chaos.harness.node_sdk import PACKAGE
-from ops.docgen.pages import DOCS
-from tests.integration.support.doc_examples import Block, blocks, compile_typescript, reader, run
+from tests.integration.support.doc_examples import Block, compile_typescript, reader, run
+from tests.sdk.support.pythons import SDK
 
 pytestmark = pytest.mark.slow
 
@@ -54,7 +54,7 @@ assert.deepEqual(events.map((event) => [event.message, event.tags]).sort(), expe
 
 
 def test_sentry_gets_each_final_failure_with_the_tags_of_its_own_job(tmp_path):
-    (recipe,) = (block for block in blocks(DOCS / "recipes.md") if block.file == "monitoring.ts")
+    recipe = Block("ts", "// monitoring.ts\n" + (SDK / "examples/recipes/monitoring.ts").read_text(encoding="utf-8"))
     worker = Block("ts", WORKER)
     # @sentry/node takes `captureException` from this package, and is four times as large with its dependencies.
     (tmp_path / "node_modules/@sentry").mkdir(parents=True)

@@ -1,0 +1,1 @@
+"""Django makes each module here a command of `manage.py`."""
