@@ -45,6 +45,7 @@ import { type Api, type Demand, NOT_SENT, type Outcome, REJECTED, UNKNOWN } from
 // The `timeout` of a provider's client includes the wait, so the wait takes at most half of it by default.
 const CLIENT_TIMEOUT_SECONDS = 600;
 const CLIENT_TIMEOUT_HEADER = 'x-stainless-timeout';
+const GENERATED_CLIENT_HEADER = 'x-stainless-retry-count'; // sent by OpenAI's client and those of the same generator
 const SIGNED_TIMEOUT_MS = 240_000; // AWS rejects a signature after five minutes
 const NOT_CONNECTED =
   /^(UND_ERR_CONNECT_TIMEOUT|UND_ERR_INVALID_ARG|ERR_SSL_WRONG_VERSION_NUMBER)$|CERT|^UNABLE_TO_VERIFY/;
@@ -91,7 +92,10 @@ export function meteredFetch(accountant: Accountant, settings: FetchSettings): t
       return watch(
         await (routine === undefined
           ? exchange.run()
-          : interruptible(() => exchange.runRecorded(routine, secrets), stalled)),
+          : interruptible(
+              () => exchange.runRecorded(routine, secrets),
+              () => exchange.stall(),
+            )),
       );
     } catch (error) {
       if (!exchange.sent && init?.headers) unsent.add(init.headers);
@@ -108,12 +112,6 @@ function forward(accountant: Accountant, settings: FetchSettings, input: Input, 
 function noteUnrecorded(accountant: Accountant, method: string, path: string, alternative?: string): void {
   const effect = effectOf(method, path);
   if (effect !== undefined) accountant.warnIfUnrecorded(effect, alternative);
-}
-
-/** The response to an interrupted call has a body that never arrives. Without one, a client's timer would keep running. */
-function stalled(): Response {
-  noteUnsettledCall();
-  return new Response(new ReadableStream());
 }
 
 /** Returns the response. If it is a remembered background response, the usage in its body corrects the charge. */
@@ -205,6 +203,19 @@ class Exchange {
     };
     const [url, path, headers, signal] = [this.#url, this.#path, this.#headers, this.#signal];
     return new RecordedCall(routine, { api, url, path, headers, secrets, content, body, identity, signal, send }).run();
+  }
+
+  /**
+   * Returns the response to an interrupted call, whose body never arrives.
+   *
+   * Without a response, the client's timer would keep a stopped worker alive, and then throw into the abandoned handler.
+   * From version 7, the OpenAI client also times the body, unless its length is 0. It still reads such a body if that is
+   * not JSON. Other clients could take it for an empty reply, so they get no length.
+   */
+  stall(): Response {
+    noteUnsettledCall();
+    const headers = this.#headers.has(GENERATED_CLIENT_HEADER) ? { 'content-length': '0' } : undefined;
+    return new Response(new ReadableStream(), { headers });
   }
 
   async #readContent(): Promise<string> {

@@ -3,12 +3,14 @@
 import assert from 'node:assert/strict';
 import { randomUUID } from 'node:crypto';
 import { describe } from 'node:test';
+import { setImmediate as nextTurn } from 'node:timers/promises';
 import { createOpenAI } from '@ai-sdk/openai';
 import { generateText, jsonSchema, stepCountIs, streamText, tool } from 'ai';
+import OpenAI from 'openai';
 import { context, Meter, receive, step } from 'runstate-cluster-sdk';
 import { startProgram } from '../support/program.js';
 import { test } from '../durable/scene.js';
-import { HANG_SECONDS } from '../support/server.js';
+import { deferred, HANG_SECONDS } from '../support/server.js';
 
 const TURNS = 4;
 
@@ -101,6 +103,29 @@ for (const generate of [generateText, streamText]) {
     });
   });
 }
+
+test('an interrupted call of the OpenAI client leaves no timer that would fail it later', async (scene, t) => {
+  const timeout = 86_400_000;
+  const [started, cleared] = ['setTimeout', 'clearTimeout'].map((name) => t.mock.method(globalThis, name).mock);
+  const ended = deferred();
+  const responded = deferred();
+  const fetch = (...args) => scene.meter.fetch(...args).finally(responded.resolve);
+  const client = new OpenAI({ apiKey: 'test', baseURL: 'http://provider.test/v1', fetch, timeout });
+  const call = () =>
+    client.chat.completions
+      .create({ model: 'gpt-4o', messages: [{ role: 'user', content: 'order 17' }] })
+      .finally(() => scene.effects.push('settled'));
+  await scene.start(() => Promise.all([scene.approval(), ended.promise.then(call)]));
+  await scene.pause();
+  ended.resolve();
+  await responded.promise;
+  await nextTurn();
+  const timers = started.calls.filter((each) => each.arguments[1] > timeout / 2).map(({ result }) => result);
+  const running = timers.filter((timer) => !cleared.calls.some((each) => each.arguments[0] === timer));
+  running.forEach(clearTimeout);
+  assert.ok(timers.length > 0);
+  assert.deepEqual([running.length, scene.effects, scene.paid], [0, [], [0, 0]]);
+});
 
 const CLIENTS = {
   'the AI SDK': `
