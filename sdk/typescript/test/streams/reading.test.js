@@ -91,7 +91,10 @@ test('gives a subscription no page at its timeout, and the next one later', asyn
   subscription.follow();
   assert.equal(await subscription.nextPage(10), undefined);
   writer.end();
-  assert.equal((await subscription.nextPage()).state, 'SUCCEEDED');
+  let page = await subscription.nextPage();
+  // The end of the part moves the cursor, and may reach the cluster before the end of the job.
+  if (page.state === undefined) page = await subscription.nextPage();
+  assert.equal(page.state, 'SUCCEEDED');
   subscription.close();
 });
 
