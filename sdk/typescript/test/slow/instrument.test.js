@@ -184,6 +184,20 @@ test("reports the AWS SDK's own client, and refuses it if strict", async (s, t) 
   assert.equal(calls, 1);
 });
 
+test('refuses an HTTP/2 request whose headers are an array, if strict', async (s, t) => {
+  const { meter } = await start(s, t);
+  let calls = 0;
+  const server = http2.createServer((request, response) => request.once('data', () => (calls++, response.end('{}'))));
+  await once(server.listen(0, '127.0.0.1'), 'listening');
+  const endpoint = `http://127.0.0.1:${server.address().port}`;
+  meter.instrument(endpoint, { strict: true });
+  const session = http2.connect(endpoint);
+  t.after(() => (session.destroy(), server.close()));
+  const stream = session.request([':method', 'POST', ':path', '/model/small/converse']);
+  await assert.rejects(text(stream.end('{"messages":[]}')), /refused under strict: true/);
+  assert.equal(calls, 0);
+});
+
 const AZURE = 'https://acme.cognitiveservices.azure.com';
 
 /** Lets a function stand for every server. Returns one that posts a `Request` to it. */
@@ -430,6 +444,21 @@ for (const work of ['no call', 'a call', 'a sub-agent']) {
     assert.equal(s.warned('no model call of this process has reached a meter'), Number(work === 'no call'));
   });
 }
+
+test('does not report a failure hook without a model call', async (s, t) => {
+  const { url, meter } = await start(s, t);
+  meter.instrument(url);
+  const bookings = s.rs.agent('bookings', () => assert.fail('the card was declined'), { attempts: 1 });
+  const called = Promise.withResolvers();
+  bookings.onFailure(() => called.resolve());
+  const stop = new AbortController();
+  const worker = s.rs.serve({ queues: [bookings], signal: stop.signal });
+  await bookings.send('ticket');
+  await called.promise;
+  stop.abort();
+  await worker; // which lets the hook's job finish
+  assert.equal(s.warned('has reached a meter'), 0);
+});
 
 it('knows the servers and the model calls of the fixture', () => {
   const providers = cases('llm_servers', 'providers');
