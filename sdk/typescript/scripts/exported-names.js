@@ -6,8 +6,8 @@ import ts from 'typescript';
 const source = fileURLToPath(new URL('../src/', import.meta.url));
 const program = ts.createProgram([`${source}index.ts`], {
   module: ts.ModuleKind.NodeNext,
-  target: ts.ScriptTarget.ES2023,
-  lib: ['lib.es2023.d.ts'],
+  target: ts.ScriptTarget.ES2025,
+  lib: ['lib.esnext.d.ts'],
   strict: true,
   types: [],
 });

@@ -5,8 +5,6 @@
  * are rejected, and an integer outside the safe range is a `bigint`.
  */
 
-import { randomUUID } from 'node:crypto';
-
 /** Part of a value has no JSON form. The message gives its path and what it is. */
 export class NotJson extends Error {}
 
@@ -27,19 +25,12 @@ export const WIRE: Dialect = {
 };
 
 const NESTING_MAX = 900; // as in the Python SDK
-const LONE_SURROGATE = /\p{Surrogate}/gu;
-const TOKEN = /"[^"\\]*(?:\\.[^"\\]*)*"|-?\d[\d.eE+-]*/g;
 
 /** Returns whether a value is an object literal, also from another realm, or has no prototype. */
 export function isPlainObject(value: unknown): value is Record<string, unknown> {
   if (typeof value !== 'object' || value === null) return false;
   const prototype = Object.getPrototypeOf(value) as object | null;
   return prototype === null || Object.getPrototypeOf(prototype) === null;
-}
-
-/** Replaces lone surrogates, which the cluster rejects. */
-export function wellFormed(text: string): string {
-  return text.replace(LONE_SURROGATE, '\ufffd');
 }
 
 /** Serializes a value, omitting `undefined` properties. Throws `NotJson`, with a path that starts at `root`. */
@@ -53,7 +44,7 @@ export function stringify(value: unknown, root: string, dialect = WIRE): string 
   }
 
   function writeString(text: string): string {
-    if (!dialect.allowsLoneSurrogates && text.search(LONE_SURROGATE) >= 0) {
+    if (!dialect.allowsLoneSurrogates && !text.isWellFormed()) {
       reject('a string with half of a surrogate pair (toWellFormed() repairs it)');
     }
     return JSON.stringify(text);
@@ -103,12 +94,8 @@ export function stringify(value: unknown, root: string, dialect = WIRE): string 
 /** Parses JSON. An integer outside the safe range becomes a `bigint`. */
 export function parse(text: string): unknown {
   if (!/(?:^|[:,[])\s*-?\d{16}/.test(text)) return JSON.parse(text);
-  // Node 20 gives a reviver no access to the source text, so large integers pass through as marked strings.
-  const mark = randomUUID();
-  const marked = text.replace(TOKEN, (token) =>
-    /^-?\d+$/.test(token) && !Number.isSafeInteger(Number(token)) ? `"${mark}${token}"` : token,
-  );
-  return JSON.parse(marked, (_, value: unknown) =>
-    typeof value === 'string' && value.startsWith(mark) ? BigInt(value.slice(mark.length)) : value,
+  // TypeScript does not declare the reviver's third argument.
+  return JSON.parse(text, (_, value: unknown, { source = '' }: { source?: string } = {}) =>
+    /^-?\d+$/.test(source) && !Number.isSafeInteger(value) ? BigInt(source) : value,
   );
 }

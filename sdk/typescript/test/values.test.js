@@ -6,7 +6,7 @@ import { runInNewContext } from 'node:vm';
 import { decimalToMinor, minorToDecimal } from 'runstate-cluster-sdk';
 import { checkCount, checkName, checkOptions, timestamp } from '../dist/arguments.js';
 import { durationMs, timeoutMs, windowSeconds } from '../dist/durations.js';
-import { NotJson, parse, stringify, wellFormed } from '../dist/json.js';
+import { NotJson, parse, stringify } from '../dist/json.js';
 import { canonicalJson, checkKey, hashArguments } from '../dist/keys.js';
 import { formatAmount, parseAmount } from '../dist/money.js';
 import { cases } from './support/fixtures.js';
@@ -81,8 +81,9 @@ describe('JSON', () => {
     assert.equal(stringify(parse(text), 'input'), text);
   });
 
-  test('only lone surrogates are replaced', () => {
-    assert.equal(wellFormed('😀\ud83d a\ude00'), '😀\ufffd a\ufffd');
+  test('an integer beyond the range of a number is exact, and the last of two equal keys counts', () => {
+    assert.deepEqual(parse(`[${10n ** 400n}]`), [10n ** 400n]);
+    assert.deepEqual(parse('{"id":9007199254740992,"id":9007199254740993}'), { id: 9007199254740993n });
   });
 });
 

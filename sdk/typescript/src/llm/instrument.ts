@@ -84,7 +84,7 @@ export function instrument(accountant: Accountant, settings: Entry['settings'], 
   }
   const inner = globalThis.fetch;
   if (typeof inner !== 'function') {
-    throw new ConfigError('instrument: there is no global fetch; start Node without --no-experimental-fetch');
+    throw new ConfigError('instrument: there is no global fetch; restore globalThis.fetch before this call');
   }
   if (!replaced.has(inner)) {
     // A tracer may have marked its own wrapper, so that it is not installed twice.

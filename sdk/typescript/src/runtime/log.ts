@@ -1,7 +1,6 @@
 /** Debug logging, and errors as text. */
 
 import { debuglog, inspect, types } from 'node:util';
-import { wellFormed } from '../json.js';
 
 const ERROR_CHARACTERS = 2000;
 const TRACE_BYTES = 8000; // of a longer trace, the cluster would keep the end
@@ -48,7 +47,7 @@ export function describeError(error: unknown): string {
     tryReading(() =>
       isError(error) ? `${error.name}: ${error.message}` : typeof error === 'string' ? error : inspect(error),
     ) ?? 'a value that cannot be printed was thrown';
-  return wellFormed(redact(text).slice(0, ERROR_CHARACTERS)) || 'an empty string was thrown';
+  return redact(text).slice(0, ERROR_CHARACTERS).toWellFormed() || 'an empty string was thrown';
 }
 
 /** Formats anything that was thrown for a log, with its stack and cause. */

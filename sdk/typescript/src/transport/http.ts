@@ -9,7 +9,6 @@
  * `NoResponse`. The exception is a demand for credentials, which comes before the relay.
  */
 
-import { readFileSync } from 'node:fs';
 import http from 'node:http';
 import https from 'node:https';
 import type { Socket } from 'node:net';
@@ -283,20 +282,9 @@ let lastTrusted: { certificates: string[]; context: tls.SecureContext } | undefi
 
 /** Returns a context that also trusts `ca`. Clients share it, because parsing Node's roots blocks the event loop. */
 function trustStore(ca: string): tls.SecureContext {
-  const certificates = [...defaultCertificates(), ca];
+  const certificates = [...tls.getCACertificates(), ca]; // the `ca` option replaces the default ones
   if (lastTrusted === undefined || !isDeepStrictEqual(lastTrusted.certificates, certificates)) {
     lastTrusted = { certificates, context: tls.createSecureContext({ ca: certificates }) };
   }
   return lastTrusted.context;
-}
-
-/** Returns the certificates that Node trusts by default, which the `ca` option would otherwise replace. */
-function defaultCertificates(): readonly string[] {
-  const { getCACertificates } = tls as { getCACertificates?: () => string[] }; // Node 22.15 and newer
-  if (getCACertificates) return getCACertificates();
-  try {
-    return [...tls.rootCertificates, readFileSync(process.env.NODE_EXTRA_CA_CERTS ?? '', 'utf8')];
-  } catch {
-    return tls.rootCertificates;
-  }
 }

@@ -2,7 +2,6 @@
 
 import { show } from '../arguments.js';
 import { ValidationError } from '../errors.js';
-import { wellFormed } from '../json.js';
 import type { components } from './schema.js';
 
 /** A request or response body, by its name in the OpenAPI document. */
@@ -51,7 +50,7 @@ export function inSpace(spaceId: string, request: Operation): Operation {
 }
 
 function encode(text: unknown, what: string): string {
-  if (typeof text !== 'string' || text === '' || wellFormed(text) !== text) {
+  if (typeof text !== 'string' || text === '' || !text.isWellFormed()) {
     throw new ValidationError(`${what}: must be a non-empty string of valid Unicode, not ${show(text)}`);
   }
   return encodeURIComponent(text);

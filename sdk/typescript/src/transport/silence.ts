@@ -15,10 +15,9 @@ const PROBES = 5;
 const PATIENT_PROBES = 19;
 const RECENT_MS = 100; // an idle worker polls again at once, and must not cost the node a connection each time
 
-/** Makes a socket fail after 6 s of silence, or 20 s if `isPatient`. Before 24.19 and 26.4, Node always takes 11 s. */
+/** Makes a socket fail after 6 s of silence, or 20 s if `isPatient`. Before 26.4, Node always takes 11 s. */
 export function enableKeepalive(socket: net.Socket, isPatient: boolean): void {
-  const newer: { setKeepAlive(enable: boolean, idleMs: number, intervalMs: number, probes: number): unknown } = socket;
-  newer.setKeepAlive(true, KEEPALIVE_MS, KEEPALIVE_MS, isPatient ? PATIENT_PROBES : PROBES);
+  socket.setKeepAlive(true, KEEPALIVE_MS, KEEPALIVE_MS, isPatient ? PATIENT_PROBES : PROBES);
 }
 
 /** What the requests on one pool of connections have shown about their host. */

@@ -47,7 +47,6 @@ function runPass({ worker, start, inputs = [], nowMs }) {
 }
 
 function endRun() {
-  for (const worker of workers.values()) worker.dispose();
   workers.clear();
   running = undefined;
   const { user, system } = process.cpuUsage(usage);

@@ -3,7 +3,6 @@
 // All workers share the host's realm. In a `vm` context of their own, the errors and objects that Node creates would fail
 // the SDK's `instanceof` and `isDeepStrictEqual`.
 
-import * as asyncHooks from 'node:async_hooks';
 import { EventEmitter } from 'node:events';
 import { createRequire } from 'node:module';
 import { format, inspect } from 'node:util';
@@ -20,7 +19,6 @@ export class Process {
   #loop = new EventLoop();
   #outputs = [];
   #network = new Network((message) => this.#outputs.push(message));
-  #storages = [];
   #globals;
   #modules;
 
@@ -39,7 +37,6 @@ export class Process {
     // A copy, because the SDK also keeps state there.
     this.#globals.globalThis = { ...this.#globals };
     this.#modules = {
-      'node:async_hooks': this.#trackStorages(),
       'node:crypto': chance.crypto,
       'node:http': { Agent: requireReal('node:http').Agent, request: this.#network.request },
       'node:timers/promises': fakeTimerPromises(this.#loop),
@@ -58,11 +55,6 @@ export class Process {
   /** Reports an error that would have ended a real process. */
   crash(error) {
     this.#outputs.push({ kind: 'crash', text: inspect(error) });
-  }
-
-  /** Before version 24, Node keeps each enabled storage for good, and updates it for each new promise. */
-  dispose() {
-    for (const storage of this.#storages) storage.disable();
   }
 
   #receive(message) {
@@ -98,17 +90,5 @@ export class Process {
       emitWarning: log,
       exit: () => this.#outputs.push({ kind: 'exit' }),
     });
-  }
-
-  /** Returns the module `node:async_hooks`, with storages that `dispose` knows. */
-  #trackStorages() {
-    const storages = this.#storages;
-    class AsyncLocalStorage extends asyncHooks.AsyncLocalStorage {
-      constructor() {
-        super();
-        storages.push(this);
-      }
-    }
-    return { AsyncLocalStorage, AsyncResource: asyncHooks.AsyncResource };
   }
 }

@@ -1,6 +1,5 @@
 /** The parts of one model call: its text, its reasoning, its tool calls and their results. They are reset together. */
 
-import { wellFormed } from '../../json.js';
 import type { Outbox, PartId } from './outbox.js';
 import { Part } from './parts.js';
 
@@ -127,7 +126,7 @@ export function showResults(tools: readonly ShownTool[], results: readonly ToolR
 }
 
 export function shortName(name: string): string {
-  return wellFormed(firstCharacters(name, NAME_CHARACTERS));
+  return firstCharacters(name, NAME_CHARACTERS).toWellFormed();
 }
 
 function firstCharacters(text: string, count: number): string {
@@ -136,5 +135,5 @@ function firstCharacters(text: string, count: number): string {
 
 function encode(id: string, name: string, value: string, marks: object): string {
   const kept = firstCharacters(value, VALUE_CHARACTERS);
-  return JSON.stringify({ id, [name]: wellFormed(kept), ...marks, ...(kept !== value && { shortened: true }) });
+  return JSON.stringify({ id, [name]: kept.toWellFormed(), ...marks, ...(kept !== value && { shortened: true }) });
 }

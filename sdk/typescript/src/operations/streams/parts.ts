@@ -1,6 +1,5 @@
 /** One part of a job's stream, which sends only the text that differs from what the stream already has. */
 
-import { wellFormed } from '../../json.js';
 import { endsInsidePair, type Outbox, type PartId, STREAM_CHARACTERS_MAX } from './outbox.js';
 
 export class Part {
@@ -72,6 +71,6 @@ export class Part {
   /** A provider can split a surrogate pair between two events, and the cluster accepts only whole characters. */
   #wellFormed(text: string): string {
     this.#highSurrogate = endsInsidePair(text) ? text.slice(-1) : '';
-    return wellFormed(text.slice(0, text.length - this.#highSurrogate.length));
+    return text.slice(0, text.length - this.#highSurrogate.length).toWellFormed();
   }
 }

@@ -7,7 +7,6 @@
 import { checkCallback, checkCount, show } from '../../arguments.js';
 import type { Duration } from '../../durations.js';
 import { ConfigError } from '../../errors.js';
-import { wellFormed } from '../../json.js';
 import { checkKey, hashArguments } from '../../keys.js';
 import type { LeasedMessage, Message } from '../../operations/consuming/deliveries.js';
 import { isReference, pack, type Packed, payloadText, unescaped } from '../../operations/payloads.js';
@@ -169,7 +168,7 @@ function checkLabel(label: unknown): string {
   if (typeof label !== 'string' || label === '') {
     throw new ConfigError(`label: must return a non-empty string, not ${show(label)}`);
   }
-  return wellFormed(label.length > LABEL_CHARACTERS ? `${label.slice(0, LABEL_CHARACTERS - 3)}...` : label);
+  return (label.length > LABEL_CHARACTERS ? `${label.slice(0, LABEL_CHARACTERS - 3)}...` : label).toWellFormed();
 }
 
 function checkPartition(given: unknown): string {

@@ -9,7 +9,7 @@
 import { deflateSync, inflateSync } from 'node:zlib';
 import { isTransient } from '../../../codes.js';
 import { InternalError, isRunstateError, LeaseLostError, NonRetryableError } from '../../../errors.js';
-import { parse, stringify, wellFormed } from '../../../json.js';
+import { parse, stringify } from '../../../json.js';
 import { now } from '../../../runtime/clock.js';
 import { detach } from '../../../runtime/detached.js';
 import { debug, REDACTED } from '../../../runtime/log.js';
@@ -419,7 +419,7 @@ export class Store {
     const bytes = text.length + ('question' in fields ? Buffer.byteLength(stringify(fields.question, 'question')) : 0);
     this.#hasLargeResult ||= isLargeResult(body);
     this.requireRoom(1 + rest.length, bytes);
-    const name = wellFormed([...(fields.name ?? '')].slice(0, NAME_CHARACTERS).join('')) || undefined;
+    const name = [...(fields.name ?? '')].slice(0, NAME_CHARACTERS).join('').toWellFormed() || undefined;
     const head = { ...fields, name, number, body: first };
     const parts = rest.map((body, at) => ({ number: number + 1 + at, kind: 'part' as const, body }));
     const record = recordOf(head, body, [first, ...rest]);
