@@ -1,4 +1,4 @@
-"""Scenarios of jobs that began under `runstate.agent`, whose histories have format 4."""
+"""Scenarios of jobs that began under `runstate.agent`, whose histories have format 5."""
 
 from models import ask, open_stream
 from modes import call, native, step

@@ -1,6 +1,10 @@
-"""Scenarios of the version, the ID and the start time that a job keeps."""
+"""Scenarios of the version, the ID, the start time and the input that a job keeps."""
 
-from scenario import PHASE, Scenario, act, approved, wait_delayed, wait_until
+import asyncio
+from functools import partial
+
+from modes import call
+from scenario import PHASE, Scenario, act, approved, client, get, queue, wait_delayed, wait_until
 
 import runstate
 
@@ -30,8 +34,21 @@ def retry(job):
     wait_delayed(job.retry())
 
 
+@queue("tickets", client.agent, keep_history="7d")
+async def tickets(_):
+    return await act("close the ticket")
+
+
+async def kept_input():
+    """The ticket has succeeded under the first worker, so only its history has its input."""
+    job = await call(tickets.send, tickets.asend, {"from": "Zoë 😀", "order": 2**63})
+    await call(job.result, job.aresult)
+    return (await call(get, partial(asyncio.to_thread, get), f"/tasks/{job.id}/steps?bodies=true"))["input"]
+
+
 SCENARIOS = {
     "version": Scenario(version, queue="versioned"),
     "start time": Scenario(start_time),
     "retried job": approved(before=fail_until_retried, park=retry),
+    "kept input": Scenario(kept_input, in_step=False),
 }

@@ -14,6 +14,7 @@ from scenario import PHASE, POLL_SECONDS, Scenario, act, approval, approved, cli
 import runstate
 
 CALLS = json.loads(Path(__file__).with_name("calls.json").read_text())
+USAGE = {"prompt_tokens": 1000, "completion_tokens": 10}
 
 
 class Broken(httpx2.SyncByteStream, httpx2.AsyncByteStream):
@@ -87,10 +88,13 @@ def provide(request):
         return httpx2.Response(200, headers={"content-type": "text/event-stream"}, stream=content)
     if label.startswith("status"):
         return httpx2.Response(int(label[-3:]), headers={"x-should-retry": "false"}, json={"error": {"message": text}})
+    if label.startswith("use a tool"):
+        tool = {"id": f"call_{label[-1]}", "type": "function", "function": {"name": "look_up", "arguments": '{"a": 1}'}}
+        message = {"reasoning_content": f"Hm, {label}", "content": text, "tool_calls": [tool]}
+        return httpx2.Response(200, json={"choices": [{"message": message}], "usage": USAGE})
     if label == "embed":
         return httpx2.Response(200, json={"data": [{"embedding": [0.25, -1e-7]}], "usage": {"prompt_tokens": 3}})
-    usage = {"prompt_tokens": 1000, "completion_tokens": 10}
-    return httpx2.Response(200, json={"choices": [{"message": {"content": text}}], "usage": usage})
+    return httpx2.Response(200, json={"choices": [{"message": {"content": text}}], "usage": USAGE})
 
 
 meter = runstate.llm.Meter("llm", rpm=100_000, runstate=client)

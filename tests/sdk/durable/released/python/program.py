@@ -10,22 +10,28 @@ import sys
 import threading
 
 import agents
+import branches
+import builds
+import child_runs
 import children
+import hooks
 import identity
 import large_values
 import models
 import questions
+import races
 import steps
 import streams
 import subagents
 import waits
 from models import ask
 from modes import step
-from scenario import PHASE, REPORT, act, client, queue
+from scenario import IMPATIENT, PHASE, REPORT, act, client, queue
 
 import runstate
 
 MODULES = (models, steps, waits, children, subagents, identity, agents, questions, streams, large_values)
+MODULES += (races, branches, child_runs, hooks, builds)
 SCENARIOS = {name: scenario for module in MODULES for name, scenario in module.SCENARIOS.items()}
 
 
@@ -54,7 +60,13 @@ QUEUES = {
     "former agents": queue("former-agents", **ROLLED_BACK)(handle),
     "streams": queue("streams", client.agent, pause_after="100ms", stream=True)(handle),
     "thread pools": queue("thread-pools", durable=True, thread_pools=True)(handle),
+    "detailed streams": queue("detailed-streams", client.agent, stream={"reasoning": True, "tools": True})(handle),
+    "impatient": queue("impatient", client.agent, **IMPATIENT)(handle),
+    "kept": queue("kept", client.agent, keep_history="7d")(handle),
+    "notified": queue("notified", client.agent)(handle),
+    "undone": queue("undone", client.agent)(handle),
 }
+hooks.define(QUEUES["notified"], QUEUES["undone"])
 
 
 def find_job(name):

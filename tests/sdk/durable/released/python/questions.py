@@ -3,6 +3,7 @@
 from modes import call, native, step, together
 from scenario import (
     HANG_SECONDS,
+    PHASE,
     REPORT,
     Scenario,
     act,
@@ -145,6 +146,13 @@ def cancel_asking_child(lead):
     wait_state(child, "cancelled")
 
 
+def discard_asking_child(lead):
+    """The retry does not resume the first worker's sub-agent, so its question must stay closed."""
+    retried = lead.retry(from_step=1)
+    wait_until(lambda: any(each.data == "Buy glue in resume?" for each in retried.questions()))
+    return [[each.data for each in buyers.questions() if "glue" in each.data], answer_and_finish(retried)]
+
+
 SCENARIOS = {
     "open question": Scenario(pause=notified_question, park=wait_delayed, finish=answer_and_finish),
     "ended questions": Scenario(ended_questions, queue="versioned", park=answer_twice, finish=describe_questions),
@@ -167,5 +175,12 @@ SCENARIOS = {
         queue="agents",
         park=cancel_asking_child,
         finish=lambda lead: answer_and_finish(lead.retry()),
+    ),
+    "discarded sub-agent": Scenario(
+        pause=lambda: buy(f"glue in {PHASE}"),
+        in_step=False,
+        queue="agents",
+        park=cancel_asking_child,
+        finish=discard_asking_child,
     ),
 }

@@ -1,10 +1,12 @@
 """What all scenarios share: the client, the report, and the ways to pause."""
 
+import os
 import sys
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
+import httpx2
 from modes import native, receive, sleep, step
 
 import runstate
@@ -13,23 +15,31 @@ PHASE = sys.argv[2]
 HANG_SECONDS = 120
 POLL_SECONDS = 0.02
 REPORT = {
-    "jobs": {},  # their IDs
+    "jobs": {},  # their IDs, and whatever else the first worker passes to the second
     "saw": {},  # what the calls before the pause returned
     "keys": {},  # of the steps in progress
     "effects": [],  # the requests that reached the provider, and the steps and child jobs that ran
     "results": {},
 }
 STOPPED = set()  # job IDs
+# With 2 attempts, the resumed jobs would run one at a time.
+OPTIONS = {"attempts": 3, "concurrency": 60, "backoff": 0, "lease": "10m"}
+REPLAY = {"replay_timeout": HANG_SECONDS / 4}  # so that a divergence is reported as one
+IMPATIENT = {"replay_timeout": 3} if PHASE == "park" else {}  # for a replay that is meant to be stuck
 
 client = runstate.Runstate(run="released", timeout=HANG_SECONDS, payload_store="payloads")
 
 
 def queue(name, define=client.queue, **options):
-    # With 2 attempts, the resumed jobs would run one at a time.
-    options = {"attempts": 3, "concurrency": 60, "backoff": 0, "lease": "10m", **options}
-    if options.get("durable") or define == client.agent:
-        options["replay_timeout"] = HANG_SECONDS / 4  # so that a divergence is reported as one
-    return lambda function: define(name, native(function), **options)
+    replay = REPLAY if options.get("durable") or define == client.agent else {}
+    return lambda function: define(name, native(function), **(OPTIONS | replay | options))
+
+
+def get(path):
+    """Read from the HTTP API what the SDK does not show."""
+    url = f"{os.environ['RUNSTATE_ENDPOINTS']}/v1/spaces/{os.environ['RUNSTATE_SPACE_ID']}{path}"
+    headers = {"authorization": f"Bearer {os.environ['RUNSTATE_API_KEY']}"}
+    return httpx2.get(url, headers=headers, timeout=HANG_SECONDS, trust_env=False).raise_for_status().json()
 
 
 def effect(label):

@@ -101,10 +101,10 @@ async def recorded_timeout():
     return [first, await result_of(job)]
 
 
-async def recorded_order():
+async def recorded_order(prefix=""):
     """Both children have ended before the replay, in which the first branch must still return last."""
-    slow = await send("slow")
-    fast = await send("fast")
+    slow = await send(f"{prefix}slow")
+    fast = await send(f"{prefix}fast")
     order = []
 
     async def follow_slow():

@@ -1,4 +1,4 @@
-// Scenarios of jobs that began under `runstate.agent`, whose histories have format 4.
+// Scenarios of jobs that began under `runstate.agent`, whose histories have format 5.
 
 import { BudgetExceededError, context, NonRetryableError, step, TaskFailedError } from 'runstate-cluster-sdk';
 import { ask, openStream } from './models.mjs';
@@ -59,7 +59,7 @@ async function hiddenModelError() {
   return status;
 }
 
-const checks = queue('checks', (name) => {
+export const checks = queue('checks', (name) => {
   if (name.startsWith('bad') && PHASE === 'park') throw new NonRetryableError(effect(`reject ${name}`));
   return effect(`accept ${name}`);
 });
@@ -125,7 +125,7 @@ async function topUpAndRetry(job) {
 }
 
 /** Returns a scenario whose job fails under the first worker, and is retried under the second. */
-function failed(pause, fields) {
+export function failed(pause, fields) {
   const park = (job) => waitState(job, 'failed');
   return scenario({ pause, inStep: false, queue: 'former agents', park, finish: retry, ...fields });
 }

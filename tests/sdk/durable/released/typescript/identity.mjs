@@ -1,7 +1,7 @@
-// Scenarios of the version, the ID and the start time that a job keeps.
+// Scenarios of the version, the ID, the start time and the input that a job keeps.
 
 import { context, jobStartedAt, jobVersion, NonRetryableError } from 'runstate-cluster-sdk';
-import { act, approved, PHASE, scenario, stateOf, waitDelayed, waitUntil } from './scenario.mjs';
+import { act, approved, get, PHASE, queue, scenario, stateOf, waitDelayed, waitUntil } from './scenario.mjs';
 
 const retried = new Set(); // job IDs
 
@@ -18,9 +18,19 @@ async function retry(job) {
   await waitDelayed(await job.retry());
 }
 
+const tickets = queue('tickets', () => act('close the ticket'), { verb: 'agent', keepHistory: '7d' });
+
+/** The ticket has succeeded under the first worker, so only its history has its input. */
+async function keptInput() {
+  const job = await tickets.send({ from: 'Zoë 😀', order: 17 });
+  await job.result();
+  return (await get(`/tasks/${job.id}/steps?bodies=true`)).input;
+}
+
 export default {
   // No call depends on the version, or a worker that had lost it could find it again by trial.
   version: scenario({ before: () => jobVersion(), queue: 'versioned' }),
   'start time': scenario({ before: () => jobStartedAt().toISOString() }),
   'retried job': approved({ before: failUntilRetried, park: retry }),
+  'kept input': scenario({ before: keptInput, inStep: false }),
 };

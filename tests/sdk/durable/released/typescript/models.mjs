@@ -58,10 +58,15 @@ async function provide(_, { headers, signal }) {
     const head = { status: Number(label.slice(-3)), headers: { 'x-should-retry': 'false' } };
     return Response.json({ error: { message: text } }, head);
   }
+  const usage = { prompt_tokens: 1000, completion_tokens: 10 };
+  if (label.startsWith('use a tool')) {
+    const tool = { id: `call_${label.at(-1)}`, type: 'function', function: { name: 'lookUp', arguments: '{"a": 1}' } };
+    const message = { reasoning_content: `Hm, ${label}`, content: text, tool_calls: [tool] };
+    return Response.json({ choices: [{ message }], usage });
+  }
   if (label === 'embed') {
     return Response.json({ data: [{ embedding: [0.25, -1e-7] }], usage: { prompt_tokens: 3 } });
   }
-  const usage = { prompt_tokens: 1000, completion_tokens: 10 };
   return Response.json({ choices: [{ message: { content: text } }], usage });
 }
 
@@ -86,8 +91,8 @@ async function post(label, path, body, { meter = llm, signal } = {}) {
   return [...seen, Buffer.concat(chunks).toString('latin1')];
 }
 
-export function ask(label, { stream, ...options } = {}) {
-  const body = { model: 'gpt-4o', messages: [{ role: 'user', content: label }], stream };
+export function ask(label, { stream, messages = [{ role: 'user', content: label }], ...options } = {}) {
+  const body = { model: 'gpt-4o', messages, stream };
   return post(label, '/v1/chat/completions', JSON.stringify(body), options);
 }
 

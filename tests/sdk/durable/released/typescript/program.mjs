@@ -5,18 +5,24 @@
 import { json } from 'node:stream/consumers';
 import { context, step, TaskFailedError } from 'runstate-cluster-sdk';
 import agents from './agents.mjs';
+import branches from './branches.mjs';
+import builds from './builds.mjs';
+import childRuns from './child-runs.mjs';
 import children from './children.mjs';
+import hooks, { defineHooks } from './hooks.mjs';
 import identity from './identity.mjs';
 import largeValues from './large-values.mjs';
 import models, { ask } from './models.mjs';
 import questions from './questions.mjs';
-import { act, client, PHASE, queue, REPORT } from './scenario.mjs';
+import races from './races.mjs';
+import { act, client, IMPATIENT, PHASE, queue, REPORT } from './scenario.mjs';
 import steps, { Blocked } from './steps.mjs';
 import streams from './streams.mjs';
 import subagents from './subagents.mjs';
 import waits from './waits.mjs';
 
 const MODULES = [models, steps, waits, children, subagents, identity, agents, questions, streams, largeValues];
+MODULES.push(races, branches, childRuns, hooks, builds);
 const SCENARIOS = Object.assign({}, ...MODULES);
 
 const inProgress = step(
@@ -43,7 +49,13 @@ const QUEUES = {
   // Under the second worker, only their histories say that these jobs follow the rules of an agent.
   'former agents': queue('former-agents', handle, PHASE === 'park' ? { verb: 'agent' } : { durable: true }),
   streams: queue('streams', handle, { verb: 'agent', pauseAfter: '100ms', stream: true }),
+  'detailed streams': queue('detailed-streams', handle, { verb: 'agent', stream: { reasoning: true, tools: true } }),
+  impatient: queue('impatient', handle, { verb: 'agent', ...IMPATIENT }),
+  kept: queue('kept', handle, { verb: 'agent', keepHistory: '7d' }),
+  notified: queue('notified', handle, { verb: 'agent' }),
+  undone: queue('undone', handle, { verb: 'agent' }),
 };
+await defineHooks(QUEUES.notified, QUEUES.undone);
 
 const findJob = (name) => QUEUES[SCENARIOS[name].queue].job(REPORT.jobs[name]);
 

@@ -5,6 +5,7 @@ import {
   act,
   approval,
   effect,
+  PHASE,
   queue,
   REPORT,
   resultOf,
@@ -127,6 +128,14 @@ async function cancelAskingChild(lead) {
   await waitState(asked.job, 'cancelled');
 }
 
+/** The retry does not resume the first worker's sub-agent, so its question must stay closed. */
+async function discardAskingChild(lead) {
+  const retried = await lead.retry({ fromStep: 1 });
+  await waitUntil(async () => (await retried.questions()).some(({ data }) => data === 'Buy glue in resume?'));
+  const open = (await buyers.questions()).map(({ data }) => data).filter((text) => text.includes('glue'));
+  return [open, await answerAndFinish(retried)];
+}
+
 export default {
   'open question': scenario({ pause: notifiedQuestion, park: waitDelayed, finish: answerAndFinish }),
   'ended questions': scenario({
@@ -164,5 +173,12 @@ export default {
     queue: 'agents',
     park: cancelAskingChild,
     finish: async (lead) => answerAndFinish(await lead.retry()),
+  }),
+  'discarded sub-agent': scenario({
+    pause: () => buyers.gather([`glue in ${PHASE}`]),
+    inStep: false,
+    queue: 'agents',
+    park: cancelAskingChild,
+    finish: discardAskingChild,
   }),
 };

@@ -10,11 +10,23 @@ export const REPORT = { jobs: {}, saw: {}, keys: {}, effects: [], results: {} };
 export const stopped = new Set(); // job IDs
 export const client = new Runstate({ run: 'released', timeout: HANG_SECONDS, payloadStore: 'payloads' });
 
+// With 2 attempts, the resumed jobs would run one at a time.
+export const OPTIONS = { attempts: 3, concurrency: 60, backoff: 0, lease: '10m' };
+export const REPLAY = { replayTimeout: HANG_SECONDS / 4 }; // so that a divergence is reported as one
+export const IMPATIENT = PHASE === 'park' ? { replayTimeout: 3 } : {}; // for a replay that is meant to be stuck
+const realFetch = fetch; // which models.mjs replaces
+
 export function queue(name, handler, { verb = 'queue', ...options } = {}) {
-  const isDurable = options.durable || verb === 'agent';
-  const replay = isDurable ? { replayTimeout: HANG_SECONDS / 4 } : {}; // so that a divergence is reported as one
-  // With 2 attempts, the resumed jobs would run one at a time.
-  return client[verb](name, handler, { attempts: 3, concurrency: 60, backoff: 0, lease: '10m', ...replay, ...options });
+  const replay = options.durable || verb === 'agent' ? REPLAY : {};
+  return client[verb](name, handler, { ...OPTIONS, ...replay, ...options });
+}
+
+/** Reads from the HTTP API what the SDK does not show. */
+export async function get(path) {
+  const { RUNSTATE_ENDPOINTS: url, RUNSTATE_SPACE_ID: space, RUNSTATE_API_KEY: key } = process.env;
+  const response = await realFetch(`${url}/v1/spaces/${space}${path}`, { headers: { authorization: `Bearer ${key}` } });
+  assert.ok(response.ok, `GET ${path}: ${response.status}`);
+  return response.json();
 }
 
 /** Notes that something ran. The result shows which worker ran it. */

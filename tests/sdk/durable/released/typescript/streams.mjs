@@ -6,18 +6,23 @@ import { ask } from './models.mjs';
 import { answer, waitAskingChild } from './questions.mjs';
 import { act, effect, PHASE, queue, resultOf, scenario, stop } from './scenario.mjs';
 
-/** Returns the job's result, and for each part its final text and whether it was ever reset. */
+/** Returns the job's result, and for each part its final text, and whether it was ever reset and has ended. */
 async function readParts(job) {
   const result = await resultOf(job);
   const parts = new Map();
-  for await (const piece of job.stream()) {
+  for await (const piece of job.stream({ reasoning: true, tools: true, ends: true })) {
     if (piece.kind === 'question') continue;
     if (!parts.has(piece.part)) {
-      parts.set(piece.part, { queue: piece.queue, kind: piece.kind, name: piece.name, text: '', reset: false });
+      const { queue, kind, name, step } = piece;
+      parts.set(piece.part, { queue, kind, name, step, text: '', reset: false });
     }
     const known = parts.get(piece.part);
     if (piece.reset) Object.assign(known, { text: '', reset: true });
     known.text += piece.text;
+    known.end = Boolean(piece.end && known.text);
+  }
+  for (const known of parts.values()) {
+    if (known.kind.startsWith('tool')) known.text = JSON.parse(known.text);
   }
   return [result, [...parts.values()]];
 }
@@ -83,10 +88,38 @@ async function answerAndRead(lead) {
   return readParts(lead);
 }
 
+/** The result of the second tool is first sent by the second worker, which must find its call in the stream. */
+function reasoningAndTools() {
+  const lookUp = step((number) => effect(`look up order ${number}`), { name: 'lookUp' });
+  async function investigate() {
+    const messages = [{ role: 'user', content: 'Where are my orders?' }];
+    for (const number of [1, 2]) {
+      const reply = JSON.parse((await ask(`use a tool ${number}`, { messages })).at(-1)).choices[0].message;
+      const result = { role: 'tool', tool_call_id: `call_${number}`, content: await lookUp(number) };
+      messages.push({ role: 'assistant', ...reply }, result);
+    }
+    await stop();
+    return ask('explain the orders', { messages });
+  }
+  return step(investigate, { name: 'investigate' })();
+}
+
+/** The sub-agent goes on under the second worker, and only the cluster knows that it is hidden. */
+async function hiddenStep() {
+  async function screen() {
+    part('verdict', (write) => write('Harmless'));
+    return [await ask('screen the book'), await writers.gather(['secrets'])];
+  }
+  const seen = await Promise.all([step(screen, { name: 'screen', stream: false })(), ask('greet the reader')]);
+  return [seen, await ask('present the book')];
+}
+
 export default {
   'streamed replies': streamed(modelText),
   'streamed parts': streamed(ownParts),
   'unfinished streamed reply': streamed(unfinishedAnswer, { park: waitText }),
   'closed streamed reply': streamed(closedAnswer),
   'streaming sub-agent': streamed(delegate, { park: waitAskingChild, finish: answerAndRead }),
+  'streamed reasoning and tools': streamed(reasoningAndTools, { queue: 'detailed streams' }),
+  'hidden step': streamed(hiddenStep, { park: waitAskingChild, finish: answerAndRead }),
 };

@@ -52,7 +52,7 @@ async function cancelAndRetry(lead) {
 }
 
 /** Returns a scenario whose lead has paused while this many of its sub-agents wait for an approval. */
-function paused(pause, children, fields) {
+export function paused(pause, children, fields) {
   async function park(lead) {
     await waitUntil(async () => (await waitingChildren(lead)).length === children);
     await waitDelayed(lead);
@@ -60,7 +60,7 @@ function paused(pause, children, fields) {
   return scenario({ pause, park, queue: 'leads', inStep: false, finish: approveChildren, ...fields });
 }
 
-const delegate = (name, options) => analysts.gather([`${name} 1`, `${name} 2`], options);
+export const delegate = (name, options) => analysts.gather([`${name} 1`, `${name} 2`], options);
 
 export async function resultOrTimeout(job, timeout) {
   try {
@@ -83,9 +83,9 @@ async function recordedTimeout() {
 }
 
 /** Both children have ended before the replay, in which the first branch must still return last. */
-async function recordedOrder() {
-  const slow = await analysts.send('slow');
-  const fast = await analysts.send('fast');
+export async function recordedOrder(prefix = '') {
+  const slow = await analysts.send(`${prefix}slow`);
+  const fast = await analysts.send(`${prefix}fast`);
   const order = [];
   async function followFast() {
     await fast.send('approval', 'approved');

@@ -1,0 +1,35 @@
+"""Scenarios of jobs that are sent in a child run without a key, which is new at each replay."""
+
+from agents import checks, failed
+from modes import call
+from scenario import Scenario, client, stop
+from subagents import delegate, paused
+
+import runstate
+
+
+async def open_gather():
+    with runstate.use(client.child("research").child("search", key="web")):
+        return await delegate("keyless")
+
+
+async def repeated_send():
+    """The second worker's call shares the job of the first, because it goes to the same run."""
+    with runstate.use(client.child("review")):
+        first = await call(checks, checks.acall, "keyless draft")
+        await stop()
+        return [first, await call(checks, checks.acall, "keyless draft")]
+
+
+async def failed_gather():
+    """The run ends between the workers. Only a gather that has failed moves to the new one without another error."""
+    with runstate.use(client.child("audit", deadline="10m")):
+        results = await call(checks.gather, checks.agather, ["bad keyless ledger"], need=1)
+    return [results, runstate.context().attempt]
+
+
+SCENARIOS = {
+    "gather in a run without a key": paused(open_gather, 2, queue="agents"),
+    "send in a run without a key": Scenario(pause=repeated_send, in_step=False),
+    "failed gather in a run without a key": failed(failed_gather, "agents"),
+}

@@ -1,0 +1,124 @@
+"""Scenarios of the order in which an agent has got the results of other jobs, which format 5 records."""
+
+import asyncio
+from contextlib import suppress
+
+from modes import BLOCKING, call, sleep, step, together
+from scenario import PHASE, POLL_SECONDS, STOPPED, Scenario, act, client, effect, queue, stop, wait_state, wait_until
+from subagents import recorded_order, result_of, send
+
+import runstate
+
+REJECTED = set()  # names
+
+
+@queue("bidders", client.agent)
+async def bidders(name):
+    if name.startswith("slow"):
+        await stop()
+    if name.startswith("flaky") and PHASE == "park" and name not in REJECTED:
+        REJECTED.add(name)
+        raise runstate.NonRetryableError(effect(f"reject {name}"))
+    return effect(f"accept {name}")
+
+
+async def invite(name):
+    return await call(bidders.send, bidders.asend, name)
+
+
+async def let_succeed(job):
+    """The second worker replays the wait for a job only once that has a result."""
+    while PHASE == "resume" and (await call(job.status, job.astatus)).state != "succeeded":
+        await sleep(POLL_SECONDS)
+
+
+async def open_race():
+    """The loser has no record, and has ended before the replay."""
+    jobs = [await invite("slow bid"), await invite("fast bid")]
+    await let_succeed(jobs[0])
+    order = []
+
+    @step()
+    async def weigh(bid):
+        await stop()
+        return effect(f"weigh: {bid}")
+
+    async def follow(job):
+        bid = await result_of(job)
+        order.append(bid)
+        await weigh(bid)
+
+    await together(*map(follow, jobs))
+    return order
+
+
+async def parallel_fallbacks():
+    """Each branch has gone on without a result. The first two results exist at the replay."""
+
+    async def or_fallback(job, timeout=None):
+        try:
+            return await call(job.result, job.aresult, timeout)
+        except (runstate.TaskFailedError, runstate.TimeoutError, runstate.NotFoundError) as error:
+            return await act(f"go on after {type(error).__name__}")
+
+    flaky = await invite("flaky courier")
+    slow = await invite("slow courier")
+    if PHASE == "resume":
+        await call(flaky.retry, flaky.aretry)
+    await let_succeed(flaky)
+    await let_succeed(slow)
+    return await together(or_fallback(flaky), or_fallback(slow, 0.05), or_fallback(bidders.job("tsk_unknown")))
+
+
+async def missed_result():
+    """The ending would also answer the waits that have missed it. Only an async caller can give up by itself."""
+    job = await send("missed")
+    seen = [await result_of(job, 0.05), await result_of(job, 0.05)]
+    if not BLOCKING:
+        with suppress(TimeoutError):  # the first caller waits long enough to outlast a frozen process
+            seen.append(await asyncio.wait_for(job.aresult(), 6 if PHASE == "park" else 0.25))
+    await call(job.send, job.asend, "approval", "approved")
+    return [*seen, await result_of(job)]
+
+
+async def placed_results():
+    """A retry has reopened the failure, so both results come before the clean-up, although their notes follow it."""
+    flaky = await invite("flaky offer")
+    late = await send("late offer")
+    order = []
+
+    async def follow(name, job):
+        await result_of(job)
+        order.append(name)
+
+    async def follow_and_clean_up():
+        try:
+            await follow("flaky", flaky)
+        finally:
+            await call(late.send, late.asend, "approval", "approved")
+            while "late" not in order:
+                await sleep(POLL_SECONDS)
+            await act("close the auction")
+
+    await together(follow_and_clean_up(), follow("late", late))
+    return sorted(order) if BLOCKING else order  # threads wake in no reliable order
+
+
+def retry_and_stop(job):
+    first_id = job.id
+    wait_state(job, "failed")
+    job.retry()
+    wait_until(lambda: first_id in STOPPED)
+
+
+def raced(before, **fields):
+    return Scenario(before, in_step=False, queue="former agents", **fields)
+
+
+SCENARIOS = {
+    "agent's race": raced(lambda: recorded_order("racing ")),
+    "agent's open race": Scenario(pause=open_race, queue="former agents"),
+    "agent's parallel fallbacks": raced(parallel_fallbacks),
+    "agent's missed result": raced(missed_result),
+    "results that a retry has placed": raced(placed_results, park=retry_and_stop),
+}

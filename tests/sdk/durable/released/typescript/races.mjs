@@ -1,0 +1,103 @@
+// Scenarios of the order in which an agent has got the results of other jobs, which format 5 records.
+
+import { NonRetryableError, NotFoundError, step, TaskFailedError, TimeoutError } from 'runstate-cluster-sdk';
+import { act, effect, PHASE, queue, scenario, stop, stopped, waitState, waitUntil } from './scenario.mjs';
+import { analysts, recordedOrder, resultOrTimeout } from './subagents.mjs';
+
+const rejected = new Set(); // names
+
+async function bid(name) {
+  if (name.startsWith('slow')) await stop();
+  if (name.startsWith('flaky') && PHASE === 'park' && !rejected.has(name)) {
+    rejected.add(name);
+    throw new NonRetryableError(effect(`reject ${name}`));
+  }
+  return effect(`accept ${name}`);
+}
+
+const bidders = queue('bidders', bid, { verb: 'agent' });
+
+/** The second worker replays the wait for a job only once that has a result. */
+async function letSucceed(job) {
+  if (PHASE === 'resume') await waitState(job, 'succeeded');
+}
+
+/** The loser has no record, and has ended before the replay. */
+async function openRace() {
+  const jobs = [await bidders.send('slow bid'), await bidders.send('fast bid')];
+  await letSucceed(jobs[0]);
+  const order = [];
+  async function weigh(result) {
+    await stop();
+    return effect(`weigh: ${result}`);
+  }
+  async function follow(job) {
+    const result = await job.result();
+    order.push(result);
+    await step(weigh, { name: 'weigh' })(result);
+  }
+  await Promise.all(jobs.map(follow));
+  return order;
+}
+
+/** Each branch has gone on without a result. The first two results exist at the replay. */
+async function parallelFallbacks() {
+  async function orFallback(job, timeout) {
+    try {
+      return await job.result({ timeout });
+    } catch (error) {
+      if (![TaskFailedError, TimeoutError, NotFoundError].some((kind) => error instanceof kind)) throw error;
+      return act(`go on after ${error.name}`);
+    }
+  }
+  const flaky = await bidders.send('flaky courier');
+  const slow = await bidders.send('slow courier');
+  if (PHASE === 'resume') await flaky.retry();
+  await letSucceed(flaky);
+  await letSucceed(slow);
+  return Promise.all([orFallback(flaky), orFallback(slow, 0.05), orFallback(bidders.job('tsk_unknown'))]);
+}
+
+/** The ending would also answer the waits that have missed it. */
+async function missedResult() {
+  const job = await analysts.send('missed');
+  const seen = [await resultOrTimeout(job, 0.05), await resultOrTimeout(job, 0.05)];
+  await job.send('approval', 'approved');
+  return [...seen, await job.result()];
+}
+
+/** A retry has reopened the failure, so both results come before the clean-up, although their notes follow it. */
+async function placedResults() {
+  const flaky = await bidders.send('flaky offer');
+  const late = await analysts.send('late offer');
+  const order = [];
+  const follow = (name, job) => job.result().then(() => order.push(name));
+  async function followAndCleanUp() {
+    try {
+      await follow('flaky', flaky);
+    } finally {
+      await late.send('approval', 'approved');
+      await waitUntil(() => order.includes('late'));
+      await act('close the auction');
+    }
+  }
+  await Promise.all([followAndCleanUp(), follow('late', late)]);
+  return order;
+}
+
+async function retryAndStop(job) {
+  const firstId = job.id;
+  await waitState(job, 'failed');
+  await job.retry();
+  await waitUntil(() => stopped.has(firstId));
+}
+
+const raced = (before, fields) => scenario({ before, inStep: false, queue: 'former agents', ...fields });
+
+export default {
+  "agent's race": raced(() => recordedOrder('racing ')),
+  "agent's open race": scenario({ pause: openRace, queue: 'former agents' }),
+  "agent's parallel fallbacks": raced(parallelFallbacks),
+  "agent's missed result": raced(missedResult),
+  'results that a retry has placed': raced(placedResults, { park: retryAndStop }),
+};
