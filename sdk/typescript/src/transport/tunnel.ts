@@ -14,7 +14,11 @@ export interface TunnelOptions extends https.RequestOptions {
 export class TunnelAgent extends https.Agent {
   override createConnection(options: TunnelOptions, done?: (error: Error | null, stream: Duplex) => void): undefined {
     options.openTunnel!((error, socket) => {
+      // Node resets a request whose new socket has unread data at the next tick, which the answer to the handshake can be.
+      // TLS waits for a socket that is still connecting, so the tunnel counts as such until that check is over.
+      if (socket) Object.assign(socket, { connecting: true });
       done!(error, (socket && super.createConnection({ ...options, socket } as https.RequestOptions))!);
+      if (socket) process.nextTick(() => Object.assign(socket, { connecting: false }).emit('connect'));
     });
   }
 }

@@ -73,6 +73,23 @@ describe("an endpoint's connection", { concurrency: true }, () => {
     });
   }
 
+  it('uses a tunnel whose provider answers the handshake while the process is blocked', async (t) => {
+    const block = `
+      import tls from 'node:tls';
+      const { connect } = tls;
+      tls.connect = (...args) => {
+        const socket = connect(...args);
+        Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 500);
+        return socket;
+      };`;
+    const done = await callWith(t, await startFront(t, await startProvider(t), 'n1'), {
+      https_proxy: (await startForwardProxy(t)).url,
+      NODE_EXTRA_CA_CERTS: caFile,
+      NODE_OPTIONS: `--import=data:text/javascript,${encodeURIComponent(block)}`,
+    });
+    assert.deepEqual(done, { reply: REPLY, spent: COST, warnings: '' });
+  });
+
   it('is direct, with a warning, if the proxy is of an unsupported kind', async (t) => {
     const { reply, warnings } = await callWith(t, (await startProvider(t)).url, { ALL_PROXY: 'socks5://127.0.0.1:1' });
     assert.deepEqual([reply, /without a proxy, because of ALL_PROXY/.test(warnings)], [REPLY, true]);
