@@ -17,8 +17,7 @@ const PRELUDE = `
   const blockUntilLost = (lease) => { for (;;) { lease.throwIfLost(); block(20); } };
   const suspend = (ms) => { const { now } = Date; Date.now = () => now() + ms; };`;
 
-const PERMISSION = process.allowedNodeEnvironmentFlags.has('--permission') ? 'permission' : 'experimental-permission';
-const NO_WORKERS = [`--${PERMISSION}`, '--allow-fs-read=*', '--no-warnings'];
+const NO_WORKERS = ['--permission', '--allow-fs-read=*', '--allow-net', '--no-warnings'];
 const OPTIONS = { concurrency: 4 };
 
 async function succeeds(program) {
