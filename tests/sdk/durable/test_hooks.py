@@ -4,12 +4,14 @@ import asyncio
 import threading
 import time
 from dataclasses import dataclass
+from functools import partial
 
 import pytest
 
 import runstate
 from chaos.harness.waiting import HANG_SECONDS
 from runstate import ConfigError, ConflictError, NonRetryableError, TaskFailedError, step, testing
+from runstate._operations.durable.state import routines
 from runstate._runtime.loop import run_sync
 from runstate._runtime.timestamps import from_rfc3339
 from tests.sdk.durable.scene import wait_for
@@ -113,8 +115,8 @@ def test_async_hook_of_a_plain_queue_works_in_the_workers_run_after_a_stop(clien
 
 
 @pytest.mark.parametrize("end", ["cancel", "timeout"])
-@pytest.mark.parametrize("is_async", [False, True])
-def test_hook_waits_for_a_step_that_outlasts_its_attempt(server, client, name, end, is_async):
+@pytest.mark.parametrize("kind", ["sync", "thread", "async", "nested"])
+def test_hook_waits_for_a_step_that_outlasts_its_attempt(server, client, name, end, kind):
     order = []
     may_return = threading.Event()
 
@@ -124,10 +126,20 @@ def test_hook_waits_for_a_step_that_outlasts_its_attempt(server, client, name, e
         assert may_return.wait(HANG_SECONDS)
         order.append("reserved")
 
-    async def book_async(_):
-        await asyncio.to_thread(reserve)
+    @step
+    async def request():
+        order.append("started")
+        assert await asyncio.to_thread(may_return.wait, HANG_SECONDS)
+        order.append("reserved")
 
-    handler = book_async if is_async else lambda _: reserve()
+    @step
+    async def request_beside_a_wait():
+        await asyncio.gather(request(), runstate.asleep("1h"))
+
+    async def book_async(_):
+        await {"thread": partial(asyncio.to_thread, reserve), "async": request, "nested": request_beside_a_wait}[kind]()
+
+    handler = (lambda _: reserve()) if kind == "sync" else book_async
     book = client.agent(name, handler, attempts=1, lease="5s", timeout=0.5 if end == "timeout" else None)
     book.on_failure(lambda failure: order.append(f"hook: {failure.steps[0].state}"), undo=True)
     with serving(client):
@@ -142,6 +154,45 @@ def test_hook_waits_for_a_step_that_outlasts_its_attempt(server, client, name, e
         may_return.set()
         wait_for(lambda: len(order) == 3)
     assert order == ["started", "reserved", "hook: started"]
+
+
+@pytest.mark.parametrize("undo", [False, True])
+def test_async_step_that_hangs_is_cancelled_once_no_undo_waits_for_it(client, name, monkeypatch, undo):
+    if undo:
+        monkeypatch.setattr(routines, "HOLD_SECONDS_MAX", 0.1)
+    order = []
+
+    @step
+    async def hang():
+        order.append("started")
+        try:
+            await asyncio.Event().wait()
+        finally:
+            order.append("cancelled")
+
+    async def book(_):
+        await hang()
+
+    queue = client.agent(name, book)
+    queue.on_failure(lambda _: order.append("hook"), undo=undo)
+    with serving(client):
+        job = queue.send("LH 400")
+        wait_for(lambda: order)
+        job.cancel()
+        wait_for(lambda: len(order) == 3)
+    assert order == ["started", "cancelled", "hook"]
+
+
+def test_divergence_says_that_a_retry_after_the_undo_starts_over(client, name):
+    questions = iter(["Book it?", "Book the flight?"])
+    queue = client.agent(name, lambda _: runstate.ask(next(questions)), replay_timeout=0.1)
+    queue.on_failure(lambda _: None, undo=True)
+    with serving(client):
+        job = queue.send("LH 400")
+        wait_for(lambda: job.status().state == "delayed")
+        job.questions()[0].answer(True)
+        with pytest.raises(TaskFailedError, match="hook will undo the job's steps, so a retry starts over"):
+            job.result(HANG_SECONDS)
 
 
 def test_worker_that_has_stopped_a_cancelled_job_lets_the_hook_start_before_the_lease_ends(client, name):

@@ -31,6 +31,17 @@ function airlineOf({ rs }) {
   return airline;
 }
 
+test('says at a divergence that a retry after the undo starts over', async (scene) => {
+  const questions = ['Book it?', 'Book the flight?'];
+  const book = scene.rs.agent('flights', () => ask(questions.shift()), { replayTimeout: 0.1 });
+  book.onFailure(() => {}, { undo: true });
+  scene.serve({ queues: [book] });
+  const job = await book.send('LH 400');
+  await hasState(job, 'delayed');
+  await (await job.questions())[0].answer(true);
+  await assert.rejects(job.result(), /hook will undo the job's steps, so a retry starts over/);
+});
+
 test('gives a hook the input and the steps, and then starts a retry over', async (scene) => {
   const airline = airlineOf(scene);
   scene.serve({ queues: [airline.book] });

@@ -47,6 +47,8 @@ async def live_in_task(call: DurableCall, work: Callable[[], Coroutine[Any, Any,
         _admit(call)
         task = asyncio.ensure_future(work())
         call.routine.track_task(task)
+        if outlives_caller:
+            call.execution.step_tasks.add(task)
     try:
         await asyncio.wait([task])
     except asyncio.CancelledError:

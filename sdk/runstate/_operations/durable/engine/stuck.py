@@ -25,6 +25,11 @@ NEEDS_OLD_CODE = (
     "restore it and retry the job, which keeps its answers. With RUNSTATE_BUILD, a job waits for its old code instead "
     'of failing: see "Deploying changes" in the manual'
 )
+STARTS_OVER = (
+    "The queue's hook will undo the job's steps, so a retry starts over. If the job's code has changed, give each "
+    'version its own RUNSTATE_BUILD, so that such jobs wait for their old code instead: see "Deploying changes" in the '
+    'manual. Otherwise the job may depend on a value that no step returned: see "Replayable handlers" in the manual.'
+)
 NEEDS_OWN_BUILD = "give that code a RUNSTATE_BUILD of its own, and retry the job, which keeps its answers"
 
 
@@ -84,6 +89,8 @@ def _divergence(call: DurableCall, awaited: Record, cause: str, *, is_certain: b
         return DivergedError(problem)
     if other_builds(call.store):
         return DivergedError(f"{problem} Another build has recorded the job.")
+    if execution.settings.has_undo:
+        return DivergedError(f"{problem} {STARTS_OVER}")
     remedy = NEEDS_OLD_CODE if call.store.history.build is None else NEEDS_OWN_BUILD
     if execution.settings.version > 1:
         remedy = f"raise version=, keep the old code for `runstate.job_version() <= {call.store.version}`, and retry it"

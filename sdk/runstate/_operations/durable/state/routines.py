@@ -15,6 +15,7 @@ from weakref import WeakSet
 
 from runstate._operations.billing.refusals import ROUTINE_REFUSALS, Refusals
 from runstate._operations.call_tracking import call_variable, setting
+from runstate._operations.consuming.hook_hold import HOLD_SECONDS_MAX
 from runstate._operations.deadlocks.waits import Wait
 from runstate._operations.durable.history.embeddings import Embeddings
 from runstate._operations.durable.history.rules import HANDLER, Record, Replay
@@ -76,6 +77,7 @@ class ExecutionSettings:
         stream: What its jobs stream, or None.
         thread_pools: Whether the work that a job submits to any thread pool belongs to that job.
         is_hook: Whether the queue is the failure hook of another.
+        has_undo: Whether the queue has a failure hook that undoes its steps.
     """
 
     stall_seconds: float
@@ -88,6 +90,7 @@ class ExecutionSettings:
     stream: Choice | None = None
     thread_pools: bool = False
     is_hook: bool = False
+    has_undo: bool = False
 
 
 @dataclass(eq=False)
@@ -196,6 +199,7 @@ class Execution:
         progress_at: When a record was last returned, or will be, by `now`.
         routines: Those whose functions are running.
         job_waits: The waits for other jobs that are open or were cut off, as an ordered set.
+        step_tasks: The tasks of its async steps.
     """
 
     def __init__(
@@ -229,6 +233,7 @@ class Execution:
         self.progress_at = self.now()
         self.routines: set[Routine] = set()
         self.job_waits: dict[JobWait, None] = {}
+        self.step_tasks: WeakSet[asyncio.Task[Any]] = WeakSet()
 
     def now(self) -> float:
         """Return the time by which the attempt can be stuck. It stands still while the cluster is unreachable."""
@@ -502,6 +507,21 @@ class Routine:
         return ended
 
     def cancel_running(self) -> None:
+        """Cancel the tasks of the running calls, except for the steps that a hook may have to undo.
+
+        A request that such a step has sent would still take effect, but the hook would no longer wait for it.
+        """
+        execution = self.execution
+        may_be_undone = execution.settings.has_undo and execution.job.has_ended
         for task in list(self.running.values()):
-            if task is not None:
+            if task is None:
+                continue
+            if may_be_undone and task in execution.step_tasks:
+                call_in(task.get_loop(), _cancel_after_hold, task)
+            else:
                 call_in(task.get_loop(), task.cancel)
+
+
+def _cancel_after_hold(task: asyncio.Task[Any]) -> None:
+    timer = task.get_loop().call_later(HOLD_SECONDS_MAX, task.cancel)
+    task.add_done_callback(lambda _: timer.cancel())

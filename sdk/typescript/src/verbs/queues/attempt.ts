@@ -91,8 +91,9 @@ export class Attempt {
     const { build } = this.#received.space.connection.config;
     const store =
       settings && new Store(this.#received, settings.version, settings.keepMs, { isAgent: settings.isAgent, build });
-    const isHook = this.#queue.hookOf !== undefined;
-    const durable = store && new Execution(this.#job, store, { ...settings, isHook, isStopping, isListed, backoffMs });
+    const hooks = { isHook: this.#queue.hookOf !== undefined, hasUndo: this.#queue.hook?.hookOf?.undo };
+    const durable =
+      store && new Execution(this.#job, store, { ...settings, ...hooks, isStopping, isListed, backoffMs });
     this.#durable = durable;
     const check = durable && checkReplay ? resultCheck(this.#queue, this.#received, this.#run) : undefined;
     const timeout = retries.timeoutMs === Infinity ? undefined : new LinkedController();

@@ -10,6 +10,10 @@ import { CHANGED_QUESTION, describe, explain, HELD_SLOT, NO_MODEL_CALL, repairAd
 const NEEDS_OLD_CODE =
   'restore it and retry the job, which keeps its answers. With RUNSTATE_BUILD, a job waits for its old code instead ' +
   'of failing: see "Deploying changes" in the manual';
+const STARTS_OVER =
+  "The queue's hook will undo the job's steps, so a retry starts over. If the job's code has changed, give each " +
+  'version its own RUNSTATE_BUILD, so that such jobs wait for their old code instead: see "Deploying changes" in the ' +
+  'manual. Otherwise the job may depend on a value that no step returned: see "Replayable handlers" in the manual.';
 const NEEDS_OWN_BUILD = 'give that code a RUNSTATE_BUILD of its own, and retry the job, which keeps its answers';
 
 /** Returns what the attempt ends with. */
@@ -59,6 +63,7 @@ function divergence({ replay, execution }: Routine, awaited: HistoryRecord, caus
   const problem = `the handler did not repeat ${describe(awaited)} within ${settings.stallMs / 1000} s${after}. ${cause}`;
   if (check) return new DivergedError(problem);
   if (otherBuilds(store.history).length > 0) return new DivergedError(`${problem} Another build has recorded the job.`);
+  if (settings.hasUndo) return new DivergedError(`${problem} ${STARTS_OVER}`);
   let remedy = store.history.build === undefined ? NEEDS_OLD_CODE : NEEDS_OWN_BUILD;
   if (settings.version > 1)
     remedy = `raise version, keep the old code for \`jobVersion() <= ${store.version}\`, and retry it`;

@@ -79,6 +79,8 @@ export interface ExecutionSettings {
   stream: Choice | undefined;
   /** Whether the queue is the failure hook of another. */
   isHook?: boolean;
+  /** Whether the queue has a failure hook that undoes its steps. */
+  hasUndo?: boolean;
   /** Returns whether the worker is shutting down. */
   isStopping?(): boolean;
   /** Returns the queue's delay after a failure of this attempt. */
