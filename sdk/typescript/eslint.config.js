@@ -9,10 +9,10 @@ const LAYERS = ['runtime', 'transport', 'leases', 'session', 'operations', 'hand
 const ABOVE = ['**/client.js', '**/llm/*', '**/index.js'];
 
 export default defineConfig(
-  { ignores: ['dist', 'src/transport/schema.ts'] },
+  { ignores: ['dist', '**/.next', 'src/transport/schema.ts'] },
   js.configs.recommended,
   { languageOptions: { globals: globals.node } },
-  { files: ['**/*.ts'], extends: [typescript.configs.recommended] },
+  { files: ['**/*.{ts,tsx}'], extends: [typescript.configs.recommended] },
   {
     files: ['src/**/*.ts'],
     extends: [typescript.configs.recommendedTypeChecked],

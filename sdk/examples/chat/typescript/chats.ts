@@ -8,7 +8,8 @@ const NOTE = 'I was interrupted. These were my tool calls, and one without a res
 
 export const customerRun = (customer: string) => runstate.child('customer', { key: customer, tags: { customer } });
 
-const ignore = (type: Function) => (error: unknown) => (error instanceof type ? false : Promise.reject(error));
+const ignore = (type: new (...args: never[]) => Error) => (error: unknown) =>
+  error instanceof type ? false : Promise.reject(error);
 
 /** Gives a message to the previous turn. If that has been stopped or has failed, saves what it has done. */
 async function offer(job: Job, message: { number: number }): Promise<boolean> {
