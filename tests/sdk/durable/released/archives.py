@@ -100,10 +100,17 @@ def check(stored, resumed):
     parked = stored["parked"]
     expected = stored["resumed"]
     assert sorted(set(resumed["effects"]) & set(parked["effects"])) == [], "finished work ran again"
-    assert resumed["results"] == expected["results"], "the jobs ended differently"
-    assert resumed["saw"] == parked["saw"], "the handlers saw other values"
-    assert resumed["keys"] == parked["keys"], "the steps in progress have other keys"
+    _compare(resumed["results"], expected["results"], "the jobs ended differently")
+    _compare(resumed["saw"], parked["saw"], "the handlers saw other values")
+    _compare(resumed["keys"], parked["keys"], "the steps in progress have other keys")
     assert sorted(resumed["effects"]) == expected["effects"], "the remaining work did not run exactly once"
+
+
+def _compare(found, expected, problem):
+    """The message names the scenarios, because the recorder runs without pytest, which would show them."""
+    now = {name: value for name, value in found.items() if (name, value) not in expected.items()}
+    stored = {name: value for name, value in expected.items() if (name, value) not in found.items()}
+    assert found == expected, f"{problem}: {now} instead of {stored}"
 
 
 class _BackupClocks(Clocks):

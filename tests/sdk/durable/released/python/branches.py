@@ -96,7 +96,10 @@ async def withdrawn_question():
     async def order_in_tasks():
         async with asyncio.TaskGroup() as group:
             group.create_task(confirm())
-            group.create_task(check_stock())
+            try:
+                await check_stock()
+            finally:
+                await sleep(0 if PHASE == "park" else 0.25)  # in which a replay must not return the withdrawal
 
     with suppress(LookupError):
         await (order_in_threads() if BLOCKING else order_in_tasks())

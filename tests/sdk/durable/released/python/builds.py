@@ -51,7 +51,7 @@ async def new_return(_):
     raise KeyError("no such tool")
 
 
-def decline(_):
+def decline():
     job = send("returns")
     stop_old = serve(deploy("old", "returns", old_return))
     wait_delayed(job)
@@ -61,7 +61,7 @@ def decline(_):
     wait_until(lambda: "declinedBy" in get(f"/tasks/{job.id}"))
 
 
-def finish_leftovers(_):
+def finish_leftovers():
     """A worker for leftovers gets only a declined job. The check reads the build from the job's calls."""
     needed = deploy("newer", "returns", new_return).check_replay().builds
     serve(deploy("old", "returns", old_return, leftovers=True))
@@ -73,12 +73,12 @@ async def fixed_sale(order):
     return await together(charge(order), act(f"release {order}"))
 
 
-def keep_error(_):
+def keep_error():
     serve(deploy("old", "sales", needed_error, **IMPATIENT))
     fail_twice(send("sales"))
 
 
-def retry_with_fix(_):
+def retry_with_fix():
     """Only the old build has needed the error, so this one charges again."""
     serve(deploy("fix", "sales", fixed_sale))
     return send("sales").retry().result(HANG_SECONDS)
@@ -86,7 +86,11 @@ def retry_with_fix(_):
 
 def beside(park, finish):
     """Return a scenario whose functions use a job of their own."""
-    return Scenario(in_step=False, park=lambda job: (wait_stopped(job), park(job)), finish=finish)
+    return Scenario(
+        in_step=False,
+        park=lambda job: [wait_stopped(job), park()],
+        finish=lambda job: [job.result(HANG_SECONDS), finish()],
+    )
 
 
 SCENARIOS = {

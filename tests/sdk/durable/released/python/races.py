@@ -3,6 +3,7 @@
 import asyncio
 from contextlib import suppress
 
+from children import followers
 from modes import BLOCKING, call, sleep, step, together
 from scenario import PHASE, POLL_SECONDS, STOPPED, Scenario, act, client, effect, queue, stop, wait_state, wait_until
 from subagents import recorded_order, result_of, send
@@ -72,12 +73,14 @@ async def parallel_fallbacks():
 
 async def missed_result():
     """The ending would also answer the waits that have missed it. Only an async caller can give up by itself."""
-    job = await send("missed")
+    job = await call(followers.send, followers.asend, "miss a result")
     seen = [await result_of(job, 0.05), await result_of(job, 0.05)]
+    await act("stop polling")  # or the note would omit the second timeout after a stall
     if not BLOCKING:
         with suppress(TimeoutError):  # the first caller waits long enough to outlast a frozen process
             seen.append(await asyncio.wait_for(job.aresult(), 6 if PHASE == "park" else 0.25))
-    await call(job.send, job.asend, "approval", "approved")
+    if PHASE == "park":
+        effect("miss a result")  # a step here would itself hold the ending back
     return [*seen, await result_of(job)]
 
 

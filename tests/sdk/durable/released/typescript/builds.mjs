@@ -72,7 +72,13 @@ async function retryWithFix() {
 }
 
 /** Returns a scenario whose functions use a job of their own. */
-const beside = (park, finish) => scenario({ inStep: false, park: (job) => waitStopped(job).then(park), finish });
+function beside(park, finish) {
+  return scenario({
+    inStep: false,
+    park: (job) => waitStopped(job).then(park),
+    finish: (job) => resultOf(job).then(finish),
+  });
+}
 
 export default {
   'declined job': beside(decline, finishLeftovers),

@@ -34,7 +34,7 @@ const refunds = queue('refunds', refund, { nonRetryable: [Declined] });
 const inbox = queue('inbox', async () => [await receive('note'), await receive('note')], { durable: true });
 // The TTL passes between the workers.
 const lookups = queue('lookups', (topic) => effect(`look up ${topic}`), { ttl: '10m' });
-const followers = queue('followers', async (label) => {
+export const followers = queue('followers', async (label) => {
   await waitUntil(() => REPORT.effects.includes(label));
   return effect(`after ${label}`);
 });

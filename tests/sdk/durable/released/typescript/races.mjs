@@ -1,6 +1,7 @@
 // Scenarios of the order in which an agent has got the results of other jobs, which format 5 records.
 
 import { NonRetryableError, NotFoundError, step, TaskFailedError, TimeoutError } from 'runstate-cluster-sdk';
+import { followers } from './children.mjs';
 import { act, effect, PHASE, queue, scenario, stop, stopped, waitState, waitUntil } from './scenario.mjs';
 import { analysts, recordedOrder, resultOrTimeout } from './subagents.mjs';
 
@@ -60,9 +61,12 @@ async function parallelFallbacks() {
 
 /** The ending would also answer the waits that have missed it. */
 async function missedResult() {
-  const job = await analysts.send('missed');
+  const job = await followers.send('miss a result');
   const seen = [await resultOrTimeout(job, 0.05), await resultOrTimeout(job, 0.05)];
-  await job.send('approval', 'approved');
+  await act('stop polling'); // or the note would omit the second timeout after a stall
+  const signal = AbortSignal.timeout(PHASE === 'park' ? 6000 : 250); // the first wait must outlast a frozen process
+  seen.push(await job.result({ signal }).catch((error) => (signal.aborted ? 'gave up' : Promise.reject(error))));
+  if (PHASE === 'park') effect('miss a result'); // a step here would itself hold the ending back
   return [...seen, await job.result()];
 }
 
