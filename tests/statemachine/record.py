@@ -22,8 +22,13 @@ from tests.statemachine.compatibility.variations import variations_of
 RECORD_LOGS = str(Path(__file__).with_name("compatibility") / "record_logs.py")
 # These reach what scripts do not: the limits of one step, large batches and multi-step purges, at every released level.
 UNIT_TESTS = ("idempotency", "leasing", "membership", "primitives", "runs", "tenancy", "models/holds")
-# No script has these features of level 7, so the logs of their unit tests are varied instead.
-VARIED_TESTS = re.compile(r"/test_(closed_topics|erasure|followed_tasks|questions|sending|streams)\.py::")
+# Only these have requests for quotas, slots and holds that name their task, which level 8 adds.
+LEVEL_8_TESTS = ("diagnostics/test_progress.py",)
+# No script has these features, so the logs of their unit tests are varied instead, from the level that added them on.
+VARIED_TESTS = {
+    7: re.compile(r"/test_(closed_topics|erasure|followed_tasks|questions|sending|streams)\.py::"),
+    8: re.compile(r"/(groups/test_retrying|queues/test_builds|streams/test_details|tasks/test_hooks)\.py::"),
+}
 VARIED_BYTES_MAX = 100_000
 # Its log starts above the baseline's level, so the baseline must stop and a later build must not.
 LATER_LEVEL = "test_a_build_stops_at_the_genesis_entry_of_a_later_level"
@@ -36,15 +41,16 @@ def scripts_of(tree: Path, level: int) -> dict[str, list[bytes]]:
 
 
 def unit_tests_of(tree: Path, level: int) -> dict[str, list[bytes]]:
-    folders = [f"tests/statemachine/{name}" for name in UNIT_TESTS]
+    folders = [f"tests/statemachine/{name}" for name in UNIT_TESTS + (LEVEL_8_TESTS if level >= 8 else ())]
     logs = _logs_of_tests(tree, "--tier=fast", "-k", f"not {LATER_LEVEL}", *folders)
     assert len(logs) > 900
-    if level < 7:
-        return logs
-    chosen = {
-        name: log for name, log in logs.items() if VARIED_TESTS.search(name) and sum(map(len, log)) <= VARIED_BYTES_MAX
-    }
-    assert len(chosen) > 100
+    small = {name: log for name, log in logs.items() if sum(map(len, log)) <= VARIED_BYTES_MAX}
+    chosen = {}
+    for since, pattern in VARIED_TESTS.items():
+        if since <= level:
+            found = {name: log for name, log in small.items() if pattern.search(name)}
+            assert len(found) > 50, f"the tests of level {since} have moved"
+            chosen |= found
     return logs | dict(varied for name, log in chosen.items() for varied in variations_of(name, log))
 
 

@@ -103,6 +103,63 @@ def chat_turns(cluster: Cluster, space: Space) -> Iterator[None]:
         post("/purges", tags={"customer": str(turn)}, erase=True)
 
 
+def failing_bookings(cluster: Cluster, space: Space) -> Iterator[None]:
+    """Use the operations of level 8. A build declines each job, which then fails, is undone and starts over."""
+
+    def do(method: str, path: str, **body: Any) -> dict[str, Any]:
+        return space.do(cluster.leader(), method, path, body or None)
+
+    def admit(run: str, queue: str, **fields: Any) -> tuple[str, str]:
+        """Return the path of a job's message, and its token."""
+        worker = {"holder": "ann", "holderSession": "s", "leaseSeconds": 600, "historyFormat": 5, "waitMs": 10_000}
+        taken = do("POST", "/tasks/admit", scopeId=run, mailboxId=queue, **worker, **fields)
+        return f"/messages/{taken['messageId']}", taken["token"]
+
+    queue = do("PUT", "/mailboxes/by-name/trips", onFailure="UNDO", maxAttempts=1)["id"]
+    hook_queue = do("PUT", "/mailboxes/by-name/trips.on_failure", maxAttempts=1)["id"]
+    hook_run = space.do(cluster.leader(), "PUT", "/runs/runstate.hooks", {})["id"]
+    records = [
+        {"number": 1, "kind": "step", "name": "gather", "body": ""},
+        {"number": 2, "kind": "wait", "name": "approval", "body": ""},
+        {"number": 3, "kind": "outcome", "body": "", "ends": 2, "failed": True},
+    ]
+    pieces = [{"key": "a.1", "kind": "reasoning", "text": "Hm", "end": True, "step": "gather", "stepNumber": 1}]
+    for trip in count():
+        run = do("POST", "/scopes", name=f"trip {trip}")["id"]
+        task = do("POST", "/tasks", scopeId=run, mailboxId=queue, taskKey="trip", input=trip)["taskId"]
+        message, token = admit(run, queue, build="new")
+        do("POST", f"{message}/steps", token=token, format=5, records=records, stream={"first": 1, "pieces": pieces})
+        owner = {"ownerId": task, "ownerKey": "trip", "ownerStep": 1, "cancelWithOwner": True, "cancelWithStep": True}
+        group = {"parentScopeId": run, "mailboxId": queue, "condition": "ALL_TERMINAL", "expectedMembers": 1}
+        do("POST", "/task-groups", name="hotels", **group, **owner)
+        decline = {"build": "new", "recordedBy": ["old"]}
+        assert do("POST", f"{message}/nack", token=token, retry=False, errorSource="replay", decline=decline)[
+            "declined"
+        ]
+        yield
+        (page,) = do("POST", "/streams/read", streams=[{"taskId": task, "include": ["reasoning"]}])["pages"]
+        assert page["pieces"][0]["text"] == "Hm"
+        assert do("GET", f"/tasks/{task}/steps")["records"][1]["state"] == "withdrawn"
+        do("POST", f"/tasks/{task}/send", topic="follow-up", data="by train", offer=True, queue="trips")
+        if trip % 2:
+            space.do(cluster.leader(), "POST", f"/mailboxes/{queue}/declined/wake", {})
+        message, token = admit(run, queue, **({"build": "new"} if trip % 2 else {"build": "old", "leftovers": True}))
+        assert do("POST", f"{message}/hold-hook", token=token, holdMs=60_000)["held"]
+        do("POST", f"{message}/nack", token=token, retry=False, error="sold out")
+        yield
+        do("POST", f"{message}/hold-hook", token=token, holdMs=0)
+        message, token = admit(hook_run, hook_queue)
+        assert do("GET", f"{message}/failure?token={token}")["input"] == trip
+        do("POST", f"{message}/complete", token=token)
+        do("POST", "/failed-tasks/retry", scopeId=run, mailboxId=queue, skipSubAgents=True)
+        message, token = admit(run, queue)
+        assert do("GET", f"/tasks/{task}/steps")["recordCount"] == 0
+        again = [records[0] | {"number": len(records) + 1}]
+        do("POST", f"{message}/steps", token=token, format=5, records=again, keepMs=86_400_000)
+        do("POST", f"{message}/complete", token=token)
+        assert do("GET", f"/tasks/{task}/steps?bodies=true")["input"] == trip
+
+
 def check_refuses_to_start(node: Node, build: Build) -> None:
     """Start a stopped node with a release that is too old for its data."""
     node.tree, node.command = build
@@ -122,10 +179,12 @@ def test_a_baseline_cluster_is_upgraded_and_raised_to_the_highest_level_under_lo
     eventually(lambda: supported_levels(cluster) == [level] * 3, within_seconds=30, what="three baseline nodes")
     space, clients = cluster.space(), CLIENTS if level == 1 else f"{CLIENTS},{LEVEL_2_CLIENTS}"
     turns = chat_turns(cluster, cluster.space("chats")) if level >= 7 else repeat(None)
+    bookings = failing_bookings(cluster, cluster.space("bookings")) if level >= 8 else repeat(None)
     with Load(space, tmp_path / "load", clients=clients) as load:
 
         def write() -> None:
             next(turns)
+            next(bookings)
             load.wait_for_more(30)
 
         upgrade(cluster, write, earlier, THIS)

@@ -22,10 +22,12 @@ from chaos.harness.cli import run as cli
 from chaos.harness.http import read_text
 from chaos.harness.ports import PortBlock
 from chaos.harness.waiting import eventually
-from runstate import ConflictError, Runstate
+from runstate import ConflictError
 from runstate_statemachine.schema.log_entry import FEATURE_LEVEL
 from tests.earlier_build import RELEASED_LEVELS, baseline_id, baseline_tree
 from tests.integration.operations.test_up import up
+from tests.integration.support import level_8_jobs
+from tests.integration.support.level_8_jobs import connect
 
 pytestmark = pytest.mark.slow
 
@@ -253,10 +255,14 @@ def written(request, tmp_path_factory, port):
             run_baseline(written, "-c", WRITE_AT_LEVEL_6)
         if level >= 7:
             run_baseline(written, "-c", WRITE_AT_LEVEL_7)
+        if level >= 8:
+            run_baseline(written, "-P", level_8_jobs.__file__, "write")
         if level >= 2:
             run_baseline(written, "-c", WRITE_AT_LEVEL_2)
             wait_for_segments(written.variables)
         baseline_command(written, "space", "export", written.variables["RUNSTATE_SPACE_ID"], "export", "--data", "here")
+        if level >= 8:  # an export refuses a space with an unfinished hook
+            run_baseline(written, "-P", level_8_jobs.__file__, "leave a hook")
         baseline_command(written, "backup", "backup", "--data", "here")
         run_baseline(written, "-c", WRITE_AFTER_SNAPSHOT)
         for node in started.children():  # a crash, so that the WAL has to be replayed
@@ -288,12 +294,7 @@ def wait_for_segments(variables):
     eventually(lambda: min(map(in_segments, urls)) >= 1.5 * PAGES, within_seconds=60, what="segments")
 
 
-def connect(variables, **options):
-    known = {"api_key": variables["RUNSTATE_API_KEY"], "space_id": variables["RUNSTATE_SPACE_ID"]}
-    return Runstate(run="nightly", endpoints=variables["RUNSTATE_ENDPOINTS"], **(known | options))
-
-
-def check_contents(rs, written, *, is_imported=False):
+def check_contents(rs, variables, written, *, is_imported=False):
     work = runpy.run_path(str(written.folder / "work.py"), run_name="work")
     research = rs.once(work["research"])  # raises NameError if it runs again
     run = rs.scopes.join("nightly")
@@ -330,6 +331,8 @@ def check_contents(rs, written, *, is_imported=False):
         check_conversation(rs, written, is_imported)
         if not is_imported:  # an export has neither events nor purged runs
             check_erasure(rs)
+    if written.level >= 8:
+        asyncio.run(asyncio.wait_for(level_8_jobs.check(variables, is_imported=is_imported), 60))
 
 
 def check_conversation(rs, written, is_imported):
@@ -425,6 +428,10 @@ def test_inspect_reads_the_data_directory(written):
             assert len({record["id"] for record in records if record.get(field)}) == count, field
     if written.level >= 7:
         assert {"streams", "stream_chunks", "stream_copies", "tombstones"} <= {line["table"] for line in lines}
+    if written.level >= 8:
+        assert "failure_hooks" in {line["table"] for line in lines}
+        fields = {name for line in lines for name, value in line["record"].items() if value}
+        assert {"declined_by", "undone", "input", "unstreamed", "owner_step"} <= fields
 
 
 def test_up_opens_the_data_directory_and_raises_the_feature_level(written, port):
@@ -434,7 +441,7 @@ def test_up_opens_the_data_directory_and_raises_the_feature_level(written, port)
         assert (RAISED in started.program.output()) == (level < FEATURE_LEVEL)
         assert json.loads(command(folder, "cluster", "feature-level", "--json"))["featureLevel"] == FEATURE_LEVEL
         wait_for_segments(variables)
-        check_contents(rs, written)
+        check_contents(rs, variables, written)
         assert rs.once(lambda: "computed again", name="late")() == "in the WAL"
         with pytest.raises(ConflictError):
             rs.scopes.join("nightly").claim("deploy").acquire()
@@ -443,10 +450,10 @@ def test_up_opens_the_data_directory_and_raises_the_feature_level(written, port)
 def test_the_backup_restores(written, port, tmp_path):
     folder, variables, level = written
     with up(tmp_path, port, "--nodes", "1", "--restore", str(folder / "backup")) as started:
-        endpoints = started.wait_ready()["RUNSTATE_ENDPOINTS"]
+        variables = variables | {"RUNSTATE_ENDPOINTS": started.wait_ready()["RUNSTATE_ENDPOINTS"]}
         assert (RAISED in started.program.output()) == (level < FEATURE_LEVEL)
-        with connect(variables | {"RUNSTATE_ENDPOINTS": endpoints}) as rs:
-            check_contents(rs, written)
+        with connect(variables) as rs:
+            check_contents(rs, variables, written)
 
 
 def test_the_export_imports(written, port, tmp_path):
@@ -465,5 +472,9 @@ def test_the_export_imports(written, port, tmp_path):
         if written.level >= 3:
             expected = 5 if written.level == 6 else written.level  # level 6 has no format of its own
             assert json.loads(before[0])["format"] == expected
-        with connect(variables, space_id=space_id, api_key=key) as rs:
-            check_contents(rs, written, is_imported=True)
+        if written.level >= 8:
+            fields = {name for line in after for name in json.loads(line)}
+            assert {"ownerStep", "unstreamed", "onFailure", "input", "undone"} <= fields
+        variables = variables | {"RUNSTATE_SPACE_ID": space_id, "RUNSTATE_API_KEY": key}
+        with connect(variables) as rs:
+            check_contents(rs, variables, written, is_imported=True)
