@@ -5,7 +5,7 @@ A cursor encodes the order value of the last row examined, so it stays valid whe
 
 from __future__ import annotations
 
-from base64 import urlsafe_b64decode, urlsafe_b64encode
+from base64 import b64decode, urlsafe_b64encode
 from binascii import Error as Base64Error
 from collections.abc import Callable, Hashable, Sequence
 from heapq import merge
@@ -20,6 +20,8 @@ from runstate_statemachine.store.tables import Ordered, Rows
 R = TypeVar("R", bound=Record)
 EXAMINED_MAX = 10_000  # rows that one page examines, even if few of them match
 PAGE_BYTES_MAX = 4 << 20  # a page ends once the rows that it returned or decoded reach this `Table.size`
+_BASE64_DIGITS = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/"
+_TO_STANDARD_ALPHABET = bytes.maketrans(b"-_", b"+/")
 # The type allows no nesting, because a deeply nested cursor could overflow the stack.
 _orders = msgspec.msgpack.Decoder(int | str | tuple[int | str, ...])
 
@@ -89,10 +91,29 @@ def decode_cursor(cursor: str | None) -> Any:
     if cursor is None:
         return None
     try:
-        data = urlsafe_b64decode(cursor.encode("ascii") + b"=" * (-len(cursor) % 4))
-        return _orders.decode(data)
+        return _orders.decode(decode_base64(cursor))
     except (UnicodeEncodeError, Base64Error, msgspec.DecodeError) as error:
         raise ApiError(VALIDATION_FAILED, "cursor: is malformed; pass the nextCursor of the previous page") from error
+
+
+def decode_base64(text: str) -> bytes:
+    """Decode either alphabet. This skips other ASCII characters, and whatever follows the padding.
+
+    Operations take cursors too, so every node must accept the same damaged ones. Each version of Python has its own
+    rules for those, and these are the rules of 3.11, on which the released logs were written.
+    """
+    digits = bytearray()
+    pads = 0
+    for byte in text.encode("ascii").translate(_TO_STANDARD_ALPHABET) + b"=" * (-len(text) % 4):
+        if byte in _BASE64_DIGITS:
+            digits.append(byte)
+            pads = 0
+        elif byte == ord("="):
+            pads += 1
+            if len(digits) % 4 >= 2 and len(digits) % 4 + pads >= 4:
+                digits += b"=" * pads
+                break
+    return b64decode(digits, validate=True)
 
 
 def _comparable(left: Any, right: Any) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import binascii
 from contextlib import suppress
 from types import SimpleNamespace
 from typing import Any
@@ -12,7 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from runstate_statemachine.schema.errors import VALIDATION_FAILED, ApiError
-from runstate_statemachine.store.pagination import EXAMINED_MAX, decode_cursor, encode_cursor, page
+from runstate_statemachine.store.pagination import EXAMINED_MAX, decode_base64, decode_cursor, encode_cursor, page
 from runstate_statemachine.store.tables import Store
 from tests.statemachine.support.specimens import Specimen
 
@@ -101,3 +102,23 @@ orders = st.integers(-(2**63), 2**64 - 1) | st.text(max_size=20)
 @given(orders | st.tuples(orders, orders))
 def test_cursor_round_trips(order: Any) -> None:
     assert decode_cursor(encode_cursor(order)) == order
+
+
+@pytest.mark.parametrize(
+    ("text", "decoded"),
+    [
+        ("-_8", "fbff"),
+        ("+/8", "fbff"),
+        ("AAk=A", "0009"),
+        ("A!A!AA", "000000"),
+        ("A=k==", "02"),
+        ("AA!", None),
+        ("A", None),
+    ],
+)
+def test_damaged_cursor_is_decoded_as_in_the_released_logs(text, decoded):
+    if decoded is None:
+        with pytest.raises(binascii.Error):
+            decode_base64(text)
+    else:
+        assert decode_base64(text).hex() == decoded
