@@ -131,7 +131,7 @@ class Cluster:
         (self.directory / folder).mkdir(exist_ok=True)
         return Node(name, f"{scheme}://{HOST}:{port}", self.directory / folder / "node.toml")
 
-    def __enter__(self) -> Cluster:
+    def __enter__(self) -> "Cluster":
         return self
 
     def __exit__(
@@ -192,7 +192,7 @@ class Cluster:
         """Return the address to give `runstate member add`."""
         return self._peers[node.id]
 
-    def start(self) -> Cluster:
+    def start(self) -> "Cluster":
         """Start all nodes, bootstrap the cluster, and wait until all nodes are ready."""
         for node in self.nodes:
             node.start()
@@ -339,7 +339,7 @@ class Cluster:
         name: str = "tests",
         permissions: Sequence[str] = ("work", "resource_config", "read", "admin"),
         organization: str = "org_default",
-    ) -> Space:
+    ) -> "Space":
         """Create a space with an API key."""
         body = {"name": name, "organizationId": organization}
         made = _success(self.nodes[0].operator_call("POST", "/spaces", body))

@@ -59,7 +59,7 @@ class LocalCluster:
         environment: The variables that configure an SDK for this cluster.
     """
 
-    def __init__(self, process: subprocess.Popen[bytes], data: Path, nodes: Sequence[Node]) -> None:
+    def __init__(self, process: "subprocess.Popen[bytes]", data: Path, nodes: Sequence[Node]) -> None:
         self._process = process
         self.data = data
         self.nodes = nodes

@@ -40,7 +40,7 @@ class PortBlock:
     def close(self) -> None:
         self._guard.close()
 
-    def __enter__(self) -> PortBlock:
+    def __enter__(self) -> "PortBlock":
         return self
 
     def __exit__(

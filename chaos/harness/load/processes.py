@@ -58,7 +58,7 @@ class Load:
         ]
         space.cluster.programs += self.programs
 
-    def __enter__(self) -> Load:
+    def __enter__(self) -> "Load":
         return self
 
     def __exit__(

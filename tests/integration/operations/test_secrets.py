@@ -6,6 +6,7 @@ All traffic here uses TLS, so this file also tests the released clients over HTT
 import json
 import os
 import secrets
+import ssl
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
@@ -133,7 +134,7 @@ def test_secrets_never_appear_in_output_or_files(cluster: Cluster, space: Space,
     page = ""
     for node in cluster.nodes:
         asked = Request(f"{node.url}/metrics", headers={"Authorization": f"Bearer {METRICS_KEY}"})
-        with urlopen(asked, timeout=20) as answer:
+        with urlopen(asked, timeout=20, context=ssl.create_default_context()) as answer:
             page += answer.read().decode()
     assert "runstate_https_certificate_expires_seconds" in page
     events = json.dumps(space.do(cluster.nodes[0], "GET", "/events?limit=1000"))

@@ -144,6 +144,7 @@ def test_an_sdk_that_an_older_server_overwrote_is_reported(
     servers_file = f"runstate_bundled/{file}" if server_is_upgraded else file
     for name, owned in (("runstate_cluster_sdk", file), ("runstate_cluster", servers_file)):
         (tmp_path / f"{name}-0.1.0.dist-info").mkdir()
+        (tmp_path / f"{name}-0.1.0.dist-info/METADATA").write_text(f"Name: {name}\nVersion: 0.1.0\n")
         (tmp_path / f"{name}-0.1.0.dist-info/RECORD").write_text(f"{owned},,\n")
     (tmp_path / servers_file).parent.mkdir(parents=True)
     (tmp_path / servers_file).touch()

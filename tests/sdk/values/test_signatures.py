@@ -102,7 +102,7 @@ def test_local_classes_resolve_even_if_defined_later_by_a_function_that_has_retu
 
 PROGRAM = """
 from __future__ import annotations
-import dataclasses, datetime, enum, typing
+import dataclasses, datetime, enum, sys, typing
 from runstate._values.codec import result_codec
 
 class Event(typing.TypedDict):

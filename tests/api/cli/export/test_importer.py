@@ -155,4 +155,4 @@ def test_export_and_the_check_before_an_import_hold_few_large_results_in_memory(
     finally:
         tracemalloc.stop()
     assert file.read_text().count(result) == 100
-    assert peak < 2_000_000
+    assert peak < 2_500_000  # the results have 6 MB

@@ -29,7 +29,8 @@ LINUX_ONLY = {
 for module, names in LINUX_ONLY.items():
     for name in names.split():
         vars(module).pop(name, None)
-del sys.modules["selectors"]  # it has already chosen epoll
+os.process_cpu_count = os.cpu_count
+sys.modules.pop("selectors", None)  # it may already have chosen epoll
 
 _fsync, _fcntl, _setrlimit = os.fsync, fcntl.fcntl, resource.setrlimit
 
