@@ -1,4 +1,4 @@
-"""Follow "Encrypt backups" in SECURITY.md with the real age: a node encrypts its backup, and another cluster restores it."""
+"""Follow "Encrypt backups" in SECURITY.md with the real age, and restore the backup to another cluster."""
 
 import shutil
 import tomllib
