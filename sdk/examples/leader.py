@@ -60,6 +60,7 @@ def main() -> None:
                     print(f"line {number}: {ME} is the leader, term {lease.generation}", flush=True)
         except (Deposed, runstate.LeaseLostError) as error:
             print(f"{ME} lost leadership: {error}", flush=True)
+    ledger.close()
 
 
 if __name__ == "__main__":

@@ -10,6 +10,7 @@ class Order(BaseModel):
     cart: str = "nothing"
 
 
+@pytest.mark.filterwarnings("ignore:'asyncio.iscoroutinefunction' is deprecated")  # LlamaIndex calls it
 @pytest.mark.parametrize("ignore", [(), ["ctx"]], ids=["plain", "ignored"])
 @pytest.mark.parametrize("is_typed", [False, True], ids=["untyped", "typed"])
 def test_a_step_that_writes_to_the_state_of_a_workflow_is_reported(caplog, monkeypatch, loop, is_typed, ignore):
