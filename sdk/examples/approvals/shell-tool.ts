@@ -16,4 +16,4 @@ async function runCommand({ command }: { command: string }): Promise<string> {
 export const shell = runstate.step(runCommand, { name: 'shell' });
 
 // The handler stands for a model that calls the tool.
-export const code = runstate.agent<string, string>('coders', () => shell({ command: 'echo hello' }));
+export const code = runstate.agent<string, Promise<string>>('coders', () => shell({ command: 'echo hello' }));
