@@ -122,7 +122,7 @@ def test_paused_leader_is_fenced_out(start: Start, tmp_path: Path) -> None:
     eventually(lambda: "is the leader, term" in other.output(), what=other.log_tail)
     sleeper.resume()
     assert re.search(r"lost leadership: term \d+ is over", said(sleeper, other, warns=["claim 'leader' was lost"]))
-    with sqlite3.connect(path) as ledger:
+    with closing(sqlite3.connect(path)) as ledger:
         terms = [fence for (fence,) in ledger.execute("SELECT fence FROM lines ORDER BY number")]
     assert len(terms) >= 24
     assert terms == sorted(terms)
