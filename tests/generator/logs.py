@@ -108,7 +108,7 @@ def _is_harmless(warning, trace, agent):
     if "has stopped a branch before" in warning:  # a step has failed, or its caller has given up
         nodes = list(walk_own(agent))
         return any(map(may_leave_branches, nodes)) or any(
-            (is_step(node) and "parallel" in kinds_in(node)) or (node["kind"] == "race" and node["in_step"])
+            (is_step(node) and kinds_in(node) & {"parallel", "race"}) or (node["kind"] == "race" and node["in_step"])
             for node in nodes
         )
     if "cannot pause, because its code holds" in warning:  # another branch has the slot, and does unrecorded work
