@@ -36,7 +36,10 @@ EXEMPT = {
     "primitives/budgets/spending_periods.py: _remedy, level 4": "error text",
     "primitives/budgets/state.py: ceiling, level 2": "below it, only assertions use the ceiling",
     "primitives/claims/state.py: _on_head_changed, level 2": "below it, a key with waiters has a record",
+    "primitives/groups/retrying.py: reopen, level 8": "below it, no group is discarded",
+    "primitives/histories/waits.py: is_withdrawn_by_worker, level 8": "queries, and the reason in an error",
     "primitives/queues/operations/cancellation_handlers.py: cancellations, level 4": "a query",
+    "primitives/tasks/hooks.py: starts_over, level 8": "below it, there is no hook and no undone history",
     "primitives/timers/handlers.py: _require_same, level 3": "error text",
     "tenancy/spaces.py: _full, level 3": "error text",
     # These change results, but only at 256 MiB and at 250,000 records. A unit test lowers each limit instead.

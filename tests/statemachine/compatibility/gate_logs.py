@@ -6,13 +6,16 @@ A scenario runs at a level below its gate's, and asserts the old behaviour. Afte
 
 from __future__ import annotations
 
+from itertools import count
 from typing import Any
 
 from runstate_statemachine.idempotency.state import RESPONSES
+from runstate_statemachine.machine import BUSY_WORK
 from runstate_statemachine.primitives.budgets.spending import BY_TAG, IDLE_VALUES
 from runstate_statemachine.primitives.groups.notifications import NOTIFICATIONS
 from runstate_statemachine.primitives.job_waits.state import ENDED
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
+from runstate_statemachine.primitives.streams.state import STREAMS
 from runstate_statemachine.primitives.tasks.waking import PROGRESS
 from runstate_statemachine.runs.tombstones import TOMBSTONES
 from runstate_statemachine.schema.types import time_text
@@ -59,6 +62,11 @@ class Scene:
         batches = [[{"taskKey": f"idle {batch} {number}"} for number in range(256)] for batch in range(9)]
         bulk = [self.driver.operation("tasks.submit-many", **idle, tasks=tasks) for tasks in batches]
         return self.driver.apply([*bulk, self.driver.operation(name, **arguments)])[-1]
+
+    def in_busy_entry(self, name: str, /, **arguments: Any) -> Result:
+        """Apply an operation in an entry that defers long searches. From level 4, bulk work stops before that."""
+        creations = [self.driver.operation("scopes.create") for _ in range(BUSY_WORK)]
+        return self.driver.apply([*creations, self.driver.operation(name, **arguments)])[-1]
 
 
 def stored_response_keeps_a_large_payload(scene: Scene) -> None:
@@ -211,6 +219,58 @@ def expired_run_leaves_no_tombstone_for_its_older_events(scene: Scene) -> None:
     assert child not in scene.driver.first.store.rows(TOMBSTONES)
 
 
+def fail_children(family: Family, children: int) -> str:
+    """Return a lead whose children have failed."""
+    lead = family.start("lead")
+    for number in range(children):
+        family.fail(family.start(str(number), input=1, parent_id=lead))
+    return lead
+
+
+def bulk_retry_does_not_look_at_parents(scene: Scene) -> None:
+    family = Family(scene.driver)
+    family.complete(fail_children(family, 10))
+    retried = scene.in_busy_entry("tasks.retry-many", scope_id=family.run, limit=100)
+    assert retried.status == 200
+    assert "orphans" not in retried.body
+
+
+def repeated_submission_does_not_look_at_its_parent(scene: Scene) -> None:
+    """Those lookups would make the entry busy, which would then defer the retry."""
+    family = Family(scene.driver)
+    lead = fail_children(family, 20)
+    tasks = [{"taskKey": f"again {number}", "parentId": lead} for number in range(256)]
+    scene.do("tasks.submit-many", **scene.where, tasks=tasks)
+    repeats = [scene.driver.operation("tasks.submit-many", **scene.where, tasks=tasks) for _ in range(13)]
+    retry = scene.driver.operation("tasks.retry-many", scope_id=family.run, limit=100)
+    assert scene.driver.apply([*repeats, retry])[-1].status == 200
+
+
+def answer_does_not_look_for_a_discarded_step(scene: Scene) -> None:
+    family = Family(scene.driver)
+    task = family.start("lead")
+    for key in "abcdef":
+        _, (task,) = family.gather(task, key, cancel_with_owner=True)
+    family.ask_for(task, "approval")
+    assert scene.in_busy_entry("tasks.send", task_id=task, topic="approval", step=1, data=True).status < 300
+
+
+def full_stream_passes_on_no_question(scene: Scene) -> None:
+    family = Family(scene.driver)
+    lead = family.start("lead")
+    delivery = family.deliveries[family.start("member", parent_id=lead)]
+    for number in count(1):
+        stream = {"first": number, "pieces": [{"key": "a", "text": "x" * 30_000}]}
+        write = {"messageId": delivery["message_id"], "token": delivery["token"], "stream": stream}
+        if scene.do("streams.append", writes=[write])["outcomes"] == ["full"]:
+            break
+    wait = {"number": 1, "kind": "wait", "name": "qst_1", "question": "May I?", "body": ""}
+    stream = {"first": number + 1, "pieces": []}
+    scene.do("messages.append-steps", format=1, records=[wait], stream=stream, **delivery)
+    streams = scene.driver.first.store.rows(STREAMS).all()
+    assert "question" not in [part.kind for each in streams for part in each.tail.parts]
+
+
 SCENARIOS = {
     1: [stored_response_keeps_a_large_payload],
     2: [retry_ignores_the_generations_of_purged_keys],
@@ -229,6 +289,12 @@ SCENARIOS = {
         any_worker_receives_a_message_that_looks_stored,
         retry_notes_no_progress_for_a_paused_lead,
         expired_run_leaves_no_tombstone_for_its_older_events,
+    ],
+    7: [
+        bulk_retry_does_not_look_at_parents,
+        repeated_submission_does_not_look_at_its_parent,
+        answer_does_not_look_for_a_discarded_step,
+        full_stream_passes_on_no_question,
     ],
 }
 
