@@ -96,6 +96,8 @@ async def ask(question: str) -> str:
 
 
 if FRAMEWORK == "LangGraph":
+    # LangChain fills a cache at a model's first call, which can fail the first call of another thread.
+    recipe.model.generate([])
     recipe.refund = recipe.tool(refund)
     recipe.agent = recipe.build_agent()
 else:

@@ -136,6 +136,7 @@ def test_three_approvals_are_independent_in_any_order_and_through_a_kill(server,
     victim = start_worker("victim")
     victim.wait_for("started", len(jobs))
     wait_until_paused(jobs)
+    assert_quiet(victim.output(), MOCK_HOST)  # first, because a warning would explain a failure of the next two
     assert [sorted(reported(victim, "asked", job)) for job in jobs] == [ORDERS] * len(jobs)
     assert len(victim.reports("started")) == len(jobs)
 
