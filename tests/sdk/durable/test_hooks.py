@@ -14,7 +14,7 @@ from runstate import ConfigError, ConflictError, NonRetryableError, TaskFailedEr
 from runstate._operations.durable.state import routines
 from runstate._runtime.loop import run_sync
 from runstate._runtime.timestamps import from_rfc3339
-from tests.sdk.durable.scene import wait_for
+from tests.sdk.durable.scene import until, wait_for
 from tests.sdk.support.workers import serving
 
 pytestmark = pytest.mark.usefixtures("short_timers")
@@ -156,8 +156,78 @@ def test_hook_waits_for_a_step_that_outlasts_its_attempt(server, client, name, e
     assert order == ["started", "reserved", "hook: started"]
 
 
+@pytest.mark.parametrize("join", ["gather", "task group"])
+def test_each_customers_hook_waits_for_its_own_step_beside_a_failed_branch(client, name, join):
+    orders = {"Acme": [], "Globex": []}
+    may_return = {customer: threading.Event() for customer in orders}
+
+    @step
+    async def reserve(customer):
+        orders[customer].append("started")
+        await until(may_return[customer].is_set)
+        orders[customer].append("reserved")
+
+    async def fail(customer):
+        await until(lambda: orders[customer])
+        raise ValueError("no room")
+
+    async def book(customer):
+        try:
+            if join == "gather":
+                await asyncio.gather(reserve(customer), fail(customer))
+            else:
+                async with asyncio.TaskGroup() as group:
+                    group.create_task(reserve(customer))
+                    group.create_task(fail(customer))
+        finally:
+            orders[customer].append("raised")
+
+    queue = client.agent(name, book, attempts=1)
+    queue.on_failure(lambda failure: orders[failure.input].append("hook"), undo=True)
+    with serving(client):
+        for customer in orders:
+            queue.send(customer)
+        wait_for(lambda: all("raised" in order for order in orders.values()))
+        for customer, order in orders.items():
+            may_return[customer].set()
+            wait_for(lambda order=order: "hook" in order)
+    assert list(orders.values()) == [["started", "raised", "reserved", "hook"]] * 2
+
+
 @pytest.mark.parametrize("undo", [False, True])
-def test_async_step_that_hangs_is_cancelled_once_no_undo_waits_for_it(client, name, monkeypatch, undo):
+@pytest.mark.parametrize("kind", ["sync", "thread"])
+def test_worker_warns_if_a_handlers_own_loop_cancels_a_step_that_an_undo_should_wait_for(
+    client, name, caplog, kind, undo
+):
+    started = []
+
+    @step
+    async def reserve():
+        started.append(True)
+        await asyncio.Event().wait()
+
+    async def fail():
+        await until(lambda: started)
+        raise ValueError("no room")
+
+    async def branches():
+        await asyncio.gather(reserve(), fail())
+
+    def book(_):
+        asyncio.run(branches())
+
+    async def book_in_thread(flight):
+        await asyncio.to_thread(book, flight)
+
+    queue = client.agent(name, book if kind == "sync" else book_in_thread, attempts=1)
+    queue.on_failure(lambda _: None, undo=undo)
+    with serving(client), pytest.raises(TaskFailedError, match="no room"):
+        queue.send("LH 400").result(HANG_SECONDS)
+    assert ("has cancelled step 'reserve' in an event loop of its own" in caplog.text) == undo
+
+
+@pytest.mark.parametrize("undo", [False, True])
+def test_async_step_that_hangs_is_cancelled_once_no_undo_waits_for_it(client, name, monkeypatch, caplog, undo):
     if undo:
         monkeypatch.setattr(routines, "HOLD_SECONDS_MAX", 0.1)
     order = []
@@ -181,6 +251,7 @@ def test_async_step_that_hangs_is_cancelled_once_no_undo_waits_for_it(client, na
         job.cancel()
         wait_for(lambda: len(order) == 3)
     assert order == ["started", "cancelled", "hook"]
+    assert "event loop of its own" not in caplog.text
 
 
 def test_divergence_says_that_a_retry_after_the_undo_starts_over(client, name):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import itertools
 import json
 import logging
@@ -22,6 +23,7 @@ from runstate._operations.durable.state.routines import Routine
 from runstate._operations.durable.state.step_keys import key_fields, step_key
 from runstate._operations.durable.tries import after_error, ends_attempt, is_final, run_function
 from runstate._operations.durable.warnings.divergence import Made, describe
+from runstate._runtime.reporting import report
 from runstate.errors import DivergedError, NonRetryableError, StoppedError
 from runstate.keys import canonical_json, hash_args
 
@@ -155,6 +157,8 @@ async def _own_error(
     is_failure = routine.has_raised and not (ends_attempt(error) or call.execution.check)
     if routine.is_cut_short and not is_failure:
         raise call.interrupt() from None
+    if isinstance(error, asyncio.CancelledError):
+        _warn_if_loop_is_closing(routine)
     if not isinstance(error, Exception):
         raise error
     if call.execution.job.has_ended:  # which may be the cause, so the log must not blame the step
@@ -174,6 +178,20 @@ async def _own_error(
         await inner.discard_tails()
         raise call.interrupt(error) from None
     return error
+
+
+def _warn_if_loop_is_closing(step: Routine) -> None:
+    """Report a cancelled step that an undo should wait for. The SDK cannot keep the program's own loop open."""
+    execution = step.execution
+    if not execution.settings.has_undo or step.task is None or not step.task.cancelling():
+        return
+    *_, handler = step.lineage()
+    if handler.task is None or handler.task.get_loop() is not step.task.get_loop():
+        report(
+            f"job {execution.task_id} has cancelled step {step.name!r} in an event loop of its own, as `asyncio.run` "
+            "does when it ends. A request that the step has sent can take effect after the queue's hook has undone "
+            "the job. Define the handler with `async def`, and await the step there."
+        )
 
 
 async def _succeed(call: DurableCall, inner: DurableCall, step: Step, start: Record, value: Any) -> Record:
