@@ -182,4 +182,8 @@ PAST_FAULTS = {
         "effect(part='steady'), streams=True)",
         "--seed 300025 --incident cancel-any@9 --incident cancel@20 --incident deploy@28 --incident deploy@29",
     ),
+    "cancelled_job_warns_of_a_pause": (
+        "agent(step(parallel(ask(), checked_stream())))",
+        "--style bare-branches --incident cancel-any@4",
+    ),
 }

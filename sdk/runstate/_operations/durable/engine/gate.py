@@ -186,7 +186,7 @@ def _warn_if_left_behind(call: DurableCall) -> None:
     execution = call.execution
     routine = call.routine
     made = call.made
-    if made is None or not execution.end.is_pausing or execution.job.has_ended:
+    if made is None or not execution.end.is_pausing:
         return
     if routine.is_left:
         is_late = made.kind != "model" and sys.exc_info()[1] is None

@@ -6,7 +6,7 @@ This module does no I/O and reads no clock. `sdk/fixtures/attempt-ends.json` spe
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import IntEnum, auto
 from typing import Any, Literal
@@ -80,8 +80,11 @@ class AttemptEnd:
         targets: Those of the decision that `settle` has got.
     """
 
-    def __init__(self, *, may_restart: bool) -> None:
-        """`may_restart` says whether the queue allows the job to start again although it has no message."""
+    def __init__(self, *, may_restart: bool, is_lost: Callable[[], bool] = lambda: False) -> None:
+        """`may_restart` says whether the queue allows the job to start again although it has no message.
+
+        `is_lost` returns whether the attempt was ended from outside, so that it can no longer pause.
+        """
         self.closed = Flag()
         self.interrupt: BaseException | None = None
         self.restart: Restart | None = None
@@ -89,6 +92,7 @@ class AttemptEnd:
         self.has_succeeded = False
         self.targets: Sequence[Target] | None = None
         self._may_restart = may_restart
+        self._is_lost = is_lost
         self._lock = _native.Lock()
         self._pauses: dict[Pause, None] = {}
         self._deadlines: dict[object, float] = {}
@@ -114,7 +118,7 @@ class AttemptEnd:
     @property
     def is_pausing(self) -> bool:
         """Whether the attempt ends only because of its waits."""
-        return bool(self._pauses) and self.interrupt is None and self.handler != "failed"
+        return bool(self._pauses) and self.interrupt is None and self.handler != "failed" and not self._is_lost()
 
     @property
     def is_postponed(self) -> bool:

@@ -219,7 +219,7 @@ class Execution:
         self.stopping = stopping
         self.check = check
         self.backoff_seconds = backoff_seconds
-        self.end = AttemptEnd(may_restart=settings.pause_seconds is not None)
+        self.end = AttemptEnd(may_restart=settings.pause_seconds is not None, is_lost=lambda: job.has_ended)
         self.idle_restarts = 0
         self.unanswered = False
         self.has_model_failed = False
