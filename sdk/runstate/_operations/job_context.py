@@ -106,7 +106,6 @@ class JobContext:
         other_waits: The number of its calls that wait for something other than jobs, such as a timer.
         fails_at_cap: Whether its queue has `fail_at_cap=True`.
         streams: Whether its queue has `stream=True`.
-        is_agent: Whether its queue is defined with `agent`.
         remedy: What the job's error should add if the handler's own error fails the attempt, or "".
     """
 
@@ -122,7 +121,6 @@ class JobContext:
         self.other_waits = 0
         self.fails_at_cap = False
         self.streams = False
-        self.is_agent = False
         self.remedy = ""
         self._slots = slots
         self._refused: set[Lease] = set()

@@ -6,7 +6,6 @@ from collections.abc import Mapping
 from typing import Any, TypedDict, cast
 
 from runstate._operations.billing.budgets import amount_field
-from runstate._operations.billing.double_charges import warn_if_metered
 from runstate._runtime import money
 from runstate._runtime.loop import run_async, run_sync
 from runstate._session.session import Space
@@ -73,7 +72,6 @@ class _Reservation:
             body["final"] = True
         body |= await amount_field(self._space, self._budget, exact)
         settled = await self._post("settle", body)
-        warn_if_metered(self._space, self._budget["name"])
         self.reserved_minor, self._reserved = settled["remainingMinor"], settled["remaining"]
         return cast(Settled, settled)
 

@@ -11,7 +11,6 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 
 from runstate import _native
-from runstate._operations.billing.double_charges import note_further_charge
 from runstate._operations.billing.holds import Hold, acquire_hold
 from runstate._operations.billing.refusals import note_refusal
 from runstate._operations.durable.state.routines import ROUTINE
@@ -27,7 +26,6 @@ from runstate.errors import AuthError, BudgetExceededError, ConfigError, NotFoun
 from runstate.llm import pauses
 from runstate.llm.bypass import BypassCheck
 from runstate.llm.estimates import Estimator
-from runstate.llm.further import Further, find_obstacle
 from runstate.llm.limits import SHARED_COOLDOWN, Limit, Limits
 from runstate.llm.prices import Price, Prices
 from runstate.llm.settlements import Fields, Terms, units
@@ -67,11 +65,6 @@ class Account:
             self.warned.add(key)
             report(f"{self.label}: {message}")
 
-    def lacks_price(self, demand: Demand) -> bool:
-        """Return whether a call would be refused because its model has no price."""
-        has_budget = any(limit.option == "budget" for limit in self.limits.of(demand.model))
-        return has_budget and self.prices is not None and not self.prices.has_price(demand)
-
     def warn_if_unrecorded(self, what: str, alternative: str = "") -> None:
         """Warn if a durable job makes a call that its history cannot record, unless a step's result covers it.
 
@@ -96,7 +89,6 @@ class Ticket:
         outcome: What the call is charged if it ends now.
         partial: Returns what the response has shown, if it is a stream that has not reached its end.
         background: The provider finishes the call whatever its caller does.
-        further: Which rules apply if the call goes to a further server, and otherwise None.
         is_recorded: A durable job records the response. The settlement of a whole one waits for `send_postponed`.
         idle_since: When the response was last read, by `clock.monotonic`, or None while the caller waits for it.
         reading_loop: The event loop that reads the response. While it runs, the response is not idle.
@@ -115,7 +107,6 @@ class Ticket:
         self.outcome = UNKNOWN
         self.partial: Callable[[], PartialUsage | None] | None = None
         self.background = self.is_recorded = False
-        self.further: Further | None = None
         self.idle_since: float | None = None
         self.reading_loop: asyncio.AbstractEventLoop | None = None
         self.pause_until = 0.0
@@ -271,9 +262,6 @@ class Ticket:
             raise
         if self.account.bypass is not None:
             self.account.bypass.note_call(space, self.demand.model, self._of("budgets"))
-        if self.further and self.demand.server:
-            for limit in self._of("budgets"):
-                note_further_charge(space, limit.name, self.demand.server)
         self._settle_if_idle()
 
     def _with_remedy(self, error: BudgetExceededError) -> BudgetExceededError:
@@ -301,20 +289,7 @@ class Ticket:
         self._limits = [await self._cooldown(limit) if limit.option == "cooldown" else limit for limit in declared]
         if self.account.separates_pauses and self.demand.server is not None and (keys := await self._pause_keys()):
             self._limits = pauses.with_keys(self._limits, keys)
-        if self.further == "lenient":
-            await self._omit_obstacles()
         return [await self._declare_limit(limit) for limit in self._limits]
-
-    async def _omit_obstacles(self) -> None:
-        """Go without the limits that the caller cannot meet, and warn of each."""
-        for limit in list(self._limits):
-            if obstacle := await find_obstacle(self._run, limit, await self._declare_limit(limit)):
-                remedy = "To enforce it, pass that server's URL to instrument()"
-                message = f"some model calls to {self.demand.server} bypass {obstacle}. {remedy}."
-                self.account.warn_once(message, message)
-                self._limits.remove(limit)
-        if not self._of("budgets"):
-            self._prices = None
 
     async def _pause_keys(self) -> list[Limit]:
         """Return the keys that carry the call's pauses, or none if the API key may not create their quotas."""

@@ -35,8 +35,7 @@ VARIABLES = (
     "OPENAI_BASE_URL",
     "OPENAI_API_BASE",
 )
-# SDK 0.4.0 let the calls to these pass. They are metered in a way that refuses no call that worked there, and that lets
-# its jobs resume, so they are not part of a `Coverage`.
+# A history before format 4 lacks the calls to these, so they are not part of a `Coverage`.
 _FURTHER_HOST = re.compile(
     r"[\w-]+\.cognitiveservices\.azure\.com|mtls-\w+\.api\.openai\.com"
     r"|(claude|aiplatform\.\w+\.rep)\.googleapis\.com"

@@ -83,7 +83,7 @@ class JobSending(_ImplicitStep[T]):
 
     run: Run
     request: Callable[[Run, str], Coroutine[Any, Any, T]]
-    find: Callable[[Run, Routine, T], Coroutine[Any, Any, T]]
+    find: Callable[[Run, T], Coroutine[Any, Any, T]]
 
     def _request(self) -> Coroutine[Any, Any, T]:
         return self.request(self.run, "")
@@ -97,7 +97,7 @@ class JobSending(_ImplicitStep[T]):
             )
 
         async def find(recorded: T) -> T:
-            return await self.find(await placement.find(), routine, recorded)
+            return await self.find(await placement.find(), recorded)
 
         return Step(
             self.name,

@@ -96,10 +96,7 @@ def refuse_wait(verb: str, message: str) -> ConfigError:
         owner = None if (submitter := _SUBMITTER.get()) is None else submitter()
         cause = f"{verb} was called in a thread pool, whose threads belong to no job. To change that, {_POOL_REMEDY}."
     if owner is not None and owner in running:
-        if owner.store.is_agent:
-            owner.end.stop(NonRetryableError(cause))
-        else:
-            report(f"job {owner.task_id} may continue without its answer: {cause}")
+        owner.end.stop(NonRetryableError(cause))
     elif job is None and running:
         report(
             f"{verb} was refused, because its caller belongs to no job. A job may now continue without its answer. "

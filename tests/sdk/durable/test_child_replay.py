@@ -10,7 +10,6 @@ import runstate
 from chaos.harness.waiting import HANG_SECONDS
 from runstate import NonRetryableError, RetryLater, TaskFailedError, step
 from runstate._operations.durable.history import store
-from runstate._operations.durable.other_jobs.inferred import child_notes
 from runstate._operations.durable.state.routines import ROUTINE
 from runstate._runtime.loop import run_sync
 from tests.sdk.durable.scene import STUCK, until, wait_for
@@ -447,30 +446,3 @@ def test_a_failure_is_replayed_although_a_step_has_moved_its_handle_to_a_retry(s
         agents.queue.job(agents.ids["draft"]).retry().result(HANG_SECONDS)
         scene.job.send("ok", True)
         assert scene.job.result(HANG_SECONDS) == ["fallback", True]
-
-
-def test_a_replay_finds_the_notes_that_an_earlier_release_wrote_under_the_id_of_a_retry(scene, agents, monkeypatch):
-    async def lead():
-        job = agents.queue.job(first_id)
-        await job.astatus()  # moves the handle to the retry
-        try:
-            draft = await job.aresult(timeout=0)
-        except runstate.TimeoutError:
-            draft = "fallback"
-        return [draft, await runstate.areceive("ok")]
-
-    agents.failing.add("slow")
-    job = agents.queue.send("slow")
-    first_id = job.id
-    leads = scene.deploy(lead)
-    with serving(scene.client):
-        wait_for(lambda: job.status().state == "failed")
-        agents.failing.clear()
-        job.retry()
-        with monkeypatch.context() as earlier_release:
-            earlier_release.setattr(child_notes.ChildNotes, "id_for", lambda self, first, latest: latest)
-            parked = leads.send("ticket")
-            wait_for(lambda: parked.status().state == "delayed")
-        agents.finish("slow")
-        parked.send("ok", True)
-        assert parked.result(HANG_SECONDS) == ["fallback", True]

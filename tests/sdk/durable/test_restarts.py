@@ -8,7 +8,7 @@ import pytest
 import runstate
 from chaos.harness.waiting import HANG_SECONDS
 from runstate import NonRetryableError, RetryLater, step
-from runstate._operations.durable.other_jobs.inferred.results import InferredResults
+from runstate._operations.durable import handlers
 from runstate._operations.durable.state import restarts
 from tests.sdk.durable.scene import until
 from tests.sdk.support.workers import serving
@@ -102,12 +102,17 @@ def test_the_failure_of_another_job_keeps_a_timeout(scene, agents):
     assert scene.effects == [None] * 3
 
 
+def restart_after_error(routine, error):
+    routine.execution.end.stop(restarts.Restart("of a bug in the SDK"))
+    return True
+
+
 def test_idle_restarts_back_off_warn_and_use_an_attempt(scene, monkeypatch, caplog):
     async def lead():
         scene.effects.append(runstate.context().attempt)
         raise ValueError("the report is too short")
 
-    monkeypatch.setattr(InferredResults, "after_error", lambda *_, **__: restarts.Restart("of a bug in the SDK"))
+    monkeypatch.setattr(handlers, "after_error", restart_after_error)
     monkeypatch.setattr(restarts, "DELAYS_SECONDS", (0, 0, 0.01))
     assert "restarted 3 times without adding to its history, most recently because of a bug" in scene.run(
         lead, attempts=2
@@ -124,7 +129,7 @@ def test_a_restart_after_progress_is_not_counted(scene, monkeypatch, caplog):
         if len(scene.effects) < 8:
             raise ValueError("not yet")
 
-    monkeypatch.setattr(InferredResults, "after_error", lambda *_, **__: restarts.Restart("of a bug in the SDK"))
+    monkeypatch.setattr(handlers, "after_error", restart_after_error)
     monkeypatch.setattr(restarts, "DELAYS_SECONDS", (0,))
     assert scene.run(lead, attempts=1) is None
     assert not caplog.messages

@@ -170,11 +170,6 @@ def reporting_to(bills: Sequence[Bill], *, block: bool = False) -> Iterator[None
             bill.ended = True
 
 
-def is_under_budget() -> bool:
-    """Return whether the caller runs under `budget`, or in a job that is charged to a budget."""
-    return any(type(bill) is Bill and not bill.ended for bill in _enclosing.get())
-
-
 def note_paused() -> None:
     """Note that the calls which enclose this one stop between two pieces of work, so their costs are known."""
     for bill in _enclosing.get():

@@ -78,7 +78,7 @@ class Check:
         delivery = _NoDelivery(space, message, self._lease)
         self.job = JobContext(delivery, delivery, set())
         build = space.session.config.build
-        self.store = Store(self.job, settings.version, None, build=build, is_agent=settings.is_agent, read_only=True)
+        self.store = Store(self.job, settings.version, None, build=build, read_only=True)
         self._settings = settings
         self._refused: str | None = None
 

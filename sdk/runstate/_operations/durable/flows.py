@@ -18,7 +18,7 @@ from runstate._operations.durable.engine.calls import DurableCall
 from runstate._operations.durable.history import exceptions
 from runstate._operations.durable.history.content import shorten
 from runstate._operations.durable.history.rules import Record
-from runstate._operations.durable.other_jobs.results import open_results
+from runstate._operations.durable.other_jobs.recorded_results import RecordedResults
 from runstate._operations.durable.state.routines import Routine
 from runstate._operations.durable.state.step_keys import key_fields, step_key
 from runstate._operations.durable.tries import after_error, ends_attempt, is_final, run_function
@@ -123,7 +123,7 @@ async def _run(call: DurableCall, step: Step, body: dict[str, Any]) -> tuple[Rec
         return await _end(call, start, {"value": "null"}), None
     key = step_key(call.store.id, start)
     for tries in itertools.count(1):
-        routine = Routine(call.execution, open_results, call.routine, start.number, step.name, key, call.abandoned)
+        routine = Routine(call.execution, RecordedResults, call.routine, start.number, step.name, key, call.abandoned)
         inner = DurableCall(routine, blocking=call.blocking)
         try:
             value = await run_function(inner, lambda: step.function(key))
@@ -225,7 +225,7 @@ async def _fail(call: DurableCall, inner: DurableCall, step: Step, start: Record
     if is_listed:  # the rebuilt error may lack the class that `non_retryable` lists
         body["listed"] = True
     # A Stop button ends the run, which a step can notice before its job has lost its lease.
-    is_on_purpose = step.is_pause(error) or (call.store.is_agent and isinstance(error, StoppedError))
+    is_on_purpose = step.is_pause(error) or isinstance(error, StoppedError)
     return await _end(call, start, body, logging.INFO if is_on_purpose else logging.WARNING)
 
 

@@ -13,7 +13,7 @@ from runstate._operations.durable.engine import early_errors
 from runstate._operations.durable.engine.calls import DurableCall, Interrupted
 from runstate._operations.durable.history.rules import HANDLER, STARTS, Record
 from runstate._operations.durable.other_jobs import job_waits
-from runstate._operations.durable.other_jobs.results import open_results
+from runstate._operations.durable.other_jobs.recorded_results import RecordedResults
 from runstate._operations.durable.state import restarts
 from runstate._operations.durable.state.attempt_end import HandlerEnd, Phase
 from runstate._operations.durable.state.identity import next_try, report_try
@@ -29,7 +29,7 @@ T = TypeVar("T")
 
 async def run_handler(execution: Execution, handler: Callable[[], Awaitable[T]], *, blocking: bool) -> T:
     """Run a handler from its first line. Return its result, or raise what the attempt ends with."""
-    call = DurableCall(Routine(execution, open_results), blocking=blocking)
+    call = DurableCall(Routine(execution, RecordedResults), blocking=blocking)
     work = run_function(call, handler)
     RUNNING.add(execution)
     execution.job.resources.clear()  # a pause releases those of the queue
@@ -62,7 +62,6 @@ async def _result_stands(call: DurableCall) -> bool:
     if execution.end.phase is Phase.OPEN and not execution.check:
         try:
             with call.store.lock:
-                call.routine.results.note_progress()
                 call.routine.results.write()  # its result depends on them
         except RunstateError as full:
             execution.end.stop(full)
@@ -95,7 +94,7 @@ async def _error_stands(call: DurableCall, error: BaseException) -> bool:
     if execution.conclude() is not None:
         return False
     # The handler's error is not recorded, so it needs a restart only if another version may follow.
-    if unread is not None and not routine.results.is_on_trial() and next_try(execution) is not None:
+    if unread is not None and next_try(execution) is not None:
         with suppress(Interrupted):
             await early_errors.restart_after(call, error, unread)
     if execution.end.interrupt is not None or after_error(routine, error):
@@ -139,7 +138,7 @@ async def _note_failure(call: DurableCall, error: BaseException) -> None:
         return
     awaited = call.routine.replay.awaited
     replayed = (each for each in records if awaited is None or each.number < awaited.number)
-    has_final_child = call.store.is_agent and not follows_failed_job(error) and _has_handled_failed_job(records)
+    has_final_child = not follows_failed_job(error) and _has_handled_failed_job(records)
     is_typo = type(error) is NameError
     if (
         is_failure

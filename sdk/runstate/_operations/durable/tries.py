@@ -91,14 +91,13 @@ def after_error(routine: Routine, error: BaseException) -> bool:
     is_refusal = ends_attempt(error) and not isinstance(error, RetryLater)
     try:
         with execution.store.lock:
-            replacement = routine.results.after_error(error, is_refusal=is_refusal)
+            routine.results.after_error(error, is_refusal=is_refusal)
             if not ends_attempt(error):
                 passing_errors.doubt(routine, error)
     except RunstateError as full:
-        replacement = full
-    if replacement is not None:
-        execution.end.stop(replacement)
-    return replacement is not None
+        execution.end.stop(full)
+        return True
+    return False
 
 
 def _raise_if_model_has_failed(routine: Routine) -> None:
@@ -112,10 +111,4 @@ def _raise_if_model_has_failed(routine: Routine) -> None:
     who = "its handler" if routine.number == HANDLER else "a step"
     text = shorten(failure_text(failure.body), LOGGED_CHARACTERS)
     problem = f"{who} returned although its last call of model {failure.name!r} had failed ({text})"
-    if store.is_agent:
-        raise RuntimeError(f"{problem}. To go on without that answer, call another model or a step after it.")
-    store.warn_of_plain_rule(
-        "hidden model error",
-        f"may get an incomplete result, because {problem}. To fail such attempts, define its queue with "
-        "`runstate.agent`.",
-    )
+    raise RuntimeError(f"{problem}. To go on without that answer, call another model or a step after it.")

@@ -13,20 +13,15 @@ from functools import cache, partial, wraps
 from typing import Any
 from weakref import WeakSet
 
-from runstate._operations.billing.charges import is_under_budget
-from runstate._operations.durable.state.routines import ROUTINE
 from runstate._operations.durable.warnings.idle_meters import IDLE_METERS
-from runstate._operations.job_context import JOB
 from runstate._runtime.checking import is_checking, refuse_in_check
 from runstate._runtime.reporting import report_once
 from runstate.errors import ConfigError
 from runstate.llm import requests
 from runstate.llm.adapters import other_libraries
 from runstate.llm.adapters.clients import LIBRARIES
-from runstate.llm.adapters.metering import Metering, demand_of
+from runstate.llm.adapters.metering import Metering
 from runstate.llm.adapters.transports import AsyncMeteredTransport, MeteredTransport
-from runstate.llm.formats.fields import object_at, parse
-from runstate.llm.guesses import own_prices
 from runstate.llm.nesting import is_metered
 from runstate.llm.refusals import before_sending
 from runstate.llm.servers import ENDPOINTS, Coverage, Server, check_url, is_further_server
@@ -155,7 +150,7 @@ class _Interceptor:
         if request.method != "POST":
             return None
         if content and (further := _further_meter(server)) and requests.is_model_call(url.path, content):
-            return _if_priced(further, server, request)
+            return further
         cause = "instrument() does not know that server"
         remedy = "Pass it the URLs of all the servers that it should meter"
         _report_if_model_call(_expecting(server), server, url.path, content, cause, remedy)
@@ -188,32 +183,7 @@ def _further_meter(server: Server) -> Metering | None:
     metering = _instrumented.get(_DEFAULT)
     if metering is None or server in ENDPOINTS or not is_further_server(server):
         return None
-    is_lenient = _is_lenient()
-    if is_lenient and is_under_budget():  # the caller may charge the call itself
-        return None
-    refuse_unmetered = metering.refuse_unmetered and metering.refuses_missed
-    return replace(metering, refuse_unmetered=refuse_unmetered, further="lenient" if is_lenient else "enforced")
-
-
-def _is_lenient() -> bool:
-    """Return whether the caller may be written for SDK 0.4.0, which had neither agents nor `strict`."""
-    if (routine := ROUTINE.get()) is not None:
-        is_agent = routine.execution.store.is_agent
-    else:  # the work under `once` has no history
-        is_agent = (job := JOB.get()) is not None and job.is_agent
-    is_strict = any(each.refuses_missed for each in _instrumented.copy().values())
-    return not (is_agent or is_strict)
-
-
-def _if_priced(metering: Metering, server: Server, request: Any) -> Metering | None:
-    """Return the meter, unless it would refuse the call for lack of a price."""
-    api = requests.api_of(request.url.path)
-    assert api is not None
-    demand = demand_of(api, str(request.url), object_at(parse(request.content)), request.content, request.headers)
-    if not metering.account.lacks_price(demand):
-        return metering
-    _report(metering, server, f"model {demand.model!r} has no known price", f"Pass {own_prices(demand.model)}")
-    return None
+    return replace(metering, further=True)
 
 
 def _observe_other_library(server: Server, path: str, library: str, remedy: str) -> None:

@@ -13,7 +13,6 @@ from runstate.errors import ConfigError, NonRetryableError
 from runstate.llm import requests
 from runstate.llm.accounting import Account, Ticket
 from runstate.llm.formats.fields import Json
-from runstate.llm.further import Further
 from runstate.llm.guesses import remedy_for
 from runstate.llm.pauses import credential_of
 from runstate.llm.usage import Api, Demand
@@ -35,7 +34,7 @@ class Metering:
 
     Attributes:
         refuses_missed: Whether the request must be charged or refused, as under `instrument(strict=True)`.
-        further: Which rules apply if the request goes to a further server, and otherwise None.
+        further: Whether the request goes to a server whose calls a history before format 4 lacks.
     """
 
     account: Account
@@ -43,7 +42,7 @@ class Metering:
     stream_usage: bool
     refuse_unmetered: bool
     refuses_missed: bool = False
-    further: Further | None = None
+    further: bool = False
 
     def api_of(self, host: str, path: str, content: bytes | None) -> Api | None:
         """Return the API of a POST, or None if it is not metered. If that may cost money, warn or raise ConfigError."""
@@ -63,7 +62,6 @@ class Metering:
         demand = demand_of(api, url, body, content, headers)
         ticket = Ticket(self.account, demand, self._tokens(body))
         ticket.background = bool(body.get("background"))
-        ticket.further = self.further
         if not demand.model and self.account.limits.has_models():
             message = "a request that names no model, such as a stored prompt, bypasses models=; add `model` to it"
             if self.refuses_missed:

@@ -258,13 +258,6 @@ class RecordedCall:
         has_ended = response.is_closed or reader.finished or reader.failed
         if has_ended or call.routine.is_interrupted or call.execution.job.has_ended:
             return
-        if not call.store.is_agent:
-            call.store.warn_of_plain_rule(
-                "closed stream",
-                "has closed a model's stream, but the worker reads it to its end, and it is charged in full. To stop "
-                "the provider instead, define the job's queue with `runstate.agent`.",
-            )
-            return
         self._cut_after = clock.monotonic() - self._began_at
         if not call.blocking:
             self._closing = asyncio.ensure_future(response.aclose())

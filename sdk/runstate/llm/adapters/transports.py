@@ -20,7 +20,6 @@ from runstate.llm.adapters.metering import Metering
 from runstate.llm.adapters.replay import RecordedCall
 from runstate.llm.adapters.request_identity import identify
 from runstate.llm.formats.fields import object_at, parse
-from runstate.llm.further import FURTHER_FORMAT
 from runstate.llm.nesting import is_instrumented_by, sending_for
 from runstate.llm.readers import reader_for
 from runstate.llm.refusals import before_sending
@@ -44,7 +43,7 @@ class _Transport:
         warn_if_unrecorded(f"a call of {self._metering.account.label}")
         if (routine := ROUTINE.get()) is None or (api := requests.api_of(request.url.path, request.content)) is None:
             return None
-        if self._metering.further and routine.execution.store.first_format < FURTHER_FORMAT:
+        if self._metering.further and routine.execution.store.origin.lacks_further_servers:
             return None
         warn_if_late(routine.execution)
         body = object_at(parse(request.content))

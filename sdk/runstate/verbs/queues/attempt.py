@@ -93,7 +93,6 @@ class Attempt(CallHooks):
         self._received = received
         self._job = job
         job.fails_at_cap = bool(queue.settings.fail_at_cap)
-        job.is_agent = queue.settings.is_agent
         self._policy = queue.settings.retries
         self._address = address
         self._store = received.space.session.config.payload_store
@@ -112,7 +111,7 @@ class Attempt(CallHooks):
         self._durable: Execution | None = None
         if (durable := queue.settings.durable) is not None:
             build = received.space.session.config.build
-            store = Store(job, durable.version, durable.keep_ms, build=build, is_agent=durable.is_agent)
+            store = Store(job, durable.version, durable.keep_ms, build=build)
             seconds = (self._policy.backoff or DEFAULT_BACKOFF).delay(task["attempt"])
             if queue.hook_of is not None:
                 durable = replace(durable, is_hook=True)
@@ -158,7 +157,7 @@ class Attempt(CallHooks):
     def _classify(self, error: BaseException) -> Verdict:
         verdict = classify(error, non_retryable=self._policy.non_retryable, unstorable=self._unstorable)
         # Each further attempt would meet the same failure, for minutes at every level of a tree.
-        is_futile = self._durable is not None and self._durable.store.is_agent and follows_failed_job(error)
+        is_futile = self._durable is not None and follows_failed_job(error)
         return replace(verdict, job="fail") if is_futile and verdict.job == "retry" else verdict
 
     async def _run_in_thread(self, ending: Signal, threads: ReusedThreads | None) -> None:

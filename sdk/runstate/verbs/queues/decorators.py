@@ -244,11 +244,9 @@ class QueueVerbs(Verbs):
         pause_after: Duration | None = "10s",
         **options: Any,
     ) -> Any:
-        """Define a durable queue with the defaults and rules that an agent needs. Requires feature level 4.
+        """Define a durable queue with the defaults that an agent needs. Requires feature level 4.
 
-        Its jobs resume after any restart. Unlike those of `queue(durable=True)`, they keep every outcome that they have
-        acted on, fail an attempt whose last model call has failed, and stop a model whose stream they close. Its
-        `gather` raises if an input fails. A job keeps the rules with which it began.
+        It differs from `queue(durable=True)` only in its defaults.
 
         Args:
             name: The queue's name.
@@ -277,9 +275,7 @@ class QueueVerbs(Verbs):
             durable=True,
             **options,
         ).settings
-        assert settings.durable is not None
-        hook_thread_pools()
-        queue = OpenQueue(self._run, name, replace(settings, durable=replace(settings.durable, is_agent=True)))
+        queue = OpenQueue(self._run, name, replace(settings, is_agent=True))
         return queue if handler is None else with_handler(queue, handler)
 
     def serve(
@@ -479,8 +475,7 @@ def _durable_settings(
         raise ConfigError("replay_timeout: must be more than 0")
     keep_ms = None if keep is None else math.ceil(1000 * parse_delay(keep, "keep_history"))
     pause_seconds = None if pause_after is None else parse_duration(pause_after, "pause_after")
-    if thread_pools:
-        hook_thread_pools()
+    hook_thread_pools()
     return ExecutionSettings(
         seconds,
         version,

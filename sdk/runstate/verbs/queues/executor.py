@@ -29,7 +29,7 @@ class _ContextExecutor(ThreadPoolExecutor):
         routine = ROUTINE.get()
         call: Callable[[], T] = partial(function, *args, **kwargs)
         # An older history has no records of such calls, so its replay would diverge at them.
-        if routine is not None and routine.execution.store.first_format >= 3:
+        if routine is not None and not routine.execution.store.origin.lacks_executor_calls:
             call = partial(copy_context().run, call)
         try:
             return super().submit(call)

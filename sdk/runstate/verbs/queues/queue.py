@@ -24,8 +24,7 @@ from typing import TYPE_CHECKING, Any, Generic, Literal, TypedDict, TypeVar, Unp
 
 from runstate._operations.consuming.delays import parse_delay
 from runstate._operations.durable.engine import stored_values
-from runstate._operations.durable.other_jobs import children
-from runstate._operations.durable.state.routines import ROUTINE, ExecutionSettings, JobWait, Routine
+from runstate._operations.durable.state.routines import ROUTINE, ExecutionSettings, JobWait
 from runstate._operations.job_context import job_in, raise_if_attempt_ended
 from runstate._operations.lookup import OMITTED, Omitted
 from runstate._runtime import tracing, worker_loop
@@ -106,10 +105,7 @@ class Settings:
     fail_at_cap: bool | None
     outage_grace: float | None
     define_hook: Callable[[HookOf, Mapping[str, Any]], Queue[Any, Any]]
-
-    @property
-    def is_agent(self) -> bool:
-        return self.durable is not None and self.durable.is_agent
+    is_agent: bool = False  # which only changes defaults
 
 
 @dataclass(frozen=True)
@@ -473,7 +469,7 @@ class Queue(Generic[I, R]):
         has_callbacks = accept is not None or bool(progress)
         on_failure: OnFailure = "omit"
         if need is OMITTED and accept is None:
-            on_failure = "raise" if self.settings.is_agent else "omit by default"
+            on_failure = "raise" if self.settings.durable is not None else "omit by default"
         need = "all" if need is OMITTED else need
         tally = Tally(len(given), need, progress, aligned=return_exceptions, on_failure=on_failure)
         run = self._sender()
@@ -544,7 +540,7 @@ class Queue(Generic[I, R]):
 
     def _agent_task(self, input: I) -> dict[str, Any] | None:
         """Like `task`, if an agent sends the job. Its step writes a large input, so that a replay does not."""
-        if not stored_values.is_in_agent():
+        if ROUTINE.get() is None:
             return None
         key, data = self._encode(input)
         return self._fields(input, key, data, payloads.prepare(self._store, data, "the input"))
@@ -601,13 +597,12 @@ class Queue(Generic[I, R]):
         submit = functools.partial(self._submit, task, *order, failed)
         return JobSending(f"send:{self.name}", key, run, submit, functools.partial(self._find, key))
 
-    async def _find(self, key: str, run: Run, routine: Routine, recorded: list[str]) -> list[str]:
+    async def _find(self, key: str, run: Run, recorded: list[str]) -> list[str]:
         """Like `_submit`, for a job that an import has moved. If it is gone, only the history can have its result."""
         address = await self.address(run, may_have_ended=True)
         query = {"scopeId": address.run.id, "mailboxId": address.mailbox_id, "taskKey": key}
         tasks = (await run.space.request("GET", "/tasks", query=query)).body["tasks"]
         job_id = tasks[0]["id"] if tasks else f"tsk_not_imported_{recorded[0]}"
-        children.rename(routine, recorded[0], job_id, address.mailbox_id)
         return [job_id, address.mailbox_id]
 
     async def _submit(

@@ -120,9 +120,9 @@ class _QueueConsumer(Consumer):
                 source = replace(source, build=build)
             else:
                 report_once("a job that this build cannot replay still fails, until the cluster has feature level 8.")
-        feature = "agent" if durable.is_agent else "durable=True of queue"
+        feature = "agent" if self._queue.settings.is_agent else "durable=True of queue"
         await space.require_feature_level(4, f"{feature} {self._queue.name!r}")
-        if durable.is_agent and self._queue.settings.attempts is None:
+        if self._queue.settings.is_agent and self._queue.settings.attempts is None:
             await declare_agent_attempts(space, self._queue.name)
         if durable.keep_ms:
             await space.require_feature_level(5, f"keep_history= of queue {self._queue.name!r}")

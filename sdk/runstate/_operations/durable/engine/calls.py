@@ -59,7 +59,7 @@ class DurableCall:
         start: Its start, once it has one.
         gave_up_after: The seconds after which its caller has given up on it in an earlier pass, or None.
         abandoned_after: The same for this pass.
-        abandoned: Set with that, if the history can withdraw the waits in the call.
+        abandoned: Set with that, if the call has a start.
     """
 
     def __init__(self, routine: Routine, *, blocking: bool) -> None:
@@ -128,13 +128,9 @@ class DurableCall:
 
         The write continues if the caller is cancelled.
         """
-        results = self.routine.results
         try:
             with self.store.lock:
-                # A step's error is no progress, because the step may poll for what its caller has gone without.
-                if kind != "note" and not (kind == "outcome" and fields.get("failed")):
-                    results.note_progress()
-                results.write()
+                self.routine.results.write()
                 record, written = self.store.append(kind, self.routine.number, body, **fields)
         except RunstateError as error:
             raise self.interrupt(error) from None
@@ -293,7 +289,7 @@ class DurableCall:
         with self.store.lock:
             if self._new_key is not None and routine.ending is None and self.execution.check is None:
                 routine.give_ups.record(self._new_key, self.abandoned_after, by_timer=not routine.line.is_reacting())
-            if self.store.is_complete and self.start is not None and self.execution.check is None:
+            if self.start is not None and self.execution.check is None:
                 self.abandoned.set()
                 routine.cut_calls.discard(self)
                 routine.give_ups.note_orphaned(self.start)

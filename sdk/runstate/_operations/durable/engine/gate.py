@@ -115,8 +115,7 @@ def _admit(call: DurableCall) -> None:
 
 def _check_attempt(call: DurableCall) -> None:
     raise_if_timed_out_in_replay(call)
-    if call.store.is_agent:  # any other job may first tell its customer in a step, as it could with SDK 0.4.0
-        raise_if_cut_short_by_cap(call)
+    raise_if_cut_short_by_cap(call)
     if call.execution.stopping.is_set():
         raise call.interrupt(RetryLater(0))
     try:

@@ -16,7 +16,7 @@ from runstate._operations.durable.warnings.divergence import repair_advice
 def doubt(routine: Routine, error: BaseException) -> None:
     """Note the failures that may be the cause of a routine's error."""
     store = routine.execution.store
-    if not (store.is_complete and routine.has_branches):  # without branches, every later call depends on the error
+    if not routine.has_branches:  # without branches, every later call depends on the error
         return
     causes = {id(each) for each in causes_of(error, implicit=False)}
     failures = [outcome for raised, outcome in routine.errors if id(raised) in causes]

@@ -26,7 +26,7 @@ async def load_recorded(execution: Execution, *, blocking: bool) -> None:
     with store.lock:
         outcomes = store.history.records_with("stored")
         finished = {each.ends for each in (*outcomes, *store.history.records_with("value"))}
-        endings = store.history.records_with("task") if store.is_agent else []
+        endings = store.history.records_with("task")
     for outcome in outcomes:
         if outcome.parent not in finished:
             await _load(execution, store.payload_store, outcome.body["stored"], blocking=blocking)
@@ -80,7 +80,7 @@ async def receive_next(call: DurableCall, start: Record, topics: Sequence[str], 
 async def result_body(call: DurableCall, name: str, text: str) -> dict[str, Any]:
     """Return the body of a step's outcome, given its result as ASCII JSON. Raises Interrupted."""
     store = call.store
-    if not store.is_agent or store.payload_store is None or len(text) <= payloads.INLINE_BYTES:
+    if store.payload_store is None or len(text) <= payloads.INLINE_BYTES:
         return {"value": text}
     # Unlike a job's result, a step's may have a lone surrogate, for example in the error of a gather.
     content = json.dumps(json.loads(text), separators=(",", ":"), ensure_ascii=False).encode(errors="backslashreplace")
@@ -99,14 +99,8 @@ async def result_body(call: DurableCall, name: str, text: str) -> dict[str, Any]
     return {"stored": dict(upload)}
 
 
-def is_in_agent() -> bool:
-    """Return whether an agent's history records the caller's calls."""
-    routine = ROUTINE.get()
-    return routine is not None and routine.execution.store.is_agent
-
-
 def loaded_result(task: Mapping[str, Any]) -> Any:
-    """Return the JSON data of a job's result. Only for an agent, whose wait has read it from the store."""
+    """Return the JSON data of a job's result. Only for a durable job, whose wait has read it from the store."""
     routine = ROUTINE.get()
     assert routine is not None
     outcome = task["outcome"]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from runstate._operations.durable.engine.calls import DurableCall
 from runstate._operations.durable.history.rules import Record
 from runstate._operations.durable.state.builds import other_builds
-from runstate._operations.durable.state.restarts import UNFIT_RESULT, Restart
+from runstate._operations.durable.state.restarts import Restart
 from runstate._operations.durable.warnings.divergence import (
     BLOCKED_LOOP,
     CANCELLED_BEFORE,
@@ -37,8 +37,6 @@ def end_stuck_replay(call: DurableCall, awaited: Record, *, is_certain: bool) ->
     """Return what the attempt ends with. Hold the store's lock."""
     routine = call.routine
     store = call.store
-    if routine.results.restore():
-        return Restart(UNFIT_RESULT)
     if doubted := routine.replay.doubted:
         try:
             note = drop_none(keeps=[each.number for each in doubted], build=store.history.build)

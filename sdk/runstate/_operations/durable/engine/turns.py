@@ -36,12 +36,9 @@ async def wait_for_turn(call: DurableCall, record: Record | None) -> None:
             assert awaited is not None
             is_certain = call.is_own and bool(awaited.body.get("own"))
             stall = min(execution.stall_seconds, CERTAIN_STALL_SECONDS if is_certain else math.inf)
-            stall = routine.results.limit_stall(stall, is_live=record is None)
             now = execution.now()
             since = now if since is None else since
             seconds = max(since, execution.progress_at) + stall - now
-            if seconds <= 0 and routine.results.give_way():
-                continue
             if seconds <= 0:
                 raise call.interrupt(end_stuck_replay(call, awaited, is_certain=is_certain))
             turn = routine.waiting.setdefault(record, Flag())
@@ -81,7 +78,7 @@ async def play(call: DurableCall, *records: Record | None) -> None:
 def note_unexpected_timeout(call: DurableCall, what: str) -> None:
     """Call this if a caller is cancelled that got its outcome in the first run. `gate` then lets it go no further."""
     routine = call.routine
-    if call.store.is_complete and call.has_given_up and not routine.line.is_reacting():
+    if call.has_given_up and not routine.line.is_reacting():
         routine.give_ups.unexpected = routine.give_ups.unexpected or what
 
 

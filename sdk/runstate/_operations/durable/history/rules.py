@@ -23,6 +23,11 @@ _BAD_REQUEST = (400, 413, 422)  # an earlier reply may be the cause, so a retry 
 _TEMPORARY = (408, 409, 429)  # which the providers' own clients retry, like any status from 500
 
 
+def timeouts_of(job: str) -> str:
+    """Return the name under which the waits for a job that have a timeout are counted."""
+    return f"{job} with a timeout"
+
+
 @dataclass(frozen=True, eq=False)
 class Record:
     """One record of a history.
@@ -140,11 +145,6 @@ class History:
         """Return the handler's first start or model call."""
         return next((each for each in self.records_in(HANDLER) if "key" in each.body), None)
 
-    def first_format(self) -> int | None:
-        """Return the format in which it began, or None if it has no call. Workers of format 1 recorded no `job`."""
-        first = self.first_call()
-        return None if first is None else int(first.body.get("firstFormat", 2 if "job" in first.body else 1))
-
     def newest_call(self) -> Record | None:
         """Return the newest start or model call of any routine."""
         return self._newest_with("key")
@@ -158,10 +158,6 @@ class History:
 
     def _all(self) -> Iterator[Record]:
         return (each for routine in self._routines.values() for each in routine.values())
-
-    def last_receipt(self) -> int:
-        """Return the number of the newest outcome that has received a message, or 0."""
-        return max((each.number for each in self._all() if each.receives), default=0)
 
     def has_advanced_since(self, number: int) -> bool:
         """Return whether a later record is a call or an outcome, or moves the job to another version."""

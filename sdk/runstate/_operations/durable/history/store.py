@@ -21,12 +21,12 @@ from functools import partial
 from typing import Any
 
 from runstate import _native
+from runstate._operations.durable.history import upcast
 from runstate._operations.durable.history.rules import HANDLER, STARTS, History, Kind, Record
 from runstate._operations.job_context import JobContext
 from runstate._operations.streams.job_streams import JobStream
 from runstate._runtime import clock
 from runstate._runtime.loop import private_loop
-from runstate._runtime.reporting import report_once
 from runstate._runtime.timestamps import from_rfc3339
 from runstate._session.lease_renewer import FINISH_PAUSES
 from runstate._session.retry import retry
@@ -38,24 +38,7 @@ from runstate.errors import InternalError, LeaseLostError, NonRetryableError, Ru
 from runstate.keys import NAME_CHARACTERS
 from runstate.signals import Flag
 
-FORMAT = 5  # the newest that this SDK reads, in which the history of an agent begins
-COMPLETE_FORMAT = 5  # from which a history has all that its routines have seen of other jobs
-PLAIN_FORMAT = 3  # in which any other begins, so that SDK 0.4.0 can resume it
-# A worker of an earlier format would ignore these fields, and misread the job.
-FORMATS_BY_FIELD = {
-    "suffix": 2,
-    "version": 2,
-    "firstFormat": 3,
-    "shortKey": 3,
-    "ordered": 3,
-    "deadline": 3,
-    "isReference": 3,
-    "agent": 4,
-    "askedAt": 4,
-    "stored": 4,
-    "awaits": 5,
-    "misses": 5,
-}
+FORMAT = 6  # of a history that has been upcast, which a worker of 0.6.0 would misread. Any other has format 5.
 RECORDS_MAX = 10_000  # these six are the cluster's limits
 BYTES_MAX = 16 << 20
 PART_CHARACTERS = 60_000
@@ -103,12 +86,9 @@ class Store:
     Attributes:
         id: The history's ID, which retries of the job share.
         history: The records, including those that are still being written.
-        first_format: The format in which it began.
-        is_agent: Whether the job follows the rules of `agent`. Its first call decides that, or else the worker.
+        origin: What its first worker did not record.
         imported: The numbers of the records that were appended before an import.
-        children: The notes on other jobs, by their IDs.
-        imported_children: Those from before an import, whose IDs may now belong to unrelated jobs.
-        former_ids: The IDs that other jobs had before an import, by their current ones.
+        children: The endings of other jobs, by their IDs. An import changes the IDs, so it leaves none.
         is_resumed: Whether an earlier attempt has left records.
         last_loaded: The number of the last record of an earlier attempt, or 0.
         has_appended: Whether this attempt has added a record other than a note.
@@ -127,18 +107,14 @@ class Store:
         keep_ms: int | None,
         *,
         build: str | None = None,
-        is_agent: bool = False,
         read_only: bool = False,
     ) -> None:
         self.lock = _native.Lock()
         self.id = ""
         self.history = History(build=build)
-        self.first_format = FORMAT if is_agent else PLAIN_FORMAT
-        self.is_agent = is_agent
+        self.origin = upcast.Origin()
         self.imported: set[int] = set()
         self.children: dict[str, list[Record]] = {}
-        self.imported_children: dict[str, list[Record]] = {}
-        self.former_ids: dict[str, str] = {}
         self.is_resumed = self.has_appended = False
         self.last_loaded = 0
         self.has_start_note = False
@@ -147,7 +123,7 @@ class Store:
         self.keep_ms = keep_ms
         self.stream: JobStream | None = None
         self.dropped_writes, self._read_only = 0, read_only
-        self._worker_version, self._format = worker_version, 1
+        self._worker_version = worker_version
         self._job = job
         self._texts: dict[str, str] = {}  # the JSON of the values in the payload store, by their hashes
         self._has_large_result = False
@@ -179,44 +155,26 @@ class Store:
             elif heads and row["number"] == heads[-1][0]["number"] + len(heads[-1][1]):
                 heads[-1][1].append(row["body"])
         with self.lock:
+            records = []
             for row, parts in heads:
                 if (body := decode_body("".join(parts))) is None:  # its worker died between two parts
                     self._discard(range(row["number"], row["number"] + len(parts)))
                     continue
-                self._add(_record(row, body, parts))
-            self._find_format()
+                records.append(_record(row, body, parts))
+            records, self.origin = upcast.read(records, self.imported, is_half_full=self.is_half_full)
+            for record in records:
+                self._add(record)
             if start_notes := self.history.notes_in(HANDLER, "startedAt"):
                 self.has_start_note = True
                 self._started_at_ms = start_notes[0].body["startedAt"]
             elif heads:
                 self._started_at_ms = round(1000 * from_rfc3339(heads[0][0]["at"]).timestamp())
 
-    def _find_format(self) -> None:
-        """Keep the rules under which the history has begun. Before its first call, its notes on jobs show them."""
-        history = self.history
-        if (first_call := history.first_call()) is not None:
-            self.first_format = history.first_format() or self.first_format
-            self.is_agent = "agent" in first_call.body
-        elif history.records_with("awaits") or history.records_with("misses"):
-            self.first_format = COMPLETE_FORMAT
-            self.is_agent = True
-        elif history.records_with("child") or history.records_with("timeouts"):
-            self.first_format = min(self.first_format, COMPLETE_FORMAT - 1)
-
-    @property
-    def is_complete(self) -> bool:
-        """Whether a call without a record is known not to have returned."""
-        return self.first_format >= COMPLETE_FORMAT
-
     def _add(self, record: Record) -> None:
         self.history.add(record)
         self._has_large_result |= _is_large_result(record.body)
-        if "child" in record.body:
-            self._notes_on_child(record).append(record)
-
-    def _notes_on_child(self, note: Record) -> list[Record]:
-        notes = self.imported_children if note.number in self.imported else self.children
-        return notes.setdefault(note.body["child"], [])
+        if "child" in record.body and record.number not in self.imported:
+            self.children.setdefault(record.body["child"], []).append(record)
 
     def started_at_ms(self) -> int:
         """Return when the job began. The first call notes that, before any record that could depend on it."""
@@ -306,39 +264,15 @@ class Store:
 
     def require_room(self, records: int = 2, characters: int = 1_000) -> None:
         """Raise NonRetryableError unless the history can take more. The defaults are what any call needs."""
-        # Unless it is an agent, a job must not fail because of the notes on its open waits.
-        if not (self.is_agent or self._fits(records, characters)):
-            self._discard_open_notes()
         if not self._fits(records, characters):
             cause = f"it has {self._count} records of {self._bytes} bytes, and needs {characters} more"
             raise _full_error(cause, self._store_advice())
 
     def _store_advice(self) -> str:
         """Return a sentence on the payload store, if that would have saved room."""
-        if not self._has_large_result or (self.is_agent and self.payload_store is not None):
+        if not self._has_large_result or self.payload_store is not None:
             return ""
-        agent = "" if self.is_agent else "define the queue with `runstate.agent`, and "
-        return f" To keep results over 64 KiB out of a history, {agent}set a payload store with {payloads.SETTING}."
-
-    def _discard_open_notes(self) -> None:
-        if notes := [note for note in self.history.records_with("timeouts") if not note.body["timeouts"]]:
-            self.discard(notes)
-            self.warn_of_lost_notes()
-
-    def warn_of_lost_notes(self) -> None:
-        """Report, once for each job, that a replay will not learn how its waits for other jobs have ended."""
-        report_once(
-            f"the history of job {self._job.delivery.message['taskId']} is more than half full, so it no longer keeps "
-            "the timeouts, failures and order of the jobs that it waits for. A replay may see other ones. Define its "
-            "queue with `runstate.agent`, which always records them, or make each decision that depends on them inside "
-            "a step.",
-            ("half full", self._job.delivery.space.session.id, self.id),
-        )
-
-    def warn_of_plain_rule(self, topic: str, problem: str) -> None:
-        """Report, once for each queue, an outcome that `agent` would prevent. `problem` follows the job's name."""
-        delivery = self._job.delivery
-        report_once(f"job {delivery.message['taskId']} {problem}", (topic, delivery.queue_id))
+        return f" To keep results over 64 KiB out of a history, set a payload store with {payloads.SETTING}."
 
     def has_room_for(self, body: Fields) -> bool:
         characters = len(_encode(body))
@@ -357,11 +291,6 @@ class Store:
         """Whether the rest of the history is reserved for the records that a job cannot do without."""
         return 2 * self._count > RECORDS_MAX or 2 * self._bytes > BYTES_MAX
 
-    @property
-    def omits_child_notes(self) -> bool:
-        """Whether a replay will not learn how the waits for other jobs end from now on."""
-        return self.is_half_full and not self.is_agent
-
     def append(
         self, kind: Kind, parent: int, body: Fields, name: str = "", companion: Companion | None = None, **fields: Any
     ) -> tuple[Record, Flag]:
@@ -371,12 +300,11 @@ class Store:
                 job=self.job_id,
                 version=self.version if self.version > 1 else None,
                 worker=None if self._worker_version == self.version else self._worker_version,
-                firstFormat=self.first_format if self.first_format >= 3 else None,
-                agent=self.is_agent or None,
+                firstFormat=self.origin.format,
+                agent=True,
                 build=self.history.build,
             )
             body = {**body, **facts}
-            self._format = max(self._format, self.first_format if self.is_complete else 1)
         text = _encode(body)
         parts = [text[at : at + PART_CHARACTERS] for at in range(0, len(text), PART_CHARACTERS)]
         size = len(text) + (len(serialize(fields["question"])) if "question" in fields else 0)
@@ -387,7 +315,6 @@ class Store:
         rest = [{"number": head["number"] + at, "kind": "part", "body": part} for at, part in enumerate(parts) if at]
         self._last_record += len(parts)
         self.has_appended |= kind != "note"
-        self._format = max([self._format, *(FORMATS_BY_FIELD.get(each, 1) for each in body)])
         self._count = self._count + len(parts)
         self._bytes = self._bytes + size
         self._add(record := _record(head, body, parts))
@@ -396,8 +323,8 @@ class Store:
     def discard(self, records: Sequence[Record]) -> Flag:
         """Remove records, and return the flag of the write."""
         self.history.discard(records)
-        for note in (each for each in records if "child" in each.body):
-            self._notes_on_child(note).remove(note)
+        for note in (each for each in records if "child" in each.body and each.number not in self.imported):
+            self.children[note.body["child"]].remove(note)
         self._bytes -= sum(each.size for each in records)
         numbers = [each.number + at for each in records for at in range(each.continuations + 1)]
         return self._discard(numbers, [each.body["streamPart"] for each in records if "streamPart" in each.body])
@@ -405,7 +332,7 @@ class Store:
     def discard_tails(self, records: Sequence[Record]) -> Flag:
         """Like `discard`, for calls that will run again. The waits for jobs after them may depend on their outcomes."""
         self.discard(records)
-        for routine in sorted({each.parent for each in records}) if self.is_complete else ():
+        for routine in sorted({each.parent for each in records}):
             first = min(each.place for each in records if each.parent == routine)
             later = (each for each in self.history.valid_in(routine) if each.place > first)
             if numbers := [each.number for each in later if each.kind == "note" and each.takes_turn]:
@@ -500,7 +427,8 @@ class Store:
         """Send changes to the history with the stream's pieces. If those are too many, the first go ahead alone."""
         delivery = self._job.delivery
         post = partial(delivery.space.request, "POST", f"/messages/{delivery.message['id']}/steps")
-        body = {**delivery.lease.body, "format": self._format, **drop_none(keepMs=self.keep_ms)}
+        needed = FORMAT if self.origin.lacks_results else upcast.FORMAT
+        body = {**delivery.lease.body, "format": needed, **drop_none(keepMs=self.keep_ms)}
         if self.stream is None:
             await with_retries(partial(post, {**body, **changes}))
             return

@@ -6,16 +6,15 @@ import json
 import math
 from collections.abc import Callable, Coroutine, Mapping
 from copy import deepcopy
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any
 
 from runstate._operations.durable.engine import stored_values
 from runstate._operations.durable.engine.calls import DurableCall
 from runstate._operations.durable.history.rules import Record
 from runstate._operations.durable.history.store import Store
-from runstate._operations.durable.state.routines import JobWait, Routine
+from runstate._operations.durable.state.routines import JobWait
 from runstate._session.session import Space
-from runstate._transport.encoding import drop_none
 from runstate.errors import NonRetryableError, NotFoundError, RunstateError
 
 Task = Mapping[str, Any]  # as the HTTP API returns it
@@ -105,18 +104,7 @@ async def check_access(call: DurableCall, child: Child) -> None:
 
 
 async def load_result(call: DurableCall, child: Child, task: Task | None) -> None:
-    """An agent reads a result from the payload store before the ending takes its turn."""
-    if task is not None and call.store.is_agent and call.store.needs_read(task.get("outcome")):
+    """Read a result from the payload store before the ending takes its turn."""
+    if task is not None and call.store.needs_read(task.get("outcome")):
         with call.routine.busy_with():
             await stored_values.load(call, child.space.session.config.payload_store, task["outcome"])
-
-
-def rename(routine: Routine, old_id: str, new_id: str, queue_id: str) -> None:
-    """Let an ending from before an import answer for the ID that its job has now."""
-    store = routine.execution.store
-    with store.lock:
-        store.former_ids[new_id] = old_id
-        if notes := [note for note in store.imported_children.get(old_id, ()) if "task" in note.body]:
-            task = {**notes[-1].body["task"], "id": new_id, "mailboxId": queue_id}
-            body = {"task": task, **drop_none(isReference=notes[-1].body.get("isReference"))}
-            store.children.setdefault(new_id, [replace(note, body=body) for note in notes])

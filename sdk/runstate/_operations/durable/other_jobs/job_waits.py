@@ -133,11 +133,6 @@ def report_open(execution: Execution) -> None:
         )
 
 
-def can_note_deadline(wait: JobWait) -> bool:
-    """Return whether the wait's timeout, if it has one, would survive a pause."""
-    return wait.until == math.inf or wait.is_resumed or not wait.routine.execution.store.omits_child_notes
-
-
 def _note_deadline(wait: JobWait) -> None:
     routine = wait.routine
     execution = routine.execution
@@ -146,14 +141,12 @@ def _note_deadline(wait: JobWait) -> None:
     if execution.settings.pause_seconds is None and not wait.released.is_set():
         _warn_of_lost_timeout(wait, "It starts again at each wake, unless you set the queue's pause_after=.")
         return
-    if not can_note_deadline(wait):
-        _warn_of_lost_timeout(wait, "Its history is half full, so the deadline cannot be recorded.")
     with execution.store.lock:
-        routine.results.write_before_pause()
+        routine.results.write()
         if wait.is_overdue and routine.topics:  # its `accept` waits for a message, so a wake would change nothing
             _warn_of_lost_timeout(wait, "It fires only after `accept` has its message. Give that `receive` a timeout.")
             return
-        if wait.until < math.inf and can_note_deadline(wait):
+        if wait.until < math.inf:
             execution.end.note_deadline(wait, wait.expires_at)
             if not wait.is_resumed:
                 execution.store.append("note", routine.number, {"deadline": wait.name, "until": wait.until})

@@ -12,7 +12,6 @@ from contextlib import suppress
 from itertools import takewhile
 
 from runstate._operations.durable.engine.branches import IDLE_TURNS
-from runstate._operations.durable.other_jobs.job_waits import can_note_deadline
 from runstate._operations.durable.state.attempt_end import TARGETS_MAX, Phase
 from runstate._operations.durable.state.restarts import Restart
 from runstate._operations.durable.state.routines import OTHER_JOBS, Execution, JobWait, Routine
@@ -88,8 +87,6 @@ class Pauser:
             cause = f"it waits for more than {TARGETS_MAX} separate jobs. Use `gather` for so many"
         elif not all(wait.is_local for wait in waits):
             cause = "it waits for a job of another space. Let that job send it a message instead"
-        elif not all(map(can_note_deadline, waits)):
-            cause = "its history is half full, so the deadline of its wait cannot be recorded. Omit timeout="
         else:
             return not all(wait.blocked and wait.blocked.is_cleared(execution.job.delivery.lease) for wait in waits)
         self._report(f"cannot pause, because {cause}.")
@@ -140,7 +137,7 @@ class Pauser:
             if wait.routine is handler:
                 continue  # a `receive` cuts it off anyway
             _, caller, *_ = wait.routine.lineage()
-            can_yield = wait.can_yield and can_note_deadline(wait) and not execution.job.holds_resources
+            can_yield = wait.can_yield and not execution.job.holds_resources
             if can_yield and execution.store.has_message(caller.topics):
                 wait.routine.pause(OTHER_JOBS, clock.monotonic())
                 execution.end.note_restart(Restart("it has a message to receive"))

@@ -1,4 +1,4 @@
-"""One call of `Job.result` in an agent. It returns in the turn of its record, or else after the replay."""
+"""One call of `Job.result` in a durable job. It returns in the turn of its record, or else after the replay."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from runstate._operations.consuming.verdicts import classify
 from runstate._operations.durable.engine import gate, turns
 from runstate._operations.durable.engine.calls import DurableCall
 from runstate._operations.durable.history import exceptions
-from runstate._operations.durable.history.rules import Record
+from runstate._operations.durable.history.rules import Record, timeouts_of
 from runstate._operations.durable.other_jobs import children, job_waits
 from runstate._operations.durable.other_jobs.children import Child, Task, is_unfinished
-from runstate._operations.durable.other_jobs.recorded_results import RecordedResults, has_succeeded, timeouts_of
+from runstate._operations.durable.other_jobs.recorded_results import RecordedResults, has_succeeded
 from runstate._operations.durable.state.line import Place
 from runstate._operations.durable.warnings.divergence import Made, describe
 from runstate._runtime import clock
@@ -44,10 +44,14 @@ class RecordedCall:
         self._answer: Record | None = None
         self._place: Place | None = None
         with self._store.lock:
-            self._name = self._results.name_of(child.id)
+            origin = self._store.origin
+            by_id = next((each for each in (child.latest_id, child.id) if each in origin.job_ids), None)
+            self._name = by_id or self._results.name_of(child.id)
             self._number = self._results.count(self._name)
             # Waits with a timeout are counted apart, or a parallel one without could take the number of a timeout.
             self._timed_number = self._results.count(timeouts_of(self._name)) if seconds < math.inf else 0
+            if self._timed_number and origin.lacks_results:
+                self._timed_number = self._number
 
     async def run(self) -> Task | None:
         results = self._results
@@ -155,7 +159,7 @@ class RecordedCall:
         call = self._call
         try:
             with self._routine.busy_with():
-                await turns.wait_for_turn(call, self._routine.replay.reopened_at)
+                await turns.wait_for_turn(call, self._results.live_from(self._name))
                 gate.refuse_if_ended(call)
                 if call.execution.check is not None:
                     await turns.stop_checking(call)

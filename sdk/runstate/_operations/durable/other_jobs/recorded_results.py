@@ -1,4 +1,4 @@
-"""What a routine of an agent has seen of other jobs. Each such fact is a note, so a replay infers nothing.
+"""What a routine has seen of other jobs. Each such fact is a note, so a replay infers nothing.
 
 An *ending* is a job's result or failure, or the error of the wait for it. A *miss* is a wait that has timed out, or
 that a timer of its caller has cancelled. Hold the store's lock.
@@ -14,15 +14,10 @@ from typing import Any
 from runstate._operations.consuming.delays import RetryLater
 from runstate._operations.consuming.verdicts import failed_job_ids
 from runstate._operations.durable.engine.early_errors import find_unread
-from runstate._operations.durable.history.rules import Record
-from runstate._operations.durable.state.routines import Results, Routine
+from runstate._operations.durable.history.rules import Record, timeouts_of
+from runstate._operations.durable.state.routines import Routine
 
 REPEATED_DELAY_SECONDS_MAX = 2.0  # of a polling loop's own delays, which a replay repeats
-
-
-def timeouts_of(job: str) -> str:
-    """Return the name under which the waits for a job that have a timeout are counted."""
-    return f"{job} with a timeout"
 
 
 def has_succeeded(ending: Record) -> bool:
@@ -48,7 +43,7 @@ class _Misses:
     ended_at: float
 
 
-class RecordedResults(Results):
+class RecordedResults:
     """The notes of one pass through a routine.
 
     Attributes:
@@ -73,6 +68,8 @@ class RecordedResults(Results):
             self._index(note)
         endings = self._store.history.notes_in(routine.number, "awaits")
         self._void = {note.body["awaits"]: note for note in set(endings).difference(valid)}
+        self._has_gaps = self._store.origin.lacks_results and not any("upcast" in note.body for note in valid)
+        self._not_before = {name: at for note in valid for name, at in note.body.get("notBefore", {}).items()}
 
     def _index(self, note: Record) -> None:
         if "awaits" in note.body:
@@ -110,13 +107,21 @@ class RecordedResults(Results):
     def find_ending(self, name: str, call: int) -> Record | None:
         """Return the ending that has answered a wait. A success also answers all later ones."""
         for note in self._endings.get(name, ()):
-            if note.body["call"] == call or (note.body["call"] > call and "task" in note.body):
+            if "answersUntil" in note.body:  # a failure from `upcast`, whose calls were not counted
+                if self._routine.replay.find_due(note.body["answersUntil"]) is not None:
+                    return note
+            elif note.body["call"] == call or (note.body["call"] > call and "task" in note.body):
                 return note
             # After an import, an ID that a new step has returned can be that of another job in the history.
             is_doubtful = note.number in self._store.imported and name == note.body.get("child")
             if has_succeeded(note) and not (is_doubtful and self._routine.replay.awaited is None):
                 return note
         return None
+
+    def live_from(self, name: str) -> Record | None:
+        """Return the record in whose turn a wait without an ending may read its job. None is the end of the replay."""
+        replay = self._routine.replay
+        return replay.due_after(self._not_before.get(name, 0)) if self._has_gaps else replay.reopened_at
 
     def is_handled(self, ending: Record) -> bool:
         """Return whether a step or a wait has followed an ending, so that a replay must get it again."""
@@ -141,15 +146,15 @@ class RecordedResults(Results):
             self.write()
 
     def write(self) -> None:
+        if self._has_gaps and self._calls and self._routine.replay.awaited is None:
+            self._has_gaps = False  # this pass has recorded every wait that returned
+            self._store.append("note", self._routine.number, {"upcast": True})
         if not self._unwritten:
             return
         misses = {name: [each.first, each.last, each.seconds] for name, each in self._unwritten.items()}
         has_timeout = any(each.seconds is None for each in self._unwritten.values())
         self._append({"misses": misses} if has_timeout else {"misses": misses, "ordered": False})
         self._unwritten = {}
-
-    def write_before_pause(self) -> None:
-        self.write()
 
     def record_ending(self, name: str, fields: Mapping[str, Any]) -> None:
         """Record an ending, and answer all pending waits for its job with it."""
@@ -220,7 +225,11 @@ class RecordedResults(Results):
         if is_refusal:
             return
         records = history.records_in(number)
-        acted_at = max([history.last_start(number), *(each.number for each in records if each.receives)])
+        is_poll = self._store.origin.may_poll and isinstance(error, RetryLater) and find_unread(self._routine) is None
+        if is_poll:  # so the waits before its steps lack their records again
+            self._store.discard(history.notes_in(number, "upcast"))
+        receipts = (each.number for each in records if each.receives)
+        acted_at = max([0 if is_poll else history.last_start(number), *receipts])
         self._store.discard_tails([note for note in history.notes_in(number, "misses") if note.place > acted_at])
         # An early error restarts the job in the same attempt, and a timeout must count through that.
         if isinstance(error, RetryLater) or find_unread(self._routine) is None:

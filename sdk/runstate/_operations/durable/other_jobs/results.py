@@ -1,8 +1,4 @@
-"""Wait for the result of a job in the way that the history requires.
-
-An agent's history has all that it has seen. The history of a plain queue, or of an earlier format, lacks some of it, so
-`inferred` must reconstruct the rest.
-"""
+"""Wait for the result of a job."""
 
 from __future__ import annotations
 
@@ -11,24 +7,16 @@ from functools import partial
 
 from runstate._operations.durable.engine.calls import DurableCall
 from runstate._operations.durable.other_jobs.children import Child, Task
-from runstate._operations.durable.other_jobs.inferred.result_call import InferredCall
-from runstate._operations.durable.other_jobs.inferred.results import InferredResults
 from runstate._operations.durable.other_jobs.recorded_call import RecordedCall
-from runstate._operations.durable.other_jobs.recorded_results import RecordedResults
-from runstate._operations.durable.state.routines import Results, Routine
+from runstate._operations.durable.state.routines import Routine
 from runstate._runtime import joins
 from runstate._runtime.reporting import report_once
-
-
-def open_results(routine: Routine) -> Results:
-    return RecordedResults(routine) if routine.execution.store.is_complete else InferredResults(routine)
 
 
 async def ending_of(routine: Routine, child: Child, seconds: float, *, blocking: bool) -> Task | None:
     """Return how a job has ended, or None if it has not within `seconds`."""
     call = DurableCall(routine, blocking=blocking)
-    kind = RecordedCall if call.store.is_complete else InferredCall
-    task = await call.guard(kind(call, child, seconds).run(), busy=False)
+    task = await call.guard(RecordedCall(call, child, seconds).run(), busy=False)
     if blocking and _is_race_between_threads(routine):
         routine.warn_before_start("race", partial(_warn_of_race, routine))
     return task

@@ -50,9 +50,8 @@ class GiveUps:
 
     def record(self, key: str, seconds: float, *, by_timer: bool) -> None:
         """Note that a caller has given up. The next record is written after this, so the caller need not wait."""
-        if not self._store.omits_child_notes:
-            with suppress(RunstateError):  # a full history fails at its next call
-                self._store.append("note", self._routine, {"abandoned": key, "after": seconds, "byTimer": by_timer})
+        with suppress(RunstateError):  # a full history fails at its next call
+            self._store.append("note", self._routine, {"abandoned": key, "after": seconds, "byTimer": by_timer})
 
     def note_orphaned(self, start: Record) -> None:
         """Note a wait, or a step that may have waits, whose answers no code will read."""

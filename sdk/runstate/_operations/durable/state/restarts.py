@@ -14,7 +14,6 @@ from runstate.errors import RunstateError
 # Before each consecutive restart that has added nothing to the history. A correct job needs only the first few.
 DELAYS_SECONDS = (0, 0, 0, 1, 2, 4)
 LEFT_BEHIND = "a pause had left one of its branches behind"
-UNFIT_RESULT = "a late result did not fit its history"
 
 
 class Restart(RetryLater):

@@ -6,11 +6,11 @@ import asyncio
 import math
 import threading
 from collections import Counter
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from typing import Any, Literal
+from typing import Any, Literal, Protocol
 from weakref import WeakSet
 
 from runstate._operations.billing.refusals import ROUTINE_REFUSALS, Refusals
@@ -73,7 +73,6 @@ class ExecutionSettings:
         non_retryable: The queue's further final errors.
         repeatable_tools: The patterns of the tools that need not be steps.
         pause_seconds: After how long a job that only waits for other jobs pauses, or None.
-        is_agent: Whether new jobs follow the rules of `agent`.
         stream: What its jobs stream, or None.
         thread_pools: Whether the work that a job submits to any thread pool belongs to that job.
         is_hook: Whether the queue is the failure hook of another.
@@ -86,7 +85,6 @@ class ExecutionSettings:
     non_retryable: tuple[type[Exception], ...]
     repeatable_tools: tuple[str, ...]
     pause_seconds: float | None = None
-    is_agent: bool = False
     stream: Choice | None = None
     thread_pools: bool = False
     is_hook: bool = False
@@ -133,48 +131,12 @@ class Busy:
     is_paid: bool
 
 
-class Results:
-    """What one pass through a routine knows of other jobs. `other_jobs` has a subclass for each kind of history.
+class Results(Protocol):
+    """What one pass through a routine knows of other jobs. Hold the store's lock."""
 
-    Hold the store's lock. A method that appends a note raises if the history is full.
-    """
-
-    skipped: Collection[Record] = ()  # the notes whose turns this pass ignores
-
-    def is_on_trial(self) -> bool:
-        """Return whether the pass has got an answer that the history may not fit."""
-        return False
-
-    def note_sent(self, job_id: str, outcome: Record) -> None:
-        """Note the job that a step has sent."""
-
-    def prepare_start(self) -> None:
-        """Call this before a step or a wait runs."""
-
-    def note_progress(self) -> None:
-        """Call this before a record that depends on what the routine has seen."""
-
-    def write(self) -> None:
-        """Call this before each record of the routine."""
-
-    def write_before_pause(self) -> None:
-        """Call this if the job pauses while the routine waits for a job."""
-
-    def limit_stall(self, seconds: float, *, is_live: bool) -> float:
-        """Return for how long a call may wait for the awaited record."""
-        return seconds
-
-    def give_way(self) -> bool:
-        """Let a stuck replay continue without the awaited record, and return whether it can."""
-        return False
-
-    def restore(self) -> bool:
-        """End a trial whose replay is stuck, and return whether there was one."""
-        return False
-
-    def after_error(self, error: BaseException, *, is_refusal: bool) -> Exception | None:
-        """Call this once the routine has raised. Return what must replace its error, if anything."""
-        return None
+    def note_sent(self, job_id: str, outcome: Record) -> None: ...
+    def write(self) -> None: ...
+    def after_error(self, error: BaseException, *, is_refusal: bool) -> None: ...
 
 
 class Execution:
@@ -317,8 +279,6 @@ class Routine:
             self.results = open_results(self)
             self.give_ups = GiveUps(store, number)
             self.replay = Replay(store.history, number)
-            for note in self.results.skipped:
-                self.replay.note_returned(note)
             execution.replays[number] = self.replay
         self.line = Line()
         self.ending: Ending | None = None
@@ -472,7 +432,6 @@ class Routine:
     def prepare_start(self) -> None:
         """Call this before a step or a wait runs in the routine. A replay must repeat all that has come before."""
         self.embeddings.write()
-        self.results.prepare_start()
         for warn in self._warnings.copy().values():
             warn()
 

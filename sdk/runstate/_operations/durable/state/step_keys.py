@@ -15,8 +15,6 @@ def key_fields(routine: Routine, call_key: str) -> dict[str, Any]:
     """Return the fields of a new start that determine its idempotency key."""
     # After a restore from a backup, another call can get the start's number, and must not get its idempotency key.
     suffix = f"-{hash_args([routine.key, call_key])[:8]}"
-    if routine.execution.store.first_format == 2:  # a worker of SDK 0.3.0 may resume it, and knows only long keys
-        return {"suffix": suffix}
     return {"suffix": suffix, "shortKey": True}
 
 

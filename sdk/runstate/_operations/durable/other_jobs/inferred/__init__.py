@@ -1,1 +1,0 @@
-"""Replay the waits for other jobs of plain durable queues, and of histories before format 5."""
