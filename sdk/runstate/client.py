@@ -161,9 +161,9 @@ class Runstate(
         Args:
             name: A label for display. Other processes cannot join the child by this name.
             key: A string, integer or UUID, such as a request's ID. The same parent and key give the same child in any
-                process, even after it has ended. By default, the child is new. Requires feature level 3.
+                process, even after it has ended. By default, the child is new.
             tags: Up to 8 names and values that filter runs and group spending. They cannot change, and descendants
-                inherit them. Requires feature level 3.
+                inherit them.
             deadline: When the child ends, in the same forms as for `run`. By default, it has no deadline of its own.
 
         Raises:
@@ -189,7 +189,7 @@ class Runstate(
 
         The total includes descendants that have been deleted, and no reservations. It can be read until the run itself
         is deleted, by default 7 days after its end. Its key then gives a new run, which has spent nothing. To read an
-        ended run from another process, open it by its key or ID. Requires feature level 2.
+        ended run from another process, open it by its key or ID.
 
         Args:
             budget: The budget's name. If a meter or a `budget` verb of this process declares it, and no call has
@@ -234,12 +234,11 @@ class Runstate(
     def purge(self, *, erase: bool = False) -> None:
         """Permanently delete the ended run with its descendants and results, and return once the storage is free.
 
-        Call it after `finish` or `stop`, when no client needs the results. Budgets keep their spending. It requires
-        feature level 2.
+        Call it after `finish` or `stop`, when no client needs the results. Budgets keep their spending.
 
         Args:
             erase: Also remove the run's text from events, stored responses and the audit log. The call then waits for
-                up to a minute for workers to release their leases. It requires feature level 7.
+                up to a minute for workers to release their leases.
 
         Raises:
             NotFoundError: With `erase`, the run was deleted earlier, and the cluster can no longer find its text.
@@ -302,8 +301,7 @@ class Runstate(
                 that the OpenAI Agents SDK, pydantic-ai or LangGraph passes to a tool is left out by default. If the
                 result depends on that context, such as on its user, pass `key` instead.
             ttl: How long a result or final failure is kept, from when it was recorded, such as `"1d"`. The next call
-                then runs the function again. With 0, only concurrent calls share a result. At most 365 days. Requires
-                feature level 3.
+                then runs the function again. With 0, only concurrent calls share a result. At most 365 days.
 
         Returns:
             The wrapped function, which also has `forget` and `aforget`, or a decorator if `fn` is omitted.
@@ -329,7 +327,7 @@ def use(run: Runstate) -> AbstractContextManager[Runstate]:
 
     Decorators, queues, meters and functions of the module or of a `Runstate(...)` then work in that run. Those of a
     client from `run()` or `child()` stay in their own. The handler of a job that is sent in the block runs under the
-    same `use`, which requires feature level 3.
+    same `use`.
 
     The current run is a context variable. New tasks inherit it, but a thread that you start does not. An async
     function or a generator takes the run that is current when it starts to execute.

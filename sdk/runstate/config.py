@@ -81,10 +81,9 @@ class Options:
             meanwhile. At most 10 minutes. Defaults to `RUNSTATE_OUTAGE_GRACE`, then to 5 minutes for an `agent` and to
             0 for other work.
         build: The name of this version of the program, such as its commit. A durable job that it cannot replay then
-            waits for the build that began it, instead of failing. Defaults to `RUNSTATE_BUILD`. Requires feature level
-            8.
+            waits for the build that began it, instead of failing. Defaults to `RUNSTATE_BUILD`.
         leftovers: Whether workers take only the jobs that another build has declined. Defaults to `RUNSTATE_LEFTOVERS`
-            (`1` or `0`), then to False. Requires `build` and feature level 8.
+            (`1` or `0`), then to False. Requires `build`.
     """
 
     api_key: str | None = field(default=None, repr=False)

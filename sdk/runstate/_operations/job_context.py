@@ -229,7 +229,7 @@ def job_in(space: Space) -> JobContext | None:
 async def waiter_fields(space: Space) -> dict[str, str]:
     """Return the field by which a job's status shows that a request of its handler waits for a limit."""
     job = job_in(space)
-    return {"taskId": job.delivery.message["taskId"]} if job is not None and await space.feature_level() >= 8 else {}
+    return {"taskId": job.delivery.message["taskId"]} if job is not None else {}
 
 
 def raise_if_attempt_ended() -> None:

@@ -73,9 +73,7 @@ async def put_by_name(space: Space, kind: str, name: str, settings: Mapping[str,
         ConflictError: It exists with other settings, which `details["differs"]` lists.
         ConfigError: The settings split a budget, and the cluster is below feature level 3.
     """
-    if "perRun" in settings or "byTag" in settings:
-        await space.require_feature_level(3, f"""{'per="run"' if "perRun" in settings else "by="} of budget {name!r}""")
-    if settings.get("resetEvery") == "NEVER" and await space.feature_level() >= 3:
+    if settings.get("resetEvery") == "NEVER":
         settings = {**settings, "perRun": False}  # a budget per run never resets either, but is another cap
     return (await space.request("PUT", f"/{kind}/by-name/{quote_segment(name)}", settings)).body
 
@@ -134,8 +132,6 @@ class ResourceRef:
 
         Raises NotFoundError, or ConfigError if the cluster does not support keys.
         """
-        if self.key is not None:
-            await space.require_feature_level(2, "key=")
         id_ = self.id if self.name is None or self.id else (await get_by_name(space, self.kind, self.name))["id"]
         return f"/{self.kind}/{quote_segment(str(id_))}"
 

@@ -136,11 +136,7 @@ class HeldKey:
 
         async def send() -> None:
             with suppress(LeaseLostError):
-                if await self.space.feature_level() >= 2:
-                    await self.finish("release")
-                else:
-                    await self.read_last_error()
-                    await self.fail(reason, ATTEMPTS_MAX, started=False)
+                await self.finish("release")
 
         self.space.leases.end(self.lease)
         await send_with_retries(send, f"failed to release {self.lease.label}, so its lease will expire")

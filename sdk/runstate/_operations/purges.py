@@ -20,8 +20,6 @@ async def purge_ended(space: Space, older_than_seconds: int) -> Mapping[str, Any
 
 async def purge_run(space: Space, scope_id: str, erase: bool = False) -> None:
     """Purge one ended run, unless it is already gone. Raises ConflictError if it is active or in use."""
-    if erase:
-        await space.require_feature_level(7, "purge(erase=True)")
     try:
         reply = await space.request("POST", "/purges", drop_none(scopeId=scope_id, erase=erase or None))
     except NotFoundError as error:

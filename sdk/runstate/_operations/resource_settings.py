@@ -44,7 +44,6 @@ def require_changes(kind: str, name: str, changes: Mapping[str, Any]) -> None:
 async def patch(space: Space, kind: str, resource: Resource, changes: Mapping[str, Any]) -> Resource:
     """Change a resource's settings, and return the new ones."""
     # Feature level 1 does not remember the replaced values, so programs that declare them would fail when they restart.
-    await space.require_feature_level(2, f"updating {NOUNS[kind]} {resource['name']!r}")
     if is_below_soft_limit(resource, changes):
         limit, warn_at = (
             from_minor(minor, resource["scale"]) for minor in (changes["limitMinor"], resource["softLimitMinor"])
@@ -80,7 +79,6 @@ def is_below_soft_limit(resource: Resource, changes: Mapping[str, Any]) -> bool:
 async def delete(space: Space, kind: str, name: str) -> None:
     """Delete a quota, pool or budget. Raises NotFoundError, or ConflictError while it is in use."""
     resource = await find(space, kind, name)
-    await space.require_feature_level(2, f"deleting {NOUNS[kind]} {name!r}")
     await space.request("DELETE", f"/{kind}/{resource['id']}")
     forget(space, resource)
 
@@ -88,7 +86,6 @@ async def delete(space: Space, kind: str, name: str) -> None:
 async def set_paused(space: Space, name: str, *, paused: bool) -> Resource:
     """Pause or resume a queue, and return its settings."""
     queue = await find(space, "mailboxes", name)
-    await space.require_feature_level(2, f"{'pausing' if paused else 'resuming'} queue {name!r}")
     return (await space.request("POST", f"/mailboxes/{queue['id']}/{'pause' if paused else 'resume'}", {})).body
 
 

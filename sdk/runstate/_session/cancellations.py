@@ -12,7 +12,6 @@ import logging
 import math
 import random
 from collections.abc import Callable, Collection, Hashable, Mapping
-from contextlib import suppress
 from contextvars import Context
 from dataclasses import dataclass
 from itertools import islice
@@ -91,9 +90,7 @@ class CancellationPoller:
                 if self._poll is not None and self._poll.done():
                     self._poll = None
                     self._covered.clear()
-                with suppress(RunstateError):
-                    if await self._transport.feature_level() >= 6:
-                        self._update_poll(earlier)
+                self._update_poll(earlier)
                 await self._read_uncovered()
         finally:
             self._polling = False
@@ -151,8 +148,6 @@ class CancellationPoller:
         path = f"{self._path}/messages/cancellations"
         body = {"messageIds": [lease.message_id for lease in leases]}
         try:
-            if await self._transport.feature_level() < 3:
-                return
             reply = await self._transport.request(
                 "POST", path, body, within_seconds=TIMEOUT_SECONDS, busy_until=0.0, read_only=True
             )

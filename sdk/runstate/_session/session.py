@@ -25,7 +25,7 @@ from runstate._session.retry import BUSY_CODES, retry, retry_busy
 from runstate._transport.outage_clock import OutageClock
 from runstate._transport.retrying import Body, Reply, Transport
 from runstate.config import Config, Options, process_holder, resolve
-from runstate.errors import ConfigError, RunstateError, TimeoutError, UnavailableError
+from runstate.errors import RunstateError, TimeoutError, UnavailableError
 
 T = TypeVar("T")
 
@@ -199,6 +199,7 @@ class Space:
             key = options["idempotency_key"] = self.new_key()
         with tracing.call_span(method, path):
             reply = await self._transport.request(method, f"/v1/spaces/{self.id}{path}", body, **options)
+        self._transport.check_level()
         if key is not None:
             self.acknowledge(key)
         return reply
@@ -269,27 +270,13 @@ class Space:
         """Return the RFC 3339 timestamp `seconds` from now, by the cluster's clock."""
         return (await self.outlast_outage(self._transport.now) + timedelta(seconds=seconds)).isoformat()
 
-    async def feature_level(self) -> int:
-        """Return the cluster's feature level, which decides the fields and operations that it accepts."""
-        return await self.outlast_outage(self._transport.feature_level)
-
-    async def require_feature_level(self, level: int, action: str) -> None:
-        """Raise ConfigError if the cluster is below the level. action: the subject of the message."""
-        refresh = partial(self._transport.feature_level, refresh=True)
-        if await self.feature_level() < level and await self.outlast_outage(refresh) < level:
-            raise ConfigError(
-                f"{action} needs feature level {level}, which this cluster has not enabled. "
-                f"Upgrade all nodes, then run `runstate cluster feature-level {level}`."
-            )
-
     def __reduce__(self) -> tuple[Any, ...]:
         return _space, (self.session.options, self._space_id)
 
 
 async def _acknowledge(transport: Transport, space_id: str, keys: list[str]) -> None:
     with suppress(RunstateError):  # the responses then expire by themselves
-        if await transport.feature_level() >= 2:
-            await transport.request("POST", f"/v1/spaces/{space_id}/idempotency/acknowledge", {"keys": keys})
+        await transport.request("POST", f"/v1/spaces/{space_id}/idempotency/acknowledge", {"keys": keys})
 
 
 def _space(options: Options, space_id: str | None) -> Space:

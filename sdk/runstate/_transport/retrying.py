@@ -26,7 +26,6 @@ from urllib.parse import quote, urlencode
 
 from runstate import _proxy
 from runstate._runtime import clock
-from runstate._runtime.single_flight import SingleFlightCache
 from runstate._transport.coalescing import Coalescer
 from runstate._transport.encoding import encode_json
 from runstate._transport.endpoints import Endpoint, Endpoints
@@ -50,6 +49,7 @@ T = TypeVar("T")
 
 logger = logging.getLogger("runstate")
 
+FEATURE_LEVEL = 8
 FIRST_ATTEMPT_SECONDS = 2.5
 RENEWAL_COPIES_MAX = 3
 SLOW_FAILURE_SECONDS = 1.0  # a node that fails sooner is cheap to try again
@@ -94,7 +94,6 @@ class Transport:
         self._headers = {"Authorization": f"Bearer {config.api_key}", "User-Agent": _USER_AGENT}
         self._coalescer = Coalescer(self._http, {**self._headers, "Content-Type": "application/json"})
         self._writes = WriteLimit()
-        self._first_contact = SingleFlightCache()
 
     async def request(
         self,
@@ -267,14 +266,13 @@ class Transport:
         assert estimate.offset_seconds is not None
         return datetime.fromtimestamp(clock.now() + estimate.offset_seconds, UTC)
 
-    async def feature_level(self, *, refresh: bool = False) -> int:
-        """Return the cluster's feature level. Every response reports it, so this rarely costs a request."""
-        if refresh:
-            await self.request("GET", "/v1/whoami")
-        elif self._http.feature_level is None:
-            await self._first_contact.get("whoami", partial(self.request, "GET", "/v1/whoami"))
-        assert self._http.feature_level is not None
-        return self._http.feature_level
+    def check_level(self) -> None:
+        """Raise ConfigError if the last response came from a cluster that this SDK cannot use."""
+        if (self._http.feature_level or FEATURE_LEVEL) < FEATURE_LEVEL:
+            raise ConfigError(
+                f"this SDK needs feature level {FEATURE_LEVEL}, and the cluster has {self._http.feature_level}. "
+                f"Upgrade all nodes, then run `runstate cluster feature-level {FEATURE_LEVEL}`."
+            )
 
     def explain_removal(self) -> str:
         """See `Endpoints.explain_removal`."""

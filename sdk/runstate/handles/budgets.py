@@ -237,8 +237,6 @@ async def _keys(space: Space, name: str, order: KeyOrder, limit: int | None, at_
     if order not in ("key", "spent"):
         raise ConfigError(f"order: must be 'key' or 'spent', not {order!r:.80}")
     wanted = math.inf if limit is None else check_count(limit, "limit")
-    if at_cap:
-        await space.require_feature_level(4, "at_cap=True")
     budget = await resource_settings.find(space, "budgets", name)
     _check_split(budget)
     rows: dict[str, BudgetKey] = {}  # a key whose spending changes can appear on two pages
@@ -312,7 +310,7 @@ class BudgetsAPI:
         """Change a budget's settings for all workers at once, and return them. Omitted settings are unchanged.
 
         Spending is kept. The currency, the scale, `by` and `per="run"` cannot be changed.
-        Requires feature level 2 and the `resource_config` permission.
+        Requires the `resource_config` permission.
 
         Args:
             name: The budget's name.
@@ -344,7 +342,7 @@ class BudgetsAPI:
             order: `"key"`, or `"spent"` for the largest spending first. A long list takes several requests, so in that
                 order it can miss a key that is charged meanwhile.
             limit: The most keys to return. Defaults to all.
-            at_cap: Returns only the keys that are at their cap, in no particular order. Requires feature level 4.
+            at_cap: Returns only the keys that are at their cap, in no particular order.
 
         Raises:
             ConfigError: An argument is invalid, or the budget is not split.
@@ -360,7 +358,7 @@ class BudgetsAPI:
         Args:
             name: The budget's name.
             by: What a row is: `"run"`, `"model"`, or `"tag:customer"` for each value of the tag `customer`.
-            period: `"current"`, `"all"`, or `"previous"`, which requires feature level 4.
+            period: `"current"`, `"all"`, or `"previous"`.
             run_id: Count only this run and its descendants. It needs a name, a key or tags, and excludes a tag in `by`.
 
         Raises:
@@ -371,7 +369,7 @@ class BudgetsAPI:
         return cast(SpendingReport, await run_async(spending.read_report(self._space, name, by, period, run_id)))
 
     async def delete(self, name: str) -> None:
-        """Delete a budget and its record of spending. Requires feature level 2 and the `resource_config` permission.
+        """Delete a budget and its record of spending. Requires the `resource_config` permission.
 
         Raises:
             ConflictError: The budget has an active reservation, or a queue or an unfinished job requires it.

@@ -136,7 +136,7 @@ class MailboxesAPI:
         """Change the given settings of a queue, and return its settings. They also apply to queued work.
 
         The arguments are those of `ensure`. `requirements` are replaced as a whole, and `{}` removes them. The mode
-        cannot be changed. Requires feature level 2 and the `resource_config` permission.
+        cannot be changed. Requires the `resource_config` permission.
 
         Raises:
             NotFoundError: The queue or a required resource does not exist.
@@ -156,7 +156,7 @@ class MailboxesAPI:
         """Stop delivering from a queue in all runs, and return its settings.
 
         The queue still accepts work, and running jobs can finish. Deadlines and the timeouts of waiting callers still
-        apply. Requires feature level 2 and the `resource_config` permission.
+        apply. Requires the `resource_config` permission.
 
         Raises:
             NotFoundError: The queue does not exist.

@@ -102,7 +102,7 @@ class PoolsAPI:
     async def update(self, name: str, *, capacity: int) -> PoolSettings:
         """Change the number of slots for all workers at once, and return the pool's settings.
 
-        Current holders keep their slots. Requires feature level 2 and the `resource_config` permission.
+        Current holders keep their slots. Requires the `resource_config` permission.
 
         Raises:
             NotFoundError: The pool does not exist.
@@ -110,7 +110,7 @@ class PoolsAPI:
         return await run_async(_update(self._space, name, capacity))
 
     async def delete(self, name: str) -> None:
-        """Delete a pool. Requires feature level 2 and the `resource_config` permission.
+        """Delete a pool. Requires the `resource_config` permission.
 
         Raises:
             ConflictError: A client holds or waits for slots, or a queue or an unfinished job requires the pool.
@@ -158,7 +158,7 @@ class PoolRef:
 
         Args:
             units: The number of slots, which are acquired atomically.
-            key: Selects a separate pool with the same capacity, such as for one tenant. Requires feature level 2.
+            key: Selects a separate pool with the same capacity, such as for one tenant.
             lease_seconds: The lease duration, from 1 to 3600. If this process dies, the slots become free when the
                 lease expires. By default, it is 30 seconds, or two minutes while the cluster is slow.
             wait: Whether to join the pool's FIFO wait queue if the slots are not available.

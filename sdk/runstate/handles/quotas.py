@@ -201,7 +201,7 @@ class QuotasAPI:
         """Change the given settings of a quota for all workers at once, and return its settings.
 
         The arguments are those of `ensure`. Units that were already taken still count.
-        Requires feature level 2 and the `resource_config` permission.
+        Requires the `resource_config` permission.
 
         Raises:
             NotFoundError: The quota does not exist.
@@ -209,7 +209,7 @@ class QuotasAPI:
         return await run_async(_update(self._space, name, units_per_window, window_seconds, mode))
 
     async def delete(self, name: str) -> None:
-        """Delete a quota. Requires feature level 2 and the `resource_config` permission.
+        """Delete a quota. Requires the `resource_config` permission.
 
         Raises:
             ConflictError: A client waits for the quota, or a queue or an unfinished job requires it.
@@ -228,7 +228,7 @@ class AllowanceRef(_Quota):
 
         Args:
             units: The number of units.
-            key: Selects a separate limit with the same settings, such as for one tenant. Requires feature level 2.
+            key: Selects a separate limit with the same settings, such as for one tenant.
             wait: Whether to join the quota's FIFO wait queue if the units are not available.
             timeout_ms: The maximum time to wait, in milliseconds.
 

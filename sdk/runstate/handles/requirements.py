@@ -26,7 +26,7 @@ class BudgetRequirement(_Named, total=False):
 
     Attributes:
         name: The budget's name.
-        reserve: The exact amount in major units, such as `"0.004"`. Requires feature level 2.
+        reserve: The exact amount in major units, such as `"0.004"`.
         reserveMinor: The amount in minor units, such as `"250"` for 2.50 at scale 2.
     """
 

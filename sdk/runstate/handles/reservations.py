@@ -68,9 +68,8 @@ class _Reservation:
         exact = money.parse(amount, "amount")
         body: dict[str, Any] = {"workKey": usage_key, "allowOverrun": allow_overrun}
         if final:
-            await self._space.require_feature_level(2, "settle(final=True)")
             body["final"] = True
-        body |= await amount_field(self._space, self._budget, exact)
+        body |= amount_field(self._budget, exact)
         settled = await self._post("settle", body)
         self.reserved_minor, self._reserved = settled["remainingMinor"], settled["remaining"]
         return cast(Settled, settled)
@@ -109,7 +108,7 @@ class BudgetReservation(_Reservation):
             usage_key: An idempotency key for this charge. Settling again with the same key charges nothing more.
             allow_overrun: Whether to charge more than is reserved, up to the budget's limit.
             final: Charge the full amount and release the remainder. This works even above the limit or after the
-                reservation has expired. Requires feature level 2.
+                reservation has expired.
 
         Raises:
             ConflictError: The reservation has ended, or `amount` exceeds what is reserved, and the options do not allow

@@ -53,7 +53,7 @@ class ScopeStatus(_LaterScopeFields):
         storedState: The run's own state: `ACTIVE`, `CANCELLED`, `COMPLETED` or `EXPIRED`.
         effective: The state that applies: that of the run or of its nearest ancestor that has ended, or else `ACTIVE`.
         key, tags: Present if the run has them. `tags` includes the inherited ones.
-        endedAt, group: When the run itself ended, and whether it belongs to a task group. From feature level 3.
+        endedAt, group: When the run itself ended, and whether it belongs to a task group.
     """
 
     id: str
@@ -88,7 +88,7 @@ async def _purge(space: Space, older_than: Duration) -> PurgeResult:
 
 
 def key_and_tags(key: Key | None, tags: Mapping[str, str] | None) -> dict[str, Any]:
-    """Return the request fields for a new run's `key` and `tags`, which need feature level 3. Raises ConfigError."""
+    """Return the request fields for a new run's `key` and `tags`. Raises ConfigError."""
     if tags is not None and (not isinstance(tags, Mapping) or len(tags) > TAGS_MAX):
         raise ConfigError(f"tags: must be a dict of at most {TAGS_MAX} names and values, not {tags!r:.80}")
     for name, value in (tags or {}).items():
@@ -110,8 +110,7 @@ async def _create(
     key: Key | None,
     tags: Mapping[str, str] | None,
 ) -> str:
-    if later := key_and_tags(key, tags):
-        await space.require_feature_level(3, "a run with key= or tags=")
+    later = key_and_tags(key, tags)
     body = drop_none(name=name, parentId=parent_id, deadline=to_rfc3339(deadline, "deadline"), childLimit=child_limit)
     return str((await space.request("POST", "/scopes", body | later)).body["id"])
 
@@ -151,8 +150,8 @@ class ScopesAPI:
             deadline: When the run expires, as an RFC 3339 string or a timezone-aware `datetime`.
             child_limit: The maximum number of active direct children.
             key: Identifies the run among its parent's children. If one has this key, it is returned in any state.
-                Requires `parent_id` and feature level 3.
-            tags: Up to 8 names and values, which descendants inherit. Requires feature level 3.
+                Requires `parent_id`.
+            tags: Up to 8 names and values, which descendants inherit.
 
         Raises:
             StoppedError: The parent run has ended.
@@ -176,7 +175,7 @@ class ScopesAPI:
     async def purge(self, *, older_than: Duration = 0) -> PurgeResult:
         """Permanently delete the space's ended runs with their results, and return once the storage is free.
 
-        This works in a full space. Budgets keep their spending. It requires feature level 2.
+        This works in a full space. Budgets keep their spending.
 
         Args:
             older_than: Purge only the runs that ended at least this long ago, such as `"1h"`.

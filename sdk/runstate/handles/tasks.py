@@ -112,7 +112,6 @@ class _Ticket:
         return cast(TaskStatus, reply.body)
 
     async def _wake(self) -> TaskStatus:
-        await self._space.require_feature_level(3, "waking a task")
         return await self._post("wake")
 
     async def _wait(
@@ -187,7 +186,7 @@ class TaskTicket(_Ticket):
         return await run_async(self._post("cancel", reason=reason), shield=True)
 
     async def wake(self) -> TaskStatus:
-        """End the task's delay, and return its status. Requires feature level 3.
+        """End the task's delay, and return its status.
 
         If the task is running, the delay with which that attempt ends is skipped. A ready or ended task is unchanged.
         """

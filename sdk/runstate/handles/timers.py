@@ -147,7 +147,6 @@ class _Timers:
         if update:
             if name is None:
                 raise ConfigError("update=True changes a named timer; pass name=")
-            await self._space.require_feature_level(3, f"update=True of timer {name!r}")
             when["update"] = True
         return await arm(self._space, self.scope_id, name, drop_none(at=timestamps.to_rfc3339(at, "at"), **when))
 
@@ -183,7 +182,7 @@ class TimersAPI(_Timers):
             time_zone: The time zone for `cron`, such as `"Europe/Berlin"`. Defaults to UTC.
             missed: The policy for scheduled times that pass while a firing is unacknowledged: `SKIP` (the default)
                 drops them, and `CATCH_UP` fires them late.
-            update: Give the existing timer with this `name` the new schedule. Requires feature level 3.
+            update: Give the existing timer with this `name` the new schedule.
 
         Raises:
             ConfigError: `update` is given without `name`.

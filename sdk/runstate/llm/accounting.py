@@ -35,7 +35,6 @@ from runstate.verbs.runs import Run
 
 IDLE_SECONDS = 300.0  # a response that its caller does not read for this long counts as abandoned
 MODEL_CHARACTERS = 256
-LEVEL_2_BUDGETS = 2
 
 
 @dataclass(eq=False)
@@ -120,7 +119,6 @@ class Ticket:
         self._tokens = tokens or self._estimator.expected(demand, refund=account.refund)
         self._prices = account.prices if any(limit.option == "budget" for limit in self._limits) else None
         self._reserve = self._price(self._estimator, strict=account.strict)
-        self._level = 0
         self._taken: dict[str, int] = {}
         self._settled: Fields | None = None
 
@@ -280,11 +278,6 @@ class Ticket:
         return error
 
     async def _declare(self) -> list[Resource]:
-        space, label = self._run.space, self.account.label
-        await space.require_feature_level(2, label)
-        if len(self._of("budgets")) > LEVEL_2_BUDGETS:
-            await space.require_feature_level(3, f"{label} with more than {LEVEL_2_BUDGETS} budgets")
-        self._level = await space.feature_level()
         declared = self.account.limits.of(self.demand.model)
         self._limits = [await self._cooldown(limit) if limit.option == "cooldown" else limit for limit in declared]
         if self.account.separates_pauses and self.demand.server is not None and (keys := await self._pause_keys()):
@@ -363,7 +356,7 @@ class Ticket:
             timeout_ms=self.timeout_ms,
             charge_on_expiry=True,
             model=self.demand.model[:MODEL_CHARACTERS] or None,
-            tentative=tentative and self._level >= 4 and self._prices is not None,
+            tentative=tentative and self._prices is not None,
         )
 
     def _of(self, kind: str) -> list[Limit]:
@@ -409,7 +402,6 @@ class Ticket:
             reserved=self._reserve,
             estimator=self._estimator,
             refund=self.account.refund,
-            feature_level=self._level,
             warn_once=self.account.warn_once,
         )
         fields: Fields = {}  # these charge everything that was acquired

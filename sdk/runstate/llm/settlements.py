@@ -44,7 +44,6 @@ class Terms:
     reserved: Price
     estimator: Estimator
     refund: bool
-    feature_level: int
     warn_once: Callable[[Hashable, str], None]
 
     def settlement(self, outcome: Outcome, partial: PartialUsage | None, pause_seconds: float) -> Fields:
@@ -110,7 +109,7 @@ class Terms:
 
     def _basis(self, priced: Price, *, estimated: bool) -> Fields:
         """Return the fields that tell the spending report how a charge was computed."""
-        if self.feature_level < 3 or not self.prices:
+        if not self.prices:
             return {}
         return drop_none(estimated=estimated or None, priceList=priced.price_list)
 

@@ -140,7 +140,6 @@ async def retry(agent: Agent, runs: Runs, task_id: str) -> Result:
     while "retriedAs" in task:
         task = await _find(runs.work, task["retriedAs"])
     if task["state"] == "FAILED":
-        await run_async(agent.space.require_feature_level(2, "retrying a failed task"))
         successor = (await run_async(agent.space.request("POST", f"/tasks/{task['id']}/retry"))).body
         task = await _find(runs.work, successor["taskId"])
     elif "delayedUntil" in task:

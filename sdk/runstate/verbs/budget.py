@@ -129,7 +129,6 @@ class Budget(BlockVerb[BudgetContext]):
 
     async def _hold(self, space: Space, scope_id: str, amount: int) -> Hold:
         label = self.label
-        await space.require_feature_level(2, f"{'on_expiry' if self._charge_on_expiry else 'timeout'}= of {label}")
         try:
             return await acquire_hold(
                 space,
@@ -257,17 +256,16 @@ class BudgetVerbs(Verbs):
             limit: The spending limit. Creates the budget if it does not exist. If omitted, the budget must exist.
             per: `"day"`, `"week"` or `"month"` resets the spending at the start of each, in UTC, and `"never"` does
                 not. `"run"` instead keeps a separate total for the nearest run that has a key, or else the top-level
-                run, which requires feature level 3. Requires `limit`.
+                run. Requires `limit`.
             by: The name of a tag, such as `"customer"`. Each of its values has a separate total, and the call's run
-                must have the tag. Requires `limit` and feature level 3.
+                must have the tag. Requires `limit`.
             warn_at: The amount of spending, at most `limit`, that emits the event `budget.soft-limit-reached` in the
                 run whose charge reaches it. 0 means none. Requires `limit`.
             currency: A three-letter code. Defaults to `"USD"`. Requires `limit`.
             scale: The number of decimal places of the limit, from 0 to 9. Defaults to 2. Requires `limit`.
             timeout: How long a call waits for money that other calls have only reserved, in seconds or as a string such
-                as `"5m"`. By default, it does not wait. Requires feature level 2.
-            on_expiry: What happens to the reservation if this process dies: `"release"` (the default) or `"charge"`,
-                which requires feature level 2.
+                as `"5m"`. By default, it does not wait.
+            on_expiry: What happens to the reservation if this process dies: `"release"` (the default) or `"charge"`.
 
         Raises:
             ConfigError: An argument is invalid. Also raised by a call if `cost` fails.

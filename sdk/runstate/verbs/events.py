@@ -83,7 +83,6 @@ async def emit(run: Run, fields: Mapping[str, Any]) -> str:
     if is_checking():
         return ""
     space = run.space
-    await space.require_feature_level(3, "emit")
     body = {"scopeId": (await run.join()).id, **fields}
 
     async def send(**delivery: str) -> str:

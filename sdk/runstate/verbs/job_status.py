@@ -42,10 +42,9 @@ class JobStatus:
         delayed_until: When the delay ends, or `None` in other states.
         error: Why the job ended without a result. Otherwise the error of its last failed attempt, or `None`.
         event: The latest event that its handler has emitted, or `None`.
-        parent_id: The first ID of the job whose handler sent it, or `None`. Requires feature level 6.
+        parent_id: The first ID of the job whose handler sent it, or `None`.
         waits_for: The messages and other jobs that it waits for, or `None`. Only `status` reports them.
         limited_by: The quota, pool or budget for which its handler is waiting, or `None`. Only `status` reports it.
-            Requires feature level 8.
     """
 
     id: str

@@ -144,8 +144,7 @@ class _NotedPlacement(Placement):
         marker = f"runstate:{hash_args([self._transient_id, run_id])}"
         # If the run can have no child, the marker's absence must not keep it from taking or returning a job.
         with suppress(ConflictError, StoppedError, ValidationError):
-            if await current.space.feature_level() >= 3:  # the queue can be in another cluster than the job
-                await current.space.request("POST", "/scopes", {"name": MARKER_NAME, "parentId": run_id, "key": marker})
+            await current.space.request("POST", "/scopes", {"name": MARKER_NAME, "parentId": run_id, "key": marker})
         return current, marker
 
     async def _read(self, note: Record) -> Mapping[str, Any] | None:

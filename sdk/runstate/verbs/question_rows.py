@@ -20,7 +20,6 @@ Row = Mapping[str, Any]  # a question as the HTTP API returns it
 
 async def read_question(space: Space, id: str, run_id: str) -> Row:
     """Return a question of a run or its descendants."""
-    await space.require_feature_level(7, "`runstate.question`")
     if not _ID.fullmatch(id):  # it often comes from a URL, whose handler should need to catch only one error
         raise NotFoundError(f"question {id!r:.80} not found, because it is not a question's ID", status=404)
     return (await space.request("GET", f"/questions/{id}", query={"scopeId": run_id})).body
@@ -30,7 +29,6 @@ async def list_questions(space: Space, limit: int | None, **filters: str | None)
     """Return the first `limit` open questions that match the filters of the HTTP API."""
     page_size = PAGE_SIZE if limit is None else min(check_count(limit, "limit"), PAGE_SIZE)
     query = drop_none(limit=page_size, **filters)
-    await space.require_feature_level(7, "listing questions")
     found: list[Row] = []
     while True:
         page = (await space.request("GET", "/questions", query=query)).body

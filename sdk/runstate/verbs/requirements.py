@@ -67,7 +67,7 @@ class JobRequirements:
             scale = (await get_by_name(space, "budgets", self.budget))["scale"]
             budgets = [{"name": self.budget, "reserveMinor": str(self.reserve_minor(scale))}]
             exact = money.parse(self.reserve, "reserve")
-            if exact % money.minor_unit(scale) and await space.feature_level() >= 2:
+            if exact % money.minor_unit(scale):
                 budgets[0]["reserve"] = money.text(exact)
         pools, quotas = self.slots and [self.slots], self.limit and [self.limit]
         return drop_none(pools=pools, quotas=quotas, budgets=budgets) or None

@@ -319,8 +319,6 @@ class Run:
             if _ID_SHAPE.fullmatch(name):
                 await self.space.cached(("run name", name), lambda: self._warn_if_id(name))
             return (await self.space.request("PUT", f"/runs/{quote_segment(name)}", drop_none(deadline=deadline))).body
-        if self._key_and_tags:
-            await self.space.require_feature_level(3, "child() with key= or tags=")
         parent = await (self.parent.info() if self._reopens else self.parent.join())
         body = drop_none(name=self.name, parentId=parent.id, deadline=deadline, **self._key_and_tags)
         return (await self.space.request("POST", "/scopes", body)).body

@@ -50,8 +50,6 @@ class _QueueSettings:
     on_failure: str | None
 
     async def to_wire(self, space: Space) -> dict[str, Any]:
-        if self.on_failure is not None:
-            await space.require_feature_level(8, "on_failure")
         needs = None if self.requirements is None else await self.requirements.to_wire(space) or {}
         return drop_none(maxAttempts=self.attempts, requirements=needs, onFailure=self.on_failure)
 

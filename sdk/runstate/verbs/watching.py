@@ -182,7 +182,7 @@ class WatchVerbs(Verbs):
         return AsyncEvents(_page_fetcher(self._run.current(), types, signal), run_event, after)
 
     def emit(self, type: str, data: object = None) -> str:
-        """Add an application event to the run, and return its cursor. Requires feature level 3.
+        """Add an application event to the run, and return its cursor.
 
         In a queue handler, the event also names the job, and `Job.status` shows the latest one. Each event is a
         replicated write, so use it for progress, not for every token of a stream.

@@ -58,17 +58,16 @@ def test_resumes_the_jobs_of_a_release(version, worker, tmp_path):
 
 @pytest.mark.parametrize("worker", ONE_FAST_WORKER, indirect=True)
 @pytest.mark.parametrize(
-    ("edits", "level"),
-    [pytest.param(TO_AGENT, None, id="plain"), pytest.param(TO_STREAMING, 7, id="streaming", marks=pytest.mark.slow)],
+    "edits", [pytest.param(TO_AGENT, id="plain"), pytest.param(TO_STREAMING, id="streaming", marks=pytest.mark.slow)]
 )
-def test_resumes_the_jobs_of_a_release_after_their_queues_become_agents(worker, edits, level, tmp_path):
+def test_resumes_the_jobs_of_a_release_after_their_queues_become_agents(worker, edits, tmp_path):
     with zipfile.ZipFile(archives.releases()["0.4.0"]) as archive:
         archive.extractall(tmp_path)
     for name, (plain, agent) in edits.items():
         before, after = (tmp_path / name).read_text().split(plain)
         (tmp_path / name).write_text(before + agent + after)
     stored = json.loads((tmp_path / f"{worker}.json").read_text())
-    archives.check(stored, archives.resume(tmp_path, worker, stored, level))
+    archives.check(stored, archives.resume(tmp_path, worker, stored))
 
 
 def test_every_earlier_release_has_histories():

@@ -1,13 +1,11 @@
 """Reserve money from a budget, then charge or release it. For the private loop only.
 
 A reservation that is not settled expires after an hour, or with its job's lease, so that a dead process holds no money.
-Work that takes longer is still charged. At feature level 1, amounts are rounded up to minor units and charges stop at
-the budget's limit.
+Work that takes longer is still charged.
 
-A cost that has no reservation left is charged directly. Below feature level 3 it needs a new reservation, and so waits
-while the cluster rejects new work.
+A cost that has no reservation left is charged directly.
 
-From that level, the cluster deletes a recent reservation 15 minutes after its settlement (`transient`). A retry that
+The cluster deletes a recent reservation 15 minutes after its settlement (`transient`). A retry that
 finds it gone takes it as settled, because an unsettled one is kept for a day.
 """
 
@@ -27,14 +25,13 @@ from runstate._runtime import clock, money
 from runstate._session.session import Space
 from runstate._transport.encoding import drop_none
 from runstate._transport.retrying import Reply
-from runstate.errors import ConflictError, NotFoundError, StoppedError
+from runstate.errors import ConflictError, NotFoundError
 
 SETTLE_SECONDS = 3600.0  # an unsettled reservation expires after this time
 KEPT_SECONDS = 86_400.0  # from feature level 3, an expired reservation is kept for this long
 TRANSIENT_SECONDS = 3600.0  # an older reservation is not made transient, which leaves 23 hours for retries
 RETRIES_KEPT_SECONDS = 600.0  # a settled, transient reservation is kept for longer than this
 MINOR_MAX = 2**63 - 1
-UPGRADE = "Upgrade all nodes, then run `runstate cluster feature-level 2`."
 
 logger = logging.getLogger("runstate")
 
@@ -46,28 +43,19 @@ def is_split(budget: Budget) -> bool:
     return bool(budget.get("perRun") or budget.get("byTag"))
 
 
-async def amount_field(space: Space, budget: Budget, amount: int) -> dict[str, str]:
-    """Return the request field for an amount. At feature level 1, round it up and warn once for each budget."""
+def amount_field(budget: Budget, amount: int) -> dict[str, str]:
+    """Return the request field for an amount."""
     unit = money.minor_unit(budget["scale"])
     minor, fraction = divmod(amount, unit)
     if not fraction:
         return {"amountMinor": str(minor)}
-    if await space.feature_level() >= 2:
-        return {"amount": money.text(amount)}
-
-    async def warn() -> bool:
-        text = "budget %r: amounts such as %s are rounded up to multiples of %s at feature level 1. %s"
-        logger.warning(text, budget["name"], money.text(amount), money.text(unit), UPGRADE)
-        return True
-
-    await space.cached(("rounding", budget["id"]), warn)
-    return {"amountMinor": str(minor + 1)}
+    return {"amount": money.text(amount)}
 
 
-async def transient_field(space: Space, reserved_at: float) -> dict[str, bool]:
+def transient_field(reserved_at: float) -> dict[str, bool]:
     """Return the request field that lets the cluster delete a reservation soon after it ends, if that is safe."""
     recent = clock.now() - reserved_at < TRANSIENT_SECONDS
-    return {"transient": True} if recent and await space.feature_level() >= 3 else {}
+    return {"transient": True} if recent else {}
 
 
 def may_be_deleted(first_sent_at: float) -> bool:
@@ -80,7 +68,7 @@ def may_be_deleted(first_sent_at: float) -> bool:
 
 async def expiry_fields(space: Space) -> dict[str, str]:
     """Return the request fields that end a call's reservation if this process dies."""
-    job = job_in(space) if await space.feature_level() >= 4 else None
+    job = job_in(space)
     message_id = None if job is None else job.delivery.lease.message_id
     return drop_none(settleBy=await space.timestamp_after(SETTLE_SECONDS), messageId=message_id)
 
@@ -96,7 +84,7 @@ async def reserve(
     async def undo(reply: Reply) -> None:
         await void(space, budget, reply.body["reservationId"])
 
-    body = {"scopeId": scope_id, "holder": space.session.holder, **expiry, **await amount_field(space, budget, amount)}
+    body = {"scopeId": scope_id, "holder": space.session.holder, **expiry, **amount_field(budget, amount)}
     return (await create_or_undo(space, f"/budgets/{budget['id']}/reserve", body, undo)).body
 
 
@@ -193,7 +181,7 @@ class Charge:
 
     async def _was_settled(self, amount: int) -> bool:
         """Return whether an attempt in doubt must have settled a reservation that is gone. Warn if that is unknown."""
-        if clock.now() - self._reserved_at < KEPT_SECONDS and await self._space.feature_level() >= 3:
+        if clock.now() - self._reserved_at < KEPT_SECONDS:
             return True
         text = "budget %r: a cost of %s may be counted twice, because its reservation is gone and an earlier attempt"
         logger.warning(f"{text} got no response. Compare the spending with your bill.", self.name, money.text(amount))
@@ -203,9 +191,6 @@ class Charge:
         """Make one attempt to charge one of the reservations, or else the budget itself."""
         if payment.work_key is None:
             if await self._pay_held(payment, in_doubt):
-                return
-            if await self._space.feature_level() < 3:
-                await self._pay_new_reservation(payment)
                 return
             payment.work_key = secrets.token_hex(16)
         body = {
@@ -241,21 +226,6 @@ class Charge:
             return False
         return not await self._follow_name() or await self._pay_held(payment, in_doubt)
 
-    async def _pay_new_reservation(self, payment: _Payment) -> None:
-        """Charge an empty reservation. That is added to the payment, so a retry charges once."""
-        held = payment.held
-        try:
-            held.append(await self._reserve_nothing(self._scope_id))
-        except (StoppedError, NotFoundError):  # an ended run accepts no reservation
-            if await self._follow_name():
-                await self._pay(payment, in_doubt=False)
-                return
-            run = {"name": "late-charge", "deadline": await self._space.timestamp_after(SETTLE_SECONDS)}
-            scope_id = (await self._space.request("POST", "/scopes", run)).body["id"]
-            held.append(await self._reserve_nothing(scope_id))
-            await self._space.request("POST", f"/scopes/{scope_id}/complete", {})
-        await self._charge(held[-1], payment.amount)
-
     async def _follow_name(self) -> bool:
         """Look the budget up again, and return whether a new one has replaced it. Raises NotFoundError."""
         stale = self.budget
@@ -264,23 +234,19 @@ class Charge:
         return bool(self.budget["id"] != stale["id"])
 
     async def _release(self, held: list[str]) -> None:
-        transient = await transient_field(self._space, self._reserved_at)
+        transient = transient_field(self._reserved_at)
         found = [await _void(self._space, self.budget, reservation_id, **transient) for reservation_id in held]
         if not any(found) and await self._follow_name():
             await self._release(held)
 
-    async def _reserve_nothing(self, scope_id: str) -> str:
-        return str((await reserve(self._space, self.budget, scope_id, 0, {}))["reservationId"])
-
     async def _charge(self, reservation_id: str, amount: int) -> None:
         space, budget = self._space, self.budget
-        final = await space.feature_level() >= 2
         body = {
             "reservationId": reservation_id,
             "workKey": f"settle:{reservation_id}",
-            "final" if final else "allowOverrun": True,
-            **await amount_field(space, budget, amount),
-            **await transient_field(space, self._reserved_at),
+            "final": True,
+            **amount_field(budget, amount),
+            **transient_field(self._reserved_at),
         }
         path = f"/budgets/{budget['id']}/settle"
         settled = await send_end(space, "settleReservation", path, body, budgetId=budget["id"])
@@ -288,5 +254,5 @@ class Charge:
             await void(space, budget, reservation_id)
         if settled["unchargedMinor"] != "0":
             uncharged = money.with_exact(settled, budget["scale"])["uncharged"]
-            text = "budget %r is exhausted: %s of a cost of %s was not charged. %s"
-            logger.warning(text, budget["name"], uncharged, money.text(amount), "" if final else UPGRADE)
+            text = "budget %r is exhausted: %s of a cost of %s was not charged."
+            logger.warning(text, budget["name"], uncharged, money.text(amount))

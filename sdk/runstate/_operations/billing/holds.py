@@ -111,7 +111,7 @@ class Hold:
         if self._postponed is not None:
             await self._postponed[0]
         space, body = self._acquisition.space, {**fields, "token": self._acquisition.response["token"]}
-        body |= await transient_field(space, self._acquired_at)
+        body |= transient_field(self._acquired_at)
         path, hold_id = f"{self._acquisition.path}/{action}", self._acquisition.response["holdId"]
         try:
             await send_end(space, f"{action}Hold", path, body, holdId=hold_id)
@@ -169,15 +169,13 @@ async def acquire_hold(
         lease_seconds: How long the hold outlives this process.
         charge_on_expiry: Whether the reserved money is charged, instead of released, if the lease expires.
         model: The label under which the spending is recorded.
-        tentative: The caller asks again if a key refuses, so the cluster does not record that. Needs feature level 4.
+        tentative: The caller asks again if a key refuses, so the cluster does not record that.
 
     Raises:
-        ConfigError: The cluster is at feature level 1.
         TimeoutError: A resource was short for `timeout_ms`. `details` has its `kind`, `name` and `key`, if known.
         BudgetExceededError: Too much of a budget is spent, so waiting cannot help.
         NotFoundError: A resource does not exist.
     """
-    await space.require_feature_level(2, label)
     on_expiry = "CHARGE" if charge_on_expiry else None
     body = drop_none(
         scopeId=scope_id, requirements=requirements, onExpiry=on_expiry, model=model, tentative=tentative or None

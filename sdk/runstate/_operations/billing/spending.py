@@ -40,10 +40,6 @@ async def read_run_total(space: Space, name: str, run_id: str) -> Decimal:
 async def read_report(space: Space, name: str, by: str, period: str, run_id: str | None) -> dict[str, Any]:
     """Return the budget's period with its `rows`. Start again if the pages do not fit together."""
     query = _query(by, period) | {"scopeId": run_id}
-    if period == "previous":
-        await space.require_feature_level(4, "period='previous'")
-    else:
-        await space.require_feature_level(2 if query["tag"] is None else 3, f"spending(by={by!r})")
     check_name(name, "budget")
     budget = await put_by_name(space, "budgets", name, {})
     for _ in range(READS_MAX):

@@ -41,7 +41,7 @@ class _Completion:
 
 
 class Completions:
-    """The completions that are ready to be sent to one pinned space. Needs feature level 2."""
+    """The completions that are ready to be sent to one pinned space."""
 
     def __init__(self, space: Space, intake_idle: asyncio.Event) -> None:
         """`intake_idle` is clear while an admission is in progress that the next one could follow at once."""

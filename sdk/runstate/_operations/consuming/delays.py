@@ -17,7 +17,7 @@ def parse_delay(value: Duration, what: str) -> float:
 
 
 class RetryLater(Exception):
-    """Raise this in a handler to pause its job for a while. Requires feature level 3.
+    """Raise this in a handler to pause its job for a while.
 
     The job frees its worker and uses no attempt. After the delay, or after `Job.wake`, the handler runs again from its
     start, so make the job durable or put finished work under `once`. A `once` function that raises it uses no attempt

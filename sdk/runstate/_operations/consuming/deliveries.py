@@ -22,7 +22,7 @@ from runstate._operations.consuming.delays import RetryLater
 from runstate._operations.consuming.verdicts import classify
 from runstate._operations.job_context import State
 from runstate._runtime.loop import private_loop
-from runstate._runtime.reporting import report, user_frames
+from runstate._runtime.reporting import user_frames
 from runstate._runtime.surrogates import encode_utf8
 from runstate._session.lease import Lease
 from runstate._session.lease_renewer import is_due
@@ -136,12 +136,6 @@ class LeasedMessage:
         if not failed:  # a handler thread may still be running, and must see the loss
             self.lease.lose(LeaseLostError("its worker stopped, and returned it to its queue"))
         if isinstance(error, RetryLater):
-            try:
-                await self.space.require_feature_level(3, "RetryLater")
-            except RunstateError as unsupported:
-                report(f"failed to pause {self.lease.label}, so it uses an attempt: {unsupported}")
-                error = unsupported.with_traceback(error.__traceback__)
-        if isinstance(error, RetryLater):
             returning = self._return("postpone", delayMs=math.ceil(error.seconds * 1000), waits=waits)
         elif state is State.PREEMPTED:
             returning = self._return("take-back")
@@ -157,13 +151,12 @@ class LeasedMessage:
     async def _describe(self, error: BaseException, remedy: str) -> Fields:
         """Return the fields of a nack that say why the work failed."""
         verdict = classify(error)
-        level = await self.space.feature_level()
-        has_traceback = error.__traceback__ is not None and level >= 2
+        has_traceback = error.__traceback__ is not None
         text = format_error(verdict.blamed)
         return {
             "error": format_error(f"{text}\n{remedy}") if remedy else text,
             "traceback": format_traceback(error) if has_traceback else None,
-            "cause": verdict.cause if level >= 4 else None,
+            "cause": verdict.cause,
         }
 
     async def withdraw(self) -> None:

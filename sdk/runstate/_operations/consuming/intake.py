@@ -1,8 +1,7 @@
 """Receive deliveries for the free slots of one consumer, with at most one long poll open.
 
 While the queue has a backlog, requests do not wait. A slot becomes free when its delivery's completion is sent, so the
-completion and the next admission can share a batch request and a log entry. Feature level 1 has no bulk operations, and
-delivers one message for each poll.
+completion and the next admission can share a batch request and a log entry.
 """
 
 from __future__ import annotations
@@ -95,9 +94,6 @@ class Intake:
     async def _poll(self) -> list[LeasedMessage]:
         source = await self._locate()
         source = replace(source, wait_ms=min(source.wait_ms, WAIT_MS_MAX) * random.uniform(*POLL_SHARE))
-        if await source.space.feature_level() < 2:
-            self._completions = None
-            return await _receive_each(source, 1)
         count = max(min(self._free, self._allowed(), DELIVERIES_MAX), 1)
         expected, self._expected = self._expected, 0
         if expected:

@@ -170,9 +170,6 @@ class Reporter:
         checkpoint, self._checkpoint = self._checkpoint, None
         self._is_answered = False
         try:
-            if await self.space.feature_level() < 2:
-                await self._check_locally([wait for wait, certain in waits if certain])
-                return None
             rows = [_row(wait, certain) for wait, certain in waits]
             body = {**local.proof(self._lease), "waits": rows, **drop_none(checkpoint=checkpoint)}
             response = (await self.space.request("POST", "/waits/report", body)).body
@@ -191,12 +188,6 @@ class Reporter:
             self._warned = True
             report(f"possible deadlock: {response['suspected']}. The client cannot prove this, so the waits continue.")
         return response["againMs"] / 1000 if "againMs" in response else None
-
-    async def _check_locally(self, waits: list[Wait]) -> None:
-        for wait in waits:
-            leases = [lease for lease, certain in wait.blocked_leases().items() if certain]
-            if (cycle := await local.find_cycle(self.space, self._lease, leases, wait.target)) is not None:
-                self._fail(wait, local.describe(cycle), {"cycle": cycle})
 
     def _fail(self, victim: Wait, message: str, details: Mapping[str, Any]) -> None:
         """Fail a wait and its group, unless it has ended during the request."""

@@ -81,7 +81,6 @@ async def _start(
     call: DurableCall, body: dict[str, Any], data: Any, seconds: float | None, *, notifies: bool
 ) -> Record:
     space = call.execution.job.delivery.space
-    await call.request(space.require_feature_level(7, "`runstate.ask`"))
     now = await call.request(space.cluster_time())
     body = {**body, "askedAt": now, "notifies": notifies}
     until = None if seconds is None else now + seconds

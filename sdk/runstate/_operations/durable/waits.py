@@ -44,10 +44,6 @@ async def _replay_or_wait(
     await flows.replay(call, call.start, outcome)
 
     async def wait() -> Record:
-        if several:
-            await call.request(call.execution.job.delivery.space.require_feature_level(5, "receive_any"))
-        if closes:
-            await call.request(call.execution.job.delivery.space.require_feature_level(7, "receive(close=True)"))
         await turns.let_replays_finish(call)
         if call.start is not None:
             return await resume_wait(call, call.start, topics, closes)

@@ -68,7 +68,7 @@ class JobStream:
     def new_call(self, step: str, step_number: int) -> CallParts:
         """Return the parts of a live model call. Their key is random, so that no earlier record can name it."""
         id = PartId(secrets.token_hex(6))
-        if step and self.outbox.has_details:
+        if step:
             id = id._replace(step=short_name(step), step_number=step_number)
         return CallParts(self.outbox, id)
 

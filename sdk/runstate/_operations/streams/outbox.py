@@ -63,12 +63,10 @@ class Outbox:
     """The pieces of one delivery that the cluster has not confirmed. It is thread-safe.
 
     Attributes:
-        has_details: Whether the cluster takes the kinds and fields of feature level 8.
     """
 
-    def __init__(self, delivery: Delivery, keep_ms: int | None, *, has_details: bool) -> None:
+    def __init__(self, delivery: Delivery, keep_ms: int | None) -> None:
         self.delivery = delivery
-        self.has_details = has_details
         self._keep_ms = keep_ms
         self._lock = _native.Lock()
         self._drafts: list[_Draft] = []

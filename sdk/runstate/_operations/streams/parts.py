@@ -49,7 +49,7 @@ class Part:
             if self._text.read(1):
                 self._text.seek(position)
                 self._replace()
-            if position > 0 and self._outbox.has_details and not self._has_ended:
+            if position > 0 and not self._has_ended:
                 self._has_ended = True
                 self._outbox.add(self.id, "", end=True)
             return position > 0

@@ -78,7 +78,7 @@ class Stack(Scheduler):
         self._refused = -1  # the position at which a merged request stopped
         self._granted: Sequence[StackableHooks] = ()  # inner hooks from `begin`, until the caller accepts them
         self._begun: deque[StackableHooks] = deque()  # the accepted hooks of the next layers
-        self._merges = False  # whether the cluster is known to accept merged requests
+        self._merges = False  # whether the call has begun
         self._queued: deque[Ending] = deque()
         self._deferred = self._lingering = False
         self._timer: asyncio.TimerHandle | None = None
@@ -110,9 +110,9 @@ class Stack(Scheduler):
     async def _begin(self, group: list[StackableHooks]) -> StoredResult | None:
         first, layer = group[0], self._layers[self._position]
         run, space = await self.run.join(), self.run.space.pin()
-        self._merges = await space.feature_level() >= 2
+        self._merges = True
         stages = []
-        if self._merges and len(group) > 1 and not layer.skips_merging():
+        if len(group) > 1 and not layer.skips_merging():
             for hooks in group:
                 if (stage := await hooks.stage(space, run.id)) is None:
                     break

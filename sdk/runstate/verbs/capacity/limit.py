@@ -130,7 +130,6 @@ class Limit(BlockVerb[LimitContext]):
         """Wait for the estimated units and hold them for one call. Runs on the private loop."""
         space = run.space
         run_id = (await run.join()).id
-        await space.require_feature_level(2, f"cost= of limit {self.name!r}")
         quota = ResourceRef("allowances", self.name, key=key)
         held = await self.declaration.use(space, lambda _: hold_units(space, run_id, quota, estimate, self._timeout_ms))
         return self.bill(held, tracker)
@@ -253,10 +252,9 @@ class LimitVerbs(Verbs):
             units: The number of units that each call takes, or a function that computes it from the call's
                 arguments. Defaults to 1. With `cost`, it can be 0, and is capped at the quota's `max`.
             cost: Computes the units that a call used from its result, or from the list of a stream's items. With
-                `"reported"`, a call or block uses what it passes to `report_units`, or else `units`. Requires feature
-                level 2.
+                `"reported"`, a call or block uses what it passes to `report_units`, or else `units`.
             key: Gives each tenant, host or model its own `max` units: a string, integer or UUID, or a function that
-                computes one from the call's arguments. It cannot be `None`. Requires feature level 2.
+                computes one from the call's arguments. It cannot be `None`.
             timeout: The maximum wait for each call, in seconds or as a string such as `"5m"`. Defaults to 60 seconds.
 
         Raises:

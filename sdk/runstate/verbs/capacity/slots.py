@@ -169,7 +169,7 @@ class SlotsVerbs(Verbs):
             units: The number of slots that each call holds, or a function that computes it from the call's
                 arguments. Defaults to 1.
             key: Gives each tenant, host or model its own `max` slots: a string, integer or UUID, or a function that
-                computes one from the call's arguments. It cannot be `None`. Requires feature level 2.
+                computes one from the call's arguments. It cannot be `None`.
             timeout: The maximum wait for each call, in seconds or as a string such as `"5m"`. By default, it is 60
                 seconds, or until a dead holder's stretched lease has expired.
             lease: How long the slots stay held if this process dies, clamped to between 5 and 600 seconds. By default,

@@ -40,7 +40,6 @@ def ask(question: Any, *, timeout: Duration | None = None, notify: Notify | None
 
     The job pauses and frees its worker, as in `receive`. The question takes one answer, from `Question.answer`, the
     console or `runstate answer`. A replay that asks something else never gets that answer, and diverges instead.
-    Requires feature level 7.
 
     Args:
         question: Any JSON value of up to 32 KiB except `None`. The console shows an object's `text` first.
@@ -145,7 +144,7 @@ class QuestionVerbs(Verbs):
     """Mixin that adds `question` and `questions` to `Runstate`."""
 
     def question(self, id: str) -> Question:
-        """Return a question of the run or its child runs, even if it is no longer open. Requires feature level 7.
+        """Return a question of the run or its child runs, even if it is no longer open.
 
         Args:
             id: The value of `Question.id`, or the `questionId` of an event.

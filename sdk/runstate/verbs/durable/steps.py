@@ -271,8 +271,7 @@ def receive(topic: str, *, timeout: Duration | None = None, close: bool = False)
         timeout: The maximum wait, in seconds or as a string such as `"3d"`, up to 365 days. Use 0 to poll. By default,
             there is no limit.
         close: Close the topic if the wait ends without a message, so that a later `Job.send` raises `ConflictError`
-            instead of staying unread. The wait also takes a message that was sent after its timeout. Requires feature
-            level 7.
+            instead of staying unread. The wait also takes a message that was sent after its timeout.
 
     Raises:
         ConfigError: An argument is invalid, or the caller is not in the handler of a durable job.
@@ -294,7 +293,7 @@ async def areceive(topic: str, *, timeout: Duration | None = None, close: bool =
 def receive_any(topics: Collection[str], *, timeout: Duration | None = None) -> tuple[str, Any] | None:
     """Return the topic and data of the earliest message on any of the topics, or None after the timeout.
 
-    It is one wait, and pauses like `receive`. Other messages stay pending. Requires feature level 5.
+    It is one wait, and pauses like `receive`. Other messages stay pending.
 
     Args:
         topics: The names of 1 to 64 topics, in any order.

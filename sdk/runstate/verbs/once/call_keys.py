@@ -9,11 +9,10 @@ from typing import Any
 
 from runstate._runtime.definitions import define
 from runstate._runtime.fingerprints import Fingerprint, fingerprint
-from runstate._session.session import Space
 from runstate._values.signatures import as_written, read_signature
 from runstate.errors import ConfigError
 from runstate.keys import check_name, work_key
-from runstate.verbs.once import fallback, frameworks
+from runstate.verbs.once import frameworks
 
 
 class KeyMaker:
@@ -176,22 +175,11 @@ class CallKey:
         self._name = name
         self._call = call
 
-    def resolve_locally(self, space: Space, run_id: str, level: int) -> None:
-        """Compare this call with those that this process made at level 1."""
-        run = (space.session.config.endpoints, run_id)  # in-memory servers all issue the same IDs
-        while True:
-            first = fallback.first_fingerprint(run, self.text, self.fingerprint, remember=level < 2)
-            if first == self.fingerprint:
-                return
-            self.resolve(first, level)
-
-    def resolve(self, stored: str, level: int) -> None:
+    def resolve(self, stored: str) -> None:
         """Handle a key that has another fingerprint: accept it if the work is the same, or move to another key."""
         other = Fingerprint.parse(stored)
         if not self._call.matches(other):
             self.text, self.fingerprint = self._call.own_key(self.text), self._call.text
-            if level < 2:
-                fallback.report_collision(self._name)
             if self._call.is_copy(other):
                 warnings.warn(
                     f"once: {self._name!r} does not share its result with a copy of the function in another module. If "

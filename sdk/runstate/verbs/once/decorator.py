@@ -138,14 +138,12 @@ def once(
 
 async def _forget(run: Run, key: CallKey) -> bool:
     space = run.space
-    await space.require_feature_level(2, "forget")
     run_id = (await run.join()).id
-    key.resolve_locally(space, run_id, 2)
     while True:
         target = {"scopeId": run_id, "key": key.text}
         response = (await space.request("POST", "/once/forget", {**target, "fingerprint": key.fingerprint})).body
         if response["state"] == "MISMATCH":
-            key.resolve(response["fingerprint"], 2)
+            key.resolve(response["fingerprint"])
         elif response["state"] == "HELD":
             await wait_while_held(space, target)
         else:
@@ -186,12 +184,8 @@ class _OnceHooks(StackableHooks):
         return await self.resume(await self._acquire())
 
     async def _prepare(self, space: Space) -> None:
-        if self._settings.ttl_ms is not None:
-            await space.require_feature_level(3, f"ttl= of once {self._settings.name!r}")
         self._info = await self._run.join()
         self._space = space
-        self._level = await space.feature_level()
-        self._key.resolve_locally(space, self._info.id, self._level)
 
     @property
     def _target(self) -> dict[str, Any]:
@@ -207,14 +201,14 @@ class _OnceHooks(StackableHooks):
             if stored["state"] in ("DONE", "FAILED"):
                 return stored
             refuse_in_check(f"needs a new result of once {self._settings.name!r}")
-        fingerprint = self._key.fingerprint if self._level >= 2 else None
+        fingerprint = self._key.fingerprint
         seconds, ttl_ms = self._settings.lease_seconds, self._settings.ttl_ms
         return await acquire(self._space, self._target, self._label, seconds, fingerprint, ttl_ms)
 
     async def resume(self, response: HeldKey | Mapping[str, Any]) -> StoredResult | None:
         while not isinstance(response, HeldKey):
             if response["state"] == "MISMATCH":
-                self._key.resolve(response["fingerprint"], self._level)
+                self._key.resolve(response["fingerprint"])
             elif not (response["state"] == "FAILED" and await self._reopen(self._target)):
                 if response["state"] == "HELD":
                     response = await wait_while_held(

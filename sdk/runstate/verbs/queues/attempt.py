@@ -301,7 +301,7 @@ class Attempt(CallHooks):
     async def _record(self, value: Any) -> None:
         self._cancel_timer()
         finished = self._job.finished_runs
-        run_id = finished[0] if finished and await self._received.space.feature_level() >= 4 else None
+        run_id = finished[0] if finished else None
         try:
             await self._received.complete({"payload": value}, finishScopeId=run_id)
         except ValidationError as error:
@@ -341,15 +341,15 @@ class Attempt(CallHooks):
         if verdict.job == "return":
             self._job.preempt()
         elif verdict.job == "postpone":
-            if self._durable is not None and await self._received.space.feature_level() >= 6:
+            if self._durable is not None:
                 fields = {"waits": self._durable.end.targets}
         elif verdict.job == "fail":
             fields = {"retry": False}
         elif isinstance(error, Exception):
             seconds = self._policy.delay_seconds(self.context.attempt, queue_has_delay=self._address.has_retry_delay)
-            fields = {} if seconds is None else await delay_fields(self._received.space, seconds)
+            fields = {} if seconds is None else delay_fields(seconds)
         source = self._source_of(error) if verdict.is_failure else None
-        if source is not None and await self._received.space.feature_level() >= 8:
+        if source is not None:
             fields["errorSource"] = source
         if self._durable is not None:
             # A framework raises its own error for a tool that is gone. Any other final error is the handler's decision.

@@ -144,27 +144,26 @@ class QueueVerbs(Verbs):
                 and a synchronous one gets its `context().signal` set. By default, there is no limit.
             non_retryable: The exception classes that fail a job without a retry, like `NonRetryableError`.
             ttl: How long an input refers to its job after that has ended, such as `"1h"`. Sending it later runs it
-                again. With 0, only unfinished jobs are deduplicated. At most 365 days. Requires feature level 3.
+                again. With 0, only unfinished jobs are deduplicated. At most 365 days.
             partition: Computes a job's partition from its input, such as a customer's name or number. Within a
-                priority, partitions take turns, and each is FIFO. Producers must declare it. Requires feature level 3.
+                priority, partitions take turns, and each is FIFO. Producers must declare it.
             per_partition: The number of jobs of one partition that run at once, on all workers together. With 1, their
                 order holds through retries and `RetryLater`. Producers must declare it. By default, there is no limit.
             fail_at_cap: Whether an attempt fails if its handler returns after it has caught the refusal of a spent
                 budget. By default, it succeeds and the worker warns once. The recorded calls of a durable job end the
                 attempt regardless.
             durable: Whether each job keeps a history of its model responses, steps and messages, from which it resumes
-                after any restart. The cluster then stores that content. Only workers need to declare it. Requires
-                feature level 4.
+                after any restart. The cluster then stores that content. Only workers need to declare it.
             replay_timeout: How long a durable job may wait for its handler to repeat the next call of its history,
                 and how long its other branches may continue after a wait. Defaults to 30 seconds.
             pause_after: How long a durable job may only wait for other jobs, such as `"10s"`, before it frees its
                 worker. When they end, its handler and its unfinished steps start again. By default, it keeps its
-                worker. Requires feature level 6.
+                worker.
             version: The version of a durable queue's code. Raise it with a change that the jobs in progress cannot
                 replay, and branch on `job_version()`. A worker leaves the jobs of later versions to others.
             keep_history: How long a durable job keeps its history's content after it has succeeded, such as `"7d"`, but
                 no longer than the job itself is kept. Steps then also record a preview of their arguments. By default,
-                success deletes the content. Requires feature level 5.
+                success deletes the content.
             repeatable_tools: The names of the tools that need not be steps, because they may run again at each replay.
                 The worker warns about any other. In a name, `*` matches any text.
             outage_grace: How long a running job continues after its lease should have been renewed, while the cluster
@@ -172,7 +171,7 @@ class QueueVerbs(Verbs):
                 minutes. Defaults to the client's `outage_grace`, but to 0 with `per_partition`. A job with `slots` has
                 none.
             stream: Whether a durable job passes the text of its model calls, its `part` blocks and its open questions
-                to the readers of `Job.stream`. Only workers need to declare it. Requires feature level 7. Pass
+                to the readers of `Job.stream`. Only workers need to declare it. Pass
                 `StreamContent` to add reasoning and tools, or to leave out the text of models.
             thread_pools: Whether the work that a durable job submits to any `ThreadPoolExecutor` belongs to that job,
                 for frameworks that run tools in their own pool. Background work that outlives its job is interrupted at
@@ -244,7 +243,7 @@ class QueueVerbs(Verbs):
         pause_after: Duration | None = "10s",
         **options: Any,
     ) -> Any:
-        """Define a durable queue with the defaults that an agent needs. Requires feature level 4.
+        """Define a durable queue with the defaults that an agent needs.
 
         It differs from `queue(durable=True)` only in its defaults.
 

@@ -30,7 +30,6 @@ async def retry_failed(space: Space, locate: Locate, tag: str | None, skip_sub_a
     """Retry every failed task that can be retried, and return their number."""
     body = await _filter(space, locate, tag, "retrying failed jobs")
     if skip_sub_agents:
-        await space.require_feature_level(8, "skip_sub_agents=")
         body["skipSubAgents"] = True
     retried, cursor = 0, None
     while True:
@@ -43,6 +42,5 @@ async def retry_failed(space: Space, locate: Locate, tag: str | None, skip_sub_a
 async def _filter(space: Space, locate: Locate, tag: str | None, action: str) -> dict[str, Any]:
     if tag is not None and not (isinstance(tag, str) and "=" in tag):
         raise ConfigError(f"tag: must have the form 'name=value', such as 'customer=acme', not {tag!r:.80}")
-    await space.require_feature_level(2 if tag is None else 4, action if tag is None else f"{action} by tag")
     address = await locate()
     return drop_none(scopeId=address.run.id, mailboxId=address.mailbox_id, tag=tag)

@@ -54,13 +54,12 @@ async def _charge_own(
     """Return the charge and amount for this worker's budget. `held` is empty if the job has no reservation in it."""
     budget, amount = await get_by_name(space, "budgets", name), money.parse(needs.reserve, "reserve")
     charge = Charge(space, budget, run_of(budget), held)
-    rounded_down = needs.reserve_minor(budget["scale"]) * money.minor_unit(budget["scale"]) < amount
 
     async def reserve_own(current: Mapping[str, Any]) -> Charge:
         own = await reserve(space, current, run_of(current), amount, await expiry_fields(space))
         return Charge(space, current, run_of(current), [own["reservationId"]])
 
-    if not held or (rounded_down and await space.feature_level() < 2):
+    if not held:
         # Admission reserved too little, or nothing, so an exhausted budget would not stop the queue.
         await charge.settle(0)
         charge = await with_named(space, "budgets", name, reserve_own)

@@ -27,7 +27,6 @@ def fingerprint(keys: Iterable[str]) -> str:
 
 async def create_or_join(space: Space, name: str, body: Mapping[str, Any], keys: Iterable[str]) -> Mapping[str, Any]:
     """Return the group. An abandoned request is not undone, because another call may have joined."""
-    await space.require_feature_level(3, "gather() with name=")
     job = {} if (caller := job_in(space)) is None else caller.delivery.message
     owner = {"ownerKey": job["taskKey"], "ownerId": job["originId"]} if "originId" in job else {}
     try:

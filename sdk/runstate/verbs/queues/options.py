@@ -11,7 +11,6 @@ from typing import Any
 from uuid import UUID
 
 from runstate._operations.lookup import Key
-from runstate._session.session import Space
 from runstate._transport.encoding import drop_none
 from runstate._values import payloads
 from runstate.errors import ConfigError
@@ -29,12 +28,10 @@ class Option:
     """One option.
 
     Attributes:
-        level: The feature level that a producer needs for it.
         is_missing: Returns whether the producer of a job omitted it.
         effect: What that means for the job.
     """
 
-    level: int
     is_missing: Callable[[Job], bool]
     effect: str
 
@@ -45,12 +42,12 @@ def _has_default_key(job: Job) -> bool:
 
 
 OPTIONS = {
-    "key": Option(1, _has_default_key, "its whole input decides whether it is a duplicate"),
-    "label": Option(1, lambda job: "label" in job.get("omitted", ()), "events and the console show its input"),
-    "ttl": Option(3, lambda job: "ttl" in job.get("omitted", ()), "the same input never runs again in its run"),
-    "partition": Option(3, lambda job: "partition" not in job, "it belongs to no partition"),
+    "key": Option(_has_default_key, "its whole input decides whether it is a duplicate"),
+    "label": Option(lambda job: "label" in job.get("omitted", ()), "events and the console show its input"),
+    "ttl": Option(lambda job: "ttl" in job.get("omitted", ()), "the same input never runs again in its run"),
+    "partition": Option(lambda job: "partition" not in job, "it belongs to no partition"),
     "per_partition": Option(
-        3, lambda job: "partition" in job and "perPartition" not in job, "its partition's limit does not hold it back"
+        lambda job: "partition" in job and "perPartition" not in job, "its partition's limit does not hold it back"
     ),
 }
 
@@ -76,12 +73,6 @@ class JobOptions:
     def declared(self) -> dict[str, Option]:
         """Return the options that have a value."""
         return {name: option for name, option in OPTIONS.items() if getattr(self, name) is not None}
-
-    async def require_level(self, space: Space, queue_name: str) -> None:
-        """Raise ConfigError if the cluster does not support one of the options."""
-        for name, option in self.declared().items():
-            if option.level > 1:
-                await space.require_feature_level(option.level, f"{name}= of queue {queue_name!r}")
 
     def key_of(self, queue_name: str, input: Any, data: Any) -> str:
         """Return the key of an input, whose JSON form is `data`. Raises ConfigError."""

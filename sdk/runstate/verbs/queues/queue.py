@@ -205,7 +205,7 @@ class Queue(Generic[I, R]):
 
         The hook is an agent on the queue `<name>.on_failure`, which `serve` runs together with this one. It works in
         the worker's run, because that of the job may have ended. The cluster remembers that this queue has a hook,
-        until `setup` removes it. Requires feature level 8.
+        until `setup` removes it.
 
         Args:
             hook: A synchronous or async function that takes the `Failure`. It is returned unchanged.
@@ -258,7 +258,7 @@ class Queue(Generic[I, R]):
         time_zone: str | tzinfo | None = None,
         input: I | Omitted = OMITTED,
     ) -> None:
-        """Make the cluster send a job at recurring times, until the run ends. Requires feature level 3.
+        """Make the cluster send a job at recurring times, until the run ends.
 
         Declaring the same name again updates the schedule, so every process can call this at its start. A firing is
         skipped while the previous job is unfinished. Each firing is a new job, even with the same input.
@@ -337,10 +337,7 @@ class Queue(Generic[I, R]):
         Each error has the `job`, its `input`, the `traceback` and the number of `attempts`.
 
         Args:
-            tag: Only jobs whose run has or inherits this tag, such as `"customer=acme"`. Requires feature level 4.
-
-        Raises:
-            ConfigError: The cluster is at feature level 1.
+            tag: Only jobs whose run has or inherits this tag, such as `"customer=acme"`.
         """
         return run_coroutine(self.afailed(tag=tag))
 
@@ -356,10 +353,7 @@ class Queue(Generic[I, R]):
         Args:
             tag: As for `failed`.
             skip_sub_agents: Whether to leave out the jobs that another job has sent. That lead may have dealt with
-                their failure, and its own retry reopens those that it needs. Requires feature level 8.
-
-        Raises:
-            ConfigError: The cluster's feature level is too low.
+                their failure, and its own retry reopens those that it needs.
         """
         return run_sync(failed_jobs.retry_failed(self.run.space, self._locator(), tag, skip_sub_agents))
 
@@ -408,7 +402,7 @@ class Queue(Generic[I, R]):
             name: Lets a later call in the same run continue this one, for example after a crash, without repeating a
                 job. The jobs then outlast a timeout or a cancelled caller, and only a numeric `need` cancels the rest.
                 With such a `need`, `accept` sees one result at a time. In a job that was retried, the call also reopens
-                the jobs that had failed or that it had cancelled. Requires feature level 3.
+                the jobs that had failed or that it had cancelled.
             priority: The priority of the jobs, as for `send`.
 
         Returns:
@@ -566,7 +560,6 @@ class Queue(Generic[I, R]):
         needs = drop_none(requirements=await self.settings.requirements.to_wire(space))
         declared = drop_none(maxAttempts=self.settings.attempts, **(needs if self.handler is not None else {}))
         if self.hook is not None and self.hook.hook_of is not None:
-            await space.require_feature_level(8, f"on_failure of queue {self.name!r}")
             declared["onFailure"] = "UNDO" if self.hook.hook_of.undo else "NOTIFY"
         queue = await declare(space, "mailboxes", self.name, declared)
         replaced = "requirements" in queue.get("replaced", ())
@@ -585,9 +578,6 @@ class Queue(Generic[I, R]):
 
     async def _destination(self, run: Run, *, may_have_ended: bool = False) -> Address:
         """Like `address`, for sending jobs. Raises ConfigError if the cluster lacks a feature that they need."""
-        if self.run.is_replaced:
-            await run.space.require_feature_level(3, f"sending a job to queue {self.name!r} under `use`")
-        await self.settings.options.require_level(run.space, self.name)
         return await self.address(run, may_have_ended=may_have_ended)
 
     def _sending(
@@ -612,16 +602,16 @@ class Queue(Generic[I, R]):
         await stored_values.write_prepared(task["input"])
         space = run.space
         address = await self._destination(run, may_have_ended=True)
-        body = {"scopeId": address.run.id, "mailboxId": address.mailbox_id, **await address.fields_of(space, task)}
+        body = {"scopeId": address.run.id, "mailboxId": address.mailbox_id, **address.fields_of(task)}
         if priority:
             body["priority"] = priority
         if delay_seconds:
-            body |= await delay_fields(space, delay_seconds)
+            body |= delay_fields(delay_seconds)
         if (ttl_ms := self.settings.options.ttl) is not None:
             body |= {"ttlMs": ttl_ms, "submissionId": submission_id or secrets.token_hex(16)}
         try:
             with tracing.send_span(self.name) as span:
-                submitted = (await space.request_with_backoff("POST", "/tasks", body | await sender_fields(space))).body
+                submitted = (await space.request_with_backoff("POST", "/tasks", body | sender_fields(space))).body
                 if span is not None:
                     span.set_attribute(tracing.JOB_ID, submitted["taskId"])
         except StoppedError:

@@ -9,7 +9,6 @@ from dataclasses import dataclass
 from typing import Any
 
 from runstate._operations.consuming.delays import parse_delay
-from runstate._session.session import Space
 from runstate.errors import ConfigError
 from runstate.units import Duration, parse_duration
 
@@ -58,9 +57,9 @@ class Backoff:
         return f"Backoff({self._initial:g}, factor={self._factor:g}, max={self._max:g}, jitter={self._jitter})"
 
 
-async def delay_fields(space: Space, seconds: float) -> dict[str, int]:
-    """Return the request field for a delay. Feature level 1 takes only whole seconds, so it is rounded up there."""
-    if seconds % 1 and await space.feature_level() >= 2:
+def delay_fields(seconds: float) -> dict[str, int]:
+    """Return the request field for a delay."""
+    if seconds % 1:
         return {"delayMs": math.ceil(seconds * 1000)}
     return {"delaySeconds": math.ceil(seconds)}
 

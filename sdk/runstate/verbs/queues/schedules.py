@@ -53,16 +53,14 @@ def _warn_if_step_is_too_long(name: str, cron: str) -> None:
 
 async def declare(space: Space, locate: Locate, fields: Mapping[str, Any]) -> None:
     """Create or update a schedule. `fields` has the result of `parse` and the fields of its jobs. Private loop only."""
-    await space.require_feature_level(3, f"schedule {fields['name']!r}")
     address = await locate()
-    body = {"scopeId": address.run.id, "mailboxId": address.mailbox_id, **await address.fields_of(space, fields)}
+    body = {"scopeId": address.run.id, "mailboxId": address.mailbox_id, **address.fields_of(fields)}
     await space.request("POST", "/schedules", body)
 
 
 async def cancel(space: Space, locate: Locate, name: str) -> bool:
     """Cancel a schedule, and return whether it existed. Private loop only."""
     check_name(name, "unschedule")
-    await space.require_feature_level(3, f"cancelling schedule {name!r}")
     address = await locate()
     body = {"scopeId": address.run.id, "mailboxId": address.mailbox_id, "name": name}
     return bool((await space.request("POST", "/schedules/cancel", body)).body["cancelled"])

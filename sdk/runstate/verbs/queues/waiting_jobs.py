@@ -8,7 +8,7 @@ from typing import Any, Generic, TypeVar
 
 from runstate._runtime.timestamps import from_rfc3339
 from runstate._session.session import Space
-from runstate.errors import ConfigError, ValidationError
+from runstate.errors import ConfigError
 from runstate.units import check_count
 from runstate.verbs.events import RunEvent, last_event
 from runstate.verbs.implicit_steps import Sending
@@ -41,7 +41,7 @@ class WaitingJob(Generic[R]):
     event: RunEvent | None
 
     def answer(self, data: Any, *, topic: str | None = None, by: str | None = None) -> None:
-        """Send a message that only the listed wait can receive. Requires feature level 7.
+        """Send a message that only the listed wait can receive.
 
         Unlike with `job.send`, a late or repeated answer cannot reach the job's next wait on the same topic.
 
@@ -87,12 +87,7 @@ async def list_waiting(space: Space, locate: Locate, codecs: JobCodecs, limit: i
     }
     found: list[WaitingJob[Any]] = []
     while True:
-        try:
-            page = (await space.request("GET", "/tasks", query=query)).body
-        except ValidationError:
-            # A node of an earlier release lacks the filter.
-            await space.require_feature_level(6, "listing waiting jobs")
-            raise
+        page = (await space.request("GET", "/tasks", query=query)).body
         found += [_waiting_job(space, codecs, task) for task in page["tasks"]]
         if page["nextCursor"] is None or (limit is not None and len(found) >= limit):
             return found[:limit]

@@ -14,7 +14,7 @@ from runstate._operations.consuming.deliveries import LeasedMessage, Source
 from runstate._operations.durable.history import store
 from runstate._operations.job_context import JobContext
 from runstate._runtime.loop import running_loop
-from runstate._runtime.reporting import report, report_once
+from runstate._runtime.reporting import report
 from runstate._runtime.shutdown import Event
 from runstate._session.session import Space
 from runstate.errors import RunstateError, StoppedError
@@ -111,22 +111,12 @@ class _QueueConsumer(Consumer):
         source = Source(space, address.run.id, address.mailbox_id, True, seconds, WAIT_MS, descendants=True)
         source = replace(source, outage_grace=self._outage_grace(space))
         if space.session.config.leftovers:
-            await space.require_feature_level(8, "RUNSTATE_LEFTOVERS")
             source = replace(source, leftovers=True)
-        if (durable := self._queue.settings.durable) is None:
+        if self._queue.settings.durable is None:
             return source
-        if (build := space.session.config.build) is not None:
-            if await space.feature_level() >= 8:
-                source = replace(source, build=build)
-            else:
-                report_once("a job that this build cannot replay still fails, until the cluster has feature level 8.")
-        feature = "agent" if self._queue.settings.is_agent else "durable=True of queue"
-        await space.require_feature_level(4, f"{feature} {self._queue.name!r}")
         if self._queue.settings.is_agent and self._queue.settings.attempts is None:
             await declare_agent_attempts(space, self._queue.name)
-        if durable.keep_ms:
-            await space.require_feature_level(5, f"keep_history= of queue {self._queue.name!r}")
-        return replace(source, history_format=store.FORMAT)
+        return replace(source, build=space.session.config.build, history_format=store.FORMAT)
 
     def _outage_grace(self, space: Space) -> float | None:
         """An agent starts no step or model call without the cluster, so it does little harm beside a successor."""

@@ -34,7 +34,7 @@ class Piece:
         text: The text to append. The kinds that have `data` have it here, as JSON.
         reset: Whether to discard first what the part had. A question is reset when it closes.
         name: The name of a part of your own or of a tool, or `None`.
-        step: The name of the innermost step around a model call, or `None`. Requires feature level 8.
+        step: The name of the innermost step around a model call, or `None`.
         step_id: Identifies that call of the step, or is `None`.
         end: `True` if the part is complete and the reader has asked for that, or else `None`.
     """

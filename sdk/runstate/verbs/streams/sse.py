@@ -42,7 +42,7 @@ def sse(
     status: bool = False,
     ends: bool = False,
 ) -> SseBody:
-    """Return the body of a response that sends a job's stream as server-sent events. Requires feature level 7.
+    """Return the body of a response that sends a job's stream as server-sent events.
 
     Send it with the headers `runstate.SSE_HEADERS`. If the job's ID comes from a client, get the job with `within`. A
     client's disconnect does not cancel the job.

@@ -83,13 +83,12 @@ def pack(folder, archive):
                 packed.write(path, path.relative_to(folder))
 
 
-def resume(folder, worker, stored, feature_level=None):
+def resume(folder, worker, stored):
     """Finish a worker's parked jobs with this tree's SDK and server, and return its report."""
 
     async def finish():
         server = _restore((folder / f"{worker}.backup").read_bytes())
-        if feature_level is not None:
-            _raise_level(server, feature_level)
+        _raise_level(server, 8)  # as the upgrade requires
         return await _run(server, stored["space"], folder, worker, "resume", stored["parked"]["jobs"])
 
     return asyncio.run(finish())

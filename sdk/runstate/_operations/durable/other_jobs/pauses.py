@@ -43,8 +43,6 @@ class Pauser:
         if execution.settings.pause_seconds is None:
             if any(wait.blocked and wait.blocked.age_seconds >= HINT_SECONDS for wait in waits):
                 self._report("keeps its worker while it waits for other jobs. To free it, set pause_after=.")
-        elif await execution.job.delivery.space.feature_level() < 6:
-            self._report("cannot pause, because pause_after= needs feature level 6. Raise the cluster's level.")
         elif self._only_waits(self._blocked(), execution.settings.pause_seconds):
             await _let_branches_run(waits[0].routine)
             if self._only_waits(self._blocked(), execution.settings.pause_seconds + SETTLE_SECONDS):

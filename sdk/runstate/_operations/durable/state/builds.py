@@ -24,7 +24,7 @@ async def decline_fields(execution: Execution) -> dict[str, Any] | None:
     store = execution.store
     with store.lock:
         others = other_builds(store)
-    if not others or await execution.job.delivery.space.feature_level() < 8:
+    if not others:
         return None
     return {"build": store.history.build, "recordedBy": [name for name in others if name is not None][:BUILDS_MAX]}
 

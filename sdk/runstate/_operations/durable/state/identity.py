@@ -64,8 +64,6 @@ def choose_version(job: JobContext, store: Store, worker_version: int) -> int:
 async def find_job_id(job: JobContext, store: Store) -> str:
     """Return the ID that the handler must see."""
     message = job.delivery.message
-    if await job.delivery.space.feature_level() < 5:  # where the earlier generations may have been deleted
-        return str(message["taskId"])
     newest = store.history.newest_call()
     if newest is None or newest.number in store.imported:  # an import invalidates the recorded IDs
         return str((await _trace_back(job, store, 1))["id"] if "retryOf" in message else message["taskId"])

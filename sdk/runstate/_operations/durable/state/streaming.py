@@ -11,8 +11,6 @@ from runstate._operations.durable.state.routines import Execution
 from runstate._operations.streams.choices import Choice
 from runstate._operations.streams.job_streams import JobStream
 from runstate._operations.streams.outbox import Outbox
-from runstate._runtime.reporting import report_once
-from runstate.errors import ConfigError
 
 
 async def attach(execution: Execution, choice: Choice) -> None:
@@ -20,16 +18,7 @@ async def attach(execution: Execution, choice: Choice) -> None:
     delivery = execution.job.delivery
     store = execution.store
     execution.job.streams = True
-    try:
-        await store.retry(partial(delivery.space.require_feature_level, 7, "stream=True"))
-    except ConfigError as error:
-        report_once(f"{error} Until then, jobs run without a stream.")
-        return
-    has_details = await store.retry(delivery.space.feature_level) >= 8
-    if not has_details and (choice.reasoning or choice.tools):
-        report_once("streams have no reasoning and no tools until you raise the cluster to feature level 8.")
-        choice = Choice(text=choice.text)
-    store.stream = JobStream(Outbox(delivery, store.keep_ms, has_details=has_details), choice)
+    store.stream = JobStream(Outbox(delivery, store.keep_ms), choice)
 
 
 async def resume(execution: Execution) -> None:
@@ -50,8 +39,7 @@ async def _read_own(execution: Execution, stream: JobStream) -> list[Mapping[str
     """Return the job's own pieces. An imported job has none, and its page has an error instead."""
     delivery = execution.job.delivery
     position = {"taskId": delivery.message["taskId"], "own": True}
-    if stream.outbox.has_details:
-        position["include"] = ["reasoning", "tools", "ends"]
+    position["include"] = ["reasoning", "tools", "ends"]
     pieces: list[Mapping[str, Any]] = []
     while True:
         read = partial(delivery.space.request, "POST", "/streams/read", {"streams": [position]}, read_only=True)
