@@ -50,7 +50,7 @@ def register(commands: Commands) -> None:
         "import. Keys, tags, TTLs, partitions and delays are kept, and so are ended child runs that have a key, but "
         "not their contents. It omits other finished runs, expired results, earlier generations of retried jobs, "
         "holders, waiters, unnamed groups, barriers, reservations, spending by run, events and API keys. "
-        "Spending by model and tag is kept only for budgets that reset, from feature level 4.",
+        "Spending by model and tag is kept only for budgets that reset.",
     )
     export.add_argument("space_id", metavar="SPACE_ID", help="ID of the space, from `runstate space list`")
     export.add_argument("file", metavar="FILE", help="output file, or - for standard output")
@@ -78,8 +78,7 @@ def _register_storage_commands(space: Commands) -> None:
     change = space.add_parser(
         "change",
         help="change a space's storage limits and automatic purging",
-        description="Change a space's storage limits and automatic purging. Omitted settings are unchanged. The purge "
-        "settings require feature level 2.",
+        description="Change a space's storage limits and automatic purging. Omitted settings are unchanged.",
     )
     change.add_argument("space_id", metavar="SPACE_ID", help="ID of the space, from `runstate space list`")
     change.add_argument("--max-records", type=positive_integer, metavar="NUMBER", help="limit on stored records")

@@ -160,7 +160,7 @@ class OperationEndpoint:
         if not writes.authorizer.is_known(call, declared):
             await writes.authorizer.require(call, declared)
         if declared.lookup is not None:
-            arguments = accept_earlier(declared, call, decoded.arguments, writes.replica.machine.feature_level)
+            arguments = accept_earlier(declared, call, decoded.arguments)
             decoded = msgspec.structs.replace(decoded, arguments=arguments)
         if (declared.lookup or declared.shortcut) and not self._closes_attempts(call, decoded):
             found = await self._serve_without_log(call, decoded)
@@ -181,8 +181,7 @@ class OperationEndpoint:
 
     def _closes_attempts(self, call: Call, decoded: DecodedOperation) -> bool:
         """Return whether applying the request would fence earlier attempts, which may still arrive."""
-        is_retry = call.attempt > FIRST_ATTEMPT and decoded.idempotency is not None
-        return is_retry and self._writes.replica.machine.feature_level >= 3
+        return call.attempt > FIRST_ATTEMPT and decoded.idempotency is not None
 
     async def _serve_without_log(self, call: Call, decoded: DecodedOperation) -> Outcome | None:
         """Return the outcome from the operation's lookup or shortcut, or None if it must be proposed."""

@@ -117,7 +117,7 @@ class WritePath:
         """
         begun = perf_counter()
         replica, machine = self.replica, self.replica.machine
-        attempt = FIRST_ATTEMPT if idempotency is None or machine.feature_level < 3 else call.attempt
+        attempt = FIRST_ATTEMPT if idempotency is None else call.attempt
         seen_entry = entry_number(machine.store, call.arrival_index) if attempt == UNNUMBERED else 0
         while True:
             if not replica.metrics.is_leader:

@@ -14,10 +14,9 @@ from runstate_statemachine.core.declarations import Operation
 USER_AGENT = "runstate-sdk-python/0.3."
 
 
-def accept_earlier(declared: Operation, call: Call, arguments: bytes, feature_level: int) -> bytes:
+def accept_earlier(declared: Operation, call: Call, arguments: bytes) -> bytes:
     """Return an operation's JSON arguments, with `acceptEarlier` added if it is a declaration from that SDK."""
-    since = declared.later_fields.get("accept_earlier")
-    if since is None or feature_level < since or call.request is None:
+    if "accept_earlier" not in declared.request.__struct_fields__ or call.request is None:
         return arguments
     if not call.request.headers.get("User-Agent", "").startswith(USER_AGENT):
         return arguments

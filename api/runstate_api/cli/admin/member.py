@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 from urllib.parse import quote
 
 from runstate_api.cli.client.http import operator_call
-from runstate_api.cli.client.members import Member, View, fetch_view, wait_until_gone, wait_until_voter
+from runstate_api.cli.client.members import Member, fetch_view, wait_until_gone, wait_until_voter
 from runstate_api.cli.client.settings import configure_operator_command, find_connection
 from runstate_api.cli.core.durations import whole_seconds
 from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
@@ -89,7 +89,6 @@ def _add(arguments: argparse.Namespace) -> int:
         raise CommandError(f"{address!r} is not a peer address: write HOST:PORT, such as 10.0.0.4:7080", EXIT_USAGE)
     connection = find_connection(arguments)
     view = fetch_view(connection)
-    _require_level(view)
     if any(member["id"] == node_id and _membership(member) == _NOT_ADMITTED for member in view["members"]):
         raise CommandError(f"{node_id} is already a member, but has a new disk: run `runstate node admit {node_id}`")
     added = operator_call(connection, "POST", "/admin/v1/cluster/members", {"nodeId": node_id, "peerAddress": address})
@@ -110,7 +109,6 @@ def _add(arguments: argparse.Namespace) -> int:
 
 def _remove(arguments: argparse.Namespace) -> int:
     connection, node_id = find_connection(arguments), arguments.node_id
-    _require_level(fetch_view(connection))
     removed = operator_call(connection, "POST", f"/admin/v1/cluster/members/{quote(node_id, safe='')}/remove", {})
     if arguments.wait:
         wait_until_gone(connection, node_id, arguments.wait)
@@ -122,11 +120,3 @@ def _remove(arguments: argparse.Namespace) -> int:
     if len(voters) % 2 == 0:
         print(f"{len(voters)} voters tolerate no more failures than {len(voters) - 1}: add or remove one more.")
     return 0
-
-
-def _require_level(view: View) -> None:
-    if view["featureLevel"] == 1 and view["leader"] is not None:
-        raise CommandError(
-            "changing the members needs feature level 2, and the cluster is at level 1: upgrade all nodes, then run "
-            "`runstate cluster feature-level 2`"
-        )

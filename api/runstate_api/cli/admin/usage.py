@@ -6,7 +6,6 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
 from runstate_api.cli.admin.org import usage_table
-from runstate_api.cli.client.http import ApiResponseError
 from runstate_api.cli.client.settings import add_connection_options
 from runstate_api.cli.client.space_reader import SpaceReader
 from runstate_api.cli.core.table import sanitize
@@ -25,23 +24,17 @@ def register(commands: Commands) -> None:
     )
     parser.add_argument("--json", action="store_true", help="print the result as JSON")
     add_connection_options(parser, of_space=True)
-    parser.add_argument("--operator-key-file", metavar="PATH", help="not needed; accepted for compatibility")
     parser.set_defaults(run=_run)
 
 
 def _run(arguments: argparse.Namespace) -> int:
     space = SpaceReader.from_arguments(arguments)
     usage = space.get("/usage")
-    try:
-        usage["storage"] = space.get("/ops/storage")
-    except ApiResponseError as error:
-        if error.code != "NOT_FOUND":  # older nodes lack the route
-            raise
+    usage["storage"] = space.get("/ops/storage")
     if arguments.json:
         print(json.dumps(usage, indent=2))
         return 0
-    if "storage" in usage:
-        print(*map(sanitize, _storage_lines(usage["storage"])), "", sep="\n")
+    print(*map(sanitize, _storage_lines(usage["storage"])), "", sep="\n")
     print(usage_table([usage["organization"]]))
     print(f"\noperations in this space: {usage['space']['operations']}")
     return 0

@@ -56,7 +56,6 @@ class NodeResponse(msgspec.Struct, frozen=True):
         body: The decoded JSON object.
         date: The cluster's time, as an HTTP date.
         certificate_ends_at: When the node's HTTPS certificate expires, in Unix seconds.
-        feature_level: The cluster's feature level, if the request succeeded.
         relayed: Whether the response is known to have passed through a reverse proxy.
     """
 
@@ -65,7 +64,6 @@ class NodeResponse(msgspec.Struct, frozen=True):
     body: dict[str, Any]
     date: str = ""
     certificate_expires_at: float | None = None
-    feature_level: int = 1
     relayed: bool = False
 
     @property
@@ -111,7 +109,6 @@ def request(
         raise UnreachableError(describe_failure(error, timeout_seconds)) from None
     finally:
         connection.close()
-    level = response.getheader("X-Feature-Level", "")
     # A node sends neither header with JSON. A forward proxy may add them, but it can reach the nodes' own addresses.
     named = bool(response.getheader("Server") or response.getheader("Via")) and proxy(endpoint) is None
     return NodeResponse(
@@ -120,7 +117,6 @@ def request(
         _parse_body(response, text),
         date=response.getheader("X-Cluster-Date") or response.getheader("Date", ""),  # older nodes send only Date
         certificate_expires_at=expires_at,
-        feature_level=int(level) if level.isdecimal() else 1,
         relayed=named or bool(urlsplit(endpoint).path),
     )
 

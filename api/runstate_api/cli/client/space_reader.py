@@ -26,7 +26,6 @@ class SpaceReader:
         name: The space's name.
         now: The cluster's time at the last response, used to compute ages. If the body has no `now` field, it comes
             from a header and is accurate to a second.
-        feature_level: The cluster's feature level at the last response.
     """
 
     def __init__(self, connection: Connection) -> None:
@@ -41,7 +40,6 @@ class SpaceReader:
         self.key = connection.api_key
         self._proxy = connection.proxy
         self.now = datetime.now(UTC)
-        self.feature_level = 1
         identity = self._request("GET", "/v1/whoami")
         self.id, self.name = str(identity["spaceId"]), str(identity["spaceName"])
 
@@ -76,14 +74,6 @@ class SpaceReader:
         """Convert a path relative to the space into an absolute one."""
         return f"/v1/spaces/{self.id}{path}"
 
-    def require_feature_level(self, level: int, what: str) -> None:
-        """Raise CommandError if the cluster is below a feature level."""
-        if self.feature_level < level:
-            raise CommandError(
-                f"{what} requires feature level {level}, but the cluster uses level {self.feature_level}. Upgrade all "
-                f"nodes, then run `runstate cluster feature-level {level}`"
-            )
-
     def _request(self, method: str, path: str, body: object = None) -> dict[str, Any]:
         try:
             response = request_with_failover(self.endpoints, method, path, key=self.key, body=body, proxy=self._proxy)
@@ -91,7 +81,6 @@ class SpaceReader:
             if error.code == "FORBIDDEN":
                 error.args = (f"{error}; use another key, or create one with `runstate key create --permissions`",)
             raise
-        self.feature_level = response.feature_level
         if response.endpoint != self.endpoints[0]:  # try the responsive node first next time
             self.endpoints = (response.endpoint, *(url for url in self.endpoints if url != response.endpoint))
         if isinstance(now := response.body.get("now"), str):

@@ -20,12 +20,10 @@ OBSTACLES = {
 
 
 def fetch_queue(space: SpaceReader, queue_id: str, limit: int = LIMIT_DEFAULT) -> Row:
-    """Return the `/ops/queues` response. From feature level 3, add up to `limit` `schedules`, and `moreSchedules`."""
+    """Return the `/ops/queues` response, with up to `limit` `schedules`, and `moreSchedules`."""
     queue = space.get(f"/ops/queues/{segment(queue_id)}")
-    if space.feature_level >= 3:
-        schedules = list(space.rows("/schedules", "schedules", limit + 1, mailboxId=queue_id))
-        queue |= {"schedules": schedules[:limit], "moreSchedules": len(schedules) > limit}
-    return queue
+    schedules = list(space.rows("/schedules", "schedules", limit + 1, mailboxId=queue_id))
+    return queue | {"schedules": schedules[:limit], "moreSchedules": len(schedules) > limit}
 
 
 def queue_tables(space: SpaceReader, queue: Row) -> Iterator[str]:

@@ -73,7 +73,7 @@ def _named(space: SpaceReader, text: str) -> list[Row]:
     """Return the top-level runs with this name or else the children. Of children with keys, only one page is read."""
     if not 0 < len(text) <= NAME_CHARACTERS_MAX:
         return []
-    listed = space.rows("/scopes", "scopes", name=text if space.feature_level >= 3 else None)
+    listed = space.rows("/scopes", "scopes", name=text)
     matches: Iterator[Row] = (run for run in listed if run["name"] == text)
     found = list(islice(matches, PAGE_ROWS))
     if not _have_keys(found) or any(run["parentId"] is None for run in found):
@@ -86,7 +86,7 @@ def _have_keys(runs: Sequence[Row]) -> bool:
 
 
 def _keyed(space: SpaceReader, text: str) -> list[Row]:
-    if space.feature_level < 3 or not 0 < len(text) <= KEY_CHARACTERS_MAX:
+    if not 0 < len(text) <= KEY_CHARACTERS_MAX:
         return []
     return list(space.rows("/scopes", "scopes", SHOWN_NAMES_MAX, key=text))
 

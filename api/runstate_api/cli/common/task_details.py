@@ -41,7 +41,7 @@ def fetch_attempts(space: SpaceReader, task: Row) -> list[Row]:
     attempts: dict[int, Row] = {}
     postponed: dict[int, Row] = {}
     number = 0
-    for event in _events(space, task) if task["attempt"] or space.feature_level >= 3 else ():
+    for event in _events(space, task):
         payload, at = event["payload"], event["createdAt"]
         if event["type"] == "task.started":
             number = payload["attempt"]
@@ -75,9 +75,7 @@ def _events(space: SpaceReader, task: Row) -> Iterator[Row]:
         cursor = page["nextCursor"]
 
 
-def detail_lines(
-    task: Row, attempts: list[Row], history: Row | None, now: datetime, feature_level: int
-) -> Iterator[str]:
+def detail_lines(task: Row, attempts: list[Row], history: Row | None, now: datetime) -> Iterator[str]:
     """Yield the lines that describe a task from `GET /tasks/{id}`. The caller sanitizes them."""
     if "partition" in task:
         limit = f", which runs at most {task['perPartition']} at a time" if "perPartition" in task else ""
@@ -90,7 +88,7 @@ def detail_lines(
         yield f"It was retried as {task['retriedAs']}"
     elif task.get("outcomeReason") == GATHER_ENDED:
         advice = "; if the gather has a name and failed, retrying the job that called it runs this one again"
-        yield "Its gather ended before it did" + (advice if feature_level >= 4 else "")
+        yield "Its gather ended before it did" + advice
     yield from _hook_lines(task)
     if "input" in (kept := {**(history or {}), **task}):
         yield from _block("Input", _format_json(kept["input"]))

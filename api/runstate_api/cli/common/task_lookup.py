@@ -2,7 +2,6 @@
 
 import argparse
 
-from runstate_api.cli.client.http import ApiResponseError
 from runstate_api.cli.client.space_reader import SpaceReader, segment
 from runstate_api.cli.common.listing import SHOWN_NAMES_MAX, Row, add_run_option, find_queue, run_tag
 from runstate_api.cli.common.run_lookup import find_run
@@ -28,7 +27,7 @@ def find_task(space: SpaceReader, text: str) -> Row:
         while "retriedAs" in task:
             task = space.get(f"/tasks/{task['retriedAs']}")
         return task
-    search = text[:SEARCH_LENGTH_MAX] if text and space.feature_level >= 6 else None  # older nodes lack this filter
+    search = text[:SEARCH_LENGTH_MAX] or None
     found = {
         task["id"]: task
         for state in ("PENDING", "RUNNING")  # in this order, so that a task that starts meanwhile is found
@@ -60,7 +59,7 @@ def add_failure_options(parser: argparse.ArgumentParser, verb: str) -> None:
         type=run_tag,
         action="append",  # to reject a second one, which would otherwise replace the first
         metavar="NAME=VALUE",
-        help=f"{verb} only jobs whose run has or inherits this tag (requires feature level 4)",
+        help=f"{verb} only jobs whose run has or inherits this tag",
     )
 
 
@@ -70,7 +69,6 @@ def failure_filter(arguments: argparse.Namespace, space: SpaceReader) -> Row:
     if arguments.tag:
         if len(arguments.tag) > 1:
             raise CommandError("failed jobs can be selected by only one tag; pass --tag once", EXIT_USAGE)
-        space.require_feature_level(4, "selecting failed jobs with --tag")
         filters["tag"] = "=".join(arguments.tag[0])
     if arguments.queue is not None:
         filters["mailboxId"] = find_queue(space.get("/mailboxes")["mailboxes"], arguments.queue)
@@ -100,11 +98,4 @@ def find_failed_task(space: SpaceReader, text: str, filters: Row) -> str:
 
 
 def list_failures(space: SpaceReader, limit: int | None, filters: Row) -> list[Row]:
-    try:
-        return list(space.rows("/failed-tasks", "tasks", limit, **filters))
-    except ApiResponseError as error:
-        if error.code == "NOT_FOUND" and space.feature_level < 2 and "scopeId" not in filters:  # an earlier build
-            raise NoSuchFailureError(
-                "this node cannot list failed jobs; upgrade it, or use `runstate jobs --state failed`"
-            ) from None
-        raise
+    return list(space.rows("/failed-tasks", "tasks", limit, **filters))

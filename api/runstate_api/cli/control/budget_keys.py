@@ -17,10 +17,8 @@ from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
 def list_keys(arguments: argparse.Namespace, space: SpaceReader, budget: Row) -> int:
     """Print the budget's largest keys, or the one that the arguments name."""
     _require_split(budget)
-    if arguments.at_cap:
-        if arguments.key is not None:
-            raise CommandError("pass either KEY or --at-cap; the row of one key says if it is at its cap", EXIT_USAGE)
-        space.require_feature_level(4, "`runstate limits keys --at-cap`")
+    if arguments.at_cap and arguments.key is not None:
+        raise CommandError("pass either KEY or --at-cap; the row of one key says if it is at its cap", EXIT_USAGE)
     if arguments.key is None:
         query = {"atCap": "true"} if arguments.at_cap else {"order": "spent"}
         rows = list(space.rows(f"/budgets/{budget['id']}/keys", "keys", arguments.limit + 1, **query))

@@ -19,7 +19,7 @@ def register(commands: Commands) -> None:
         help="cancel a job",
         description="Cancel a pending or running job. A running handler is signalled, not killed, and its result is "
         "rejected. The job keeps its input, so `runstate retry` can run it again. To cancel a whole run, use "
-        "`runstate stop`. Requires feature level 3.",
+        "`runstate stop`.",
     )
     cancel.add_argument(
         "--reason",
@@ -32,7 +32,7 @@ def register(commands: Commands) -> None:
         help="end a job's pause or delay",
         description="Make a job ready at once, whether it is paused, is waiting to be retried or was sent with a "
         "delay. If the job is running, skip the delay with which that attempt ends. If builds have declined it, they "
-        "may take it again. Requires feature level 3.",
+        "may take it again.",
     )
     cancel.add_argument("task", metavar="JOB", help=TASK_HELP)
     target = wake.add_mutually_exclusive_group(required=True)
@@ -41,7 +41,7 @@ def register(commands: Commands) -> None:
         "--declined",
         metavar="QUEUE",
         help="give all declined jobs of this queue back to the builds that have declined them, for example after an "
-        "outage of a service that their replay needs (requires feature level 8)",
+        "outage of a service that their replay needs",
     )
     configure_command(cancel, _cancel)
     configure_command(wake, _wake)
@@ -49,7 +49,6 @@ def register(commands: Commands) -> None:
 
 def _cancel(arguments: argparse.Namespace) -> int:
     space = SpaceWriter.from_arguments(arguments)
-    space.require_feature_level(3, "`runstate cancel`")
     task = find_task(space, arguments.task)
     if task["state"] in UNFINISHED:
         task = space.change("POST", f"/tasks/{task['id']}/cancel", {"reason": arguments.reason})
@@ -62,7 +61,6 @@ def _wake(arguments: argparse.Namespace) -> int:
     space = SpaceWriter.from_arguments(arguments)
     if arguments.declined is not None:
         return _wake_declined(arguments, space)
-    space.require_feature_level(3, "`runstate wake`")
     task = space.change("POST", f"/tasks/{find_task(space, arguments.task)['id']}/wake", {})
     if task["state"] == "RUNNING":
         return _report(arguments, task, "is running; if this attempt ends with a delay, the delay is skipped")
@@ -72,7 +70,6 @@ def _wake(arguments: argparse.Namespace) -> int:
 
 
 def _wake_declined(arguments: argparse.Namespace, space: SpaceWriter) -> int:
-    space.require_feature_level(8, "`runstate wake --declined`")
     queue_id = find_queue(space.get("/mailboxes")["mailboxes"], arguments.declined)
     path = f"/mailboxes/{queue_id}/declined/wake"
     batch = space.change("POST", path, {})

@@ -206,8 +206,6 @@ def _set(arguments: argparse.Namespace) -> int:
         raise CommandError(f"{kind.name} {before['name']!r} {mismatch(kind, arguments)}", EXIT_USAGE)
     if "key" in given:
         return budget_keys.set_key_limit(arguments, space, before)
-    # Level 1 does not remember the old value, so code that declares it would fail at its next start.
-    space.require_feature_level(2, "changing a limit")
     fields = limit_settings.request_fields(kind, arguments, before)
     after = space.change("PATCH", f"/{kind.plural}/{before['id']}", fields)
     old, new = describe(kind, before), describe(kind, after)
@@ -222,8 +220,6 @@ def _create(arguments: argparse.Namespace, space: SpaceWriter, kind: Kind) -> in
     if not given_flags(arguments) >= set(kind.required):
         raise CommandError(f"{missing}; to create it, pass {format_flags(kind.required)}", EXIT_USAGE)
     fields = limit_settings.request_fields(kind, arguments, None)
-    if is_split(fields):
-        space.require_feature_level(3, "splitting a budget by run or tag")
     created = space.change("POST", f"/{kind.plural}", {"name": arguments.name, **fields})
     summary = f"created {kind.name} {created['name']!r}: {describe(kind, created)}"
     return report(arguments, {"kind": kind.name, **created}, summary)
@@ -231,7 +227,6 @@ def _create(arguments: argparse.Namespace, space: SpaceWriter, kind: Kind) -> in
 
 def _delete(arguments: argparse.Namespace) -> int:
     space = SpaceWriter.from_arguments(arguments)
-    space.require_feature_level(2, "`runstate limits delete`")
     found = _fetch(space, arguments)
     kind, row = _only(_named(found, arguments.name), found, arguments.name)
     name = f"{kind.name} {row['name']!r}"

@@ -31,7 +31,6 @@ def register(commands: Commands) -> None:
 
 def _run(arguments: argparse.Namespace) -> int:
     space = SpaceWriter.from_arguments(arguments)
-    space.require_feature_level(2, f"`runstate {arguments.action}`")
     queue_id = find_queue(space.get("/mailboxes")["mailboxes"], arguments.queue)
     queue = space.change("POST", f"/mailboxes/{queue_id}/{arguments.action}", {})
     return report(arguments, queue, f"queue {queue['name']!r} {STATES[arguments.action]}")

@@ -23,8 +23,7 @@ ERASES = " It also erases the text from events, stored responses and the audit l
 DETAILS = (
     "Their results, jobs, messages and dead letters are deleted, and budgets keep their spending. This is "
     "irreversible. It works in a full space, and while the cluster rejects new work for lack of disk space or memory. "
-    f"A run is skipped while {IN_USE} in it, or while one of its jobs has an unfinished failure hook. "
-    "Requires feature level 2."
+    f"A run is skipped while {IN_USE} in it, or while one of its jobs has an unfinished failure hook."
 )
 
 
@@ -44,19 +43,18 @@ def register(commands: Commands) -> None:
     )
     purge.add_argument("--all", action="store_true", help="purge all ended runs of the space")
     add_age_option(purge)
-    add_tag_option(purge, "the ended runs with this tag (requires feature level 7)")
+    add_tag_option(purge, "the ended runs with this tag")
     purge.add_argument(
         "--erase",
         action="store_true",
-        help="with RUN or --tag, also remove the runs' text from events, stored responses and the audit log (requires "
-        "feature level 7)",
+        help="with RUN or --tag, also remove the runs' text from events, stored responses and the audit log",
     )
     purge.add_argument(
         "--results-older-than",
         type=_age,
         metavar="DURATION",
         help="keep RUN, and delete its once results, finished jobs and ended child runs of this age, such as 2d; their "
-        "inputs run again if they are repeated (requires feature level 3)",
+        "inputs run again if they are repeated",
     )
     add_confirmation_option(purge)
     configure_command(purge, _run)
@@ -113,7 +111,6 @@ def _run(arguments: argparse.Namespace) -> int:
             "pass either RUN to purge one run, or --all, --older-than or --tag to purge many", EXIT_USAGE
         )
     space = SpaceWriter.from_arguments(arguments)
-    space.require_feature_level(2, "`runstate purge`")
     body: dict[str, object]
     if arguments.of_run is None:
         confirm_all(arguments, repr(space.name))
@@ -143,7 +140,6 @@ def _raise_for_hook(purge: dict[str, Any], action: str) -> None:
 def _erase_run(arguments: argparse.Namespace) -> int:
     """An ID is not looked up, because a run that has been purged can still be erased."""
     space = SpaceWriter.from_arguments(arguments)
-    space.require_feature_level(7, "`runstate purge --erase`")
     run: dict[str, Any] = {"id": arguments.of_run, "name": None}
     if not arguments.of_run.startswith("scp_"):
         run = _find_ended_run(space, arguments.of_run, "stop it first with `runstate stop`")
@@ -153,7 +149,6 @@ def _erase_run(arguments: argparse.Namespace) -> int:
 
 def _purge_tagged(arguments: argparse.Namespace) -> int:
     space = SpaceWriter.from_arguments(arguments)
-    space.require_feature_level(7, "`runstate purge --tag`")
     active, ended = find_tagged(space, arguments)
     tags = describe_tags(arguments)
     if active and arguments.erase:
@@ -191,7 +186,6 @@ def _purge_results(arguments: argparse.Namespace) -> int:
             EXIT_USAGE,
         )
     space, seconds = SpaceWriter.from_arguments(arguments), arguments.results_older_than
-    space.require_feature_level(3, "`runstate purge --results-older-than`")
     run = space.get(f"/scopes/{segment(choose_run(space, arguments.of_run))}")
     which = f"results older than {format_duration(seconds)} in {describe_run(run)}"
     confirm(

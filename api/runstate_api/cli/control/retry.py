@@ -34,9 +34,9 @@ def register(commands: Commands) -> None:
         help="run failed or cancelled jobs again",
         description="Run failed jobs again. Each gets a new job with the same key and input and all its attempts, "
         "and the failed job stays as a record. A job that was retried stands for its latest generation. Jobs of a "
-        "run that has ended cannot be retried: naming one is an error, and --all skips them. From feature level 3, a "
+        "run that has ended cannot be retried: naming one is an error, and --all skips them. A "
         "job that was cancelled on its own, not with its run, can be retried by its ID. --all leaves it cancelled. "
-        "From feature level 4, a retried job also reopens the work that it waits for: failed jobs and once keys, and "
+        "A retried job also reopens the work that it waits for: failed jobs and once keys, and "
         "the jobs that its named gather cancelled. --all does not count the jobs that a worker reopens first.",
     )
     retry.add_argument(
@@ -52,7 +52,7 @@ def register(commands: Commands) -> None:
         "--skip-sub-agents",
         action="store_true",
         help="with --all, leave out the jobs that another job has sent. That lead may have dealt with their failure, "
-        "and its own retry reopens those that it needs (requires feature level 8)",
+        "and its own retry reopens those that it needs",
     )
     add_failure_options(retry, "retry")
     retry.add_argument(
@@ -60,7 +60,7 @@ def register(commands: Commands) -> None:
         type=positive_integer,
         metavar="STEP",
         help="for one durable job, discard its pending messages and its history from this number on, so that those "
-        "steps run again; `runstate explain JOB` lists the numbers (requires feature level 4)",
+        "steps run again; `runstate explain JOB` lists the numbers",
     )
     add_confirmation_option(retry)
     configure_command(retry, _run)
@@ -74,7 +74,6 @@ def _run(arguments: argparse.Namespace) -> int:
     if arguments.skip_sub_agents and not arguments.all:
         raise CommandError("--skip-sub-agents applies only to --all", EXIT_USAGE)
     space = SpaceWriter.from_arguments(arguments)
-    space.require_feature_level(2, "`runstate retry`")
     filters = failure_filter(arguments, space)
     if arguments.from_step:
         return _retry_from_step(arguments, space, filters)
@@ -83,7 +82,6 @@ def _run(arguments: argparse.Namespace) -> int:
 
 def _retry_all(arguments: argparse.Namespace, space: SpaceWriter, filters: Row) -> int:
     if arguments.skip_sub_agents:
-        space.require_feature_level(8, "`runstate retry --skip-sub-agents`")
         filters = filters | {"skipSubAgents": True}
     counts = Counter({"changed": 0, "skipped": 0})
     body = filters
@@ -134,7 +132,6 @@ def _retry_named(arguments: argparse.Namespace, space: SpaceWriter, filters: Row
 
 
 def _retry_from_step(arguments: argparse.Namespace, space: SpaceWriter, filters: Row) -> int:
-    space.require_feature_level(4, "`runstate retry --from-step`")
     step, task = arguments.from_step, find_task(space, find_failed_task(space, arguments.tasks[0], filters))
     name = describe_task(task)
     failure = f"failed to retry {name} from step {step}"
@@ -174,9 +171,7 @@ def _retry_from_step(arguments: argparse.Namespace, space: SpaceWriter, filters:
 
 
 def _unfinished_children(space: SpaceWriter, task: Row, since: str) -> list[str]:
-    """Return the IDs of the unfinished jobs that a task has sent since a time. Parents are stored from level 6."""
-    if space.feature_level < 6:
-        return []
+    """Return the IDs of the unfinished jobs that a task has sent since a time."""
     lists = (space.rows("/tasks", "tasks", limit=None, parentId=task["id"], state=state) for state in UNFINISHED)
     return list(dict.fromkeys(child["id"] for rows in lists for child in rows if _sent_at(space, child) >= since))
 

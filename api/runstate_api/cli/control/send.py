@@ -22,9 +22,9 @@ def register(commands: Commands) -> None:
         "send",
         help="send a message to a durable job",
         description="Store a message for a durable job. Its handler gets the message from `receive` or `receive_any`, "
-        "now or later. A job that waits on the topic resumes. From feature level 5, a message ends no other delay; "
+        "now or later. A job that waits on the topic resumes. A message ends no other delay; "
         "`runstate wake` does. A failed or cancelled job keeps the message for its retry. `runstate explain JOB` "
-        "shows the topics on which a job waits. Requires feature level 4.",
+        "shows the topics on which a job waits.",
     )
     send.add_argument("task", metavar="JOB", help=TASK_HELP)
     send.add_argument("topic", metavar="TOPIC", help="topic that the handler passes to `receive` or `receive_any`")
@@ -35,8 +35,7 @@ def register(commands: Commands) -> None:
         "answer",
         help="answer a job's question",
         description="Answer a question from `runstate questions`. The job's `ask` returns the value. A question takes "
-        "one answer, so the command fails if it is no longer open. A failed job keeps the answer for its retry. "
-        "Requires feature level 7.",
+        "one answer, so the command fails if it is no longer open. A failed job keeps the answer for its retry.",
     )
     answer.add_argument("question", metavar="ID", help="ID of the question")
     answer.add_argument(
@@ -54,7 +53,6 @@ def _send(arguments: argparse.Namespace) -> int:
     if arguments.key is not None:
         body["key"] = arguments.key
     space = SpaceWriter.from_arguments(arguments)
-    space.require_feature_level(4, "`runstate send`")
     task = find_task(space, arguments.task)
     body["data"] = _store_if_large(space, data)
     sent = space.change("POST", f"/tasks/{task['id']}/send", body)
@@ -75,7 +73,6 @@ def _answer(arguments: argparse.Namespace) -> int:
     if arguments.by is not None:
         body["by"] = arguments.by
     space = SpaceWriter.from_arguments(arguments)
-    space.require_feature_level(7, "`runstate answer`")
     question = space.get(f"/questions/{segment(arguments.question)}")
     body |= {"topic": question["id"], "step": question["step"], "data": _store_if_large(space, body["data"])}
     sent = space.change("POST", f"/tasks/{question['taskId']}/send", body)
@@ -93,7 +90,6 @@ def _store_if_large(space: SpaceWriter, data: object) -> object:
     try:
         prepared = payloads.prepare_message(resolve_payload_store(), data)
         if isinstance(prepared, payloads.Upload):
-            space.require_feature_level(7, "a message over 64 KiB")
             prepared.write()
     except RunstateError as error:
         raise CommandError(error.message) from None

@@ -50,7 +50,6 @@ def _run(arguments: argparse.Namespace) -> int:
 
 
 def _stop_tagged(space: SpaceWriter, arguments: argparse.Namespace) -> int:
-    space.require_feature_level(3, "`runstate stop --tag`")
     active, _ = find_tagged(space, arguments)
     if not active:
         return report(arguments, [], f"no active run has {describe_tags(arguments)}; nothing was changed")

@@ -19,7 +19,7 @@ def register(commands: Commands) -> None:
         "unschedule",
         help="delete a queue's schedule",
         description="Delete a schedule, so that it submits no more jobs. Jobs that it has submitted are unaffected. "
-        "A program that declares the schedule again recreates it. Requires feature level 3.",
+        "A program that declares the schedule again recreates it.",
     )
     unschedule.add_argument("queue", metavar="QUEUE", help="name or ID of the queue, from `runstate queues`")
     unschedule.add_argument("name", metavar="NAME", help="name or ID of the schedule, from `runstate queues QUEUE`")
@@ -30,7 +30,6 @@ def register(commands: Commands) -> None:
 
 def _run(arguments: argparse.Namespace) -> int:
     space = SpaceWriter.from_arguments(arguments)
-    space.require_feature_level(3, "`runstate unschedule`")
     schedule = _find_schedule(space, arguments)
     run = describe_run(space.get(f"/scopes/{schedule['scopeId']}"))
     name = f"schedule {schedule['name']!r} ({format_recurrence(schedule)}) of queue {arguments.queue!r} in {run}"

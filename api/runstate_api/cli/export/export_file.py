@@ -31,7 +31,6 @@ OWN_RUN = "import-of-a-space"
 # These are passed through as raw JSON, because parsing numbers can lose digits.
 PAYLOADS = ("payload", "result", "outcome", "messages", "question", "input")
 OPTION_LEVELS = {JSON_NAMES[name]: level for name, level in options.LEVELS.items()}  # of tasks and schedules
-LEVEL_2_FIELDS = {"spent", "fingerprint", "label", "traceback", "paused", "earlier"}
 LEVEL_3_FIELDS = {  # by type
     "run": {"key", "tags"},
     "once": {"ttlMs"},
@@ -96,7 +95,6 @@ class Export(msgspec.Struct, frozen=True):
     Attributes:
         head: Its first line.
         count: Its number of lines.
-        feature_level: The lowest feature level of a cluster that can import it.
         limits: The limit of each quota, pool and queue that has one, as a request body, by line type and name.
         own_run: A name for the importer's own run that no run or timer of the export has.
         retried: The IDs of the members whose successors it has.
@@ -104,7 +102,6 @@ class Export(msgspec.Struct, frozen=True):
 
     head: Line
     count: int
-    feature_level: int
     limits: dict[tuple[str, str], Line]
     own_run: str
     retried: frozenset[str] = frozenset()
@@ -122,7 +119,7 @@ def check_export(file: Path, types: Collection[str]) -> Export:
         raise CommandError(f"{file} is empty. {COPY_AGAIN}")
     if head.get("type") != "space" or head.get("format") not in FORMATS or not head.keys() >= HEAD:
         raise CommandError(f"{file} is not a space export, or was written by a newer release")
-    count, level, ids = 1, 1, set[object]()
+    count, ids = 1, set[object]()
     without_settings: dict[object, str] = {}  # queue ID -> name
     limits: dict[tuple[str, str], Line] = {}
     similar_names: set[str] = set()
@@ -132,7 +129,6 @@ def check_export(file: Path, types: Collection[str]) -> Export:
         if line.get("type") not in types:
             raise CommandError(f"failed to import line {number}: unknown type {line.get('type')!r}. {COPY_AGAIN}")
         _check_references(number, line, ids)
-        level = max(level, _feature_level(line))
         retried.update(line.get("retryOf", ()))
         type_, name = line["type"], line.get("name", "")
         if is_remembered(line):
@@ -151,13 +147,7 @@ def check_export(file: Path, types: Collection[str]) -> Export:
         raise CommandError(f"{file} is truncated: it ends before the settings of the queue {queue!r}. {COPY_AGAIN}")
     candidates = (OWN_RUN, *(f"{OWN_RUN}-{number + 2}" for number in range(len(similar_names))))
     own_run = next(name for name in candidates if name not in similar_names)
-    return Export(head, count, level, limits, own_run, frozenset(retried))
-
-
-def _feature_level(line: Line) -> int:
-    if (format_ := format_of(line)) >= 3:
-        return format_
-    return 2 if line.keys() & LEVEL_2_FIELDS or (line.get("state") == "FAILED" and "payload" in line) else 1
+    return Export(head, count, limits, own_run, frozenset(retried))
 
 
 def _check_references(number: int, line: Line, ids: set[object]) -> None:

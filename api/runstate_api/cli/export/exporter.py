@@ -16,7 +16,7 @@ run in which it would be retried. The run of an unfinished, unnamed group become
 of its `useRun` tasks work there, and not in its parent. A task keeps its `originId` and `retriedAt`, and a failed one
 its `cause`. A durable job keeps its history (`history_lines`).
 
-From feature level 4, a budget that resets is `itemized`: the `spending` lines that follow it restore its current and
+A budget that resets is `itemized`: the `spending` lines that follow it restore its current and
 previous periods, with their totals by model and tag. The importer charges the spending of any other budget as one sum.
 
 Whatever keeps work from being repeated is exported too: finished messages that have a work key, ended timers that keep

@@ -55,21 +55,14 @@ class Importer:
         export = check_export(self._file, LineImporter.CREATORS)
         self.counted = "lines" in export.head
         cluster = operator_call(self._connection, "GET", "/admin/v1/cluster")
-        level = cluster["featureLevel"]
-        if level < export.feature_level:
-            raise CommandError(
-                f"{self._file} requires feature level {export.feature_level}, but the cluster uses level {level}. "
-                f"Nothing was imported. Upgrade all nodes, then run "
-                f"`runstate cluster feature-level {export.feature_level}`"
-            )
         with self._progress.open("a", encoding="utf-8") as progress:  # fail before creating the space if unwritable
             try:
                 fcntl.flock(progress, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
                 raise CommandError(f"{self._file} is being imported by another process") from None
-            return self._import_remaining(export, cluster["clusterId"], level, progress)
+            return self._import_remaining(export, cluster["clusterId"], progress)
 
-    def _import_remaining(self, export: Export, cluster_id: str, feature_level: int, progress: TextIO) -> str:
+    def _import_remaining(self, export: Export, cluster_id: str, progress: TextIO) -> str:
         space, done, finished = self._begin(export, cluster_id, progress)
         if finished:
             return space
@@ -81,7 +74,7 @@ class Importer:
         key = new_key(self._connection, f"{path}/keys", {"name": "import", "permissions": PERMISSIONS})
         calls = RetryingClient(self._connection, key["key"], f"/v1/spaces/{space}")
         try:
-            maker = LineImporter(calls, export, self._ids, feature_level, key["createdAt"], created_at=created_at)
+            maker = LineImporter(calls, export, self._ids, key["createdAt"], created_at=created_at)
             for position, (number, line) in islice(enumerate(read_lines(self._file), 1), done, None):
                 self._import(maker, position, number, line, progress)
             maker.limits.restore()

@@ -56,7 +56,6 @@ class LineImporter:
         calls: RetryingClient,
         export: Export,
         ids: dict[str, str | None],
-        feature_level: int,
         started_at: str,
         *,
         created_at: str,
@@ -64,7 +63,6 @@ class LineImporter:
         self.limits = TemporaryLimits(calls, export)
         self._call = calls.call
         self._taken_at = export.head["takenAt"]
-        self._feature_level = feature_level
         self._retried = export.retried
         self._ids = ids
         self._budget_ids: dict[str, str] = {}  # by name
@@ -82,7 +80,7 @@ class LineImporter:
             KeyError: The line lacks a field or refers to an unknown ID.
             CommandError: An API call failed.
         """
-        if line["type"] == "history" and line["taskId"] in self._retried and self._feature_level >= 5:
+        if line["type"] == "history" and line["taskId"] in self._retried:
             return None  # a retry at level 4 left it behind, and linking the member to its successor would resume it
         moved = {name: self._ids[line[name]] for name in REFERENCES if name in line}
         if None in moved.values():
@@ -260,7 +258,7 @@ class LineImporter:
         # A resent task cannot expire here, because it has the deadline of its member, which had to be reopened.
         cancelled = line["state"] == "CANCELLED" or (line["state"] == "EXPIRED" and "resent" in line)
         # Without this, a retry would run the handler with the null input that was just submitted.
-        discard = {"discardInput": True} if not has_input and self._feature_level >= (3 if cancelled else 2) else {}
+        discard = {} if has_input else {"discardInput": True}
         if cancelled:
             reason = None if line.get("outcomeReason") in RESERVED_REASONS else line.get("outcomeReason")
             self._call("POST", f"/tasks/{id_}/cancel", {"reason": reason, **discard} | _pick(line, "byGroup"))

@@ -115,9 +115,7 @@ def _ensure_environment(local: LocalCluster) -> dict[str, str]:
     key, space_id = old.get(API_KEY), old.get(SPACE_ID)
     if not key or not space_id or not is_valid_key(endpoints, key, space_id):
         space_id = _ensure_space(local, operator)
-        permissions = list(PERMISSIONS_DEFAULT)
-        if operator_call(operator, "GET", "/admin/v1/cluster")["featureLevel"] >= 5:  # the raise can fail
-            permissions.append(Permission.CONTENT)
+        permissions = [*PERMISSIONS_DEFAULT, Permission.CONTENT]
         settings: dict[str, object] = {"name": "runstate up", "permissions": permissions}
         created = new_key(operator, f"/admin/v1/spaces/{space_id}/keys", settings)
         key = str(created["key"])

@@ -42,7 +42,6 @@ def run(arguments: argparse.Namespace) -> int:
     try:
         with private_server() if is_private else nullcontext(find_connection(arguments)) as connection:
             space = _read(connection)
-            space.require_feature_level(3, "`runstate meter`")
             options = meter_options(arguments, space)
             _check_prices(options)
             if is_private:

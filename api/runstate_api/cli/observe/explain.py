@@ -8,7 +8,6 @@ import json
 from collections.abc import Iterator
 from contextlib import suppress
 from datetime import datetime
-from itertools import chain
 from typing import TYPE_CHECKING
 
 from runstate_api.cli.client.http import ApiResponseError
@@ -39,7 +38,6 @@ WORK_KINDS = ("task", "message")
 HOLDERS_MAX = 10
 FAILURES_SHOWN = 5
 
-CHILDREN_SEARCHED = 20
 PENDING_TASKS_SEARCHED = 1_000
 
 
@@ -66,7 +64,7 @@ def explain_one(
         latest = _latest_retry(space, task)
         current = latest or task
         history = fetch_history(space, current, content=content)
-        lines += detail_lines(task, response["attempts"], history, now, space.feature_level)
+        lines += detail_lines(task, response["attempts"], history, now)
         if is_incomplete(space, f"task:{task['id']}"):
             lines.append("Its older events are no longer retained")
         if latest is not None:
@@ -175,7 +173,7 @@ def explain_run(space: SpaceReader, run_id: str) -> tuple[Row, list[str]]:
         lines.append(f"Tags: {format_tags(run)}")
     if run["deadline"] is not None and run["effective"] == "ACTIVE":
         lines.append(f"Its deadline is {relative(run['deadline'], now)}")
-    if counts["FAILED"] and space.feature_level >= 2:
+    if counts["FAILED"]:
         response["failures"] = space.get("/failed-tasks", scopeId=run["id"], limit=FAILURES_SHOWN)["tasks"]
         lines += [
             f"The job {task['label']!r} ({task['id']}) in queue {task['queue']!r} failed: {first_line(task['error'])}"
@@ -192,14 +190,8 @@ def explain_run(space: SpaceReader, run_id: str) -> tuple[Row, list[str]]:
 
 
 def _next_task(space: SpaceReader, run_id: str) -> Row | None:
-    """Return the subtree's oldest pending task. Below feature level 3, only the first active children are searched."""
-    if space.feature_level >= 3:
-        return next(space.rows("/tasks", "tasks", 1, state="PENDING", scopeId=run_id, includeDescendants="true"), None)
-    children = space.rows("/scopes", "scopes", CHILDREN_SEARCHED, state="ACTIVE", parentId=run_id)
-    for scope_id in chain([run_id], (child["id"] for child in children)):
-        for task in space.rows("/tasks", "tasks", 1, state="PENDING", scopeId=scope_id):
-            return task
-    return None
+    """Return the subtree's oldest pending task."""
+    return next(space.rows("/tasks", "tasks", 1, state="PENDING", scopeId=run_id, includeDescendants="true"), None)
 
 
 def explain_queue(space: SpaceReader, queue_id: str) -> tuple[Row, list[str]]:

@@ -6,7 +6,6 @@ from datetime import datetime
 from itertools import islice
 from typing import TYPE_CHECKING
 
-from runstate_api.cli.client.http import ApiResponseError
 from runstate_api.cli.client.space_reader import SpaceReader
 from runstate_api.cli.common.listing import Row, add_list_options, add_run_option, find_queue, notify, show
 from runstate_api.cli.common.run_lookup import find_run
@@ -42,23 +41,19 @@ def register(commands: Commands) -> None:
     jobs.add_argument(
         "--descendants",
         action="store_true",
-        help="with --run, include the jobs of its child runs and groups (requires feature level 3)",
+        help="with --run, include the jobs of its child runs and groups",
     )
     jobs.add_argument(
         "--waiting",
         action="store_true",
         help="show only jobs that wait for a message or for the answer to a question; implies --descendants",
     )
-    jobs.add_argument(
-        "--parent", metavar="JOB", help="show only jobs that this job has sent (ID or label; requires feature level 6)"
-    )
+    jobs.add_argument("--parent", metavar="JOB", help="show only jobs that this job has sent (ID or label)")
     add_list_options(jobs, _run, "jobs")
 
 
 def _run(arguments: argparse.Namespace) -> int:
     space = SpaceReader.from_arguments(arguments)
-    if arguments.descendants:
-        space.require_feature_level(3, "`runstate jobs --descendants`")
     queues = space.get("/mailboxes")["mailboxes"]
     queue_id = None if arguments.queue is None else find_queue(queues, arguments.queue)
     rows = list(islice(_rows(space, arguments, find_run(space, arguments.of_run), queue_id), arguments.limit + 1))
@@ -99,19 +94,13 @@ def _rows(space: SpaceReader, arguments: argparse.Namespace, run_id: str | None,
         if states == UNFINISHED:  # the filter implies that, and one pass lists the jobs by age
             states = (None,)
     if arguments.parent is not None:
-        space.require_feature_level(6, "`runstate jobs --parent`")
         filters["parentId"] = find_task(space, arguments.parent)["id"]
-    try:
-        for state in states:
-            if state == "PAUSED":  # the API counts a paused job as PENDING
-                pending = space.rows("/tasks", "tasks", limit=None, state="PENDING", **filters)
-                yield from (task for task in pending if is_paused(task))
-            else:
-                yield from space.rows("/tasks", "tasks", arguments.limit + 1, state=state, **filters)
-    except ApiResponseError as error:
-        if arguments.waiting and error.code == "VALIDATION_FAILED":  # a node of an earlier release lacks the filter
-            space.require_feature_level(6, "`runstate jobs --waiting`")
-        raise
+    for state in states:
+        if state == "PAUSED":  # the API counts a paused job as PENDING
+            pending = space.rows("/tasks", "tasks", limit=None, state="PENDING", **filters)
+            yield from (task for task in pending if is_paused(task))
+        else:
+            yield from space.rows("/tasks", "tasks", arguments.limit + 1, state=state, **filters)
 
 
 def _waiting_cells(task: Row, queue: str | None, now: datetime) -> tuple[object, ...]:

@@ -36,7 +36,7 @@ def register(commands: Commands) -> None:
         help="list open questions, or show one",
         description="List the open questions that durable jobs have asked with `ask`, oldest job first. The list "
         "shortens long questions. With an ID, show all of that question and its state, even if it is no longer open. "
-        "`runstate answer` answers one. Requires feature level 7.",
+        "`runstate answer` answers one.",
     )
     questions.add_argument("question", metavar="ID", nargs="?", help="ID of the question to show")
     questions.add_argument("--queue", metavar="QUEUE", help="show only questions of jobs in this queue (name or ID)")
@@ -51,7 +51,6 @@ def _run(arguments: argparse.Namespace) -> int:
     if arguments.question is not None and (arguments.queue or arguments.of_run or arguments.job):
         raise CommandError("--queue, --run and --job filter the list; omit them or the ID", EXIT_USAGE)
     space = SpaceReader.from_arguments(arguments)
-    space.require_feature_level(7, "`runstate questions`")
     if arguments.question is None:
         return _list(space, arguments)
     question = space.get(f"/questions/{segment(arguments.question)}")

@@ -25,7 +25,7 @@ def register(commands: Commands) -> None:
         help="list runs",
         description="List a space's runs, oldest first. Use `runstate explain RUN` for the details of one run. WHEN is "
         "a duration before now, such as 2h, or a time, such as 2026-01-31T14:30, which is local unless it has an "
-        "offset. --key, --tag, --since, --until and --newest require feature level 3.",
+        "offset.",
     )
     runs.add_argument(
         "--state",
@@ -55,14 +55,11 @@ def format_tags(run: Row) -> str:
 
 def _run(arguments: argparse.Namespace) -> int:
     space = SpaceReader.from_arguments(arguments)
-    for flag in ("key", "tag", "since", "until", "newest"):
-        if getattr(arguments, flag) not in (None, False):
-            space.require_feature_level(3, f"`runstate runs --{flag}`")
     state = arguments.state or ("ALL" if arguments.key else "ACTIVE")
     parent_id = find_run(space, arguments.of_run)
     rows = list(islice(_matches(space, arguments, None if state == "ALL" else state, parent_id), arguments.limit + 1))
     order, hint = ("newest", "") if arguments.newest else ("oldest", ", or use --newest")
-    hint = f"{hint}; to narrow the list, use --since, --until, --tag or --key" if space.feature_level >= 3 else ""
+    hint = f"{hint}; to narrow the list, use --since, --until, --tag or --key"
     shown = [_cells(run, space.now) for run in rows[: arguments.limit]]
     headings = [name for name in HEADINGS if name not in ("KEY", "TAGS") or any(cells[name] for cells in shown)]
     which = "runs" if state == "ALL" else f"{state.lower()} runs"
@@ -78,10 +75,6 @@ def _run(arguments: argparse.Namespace) -> int:
 def _matches(
     space: SpaceReader, arguments: argparse.Namespace, state: str | None, parent_id: str | None
 ) -> Iterator[Row]:
-    if space.feature_level < 3:
-        # The cluster filters by stored state, which stays ACTIVE when a run ends with its parent or at its deadline.
-        listed = space.rows("/scopes", "scopes", state=state if state == "ACTIVE" else None, parentId=parent_id)
-        return (run for run in listed if state in (None, run["effective"]))
     since, until = (space.now - at if isinstance(at, timedelta) else at for at in (arguments.since, arguments.until))
     if since and until and since >= until:
         raise CommandError("--since must be earlier than --until, as in `--since 2h --until 1h`", EXIT_USAGE)

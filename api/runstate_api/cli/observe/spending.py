@@ -33,7 +33,7 @@ def register(commands: Commands) -> None:
         help="list spending by run, model or tag",
         description="List the money, calls and tokens that each budget was charged, largest amount first. A run's row "
         "includes its groups and unnamed child runs. A child run with a name, a key or tags has its own row. "
-        "Spending by tag covers the whole space, includes purged runs, and requires feature level 3. "
+        "Spending by tag covers the whole space and includes purged runs. "
         "ESTIMATED is the part of an amount that may differ from the provider's bill. One call can be charged to "
         "several budgets, so do not add up their totals.",
     )
@@ -50,23 +50,18 @@ def register(commands: Commands) -> None:
         "--period",
         type=str.lower,
         choices=("current", "previous", "all"),
-        help="for budgets that reset, count the current period, the one before it, or all periods; previous requires "
-        "feature level 4 (default: current, or all with --run)",
+        help="for budgets that reset, count the current period, the one before it, or all periods "
+        "(default: current, or all with --run)",
     )
     add_list_options(spending, _run, "rows", limit=None)
 
 
 def _run(arguments: argparse.Namespace) -> int:
     space = SpaceReader.from_arguments(arguments)
-    space.require_feature_level(2, "`runstate spending`")
     by, tag = arguments.by
-    if tag is not None:
-        space.require_feature_level(3, "`runstate spending --by tag:NAME`")
-        if arguments.of_run is not None:
-            raise CommandError("spending by tag is kept only for the whole space; omit --run", EXIT_USAGE)
+    if tag is not None and arguments.of_run is not None:
+        raise CommandError("spending by tag is kept only for the whole space; omit --run", EXIT_USAGE)
     period = arguments.period or ("current" if arguments.of_run is None else "all")
-    if period == "previous":
-        space.require_feature_level(4, "`runstate spending --period previous`")
     budget_id = None if arguments.budget is None else find_budget(space, arguments.budget)["id"]
     filters = {"budgetId": budget_id, "scopeId": find_run(space, arguments.of_run)}
     found, periods = read_report(space, by=by, tag=tag, period=period, **filters)

@@ -4,20 +4,10 @@ import { syncClock } from './clock.js';
 
 const KEY = 'runstate-key';
 /** whoami: the key's identity, null until signed in. lastResponseAt: when the node last sent data, in browser time.
- *  entry: the highest Raft log index seen in a response. featureLevel: the cluster's, from the last response. */
-export const session = { whoami: null, lastResponseAt: Date.now(), entry: 0, featureLevel: 1 };
+ *  entry: the highest Raft log index seen in a response. */
+export const session = { whoami: null, lastResponseAt: Date.now(), entry: 0 };
 export const storedKey = () => sessionStorage.getItem(KEY);
 export const hasPermission = (permission) => session.whoami?.permissions.includes(permission) ?? false;
-/** Whether the cluster can retry jobs, pause queues, and remember or delete limits. */
-export const hasLevel2 = () => session.featureLevel >= 2;
-/** Whether runs can have keys and tags, queues can have schedules, and tasks can be woken. */
-export const hasLevel3 = () => session.featureLevel >= 3;
-/** Whether a retried job reopens the failed and cancelled work that it waits for. */
-export const hasLevel4 = () => session.featureLevel >= 4;
-/** Whether jobs can ask questions, and a message can name the wait that it answers. */
-export const hasLevel7 = () => session.featureLevel >= 7;
-/** Whether streams can have reasoning and tools. */
-export const hasLevel8 = () => session.featureLevel >= 8;
 
 export class ApiError extends Error {
   constructor(status, { code, message, requestId, details }) {
@@ -46,7 +36,6 @@ export async function send(method, path, { body, idempotencyKey, key = storedKey
   const error = response.ok ? null : await errorOf(response);
   session.lastResponseAt = Date.now();
   session.entry = Math.max(session.entry, parseInt(response.headers.get('X-Raft-Index')) || 0);
-  session.featureLevel = Number(response.headers.get('X-Feature-Level') ?? session.featureLevel);
   syncClock(response.headers.get('X-Cluster-Date'), true);
   if (error) throw error;
   return response;

@@ -1,5 +1,5 @@
 // Reading the stream of the job that is on screen. Its pieces emit no event, so it has a long poll of its own.
-import { ApiError, hasLevel7, hasLevel8, inSpace, send, session } from './api.js';
+import { ApiError, inSpace, send, session } from './api.js';
 
 const WAIT_MS = 10000; // shorter than the timeout of a request
 const RETRY_MS = 2000;
@@ -9,7 +9,7 @@ let known = null; // the stream that was read last
 /** Read until nothing more is stored, after waiting up to `waitMs` for the first piece. Return whether it changed. */
 async function read(stream, waitMs) {
   const signal = AbortSignal.any([stream.closing.signal, AbortSignal.timeout(2 * WAIT_MS)]);
-  const include = hasLevel8() ? ['reasoning', 'tools'] : undefined;
+  const include = ['reasoning', 'tools'];
   const body = { streams: [{ taskId: stream.taskId, after: stream.cursor, include }], waitMs };
   const [page] = (await (await send('POST', inSpace('streams/read'), { body, signal })).json()).pages;
   if (!page) return false;
@@ -42,9 +42,8 @@ export async function pollStream(stream, waitMs = WAIT_MS) {
   }
 }
 
-/** Return a job's stream, with its `parts` by their IDs, or null below feature level 7. `pollStream` updates it. */
+/** Return a job's stream, with its `parts` by their IDs. `pollStream` updates it. */
 export async function loadStream(task) {
-  if (!hasLevel7()) return null;
   const key = [session.whoami.keyId, task.id, task.retriedAs].join(); // a retry continues a stream that had ended
   if (known?.key === key) return known;
   known?.closing.abort(); // a browser has only six connections to a node

@@ -1,5 +1,5 @@
 // Capacity page: the utilization, holders and waiters of pools, quotas, budgets and work limits.
-import { at, find, get, hasLevel2 } from '../lib/api.js';
+import { at, find, get } from '../lib/api.js';
 import { ago, left } from '../lib/clock.js';
 import { amountOf, budgetSum, capitalize, num, pluralize } from '../lib/format.js';
 import { h } from '../lib/html.js';
@@ -168,7 +168,7 @@ function show(data, _, query) {
     const none = emptyState(`No ${query.find ? 'matching ' : ''}${title.toLowerCase()}.`);
     return section(title, h`${rows.length ? rows.map(render) : none}${pager}`, mut(aside));
   };
-  const links = h`<div class="acts">${hasLevel2() && link(to('spending'), 'Spending', 'btn')}${
+  const links = h`<div class="acts">${link(to('spending'), 'Spending', 'btn')}${
     storage && link(to('storage'), 'Storage', 'btn')}</div>`;
   return h`${head('Capacity', 'Usage of shared resources. Waiters are served in FIFO order. ' +
     'Select a resource for its details and settings.', links)}

@@ -1,5 +1,5 @@
 // Queues page: the depth, failed jobs, dead letters and blocking reason of each queue.
-import { all, find, hasLevel2, hasPermission } from '../lib/api.js';
+import { all, find, hasPermission } from '../lib/api.js';
 import { ago, now, span } from '../lib/clock.js';
 import { depthHistory, recordDepths } from '../lib/depth_history.js';
 import { num, pluralize } from '../lib/format.js';
@@ -41,7 +41,7 @@ export function blockedReason(queue) {
 /** The button that pauses or resumes a queue. */
 export function pauseButton({ mailboxId, paused }) {
   const [action, label] = paused ? ['resumeQueue', 'Resume…'] : ['pauseQueue', 'Pause…'];
-  return hasLevel2() && button(action, label, '', [mailboxId], !hasPermission('resource_config') && 'resource_config');
+  return button(action, label, '', [mailboxId], !hasPermission('resource_config') && 'resource_config');
 }
 
 const failures = (n) => (n ? h`<b class="badt">${num(n)}</b>` : (n ?? '–'));
@@ -61,7 +61,7 @@ const row = (queue) => {
       failures(queue.failed),
       failures(queue.dead),
       queue.usualMs != null ? (queue.usualMs < 1000 ? '< 1 s' : span(queue.usualMs)) : '–',
-      ...(hasLevel2() ? [pauseButton(queue)] : []),
+      pauseButton(queue),
     ],
   ];
 };
@@ -93,7 +93,7 @@ function show({ queues }) {
     '#Failed',
     '#Dead letters',
     '#Typical duration',
-    ...(hasLevel2() ? ['!Action'] : []),
+    '!Action',
   ];
   return h`${head('Queues', queues.length ? sub : pluralize(0, 'queue'))}
 ${queues.length

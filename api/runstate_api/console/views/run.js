@@ -1,6 +1,6 @@
 // Run page: status, failed jobs, run tree, timeline, and tabs for waiters, tasks, workers, synchronization
 // and spending.
-import { at, find, get, hasLevel2, hasPermission } from '../lib/api.js';
+import { at, find, get, hasPermission } from '../lib/api.js';
 import { ago, left, ms, span } from '../lib/clock.js';
 import { joinNames, num, pluralize } from '../lib/format.js';
 import { h } from '../lib/html.js';
@@ -151,7 +151,7 @@ const TABS = {
       link(to('runs', owner.id, { tab: 'spending' }), runName(owner.id))}.`);
   }],
 };
-const tabNames = () => Object.keys(TABS).filter((name) => name !== 'spending' || hasLevel2());
+const tabNames = () => Object.keys(TABS);
 
 function show(data, _, query) {
   const { scope, view, activity, family, alerts, failures, tab } = data;

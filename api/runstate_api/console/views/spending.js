@@ -1,5 +1,4 @@
 // Spending page: what budgets were charged, by run, model or tag, with filters and paging.
-import { hasLevel2, hasLevel3, hasLevel4 } from '../lib/api.js';
 import { capitalize } from '../lib/format.js';
 import { h } from '../lib/html.js';
 import { budgetOf, loadBudgets, loadRuns, runName } from '../lib/names.js';
@@ -28,7 +27,7 @@ async function load(_, { by = 'run', tag, budget, run, period, find: text, curso
     by === 'run'
       ? scan('spending', 'spending', { ...query, cursor }, PAGE, { text, textOf: subjectText })
       : scan('spending', 'spending', query, TOTALS_MAX, { requests: TOTALS_MAX / 1000 });
-  const found = !hasLevel2() || (by === 'tag' && !tag) ? { rows: [] } : await orRejected(read()).catch(orMissing);
+  const found = by === 'tag' && !tag ? { rows: [] } : await orRejected(read()).catch(orMissing);
   return { by, tag, budgets, found };
 }
 
@@ -36,7 +35,6 @@ function list({ by, tag, found }, query) {
   const title = by === 'tag' ? tag : TITLES[by];
   const render = (rows) => h`${spendingTable(title, rows, { budgets: !query.budget, tag })}${pricingNote(rows)}${
     rows.some((row) => row.budgetId !== rows[0].budgetId) && OVERLAP}`;
-  if (!hasLevel2()) return emptyState('Spending is tracked from feature level 2.');
   if (by === 'tag' && !tag) return emptyState('Enter the name of a tag, such as customer.');
   if (found.missing) return banner(withCode(`${capitalize(found.missing)}.`));
   if (by === 'run' || found.rejected) return scanned(found, query, render, 'No matching charges.');
@@ -48,8 +46,8 @@ function list({ by, tag, found }, query) {
 }
 
 function show(data, _, query) {
-  const groups = [['', 'Run'], ['model', 'Model'], ...(hasLevel3() && !query.run ? [['tag', 'Tag']] : [])];
-  const periods = [['', 'Current'], ...(hasLevel4() ? [['previous', 'Previous']] : []), ['all', 'All']];
+  const groups = [['', 'Run'], ['model', 'Model'], ...(!query.run ? [['tag', 'Tag']] : [])];
+  const periods = [['', 'Current'], ['previous', 'Previous'], ['all', 'All']];
   const budgets = new Set([query.budget, ...data.budgets.slice(0, BUDGETS_LISTED).map((budget) => budget.id)]);
   const choices = [...budgets].filter(Boolean).map((id) => [id, budgetOf(id)?.name ?? id]);
   const sub = h`What budgets were charged${query.run && h` in ${link(to('runs', query.run), runName(query.run))}`}, ${

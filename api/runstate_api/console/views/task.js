@@ -1,6 +1,6 @@
 // Task and message pages: status, questions, stream, latest event, input, error, steps, attempts, generations,
 // result and requirements.
-import { at, exactNumbers, find, get, hasLevel4, hasPermission } from '../lib/api.js';
+import { at, exactNumbers, find, get, hasPermission } from '../lib/api.js';
 import { ago, left, ms, span, time } from '../lib/clock.js';
 import { amountOf, capitalize, pluralize } from '../lib/format.js';
 import { loadHistory, waitAt } from '../lib/history.js';
@@ -199,7 +199,7 @@ function outcomeBanner(work) {
   if (!reason) return null;
   const failed = /FAILED|DEAD/.test(work.state);
   const error = reason === 'attempts_exhausted' && (work.lastError ?? work.error);
-  const reopens = hasLevel4() && reason === 'group_finalized' && !work.retriedAs;
+  const reopens = reason === 'group_finalized' && !work.retriedAs;
   const text = reasonText(reason) + (error ? ` Last error: ${error}` : '') + (reopens ? REOPEN_ADVICE : '');
   return banner(h`<b>${failed ? 'Error' : 'Reason'}:</b> <span class="lines">${text}</span>`,
     failed ? 'bad' : 'off');

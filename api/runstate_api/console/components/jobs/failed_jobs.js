@@ -1,6 +1,6 @@
 // Failed jobs that have not been retried: the list that several pages show, and the actions that retry them.
 // A `filter` is {scopeId, mailboxId}. Either can be absent.
-import { at, change, find, get, hasLevel2, hasLevel3, hasLevel4, hasLevel8, hasPermission } from '../../lib/api.js';
+import { at, change, find, get, hasPermission } from '../../lib/api.js';
 import { ago } from '../../lib/clock.js';
 import { capitalize, joinNames, num, pluralize, shorten } from '../../lib/format.js';
 import { h } from '../../lib/html.js';
@@ -34,7 +34,7 @@ export async function loadFailures(filter, query) {
   const found = await fetchFailures(filter, wanted);
   if (!found) return null;
   const shown = found.tasks.toSorted((a, b) => b.retryable - a.retryable).slice(0, wanted);
-  if (hasLevel3()) await loadRuns(shown.slice(0, PAGE).map((task) => task.runId)); // for their keys
+  await loadRuns(shown.slice(0, PAGE).map((task) => task.runId)); // for their keys
   return { ...found, shown, filter, wanted };
 }
 
@@ -42,7 +42,7 @@ export const retryButton = (taskId, cls = '') =>
   button('retryJob', 'Retry…', cls, [taskId], !hasPermission('work') && 'work');
 
 function row(task) {
-  const obstacle = hasLevel2() && task.obstacle && h`<small>Cannot be retried: ${task.obstacle}.</small>`;
+  const obstacle = task.obstacle && h`<small>Cannot be retried: ${task.obstacle}.</small>`;
   const cells = [
     link(to('tasks', task.id), taskName(task), 'key'),
     link(to('queues', task.mailboxId), task.queue),
@@ -51,7 +51,7 @@ function row(task) {
     h`${task.attempt}${task.generation > 1 && h`<small>generation ${task.generation}</small>`}`,
     h`${ago(task.endedAt)} ago`,
   ];
-  return [task.id, hasLevel2() ? [...cells, task.retryable && retryButton(task.id)] : cells];
+  return [task.id, [...cells, task.retryable && retryButton(task.id)]];
 }
 
 /** The section that lists failed jobs, those that can be retried first. It is omitted if there are none. */
@@ -59,7 +59,6 @@ export function failedJobs(failures) {
   if (!failures?.total) return null;
   const { tasks, shown, total, complete, filter, wanted } = failures;
   const retryAll =
-    hasLevel2() &&
     (!complete || tasks.some((task) => task.retryable)) &&
     button('retryFailed', 'Retry all…', 'more', [filter], !hasPermission('work') && 'work');
   const more =
@@ -67,7 +66,7 @@ export function failedJobs(failures) {
       ? button('query', 'Show more', 'quiet', ['failed', wanted * 5])
       : h`To list them all, run <code>runstate failed</code>.`;
   const foot = total > shown.length && h`<p class="mut">Showing ${num(shown.length)} of ${num(total)}. ${more}</p>`;
-  const columns = hasLevel2() ? [...COLUMNS, '!Action'] : COLUMNS;
+  const columns = [...COLUMNS, '!Action'];
   return section('Failed jobs', h`${table(columns, shown.map(row))}${foot}`, h`${mut(num(total))}${retryAll}`,
     'failed');
 }
@@ -89,7 +88,7 @@ async function retryJob(taskId) {
     title: `Retry ${name}?`,
     what: [
       RETRY_EFFECT,
-      hasLevel4() && REOPENS,
+      REOPENS,
       task.lastError && `Last error: “${shorten(task.lastError, ERROR_LENGTH)}”.`,
       task.partition && 'It goes to the back of its partition.',
       task.state === 'FAILED' && FIX_FIRST,
@@ -145,13 +144,13 @@ async function retryFailed(filter) {
   const among = (text) => (complete ? capitalize(text) : `Among the oldest ${num(tasks.length)}, ${text}`);
   const errors = commonest(ready.map((task) => shorten(task.error, ERROR_LENGTH / 2)));
   const subAgents = ready.filter((task) => task.parentId).length;
-  const offersSkip = hasLevel8() && (subAgents > 0 || !complete);
+  const offersSkip = (subAgents > 0 || !complete);
   const isExact = complete && !offersSkip;
   confirmAction({
     title: `Retry ${isExact ? '' : 'up to '}${pluralize(complete ? ready.length : total, 'failed job')} in ${where}?`,
     what: [
       RETRY_EFFECT,
-      hasLevel4() && REOPENS,
+      REOPENS,
       errors && among(`the errors were ${errors}.`),
       FIX_FIRST,
       offersSkip && among(`${pluralize(subAgents, 'job was', 'jobs were')} sent by another job. ${LEADS_DECIDE}`),

@@ -1,6 +1,6 @@
 // The list of open questions, which several pages show. The query parameter `questions` is its cursor.
 // Its rows move as questions close, so it cannot answer any. A dialog does, which stays with one question.
-import { exactNumbers, hasLevel7 } from '../../lib/api.js';
+import { exactNumbers } from '../../lib/api.js';
 import { ago, clock, left } from '../../lib/clock.js';
 import { h } from '../../lib/html.js';
 import { loadQueues, queueName, taskName } from '../../lib/names.js';
@@ -17,7 +17,6 @@ const NONE = { rows: [], count: 0, partial: false };
 
 /** filter: at most one of scopeId, mailboxId and taskId. */
 export async function loadQuestions(filter, query) {
-  if (!hasLevel7()) return NONE;
   try {
     const selection = { ...filter, cursor: query.questions };
     const found = await orRejected(scan('questions', 'questions', selection, PAGE, { reviver: exactNumbers }));

@@ -1,5 +1,4 @@
 // A queue's schedules, with their next firing or the reason why they wait.
-import { hasLevel3 } from '../../lib/api.js';
 import { ago, exactSpan, left, time } from '../../lib/clock.js';
 import { h } from '../../lib/html.js';
 import { loadRuns, runName } from '../../lib/names.js';
@@ -18,7 +17,6 @@ export const scheduleObstacle = (errorCode) => OBSTACLES[errorCode] ?? errorCode
 
 /** query: the page's query, in which `schedules` is the cursor. */
 export async function loadSchedules(mailboxId, query) {
-  if (!hasLevel3()) return { rows: [] };
   const found = await scan('schedules', 'schedules', { mailboxId, cursor: query.schedules }, PAGE);
   await loadRuns(found.rows.map((schedule) => schedule.scopeId));
   return found;

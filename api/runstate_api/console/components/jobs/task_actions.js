@@ -1,5 +1,5 @@
 // The actions that cancel and wake a task, and the buttons that a task's state allows.
-import { at, change, get, hasLevel2, hasLevel3, hasPermission } from '../../lib/api.js';
+import { at, change, get, hasPermission } from '../../lib/api.js';
 import { left } from '../../lib/clock.js';
 import { h } from '../../lib/html.js';
 import { taskName } from '../../lib/names.js';
@@ -10,14 +10,14 @@ import { button } from '../common/widgets.js';
 export const isUnfinished = (task) => task.state === 'PENDING' || task.state === 'RUNNING';
 /** task: from `GET /tasks/{id}`, which has the input of a cancelled task only if it was kept for a retry. */
 export const canRetry = (task) =>
-  hasLevel2() && !task.retriedAs && (task.state === 'FAILED' || (task.state === 'CANCELLED' && 'input' in task));
+  !task.retriedAs && (task.state === 'FAILED' || (task.state === 'CANCELLED' && 'input' in task));
 
 export function taskButtons(task) {
   if (canRetry(task)) return retryButton(task.id, 'prim');
   if (!isUnfinished(task)) return null;
   const without = !hasPermission('work') && 'work';
   return h`<div class="acts">${button('cancelTask', 'Cancel job…', 'danger', [task.id], without)}${
-    hasLevel3() && task.delayedUntil && button('wakeTask', 'Wake…', '', [task.id], without)}</div>`;
+    task.delayedUntil && button('wakeTask', 'Wake…', '', [task.id], without)}</div>`;
 }
 
 const alreadyEnded = (task) => `Job ${taskName(task)} had already ended: ${task.state.toLowerCase()}.`;
@@ -29,7 +29,7 @@ async function cancelTask(taskId) {
     what: [
       `The job is cancelled immediately for ${
         task.subscribers > 1 ? `all ${task.subscribers} subscribers` : 'any subscriber'}. ${
-        hasLevel3() ? 'It keeps its input, and can be retried as a new job.' : 'This cannot be undone.'}`,
+        'It keeps its input, and can be retried as a new job.'}`,
       task.holder && `${task.holder} will not be killed. Its handler is signalled to stop, and a result is rejected.`,
       task.requirements?.pools?.length > 0 && task.holder && 'Its pool units are released.',
       task.requirements?.budgets?.length > 0 &&

@@ -1,5 +1,5 @@
 // What a task waits for, from its `waitsFor`: as a line in a list, and as the banners of its page.
-import { hasLevel7, hasPermission } from '../../lib/api.js';
+import { hasPermission } from '../../lib/api.js';
 import { time } from '../../lib/clock.js';
 import { num, pluralize } from '../../lib/format.js';
 import { h } from '../../lib/html.js';
@@ -27,7 +27,7 @@ export const waitingCount = ({ count, partial }) => `${num(count)}${partial ? '+
 
 /** The node's count of waiting tasks as a sentence. It includes those that have asked a question. */
 export const waitingSentence = (waiting) =>
-  waiting.count > 0 && ` ${waitingCount(waiting)} waiting for a message${hasLevel7() ? ' or an answer' : ''}.`;
+  waiting.count > 0 && ` ${waitingCount(waiting)} waiting for a message or an answer.`;
 
 export const topicList = ({ topics }) =>
   topics.length ? topics.map((topic, i) => h`${i > 0 && ' or '}${id(topic)}`) : 'any topic';
@@ -37,8 +37,7 @@ export const firstFew = (items) => h`${items.slice(0, NAMED_MAX).map((item, i) =
 
 /** From level 7, the button carries the waits that are listed beside it, and can answer no other. */
 export function answerButton(task, waits = messageWaits(task).slice(0, NAMED_MAX)) {
-  const [act, ...args] = hasLevel7() ? ['answerWait', task.id, waits] : ['sendMessage', task.id];
-  return button(act, 'Answer…', '', args, !hasPermission('work') && 'work');
+  return button('answerWait', 'Answer…', '', [task.id, waits], !hasPermission('work') && 'work');
 }
 
 /** What an unfinished task waits for, or else when its delay ends. */
@@ -61,7 +60,7 @@ export function waitBanners(task) {
   const messages = messageWaits(task).slice(0, NAMED_MAX).map((wait) =>
     banner(h`<b>Step ${wait.step} waits for a message</b> on ${topicList(wait)}${
       wait.until ? h` until ${time(wait.until)}` : ', without a deadline'}.`, 'pause',
-    hasLevel7() && answerButton(task, [wait])));
+    answerButton(task, [wait])));
   const jobs = [
     ...waitsFor.groups.map(({ scopeId, members, pending }) =>
       h`${link(to('runs', scopeId), 'a gather')} with ${num(pending)} of ${pluralize(members, 'job')} unfinished`),

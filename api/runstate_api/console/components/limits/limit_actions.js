@@ -1,5 +1,5 @@
 // Actions that change or delete a pool, quota or budget, and the buttons that start them.
-import { at, change, get, hasLevel2, hasPermission } from '../../lib/api.js';
+import { at, change, get, hasPermission } from '../../lib/api.js';
 import { amountOf, budgetSum, minor, money, num, pluralize } from '../../lib/format.js';
 import { h } from '../../lib/html.js';
 import { loadBudgets } from '../../lib/names.js';
@@ -20,12 +20,11 @@ const KINDS = {
   },
 };
 
-/** The buttons of a resource. kind: a key of KINDS. At feature level 1, only a budget's limit can be changed. */
+/** The buttons of a resource. kind: a key of KINDS. */
 export function limitButtons(kind, id) {
   const without = !hasPermission('resource_config') && 'resource_config';
-  if (!hasLevel2() && kind !== 'budget') return null;
   return h`<div class="acts">${button(KINDS[kind].action, 'Change limit…', '', [id], without)}${
-    hasLevel2() && button('deleteLimit', 'Delete…', 'danger', [kind, id], without)}</div>`;
+    button('deleteLimit', 'Delete…', 'danger', [kind, id], without)}</div>`;
 }
 
 /** The button that gives a key of a split budget its own limit, and the one that removes that. */
@@ -36,11 +35,8 @@ export function keyButtons(budgetId, { key, name, overridden }) {
 }
 
 const effectOnPrograms = () =>
-  hasLevel2()
-    ? 'Workers need no restart. Programs that declare the old limit use the new one and log a warning, ' +
-      'unless they call ensure, which fails on any difference.'
-    : 'Programs that declare the old limit will fail at their next start. To prevent that, first raise the ' +
-      'feature level with “runstate cluster feature-level”.';
+  'Workers need no restart. Programs that declare the old limit use the new one and log a warning, ' +
+  'unless they call ensure, which fails on any difference.';
 
 const confirmChange = (kind, name, what, fields, run) =>
   confirmAction({

@@ -1,5 +1,4 @@
 // Spending tables: money, calls and tokens by model, run or tag, for a budget or for a run.
-import { hasLevel2, hasLevel3 } from '../../lib/api.js';
 import { amountOf, capitalize, joinNames, num, pluralize } from '../../lib/format.js';
 import { h } from '../../lib/html.js';
 import { nameAndKey } from '../../lib/names.js';
@@ -56,10 +55,9 @@ export function largestFirst(rows) {
 }
 const byBudget = (rows) => groupBy(largestFirst(rows), (row) => row.budgetId);
 
-/** Fetch spending by model and by run, each by budget ID, or null below feature level 2. `partial` is set if the models
+/** Fetch spending by model and by run, each by budget ID. `partial` is set if the models
  *  are incomplete. There are no runs if there are too many. query: filters of `GET /spending`. */
 export async function loadSpending(query = {}) {
-  if (!hasLevel2()) return null;
   const [models, runs] = await Promise.all([
     scan('spending', 'spending', { ...query, by: 'model' }, Infinity, { requests: MODEL_PAGES_MAX }),
     scan('spending', 'spending', { ...query, by: 'run' }, RUNS_MAX, { requests: 1 }),
@@ -138,7 +136,7 @@ const partialNote = ({ partial }) =>
 /** The tables of one budget, and links to its full lists. A table is omitted if `wanted` rejects its rows. */
 function tables(spending, budget, query = {}, wanted = () => true) {
   const shown = Object.entries({ Model: spending.models.get(budget), Run: spending.runs.get(budget) });
-  const byTag = hasLevel3() && !query.run && h` · ${link(to('spending', { budget, by: 'tag' }), 'Spending by tag')}`;
+  const byTag = !query.run && h` · ${link(to('spending', { budget, by: 'tag' }), 'Spending by tag')}`;
   return h`${shown.map(([title, rows]) => rows && wanted(rows) && spendingTable(title, abridged(rows)))}${
     pricingNote(spending.models.get(budget) ?? [])}<p class="note">${
     link(to('spending', { budget, ...query }), 'Spending by run')}${byTag}</p>`;
