@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 import itertools
-import json
 from collections.abc import AsyncIterator
 from functools import partial
 
@@ -13,7 +12,7 @@ from runstate_cluster.node import OutcomeUnknown, Unavailable
 from runstate_cluster.replica.members.peer_set import REMOVED_AFTER_S
 from runstate_cluster.runtime.interfaces import Message
 from runstate_cluster.storage.snapshot_settings import SnapshotSettings
-from runstate_statemachine.schema.log_entry import OPERATOR, encode_operation, genesis_entry
+from runstate_statemachine.schema.log_entry import genesis_entry
 from tests.simulation.harness.cluster import WALL_MS, SimulatedCluster, SimulatedNode, attempt, simulate
 from tests.simulation.harness.disk import Disk
 from tests.simulation.harness.membership_history import Members
@@ -370,9 +369,7 @@ def test_a_learner_of_an_upgraded_cluster_exits_if_it_is_removed_before_it_has_t
             node.disk = Disk.with_genesis(entry)
         cluster.genesis = cluster["n1"].disk.records[0]
         await cluster.start()
-        levels = json.dumps({"featureLevel": 2, "spoken": dict.fromkeys(cluster.ids, 2)}).encode()
-        raise_level = encode_operation("cluster.raise-feature-level", "", OPERATOR, 0, None, levels)
-        assert_accepted(await cluster.propose("n1", raise_level))
+        await cluster.until(lambda: cluster["n1"].running.ready)
         operator = Operator(cluster)
         await operator.remove("n2")
         await operator.exited("n2")

@@ -17,6 +17,7 @@ from runstate_api.http.request import Call
 from runstate_api.http.response import JSON, Page, with_request_id
 from runstate_statemachine.machine import error_outcome
 from runstate_statemachine.schema.errors import UNAVAILABLE, ApiError
+from runstate_statemachine.schema.log_entry import LOWEST_SERVED_LEVEL
 
 
 class Alive(msgspec.Struct, frozen=True, rename="camel"):
@@ -114,4 +115,9 @@ class ProbeEndpoints:
             return ""
         if not replica.machine.cluster_id:
             return "the node is waiting for `runstate bootstrap`, or is still replaying its log"
+        if status.leader_id is not None and replica.machine.feature_level < LOWEST_SERVED_LEVEL:
+            return (
+                f"the cluster is below feature level {LOWEST_SERVED_LEVEL}; it is raised once no older release is "
+                "running"
+            )
         return "there is no leader" if status.leader_id is None else "the node is catching up with the leader"

@@ -44,6 +44,7 @@ from runstate_cluster.replica.members.member_changes import MemberChanges
 from runstate_cluster.replica.members.member_progress import MemberProgress
 from runstate_cluster.replica.members.peer_set import PeerSet
 from runstate_cluster.replica.schedulers.deadline_proposer import DeadlineProposer
+from runstate_cluster.replica.schedulers.level_raiser import LevelRaiser
 from runstate_cluster.replica.schedulers.memory_ceiling import MemoryCeilingProposer
 from runstate_cluster.replica.sync_policy import SyncPolicy
 from runstate_cluster.replica.ticker import Ticker
@@ -329,6 +330,7 @@ class RaftLoop:
             self._max_timeout_s,
             deps.transport.is_address_verified,
         )
+        self.level_raiser = LevelRaiser(deps.machine, self.proposal_queue, deps.transport)
         self.peer_set = PeerSet(
             self.state,
             deps.machine,
@@ -439,6 +441,7 @@ class RaftLoop:
             self.proposal_queue.append()
             self.deadline_proposer.step(now)
             if self.is_active_leader():
+                self.level_raiser.step()
                 self.member_changes.step(now)
                 self.memory_ceiling.step(now)
             self.snapshots.hash_check.propose_if_due(now)

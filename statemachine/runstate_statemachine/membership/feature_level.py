@@ -16,13 +16,14 @@ import msgspec
 from msgspec import Meta
 
 from runstate_statemachine.core import cleanup_hooks
-from runstate_statemachine.core.cluster_record import CLUSTER, level_of
+from runstate_statemachine.core.cluster_record import CLUSTER, level_of, member_ids
 from runstate_statemachine.core.context import Context
 from runstate_statemachine.core.declarations import OPERATIONS, Access, Operation, operation
 from runstate_statemachine.schema import log_entry
 from runstate_statemachine.schema.errors import CONFLICT, NOT_FOUND, VALIDATION_FAILED, ApiError
 from runstate_statemachine.schema.types import COUNT_MAX, Request, Response
 from runstate_statemachine.store.tables import Store
+from runstate_statemachine.tenancy.spaces import SPACES
 
 _split = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 _split_nested = msgspec.json.Decoder(dict[str, msgspec.Raw] | list[msgspec.Raw] | str | None).decode
@@ -129,3 +130,22 @@ def raise_feature_level(context: Context, request: RaiseLevel) -> Raised:
         rows.put(msgspec.structs.replace(old, feature_level=level))
         cleanup_hooks.enter_level(context, old.feature_level)
     return Raised(level)
+
+
+def migration_operations(store: Store) -> list[bytes]:
+    """Return the operations of the one entry that raises an older cluster to the lowest served level.
+
+    Levels 2 and 4 begin to purge ended runs when a space or the memory is nearly full. Opening stored data must not
+    delete any, so below level 4 the entry also turns that off.
+    """
+    level = log_entry.LOWEST_SERVED_LEVEL
+    requests: list[tuple[str, object]] = [
+        ("cluster.raise-feature-level", RaiseLevel(level, dict.fromkeys(member_ids(store), level)))
+    ]
+    if level_of(store) < 4:
+        space_ids = sorted(space.id for space in store.rows(SPACES).all() if not space.deleted)
+        requests += [("spaces.change", {"spaceId": one, "settings": {"autoPurge": False}}) for one in space_ids]
+    return [
+        log_entry.encode_operation(name, "", log_entry.OPERATOR, 0, None, msgspec.json.encode(request))
+        for name, request in requests
+    ]

@@ -18,6 +18,7 @@ import msgspec
 
 FORMAT = 1
 FEATURE_LEVEL = 8
+LOWEST_SERVED_LEVEL = 8  # the rules of lower levels only replay the logs of older releases
 OPERATOR = b"operator"  # the actor of requests made with the operator key
 SYSTEM = b"system"  # the actor of operations that the cluster proposes itself
 UNNUMBERED, FIRST_ATTEMPT = 0, 1  # values of `Command.attempt`

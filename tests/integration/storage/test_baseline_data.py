@@ -32,7 +32,6 @@ from tests.integration.support.level_8_jobs import connect
 pytestmark = pytest.mark.slow
 
 PAGES = 40
-RAISED = f"raised the feature level to {FEATURE_LEVEL}"
 # From level 2, a result belongs to a function's module and code, so both builds import the same file.
 WORK = """
 def research(company):
@@ -435,10 +434,9 @@ def test_inspect_reads_the_data_directory(written):
 
 
 def test_up_opens_the_data_directory_and_raises_the_feature_level(written, port):
-    folder, variables, level = written
+    folder, variables, _ = written
     with up(folder, port) as started, connect(variables) as rs:
         assert started.wait_ready() == variables
-        assert (RAISED in started.program.output()) == (level < FEATURE_LEVEL)
         assert json.loads(command(folder, "cluster", "feature-level", "--json"))["featureLevel"] == FEATURE_LEVEL
         wait_for_segments(variables)
         check_contents(rs, variables, written)
@@ -448,10 +446,9 @@ def test_up_opens_the_data_directory_and_raises_the_feature_level(written, port)
 
 
 def test_the_backup_restores(written, port, tmp_path):
-    folder, variables, level = written
+    folder, variables, _ = written
     with up(tmp_path, port, "--nodes", "1", "--restore", str(folder / "backup")) as started:
         variables = variables | {"RUNSTATE_ENDPOINTS": started.wait_ready()["RUNSTATE_ENDPOINTS"]}
-        assert (RAISED in started.program.output()) == (level < FEATURE_LEVEL)
         with connect(variables) as rs:
             check_contents(rs, variables, written)
 

@@ -11,6 +11,7 @@ from runstate_cluster.runtime.interfaces import MemberList, MemberListPort, Mess
 from runstate_cluster.transport.address_book import AddressBook
 from runstate_cluster.transport.handshake import PeerInfo
 from runstate_cluster.transport.rollback_detection import PROMISES, BootHistory
+from runstate_statemachine.schema.log_entry import FEATURE_LEVEL
 from tests.simulation.harness.disk import Disk
 from tests.simulation.harness.network import Connection, Network
 
@@ -160,7 +161,9 @@ class SimulatedBootHistory(BootHistory):
         """Return this node's handshake information."""
         disk, url = self._disk, f"http://{node_id}.test"
         boots = (len(disk.lives), tuple(disk.lives))
-        return PeerInfo(1, "simulated", node_id, incarnation, 1, 1, url, None, *boots, disk.term, "", disk.joined_index)
+        return PeerInfo(
+            1, "simulated", node_id, incarnation, 1, FEATURE_LEVEL, url, None, *boots, disk.term, "", disk.joined_index
+        )
 
     def record_boot(self, info: PeerInfo) -> None:
         before = self._seen.get(info.node_id)
