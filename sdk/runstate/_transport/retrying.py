@@ -49,7 +49,7 @@ T = TypeVar("T")
 
 logger = logging.getLogger("runstate")
 
-FEATURE_LEVEL = 8
+FEATURE_LEVEL = 9
 FIRST_ATTEMPT_SECONDS = 2.5
 RENEWAL_COPIES_MAX = 3
 SLOW_FAILURE_SECONDS = 1.0  # a node that fails sooner is cheap to try again

@@ -17,7 +17,7 @@ from typing import TypeAlias
 import msgspec
 
 FORMAT = 1
-FEATURE_LEVEL = 8
+FEATURE_LEVEL = 9
 LOWEST_SERVED_LEVEL = 8  # the rules of lower levels only replay the logs of older releases
 OPERATOR = b"operator"  # the actor of requests made with the operator key
 SYSTEM = b"system"  # the actor of operations that the cluster proposes itself

@@ -24,7 +24,7 @@ from runstate_statemachine.store.indexes import ManyUniqueIndex, OrderedIndex, S
 from runstate_statemachine.store.shared_strings import SharedStrings
 from runstate_statemachine.store.tables import TABLES, Dirty, Store, Table, encode_record
 
-FORMATS = {1: 1, 2: 2, 3: 2, 4: 2, 5: 2, 6: 2, 7: 2, 8: 2}  # the snapshot format of each level; all are readable
+FORMATS = {1: 1, 2: 2, 3: 2, 4: 2, 5: 2, 6: 2, 7: 2, 8: 2, 9: 2}  # the snapshot format of each level
 HASH_BYTES = 16
 LOADED_AT_ONCE = 256
 DROPPED_AT_ONCE = 4096
