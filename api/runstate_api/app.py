@@ -1,7 +1,5 @@
 """Assemble a node's HTTP server, start listening, and shut down gracefully."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from dataclasses import fields

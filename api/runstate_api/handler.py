@@ -4,8 +4,6 @@ Every failure becomes the JSON error envelope here. The handler does not authori
 endpoints do that, in the order of checks that the API guarantees.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import secrets

@@ -8,8 +8,6 @@ A rejected operation changes nothing, except that it may fence its own delayed c
 other exception stops the process before an outcome is returned, because other replicas might not raise it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from hashlib import blake2b
 from typing import Any

@@ -1,7 +1,5 @@
 """Import every module of the sub-packages, and so declare all tables, operations, queries and event types."""
 
-from __future__ import annotations
-
 from importlib import import_module
 from pkgutil import walk_packages
 

@@ -4,8 +4,6 @@ The secret goes no further than this module. The actor is its SHA-256, by which 
 Whether the key exists and what it may do is checked later, after a ReadIndex or when the operation is applied.
 """
 
-from __future__ import annotations
-
 from hashlib import sha256
 
 from runstate_api.auth.credentials import Credentials

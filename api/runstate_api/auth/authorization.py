@@ -4,8 +4,6 @@ A 401, 403 or 404 is sent only after a ReadIndex, so it never comes from stale s
 stop here too. The state machine would reject them, but only after they had taken space in every node's log.
 """
 
-from __future__ import annotations
-
 from runstate_api.core.replica import Replica
 from runstate_api.http.request import Call
 from runstate_statemachine.core.context import View

@@ -4,8 +4,6 @@ A key file holds one key per line, and all of them are valid. To rotate a key wi
 node, distribute it, and then delete the old line.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 A failed report is not retried. A key that is still in use appears in a later one.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import NoReturn
 

@@ -8,8 +8,6 @@ Urgent operations, such as renewals and releases, are exempt, and so is the oper
 so together they get no more than one key's rate.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from msgspec import Raw

@@ -3,8 +3,6 @@
 Labels come only from the declarations and the error table, never from a request, so their cardinality is bounded.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 
 from runstate_cluster.runtime.metrics import Histogram

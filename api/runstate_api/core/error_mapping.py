@@ -1,7 +1,5 @@
 """Convert any exception of an endpoint to an API error."""
 
-from __future__ import annotations
-
 import logging
 
 from runstate_api.core.replica import DiskExhausted, Unavailable

@@ -3,8 +3,6 @@
 They keep one client from exhausting a node. The replicated state has its own limits and does not rely on these.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 BODY_BYTES = 1 << 20

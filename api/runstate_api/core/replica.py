@@ -3,8 +3,6 @@
 Every method is called on the node's event loop. Deadlines are in `loop.time()` seconds.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Callable, Sequence
 from typing import Protocol
 

@@ -4,8 +4,6 @@ A Raft round costs every node more than the renewal or poll check that it carrie
 at least ROUND_SECONDS apart. On a quiet node, the last round is older than that, and nothing waits.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -7,8 +7,6 @@ waits behind another. Within a lane, spaces take turns, and so do the clients of
 Only new work is shed, when it has been queued for longer than its client allows. A shed request was never proposed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import Counter, OrderedDict, deque

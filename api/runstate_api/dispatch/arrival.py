@@ -8,8 +8,6 @@ resets their arrival index:
 - The copy waited in the socket while this process was paused, and the node caught up before it read the request.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 

@@ -4,8 +4,6 @@ The operations are proposed in order and land in few log entries, but a batch is
 next succeed. Batches save round trips, above all for renewing many leases.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from typing import Annotated, Any, TypeVar

@@ -4,8 +4,6 @@ Only bodies of authenticated callers are parsed. Large bodies are spread over it
 are handled between them however many arrive together.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 

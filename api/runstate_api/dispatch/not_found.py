@@ -7,8 +7,6 @@ anyway, so that a client can keep and release what it has acquired. Such a proxy
 joined key is a guess, and only the token makes it safe. Routes without a token therefore remain unknown.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from runstate_api.auth.authorization import Authorizer

@@ -14,8 +14,6 @@ waiter and proposes the `take` operation when it changes. On a timeout or discon
 client that set `ttlSeconds` keeps its position after a timeout and gets the 202, so that it can resume.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Propose an operation at most once, and report an unknown outcome safely."""
 
-from __future__ import annotations
-
 import asyncio
 from time import perf_counter
 

@@ -4,8 +4,6 @@ A declaration is strict by default, because the first runstate-cluster-sdk sends
 decorator. runstate-sdk 0.3 has only decorators, so its programs can keep running after a limit is updated.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from runstate_api.http.request import Call

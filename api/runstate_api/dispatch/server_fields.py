@@ -7,8 +7,6 @@ A new key's secret is generated here and appears only in the first response. It 
 idempotency record, so a replay omits it. Cron times are computed here because the state machine has no time zone data.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import secrets

@@ -3,8 +3,6 @@
 The status is this node's own view and needs no leader, because operators need it most during an outage.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from runstate_api.auth.authorization import Authorizer

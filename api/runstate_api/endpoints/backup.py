@@ -4,8 +4,6 @@ The connection is aborted if the backup fails or the client stalls. The format (
 the client detect an incomplete file.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncGenerator, Callable

@@ -9,8 +9,6 @@ full disks or low memory. This node puts those alerts first in the list, so the 
 show the same ones.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Iterator

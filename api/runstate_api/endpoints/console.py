@@ -5,8 +5,6 @@ key and then calls the API like any other client. It displays keys, names and er
 Security Policy allows only these scripts, and only HTML created by the Trusted Types policy in `lib/html.js`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from functools import cache
 from hashlib import blake2b

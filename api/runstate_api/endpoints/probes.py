@@ -4,8 +4,6 @@ Only a voter is ready. Rolling restarts and disruption budgets count ready nodes
 and a learner does not keep the quorum alive. A learner still serves the requests that reach it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import msgspec

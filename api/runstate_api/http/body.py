@@ -1,7 +1,5 @@
 """Read a request body, within the limits on size, time and total memory."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Callable

@@ -4,8 +4,6 @@
 pipelined bytes, and pause detection. It also notifies long polls when their client disconnects.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import struct

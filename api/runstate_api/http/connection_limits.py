@@ -7,8 +7,6 @@ A connection is *optional* if its last request was a routine long poll, which th
 At either limit, these connections are evicted before any other is evicted or rejected.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import resource
 from collections import OrderedDict

@@ -1,7 +1,5 @@
 """The `Endpoint` interface: take a call and return a result, or raise an API error."""
 
-from __future__ import annotations
-
 from typing import Protocol, TypeAlias
 
 from runstate_api.http.request import Call

@@ -8,8 +8,6 @@ The node has its own accept loop, for two reasons:
   write its WAL. Handshakes therefore have their own limit, and the oldest is cancelled to admit a new one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -1,7 +1,5 @@
 """Declare endpoints that the node serves itself, outside the state machine."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 

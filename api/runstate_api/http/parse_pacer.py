@@ -4,8 +4,6 @@ Admission control sees a request only after it is parsed. If thousands arrive to
 leader from sending heartbeats.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections import deque

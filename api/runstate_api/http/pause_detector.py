@@ -7,8 +7,6 @@ A timer records that the event loop is running. Connections also check before th
 the loop may read sockets before it runs timers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

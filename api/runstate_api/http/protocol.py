@@ -3,8 +3,6 @@
 By default aiohttp quotes a malformed line in its response and in its log. That line may contain an API key.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re

@@ -4,8 +4,6 @@ aiohttp queues 32 pipelined requests of any size, which is up to 50 MiB of heade
 So its size is estimated here. Over the limit, reading pauses until the queue is empty.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from runstate_api.core.limits import PIPELINED_BYTES

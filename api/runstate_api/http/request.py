@@ -4,8 +4,6 @@ An error in the path or body is stored in `invalid` and raised only after author
 nothing to a caller without access.
 """
 
-from __future__ import annotations
-
 import math
 from hashlib import blake2b
 from typing import TYPE_CHECKING

@@ -3,8 +3,6 @@
 A response is rendered as one byte string and written at once. Long and endless responses use `streaming` instead.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math

@@ -4,8 +4,6 @@ A literal segment takes precedence over a field. If the literal branch lacks the
 branch, so `/tasks/admit` and `/tasks/{id}` can coexist. Paths must match exactly; a trailing slash is not redirected.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field

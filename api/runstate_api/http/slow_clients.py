@@ -5,8 +5,6 @@ without an API key. A healthy client reads a large response quickly, so the one 
 first.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict
 from collections.abc import Hashable

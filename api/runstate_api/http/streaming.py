@@ -3,8 +3,6 @@
 The connection closes after each one, because closing early is the only way to signal an aborted stream.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from aiohttp import web

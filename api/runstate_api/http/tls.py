@@ -4,8 +4,6 @@ Invariant: the certificate in use was valid when it was loaded and covers this n
 that is directed there accepts it. A reloaded certificate applies to new connections only.
 """
 
-from __future__ import annotations
-
 import logging
 import ssl
 from pathlib import Path

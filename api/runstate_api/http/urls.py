@@ -4,8 +4,6 @@ Each segment is decoded separately, so an encoded slash is part of a name. Inval
 are rejected rather than repaired, because guessing could turn two spellings of one key into two keys.
 """
 
-from __future__ import annotations
-
 import re
 from urllib.parse import unquote_to_bytes
 

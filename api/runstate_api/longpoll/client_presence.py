@@ -4,8 +4,6 @@ There is usually one connection. A client that reconnects with the same idempote
 there can be several. The client is gone once none has been connected for the grace period.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -4,8 +4,6 @@ The state machine replays a response only once it exists. An earlier retry would
 original. If the original is rejected, so is a retry that was already waiting for it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import closing
 from types import TracebackType

@@ -4,8 +4,6 @@ A node that is cut off from its peers applies no entries, so nothing would wake 
 cancelled wherever it waits. That proposes nothing, so a position in a wait queue stays for the retry to resume.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from runstate_api.core.replica import Replica

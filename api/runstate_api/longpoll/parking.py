@@ -8,8 +8,6 @@ A request joins its group before it is authorized, so that the checks of many sh
 work is delivered only by an operation, which the state machine authorizes. Every other response waits for the check.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Hashable
 
 from runstate_api.core.counters import HttpCounters

@@ -14,8 +14,6 @@ offer of every group. `Contention` counts the shares of the requests woken for i
 finish, so this node proposes once per unit, however many runs wait.
 """
 
-from __future__ import annotations
-
 import asyncio
 from bisect import bisect_left, insort
 from collections import Counter

@@ -7,8 +7,6 @@ By default the endpoint needs no key and omits all user-chosen names. With `metr
 labels spaces, queues, quotas, pools and budgets by name.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 

@@ -1,7 +1,5 @@
 """Export the Raft metrics (`runstate_cluster.runtime.metrics`) with Prometheus names, help texts and labels."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import fields
 

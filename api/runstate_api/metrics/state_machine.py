@@ -5,8 +5,6 @@ and entries that a node replays after a restart or while catching up are not cou
 each node's own state, and are cheap to read at any size.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric

@@ -8,8 +8,6 @@ Only the leader exports these metrics. A sum over all nodes is then correct, and
 values.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from dataclasses import dataclass

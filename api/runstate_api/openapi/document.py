@@ -3,8 +3,6 @@
 An endpoint's path, fields, constraints, response, errors and permissions all come from its declaration.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Iterable

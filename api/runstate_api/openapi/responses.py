@@ -1,7 +1,5 @@
 """Describe the responses of an endpoint: their statuses, headers and bodies."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Generate the JSON Schemas of requests and responses from their types."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Sequence

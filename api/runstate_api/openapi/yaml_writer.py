@@ -1,7 +1,5 @@
 """Write JSON values as block-style YAML. Scalars keep their JSON spelling, which is valid YAML 1.2."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from typing import Any

@@ -5,8 +5,6 @@ one entry, and callers get their outcomes just after it is applied. Lease expiri
 when they are due, as on a leader.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

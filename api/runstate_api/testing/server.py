@@ -13,8 +13,6 @@ Each server has its own state and clock. The process exits when its standard inp
 tests.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import json

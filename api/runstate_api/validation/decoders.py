@@ -5,8 +5,6 @@ declaration. An operation's arguments come out as canonical JSON: absent fields 
 payloads are compact. A failure is VALIDATION_FAILED, with a message that names the field and its constraint.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any

@@ -7,8 +7,6 @@ Naming the field of a syntax error takes a second, slow parse on the Raft loop, 
 bodies the message gives the byte offset that the decoder reported.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Iterator, Mapping

@@ -4,8 +4,6 @@ The text is compacted and unescaped once, here, so that every node stores and me
 parsed into Python values, so numbers and strings are preserved exactly.
 """
 
-from __future__ import annotations
-
 import re
 
 import msgspec

@@ -4,8 +4,6 @@ That state may lag. A rejected request is checked again after a ReadIndex. A req
 limit arrived before the new limit was in force on every node.
 """
 
-from __future__ import annotations
-
 from runstate_api.core.replica import Replica
 from runstate_statemachine.schema.types import PAYLOAD_BYTES_MAX
 from runstate_statemachine.tenancy.organizations import ORGANIZATIONS

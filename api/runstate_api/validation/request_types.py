@@ -7,8 +7,6 @@ They differ from the declared types in two ways:
   nested object cannot be omitted, because the object exists only to carry it.
 """
 
-from __future__ import annotations
-
 import types
 from collections.abc import Collection, Iterator
 from functools import reduce

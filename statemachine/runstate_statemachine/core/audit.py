@@ -9,8 +9,6 @@ each space have separate row limits, so one tenant cannot evict another's rows. 
 omitted, so rows never contain secrets.
 """
 
-from __future__ import annotations
-
 from typing import TypeAlias
 
 import msgspec

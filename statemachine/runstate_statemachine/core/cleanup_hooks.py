@@ -19,8 +19,6 @@ Hooks run in the order of their names, so a name must never change. A hook must 
 other primitives' records are already gone. It finds its records through an index, never by a scan.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, TypeAlias, TypeVar

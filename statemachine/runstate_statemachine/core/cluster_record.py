@@ -9,8 +9,6 @@ number of lost entries is unknown, and the same backup can be restored again lat
 proportion to the elapsed time, assuming that no cluster exceeds the rates below.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from runstate_statemachine.schema.types import Record

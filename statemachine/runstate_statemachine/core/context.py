@@ -4,8 +4,6 @@ A `View` provides the state, the request's space and actor, and the clocks of th
 IDs, tokens and events. An operation has no other inputs: no system clock, randomness or I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from hashlib import blake2b
 from typing import Any, Protocol, TypeVar

@@ -4,8 +4,6 @@ Routes, validation, OpenAPI, permissions, metric labels and the event catalog al
 operation changes state through the log. A query reads the local replica after a ReadIndex.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import Enum, StrEnum, auto

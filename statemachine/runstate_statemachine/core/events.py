@@ -8,8 +8,6 @@ A space retains its newest chunks, up to its limits on event count and age. The 
 dropped event. A reader whose cursor is older gets CURSOR_EXPIRED instead of a gap.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from functools import partial

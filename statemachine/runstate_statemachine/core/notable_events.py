@@ -4,8 +4,6 @@ Notable events have their own index, so the latest ones are found without scanni
 milestones.
 """
 
-from __future__ import annotations
-
 from typing import Literal, TypeAlias
 
 NotableKind: TypeAlias = Literal["TAKEOVER", "DECISION", "LOSS"]

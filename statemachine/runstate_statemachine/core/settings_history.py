@@ -7,8 +7,6 @@ Each setting keeps its original value, which code is most likely to declare, and
 Feature level 1 records nothing. The history has its own table because the resource's record is rewritten on every use.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -6,8 +6,6 @@ A successful response is part of the chain digest. It may therefore contain the 
 message or details, which a later build may change.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from typing import TypeVar
 

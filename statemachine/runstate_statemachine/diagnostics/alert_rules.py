@@ -5,8 +5,6 @@
 - `QueueScanner` checks queues for stuck attempts, dead letters and work that does not start.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import cached_property, partial
 from itertools import islice

@@ -1,7 +1,5 @@
 """Alert types and helpers that format alert messages. The HTTP API calls an alert a `Trouble`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Literal, TypeAlias

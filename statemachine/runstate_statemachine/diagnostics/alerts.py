@@ -25,8 +25,6 @@ oldest first. DISK, MEMORY and NODE do not come from the replicated state: the n
 All keys of a pool or quota share one alert of each kind. It describes the oldest case, and `count` counts the keys.
 """
 
-from __future__ import annotations
-
 from heapq import nsmallest
 from itertools import chain
 from typing import get_args

@@ -1,7 +1,5 @@
 """Derive what a task waits for: messages from its history, and other tasks from its pause or its lease's report."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from itertools import islice
 

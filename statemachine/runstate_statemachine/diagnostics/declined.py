@@ -1,7 +1,5 @@
 """Count the tasks that wait for another build, and say how to start it."""
 
-from __future__ import annotations
-
 import shlex
 from typing import NamedTuple
 

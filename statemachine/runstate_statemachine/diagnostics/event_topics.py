@@ -7,8 +7,6 @@ A sleeping watch skips the entries that did not wake it. A missing topic therefo
 cover everything that `watch.Filter` accepts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from runstate_statemachine.core.context import View

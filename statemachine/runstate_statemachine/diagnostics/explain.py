@@ -11,8 +11,6 @@ Each reason's message is a lowercase clause without a final period, because the 
 sentences. The CLI rewrites "until TIME" as "for 25s more" and "at TIME" as "in 25s", so both forms must read well.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import islice
 from typing import Literal, TypeAlias

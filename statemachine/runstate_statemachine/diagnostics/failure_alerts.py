@@ -5,8 +5,6 @@ reach its limit, and then reports what it has found. It reads one task of each r
 other runs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 

@@ -1,7 +1,5 @@
 """The query that lists notable events (takeovers, decisions and losses) from the retained event log."""
 
-from __future__ import annotations
-
 from msgspec import Raw
 
 from runstate_statemachine.core.context import View

@@ -3,8 +3,6 @@
 Keys can be very many, so they are found through the oldest waiters and the recent pauses, and never enumerated.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from functools import partial

@@ -1,7 +1,5 @@
 """The largest partitions of a queue."""
 
-from __future__ import annotations
-
 from itertools import islice
 
 from msgspec import UNSET, UnsetType

@@ -4,8 +4,6 @@ The work per queue is bounded by RUNS_MAX runs and LANES_MAX lanes of the dispat
 marked as partial. Ready messages are found from the top of each run tree, so runs that only wait cannot hide them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field
 from itertools import chain, islice

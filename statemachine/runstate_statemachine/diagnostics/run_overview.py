@@ -5,8 +5,6 @@ a bounded number of leases, waiters and runs. A holder whose leases span several
 Responses never contain tokens.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Annotated
 

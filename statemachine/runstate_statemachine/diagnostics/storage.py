@@ -3,8 +3,6 @@
 The forecast extends the growth of the last day in a straight line. It does not foresee the expiry of results.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from heapq import nlargest

@@ -6,8 +6,6 @@ resource's own query gives exact values. The keys of a quota or pool are only co
 messages need records, and come from the bounded scan of `queue_stats`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Any

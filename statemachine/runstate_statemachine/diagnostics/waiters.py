@@ -8,8 +8,6 @@ Barrier participants are identified by their arrival keys. Clients that wait for
 and are not in the replicated state, so the query lists the running executions instead.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from functools import partial

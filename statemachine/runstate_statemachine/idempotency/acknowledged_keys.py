@@ -5,8 +5,6 @@ Keys that can be acknowledged have the form `SESSION:NUMBER[:SUFFIX]`, so one bi
 replaces the thesis's low-water mark, which one request that waits for hours would hold back.
 """
 
-from __future__ import annotations
-
 import re
 from typing import TypeAlias
 

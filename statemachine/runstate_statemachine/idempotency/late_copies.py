@@ -13,8 +13,6 @@ Fences do not count towards the size of their space, because a full space reject
 Instead, each space keeps its newest FENCES_MAX fences of each of the two kinds.
 """
 
-from __future__ import annotations
-
 from runstate_statemachine.core.cluster_record import entry_number
 from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.idempotency.state import RETENTION_MS

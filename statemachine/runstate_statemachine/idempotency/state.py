@@ -8,8 +8,6 @@ work is rejected; no record is evicted.
 At feature level 1, all spaces share one limit, at which records older than two minutes are evicted.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from itertools import islice, takewhile
 from typing import Annotated

@@ -5,8 +5,6 @@ its parent. A key is created by its first use, has its parent's settings, and is
 list and cannot be found by name. Keys exist from feature level 2.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Protocol, TypeVar
 

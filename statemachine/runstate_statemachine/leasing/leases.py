@@ -8,8 +8,6 @@ A token starts with the ID of its resource, so a request needs only the token. T
 revealed only to the holder.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from msgspec import Raw

@@ -17,8 +17,6 @@ A hold needs several resources at once, so no single primitive can serve its wai
 instead, and serves nothing behind that waiter.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from itertools import groupby, islice

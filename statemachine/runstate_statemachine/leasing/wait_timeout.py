@@ -5,8 +5,6 @@ A request stays open for at most WAIT_MS_MAX and normally loses its position aft
 resumes at the same position. A dead client delays the queue only briefly, because an unfetched reservation expires.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, TypeAlias
 
 from msgspec import Meta

@@ -5,8 +5,6 @@ wait ended. No decision depends on it. It is retained for RETENTION_MS of lease 
 record, or until its run is purged. A space retains the newest OUTCOMES_MAX records.
 """
 
-from __future__ import annotations
-
 from runstate_statemachine.core import cleanup_hooks
 from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.runs import state as runs

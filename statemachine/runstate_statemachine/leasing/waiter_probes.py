@@ -8,8 +8,6 @@ continues ahead of all later arrivals. Nothing is written while waiters take the
 A hold that is not fetched starts a probe for each of its resources. Of a quota's waiters, only holds are probed.
 """
 
-from __future__ import annotations
-
 from itertools import islice
 
 from msgspec import UNSET

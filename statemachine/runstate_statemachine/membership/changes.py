@@ -11,8 +11,6 @@ No entry adds or removes more than one voter, so the quorums before and after it
 `runstate_cluster.replica.members.member_changes` keeps these entries apart in the log.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from runstate_statemachine.core.cluster_record import (

@@ -8,8 +8,6 @@ A new operation declares its level with `since`, and a new request field with `l
 `View.feature_level`.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, TypeAlias
 
 import msgspec

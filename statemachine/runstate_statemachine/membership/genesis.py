@@ -1,7 +1,5 @@
 """The first entry of a cluster, and the checkpoint entry at which all nodes compare their state."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from msgspec import Meta

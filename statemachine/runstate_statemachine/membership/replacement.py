@@ -10,8 +10,6 @@ With two steps, consecutive configurations differ by one voter, so their quorums
 the same reason, only one member can be replaced at a time.
 """
 
-from __future__ import annotations
-
 import json
 from typing import Annotated, Any
 

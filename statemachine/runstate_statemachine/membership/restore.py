@@ -8,8 +8,6 @@ worker may be using it. This operation therefore expires every lease, and the sw
 holders had died. All other state is kept, including results, budgets, API keys, idempotency records and waiters.
 """
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

@@ -5,8 +5,6 @@ audit log and the events of its space, each from the newest record backwards, so
 deletes none of them: cursors and amounts stay as they are, and a retried request is not applied twice.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import cache, partial
 from typing import Any, NamedTuple, TypeAlias

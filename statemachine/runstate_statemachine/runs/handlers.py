@@ -4,8 +4,6 @@ A named run is a root run created by PUT. Its name refers to it while it is acti
 a new run. The names of other runs are only labels. A child's key refers to it until it is purged.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 from typing import Annotated, Literal, TypeAlias
 

@@ -4,8 +4,6 @@ The *owners* of a run are the IDs, key digests and tags of the run and its ances
 have all of its own.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from runstate_statemachine.core.context import Context, View

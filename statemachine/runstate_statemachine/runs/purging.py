@@ -20,8 +20,6 @@ for low memory. That purge spares a run for the space's `purgeGraceSeconds` afte
 that waiting clients can read the results.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Literal
 

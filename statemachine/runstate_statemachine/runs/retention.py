@@ -5,8 +5,6 @@ the nodes can measure memory, so the leader sets that ceiling and chooses the sp
 (`runstate_cluster.replica.schedulers.memory_ceiling`). Neither record here is charged to a space.
 """
 
-from __future__ import annotations
-
 from runstate_statemachine.core import cleanup_hooks, events
 from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.runs.state import RETENTION_MS, Run

@@ -4,8 +4,6 @@ From the deleting entry on, the space is not found and its API keys are rejected
 contents, then space-level records and API keys, then events, and finally the space itself. Audit rows are retained.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from runstate_statemachine.core import cleanup_hooks, events

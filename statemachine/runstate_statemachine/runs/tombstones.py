@@ -7,8 +7,6 @@ An erasure also finds its runs through their tombstones. While one is in progres
 leave them too, and no new one is dropped.
 """
 
-from __future__ import annotations
-
 from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 

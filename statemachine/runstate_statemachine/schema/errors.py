@@ -4,8 +4,6 @@ HTTP statuses, OpenAPI responses, SDK exceptions, retry policies and the chaos c
 Codes are part of the wire format: add new ones, but never rename or reuse one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from enum import Enum

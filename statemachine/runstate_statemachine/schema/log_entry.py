@@ -8,8 +8,6 @@ An origin identifies the process that proposed an operation. The proposing node 
 state machine ignores origins.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from typing import TypeAlias

@@ -4,8 +4,6 @@ The calendar is Gregorian with days of 86,400 seconds, as in RFC 3339. Years are
 day comes last (H. S. Warren and E. G. Richards; as in H. Hinnant, `chrono`, 2014).
 """
 
-from __future__ import annotations
-
 DAY = "DAY"
 WEEK = "WEEK"  # starts on Monday
 MONTH = "MONTH"

@@ -4,8 +4,6 @@ Bounds are part of each type, so validation, OpenAPI and error messages agree. J
 requests reject unknown fields. In a response, `UNSET` omits a field and `None` is `null`.
 """
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from functools import lru_cache
 from typing import Annotated, TypeAlias

@@ -7,8 +7,6 @@ Several tables feed the same counters, so a lookup takes O(1). Like every index,
 alone and do not depend on load order.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Generic, TypeAlias, TypeVar

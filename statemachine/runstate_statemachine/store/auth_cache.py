@@ -4,8 +4,6 @@ These records rarely change. Any change to one of them, including a rollback, cl
 always agrees with the records.
 """
 
-from __future__ import annotations
-
 from typing import Any, TypeAlias
 
 from runstate_statemachine.store.index_updates import TableObserver

@@ -9,8 +9,6 @@ Leases are usually renewed long before they expire. For such kinds, a postponed 
 re-indexed only when that slot reaches the top.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from heapq import heapify, heappop, heappush
 from typing import Any, TypeAlias

@@ -11,8 +11,6 @@ A search therefore examines one lane per bucket, however many records and lanes 
 derived from records alone.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from dataclasses import dataclass

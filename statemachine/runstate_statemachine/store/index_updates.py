@@ -4,8 +4,6 @@ A record is inserted, deleted or updated. The observers to call depend only on i
 computed once per pair of states.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Any, TypeAlias
 

@@ -8,8 +8,6 @@ includes the change then removes the old version from its segment. Call these fu
 alternate `take_outdated` and `relocate` with the snapshot's transactions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Any, TypeAlias

@@ -5,8 +5,6 @@ record is a single object. Packing is transparent: a read returns an equal recor
 bytes with a locator (see `locators`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import cache
 from types import NoneType, UnionType

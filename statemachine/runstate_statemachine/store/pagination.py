@@ -3,8 +3,6 @@
 A cursor encodes the order value of the last row examined, so it stays valid when rows are added or deleted.
 """
 
-from __future__ import annotations
-
 from base64 import b64decode, urlsafe_b64encode
 from binascii import Error as Base64Error
 from collections.abc import Callable, Hashable, Sequence

@@ -4,8 +4,6 @@ In a running node, records and indexes copy references to IDs and states from ea
 for every occurrence instead, so a loaded store would be larger than the one that was written.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 from functools import cache

@@ -8,8 +8,6 @@ The content digest is the sum of all record hashes modulo 2^128. One change cost
 equal sets of records have equal digests in any order.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from functools import cache
 from hashlib import blake2b

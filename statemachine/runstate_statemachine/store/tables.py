@@ -5,8 +5,6 @@ indexes, due items and sums. A store that is loaded from a dump equals the origi
 insertion order.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field

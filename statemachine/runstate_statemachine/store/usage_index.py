@@ -1,7 +1,5 @@
 """Count the records and estimated bytes of each space, for its storage limits, and by what uses them."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ From feature level 4, the count decides outcomes. Loops therefore report the rec
 counting every read would make any optimization, and every cache, change what apply computes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sized
 
 EXAMINED_PER_CHANGE = 4  # examining this many records takes about as long as changing one

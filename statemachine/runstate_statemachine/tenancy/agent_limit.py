@@ -4,8 +4,6 @@ An agent that already holds a lease can always acquire more. An expired lease co
 never exceeded. The sweep runs before each entry's operations, and lags only when many leases expire at once.
 """
 
-from __future__ import annotations
-
 from runstate_statemachine.core.context import View
 from runstate_statemachine.schema.errors import CONCURRENCY_LIMITED, ApiError
 from runstate_statemachine.tenancy.organizations import ORGANIZATIONS, Organization

@@ -8,8 +8,6 @@ key inherits the permissions. If the old key has an expiry time, the new key nee
 a temporary key into a permanent one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Annotated, Any
 

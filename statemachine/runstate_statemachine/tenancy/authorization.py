@@ -4,8 +4,6 @@ The order of checks is fixed, so that a response leaks nothing: valid key (401),
 suspended (403), idempotency record, permission (403).
 """
 
-from __future__ import annotations
-
 from runstate_statemachine.core.context import View
 from runstate_statemachine.core.declarations import Access, Operation, Permission, Query
 from runstate_statemachine.schema.errors import FORBIDDEN, SPACE_SUSPENDED, UNAUTHENTICATED, ApiError

@@ -4,8 +4,6 @@ Nodes collect the keys that they see and report them periodically with `keys.not
 nothing to the log, and a key's record changes at most once per hour however many nodes it is used on.
 """
 
-from __future__ import annotations
-
 from runstate_statemachine.core import cleanup_hooks
 from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.schema.types import Record

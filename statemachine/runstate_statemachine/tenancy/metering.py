@@ -12,8 +12,6 @@ Each space has one record, which `EntryMeter` updates at most once per entry. A 
 its organization, so deleting spaces does not reset usage.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from runstate_statemachine.core.context import Context, View

@@ -5,8 +5,6 @@ only labels. `agent_limit`, `metering` and `spaces` enforce the limits, except f
 checks.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Literal, TypeAlias
 
 import msgspec

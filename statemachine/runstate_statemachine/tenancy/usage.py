@@ -4,8 +4,6 @@ They read the same counters that enforce the limits. If a new month has begun si
 operations.
 """
 
-from __future__ import annotations
-
 from runstate_statemachine.core.context import View
 from runstate_statemachine.core.declarations import Access, query
 from runstate_statemachine.schema.errors import NOT_FOUND

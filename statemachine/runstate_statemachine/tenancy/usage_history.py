@@ -3,8 +3,6 @@
 A day covers the daily cycle of a service's traffic. An idle space takes no samples, so it causes no log entries.
 """
 
-from __future__ import annotations
-
 from typing import TypeAlias
 
 from runstate_statemachine.core import cleanup_hooks

@@ -1,7 +1,5 @@
 """The query that describes the caller's API key."""
 
-from __future__ import annotations
-
 from msgspec import UNSET, UnsetType
 
 from runstate_statemachine.core.context import View

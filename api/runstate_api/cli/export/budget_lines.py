@@ -1,7 +1,5 @@
 """Convert the periods and the spending of budgets, and the keys of split ones, to export lines."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from itertools import chain, islice
 

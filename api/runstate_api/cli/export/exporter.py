@@ -37,8 +37,6 @@ barriers, holds, reservations, quota usage and debt, the keys of quotas and pool
 budget keys, the turns of partitions, streams, events, the audit log and API keys.
 """
 
-from __future__ import annotations
-
 import sys
 import tempfile
 from collections import Counter

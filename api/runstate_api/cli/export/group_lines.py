@@ -16,8 +16,6 @@ add it again. If that group is finalized, it counts as unnamed. So does a group 
 a private one that has another `ownerKey` than the first of its name.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 

@@ -3,8 +3,6 @@
 Each line is one request of `POST /tasks/{taskId}/steps`. Only the generation that owns a history exports it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 import msgspec

@@ -1,7 +1,5 @@
 """Read a space's records, and convert their values to the fields of export lines."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Select the tasks and messages to export, and convert them to lines."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 import msgspec

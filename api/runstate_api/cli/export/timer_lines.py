@@ -4,8 +4,6 @@ A schedule has its next time as `at`, so a time that passes during the move fire
 previous task has the time that it skipped. The new cluster skips that time too, and waits for the same task.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from operator import attrgetter
 

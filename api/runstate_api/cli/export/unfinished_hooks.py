@@ -1,7 +1,5 @@
 """Keep an export from losing a failure hook. An import could restore its job, but not the ending that it is for."""
 
-from __future__ import annotations
-
 from runstate_api.cli.core.errors import CommandError
 from runstate_api.cli.export.line_fields import space_records
 from runstate_statemachine.core.context import View

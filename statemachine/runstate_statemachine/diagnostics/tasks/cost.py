@@ -1,7 +1,5 @@
 """Add up the recorded model calls of a task and its descendants."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator
 from decimal import Decimal

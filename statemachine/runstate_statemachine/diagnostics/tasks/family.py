@@ -1,7 +1,5 @@
 """Read the family of a task: its ancestors, and its children in the order in which they need attention."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import chain
 

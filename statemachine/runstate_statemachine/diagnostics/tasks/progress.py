@@ -1,7 +1,5 @@
 """Derive why a task produces nothing at the moment, or why it has failed. No result has the text of an error."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator
 from itertools import islice

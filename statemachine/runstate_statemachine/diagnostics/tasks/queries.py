@@ -1,7 +1,5 @@
 """API queries that read one task, or a filtered list of tasks."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Sequence
 from typing import Literal
 

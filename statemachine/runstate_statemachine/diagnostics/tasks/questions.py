@@ -1,7 +1,5 @@
 """API queries that read one question of a durable job, or list the open ones. From feature level 7."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import chain, islice
 

@@ -1,7 +1,5 @@
 """The API query that reads the streams of many tasks at once. From feature level 7."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from itertools import groupby

@@ -4,8 +4,6 @@ A name is unique within its run, and identifies the barrier until the run is pur
 its epoch, so that a delayed retry does not affect the next epoch.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Annotated, Literal, TypeAlias
 

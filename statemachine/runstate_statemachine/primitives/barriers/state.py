@@ -10,8 +10,6 @@ The arrival count comes from an index. If it were stored in the barrier's record
 that wait for the release. Arrivals of past epochs are deleted in bounded steps.
 """
 
-from __future__ import annotations
-
 from itertools import islice
 from typing import Any
 

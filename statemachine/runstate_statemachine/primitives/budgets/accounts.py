@@ -5,8 +5,6 @@ its ID is `<budget ID>/<key>`. Reservations, holds and admission therefore treat
 costs nothing. A charge to a key also counts in the budget's own `spent`, which sums all keys and limits nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from msgspec import UNSET

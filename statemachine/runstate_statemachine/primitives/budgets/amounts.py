@@ -8,8 +8,6 @@ of level 1 records even while unset: msgspec writes a longer header for a struct
 On the wire, an exact amount is a decimal string in major units with at most 12 decimal places.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 from typing import Any, TypeAlias
 

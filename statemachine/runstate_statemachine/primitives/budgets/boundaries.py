@@ -4,8 +4,6 @@ A period without spending ends without a write, so the stored boundaries may be 
 ones follow from the calendar. A change of `reset_every` moves the end of the current period, but never its start.
 """
 
-from __future__ import annotations
-
 from runstate_statemachine.core import cleanup_hooks
 from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.primitives.budgets import amounts

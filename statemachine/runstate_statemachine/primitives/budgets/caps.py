@@ -5,8 +5,6 @@ its limit is raised or the period ends. Neither rewrites the keys: a mark names 
 marks by the highest limit for which they hold.
 """
 
-from __future__ import annotations
-
 from msgspec import UNSET
 from msgspec.structs import replace
 

@@ -4,8 +4,6 @@ Names are unique within a space. Creating or declaring an existing budget checks
 changes them. The currency, the scale and how a budget is split can never change.
 """
 
-from __future__ import annotations
-
 from itertools import islice
 from typing import Annotated, Any, Literal, TypeAlias
 

@@ -1,7 +1,5 @@
 """Operations and queries on the keys of a split budget: list them, override a limit, and restore spending."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 from msgspec import UNSET, UnsetType

@@ -4,8 +4,6 @@ Settling and voiding are idempotent by work key. A retry with the same reservati
 first response, even after the reservation has ended. A retry with a different amount fails with IDEMPOTENCY_CONFLICT.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Literal, TypeAlias
 
 from msgspec import UNSET, Meta, UnsetType

@@ -23,8 +23,6 @@ The `budget` that these functions take is an account (see `accounts`).
 To reserve atomically with other resources, call `shortage` and then `reserve` in one operation.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from itertools import islice
 from typing import Any

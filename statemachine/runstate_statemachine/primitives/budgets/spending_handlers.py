@@ -1,7 +1,5 @@
 """The query that reports spending by run, model or tag, from the totals in `spending`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from functools import reduce
 from itertools import chain, groupby, takewhile

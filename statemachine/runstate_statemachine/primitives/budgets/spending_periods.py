@@ -1,7 +1,5 @@
 """Which period a spending report covers, and whether the cluster has kept it. Only queries and exports use this."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from runstate_statemachine.core import settings_history

@@ -3,8 +3,6 @@
 It restores the records as they were at the export. If a period has ended since, the ordinary rules close it.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, TypeAlias
 
 from msgspec import UNSET, Meta

@@ -12,8 +12,6 @@ From feature level 3, a budget can be *split* by run or by a tag. Its terms then
 Only holds wait for money. Every change to a budget, and the end of every reservation, wakes the first of them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import islice
 from typing import Any

@@ -5,8 +5,6 @@ requests sent one after another. No step waits. The operation stops at the first
 keeps the earlier ones, which is the state in which a client would send that step alone.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Any
 
 from msgspec import UNSET, Meta, UnsetType

@@ -3,8 +3,6 @@
 Each step runs the handler of the single operation. All of them are idempotent and urgent, so this operation is too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Annotated, Any
 

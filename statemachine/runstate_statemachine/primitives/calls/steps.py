@@ -1,7 +1,5 @@
 """A step is an object with exactly one field, whose name is the kind of the step."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

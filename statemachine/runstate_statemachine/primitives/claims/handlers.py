@@ -5,8 +5,6 @@ contains the token. A stale token fails with STALE_CLAIM everywhere except in `v
 After a run ends, its claims can be released but not renewed.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Any
 
 import msgspec

@@ -11,8 +11,6 @@ the same log entry. It must fetch its token (`claims.take`) within TAKE_TIMEOUT_
 waiter. Meanwhile `leasing.waiter_probes` detects the other dead waiters, so that they add no further delay.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from runstate_statemachine.core import cleanup_hooks

@@ -11,8 +11,6 @@ ended or changed hands no longer leads to its old holder. Whatever is unknown, o
     group -> enough of its unfinished tasks
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable
 from itertools import chain, islice

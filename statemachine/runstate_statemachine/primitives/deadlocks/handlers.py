@@ -6,8 +6,6 @@ newest wait. Only the victim's own report is answered with DEADLOCK. That change
 until the client withdraws the wait.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Annotated
 

@@ -4,8 +4,6 @@ Edges have weights. A node can proceed once the successors that can proceed weig
 "all of", "any of" and counted units alike. Nodes that remain after the reduction are *stuck*.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from typing import TypeVar

@@ -9,8 +9,6 @@ A report counts only while its lease is live, and expires unless it is repeated.
 report does not outlast a long election.
 """
 
-from __future__ import annotations
-
 from runstate_statemachine.core import cleanup_hooks
 from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.schema.types import Record

@@ -7,8 +7,6 @@ number of records, however long a budget's ledger is. Its name is free at once, 
 The checks read stored states, so a lease or wait that has just expired counts as in use until the sweep ends it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

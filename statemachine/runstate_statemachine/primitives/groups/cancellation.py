@@ -10,8 +10,6 @@ From feature level 8, a retry from a step starts the same walk, over the groups 
 does a failure that a hook undoes, because the task's retry would send new members.
 """
 
-from __future__ import annotations
-
 from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 

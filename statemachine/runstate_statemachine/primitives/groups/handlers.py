@@ -8,8 +8,6 @@ Each member gets one verdict. Repeating it succeeds, and the opposite verdict fa
 succeed is rejected automatically.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from typing import Annotated, Any, Literal, TypeAlias

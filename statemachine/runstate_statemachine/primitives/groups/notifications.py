@@ -5,8 +5,6 @@ first. If the log entry has already done too much work, it is deferred to the ne
 operation that needs a member's final state before then updates the group itself (`final_state`).
 """
 
-from __future__ import annotations
-
 from runstate_statemachine.core.context import Context
 from runstate_statemachine.primitives.groups import members as group_members
 from runstate_statemachine.primitives.groups import state as groups

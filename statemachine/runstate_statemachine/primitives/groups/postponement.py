@@ -1,7 +1,5 @@
 """The operation that postpones a delivery. It is not declared with the queues, because it can name groups."""
 
-from __future__ import annotations
-
 from itertools import islice
 from typing import Annotated, NamedTuple
 

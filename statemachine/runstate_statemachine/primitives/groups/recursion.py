@@ -4,8 +4,6 @@ Each group has its own run, so keys do not deduplicate across groups. A handler 
 through further groups, would therefore create tasks without end instead of forming a cycle of waits.
 """
 
-from __future__ import annotations
-
 from msgspec import UNSET
 
 from runstate_statemachine.core.context import View

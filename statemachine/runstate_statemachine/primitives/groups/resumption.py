@@ -1,7 +1,5 @@
 """Decide whether a task that has ended can still use a message, because a retry can resume it."""
 
-from __future__ import annotations
-
 from msgspec import UNSET
 
 from runstate_statemachine.core.context import View

@@ -1,7 +1,5 @@
 """The operations that retry or reopen one task. They are not declared with the tasks, because they use their groups."""
 
-from __future__ import annotations
-
 from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 

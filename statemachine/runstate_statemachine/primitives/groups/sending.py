@@ -1,7 +1,5 @@
 """The operation that sends a message to a task. It is not declared with the tasks, because it reads their groups."""
 
-from __future__ import annotations
-
 from typing import Literal, TypeAlias
 
 from msgspec import UNSET, UnsetType

@@ -3,8 +3,6 @@
 Their records do not say when they were last active, so their age counts from the raise.
 """
 
-from __future__ import annotations
-
 from runstate_statemachine.core import cleanup_hooks
 from runstate_statemachine.core.context import Context
 from runstate_statemachine.primitives.groups import state as groups

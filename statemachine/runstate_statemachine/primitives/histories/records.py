@@ -4,8 +4,6 @@ Stored records and messages can lag behind their head, because a sweep changes t
 `effective_record` and `effective_message`, which do not depend on the sweep's progress.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable
 from typing import Literal, TypeAlias

@@ -12,8 +12,6 @@ A change to all of a history writes only its head, and starts a sweep. Functions
 it to the caller to store it, so that a request with many records writes it once.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, TypeVar
 

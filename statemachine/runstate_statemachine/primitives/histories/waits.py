@@ -3,8 +3,6 @@
 Where that would take too many reads, it does. A needless wake costs a replay, but a missed one stalls the job.
 """
 
-from __future__ import annotations
-
 from collections.abc import Set
 from typing import Literal, TypeAlias
 

@@ -1,7 +1,5 @@
 """Operations that acquire a hold, or wait for it. Only the response to a successful acquire contains the token."""
 
-from __future__ import annotations
-
 from operator import itemgetter
 from typing import Annotated, Any
 

@@ -4,8 +4,6 @@ A hold can be settled after its run has ended or been purged, and after its leas
 cost money in any case.
 """
 
-from __future__ import annotations
-
 from hashlib import blake2b
 from typing import Annotated, TypeAlias
 

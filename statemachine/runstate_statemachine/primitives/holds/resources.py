@@ -1,7 +1,5 @@
 """What a hold does with each of its resources: check it, take it and settle it."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

@@ -20,8 +20,6 @@ and keeps the primitives from calling each other recursively.
 From feature level 3, an EXPIRED or SETTLED hold outlives a purge of its run, because its client may still settle it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from itertools import islice

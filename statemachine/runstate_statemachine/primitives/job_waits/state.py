@@ -4,8 +4,6 @@ Each record names one *target*, a task or a group. It wakes the parent when the 
 results until the parent names other targets or ends. `DESIGN.md` has the reasons.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from runstate_statemachine.core import cleanup_hooks

@@ -9,8 +9,6 @@ After a run ends, its keys cannot be acquired, renewed or forgotten. They can st
 read.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Annotated, Literal, TypeAlias
 

@@ -6,8 +6,6 @@ a receipt takes over for the rest of the retry period. A key with a long TTL the
 A stored response would not do: a client that gets no response to `calls.end` can retry each step as a separate request.
 """
 
-from __future__ import annotations
-
 from hashlib import blake2b
 from typing import TypeAlias
 

@@ -19,8 +19,6 @@ purged once it has been unused for the space's `resultDays`. A purged key raises
 a result is reserved while the key is held, so that completing it never fails because the space is full.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

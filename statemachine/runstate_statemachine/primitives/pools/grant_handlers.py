@@ -8,8 +8,6 @@ Only the response to a successful acquire contains the token. A stale token fail
 its grants can be released but not renewed.
 """
 
-from __future__ import annotations
-
 from hashlib import blake2b
 from typing import Any
 

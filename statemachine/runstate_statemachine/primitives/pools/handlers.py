@@ -4,8 +4,6 @@ Names are unique within a space. Creating or declaring an existing pool checks i
 response in this module contains a token.
 """
 
-from __future__ import annotations
-
 from itertools import islice
 from typing import Annotated, TypeAlias
 

@@ -15,8 +15,6 @@ and counts the rest as held, so the pool never grants too much.
 Other primitives hold units through `take`, `renew` and `release`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import islice, takewhile
 from typing import Any

@@ -5,8 +5,6 @@ that knows its ID must then acquire them within ten seconds. It becomes EXPIRED 
 passes first. Its outcome can be read for an hour.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Annotated, Literal, TypeAlias
 

@@ -9,8 +9,6 @@ operation depends on these records. They do not count against the space's storag
 one and a delivery must not fail when the space is full.
 """
 
-from __future__ import annotations
-
 from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 

@@ -1,7 +1,5 @@
 """Enforce the backlog limit of a queue."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import islice
 

@@ -4,8 +4,6 @@ A worker names its build in each poll. If a task would fail in the replay of cal
 worker *declines* it instead. The task becomes ready again with all its attempts, and that build no longer gets it.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Any, NamedTuple
 
 from msgspec import UNSET, Meta

@@ -1,7 +1,5 @@
 """The structured cause of a failed attempt, by which a caller recognizes a budget's refusal. From feature level 4."""
 
-from __future__ import annotations
-
 from typing import Literal, TypeAlias
 
 from msgspec import UNSET, UnsetType

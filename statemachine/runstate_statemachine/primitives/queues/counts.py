@@ -5,8 +5,6 @@ pending messages of ended runs. The result therefore reflects the end of a run i
 RUNS_MAX runs, the stored states are counted.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from runstate_statemachine.core.context import View

@@ -4,8 +4,6 @@ Pool units and budget reservations acquired with a delivery follow its lease. An
 poison message that crashes its workers still runs out of attempts.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -16,8 +16,6 @@ still run (`_continued_by`), or a postponed task or a failure hook needs it (`_i
 `deliveries` starts and ends deliveries, and `dispatch` selects the next message.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -9,8 +9,6 @@ retry. With any other limit, its declined tasks wait in a line of their own, wit
 worker may be able to take them. Every state transition of a task with a partition must call `update`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from msgspec import UNSET, UnsetType

@@ -7,8 +7,6 @@ The stored state can lag behind deadlines and ended runs, because the sweep does
 `effective_status`, which does not depend on the sweep's progress.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable
 from functools import lru_cache
 from typing import Any, TypeAlias

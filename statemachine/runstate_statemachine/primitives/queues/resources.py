@@ -7,8 +7,6 @@ operation.
 A split budget is checked only if the requirements name the account of one of its keys (see `budget_keys`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import TypeAlias

@@ -7,8 +7,6 @@ changes it. The mode never changes.
 A paused queue accepts work and lets running deliveries finish, but starts none. Deadlines and delays keep running.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

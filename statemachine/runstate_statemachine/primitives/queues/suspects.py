@@ -6,8 +6,6 @@ becomes a *suspect*, until a worker nacks it or it is requeued. A worker gets on
 of the space.
 """
 
-from __future__ import annotations
-
 from typing import TypeAlias
 
 from runstate_statemachine.core.context import View

@@ -23,8 +23,6 @@ Debt is capped at DEBT_WINDOWS times the limit.
 The times passed in never decrease. After a limit is lowered, usage can exceed it; no units are left then.
 """
 
-from __future__ import annotations
-
 from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 

@@ -4,8 +4,6 @@ Names are unique within a space. Creating or declaring an existing quota checks 
 them.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Any, Literal, TypeAlias
 
 from msgspec import UNSET, Meta, UnsetType

@@ -13,8 +13,6 @@ is written in between. `leasing.waiter_outcomes` keeps the outcomes of finished 
 To take units atomically with other resources, call `shortage` and then `take` in one operation.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

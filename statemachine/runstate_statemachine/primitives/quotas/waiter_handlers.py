@@ -5,8 +5,6 @@ connected. A waiter ends as GRANTED, as EXPIRED if its TTL passes first, or as C
 by the end of its run, or by a lowered limit that it can never fit. Nothing is written while it waits.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Annotated, Any, Literal
 

@@ -1,7 +1,5 @@
 """Remove the text of a deleted run from the streams of its jobs' ancestors in other runs."""
 
-from __future__ import annotations
-
 import msgspec
 from msgspec import UNSET
 from msgspec.structs import replace

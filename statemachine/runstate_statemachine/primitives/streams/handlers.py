@@ -1,7 +1,5 @@
 """The API operation that appends to the streams of running tasks. From feature level 7."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal, TypeAlias
 
 from msgspec import UNSET, Meta, UnsetType

@@ -8,8 +8,6 @@ Invariants:
 - Each chunk lists the parts of its own lines, so a read needs no earlier chunk.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Literal, TypeAlias
 

@@ -4,8 +4,6 @@ Every job has a stream of its own, with its own cursors, limit and retention. A 
 cannot fill their streams, or take them along when it is deleted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import islice
 

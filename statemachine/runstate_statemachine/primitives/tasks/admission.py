@@ -5,8 +5,6 @@ Grants and reservations belong to the run in which the handler works: the one th
 submitted with `useRun`. Long polls wait on their node, outside the replicated state.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 from functools import partial
 from itertools import repeat

@@ -3,8 +3,6 @@
 Such an event cannot pass for one of the cluster's. Its type has no dot, and its data is nested in the payload.
 """
 
-from __future__ import annotations
-
 from msgspec import Raw
 from msgspec.structs import replace
 

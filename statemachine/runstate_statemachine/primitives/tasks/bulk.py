@@ -3,8 +3,6 @@
 Like write(2), a bulk operation can handle only a prefix of what was asked. The client then asks again for the rest.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from typing import TypeVar
 

@@ -5,8 +5,6 @@ before the sweep updates them. This correction covers at most UNSWEPT_MAX ended 
 are not counted.
 """
 
-from __future__ import annotations
-
 from itertools import islice, takewhile
 
 from runstate_statemachine.core.context import View

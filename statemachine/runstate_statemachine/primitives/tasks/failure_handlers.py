@@ -4,8 +4,6 @@ A current failure is a FAILED task that has not been retried. Indexes list these
 them by run, so no request scans other tasks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Annotated, NamedTuple

@@ -4,8 +4,6 @@ Workers get tasks through `admission`. A running task is a delivered message, so
 through `queues.message_handlers`.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Annotated
 

@@ -1,7 +1,5 @@
 """The API operation that appends to a task's history, and the stored form of its records and messages."""
 
-from __future__ import annotations
-
 import re
 from typing import Annotated, Any, TypeAlias
 

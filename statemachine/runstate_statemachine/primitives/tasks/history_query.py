@@ -1,7 +1,5 @@
 """The API query that reads a task's history. Its content needs the task's lease or a permission."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import chain, count, islice
 from typing import Literal

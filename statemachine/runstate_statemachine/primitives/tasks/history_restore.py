@@ -1,7 +1,5 @@
 """The API operation by which an import gives a task the history that it had in another space."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from msgspec import UNSET, Meta, UnsetType

@@ -1,7 +1,5 @@
 """The API by which a failure hook learns what has ended, and by which a worker holds that hook back."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from msgspec import UNSET, Meta, Raw, UnsetType

@@ -4,8 +4,6 @@ A hold belongs to one delivery, and can outlast its lease. An attempt that has t
 step when the next one fails for good. A hold expires by itself, because its worker may die.
 """
 
-from __future__ import annotations
-
 from runstate_statemachine.core import cleanup_hooks
 from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.primitives.queues.records import Message

@@ -6,8 +6,6 @@ The ending only stores a record, and a due item submits the hook's job. Submitti
 every operation that can end a task. `queues/DESIGN.md` has the other reasons.
 """
 
-from __future__ import annotations
-
 from msgspec import UNSET
 from msgspec.structs import replace
 

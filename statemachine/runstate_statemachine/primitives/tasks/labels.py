@@ -7,8 +7,6 @@ The JSON is treated as text. Decoding it could fail on huge numbers or deep nest
 to its size. Character classes are listed explicitly, because Unicode tables differ between Python releases.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Annotated, TypeAlias
 from zlib import crc32

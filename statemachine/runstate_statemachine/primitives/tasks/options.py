@@ -4,8 +4,6 @@ Each has the same name in requests and in the `Message` record. To add one, decl
 `LEVELS`. Submissions, schedules, retries, exports and imports then carry it.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Any, TypeAlias
 
 from msgspec import UNSET, Meta

@@ -22,8 +22,6 @@ inherit the time, so one retry reopens each failure once, at any depth. A member
 *resent*: it does not take the key, so that caller can cancel it without affecting anyone else.
 """
 
-from __future__ import annotations
-
 from enum import Enum, auto
 from typing import Any, NamedTuple
 

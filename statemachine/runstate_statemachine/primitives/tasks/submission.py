@@ -5,8 +5,6 @@ that apply only to new tasks. A task with a TTL gives up its key to the first su
 has its own ID, and its lease generations continue from those of the key.
 """
 
-from __future__ import annotations
-
 from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 

@@ -6,8 +6,6 @@ A subscription is deleted with the subscriber's run, the task's run or the task,
 before its run, a `SubscriptionCleanup` schedules the deletion.
 """
 
-from __future__ import annotations
-
 from itertools import islice
 
 import msgspec

@@ -4,8 +4,6 @@ Every generation names the history, but only the newest owns it. That task repea
 dispatch index reads nothing but the task.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from hashlib import blake2b
 from itertools import islice

@@ -1,7 +1,5 @@
 """The API representation of tasks, based on their effective status."""
 
-from __future__ import annotations
-
 from typing import Literal, TypeAlias
 
 from msgspec import UNSET, Raw, UnsetType

@@ -3,8 +3,6 @@
 A target can have any number of parents, so its end only stores one record. The sweep then works in bounded steps.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from runstate_statemachine.core import cleanup_hooks

@@ -5,8 +5,6 @@ both values. A duplicate proposal, including one from a previous leader, therefo
 the unscheduled timers in the index.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import msgspec

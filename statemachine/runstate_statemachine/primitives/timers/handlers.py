@@ -7,8 +7,6 @@ until it is updated or cancelled. The node that receives the request computes th
 Queries return the token of a firing. Timers are the only primitive whose tokens can be read.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import islice
 from typing import Annotated, Literal, TypeAlias

@@ -12,8 +12,6 @@ request that creates the timer, and each later one as the leader (`cron_scheduli
 An abandoned timer therefore pauses, and adds no firings to the log until one is acked or expires.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Any, Literal, TypeAlias
 
 from msgspec import Meta

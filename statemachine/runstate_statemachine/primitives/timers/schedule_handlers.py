@@ -1,7 +1,5 @@
 """API operations that declare, cancel and list schedules: recurring timers that submit a task to a queue."""
 
-from __future__ import annotations
-
 import msgspec
 from msgspec import UNSET, UnsetType
 from msgspec.structs import replace

@@ -3,8 +3,6 @@
 The task's key contains the scheduled time, so no time is submitted twice, even by a schedule that was created again.
 """
 
-from __future__ import annotations
-
 from hashlib import blake2b
 
 import msgspec

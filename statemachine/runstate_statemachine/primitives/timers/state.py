@@ -16,8 +16,6 @@ A *schedule* is a recurring timer that submits a task in place of each firing, a
 previous task is unfinished, it skips the time and pauses until that task ends.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 from itertools import islice

@@ -4,8 +4,6 @@ Names are unique within a run. Creating an existing limit checks its value; only
 runs are not found.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, TypeAlias
 
 from msgspec import Meta

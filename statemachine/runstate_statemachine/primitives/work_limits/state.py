@@ -10,8 +10,6 @@ tasks end.
 To admit a task atomically with other resources, call `has_capacity` and then `take` in one operation.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import islice
 

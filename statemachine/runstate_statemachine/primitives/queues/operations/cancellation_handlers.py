@@ -1,7 +1,5 @@
 """Queries that tell a client to stop work in progress, sooner than its next renewal would."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from msgspec import Meta

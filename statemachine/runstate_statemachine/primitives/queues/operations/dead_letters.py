@@ -5,8 +5,6 @@ most BATCH_MAX messages, examines a bounded number and returns a cursor. Message
 run has ended or their deadline has passed, are skipped and stay dead.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import islice
 from typing import Annotated, TypeAlias

@@ -1,7 +1,5 @@
 """The API operation that gives a queue's declined tasks back to every build."""
 
-from __future__ import annotations
-
 from runstate_statemachine.core import steps
 from runstate_statemachine.core.context import Context
 from runstate_statemachine.core.declarations import Audit, operation

@@ -5,8 +5,6 @@ Declaring is more lenient: an undeclared setting takes the first declared value,
 worker that knows the settings. The mode is fixed at creation.
 """
 
-from __future__ import annotations
-
 from operator import itemgetter
 from typing import Annotated, Any, Literal, TypeAlias
 

@@ -7,8 +7,6 @@ cancelled or expired. An ended run rejects sends and renewals, but still accepts
 Reads never return a token. Only the worker that received the delivery has it.
 """
 
-from __future__ import annotations
-
 from hashlib import blake2b
 from typing import Annotated
 

@@ -13,8 +13,6 @@ The node itself rolls back a delivery to a disconnected client only if the reque
 a key may retry, possibly on another node, so it must withdraw the request explicitly.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 from typing import Annotated, TypeAlias
 

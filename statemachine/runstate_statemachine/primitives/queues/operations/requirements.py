@@ -1,7 +1,5 @@
 """Task requirements in the API: convert between the resource names that clients use and the IDs that are stored."""
 
-from __future__ import annotations
-
 from typing import Annotated, TypeAlias
 
 from msgspec import UNSET, Meta, UnsetType

@@ -4,8 +4,6 @@ Once the message has reached a final state, a retry of its delivery gets 204, be
 A retry of a bulk admission omits such tasks, and gets 204 if none remains.
 """
 
-from __future__ import annotations
-
 import msgspec
 from msgspec import UNSET, Raw, UnsetType
 

@@ -10,8 +10,6 @@ level 3, every selection checks every such bucket, so their number is limited.
 A task that waiting cannot help fails instead, and can be retried.
 """
 
-from __future__ import annotations
-
 from msgspec import UNSET
 from msgspec.structs import replace
 

@@ -15,8 +15,6 @@ Messages that have ended but are not yet swept are skipped. After SKIPPED_MAX of
 first message of each bucket. Any other deliverable message then waits for the sweep.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from heapq import merge
 from operator import itemgetter

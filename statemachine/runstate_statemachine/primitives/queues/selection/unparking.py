@@ -4,8 +4,6 @@ Invariant: the account of a parked task is short, or a due item is about to unpa
 because admission parks a task again if necessary. It undoes one parking, so it never costs more than those did.
 """
 
-from __future__ import annotations
-
 from itertools import islice, takewhile
 
 from msgspec.structs import replace
