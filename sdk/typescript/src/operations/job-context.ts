@@ -36,9 +36,8 @@ export function callingJob(space: Space): JobContext | undefined {
 }
 
 /** Returns the field by which a job's status shows that a request of its handler waits for a limit. */
-export async function waiterFields(space: Space): Promise<{ taskId?: string | undefined }> {
-  const taskId = callingJob(space)?.taskId;
-  return taskId !== undefined && (await space.featureLevel()) >= 8 ? { taskId } : {};
+export function waiterFields(space: Space): { taskId: string | undefined } {
+  return { taskId: callingJob(space)?.taskId };
 }
 
 /** Returns the grace period of a call that starts now: that of its job, or else the client's. */
@@ -54,9 +53,9 @@ export class JobContext {
   /** The ID that the handler sees. A durable job keeps that of an earlier generation. */
   jobId: string | undefined;
   readonly taskKey: string | undefined;
-  /** The ID of the job's first generation. Needs feature level 4. */
+  /** The ID of the job's first generation. */
   readonly originId: string | undefined;
-  /** The time of the retry that the job works for, if any. Needs feature level 4. */
+  /** The time of the retry that the job works for, if any. */
   readonly retriedAt: string | undefined;
   /** The bills that the consumer charges if it shuts down before the handler ends. */
   readonly unpaid = new Set<{ payUnknown(): Promise<void> }>();
@@ -163,7 +162,7 @@ export class JobContext {
   async complete(result: Wire<'MessageResult'>): Promise<void> {
     this.#running = false;
     const [first] = this.#finishedRuns;
-    await this.delivery.complete(result, first && (await this.space.featureLevel()) >= 4 ? first : undefined);
+    await this.delivery.complete(result, first);
     await this.#finishRuns();
   }
 

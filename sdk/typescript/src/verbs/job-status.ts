@@ -40,15 +40,15 @@ export interface JobStatus {
   error: string | null;
   /** The latest event that its handler passed to `emit`. */
   event: RunEvent | null;
-  /** The first ID of the job whose handler sent it. Needs feature level 6. */
+  /** The first ID of the job whose handler sent it. */
   parentId?: string;
   /** Present while it waits for a message or for other jobs. Only `status` reports it. */
   waitsFor?: WaitsFor;
-  /** The quota, pool or budget for which its handler is waiting. Only `status` reports it. Needs feature level 8. */
+  /** The quota, pool or budget for which its handler is waiting. Only `status` reports it. */
   limitedBy?: string;
   /** The ID of the job's run. A job of a `gather` is in a child run that the call has created. */
   readonly runId?: string;
-  /** The job's ID before any retry. It is missing if the job was last retried below feature level 4. */
+  /** The job's ID before any retry. It is missing if the cluster has not stored it. */
   readonly firstId?: string;
 }
 
@@ -74,7 +74,7 @@ export function jobStatus(task: Task): JobStatus {
     ...(task.waitsFor && { waitsFor: parseWaits(task.waitsFor) }),
     ...(task.limitedBy !== undefined && { limitedBy: task.limitedBy }),
   };
-  // Enumerable properties would change the key of a step that an earlier release has recorded with a status.
+  // Enumerable properties would change the key of a step that a stored history has recorded with a status.
   return Object.defineProperties(status, {
     runId: { value: task.scopeId },
     firstId: { value: task.originId ?? (task.retryOf === undefined ? id : undefined) },

@@ -18,14 +18,14 @@ import { writePrepared } from '../operations/durable/engine/stored-values.js';
 import { callingJob, duringAttempt, type JobContext, waitingForQueue } from '../operations/job-context.js';
 import { retryTransient, type Wait } from '../operations/long-poll.js';
 import type { ResourceRef } from '../operations/lookup.js';
-import { isReference, needsUpload, pack, type Packed, unescaped, unpack } from '../operations/payloads.js';
+import { isReference, pack, type Packed, unescaped, unpack } from '../operations/payloads.js';
 import { isOldFailure, reopen, waitForUndo } from '../operations/reopening.js';
 import { unstreamed } from '../operations/streams/choices.js';
 import { checkCursor, type Extra, Subscription } from '../operations/streams/subscriptions.js';
 import { isUnfinished, type Task, waitForTask } from '../operations/tasks.js';
 import { now } from '../runtime/clock.js';
 import { retryWhileBusy } from '../session/batch.js';
-import { isSameSpace, levelError, type Space } from '../session/space.js';
+import { isSameSpace, type Space } from '../session/space.js';
 import type { BodyOf, Wire } from '../transport/routes.js';
 import { isOwnSignal } from './context.js';
 import { checkAfter, type EventsOptions, type RunEvent } from './events.js';
@@ -33,7 +33,7 @@ import { sendAsStep } from './implicit-steps.js';
 import { nextJobPage, positionAfter } from './job-events.js';
 import { failureText, jobStatus, type JobStatus } from './job-status.js';
 import { type JobStep, readSteps } from './job-steps.js';
-import { offerAtOnce, offerMessage } from './offers.js';
+import { offerAtOnce } from './offers.js';
 import {
   type AnswerOptions,
   listQuestions,
@@ -59,26 +59,21 @@ export interface Address {
   useRun: true | undefined;
 }
 
-/** Returns the request fields of a job, without those that the cluster cannot store. */
+/** Returns the request fields of a job. */
 export function jobFields(
   job: JobRequest,
   { requirements, useRun }: Address,
-  featureLevel: number,
   sender: JobContext | undefined,
   trace: TraceFields,
 ): BodyOf<'POST /task-groups/{groupId}/tasks'> {
-  const label = featureLevel >= 2 ? job.label : undefined;
-  const parentId = featureLevel >= 6 ? sender?.taskId : undefined;
-  if (unstreamed.getStore() && featureLevel < 8) throw levelError(8, 'sending a job from a step with stream: false');
   return {
     ...job,
-    label,
     requirements,
     useRun,
-    parentId,
+    parentId: sender?.taskId,
     unstreamed: unstreamed.getStore(),
     retriedAt: sender?.retriedAt,
-    ...(featureLevel >= 4 && trace),
+    ...trace,
   };
 }
 
@@ -95,7 +90,7 @@ export interface ResultOptions extends Abortable {
 export interface RetryJobOptions extends Abortable {
   /**
    * The `number` of one of a durable job's `steps`. It and all later ones are discarded, so they run again with new keys.
-   * Pending messages are discarded too. Needs feature level 4.
+   * Pending messages are discarded too.
    */
   fromStep?: number | undefined;
 }
@@ -249,16 +244,11 @@ export class Job<R = unknown> {
    *
    * @throws ConflictError The job succeeded or expired, was cancelled by its `gather`, or its run has ended. With
    * `fromStep`, also if it has not ended.
-   * @throws ConfigError The cluster is at feature level 1.
    */
   async retry(options: RetryJobOptions = {}): Promise<this> {
     const space = this.#space;
     const { fromStep, signal } = checkOptions(options, ['fromStep', 'signal'], 'retry');
-    await space.requireLevel(2, 'retrying a job', signal);
-    if (fromStep !== undefined) {
-      checkCount(fromStep, 'fromStep', 0);
-      await space.requireLevel(4, 'fromStep', signal);
-    }
+    if (fromStep !== undefined) checkCount(fromStep, 'fromStep', 0);
     const task = await this.#current(signal);
     if (isUnfinished(task) && fromStep === undefined) return this;
     const params = { taskId: task.id };
@@ -272,12 +262,11 @@ export class Job<R = unknown> {
   }
 
   /**
-   * Sends a message to a durable job, which ends its `receive` on that topic. Needs feature level 4.
+   * Sends a message to a durable job, which ends its `receive` on that topic.
    *
    * The message is kept until it is received, also through a failure and a plain retry.
    *
-   * @param data Any JSON except `null`, which `receive` returns at a timeout. Over 64 KiB, it needs a payload store and
-   * feature level 7.
+   * @param data Any JSON except `null`, which `receive` returns at a timeout. Over 64 KiB, it needs a payload store.
    * @throws ConflictError The job has succeeded, or has ended and cannot be retried.
    * @throws ResourceExhaustedError The job has 1,000 pending messages.
    */
@@ -288,7 +277,7 @@ export class Job<R = unknown> {
   }
 
   /**
-   * Sends a message only if the job can still read it, and returns whether it took it. Needs feature level 7.
+   * Sends a message only if the job can still read it, and returns whether it took it.
    *
    * Unlike `send`, this keeps no message for the retry of a job that has ended. A job that has taken a message can still
    * fail or be cancelled before it reads it. It can also succeed without reading it, unless its last `receive` has
@@ -311,29 +300,10 @@ export class Job<R = unknown> {
     if (key !== undefined) checkName(key, 'key');
     const packed = packMessage(space, topic, data, 'receive');
     return sendAsStep(`offer:${topic}`, { topic, data: packed.data, key }, async (defaultKey) => {
-      await space.requireLevel(7, 'job.offer()', signal);
       if (this.#within) await this.#mailboxId(signal); // here, a deleted job must not differ from another run's
-      const message = { topic, data: packed.sent, key: key ?? defaultKey };
-      if ((await space.featureLevel(signal)) >= 8) {
-        if (needsUpload(packed.sent)) await writePrepared(space, packed.sent, signal);
-        const queue = 'name' in this.#queue ? this.#queue.name : undefined;
-        return offerAtOnce(space, this.id, { ...message, queue }, signal);
-      }
-      let task: Task;
-      let isLive: boolean;
-      try {
-        task = await this.#latest({ until: now(), busyUntil: Infinity, signal });
-        // The job of a run that has ended counts as running until its lease ends.
-        const params = { scopeId: task.scopeId };
-        isLive =
-          isUnfinished(task) && (await space.call('GET /scopes/{scopeId}', { params, signal })).effective === 'ACTIVE';
-      } catch (error) {
-        if (error instanceof NotFoundError) return false;
-        throw error;
-      }
-      await this.#checkQueue(task, signal);
-      if (isLive && needsUpload(packed.sent)) await writePrepared(space, packed.sent, signal);
-      return offerMessage(space, task.id, message, { hasEnded: !isLive, signal });
+      await writePrepared(space, packed.sent, signal);
+      const queue = 'name' in this.#queue ? this.#queue.name : undefined;
+      return offerAtOnce(space, this.id, { topic, data: packed.sent, key: key ?? defaultKey, queue }, signal);
     });
   }
 
@@ -359,12 +329,8 @@ export class Job<R = unknown> {
     const packed = packMessage(space, topic, data, isAnswer ? 'a wait' : 'receive');
     const message = { topic, data: packed.data, ...fields };
     await sendAsStep(`message:${topic}`, message, async (defaultKey) => {
-      await (isAnswer ? space.requireLevel(7, 'answer()', signal) : space.requireLevel(4, 'job.send()', signal));
       await this.#mailboxId(signal);
-      if (needsUpload(packed.sent)) {
-        await space.requireLevel(7, 'a message over 64 KiB', signal);
-        await writePrepared(space, packed.sent, signal);
-      }
+      await writePrepared(space, packed.sent, signal);
       const body = { ...message, data: packed.sent, key: fields.key ?? defaultKey };
       const sent = await space.call('POST /tasks/{taskId}/send', { params: { taskId: this.id }, body, signal });
       if (sent.discarded) {
@@ -377,7 +343,7 @@ export class Job<R = unknown> {
   }
 
   /**
-   * Returns the open questions of the job and of the jobs below it, oldest job first. Needs feature level 7.
+   * Returns the open questions of the job and of the jobs below it, oldest job first.
    *
    * @throws NotFoundError The job is not in the run of `within`, or else of an enclosing `use`, or in its child runs.
    * @throws AuthError The API key lacks the permission `read`.
@@ -395,13 +361,12 @@ export class Job<R = unknown> {
   }
 
   /**
-   * Returns the model calls, steps and waits in a durable job's history, oldest first. Needs feature level 4.
+   * Returns the model calls, steps and waits in a durable job's history, oldest first.
    *
    * Those that a failure or `retry({ fromStep })` has discarded are omitted.
    */
   async steps(options: StepsOptions = {}): Promise<JobStep[]> {
     const { content = false, signal } = checkOptions(options, ['content', 'signal'], 'steps');
-    await this.#space.requireLevel(4, 'job.steps()', signal);
     await this.#mailboxId(signal);
     return readSteps(this.#space, this.id, content, signal);
   }
@@ -443,7 +408,7 @@ export class Job<R = unknown> {
   }
 
   /**
-   * Iterates over the text of the job and its sub-agents, until the job has ended. Needs feature level 7.
+   * Iterates over the text of the job and its sub-agents, until the job has ended.
    *
    * Their queues need `stream: true`. A reader who applies the pieces has each finished model call's text once, whatever
    * has crashed or been retried. Leaving the loop or aborting `signal` ends the iteration, and does not cancel the job.
@@ -461,28 +426,18 @@ export class Job<R = unknown> {
   }
 
   /**
-   * Prepares to read the pages of a job's stream. The caller closes the subscription. `after` is from `checkCursor`. The
-   * reader gets what is `optional` only if the cluster has it.
+   * Prepares to read the pages of a job's stream. The caller closes the subscription. `after` is from `checkCursor`.
    *
    * @internal
    */
   static async subscribe(
     job: Job,
-    {
-      after,
-      include,
-      optional = [],
-    }: { after: string | undefined; include: readonly Extra[]; optional?: readonly Extra[] },
+    { after, include }: { after: string | undefined; include: readonly Extra[] },
     signal?: AbortSignal,
   ): Promise<Subscription> {
     const space = job.#space;
-    const feature = include.length > 0 ? `reading a stream's ${include[0]}` : 'job.stream()';
-    const level = await duringAttempt(signal, async (signal) => {
-      await retryTransient(space, () => space.requireLevel(include.length > 0 ? 8 : 7, feature, signal), { signal });
-      await retryTransient(space, () => job.#mailboxId(signal), { signal });
-      return retryTransient(space, () => space.featureLevel(signal), { signal });
-    });
-    return new Subscription(space, job.id, after, level >= 8 ? [...include, ...optional] : []);
+    await duringAttempt(signal, (signal) => retryTransient(space, () => job.#mailboxId(signal), { signal }));
+    return new Subscription(space, job.id, after, include);
   }
 
   /**
@@ -494,10 +449,9 @@ export class Job<R = unknown> {
     job.#space.session.warn(message);
   }
 
-  /** Ends the job's delay. If it is running, the delay that follows this attempt is skipped. Needs feature level 3. */
+  /** Ends the job's delay. If it is running, the delay that follows this attempt is skipped. */
   async wake(options: Abortable = {}): Promise<JobStatus> {
     const { signal } = checkOptions(options, ['signal'], 'wake');
-    await this.#space.requireLevel(3, 'waking a job', signal);
     await this.#mailboxId(signal);
     return jobStatus(
       await this.#follow((taskId) => this.#space.call('POST /tasks/{taskId}/wake', { params: { taskId }, signal })),
@@ -505,7 +459,7 @@ export class Job<R = unknown> {
   }
 
   /**
-   * Cancels the job, unless it has ended. Needs feature level 3.
+   * Cancels the job, unless it has ended.
    *
    * A running handler's signal aborts within 3 seconds, and `retry` can run the job again.
    */
@@ -514,7 +468,6 @@ export class Job<R = unknown> {
     if (reason !== undefined && typeof reason !== 'string') {
       throw new ConfigError(`cancel: the reason must be a string, not ${show(reason)}`);
     }
-    await this.#space.requireLevel(3, 'cancelling a job', signal);
     await this.#mailboxId(signal);
     const cancel = (taskId: string): Promise<Task> =>
       this.#space.call('POST /tasks/{taskId}/cancel', { params: { taskId }, body: { reason }, signal });
@@ -634,7 +587,7 @@ export class TaskFailedError<I = unknown, R = unknown> extends RunstateError {
   readonly attempts: number;
   /** The worker's stack trace of the last error. */
   readonly traceback: string | undefined;
-  /** The code of a budget's refusal that failed the job, such as `INSUFFICIENT_BUDGET`. Needs feature level 4. */
+  /** The code of a budget's refusal that failed the job, such as `INSUFFICIENT_BUDGET`. */
   readonly causeCode = this.details.code as string | undefined;
   /** The name of that budget. */
   readonly budget = this.details.budget as string | undefined;

@@ -53,7 +53,6 @@ export async function readQuestion(
   scopeId: string,
   signal: AbortSignal | undefined,
 ): Promise<QuestionRow> {
-  await space.requireLevel(7, '`runstate.question`', signal);
   // The ID often comes from a URL, whose handler should need to catch only one error.
   if (typeof id !== 'string' || !ID.test(id)) {
     throw new NotFoundError(`question ${show(id)} not found, because it is not a question's ID`, { status: 404 });
@@ -70,7 +69,6 @@ export async function listQuestions(
   const { limit, signal } = checkOptions(options, ['limit', 'signal'], 'questions');
   const wanted = limit === undefined ? Infinity : checkCount(limit, 'limit');
   const filters = await select(signal);
-  await space.requireLevel(7, 'listing questions', signal);
   const found: QuestionRow[] = [];
   let cursor: string | undefined;
   do {

@@ -156,7 +156,7 @@ async function tryStep(routine: Routine, step: Step, start: HistoryRecord, tries
     const unread = findUnread(inner);
     if (unread && !listed) {
       await restartAfter(inner, error, unread);
-      await declineAfter(routine, start, error, unread);
+      declineAfter(routine, start, error, unread);
     }
     if (unread) reportUnread(routine, start, unread);
     inner.ending = 'failed';

@@ -51,7 +51,6 @@ export async function runQuestion(
 
 async function startQuestion(routine: Routine, body: Body, question: unknown, ms: number): Promise<HistoryRecord> {
   const { space } = routine.execution.job;
-  await routine.guard(space.requireLevel(7, '`runstate.ask`'));
   const askedAt = (await routine.guard(space.connection.transport.clusterTime())) / 1000;
   const until = ms === Infinity ? null : askedAt + ms / 1000;
   // The ID is random, so a link cannot answer another question that gets this record's number after a restore.

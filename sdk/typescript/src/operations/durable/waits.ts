@@ -22,13 +22,11 @@ export async function runWait(
   ms: number,
   closes?: string,
 ): Promise<JobMessage | null> {
-  const { store, job } = routine.execution;
+  const { store } = routine.execution;
   const topics = [...new Set(given)].sort();
   const name = topics.join(', ');
   const several = topics.length > 1 ? topics : undefined;
   const receipt = await replayOr(routine, { kind: 'wait', name }, topics, async ({ key, start }, call) => {
-    if (several) await routine.guard(job.space.requireLevel(5, 'receiveAny'));
-    if (closes) await routine.guard(job.space.requireLevel(7, 'receive({ close: true })'));
     await letReplaysFinish(routine.execution);
     if (start !== undefined) return resumeWait(routine, start, topics, closes);
     const [now, polledAt] = await routine.guard(store.poll(topics));

@@ -46,7 +46,7 @@ export interface StepOptions<This = unknown, Args extends unknown[] = unknown[]>
   errors?: readonly ErrorClass[] | undefined;
   /**
    * Pass `false` to keep its model calls, its `part` blocks and the jobs that it sends out of every stream, at any depth.
-   * Their questions remain. Sending a job then needs feature level 8.
+   * Their questions remain.
    */
   stream?: boolean | undefined;
 }
@@ -62,7 +62,7 @@ export interface ReceiveMessageOptions {
 export interface ReceiveTopicOptions extends ReceiveMessageOptions {
   /**
    * Closes the topic if the wait ends without a message, so that a later `Job.send` throws `ConflictError` instead of
-   * staying unread. The wait also takes a message that was sent after its timeout. Requires feature level 7.
+   * staying unread. The wait also takes a message that was sent after its timeout.
    */
   close?: boolean | undefined;
 }

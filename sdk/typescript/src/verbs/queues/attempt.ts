@@ -7,11 +7,11 @@
 
 import { hasCode } from '../../codes.js';
 import { ConfigError, DivergedError, TimeoutError, ValidationError } from '../../errors.js';
-import { minorUnit, parseAmount } from '../../money.js';
+import { parseAmount } from '../../money.js';
 import { type Budget, Charge, isSplit, reserveForCall, withExact } from '../../operations/billing/budgets.js';
 import { Bill } from '../../operations/billing/charges.js';
 import { type CallTracker, abortsWork } from '../../operations/call-tracking.js';
-import { handlerError, RetryLater } from '../../operations/consuming/delays.js';
+import { RetryLater } from '../../operations/consuming/delays.js';
 import type { LeasedMessage } from '../../operations/consuming/deliveries.js';
 import { HookHold } from '../../operations/consuming/hook-hold.js';
 import { type JobSpan, traceAttempt } from '../../operations/consuming/tracing.js';
@@ -37,7 +37,6 @@ import type { Run } from '../runs.js';
 import { runCall } from '../wrapper.js';
 import type { QueueDefinition } from './queue.js';
 import { resultCheck } from './replay-check.js';
-import { delayField } from './retries.js';
 
 const OUTCOMES: Record<string, string> = { PENDING: ' and will be retried', FAILED: ' and will not be retried' };
 
@@ -138,7 +137,7 @@ export class Attempt {
     } catch (thrown) {
       // Its jobs may wait for a person, which is no fault of this attempt.
       const outlasts = durable?.jobWaits.size && hasCode(this.#job.signal.reason, 'LEASE_RENEWALS_EXHAUSTED');
-      const error = outlasts ? new RetryLater(0) : await handlerError(this.#received.space, thrown);
+      const error = outlasts ? new RetryLater(0) : thrown;
       await this.#fail(error, timeout?.signal.aborted === true);
     } finally {
       cancelTimer();
@@ -201,7 +200,7 @@ export class Attempt {
 
   async #fail(error: unknown, timedOut: boolean): Promise<void> {
     const received = this.#received;
-    const { space, lease, message } = received;
+    const { lease, message } = received;
     const { started, unstorable } = this.#call;
     const listed = (each: unknown): boolean => this.#isListed(each);
     const { job: verdict, refusal } = classify(error, { unstarted: !started, unstorable, listed });
@@ -216,15 +215,14 @@ export class Attempt {
     const retry = verdict === 'retry' && !isFutile;
     const ms = retry ? this.#queue.retries.delayMs(message.attempt, this.#address.hasRetryDelay) : undefined;
     const { remedy } = this.#job;
-    const errorSource = this.#sourceOf(error);
     // A framework throws its own error for a tool that is gone. Any other final error is the handler's decision.
     const durable = this.#durable;
     const isStuck = durable && (error instanceof DivergedError || (retry && isInReplay(durable)));
     const failing = this.#job.fail(error, {
       retry,
-      ...(isStuck && { decline: await declineFields(durable) }),
-      ...(errorSource !== undefined && (await space.featureLevel()) >= 8 && { errorSource }),
-      ...(ms !== undefined && (await delayField(space, ms))),
+      ...(isStuck && { decline: declineFields(durable) }),
+      errorSource: this.#sourceOf(error),
+      ...(ms !== undefined && { delayMs: Math.ceil(ms) }),
       ...(remedy !== undefined && { error: `${describeError(error)}\n${remedy}` }),
     });
     if (timedOut) {
@@ -341,12 +339,9 @@ async function ownCharge(
 ): Promise<Charge> {
   if (admitted) {
     const budget = await getByName(space, 'budgets', own.name);
-    const charge = new Charge(space, budget, runOf(budget), message.reservations ?? []);
-    const roundedDown = BigInt(own.reserveMinor(budget.scale)) * minorUnit(budget.scale) < own.reserve;
-    if (!roundedDown || (await space.featureLevel()) >= 2) return charge;
-    await charge.settle(0n);
+    return new Charge(space, budget, runOf(budget), message.reservations ?? []);
   }
-  // Admission reserved too little, or nothing, so an exhausted budget would not stop the queue.
+  // Admission reserved nothing, so an exhausted budget would not stop the queue.
   return withBudget(space, own.name, undefined, (budget) =>
     reserveForCall(space, budget, runOf(budget), own.reserve, lease.signal),
   );

@@ -9,14 +9,14 @@ import type { Run } from '../runs.js';
 const PAGE_SIZE = 32; // also the number of concurrent reads
 
 export interface FailedOptions extends Abortable {
-  /** Selects the jobs whose run has or inherits this tag, such as `'customer=acme'`. Needs feature level 4. */
+  /** Selects the jobs whose run has or inherits this tag, such as `'customer=acme'`. */
   tag?: string | undefined;
 }
 
 export interface RetryFailedOptions extends FailedOptions {
   /**
    * Whether to leave out the jobs that another job has sent. That lead may have dealt with their failure, and its own
-   * retry reopens those that it needs. Needs feature level 8.
+   * retry reopens those that it needs.
    */
   skipSubAgents?: boolean | undefined;
 }
@@ -33,20 +33,18 @@ async function select(
   queue: Source,
   options: FailedOptions,
   method: string,
-  action: string,
 ): Promise<{ scopeId: string; mailboxId: string; tag: string | undefined }> {
   const { tag, signal } = options;
   if (tag !== undefined && !(typeof tag === 'string' && tag.includes('='))) {
     throw new ConfigError(`${method}: tag must have the form 'name=value', such as 'customer=acme', not ${show(tag)}`);
   }
   const { scopeId, mailboxId } = await queue.address(queue.runOfJobs(), signal);
-  await queue.run.space.requireLevel(tag ? 4 : 2, `${action} failed jobs${tag ? ' by tag' : ''}`, signal);
   return { scopeId, mailboxId, tag };
 }
 
 export async function listFailed(queue: Source, options: FailedOptions): Promise<TaskFailedError[]> {
   const space = queue.run.space.pin();
-  const selection = await select(queue, checkOptions(options, ['tag', 'signal'], 'failed'), 'failed', 'listing');
+  const selection = await select(queue, checkOptions(options, ['tag', 'signal'], 'failed'), 'failed');
   const { signal } = options;
   const errors: Error[] = [];
   let cursor: string | undefined;
@@ -64,8 +62,7 @@ export async function listFailed(queue: Source, options: FailedOptions): Promise
 export async function retryFailed(queue: Source, options: RetryFailedOptions): Promise<number> {
   const { skipSubAgents } = checkOptions(options, ['tag', 'skipSubAgents', 'signal'], 'retryFailed');
   const space = queue.run.space.pin();
-  const selection = await select(queue, options, 'retryFailed', 'retrying');
-  if (skipSubAgents) await space.requireLevel(8, 'skipSubAgents', options.signal);
+  const selection = await select(queue, options, 'retryFailed');
   let retried = 0;
   let cursor: string | undefined;
   do {

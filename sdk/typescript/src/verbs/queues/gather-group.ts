@@ -99,7 +99,6 @@ export class GatherGroup {
   #parentId = '';
   /** The run of the successors, if there are any. It includes the group's run. */
   #retriedIn: string | undefined;
-  #level = 1;
   #cursor: string | undefined;
   #canWatch = true;
   #finalized = false;
@@ -115,18 +114,16 @@ export class GatherGroup {
   /** Creates or rejoins the group. */
   async join(address: Address): Promise<void> {
     const [space, signal, { members, name, threshold, ttlMs }] = [this.#space, this.#signal, this.#plan];
-    if (name !== undefined) await space.requireLevel(3, 'gather with name', signal);
-    this.#level = await space.featureLevel(signal);
     this.#parentId = address.scopeId;
     const requests = members.map(({ request }) => request);
-    const step = this.#owner !== undefined && this.#level >= 8 ? this.#plan.wait?.routine : undefined;
+    const step = this.#owner !== undefined ? this.#plan.wait?.routine : undefined;
     const body = {
       parentScopeId: address.scopeId,
       mailboxId: address.mailboxId,
       expectedMembers: members.length,
       condition: threshold === undefined ? 'ALL_TERMINAL' : 'N_ACCEPTED',
       threshold,
-      callerTaskId: threshold === undefined && this.#level >= 2 ? currentJob()?.taskId : undefined,
+      callerTaskId: threshold === undefined ? currentJob()?.taskId : undefined,
       cancelWithOwner: this.#owner !== undefined || undefined,
       ownerStep: step?.number,
       cancelWithStep: step?.execution.store.isAgent,
@@ -148,7 +145,7 @@ export class GatherGroup {
     await this.#confirmOwner();
     if (incremental && !this.#finalized) await this.#watch(); // get a cursor before any job can end
     const submitted = await this.#submitTasks(
-      members.map(({ request }) => ({ ...jobFields(request, address, this.#level, this.#caller, trace), priority })),
+      members.map(({ request }) => ({ ...jobFields(request, address, this.#caller, trace), priority })),
     ).catch(async (error: unknown) => {
       if (error instanceof ConflictError) await this.#confirmOwner(); // a retry from a step may have closed the group
       throw error;
@@ -161,7 +158,7 @@ export class GatherGroup {
 
   /** The calling job, if the group is cancelled with it. */
   get #owner(): JobContext | undefined {
-    return this.#plan.isPrivate && this.#level >= 6 ? this.#caller : undefined;
+    return this.#plan.isPrivate ? this.#caller : undefined;
   }
 
   /** Throws if the calling job has ended. A cancellation reaches only the groups that a job had by then. */
@@ -226,7 +223,7 @@ export class GatherGroup {
 
   /** Adds the jobs that the cluster must keep and show, and whose retry ends the pause, to the last target. */
   #followingAlso(targets: Target[], ids: string[]): Target[] {
-    if (ids.length === 0 || this.#level < 7) return targets;
+    if (ids.length === 0) return targets;
     return [...targets.slice(0, -1), { ...targets.at(-1), followedTaskIds: ids.slice(0, TARGETS_MAX) }];
   }
 
@@ -244,7 +241,7 @@ export class GatherGroup {
 
   /** Whether a retry matters at once. A call that needs all jobs looks for retries when the others have ended. */
   get #watchesRetries(): boolean {
-    return this.#plan.threshold !== undefined && this.failed.size > 0 && this.#level >= 2;
+    return this.#plan.threshold !== undefined && this.failed.size > 0;
   }
 
   /** Returns a job with its stack trace, which events and lists omit. */
@@ -287,10 +284,6 @@ export class GatherGroup {
 
   #submitTasks(jobs: ReturnType<typeof jobFields>[]): Promise<Wire<'GroupSubmitted'>[]> {
     const [space, params, signal] = [this.#space, { groupId: this.id }, this.#signal];
-    if (this.#level < 2) {
-      const writes = jobs.map((body) => operation('POST /task-groups/{groupId}/tasks', { params, body }));
-      return sendBatch(space, writes, signal);
-    }
     return sendInBulk(jobs, async (tasks) => {
       const send = (options: SendOptions) =>
         space.call('POST /task-groups/{groupId}/tasks/submit-many', { params, body: { tasks }, ...options });
@@ -299,7 +292,7 @@ export class GatherGroup {
   }
 
   get #reopens(): boolean {
-    return this.#plan.name !== undefined && this.#level >= 4;
+    return this.#plan.name !== undefined;
   }
 
   #canReopen(task: Task): boolean {
@@ -369,7 +362,7 @@ export class GatherGroup {
       limit: 1000,
       waitSeconds: holdMs / 1000,
       cursor,
-      includeTasks: (this.#level >= 2 && !retriedIn) || undefined, // that run also has the results of other callers
+      includeTasks: !retriedIn || undefined, // that run also has the results of other callers
     };
     const included: Task[] = [];
     try {

@@ -28,8 +28,8 @@ import { checkPriority, type JobSettings } from './options.js';
 export interface GatherOptions<I = unknown, R = unknown> extends Abortable {
   /**
    * A later call with this name in the same run rejoins the jobs, instead of sending them again. They keep running after
-   * a timeout, an abort or an error in a callback. Needs feature level 3. From level 4, a call that still needs results
-   * also resends the jobs that an earlier call cancelled and, in a job that was retried, those that had failed.
+   * a timeout, an abort or an error in a callback. A call that still needs results also resends the jobs that an earlier
+   * call cancelled and, in a job that was retried, those that had failed.
    */
   name?: string | undefined;
   /** The number of accepted results to return. By default, and with `'all'`, the call waits until every job has ended. */

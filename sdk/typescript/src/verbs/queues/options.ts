@@ -1,7 +1,7 @@
 /**
  * The options of `queue` that travel with each job, so that only a producer's definition applies them.
  *
- * The fields of `send`, `gather` and `schedule`, their feature levels and the worker's warnings derive from this module.
+ * The fields of `send`, `gather` and `schedule` and the worker's warnings derive from this module.
  */
 
 import { checkCallback, checkCount, show } from '../../arguments.js';
@@ -26,12 +26,11 @@ export interface JobOptions<I> {
   label?: ((input: I) => string) | undefined;
   /**
    * How long after a job has ended its input still gives that job, up to 365 days. With 0, only unfinished jobs are
-   * shared. Needs feature level 3.
+   * shared.
    */
   ttl?: Duration | undefined;
   /**
    * Returns a job's partition, such as its customer: a string or an integer. Partitions take turns, and each is FIFO.
-   * Needs feature level 3.
    */
   partition?: ((input: I) => string | number | bigint) | undefined;
   /** The most jobs of one partition that run at once, on all workers. With 1, their order holds through retries. */
@@ -39,8 +38,6 @@ export interface JobOptions<I> {
 }
 
 interface Rule {
-  /** The feature level without which no job can be sent with the option. */
-  level?: number;
   /** Returns whether an admitted job of this queue was sent without the option. */
   isOmitted(job: Message, queue: string): boolean;
   /** What that means for the job. */
@@ -54,13 +51,11 @@ const RULES: Record<keyof JobOptions<never>, Rule> = {
     effect: 'events and the console show its input',
   },
   ttl: {
-    level: 3,
     isOmitted: ({ omitted = [] }) => omitted.includes('ttl'),
     effect: 'the same input never runs again in its run',
   },
-  partition: { level: 3, isOmitted: (job) => job.partition === undefined, effect: 'it belongs to no partition' },
+  partition: { isOmitted: (job) => job.partition === undefined, effect: 'it belongs to no partition' },
   perPartition: {
-    level: 3,
     isOmitted: (job) => job.partition !== undefined && job.perPartition === undefined,
     effect: "its partition's limit does not hold it back",
   },
@@ -100,14 +95,6 @@ export class JobSettings {
     this.#queue = queue;
     this.#declared = JOB_OPTIONS.filter((name) => options[name] !== undefined);
     this.#options = Object.fromEntries(this.#declared.map((name) => [name, options[name]]));
-  }
-
-  /** Throws `ConfigError` if the cluster cannot store a declared option. */
-  async requireLevels(space: Space, signal: AbortSignal | undefined): Promise<void> {
-    for (const name of this.#declared) {
-      const { level } = RULES[name];
-      if (level !== undefined) await space.requireLevel(level, `queue '${this.#queue}' with ${name}`, signal);
-    }
   }
 
   /** Returns a job's key and a copy of its input, which later changes to the input do not affect. */
@@ -150,9 +137,9 @@ export class JobSettings {
   }
 }
 
-/** Below feature level 4, the cluster does not say whether it derived a label. The SDK derives that of a stored input. */
-function mayPreviewInput({ originId, omitted = [], payload }: Message): boolean {
-  return originId === undefined || omitted.includes('label') || isReference(payload);
+/** Returns whether a job's label may be derived from its input. The SDK derives that of a stored input. */
+function mayPreviewInput({ omitted = [], payload }: Message): boolean {
+  return omitted.includes('label') || isReference(payload);
 }
 
 function hasDefaultKey({ taskKey = '', payload }: Message, queue: string): boolean {

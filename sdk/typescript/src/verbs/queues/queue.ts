@@ -44,7 +44,7 @@ import { type Failure, HOOKS_RUN } from './failures.js';
 import { gather, type GatherOptions } from './gather.js';
 import { hookAgent, type REFUSED_OPTIONS } from './hook-queues.js';
 import { checkPriority, JOB_OPTIONS, type JobOptions, JobSettings } from './options.js';
-import { delayField, type RetryOptions, RetryPolicy } from './retries.js';
+import { type RetryOptions, RetryPolicy } from './retries.js';
 import { schedule, type ScheduleOptions, unschedule } from './schedules.js';
 import { listWaiting, type WaitingJob, type WaitingOptions } from './waiting-jobs.js';
 
@@ -100,7 +100,7 @@ export interface QueueOptions<I = unknown, R = unknown> extends RequirementOptio
   failAtCap?: boolean | undefined;
   /**
    * Gives each job a history of its model responses, `step` results and messages, from which the handler resumes after
-   * a restart. The cluster stores that content. Only workers need this option, and it needs feature level 4.
+   * a restart. The cluster stores that content. Only workers need this option.
    */
   durable?: boolean | undefined;
   /**
@@ -110,7 +110,7 @@ export interface QueueOptions<I = unknown, R = unknown> extends RequirementOptio
   replayTimeout?: Duration | undefined;
   /**
    * How long a durable job may only wait for other jobs, such as `'10s'`, before it frees its worker. When they end, its
-   * handler and its unfinished steps start again. By default, it keeps its worker. Needs feature level 6.
+   * handler and its unfinished steps start again. By default, it keeps its worker.
    */
   pauseAfter?: Duration | undefined;
   /**
@@ -120,8 +120,7 @@ export interface QueueOptions<I = unknown, R = unknown> extends RequirementOptio
   version?: number | undefined;
   /**
    * How long a durable job keeps its history's content after it has succeeded, such as `'7d'`, but no longer than the job
-   * itself is kept. Steps then also record a preview of their arguments. By default, success deletes the content. Needs
-   * feature level 5.
+   * itself is kept. Steps then also record a preview of their arguments. By default, success deletes the content.
    */
   keepHistory?: Duration | undefined;
   /**
@@ -131,7 +130,7 @@ export interface QueueOptions<I = unknown, R = unknown> extends RequirementOptio
   repeatableTools?: readonly string[] | undefined;
   /**
    * Whether a durable job passes the text of its model calls, its `part` blocks and its open questions to the readers of
-   * `Job.stream`. Only workers need this option, and it needs feature level 7. Pass an object to add reasoning and tools,
+   * `Job.stream`. Only workers need this option. Pass an object to add reasoning and tools,
    * or to leave out the text of models.
    */
   stream?: boolean | StreamContent | undefined;
@@ -159,7 +158,7 @@ export interface AgentOptions<I = unknown, R = unknown> extends Omit<QueueOption
   failAtCap?: boolean | undefined;
   /**
    * How long a job may only wait for other jobs before it frees its worker. When they end, its handler and its unfinished
-   * steps start again. Defaults to 10 seconds. With `null`, it keeps its worker. Pausing needs feature level 6.
+   * steps start again. Defaults to 10 seconds. With `null`, it keeps its worker.
    */
   pauseAfter?: Duration | null | undefined;
   /**
@@ -225,7 +224,7 @@ export interface Queue<I = unknown, R = unknown> {
   job(id: string): Job<R>;
 
   /**
-   * Makes the cluster send a job at regular times, until `unschedule` or the end of the run. Needs feature level 3.
+   * Makes the cluster send a job at regular times, until `unschedule` or the end of the run.
    *
    * The same name in the same run updates the schedule. A time is skipped while the previous job is unfinished.
    */
@@ -240,7 +239,7 @@ export interface Queue<I = unknown, R = unknown> {
   /**
    * Returns the open questions of this queue's jobs in the current run and its child runs, oldest job first.
    *
-   * Needs feature level 7 and the permission `read`.
+   * Needs the permission `read`.
    */
   questions<Data = unknown>(options?: QuestionsOptions): Promise<Question<Data>[]>;
 
@@ -251,7 +250,7 @@ export interface Queue<I = unknown, R = unknown> {
   retryFailed(options?: RetryFailedOptions): Promise<number>;
 
   /**
-   * Sets the function that gets a `Failure` for each job that fails for good, is cancelled or expires. Needs feature level 8.
+   * Sets the function that gets a `Failure` for each job that fails for good, is cancelled or expires.
    *
    * The hook is an agent on the queue `<name>.on_failure`, which `serve` runs together with this one. It works in the
    * worker's run, because that of the job may have ended. The cluster remembers that this queue has a hook, until `setup`
@@ -353,7 +352,6 @@ export class QueueDefinition {
     const { space } = run;
     const { id: scopeId } = await run.identify(signal);
     const requirements = await this.requirements.toWire(space, signal);
-    if (this.hook) await space.requireLevel(8, `onFailure of queue '${this.name}'`, signal);
     const onFailure = this.hook && (this.hook.hookOf!.undo ? 'UNDO' : 'NOTIFY');
     const settings = { maxAttempts: this.#attempts, requirements: this.handler && requirements, onFailure } as const;
     const queue = await declare(space, 'mailboxes', this.name, settings, signal);
@@ -389,8 +387,6 @@ export class QueueDefinition {
     }
     const useRun = followsUse(this.run) || undefined;
     return run.monitor(async () => {
-      if (useRun) await run.space.requireLevel(3, 'sending a job under use()', signal);
-      await this.jobs.requireLevels(run.space, signal);
       const address = await this.address(run, signal);
       try {
         return await submit({ ...address, useRun });
@@ -411,7 +407,7 @@ export class QueueDefinition {
       traceSend(this.name, async (trace, span) => {
         await writePrepared(space, request.input, signal);
         const [{ scopeId, mailboxId }, { ttlMs }] = [address, this.jobs];
-        const fields = jobFields(request, address, await space.featureLevel(signal), callingJob(space), trace);
+        const fields = jobFields(request, address, callingJob(space), trace);
         const expiry = ttlMs !== undefined && { ttlMs, submissionId };
         const body = {
           ...fields,
@@ -419,7 +415,7 @@ export class QueueDefinition {
           scopeId,
           mailboxId,
           priority,
-          ...(ms > 0 && (await delayField(space, ms))),
+          ...(ms > 0 && { delayMs: Math.ceil(ms) }),
         };
         const { taskId, state, created } = await retryWhileBusy(
           space,

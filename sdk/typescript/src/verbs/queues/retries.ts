@@ -4,7 +4,6 @@ import { checkOptions, show } from '../../arguments.js';
 import { delayMs, type Duration, timeoutMs } from '../../durations.js';
 import { ConfigError } from '../../errors.js';
 import { uniform } from '../../runtime/clock.js';
-import type { Space } from '../../session/space.js';
 
 /** Exponential backoff between the attempts of a job. */
 export interface Backoff {
@@ -85,10 +84,4 @@ function parseNonRetryable(given: NonNullable<RetryOptions['nonRetryable']>): (e
   throw new ConfigError(
     `nonRetryable: must be an array of error classes, such as [TypeError], or a predicate, not ${show(given)}`,
   );
-}
-
-/** Returns the request field for a delay. Feature level 1 takes only whole seconds, so it is rounded up there. */
-export async function delayField(space: Space, ms: number): Promise<{ delayMs: number } | { delaySeconds: number }> {
-  const exact = ms % 1000 !== 0 && (await space.featureLevel()) >= 2;
-  return exact ? { delayMs: Math.ceil(ms) } : { delaySeconds: Math.ceil(ms / 1000) };
 }

@@ -40,7 +40,6 @@ export async function schedule(queue: Source, name: string, options: ScheduleOpt
     { ...recurrence(options), ...queue.jobs.scheduled(queue.run.space, name, input), name },
     queue.run.space.pin(),
   ];
-  await space.requireLevel(3, 'schedule', signal);
   await writePrepared(space, fields.input, signal);
   await queue.submitting(signal, ({ scopeId, mailboxId, requirements, useRun }) =>
     space.call('POST /schedules', { body: { ...fields, scopeId, mailboxId, requirements, useRun }, signal }),
@@ -64,7 +63,6 @@ function warnIfStepIsTooLong({ session }: Space, name: string, cron = ''): void 
 export async function unschedule(queue: Source, name: string, options: Abortable): Promise<boolean> {
   checkName(name, 'unschedule');
   const [{ signal }, space] = [checkOptions(options, ['signal'], 'unschedule'), queue.run.space.pin()];
-  await space.requireLevel(3, 'unschedule', signal);
   const { scopeId, mailboxId } = await queue.address(currentRun(queue.run), signal);
   return (await space.call('POST /schedules/cancel', { body: { scopeId, mailboxId, name }, signal })).cancelled;
 }

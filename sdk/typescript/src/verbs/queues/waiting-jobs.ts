@@ -1,7 +1,7 @@
 /** Lists the jobs of a queue that wait for a message, in a run and its descendants. */
 
 import { type Abortable, checkCount, checkOptions, show } from '../../arguments.js';
-import { ConfigError, ValidationError } from '../../errors.js';
+import { ConfigError } from '../../errors.js';
 import type { Task } from '../../operations/tasks.js';
 import type { Space } from '../../session/space.js';
 import type { RunEvent } from '../events.js';
@@ -37,7 +37,7 @@ export interface WaitingJob<R = unknown> {
   /** The latest event that its handler passed to `emit`. */
   event: RunEvent | null;
   /**
-   * Sends a message that only the listed wait can receive. Needs feature level 7.
+   * Sends a message that only the listed wait can receive.
    *
    * Unlike with `job.send`, a late or repeated answer cannot reach the job's next wait on the same topic.
    *
@@ -58,11 +58,7 @@ export async function listWaiting(queue: Source, options: WaitingOptions): Promi
   let cursor: string | undefined;
   do {
     const query = { ...selection, limit: Math.min(wanted - found.length, PAGE_SIZE), cursor };
-    const page = await space.call('GET /tasks', { query, signal }).catch(async (error: unknown) => {
-      // A node of an earlier release lacks the filter.
-      if (error instanceof ValidationError) await space.requireLevel(6, 'listing waiting jobs', signal);
-      throw error;
-    });
+    const page = await space.call('GET /tasks', { query, signal });
     found.push(...page.tasks.map((task) => waitingJob(space, task)));
     cursor = page.nextCursor ?? undefined;
   } while (cursor !== undefined && found.length < wanted);

@@ -4,8 +4,7 @@ import { checkCount, checkOptions } from '../../arguments.js';
 import { type Duration, timeoutMs } from '../../durations.js';
 import { StoppedError } from '../../errors.js';
 import { Consumer, type ConsumerSettings, StopRequest } from '../../operations/consuming/consumer.js';
-import { type Receive, receive } from '../../operations/consuming/receive.js';
-import type { Space } from '../../session/space.js';
+import { receive } from '../../operations/consuming/receive.js';
 import { loadTracing } from '../../operations/consuming/tracing.js';
 import { FORMAT } from '../../operations/durable/history/store.js';
 import { HOLD_MS } from '../../operations/long-poll.js';
@@ -106,7 +105,6 @@ function serveQueue(
   const queue = worker.first;
   const { leaseSeconds } = queue;
   const historyFormat = queue.durable && FORMAT;
-  const feature = queue.isAgent ? `agent '${queue.name}'` : `queue '${queue.name}' with durable`;
   const isStopping = (): boolean => settings.stop.some((signal) => signal?.aborted);
   let address: Address; // as of the last poll
   let hooksRun: Run | undefined; // which the worker of a hook polls instead of its own
@@ -117,8 +115,6 @@ function serveQueue(
     endRequested: () => run.endRequested,
     async receive(max, signal) {
       try {
-        if (historyFormat) await run.space.requireLevel(4, feature, signal);
-        if (queue.durable?.keepMs) await run.space.requireLevel(5, `queue '${queue.name}' with keepHistory`, signal);
         await loadTracing();
         await queue.hookOf?.queue.address(run, signal); // this declares the hook
         address = await queue.address(run, signal);
@@ -130,10 +126,11 @@ function serveQueue(
         settings.served?.set(worker, mailboxId);
         const poll = { scopeId, mailboxId, leaseSeconds, waitMs: HOLD_MS, admission: true, includeDescendants: true };
         const { outageGraceMs } = queue;
-        const routing = await routingOf(run.space, historyFormat !== undefined, signal);
+        const { build, leftovers } = run.space.connection.config;
         return await receive(run.space, {
           ...poll,
-          ...routing,
+          build: queue.durable && build,
+          leftovers: leftovers || undefined,
           historyFormat,
           outageGraceMs,
           max,
@@ -160,19 +157,4 @@ function serveQueue(
     },
   });
   return queue.hookOf ? run.monitor(() => consumer.run()) : consumer.run();
-}
-
-/** Returns the fields by which the cluster decides which declined jobs a poll gets. */
-async function routingOf(
-  space: Space,
-  isDurable: boolean,
-  signal: AbortSignal,
-): Promise<Pick<Receive, 'build' | 'leftovers'>> {
-  const { build, leftovers } = space.connection.config;
-  if (leftovers) await space.requireLevel(8, 'RUNSTATE_LEFTOVERS', signal);
-  const routing = { leftovers: leftovers || undefined };
-  if (build === undefined || !isDurable) return routing;
-  if ((await space.featureLevel(signal)) >= 8) return { ...routing, build };
-  space.session.warnOnce('a job that this build cannot replay still fails, until the cluster has feature level 8.');
-  return routing;
 }

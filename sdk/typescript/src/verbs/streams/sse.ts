@@ -63,10 +63,10 @@ export function sse(job: Job, options: SseOptions = {}): ReadableStream<Uint8Arr
     throw new ConfigError(`job: must be a Job, such as queue.job(id) returns, not ${show(job)}`);
   }
   const encoder = encoderFor(format, request);
+  const wanted = encoder.wants.filter((name) => name === 'ends' || options[name] !== false);
   const reading = {
     after: format === 'pieces' ? after : undefined,
-    include: [...extrasOf(options), ...encoder.needs],
-    optional: encoder.wants.filter((name) => name === 'ends' || options[name] !== false),
+    include: [...extrasOf(options), ...encoder.needs, ...wanted],
   };
   const cancelled = new LinkedController();
   const texts = respond(job, reading, encoder, [signal, cancelled.signal]);
@@ -99,7 +99,6 @@ export function encoderFor(format: string, request: unknown): Encoder {
 interface Reading {
   after: unknown;
   include: readonly Extra[];
-  optional: readonly Extra[];
 }
 
 async function* respond(

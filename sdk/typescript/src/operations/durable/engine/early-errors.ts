@@ -51,13 +51,8 @@ async function tryOtherVersion(routine: Routine): Promise<void> {
 }
 
 /** Throws `Interrupted` if another build may get past an early error of a step, which its record would prevent. */
-export async function declineAfter(
-  routine: Routine,
-  start: HistoryRecord,
-  error: unknown,
-  unread: HistoryRecord,
-): Promise<void> {
-  if ((await declineFields(routine.execution)) === undefined) return;
+export function declineAfter(routine: Routine, start: HistoryRecord, error: unknown, unread: HistoryRecord): void {
+  if (declineFields(routine.execution) === undefined) return;
   const text = shorten(redact(describeError(error), routine.execution.secrets), LOGGED_CHARACTERS);
   throw routine.interrupt(
     new DivergedError(`${describe(start)} fails before it is back at ${describe(unread)}: ${text}`),

@@ -49,14 +49,12 @@ export class Pauser {
   }
 
   async #check(): Promise<void> {
-    const { job, settings } = this.handler.execution;
+    const { settings } = this.handler.execution;
     if (this.#blocked.length === 0) return;
     if (settings.pauseMs === undefined) {
       if (this.#blocked.some(({ since }) => now() >= since + timings.pauseHintMs)) {
         this.#warn('keeps its worker while it waits for other jobs. To free it, set pauseAfter.');
       }
-    } else if ((await job.space.featureLevel()) < 6) {
-      this.#warn("cannot pause, because pauseAfter needs feature level 6. Raise the cluster's level.");
     } else if (this.#onlyWaits(settings.pauseMs)) {
       await sleep(SETTLE_MS); // a branch that is between two calls also looks idle if the event loop was blocked
       if (!this.#onlyWaits(settings.pauseMs + SETTLE_MS)) return;

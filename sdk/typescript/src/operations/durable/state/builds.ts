@@ -15,9 +15,9 @@ export function otherBuilds(history: History): (string | undefined)[] {
 }
 
 /** Returns the `decline` of a nack, or `undefined` if this build has recorded the whole history, or has no name. */
-export async function declineFields({ job, store: { history } }: Execution): Promise<Wire<'Decline'> | undefined> {
+export function declineFields({ store: { history } }: Execution): Wire<'Decline'> | undefined {
   const others = otherBuilds(history);
-  if (others.length === 0 || (await job.space.featureLevel()) < 8) return undefined;
+  if (others.length === 0) return undefined;
   return { build: history.build!, recordedBy: others.filter((name) => name !== undefined).slice(0, BUILDS_MAX) };
 }
 

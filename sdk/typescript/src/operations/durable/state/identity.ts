@@ -20,7 +20,7 @@ const nextDelays = new Map<string, number>(); // in seconds, by client and job, 
 /** Reads the history, and sets the job's version and ID. Throws `RetryLater` for a job of a later version. */
 export async function openHistory(execution: Execution): Promise<void> {
   const { job, store, settings } = execution;
-  if (settings.stream) await attachStream(execution, settings.stream);
+  if (settings.stream) attachStream(execution, settings.stream);
   await store.load();
   const needed = chooseVersion(job, store, settings.version);
   if (needed > settings.version) {
@@ -60,7 +60,6 @@ export async function findJobId(job: JobContext, store: Store): Promise<string> 
   const taskId = job.taskId!;
   const isRetry = Boolean(job.delivery.message.retryOf);
   const newest = store.history.newestCall();
-  if ((await job.space.featureLevel()) < 5) return taskId; // where the earlier generations may have been deleted
   // An import invalidates the recorded IDs.
   if (!newest || store.imported.has(newest.number)) return isRetry ? (await traceBack(job, store, 1)).id : taskId;
   if (newest.body.job !== undefined || !isRetry) return newest.body.job ?? taskId;

@@ -1,6 +1,5 @@
 /** Opens the stream of a durable job, and takes over what earlier attempts have left in it. */
 
-import { ConfigError } from '../../../errors.js';
 import type { Wire } from '../../../transport/routes.js';
 import type { Choice } from '../../streams/choices.js';
 import { JobStream } from '../../streams/job-streams.js';
@@ -9,22 +8,9 @@ import type { Execution } from './routines.js';
 import { HANDLER } from '../history/rules.js';
 
 /** Call this before the history's first write, because one without a stream marks the stream as incomplete. */
-export async function attachStream({ job, store }: Execution, choice: Choice): Promise<void> {
+export function attachStream({ job, store }: Execution, choice: Choice): void {
   job.streams = true;
-  try {
-    await store.retry(() => job.space.requireLevel(7, 'stream: true'));
-  } catch (error) {
-    if (!(error instanceof ConfigError)) throw error;
-    return job.space.session.warnOnce(`${error.message} Until then, jobs run without a stream.`);
-  }
-  const hasDetails = (await store.retry(() => job.space.featureLevel())) >= 8;
-  if (!hasDetails && (choice.reasoning || choice.tools)) {
-    job.space.session.warnOnce(
-      'streams have no reasoning and no tools until you raise the cluster to feature level 8.',
-    );
-  }
-  const possible = hasDetails ? choice : { ...choice, reasoning: false, tools: false };
-  store.stream = new JobStream(new Outbox(job.delivery, store.keepMs, hasDetails), possible);
+  store.stream = new JobStream(new Outbox(job.delivery, store.keepMs, true), choice);
   job.delivery.beforeOutcome = () => store.sendPieces();
 }
 
@@ -41,8 +27,7 @@ export async function resumeStream(execution: Execution): Promise<void> {
 
 /** Returns the job's own pieces. An imported job has none, and its page has an error instead. */
 async function readOwn({ job, store }: Execution): Promise<Wire<'PieceView'>[]> {
-  const position: Wire<'StreamPosition'> = { taskId: job.taskId!, own: true };
-  if (store.stream?.outbox.hasDetails) position.include = ['reasoning', 'tools', 'ends'];
+  const position: Wire<'StreamPosition'> = { taskId: job.taskId!, own: true, include: ['reasoning', 'tools', 'ends'] };
   const read: Wire<'PieceView'>[][] = [];
   for (;;) {
     const { pages } = await store.retry(() => job.space.read('POST /streams/read', { body: { streams: [position] } }));
