@@ -37,7 +37,7 @@ from runstate_cluster.runtime.metrics import Metrics
 from runstate_cluster.storage.crash_recovery import SnapshotResources, recover
 from runstate_cluster.wal.archive import Archive
 from runstate_statemachine.machine import ApplyResult, Machine, Outcome
-from runstate_statemachine.schema.log_entry import LOWEST_SERVED_LEVEL
+from runstate_statemachine.membership.raising import below_served_level
 
 __all__ = [
     "DiskExhausted",
@@ -270,8 +270,8 @@ class Replica:
         assert self._raft is not None
         if self._raft.peer_set.is_leaving:
             raise Unavailable(f"{self.node_id} was removed from the cluster; use another node")
-        if self._is_migrating:
-            raise Unavailable(f"the cluster is not yet at feature level {LOWEST_SERVED_LEVEL}")
+        if self.machine.cluster_id and not self.machine.is_served:
+            raise Unavailable(below_served_level(self.machine.feature_level))
         return self._raft, self._clocks.monotonic() + seconds
 
     def keep_alive(self) -> None:
@@ -309,13 +309,9 @@ class Replica:
         return self._stopping or (self._raft is not None and self._raft.peer_set.is_leaving)
 
     @property
-    def _is_migrating(self) -> bool:
-        return self.machine.feature_level < LOWEST_SERVED_LEVEL
-
-    @property
     def ready(self) -> bool:
         """Whether this node can serve: it has a leader, has caught up since joining and is not draining."""
-        return self._raft is not None and not self.draining and not self._is_migrating and self._raft.is_ready()
+        return self._raft is not None and not self.draining and self.machine.is_served and self._raft.is_ready()
 
     def set_peer_addresses(self, addresses: Mapping[str, str]) -> None:
         """Replace the `peers` option: "host:port" addresses by node ID. Call only after `start`.

@@ -26,7 +26,6 @@ from runstate_cluster.transport.peers import PeerTransport
 from runstate_cluster.transport.rollback_detection import BootHistory
 from runstate_cluster.wal.log import FORMAT, TAIL_CACHE_BYTES, Wal
 from runstate_cluster.wal.syncer import WalSyncer
-from runstate_statemachine.schema.log_entry import FEATURE_LEVEL
 
 
 @dataclass
@@ -98,7 +97,7 @@ async def open_resources(config: NodeConfig, end: Fatal = fatal) -> NodeResource
         config.id,
         directory.incarnation,
         FORMAT,
-        FEATURE_LEVEL,
+        config.reported_feature_level,
         config.advertise,
         os.getpid() if config.local else None,
         boot_id,

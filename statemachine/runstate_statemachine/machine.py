@@ -43,7 +43,14 @@ from runstate_statemachine.membership.feature_level import require_fields, requi
 from runstate_statemachine.primitives.queues.operations import stored_payloads
 from runstate_statemachine.runs import owners, purging
 from runstate_statemachine.schema.errors import INTERNAL, UNAVAILABLE, VALIDATION_FAILED, ApiError
-from runstate_statemachine.schema.log_entry import FIRST_ATTEMPT, SYSTEM, Command, Entry, decode_operation
+from runstate_statemachine.schema.log_entry import (
+    FIRST_ATTEMPT,
+    LOWEST_SERVED_LEVEL,
+    SYSTEM,
+    Command,
+    Entry,
+    decode_operation,
+)
 from runstate_statemachine.schema.types import Response
 from runstate_statemachine.store import snapshot
 from runstate_statemachine.store.snapshot import FrozenState, SnapshotValues
@@ -136,6 +143,11 @@ class Machine:
     @property
     def feature_level(self) -> int:
         return level_of(self.store)
+
+    @property
+    def is_served(self) -> bool:
+        """Whether the feature level is high enough for requests. The leader raises older data first."""
+        return self.feature_level >= LOWEST_SERVED_LEVEL
 
     def members(self) -> Mapping[str, int]:
         """Return the voters: node ID to the incarnation of its WAL."""

@@ -25,7 +25,7 @@ class MemberStatus(Protocol):
         clock_offset_ms: How far its wall clock is ahead of the cluster's time.
         counts: Whether it is a voter with its current disk, rather than a learner.
         certificate_ends_at: When its peer certificate expires, in Unix seconds.
-        feature_level: The highest feature level that its build supports.
+        feature_level: The highest feature level that its build supports and its options allow.
         release: The version of its build.
         peer_address: The "host:port" at which this node reaches it.
         memory: The latest reading of its memory.

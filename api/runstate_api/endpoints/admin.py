@@ -57,7 +57,8 @@ class MemberView(msgspec.Struct, frozen=True, rename="camel"):
         connected: Whether it is connected to the responding node.
         counts: Whether it is a voter with its current disk, rather than a learner. Null if it is not connected.
         certificateExpiresAt: When its peer certificate expires.
-        featureLevel: The highest feature level that its release supports. Null if it is not connected.
+        featureLevel: The highest feature level that its release supports and its `max_feature_level` allows. Null if it
+            is not connected.
         release: Its version. Null if it is not connected.
         membership: Its place in the replicated member list. A `leaving` member is being removed.
         peerAddress: The `host:port` at which the responding node reaches it.

@@ -14,8 +14,8 @@ from runstate_api.http.node_endpoint import NodeEndpoint
 from runstate_api.http.request import Call
 from runstate_api.http.response import JSON, Page, with_request_id
 from runstate_statemachine.machine import error_outcome
+from runstate_statemachine.membership.raising import below_served_level
 from runstate_statemachine.schema.errors import UNAVAILABLE, ApiError
-from runstate_statemachine.schema.log_entry import LOWEST_SERVED_LEVEL
 
 
 class Alive(msgspec.Struct, frozen=True, rename="camel"):
@@ -113,9 +113,6 @@ class ProbeEndpoints:
             return ""
         if not replica.machine.cluster_id:
             return "the node is waiting for `runstate bootstrap`, or is still replaying its log"
-        if status.leader_id is not None and replica.machine.feature_level < LOWEST_SERVED_LEVEL:
-            return (
-                f"the cluster is below feature level {LOWEST_SERVED_LEVEL}; it is raised once no older release is "
-                "running"
-            )
+        if status.leader_id is not None and not replica.machine.is_served:
+            return below_served_level(replica.machine.feature_level)
         return "there is no leader" if status.leader_id is None else "the node is catching up with the leader"

@@ -20,6 +20,7 @@ from runstate_cluster.runtime.log_throttle import InternalErrorLog
 from runstate_cluster.runtime.metrics import Metrics
 from runstate_cluster.transport.address_policy import peer_address
 from runstate_statemachine.machine import ApplyResult, Machine, Outcome
+from runstate_statemachine.membership.raising import operations_towards
 from runstate_statemachine.schema.log_entry import FEATURE_LEVEL, decode_entry, encode_entry, genesis_entry
 
 NODE = "n1"
@@ -203,6 +204,12 @@ class MemoryReplica:
         """Apply operations that the leader itself proposes, and return the entry's index."""
         MemoryReplica.append(self, operations)
         return self.machine.index
+
+    def raise_level(self) -> None:
+        """Raise the feature level to this build's, as a leader does."""
+        while self.machine.feature_level < FEATURE_LEVEL:
+            outcomes = self.append(operations_towards(self.machine.store, FEATURE_LEVEL))
+            assert not any(outcome.code for outcome in outcomes), outcomes
 
     def _commit(self) -> None:
         proposals = sorted(self._waiting, key=lambda proposal: not proposal[1])

@@ -71,9 +71,8 @@ async def bootstrap(
     """
     deadline = asyncio.get_running_loop().time() + timeout_seconds
     statuses = await _query_all(peers, context, deadline)
-    began = asyncio.get_running_loop().time()
-    deadline = max(deadline, began + _REQUEST_SECONDS) + quiet_seconds
-    while name := _still_listening(statuses, quiet_seconds, asyncio.get_running_loop().time() - began):
+    deadline = max(deadline, asyncio.get_running_loop().time() + _REQUEST_SECONDS) + quiet_seconds
+    while name := _still_listening(statuses, quiet_seconds):
         if asyncio.get_running_loop().time() >= deadline:
             raise BootstrapError(f"failed to rule out a running cluster: {describe_noise(name)}")
         await asyncio.sleep(_RETRY_SECONDS)
@@ -85,7 +84,7 @@ async def bootstrap(
     return cluster_id
 
 
-def _still_listening(statuses: Mapping[str, BootstrapStatus], quiet_seconds: float, waited_seconds: float) -> str:
+def _still_listening(statuses: Mapping[str, BootstrapStatus], quiet_seconds: float) -> str:
     """Return a node whose quiet period a new cluster must wait for, or "". Raises BootstrapError if one was called.
 
     All nodes are checked before any gets the genesis entry, because those that were not called could form a quorum.
@@ -96,8 +95,7 @@ def _still_listening(statuses: Mapping[str, BootstrapStatus], quiet_seconds: flo
     for name, status in statuses.items():
         if status.calls is not None and status.calls.caller is not None:
             raise BootstrapError(second_cluster_message(name, status.calls.caller))
-        # A node of an older release reports no calls, but rejects the genesis entry after one.
-        if (waited_seconds if status.calls is None else status.calls.quiet_ms / 1000) < quiet_seconds:
+        if status.calls is None or status.calls.quiet_ms / 1000 < quiet_seconds:
             awaited = name
     return awaited
 

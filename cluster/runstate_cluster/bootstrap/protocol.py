@@ -25,7 +25,7 @@ _GENESIS = "genesis"
 class BootstrapStatus(msgspec.Struct, frozen=True, array_like=True):
     """A node's identity. `cluster_id`, `genesis` (the encoded entry 1) and `members` are None until it has a WAL.
 
-    `calls` is None once it has one. Older releases send no `members` or `calls`.
+    `calls` is None once it has one.
     """
 
     protocol: int

@@ -32,6 +32,7 @@ from runstate_cluster.config.options import (
     show,
 )
 from runstate_statemachine.core.cluster_record import MEMBERS_MAX
+from runstate_statemachine.schema.log_entry import FEATURE_LEVEL, LOWEST_SERVED_LEVEL
 
 _NODE_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,62}")
 _ADDRESS = "must be host:port with a port from 1 to 65535 (an IPv6 host in brackets)"
@@ -72,6 +73,7 @@ def find_violations(config: NodeConfig) -> list[tuple[str, str]]:
         *_disk(config),
         *_memory(config),
         *_backups(config),
+        *_level(config),
         *_files(config),
     ]
 
@@ -202,6 +204,11 @@ def _backups(config: NodeConfig) -> Violations:
             yield "backup_filter", "applies only to scheduled backups, so it needs backup_directory"
         if not _is_command(config.backup_filter):
             yield "backup_filter", "must be a command with its arguments, in which every quote is closed"
+
+
+def _level(config: NodeConfig) -> Violations:
+    if config.max_feature_level and config.max_feature_level < LOWEST_SERVED_LEVEL:
+        yield "max_feature_level", f"must be 0 (no limit) or at least {LOWEST_SERVED_LEVEL}, the lowest level served"
 
 
 def _is_command(text: str) -> bool:
@@ -386,6 +393,14 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
     ] = None
     backup_minutes: Annotated[int, _option("interval between scheduled backups, in minutes", "60")] = 60
     backups_kept: Annotated[int, _option("number of scheduled backups to keep; older ones are deleted", "48")] = 48
+    max_feature_level: Annotated[
+        int,
+        _option(
+            "highest feature level to which this node lets the cluster rise, so that an upgrade can still be rolled "
+            "back; it never lowers the level; 0 means no limit",
+            str(LOWEST_SERVED_LEVEL),
+        ),
+    ] = 0
     local: Annotated[
         bool, _option("all members run on this machine and report their process IDs to each other", "true")
     ] = False
@@ -402,6 +417,11 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
         Path | None,
         _option("for tests: directory that receives a copy of every committed log entry", "/var/lib/runstate-archive"),
     ] = None
+
+    @property
+    def reported_feature_level(self) -> int:
+        """The highest feature level that this node's build supports and its options allow."""
+        return min(self.max_feature_level or FEATURE_LEVEL, FEATURE_LEVEL)
 
 
 def _declared_options() -> dict[str, Option]:

@@ -330,7 +330,9 @@ class RaftLoop:
             self._max_timeout_s,
             deps.transport.is_address_verified,
         )
-        self.level_raiser = LevelRaiser(deps.machine, self.proposal_queue, deps.transport)
+        self.level_raiser = LevelRaiser(
+            deps.machine, self.proposal_queue, self.quorum, deps.transport, deps.config.reported_feature_level
+        )
         self.peer_set = PeerSet(
             self.state,
             deps.machine,
@@ -443,7 +445,8 @@ class RaftLoop:
             if self.is_active_leader():
                 self.level_raiser.step()
                 self.member_changes.step(now)
-                self.memory_ceiling.step(now)
+                if self._machine.is_served:
+                    self.memory_ceiling.step(now)
             self.snapshots.hash_check.propose_if_due(now)
             self.replication.send(now, broadcast=self.leader_reads.start_round())
             self.transfer.step()
@@ -523,6 +526,7 @@ class RaftLoop:
         self.leadership.end()
         self.member_changes.reset()
         self.memory_ceiling.reset()
+        self.level_raiser.reset()
         self.snapshots.on_step_down()
 
     def _stamp(self) -> tuple[int, int, tuple[int, bytes] | None]:

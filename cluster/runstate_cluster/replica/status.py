@@ -16,7 +16,6 @@ from runstate_cluster.replica.members.member_progress import MemberReport
 from runstate_cluster.runtime.interfaces import MemoryReading, TransportPort
 from runstate_cluster.runtime.version import release
 from runstate_statemachine.machine import Machine
-from runstate_statemachine.schema.log_entry import FEATURE_LEVEL
 
 RoleName = Literal["leader", "follower", "candidate"]
 
@@ -34,7 +33,7 @@ class MemberStatus:
         clock_offset_ms: How far the member's clock is ahead of the cluster's time.
         counts: Whether the member is a voter with its current data directory.
         certificate_ends_at: When its certificate expires, in Unix seconds. None without TLS.
-        feature_level: The highest feature level that its build supports.
+        feature_level: The highest feature level that its build supports and its options allow.
         release: The version of its build.
         peer_address: The "host:port" at which this node reaches it.
         memory: The latest reading of its memory.
@@ -111,7 +110,7 @@ def collect_status(
                 config.advertise if node_id == me else None if info is None else info.http_url,
                 None if incarnation is None else raft.quorum.is_voter(node_id, incarnation),
                 certificates.get(node_id),
-                FEATURE_LEVEL if node_id == me else None if info is None else info.feature_level,
+                config.reported_feature_level if node_id == me else None if info is None else info.feature_level,
                 release() if node_id == me else None if info is None else info.release,
                 transport.address_of(node_id),
                 memory=None if incarnation is None else memory.get(node_id),

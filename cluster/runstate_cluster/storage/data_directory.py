@@ -32,7 +32,7 @@ from runstate_cluster.runtime.filesystem import (
 )
 from runstate_cluster.wal.log import FORMAT, TAIL_CACHE_BYTES, Wal, WalError, WalIdentity
 from runstate_cluster.wal.records import REPLACE_NODE_ADVICE
-from runstate_cluster.wal.segments import has_legacy_wal, segment_sizes
+from runstate_cluster.wal.segments import segment_sizes
 from runstate_cluster.wal.store import WalStore
 from runstate_statemachine.membership.genesis import Genesis
 from runstate_statemachine.schema.log_entry import FEATURE_LEVEL, FormatError, decode_entry, decode_operation
@@ -201,7 +201,7 @@ class DataDirectory:
         self._identity = identity
 
     def _has_wal_files(self) -> bool:
-        return bool(segment_sizes(self.wal_path)) or has_legacy_wal(self.wal_path)
+        return bool(segment_sizes(self.wal_path))
 
     def _read_wal_identity(self) -> WalIdentity | None:
         if not self._has_wal_files():

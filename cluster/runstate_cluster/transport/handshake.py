@@ -25,7 +25,7 @@ class PeerInfo(msgspec.Struct, frozen=True, array_like=True):
     Attributes:
         incarnation: The incarnation of the node's data directory. The replicated membership decides whether it votes.
         format: The node's WAL format, which need not match its peers'.
-        feature_level: The highest feature level that its build supports.
+        feature_level: The highest feature level that its build supports and its options allow.
         http_url: The URL at which clients reach it.
         pid: Its process ID, sent only if all members run on one machine.
         life: Its boot count (see `rollback_detection`).

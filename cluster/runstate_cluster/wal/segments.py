@@ -19,7 +19,6 @@ SEGMENT_BYTES = 4 << 20
 _FILL_CHUNK_BYTES = 1 << 20
 _SEGMENT = re.compile(r"log-([1-9][0-9]*)-([1-9][0-9]*)")
 SPARE = "spare"
-LMDB_FILE = "data.mdb"  # the file of a format 1 WAL
 
 
 class DirectoryInUseError(Exception):
@@ -35,11 +34,6 @@ def segment_sizes(path: str) -> dict[int, int]:
     """Map each segment's number to the size in its file name, oldest first."""
     names = os.listdir(path) if os.path.isdir(path) else []
     return dict(sorted((int(match[1]), int(match[2])) for name in names if (match := _SEGMENT.fullmatch(name))))
-
-
-def has_legacy_wal(path: str) -> bool:
-    """Return whether the directory contains a format 1 WAL."""
-    return os.path.exists(os.path.join(path, LMDB_FILE))
 
 
 class Segments:

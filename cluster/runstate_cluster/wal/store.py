@@ -35,7 +35,7 @@ from runstate_cluster.wal.records import (
     encode_record,
 )
 from runstate_cluster.wal.sectors import SECTOR_BYTES, CorruptionError
-from runstate_cluster.wal.segments import SEGMENT_BYTES, DirectoryInUseError, Segments, has_legacy_wal, segment_sizes
+from runstate_cluster.wal.segments import SEGMENT_BYTES, DirectoryInUseError, Segments, segment_sizes
 
 BEFORE_COMMIT = failpoints.declare("journal.before_commit", "a transaction is about to be written and synced")
 AFTER_COMMIT = failpoints.declare("journal.after_commit", "a transaction is durable but not yet acknowledged")
@@ -71,10 +71,6 @@ class WalStore:
         """
         self.path = path
         self._points = points or failpoints.Failpoints()
-        if has_legacy_wal(path):
-            raise WalError(
-                f"the WAL in {path} has format 1, but this release reads {FORMAT}: start the release that wrote it."
-            )
         if not segment_sizes(path) and not create:
             raise WalError(f"there is no WAL in {path}.")
         self.identity: WalIdentity | None = None

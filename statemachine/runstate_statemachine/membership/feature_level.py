@@ -1,8 +1,9 @@
 """The feature level: a replicated version number that controls which behaviour all nodes use.
 
 During a rolling upgrade, two releases apply the same log and must reach the same state. A new build therefore behaves
-like its predecessor until the operator raises the level, which requires every member to support it. The level never
-decreases, and older builds refuse to continue once it is raised.
+like its predecessor until the leader raises the level, which requires every member to support it. The level never
+decreases, and older builds refuse to continue once it is raised. The rules below `LOWEST_SERVED_LEVEL` only replay the
+logs of older releases.
 
 A new operation declares its level with `since`, and a new request field with `later_fields`. Other changes check
 `View.feature_level`.
@@ -14,18 +15,17 @@ import msgspec
 from msgspec import Meta
 
 from runstate_statemachine.core import cleanup_hooks
-from runstate_statemachine.core.cluster_record import CLUSTER, level_of, member_ids
+from runstate_statemachine.core.cluster_record import CLUSTER, level_of
 from runstate_statemachine.core.context import Context
 from runstate_statemachine.core.declarations import OPERATIONS, Access, Operation, operation
 from runstate_statemachine.schema import log_entry
 from runstate_statemachine.schema.errors import CONFLICT, NOT_FOUND, VALIDATION_FAILED, ApiError
 from runstate_statemachine.schema.types import COUNT_MAX, Request, Response
 from runstate_statemachine.store.tables import Store
-from runstate_statemachine.tenancy.spaces import SPACES
 
 _split = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 _split_nested = msgspec.json.Decoder(dict[str, msgspec.Raw] | list[msgspec.Raw] | str | None).decode
-_LATER = "requires a higher feature level; upgrade all nodes, then raise it with `runstate cluster feature-level`"
+_LATER = "requires a higher feature level; upgrade all nodes, and remove their `max_feature_level`"
 
 
 def require_operation(name: str, store: Store, request: Request | None = None) -> Operation:
@@ -106,10 +106,10 @@ class Raised(Response, frozen=True):
     server_fields=("spoken",),
 )
 def raise_feature_level(context: Context, request: RaiseLevel) -> Raised:
-    """Raise the feature level after a rolling upgrade.
+    """Raise the feature level, or learn what holds it back. The leader does this itself once all members allow it.
 
-    This cannot be undone: older releases can no longer run any node. Fails with CONFLICT if a member is disconnected or
-    its release does not support the level. Requesting the current level has no effect.
+    This cannot be undone: older releases can no longer run any node. Fails with CONFLICT if a member is disconnected,
+    or if its release or its `max_feature_level` does not allow the level. Requesting the current level has no effect.
     """
     rows = context.rows(CLUSTER)
     old, level = rows["cluster"], request.feature_level
@@ -122,28 +122,11 @@ def raise_feature_level(context: Context, request: RaiseLevel) -> Raised:
             raise ApiError(CONFLICT, f"failed to check the release of {names}: not connected; start all nodes first")
         if older := [f"{name} up to {request.spoken[name]}" for name in members if request.spoken[name] < level]:
             raise ApiError(
-                CONFLICT, f"not all nodes support feature level {level}: {', '.join(older)}; upgrade them first"
+                CONFLICT,
+                f"not all nodes support feature level {level}: {', '.join(older)}; upgrade them, and remove their "
+                "`max_feature_level`",
             )
         require_supported(level, "raised to")  # this node may have been downgraded after the entry was proposed
         rows.put(msgspec.structs.replace(old, feature_level=level))
         cleanup_hooks.enter_level(context, old.feature_level)
     return Raised(level)
-
-
-def migration_operations(store: Store) -> list[bytes]:
-    """Return the operations of the one entry that raises an older cluster to the lowest served level.
-
-    Levels 2 and 4 begin to purge ended runs when a space or the memory is nearly full. Opening stored data must not
-    delete any, so below level 4 the entry also turns that off.
-    """
-    level = log_entry.LOWEST_SERVED_LEVEL
-    requests: list[tuple[str, object]] = [
-        ("cluster.raise-feature-level", RaiseLevel(level, dict.fromkeys(member_ids(store), level)))
-    ]
-    if level_of(store) < 4:
-        space_ids = sorted(space.id for space in store.rows(SPACES).all() if not space.deleted)
-        requests += [("spaces.change", {"spaceId": one, "settings": {"autoPurge": False}}) for one in space_ids]
-    return [
-        log_entry.encode_operation(name, "", log_entry.OPERATOR, 0, None, msgspec.json.encode(request))
-        for name, request in requests
-    ]

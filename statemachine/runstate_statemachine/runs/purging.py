@@ -173,7 +173,7 @@ def can_shrink(view: View, space_id: str) -> bool:
 
 def _needs_room(view: View, space: Space, records_max: int | UnsetType = UNSET) -> bool:
     too_large = records_max is not UNSET and spaces.usage_of(view, space.id)[0] > records_max
-    return (too_large or spaces.is_almost_full(view, space)) and spaces.allows_automatic_purge(view, space)
+    return (too_large or spaces.is_almost_full(view.store, space)) and spaces.allows_automatic_purge(view, space)
 
 
 def _on_settings_changed(context: Context, space: Space) -> None:

@@ -14,7 +14,7 @@ from runstate_cluster.wal import sectors as wal_sectors
 from runstate_cluster.wal.log import LogEntry, Wal, WalError, WalIdentity
 from runstate_cluster.wal.records import Record, SegmentHeader, WalState, encode_record
 from runstate_cluster.wal.sectors import SECTOR_BYTES
-from runstate_cluster.wal.segments import LMDB_FILE, segment_sizes
+from runstate_cluster.wal.segments import segment_sizes
 from runstate_cluster.wal.store import WalStore
 
 IDENTITY = WalIdentity("cluster-a", "n1", 4711)
@@ -411,10 +411,6 @@ def test_another_format_is_refused(tmp_path: Path) -> None:
     store.commit(WalState(), [], identity=WalIdentity("cluster-a", "n1", 1, format=3))
     store.close()
     assert "has format 3, but this release reads 2: start the release that wrote it" in _refusal(path)
-    old = tmp_path / "old"
-    old.mkdir()
-    (old / LMDB_FILE).write_bytes(b"x")
-    assert "has format 1, but this release reads 2: start the release that wrote it" in _refusal(str(old))
 
 
 def test_corruption_error_gives_the_remedy(path: str) -> None:

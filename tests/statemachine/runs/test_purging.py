@@ -8,7 +8,6 @@ from typing import Any
 import pytest
 
 from runstate_statemachine.core.events import TRIM
-from runstate_statemachine.membership.feature_level import migration_operations
 from runstate_statemachine.primitives.budgets.reservations import RETRY_RETENTION_MS
 from runstate_statemachine.primitives.holds import state as holds
 from runstate_statemachine.runs.purging import PURGES, RESCAN_MS, RETENTION_MS, STEP_RECORDS
@@ -392,26 +391,13 @@ def test_a_space_that_filled_at_level_1_recovers_once_the_level_is_raised() -> N
     run = ended_run(driver, "old")
     configure(driver, maxRecords=2)
     wait(driver, 3_600_000)
-    assert "`runstate cluster feature-level 3`" in driver.do("runs.join", name="new").body["error"]["message"]
+    assert driver.do("runs.join", name="new").code == "RESOURCE_EXHAUSTED"
     assert driver.do("purges.create", scope_id=run).code == "NOT_FOUND"
     assert driver.do("spaces.change", space_id=driver.space, settings={"autoPurge": False}).code == "VALIDATION_FAILED"
     driver.raise_feature_level(2)
     assert driver.do("runs.join", name="new").code == "RESOURCE_EXHAUSTED"
     driver.settle_due()
     ok(driver.do("runs.join", name="new"))
-
-
-@pytest.mark.parametrize("is_migration", [True, False], ids=["migration", "plain raise"])
-def test_only_a_plain_raise_purges_a_space_that_filled_at_level_1(is_migration: bool) -> None:
-    driver = Driver(feature_level=1)
-    run = ended_run(driver, "old")
-    configure(driver, maxRecords=2)
-    operations = migration_operations(driver.first.store)
-    for result in driver.apply(operations if is_migration else operations[:1]):
-        ok(result)
-    driver.do("runs.join", name="new")
-    wait(driver, 3_600_000)
-    assert exists(driver, run) == is_migration
 
 
 def test_purge_of_results_continues_past_more_recent_results_than_one_step_examines(monkeypatch) -> None:

@@ -80,11 +80,7 @@ class PeerSet:
         if members.index >= self._joined_index:
             self._connect_to(members.addresses)
             self._check_removal(members, now)
-        # The members never change at level 1, and older releases do not know the request. A node that has not applied
-        # the list by which it joined does not know the level yet.
-        is_joining = self._state.applied_index < self._joined_index
-        may_change = self._machine.feature_level >= 2 or self._received.index > 0 or is_joining
-        if may_change and now >= self._exchange_at:
+        if now >= self._exchange_at:
             self._exchange_at = now + EXCHANGE_S
             for node_id in self._state.peer_ids:
                 if not (self._state.is_connected(node_id) and self._transport.is_address_verified(node_id)):

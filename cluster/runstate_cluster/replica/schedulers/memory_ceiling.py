@@ -69,7 +69,7 @@ class MemoryCeilingProposer:
 
     def step(self, now: float) -> None:
         """Propose a change if one is needed. Call only on a leader that has applied its no-op entry."""
-        if now < self._next_at or self._queue.paused or self._machine.feature_level < 4:
+        if now < self._next_at or self._queue.paused:
             return
         self._next_at = now + INTERVAL_S
         readings = self._steady_readings(now)
