@@ -5,45 +5,28 @@
  */
 
 import { readFileSync } from 'node:fs';
+import { parseEnv } from 'node:util';
 import { ConfigError } from './errors.js';
 
 export const ENV_FILE = '.runstate/env';
 
-const ASSIGNMENT =
-  /^\s*(?:export\s+)?(RUNSTATE_(?:API_KEY|SPACE_ID|ENDPOINTS|BASE_URL|CA_FILE|DISCOVER_NODES))\s*=\s*(.*)/;
-const WORD_PART = /'([^']*)'|"((?:[^"\\]|\\.)*)"|([^\s'"#]+)/gy;
+const CLIENT_VARIABLE = /^RUNSTATE_(API_KEY|SPACE_ID|ENDPOINTS|BASE_URL|CA_FILE|DISCOVER_NODES)$/;
 
 /** Returns the client's variables, or `undefined` if there is no file. Throws `ConfigError` if it is unreadable. */
 export function readEnvFile(): Record<string, string | undefined> | undefined {
-  let data: Buffer;
+  let text: string;
   try {
-    data = readFileSync(ENV_FILE);
+    text = new TextDecoder('utf-8', { fatal: true }).decode(readFileSync(ENV_FILE));
   } catch (error) {
     const { code, message } = error as NodeJS.ErrnoException;
     if (code === 'ENOENT' || code === 'ENOTDIR') return undefined;
+    if (code === 'ERR_ENCODING_INVALID_ENCODED_DATA') {
+      throw new ConfigError(`failed to read ${ENV_FILE}: it is not UTF-8 text. Save it as UTF-8.`);
+    }
     throw new ConfigError(
       `failed to read ${ENV_FILE}: ${message}. Fix the file, or export the variables that \`runstate up\` prints.`,
     );
   }
-  if (data[0] === 0xfe && data[1] === 0xff && data.length % 2 === 0) data.swap16();
-  const text = data.toString(data[0] === 0xff && data[1] === 0xfe ? 'utf16le' : 'utf8'); // PowerShell writes UTF-16
-  if (text.includes('\0')) {
-    throw new ConfigError(
-      `failed to read ${ENV_FILE}: it is UTF-32, or UTF-16 without a byte order mark. Save it as UTF-8.`,
-    );
-  }
-  const assignments = text.split(/\r?\n/).map((line) => ASSIGNMENT.exec(line));
-  return Object.fromEntries(
-    assignments.flatMap((match) => (match ? [[match[1]!, unquote(match[2]!) || undefined]] : [])),
-  );
-}
-
-/** Removes a value's shell quotes and a comment after it. */
-function unquote(value: string): string {
-  if (!/^['"]/.test(value)) return value.split(/(?:^|\s)#/)[0]!.trim();
-  const parts = [...value.matchAll(WORD_PART)];
-  return parts
-    .map(([, single, double, bare]) => single ?? double?.replace(/\\(["\\])/g, '$1') ?? bare)
-    .join('')
-    .trim();
+  const variables = Object.entries(parseEnv(text));
+  return Object.fromEntries(variables.filter(([name, value]) => CLIENT_VARIABLE.test(name) && value !== ''));
 }
