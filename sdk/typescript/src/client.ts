@@ -195,7 +195,7 @@ export class Runstate implements AsyncDisposable {
   }
 
   /**
-   * Defines a durable queue with the defaults and rules that an agent needs. Needs feature level 4.
+   * Defines a durable queue with the defaults and rules that an agent needs.
    *
    * Its jobs resume after any restart. Unlike those of a queue with `durable: true`, they keep every outcome that they
    * have acted on, fail an attempt whose last model call has failed, and stop a model whose stream they close. Its
@@ -254,8 +254,7 @@ export class Runstate implements AsyncDisposable {
    * Asks a person a question from a durable job. Returns the answer, or `null` after the timeout.
    *
    * The job pauses and frees its worker, as in `receive`. The question takes one answer, from `Question.answer`, the
-   * console or `runstate answer`. A replay that asks something else never gets that answer, and diverges instead. Needs
-   * feature level 7.
+   * console or `runstate answer`. A replay that asks something else never gets that answer, and diverges instead.
    *
    * @param question JSON of at most 32 KiB, except `null`. The console shows an object's `text` first.
    * @throws ConfigError The caller is not in the handler of an `agent` or of a queue with `durable: true`.
@@ -270,7 +269,7 @@ export class Runstate implements AsyncDisposable {
   }
 
   /**
-   * Returns a question of the run or its child runs, even if it is no longer open. Needs feature level 7.
+   * Returns a question of the run or its child runs, even if it is no longer open.
    *
    * @param id The `id` of a question, or the `questionId` of an event.
    * @throws NotFoundError The ID is wrong or belongs to another run, or the question's job has been deleted.
@@ -287,7 +286,7 @@ export class Runstate implements AsyncDisposable {
   /**
    * Returns the open questions of all queues in the run and its child runs, oldest job first.
    *
-   * Needs feature level 7 and the permission `read`.
+   * Needs the permission `read`.
    */
   async questions<Data = unknown>(options: QuestionsOptions = {}): Promise<Question<Data>[]> {
     return questionsInRun(this.#current, options) as Promise<Question<Data>[]>;
@@ -313,7 +312,7 @@ export class Runstate implements AsyncDisposable {
   /**
    * Returns the topic and data of the earliest message on any of 1 to 64 topics, or `null` after the timeout.
    *
-   * It is one wait, and pauses like `receive`. Other messages stay pending. Requires feature level 5.
+   * It is one wait, and pauses like `receive`. Other messages stay pending.
    *
    * @throws ConfigError The caller is not in the handler of an `agent` or of a queue with `durable: true`.
    *
@@ -493,7 +492,7 @@ export class Runstate implements AsyncDisposable {
    *
    * The total includes descendants that have been deleted, and no reservations. It can be read until the run itself is
    * deleted, by default 7 days after its end. Its key then gives a new run, which has spent nothing. To read an ended
-   * run from another process, open it by its key or ID. Needs feature level 2.
+   * run from another process, open it by its key or ID.
    *
    * @param budget The budget's name. If a meter or a `budget` verb of this process declares it, and no call has created
    * it yet, the total is zero.
@@ -555,7 +554,7 @@ export class Runstate implements AsyncDisposable {
   /**
    * Adds an event to the current run, and returns its cursor. In a handler, it also becomes the job's latest event.
    *
-   * Each event is one write, so use it for progress and not for every token. Needs feature level 3.
+   * Each event is one write, so use it for progress and not for every token.
    *
    * @param type A name without a dot, such as `'progress'`.
    * @param data A JSON object of at most 4,096 bytes.

@@ -104,12 +104,12 @@ export interface RunstateOptions {
   payloadStore?: string | PayloadStore | undefined;
   /**
    * The name of this version of the program, such as its commit. A durable job that it cannot replay then waits for the
-   * build that began it, instead of failing. Defaults to `RUNSTATE_BUILD`. Needs feature level 8.
+   * build that began it, instead of failing. Defaults to `RUNSTATE_BUILD`.
    */
   build?: string | undefined;
   /**
    * Whether workers take only the jobs that another build has declined. Defaults to `RUNSTATE_LEFTOVERS`, then `false`.
-   * Needs `build` and feature level 8.
+   * Needs `build`.
    */
   leftovers?: boolean | undefined;
   /** By default, messages go to stderr. */

@@ -215,7 +215,7 @@ export class UnavailableError extends RunstateError {
   declare name: 'UnavailableError';
 }
 
-/** The server does not support this request. It may be older than the client. */
+/** The server does not support this request. */
 export class UnsupportedError extends RunstateError {
   protected static override readonly defaults = { name: 'UnsupportedError', code: 'METHOD_NOT_ALLOWED' };
   declare name: 'UnsupportedError';

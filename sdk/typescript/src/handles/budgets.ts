@@ -10,9 +10,8 @@
 
 import { type Abortable, checkCount, checkName, checkOptions, type Moment, show, timestamp } from '../arguments.js';
 import { ConfigError, NotFoundError } from '../errors.js';
-import { type Amount, minorToDecimal, parseAmount } from '../money.js';
-import { amountField, type Budget, type Exact, isSplit, reserve, withExact } from '../operations/billing/budgets.js';
-import { warnIfMetered } from '../operations/billing/double-charges.js';
+import { type Amount, formatAmount, minorToDecimal, parseAmount } from '../money.js';
+import { type Budget, isSplit, reserve } from '../operations/billing/budgets.js';
 import {
   BUDGET_OPTIONS,
   type BudgetChanges,
@@ -49,15 +48,15 @@ export type BudgetStatus = Wire<'BudgetView'> & Required<Pick<Wire<'BudgetView'>
 /** The balance of one key of a split budget. `name` is the tag's value, or the run's key or name. */
 export type BudgetKey = ResponseOf<'POST /budgets/{budgetId}/key-limit'>;
 export type ReservationState = Wire<'Reserved'>['state'];
-export type Settled = Exact<Wire<'Settled'>>;
-export type Voided = Exact<Wire<'Voided'>>;
+export type Settled = Required<Wire<'Settled'>>;
+export type Voided = Required<Wire<'Voided'>>;
 
 export interface BudgetKeysOptions {
   /** `'spent'` lists the largest spending first, and can miss a key that is charged meanwhile. Defaults to `'key'`. */
   order?: 'key' | 'spent' | undefined;
   /** The most keys to return. Defaults to all. */
   limit?: number | undefined;
-  /** Returns only the keys that are at their cap, in no particular order. Needs feature level 4. */
+  /** Returns only the keys that are at their cap, in no particular order. */
   atCap?: boolean | undefined;
 }
 
@@ -73,7 +72,7 @@ export interface SettleOptions {
   usageKey: string;
   /** Whether to charge more than is reserved, up to the budget's limit. */
   allowOverrun?: boolean | undefined;
-  /** Charges the full amount, even above the limit or after expiry, and releases the rest. Needs feature level 2. */
+  /** Charges the full amount, even above the limit or after expiry, and releases the rest. */
   final?: boolean | undefined;
 }
 
@@ -125,7 +124,6 @@ export class BudgetsAPI {
     if (order !== 'key' && order !== 'spent')
       throw new ConfigError(`order: must be 'key' or 'spent', not ${show(order)}`);
     const wanted = limit === undefined ? Infinity : checkCount(limit, 'limit');
-    if (atCap) await this.#space.requireLevel(4, 'keys({ atCap: true })');
     const params = { budgetId: checkSplit(await this.#find(name)).id };
     const rows = new Map<string, BudgetKey>(); // a key whose spending changes can appear on two pages
     for (let cursor: string | undefined; ;) {
@@ -140,7 +138,7 @@ export class BudgetsAPI {
   /**
    * Returns every row of a budget's spending, with the period that they cover and their total.
    *
-   * @throws ConflictError The budget has no previous period, or it ended before the cluster used feature level 4.
+   * @throws ConflictError The budget has no previous period.
    */
   async spending(name: string, options: SpendingOptions = {}): Promise<SpendingReport> {
     return readReport(this.#space, name, checkOptions(options, ['by', 'period', 'runId'], 'budgets.spending'));
@@ -203,8 +201,7 @@ export class BudgetRef {
       if (key !== undefined) checkSplit(budget, key);
       return this.#space.call('GET /budgets/{budgetId}', { params: { budgetId: budget.id }, query: { key } });
     });
-    const { scale } = view;
-    const status = { ...withExact(view, scale), reservations: reservations.map((each) => withExact(each, scale)) };
+    const status = { ...view, reservations };
     if (key === undefined && isSplit(view)) for (const field of BALANCE_FIELDS) Reflect.deleteProperty(status, field);
     return status;
   }
@@ -225,7 +222,7 @@ export class BudgetReservation {
     this.#space = space;
     this.#budget = budget;
     this.id = response.reservationId;
-    this.reserved = withExact(response, budget.scale).reserved;
+    this.reserved = response.reserved!;
     this.reservedMinor = response.reservedMinor;
     this.state = response.state;
   }
@@ -243,12 +240,10 @@ export class BudgetReservation {
     );
     const [space, budget, amount] = [this.#space, this.#budget, parseAmount(options.amount, 'amount')];
     const workKey = checkUsageKey(usageKey);
-    if (final) await space.requireLevel(2, 'settle({ final: true })');
     const fields = { reservationId: this.id, workKey, allowOverrun, final: final || undefined };
-    const body = { ...fields, ...(await amountField(space, budget, amount)) };
+    const body = { ...fields, amount: formatAmount(amount) };
     const response = await space.call('POST /budgets/{budgetId}/settle', { params: { budgetId: budget.id }, body });
-    warnIfMetered(space, budget.name);
-    const settled = withExact(response, budget.scale);
+    const settled = response as Settled;
     [this.state, this.reserved, this.reservedMinor] = [settled.state, settled.remaining, settled.remainingMinor];
     return settled;
   }
@@ -262,7 +257,7 @@ export class BudgetReservation {
     const { id: budgetId, scale } = this.#budget;
     const voided = await this.#space.call('POST /budgets/{budgetId}/void', { params: { budgetId }, body });
     [this.state, this.reserved, this.reservedMinor] = [voided.state, minorToDecimal(0n, scale), '0'];
-    return withExact(voided, scale);
+    return voided as Voided;
   }
 }
 

@@ -3,7 +3,6 @@
 import { checkOptions, checkWork } from '../arguments.js';
 import { ignoreLoss } from '../operations/background-retry.js';
 import { watchCancellation } from '../operations/consuming/cancellations.js';
-import { handlerError } from '../operations/consuming/delays.js';
 import type { LeasedMessage } from '../operations/consuming/deliveries.js';
 import { holding } from '../operations/deadlocks/waits.js';
 import { copyPayload } from '../operations/payloads.js';
@@ -112,8 +111,7 @@ export class Delivery<T = unknown> extends LeaseView {
     const unwatch = watchCancellation(this.#received);
     try {
       return await runAndComplete(this.#received, () => fn(this));
-    } catch (thrown) {
-      const error = await handlerError(this.#received.space, thrown);
+    } catch (error) {
       await this.#received.fail(error);
       throw error;
     } finally {

@@ -4,7 +4,7 @@ import { type Abortable, checkCount, checkMs, checkOptions, checkWork } from '..
 import { hasCode } from '../codes.js';
 import { acquire, type Acquisition } from '../operations/acquire.js';
 import { poolSlots } from '../operations/capacity/pools.js';
-import { type Keyed, keyOption, requireKeys } from '../operations/limit-keys.js';
+import { type Keyed, keyOption } from '../operations/limit-keys.js';
 import { describeRef, type ResourceRef, withId } from '../operations/lookup.js';
 import { remove, update } from '../operations/resource-settings.js';
 import type { Space } from '../session/space.js';
@@ -99,7 +99,6 @@ export class PoolRef {
       signal,
     };
     const key = keyOption(options);
-    if (key !== undefined) await requireKeys(this.#space, signal);
     return withId(this.#space, 'permits', this.#pool, signal, async (permitId) => {
       const slots = poolSlots(`pool ${describeRef(this.#pool)}`, permitId, this.scopeId, units, key);
       return new PoolLease(await acquire(this.#space, slots, settings));
@@ -132,7 +131,6 @@ export class PoolRef {
   /** Returns the pool's capacity, usage and current holders, or those of one key. */
   async status(options: Keyed = {}): Promise<PoolStatus> {
     const key = keyOption(checkOptions(options, ['key'], 'status'));
-    if (key !== undefined) await requireKeys(this.#space);
     return withId(this.#space, 'permits', this.#pool, undefined, (permitId) =>
       this.#space.call('GET /permits/{permitId}', { params: { permitId }, query: { key } }),
     );

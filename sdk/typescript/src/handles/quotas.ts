@@ -5,7 +5,7 @@ import { hasCode } from '../codes.js';
 import { TimeoutError } from '../errors.js';
 import { waitAndTake } from '../operations/capacity/quotas.js';
 import { currentJob } from '../operations/job-context.js';
-import { type Keyed, keyOption, requireKeys, withKey } from '../operations/limit-keys.js';
+import { type Keyed, keyOption, withKey } from '../operations/limit-keys.js';
 import { describeRef, type ResourceRef, withId } from '../operations/lookup.js';
 import { remove, update } from '../operations/resource-settings.js';
 import type { Space } from '../session/space.js';
@@ -109,7 +109,7 @@ export class AllowanceRef {
       const message = `${withKey(label, key)}: the units are not available now; retry later, or pass wait: true`;
       throw new TimeoutError(message, { code: 'WAIT_TIMEOUT' });
     }
-    return this.#use(key, signal, async (params) => {
+    return this.#use(signal, async (params) => {
       const take = { ...params, label, scopeId: this.scopeId, units, key, timeoutMs, signal };
       const consumptionId = await waitAndTake(this.#space, take);
       // The units were taken, so the call must succeed.
@@ -130,7 +130,7 @@ export class AllowanceRef {
     try {
       return {
         kind: 'consumed',
-        consumption: await this.#use(key, signal, (params) =>
+        consumption: await this.#use(signal, (params) =>
           this.#space.call('POST /allowances/{allowanceId}/consume', { params, body, signal }),
         ),
       };
@@ -150,7 +150,7 @@ export class AllowanceRef {
     const key = keyOption(checkOptions(options, ['key'], 'cooldown'));
     const whole = checkCount(typeof seconds === 'number' ? Math.ceil(seconds) : seconds, 'seconds', 1, 3600);
     const body = { seconds: whole, reason, key };
-    return this.#use(key, undefined, (params) =>
+    return this.#use(undefined, (params) =>
       this.#space.call('POST /allowances/{allowanceId}/cooldown', { params, body }),
     );
   }
@@ -158,17 +158,12 @@ export class AllowanceRef {
   /** Returns the quota's settings and current usage, or that of one key. */
   async status(options: Keyed = {}): Promise<QuotaStatus> {
     const key = keyOption(checkOptions(options, ['key'], 'status'));
-    return this.#use(key, undefined, (params) =>
+    return this.#use(undefined, (params) =>
       this.#space.call('GET /allowances/{allowanceId}', { params, query: { key } }),
     );
   }
 
-  async #use<T>(
-    key: string | undefined,
-    signal: AbortSignal | undefined,
-    use: (params: { allowanceId: string }) => Promise<T>,
-  ): Promise<T> {
-    if (key !== undefined) await requireKeys(this.#space, signal);
+  #use<T>(signal: AbortSignal | undefined, use: (params: { allowanceId: string }) => Promise<T>): Promise<T> {
     return withId(this.#space, 'allowances', this.#quota, signal, (allowanceId) => use({ allowanceId }));
   }
 }

@@ -4,7 +4,7 @@ import { checkOptions, type Moment, show, timestamp } from '../arguments.js';
 import { type Duration, durationMs } from '../durations.js';
 import { ConfigError } from '../errors.js';
 import { purgeEnded, type PurgeOptions, purgeRun } from '../operations/purges.js';
-import { childFields, type ChildIdentity, createRun } from '../operations/runs.js';
+import { childFields, type ChildIdentity } from '../operations/runs.js';
 import type { Space } from '../session/space.js';
 import type { Wire } from '../transport/routes.js';
 import { BarriersAPI } from './barriers.js';
@@ -42,7 +42,7 @@ export class ScopesAPI {
   async create(options: ScopeOptions & { parentId?: string } = {}): Promise<ScopeHandle> {
     checkOptions(options, ['name', 'deadline', 'childLimit', 'key', 'tags', 'parentId'], 'scopes.create');
     const body = { ...options, ...childFields(options), deadline: timestamp(options.deadline, 'deadline') };
-    return new ScopeHandle(this.#space, (await createRun(this.#space, body)).id);
+    return new ScopeHandle(this.#space, (await this.#space.call('POST /scopes', { body })).id);
   }
 
   /** Returns the active run with this name, creating it if there is none. `deadline` applies only to a new run. */

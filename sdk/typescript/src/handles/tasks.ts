@@ -118,9 +118,8 @@ export class TaskTicket<R = unknown> {
     return this.#space.call('POST /tasks/{taskId}/cancel', { params: { taskId: this.id }, body: { reason } });
   }
 
-  /** Ends the task's delay. If it is running, the delay that follows this attempt is skipped. Needs feature level 3. */
-  async wake(): Promise<TaskStatus> {
-    await this.#space.requireLevel(3, 'waking a task');
+  /** Ends the task's delay. If it is running, the delay that follows this attempt is skipped. */
+  wake(): Promise<TaskStatus> {
     return this.#space.call('POST /tasks/{taskId}/wake', { params: { taskId: this.id } });
   }
 

@@ -28,8 +28,8 @@ export interface TimerOptions extends Abortable {
   /** Fire at this time. */
   at?: Moment | undefined;
   /**
-   * A name that is unique in the run. An existing timer keeps its original firing time. From feature level 3, a
-   * cancelled timer is replaced by a new one.
+   * A name that is unique in the run. An existing timer keeps its original firing time. A cancelled timer is
+   * replaced by a new one.
    */
   name?: string | undefined;
   /** Repeat at this interval. Without `afterSeconds` or `at`, the first firing is after one interval. */
@@ -40,7 +40,7 @@ export interface TimerOptions extends Abortable {
   timeZone?: string | undefined;
   /** Whether times that pass while a firing is unacknowledged are dropped (the default) or fire late. */
   missed?: 'SKIP' | 'CATCH_UP' | undefined;
-  /** Gives an existing timer of this `name` the new schedule. Needs feature level 3. */
+  /** Gives an existing timer of this `name` the new schedule. */
   update?: boolean | undefined;
 }
 
@@ -73,9 +73,8 @@ export class TimersAPI {
       'signal',
     ] as const;
     const { name, at, update, signal, ...schedule } = checkOptions(options, known, 'timers.create');
-    if (update) {
-      if (name === undefined) throw new ConfigError('timers.create: update needs the name of the timer to change');
-      await this.#space.requireLevel(3, 'updating a timer', signal);
+    if (update && name === undefined) {
+      throw new ConfigError('timers.create: update needs the name of the timer to change');
     }
     const body = { ...schedule, scopeId: this.#scopeId, at: timestamp(at, 'at') };
     const { id, fireAt } = await (name === undefined

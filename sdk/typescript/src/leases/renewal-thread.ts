@@ -137,14 +137,12 @@ export class RenewalThread {
   /** Clients with equal settings share connections, so short-lived clients leave nothing behind in the renewer. */
   client({ transport: config, maxBlockedMs }: Config): Client {
     const name = JSON.stringify([config, maxBlockedMs]);
-    let client = this.#clients.get(name);
-    if (client === undefined) {
+    return this.#clients.getOrInsertComputed(name, () => {
       const clientId = ++this.#lastId;
       const members = new MemberExchange((list) => this.#send({ type: 'members', clientId, list }));
-      this.#clients.set(name, (client = { id: clientId, members }));
       this.#send({ type: 'connect', clientId, config, maxBlockedMs });
-    }
-    return client;
+      return { id: clientId, members };
+    });
   }
 
   /** Returns a new ID, and keeps the heartbeat going until it has ended. */

@@ -3,7 +3,6 @@
 import { refusals } from '../codes.js';
 import { BudgetExceededError, ConfigError, NonRetryableError } from '../errors.js';
 import { formatAmount, parseAmount } from '../money.js';
-import { noteFurtherCharge } from '../operations/billing/double-charges.js';
 import type { Hold } from '../operations/billing/holds.js';
 import { routines } from '../operations/durable/state/routines.js';
 import { idleMeters } from '../operations/durable/warnings/idle-meters.js';
@@ -17,7 +16,6 @@ import { currentRun } from '../verbs/current-run.js';
 import { holdDeclared } from '../verbs/holds.js';
 import type { Run } from '../verbs/runs.js';
 import { Estimator, type TokenEstimate } from './estimates.js';
-import { type Further, withoutObstacles } from './further.js';
 import { type Limits, unitsOf } from './limits.js';
 import { undated } from './model-names.js';
 import type { Price, Prices } from './prices.js';
@@ -33,8 +31,6 @@ export interface Admission {
   tokens?: TokenEstimate | undefined;
   timeoutMs: number;
   signal: AbortSignal | undefined;
-  /** Which rules apply if the call goes to a further server. */
-  further?: Further | undefined;
 }
 
 export interface Policy {
@@ -45,8 +41,6 @@ export interface Policy {
 
 /** The state that all calls of one meter share. */
 export class Accountant {
-  /** Whether the meter is instrumented, so that it may cover many providers. See `pauses.ts`. */
-  separatesPauses = false;
   readonly #run: Run;
   readonly #limits: Limits;
   readonly #prices: Prices;
@@ -95,11 +89,6 @@ export class Accountant {
     this.warnOnce(message);
   }
 
-  /** Returns whether a call would be refused because its model has no price. */
-  async lacksPrice(demand: Demand): Promise<boolean> {
-    return this.#limits.hasBudget(demand.model) && !(await this.#prices.hasPrice(demand));
-  }
-
   /**
    * Warns if a durable job makes a call that its history cannot record, unless a step's result covers it.
    *
@@ -119,15 +108,14 @@ export class Accountant {
   }
 
   /** Waits until the call may start. */
-  async admit(demand: Demand, { tokens, timeoutMs, signal, further }: Admission): Promise<Ticket> {
+  async admit(demand: Demand, { tokens, timeoutMs, signal }: Admission): Promise<Ticket> {
     idleMeters.clear();
     currentJob()?.throwIfEnded();
     const run = currentRun(this.#run);
     const { label } = this;
     const { refund, estimateStopped } = this.#policy;
-    let quote = this.#limits.hasBudget(demand.model) ? await this.#prices.quote(demand) : undefined;
-    const estimator = this.#estimators.get(demand.model) ?? new Estimator();
-    this.#estimators.set(demand.model, estimator);
+    const quote = this.#limits.hasBudget(demand.model) ? await this.#prices.quote(demand) : undefined;
+    const estimator = this.#estimators.getOrInsertComputed(demand.model, () => new Estimator());
     const expected = tokens ?? estimator.expected(demand, refund);
     const price = (from: Estimator, reserve = this.#policy.reserve): Price => {
       if (quote === undefined) return FREE;
@@ -143,28 +131,17 @@ export class Accountant {
     return run.monitor(async () => {
       const { id: scopeId } = await run.join(signal);
       const space = run.space.pin();
-      let resources = await this.#limits.resolve(space, demand, this.separatesPauses, label, signal);
-      if (further === 'lenient') {
-        resources = await withoutObstacles(
-          run,
-          resources,
-          (obstacle) => this.#warnOfObstacle(demand, obstacle),
-          signal,
-        );
-        if (resources.budgets.length === 0) quote = undefined;
-      }
+      const resources = await this.#limits.resolve(space, demand, signal);
       this.#warnIfBudgetIsBypassed(space, demand.model);
       const quotas = resources.quotas.map((quota) => ({ ...quota, units: unitsOf(quota, expected) }));
       const model = [...demand.model].slice(0, MODEL_CHARACTERS).join('') || undefined;
-      const featureLevel = await space.featureLevel(signal);
       const acquire = async (reserved: Price, isFirst: boolean): Promise<Ticket> => {
         const budgets = resources.budgets.map((budget) => ({ ...budget, reserve: reserved.amount }));
-        const tentative = (isFirst && featureLevel >= 4 && quote !== undefined) || undefined;
+        const tentative = (isFirst && quote !== undefined) || undefined;
         const options = { label, scopeId, model, chargeOnExpiry: true, tentative, timeoutMs, signal };
         try {
           const hold = await holdDeclared(space, { quotas, pools: resources.pools, budgets }, options);
           await confirmAttempt(hold, signal);
-          if (further) budgets.forEach(({ name }) => noteFurtherCharge(space, name, demand.server!));
           const warnOnce = this.warnOnce.bind(this);
           return new Ticket(hold, {
             demand,
@@ -175,7 +152,6 @@ export class Accountant {
             estimator,
             refund,
             estimateStopped,
-            featureLevel,
             warnOnce,
           });
         } catch (error) {
@@ -190,11 +166,6 @@ export class Accountant {
       };
       return acquire(price(estimator), true);
     });
-  }
-
-  #warnOfObstacle({ server }: Demand, obstacle: string): void {
-    const remedy = "To enforce it, pass that server's URL to instrument()";
-    this.warnOnce(`some model calls to ${server} bypass ${obstacle}. ${remedy}.`);
   }
 
   /** Looks for a budget that the meter omits. The lookups become rarer, but another meter may start at any time. */

@@ -18,17 +18,15 @@ export function copyOf(...[input, init]: FetchArguments): FetchArguments {
 /**
  * Returns the text of a body that is in memory. That of a `Request` can only be read asynchronously.
  *
- * A stream is left alone, because it may be an upload that ends only once the server has responded. With `readsStream`,
- * that of a `Request` is read too.
+ * A stream is left alone, because it may be an upload that ends only once the server has responded.
  */
-export function contentOf([input, init]: FetchArguments, readsStream: boolean): string | Promise<string> | undefined {
+export function contentOf([input, init]: FetchArguments): string | Promise<string> | undefined {
   const body = init?.body;
   if (typeof body === 'string') return body;
   if (body instanceof Uint8Array) return new TextDecoder().decode(body);
   if (body || !(input instanceof Request) || input.body === null || input.bodyUsed || input.body.locked)
     return undefined;
   const clone = input.clone();
-  if (readsStream) return clone.text();
   try {
     // A `Request` does not show where its body comes from, but the Fetch standard refuses this mode for a stream.
     return new Request(clone, { method: 'POST', mode: 'no-cors' }).text();

@@ -19,7 +19,6 @@ import type { TokenEstimate } from './estimates.js';
 import { copyOf } from './fetch-arguments.js';
 import { at, isSet, type Json, objectAt, parse } from './formats/fields.js';
 import { exhaustedSeconds, rateLimited } from './formats/rate-limits.js';
-import { type Further, FURTHER_FORMAT } from './further.js';
 import { remedyFor } from './guesses.js';
 import { isUnboundLangChainCall, UNBOUND } from './langchain.js';
 import { currentSender, sendingFor } from './nesting.js';
@@ -39,6 +38,7 @@ import {
   rejectsStreamUsage,
   withStreamUsage,
 } from './requests.js';
+import { FURTHER_FORMAT } from './servers.js';
 import type { Ticket } from './ticket.js';
 import { type Api, type Demand, NOT_SENT, type Outcome, REJECTED, UNKNOWN } from './usage.js';
 
@@ -56,8 +56,8 @@ export interface FetchSettings {
   isInstrumented?: boolean;
   /** Whether a request must be charged or refused, as under `instrument({ strict: true })`. */
   refusesMissed?: boolean;
-  /** Which rules apply if the requests go to a further server. */
-  further?: Further;
+  /** Whether the requests go to a server whose calls a history before `FURTHER_FORMAT` lacks. */
+  isFurther?: boolean;
   estimate: ((body: Json) => TokenEstimate) | undefined;
   streamUsage: boolean;
   refuseUnmetered: boolean;
@@ -180,7 +180,7 @@ class Exchange {
 
   /** Like `run`, unless the history of a durable job has the response. */
   async runRecorded(routine: Routine, secrets: string[]): Promise<Response> {
-    if (this.settings.further && routine.execution.store.firstFormat < FURTHER_FORMAT) {
+    if (this.settings.isFurther && routine.execution.store.firstFormat < FURTHER_FORMAT) {
       noteUnrecorded(this.accountant, 'POST', this.#path, "pass its server's URL to instrument()");
       return this.run();
     }
@@ -288,7 +288,6 @@ class Exchange {
       tokens: settings.estimate && checkEstimate(settings.estimate, body),
       timeoutMs: Math.min(settings.timeoutMs ?? defaultTimeoutMs(headers), signed ? SIGNED_TIMEOUT_MS : Infinity),
       signal: this.#signal,
-      further: settings.further,
     });
     ticket.background = Boolean(body.background);
     const streams = Boolean(body.stream) || url.searchParams.get('alt') === 'sse';
@@ -369,7 +368,7 @@ class Exchange {
 }
 
 /** Returns the demand of a request to a whole URL. */
-export function demandOf(api: Api, url: URL, body: Json, content: string, headers: Headers): Demand {
+function demandOf(api: Api, url: URL, body: Json, content: string, headers: Headers): Demand {
   const demand = measure(api, `${url.protocol}//${url.hostname}${unescape(url.pathname)}`, body, content, headers);
   return { ...demand, server: url.host, credential: credentialOf(headers, url) };
 }

@@ -10,24 +10,19 @@ import { subscribe } from 'node:diagnostics_channel';
 import { unescape } from 'node:querystring';
 import { buffer } from 'node:stream/consumers';
 import { ConfigError } from '../errors.js';
-import { isUnderBudget } from '../operations/billing/charges.js';
-import { routines } from '../operations/durable/state/routines.js';
 import { idleMeters } from '../operations/durable/warnings/idle-meters.js';
-import { currentJob } from '../operations/job-context.js';
 import { callStorage } from '../runtime/call-state.js';
 import { isChecking, refuseInCheck } from '../runtime/checking.js';
 import { hasJobOrRun } from '../verbs/current-run.js';
 import type { Accountant } from './accounting.js';
 import { copies, type Copy } from './copies.js';
-import { demandOf, type FetchSettings, meteredFetch } from './fetch.js';
+import { type FetchSettings, meteredFetch } from './fetch.js';
 import { contentOf, copyOf, type FetchArguments } from './fetch-arguments.js';
-import { objectAt, parse } from './formats/fields.js';
-import { ownPrices } from './guesses.js';
 import { currentSender } from './nesting.js';
 import { observe } from './other-libraries.js';
 import { refuse } from './refusals.js';
 import { apiOf, isForeignCall, isModelCall, isModelPath, mayCallModel } from './requests.js';
-import { checkUrl, Coverage, endpoints, isFurtherServer } from './servers.js';
+import { checkUrl, Coverage, endpoints, furtherPathsOn } from './servers.js';
 
 const CLUSTER_PATHS = '/v1/spaces/'; // the SDK's own requests use `node:http`, and some of them end in `/messages`
 
@@ -95,7 +90,6 @@ export function instrument(accountant: Accountant, settings: Entry['settings'], 
   const own = entries.filter((each) => accountants.includes(each.accountant));
   const refusesMissed = own.some((each) => each.settings.refusesMissed);
   own.forEach((each) => Object.assign(each, { accountant, settings: { ...settings, refusesMissed } }));
-  accountants.forEach((each) => (each.separatesPauses = each === accountant));
   copies.add(THIS_COPY);
   idleMeters.add(accountant.label);
   watchRequests();
@@ -103,9 +97,6 @@ export function instrument(accountant: Accountant, settings: Entry['settings'], 
 
 /** Undoes `instrument` for all meters of one name. A hook that a tracer has wrapped stays, and passes everything on. */
 export function uninstrument({ label }: Accountant): void {
-  for (const { accountant } of entries) {
-    if (accountant.label === label) accountant.separatesPauses = false;
-  }
   entries = entries.filter(({ accountant }) => accountant.label !== label);
   idleMeters.delete(label);
   if (entries.length === 0) globalThis.fetch = unhookedFetch();
@@ -149,63 +140,31 @@ function meter({ accountant, settings }: Entry, send: typeof fetch): typeof fetc
   return meteredFetch(accountant, { ...settings, send, isInstrumented: true });
 }
 
-/** Outside its base URL, a gateway may have other services, but also the APIs of further providers. */
+/** Returns the meters of a request. A further server has the meter that names no server, unless another one names it. */
 function covering(url: URL, callsModel: () => boolean): Entry[] {
-  return entries.filter(({ coverage }) =>
-    coverage.pathsOn(url).some((path) => url.pathname.startsWith(path) || callsModel()),
-  );
+  // Outside its base URL, a gateway may have other services, but also the APIs of further providers.
+  const covers = (path: string): boolean => url.pathname.startsWith(path) || callsModel();
+  const found = entries.filter(({ coverage }) => coverage.pathsOn(url).some(covers));
+  if (found.length > 0 || !furtherPathsOn(url).some(covers)) return found;
+  return entries
+    .filter(({ coverage }) => coverage.isDefault)
+    .map((entry) => ({ ...entry, settings: { ...entry.settings, isFurther: true } }));
 }
 
 /** Sends a POST that no meter covers, and that may call a model. */
 async function sendUncovered(inner: typeof fetch, url: URL, args: FetchArguments): Promise<Response> {
-  const path = unescape(url.pathname);
-  const further = furtherMeter(url);
-  let content = contentOf(args, further !== undefined && isModelPath(path));
+  let content = contentOf(args);
   if (content instanceof Promise) {
     args = copyOf(...args);
     content = await content;
   }
-  let send = inner;
   try {
-    if (further === undefined || content === undefined || !isModelCall(path, content)) {
-      reportIfModelCall(expecting(url), url, content, UNKNOWN_SERVER);
-    } else {
-      args = copyOf(...args);
-      if (await isPriced(further, url, content)) send = meter(further, inner);
-    }
+    reportIfModelCall(expecting(url), url, content, UNKNOWN_SERVER);
   } catch (error) {
-    if (error instanceof ConfigError) return refuse(error, apiOf(path));
+    if (error instanceof ConfigError) return refuse(error, apiOf(unescape(url.pathname)));
     throw error;
   }
-  return inspected.run(url.href, () => send(...args));
-}
-
-/** Returns the meter for a model call to one of the further servers, which no meter covers. */
-function furtherMeter(url: URL): Entry | undefined {
-  const entry = entries.find(({ coverage }) => coverage.isDefault);
-  if (entry === undefined || !isFurtherServer(url)) return undefined;
-  const further = isLenient() ? 'lenient' : 'enforced';
-  if (further === 'lenient' && isUnderBudget()) return undefined; // the caller may charge the call itself
-  const refuseUnmetered = entry.settings.refuseUnmetered && entry.settings.refusesMissed === true;
-  return { ...entry, settings: { ...entry.settings, refuseUnmetered, further } };
-}
-
-/** Returns whether the caller may be written for SDK 0.4.0, which had neither agents nor `strict`. */
-function isLenient(): boolean {
-  const job = routines.getStore()?.execution.store ?? currentJob(); // the work under `once` has no history
-  const isStrict = entries.some(({ settings }) => settings.refusesMissed);
-  return !(job?.isAgent || isStrict);
-}
-
-/** Returns whether the meter would not refuse a call for lack of a price. Otherwise reports the call. */
-async function isPriced(entry: Entry, url: URL, content: string): Promise<boolean> {
-  const demand = demandOf(apiOf(unescape(url.pathname))!, url, objectAt(parse(content)), content, new Headers());
-  if (!(await entry.accountant.lacksPrice(demand))) return true;
-  report(entry, url, {
-    cause: `model '${demand.model}' has no known price`,
-    remedy: `Pass ${ownPrices(demand.model)}`,
-  });
-  return false;
+  return inspected.run(url.href, () => inner(...args));
 }
 
 /** Returns the meter that expects every model call to be metered, because it is strict or names no server. */
@@ -226,7 +185,7 @@ function reportIfModelCall(entry: Entry | undefined, url: URL, content: string |
 /** Reports a POST that has not passed the hook, if it calls a model. */
 function reportBypass(url: URL, content: string | undefined, why: Why): void {
   const path = unescape(url.pathname);
-  const covered = covering(url, () => isModelCall(path, content))[0] ?? furtherMeter(url);
+  const covered = covering(url, () => isModelCall(path, content))[0];
   const found = endpoints.has(url.origin) ? undefined : covered;
   const isProvider = found !== undefined || (isChecking() && new Coverage([]).pathsOn(url).length > 0);
   if (isProvider && isModelPath(path)) report(found, url, why);

@@ -1,12 +1,11 @@
 /** The quotas, pools and budgets behind a meter's options. Python's meter uses the same names and settings. */
 
 import { checkCount, checkName, checkOptions, show } from '../arguments.js';
-import { AuthError, ConfigError, NotFoundError } from '../errors.js';
+import { AuthError, ConfigError } from '../errors.js';
 import { isPlainObject } from '../json.js';
 import { type Amount, formatAmount, minorUnit, parseAmount } from '../money.js';
 import { budgetFields } from '../operations/billing/settings.js';
 import { noteDeclared } from '../operations/billing/spending.js';
-import { putByName } from '../operations/lookup.js';
 import type { Space } from '../session/space.js';
 import { type OptionalBudget, parseBudget } from '../verbs/budget-settings.js';
 import { declare } from '../verbs/declarations.js';
@@ -19,8 +18,8 @@ import type { Demand } from './usage.js';
 // A hold waits for the first quota that is short, so the narrowest come first.
 const QUOTAS = { outputTpm: 'output_tpm', inputTpm: 'input_tpm', tpm: 'tpm', rpm: 'rpm' } as const;
 export const LIMIT_OPTIONS = ['rpm', 'tpm', 'inputTpm', 'outputTpm', 'concurrency', 'budget'] as const;
-const SHARED_COOLDOWN = 'llm:cooldown';
-const BUDGETS_PER_CALL = { level2: 2, level3: 4 };
+const SHARED_COOLDOWN = 'llm:cooldown'; // a meter without quotas has a key in it, for the pauses that have no host
+const BUDGETS_PER_CALL = 4;
 const QUOTAS_PER_HOLD = 8;
 
 /** A budget in dollars. Without `limit`, it must exist. */
@@ -61,8 +60,8 @@ export class Limits {
   readonly #omitsOnPurpose: boolean;
   readonly #shared: Resources;
   readonly #byModel = new Map<string, Resources>();
-  /** Carries the 429 pauses of calls that have no quota. It never runs short. */
-  readonly #cooldown: Quota | undefined;
+  /** Names the meter in the keys of its pauses. One without quotas bypasses the pauses of the others. */
+  readonly #pauseOwner: string;
 
   /** Throws `ConfigError` if an option of `Meter` is invalid. */
   constructor(
@@ -77,7 +76,7 @@ export class Limits {
     }
     const shared = (this.#shared = parse(space, name, limits, ''));
     this.#name = name;
-    if (shared.quotas.length === 0) this.#cooldown = cooldownQuota(resourceName(name, 'cooldown'));
+    this.#pauseOwner = shared.quotas.length > 0 ? name : `${name}:cooldown`;
     shared.budgets = checkBudgets([...parseBudgets(space, budgets === undefined ? {} : budgets), ...shared.budgets]);
     this.#omitsOnPurpose = budgets !== undefined && Object.keys(budgets).length === 0;
     const unpaused = shared.quotas.map((each) => ({ ...each, pauses: [] }));
@@ -112,26 +111,17 @@ export class Limits {
   }
 
   /** Returns the resources that a call acquires. Throws `ConfigError` if the cluster cannot provide them. */
-  async resolve(
-    space: Space,
-    demand: Demand,
-    separatesPauses: boolean,
-    label: string,
-    signal: AbortSignal | undefined,
-  ): Promise<Resources> {
+  async resolve(space: Space, demand: Demand, signal: AbortSignal | undefined): Promise<Resources> {
     const resources = this.#declared(demand.model);
-    await space.requireLevel(2, label, signal);
-    if (resources.budgets.length > BUDGETS_PER_CALL.level2) {
-      await space.requireLevel(3, `${label} with more than ${BUDGETS_PER_CALL.level2} budgets`, signal);
-    }
     for (const { name, settings } of resources.budgets.filter((each) => each.settings.currency === undefined)) {
       const { currency } = await declare(space, 'budgets', name, settings, signal);
       if (currency !== 'USD') {
         throw new ConfigError(`budgets: '${name}' is in ${currency}, but a meter charges dollars; use a budget in USD`);
       }
     }
-    const quotas = resources.quotas.length > 0 ? resources.quotas : [await this.#findCooldown(space, signal)];
-    if (!separatesPauses || demand.server === undefined) return { ...resources, quotas };
+    const quotas =
+      resources.quotas.length > 0 ? resources.quotas : [{ ...cooldownQuota(SHARED_COOLDOWN), key: this.#name }];
+    if (demand.server === undefined) return { ...resources, quotas };
     const hasOwnQuota = resources.quotas.length > this.#shared.quotas.length;
     const keys = await this.#pauseKeys(space, demand, hasOwnQuota, signal);
     if (keys.length === 0 || quotas.length + keys.length > QUOTAS_PER_HOLD) return { ...resources, quotas };
@@ -140,8 +130,7 @@ export class Limits {
 
   /** Returns the keys that carry a call's pauses, or none if the API key may not create their quotas. */
   async #pauseKeys(space: Space, demand: Demand, hasOwnQuota: boolean, signal?: AbortSignal): Promise<Quota[]> {
-    const owner = this.#cooldown?.name ?? this.#name; // a meter without quotas bypasses the pauses of the others
-    const keys = keysFor(owner, space.id, demand, hasOwnQuota).map((key) => ({
+    const keys = keysFor(this.#pauseOwner, space.id, demand, hasOwnQuota).map((key) => ({
       ...cooldownQuota(key.name),
       ...key,
     }));
@@ -153,24 +142,6 @@ export class Limits {
 
   #declared(model: string): Resources {
     return findEntry(this.#byModel, model) ?? this.#shared;
-  }
-
-  /** A key of the shared quota is deleted when it is idle. Earlier releases pause in a quota of the meter's own. */
-  async #findCooldown(space: Space, signal: AbortSignal | undefined): Promise<Quota> {
-    const own = this.#cooldown!;
-    // For a meter named `llm`, the result of the lookup would depend on which process came first.
-    if (own.name === SHARED_COOLDOWN) return own;
-    const exists = async (): Promise<boolean> => {
-      try {
-        await putByName(space, 'allowances', own.name, undefined);
-        return true;
-      } catch (error) {
-        if (error instanceof NotFoundError) return false;
-        throw error;
-      }
-    };
-    if (await space.cached(['cooldown', own.name], exists, signal)) return own;
-    return { ...own, name: SHARED_COOLDOWN, key: this.#name };
   }
 }
 
@@ -202,9 +173,9 @@ function checkBudgets(budgets: Named<'budgets'>[]): Named<'budgets'>[] {
       `budgets: '${repeated}' is also the name of the budget that the option budget declares; remove one of them`,
     );
   }
-  if (names.length > BUDGETS_PER_CALL.level3) {
+  if (names.length > BUDGETS_PER_CALL) {
     throw new ConfigError(
-      `budgets: a call can be charged to at most ${BUDGETS_PER_CALL.level3} budgets, but would have ${names.length}: ${names.join(', ')}`,
+      `budgets: a call can be charged to at most ${BUDGETS_PER_CALL} budgets, but would have ${names.length}: ${names.join(', ')}`,
     );
   }
   return budgets;

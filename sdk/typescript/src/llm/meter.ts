@@ -98,8 +98,11 @@ export interface InstrumentOptions {
  * Shares an LLM provider's limits and a dollar budget among all workers with the same name and options, also in Python.
  *
  * Each request waits until the limits have room for it, and is charged the usage that the provider reports. A 429
- * pauses the meter's quotas for all workers, unless the meter is instrumented. The cluster never receives prompts or provider
- * keys. Only a durable job stores the responses. The cluster must be at feature level 2. Creating a meter sends no request.
+ * pauses the meter's calls to the same host, in all workers. A delay of more than 30 seconds pauses only those with the same
+ * model and credential.
+ *
+ * The cluster never receives prompts or provider keys. Only a durable job stores the responses. Creating a meter sends no
+ * request.
  *
  * A meter uses only the limits that it is given. One that omits a limit bypasses it, and any pause on it, even if other
  * meters of the same name set it. Give them all the same options.
@@ -153,9 +156,6 @@ export class Meter {
    * Call it before the providers' clients are created, because many keep the `fetch` that they find. It never changes
    * where a request goes. A call through a meter's `fetch`, `endpoint` or `call` is left to that meter. If a meter of the
    * same name instruments one of the servers, as after a reload, this one takes over all of its servers.
-   *
-   * A 429 then pauses only this meter's calls to the same host, instead of its quotas. A delay of more than 30 seconds
-   * pauses only those with the same model and credential.
    *
    * It warns of a model call that it sees but cannot charge, such as one through axios, node-fetch or the AWS SDK. It
    * cannot see gRPC, WebSockets, other threads or other processes.

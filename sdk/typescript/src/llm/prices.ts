@@ -68,15 +68,10 @@ export class Prices {
     for (const [entry, rates] of Object.entries(prices)) {
       const [model, ...options] = entry.split(OPTION);
       const key = options.sort().join(' ');
-      const models = this.#own.get(key) ?? new Map<string, Entry>();
-      this.#own.set(key, models.set(model!, parse(rates, `prices[${show(entry)}]`)));
+      this.#own.getOrInsert(key, new Map()).set(model!, parse(rates, `prices[${show(entry)}]`));
     }
     this.#provider = provider;
     this.#name = name;
-  }
-
-  async hasPrice(demand: Demand): Promise<boolean> {
-    return this.#find(await openCatalog(), demand, demand.model, demand.model) !== undefined;
   }
 
   /** Throws `ConfigError` if the model has no price. */

@@ -2,7 +2,7 @@
  * Records the responses to the model calls of a durable job, and replays them.
  *
  * Requests are stored only as hashes. A response is recorded before its caller sees its end. A stream is therefore read
- * to its end, unless its request is aborted or an agent closes it.
+ * to its end, unless its request is aborted or its caller closes it.
  *
  * A caller may pass the first pieces of a stream to another model, whose reply is then recorded before the stream. So the
  * stream's record says how much of it could be `readEarly`, and a replay returns that part without waiting for its turn.
@@ -40,9 +40,6 @@ import type { Api } from './usage.js';
 const CLOSED =
   'the handler closed this stream before its end, so a replay cannot read any further. If it closes streams for a ' +
   'reason that can change, such as a Stop button, read them inside a step';
-const STILL_READ =
-  "has closed a model's stream, but the worker reads it to its end, and it is charged in full. To stop the provider " +
-  "instead, define the job's queue with `runstate.agent`.";
 
 /** Gets what the meter has for a call, so that its response is parsed once. */
 export interface Recorder {
@@ -184,7 +181,7 @@ export class RecordedCall implements Recorder, OpenStream {
   }
 
   isAborted(): boolean {
-    return this.#request.signal?.aborted === true || (this.#isClosedEarly && this.#routine.execution.store.isAgent);
+    return this.#request.signal?.aborted === true || this.#isClosedEarly;
   }
 
   isUnreadFor(ms: number): boolean {
@@ -306,8 +303,6 @@ export class RecordedCall implements Recorder, OpenStream {
         thrown = { error };
       }
       release();
-      // This waits for the end, because OpenAI's and Anthropic's clients abort a request just after they close its body.
-      if (this.#isClosedEarly && !this.isAborted()) execution.store.warnOfPlainRule('closed stream', STILL_READ);
       const body = this.#bodyOf(response);
       noteOtherCalls();
       if (earlyChunks !== undefined) body.readEarly = Buffer.concat(this.#chunks.slice(0, earlyChunks)).length;
@@ -325,7 +320,6 @@ export class RecordedCall implements Recorder, OpenStream {
     const cancel = async (): Promise<void> => {
       if (reader.finished || reader.failed || !responses.has(reading) || execution.isInterrupted(region)) return;
       this.#isClosedEarly = true;
-      if (!execution.store.isAgent) return;
       abort(new Error(CLOSED));
       // Otherwise the caller's next model call could be recorded first, and its failure would not be the last record.
       await reading.catch(() => {});

@@ -25,8 +25,8 @@ export const VARIABLES = [
   'OPENAI_BASE_URL',
   'OPENAI_API_BASE',
 ];
-// SDK 0.4.0 let the calls to these pass. They are metered in a way that refuses no call that worked there, and that lets
-// its jobs resume, so they are not part of a `Coverage`.
+// The further servers are metered like the others, but a history that began before this format lacks their calls.
+export const FURTHER_FORMAT = 4;
 const FURTHER_HOSTS = [
   /^([\w-]+\.cognitiveservices\.azure\.com|mtls-\w+\.api\.openai\.com)$/,
   /^(claude|aiplatform\.\w+\.rep)\.googleapis\.com$/,
@@ -54,10 +54,19 @@ export function checkUrl(url: unknown, what: string): string {
   );
 }
 
-/** Returns whether a URL is on one of the further servers, whose model calls go to the meter that names no server. */
-export function isFurtherServer({ origin, hostname }: URL): boolean {
-  const named = FURTHER_VARIABLES.map((name) => process.env[name] ?? '').filter((url) => URL.canParse(url));
-  return FURTHER_HOSTS.some((host) => host.test(hostname)) || named.some((url) => new URL(url).origin === origin);
+/** Like `Coverage.pathsOn`, for the further servers. */
+export function furtherPathsOn(url: URL): string[] {
+  return FURTHER_HOSTS.some((host) => host.test(url.hostname)) ? ['/'] : pathsOn(url, basesIn(FURTHER_VARIABLES));
+}
+
+/** Returns the paths of the base URLs that are on the server of a URL. */
+function pathsOn({ origin }: URL, bases: readonly URL[]): string[] {
+  return bases.filter((base) => base.origin === origin).map(({ pathname }) => pathname.replace(/\/*$/, '/'));
+}
+
+/** Reads the variables each time, because a program may load its `.env` file later. */
+function basesIn(variables: readonly string[]): URL[] {
+  return variables.flatMap((name) => URL.parse(process.env[name] ?? '') ?? []);
 }
 
 /** The servers of some base URLs or, without any, the public providers and the URLs in their variables. */
@@ -69,11 +78,8 @@ export class Coverage {
   }
 
   /** Returns the paths of its base URLs on the server of a URL. There are none if it does not cover that server. */
-  pathsOn({ origin, hostname }: URL): string[] {
-    if (this.isDefault && PUBLIC_HOSTS.some((host) => host.test(hostname))) return ['/'];
-    return this.#bases()
-      .filter((base) => base.origin === origin)
-      .map(({ pathname }) => pathname.replace(/\/*$/, '/'));
+  pathsOn(url: URL): string[] {
+    return this.isDefault && PUBLIC_HOSTS.some((host) => host.test(url.hostname)) ? ['/'] : pathsOn(url, this.#bases());
   }
 
   /** Returns the name of a server that both cover. */
@@ -82,9 +88,7 @@ export class Coverage {
     return [...this.#bases(), ...other.#bases()].find((url) => this.pathsOn(url)[0] && other.pathsOn(url)[0])?.hostname;
   }
 
-  /** Reads the variables each time, because a program may load its `.env` file later. */
   #bases(): URL[] {
-    const urls = this.isDefault ? VARIABLES.map((name) => process.env[name] ?? '') : this.urls;
-    return urls.filter((url) => URL.canParse(url)).map((url) => new URL(url));
+    return this.isDefault ? basesIn(VARIABLES) : this.urls.map((url) => new URL(url));
   }
 }

@@ -36,7 +36,6 @@ export interface Terms {
   refund: boolean;
   /** Whether a stream that ends early is charged an estimate. */
   estimateStopped: boolean;
-  featureLevel: number;
   warnOnce: (message: string, key: string) => void;
 }
 
@@ -199,7 +198,7 @@ export class Ticket {
 
   /** Returns the fields that tell the spending report how a charge was computed. */
   #basis({ priceList }: Price, estimated: boolean): Settlement {
-    return this.#terms.quote && this.#terms.featureLevel >= 3 ? { estimated: estimated || undefined, priceList } : {};
+    return this.#terms.quote ? { estimated: estimated || undefined, priceList } : {};
   }
 
   #withPause(used: Settlement, pauseMs: number): Settlement {

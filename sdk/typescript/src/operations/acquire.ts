@@ -141,7 +141,7 @@ export async function acquire<G extends Granted>(
 ): Promise<Acquisition<G>> {
   const space = unpinned.pin();
   await space.connection.leases.ready(signal);
-  const fields = { ...space.identity, leaseSeconds, ...(resource.isLimit && (await waiterFields(space))) };
+  const fields = { ...space.identity, leaseSeconds, ...(resource.isLimit && waiterFields(space)) };
   if (!wait) return acquireOnce(space, resource, fields, signal);
 
   let until = now() + timeoutMs;

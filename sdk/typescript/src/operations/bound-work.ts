@@ -49,8 +49,7 @@ export async function callThrough(
 ): Promise<unknown> {
   checkWork(enqueue, 'callThrough');
   checkWork(work, 'callThrough');
-  let release = (): void => {};
-  const released = new Promise<void>((resolve) => (release = resolve));
+  const { promise: released, resolve: release } = Promise.withResolvers<void>();
   const takeSlot = (): Promise<void> =>
     new Promise((grant, refuse) => {
       const holdSlot = (): Promise<void> => {

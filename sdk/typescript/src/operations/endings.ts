@@ -63,7 +63,7 @@ interface Member {
   reject(error: unknown): void;
 }
 
-/** The ending of a stack. Needs feature level 2. */
+/** The ending of a stack. */
 export class MergedEnding implements Ending {
   readonly #tasks: Promise<void>[] = [];
   readonly #members: Member[] = [];

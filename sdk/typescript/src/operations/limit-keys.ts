@@ -2,7 +2,6 @@
 
 import { show } from '../arguments.js';
 import { ConfigError } from '../errors.js';
-import type { Space } from '../session/space.js';
 
 const KEY_CHARACTERS = 512;
 
@@ -10,7 +9,7 @@ const KEY_CHARACTERS = 512;
 export type LimitKey = string | number | bigint;
 
 export interface Keyed {
-  /** Gives this key its own usage and wait queue, with the resource's settings. Needs feature level 2. */
+  /** Gives this key its own usage and wait queue, with the resource's settings. */
   key?: LimitKey;
 }
 
@@ -23,11 +22,6 @@ export function checkKey(key: unknown): string {
 /** Returns the `key` option. An explicit `undefined` is rejected, or a missing tenant ID would select the shared limit. */
 export function keyOption(options: Keyed): string | undefined {
   return 'key' in options ? checkKey(options.key) : undefined;
-}
-
-/** Throws `ConfigError` if the cluster does not support keys. */
-export function requireKeys(space: Space, signal?: AbortSignal): Promise<void> {
-  return space.requireLevel(2, 'the key option', signal);
 }
 
 /** Names a key of a resource in messages. */

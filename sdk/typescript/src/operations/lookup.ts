@@ -30,10 +30,7 @@ export async function putByName<K extends Kind>(
   name: string,
   settings: SettingsOf<K> | undefined,
 ): Promise<ResourceOf<K>> {
-  if (settings && ('perRun' in settings || 'byTag' in settings)) {
-    await space.requireLevel(3, `${'perRun' in settings ? "per: 'run'" : 'by'} of budget '${name}'`);
-  }
-  if (settings && 'resetEvery' in settings && settings.resetEvery === 'NEVER' && (await space.featureLevel()) >= 3) {
+  if (settings && 'resetEvery' in settings && settings.resetEvery === 'NEVER') {
     settings = { ...settings, perRun: false }; // a budget per run never resets either, but is another cap
   }
   const parts = { params: { name }, body: settings ?? {} } as unknown as RequestParts<ByName<K>>;

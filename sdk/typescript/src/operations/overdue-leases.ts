@@ -10,11 +10,7 @@ import { RENEW_SHARE, STRETCHED_SECONDS } from '../leases/duration.js';
 export const EXTENSION_MS = 10_000;
 const LATE_MS = 2000; // by which the renewal of a live holder may arrive late
 
-/**
- * Returns whether a claim or grant has a stretched lease that has missed its renewal. `now` is the cluster's time.
- *
- * Nodes up to 0.5.0 do not report `leaseSeconds`, so their waiters time out.
- */
+/** Returns whether a claim or grant has a stretched lease that has missed its renewal. `now` is the cluster's time. */
 export function isOverdue(holder: { leaseSeconds: number; leaseExpiresAt: string | null }, now: number): boolean {
   if (holder.leaseSeconds !== STRETCHED_SECONDS || holder.leaseExpiresAt === null) return false;
   return Date.parse(holder.leaseExpiresAt) - now < 1000 * STRETCHED_SECONDS * (1 - RENEW_SHARE) - LATE_MS;

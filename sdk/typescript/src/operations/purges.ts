@@ -11,7 +11,7 @@ type Purge = Wire<'PurgeView'>;
 export interface PurgeOptions {
   /**
    * Also removes the run's text from events, stored responses and the audit log. The call then waits for up to a minute
-   * for workers to release their leases. It requires feature level 7.
+   * for workers to release their leases.
    */
   readonly erase?: boolean | undefined;
 }
@@ -31,7 +31,6 @@ export async function purgeRun(space: Space, scopeId: string, options: PurgeOpti
   ) {
     space.session.warn(`purge: ignoring an unknown option. It erases run ${scopeId} only with { erase: true }.`);
   }
-  if (erase) await space.requireLevel(7, 'purge({ erase: true })');
   let started: Purge;
   try {
     started = await space.call('POST /purges', { body: erase ? { scopeId, erase } : { scopeId } });

@@ -39,8 +39,6 @@ export async function update<K extends Kind>(
     throw new ConfigError(`failed to update ${what}: no setting was given; pass at least one`);
   }
   const id = found?.id ?? (await findId(space, kind, name));
-  // Feature level 1 does not remember the replaced values, so programs that declare them would fail when they restart.
-  await space.requireLevel(2, `updating ${what}`);
   if (found !== undefined && isBelowSoftLimit(found, changes)) {
     const { softLimitMinor, scale } = found as ResourceOf<'budgets'>;
     throw new ValidationError(
@@ -71,13 +69,11 @@ export function isBelowSoftLimit(found: object, changes: object): boolean {
 /** Deletes a quota, pool or budget. Throws `NotFoundError`, or `ConflictError` while it is in use. */
 export async function remove(space: Space, kind: Exclude<Kind, 'mailboxes'>, name: string): Promise<void> {
   const id = await findId(space, kind, name);
-  await space.requireLevel(2, `deleting ${NOUNS[kind]} '${name}'`);
   await space.send({ method: 'DELETE', path: `/${kind}/${id}` });
   uncache(space, id);
 }
 
 export async function setPaused(space: Space, name: string, paused: boolean): Promise<Wire<'MailboxSettings'>> {
   const params = { mailboxId: await findId(space, 'mailboxes', name) };
-  await space.requireLevel(2, `${paused ? 'pausing' : 'resuming'} queue '${name}'`);
   return space.call(`POST /mailboxes/{mailboxId}/${paused ? 'pause' : 'resume'}`, { params });
 }

@@ -1,17 +1,14 @@
-/** Creates runs, for both handles and verbs. */
+/** Validates the key and the tags of a child run, for both handles and verbs. */
 
 import { show } from '../arguments.js';
 import { ConfigError } from '../errors.js';
 import { isPlainObject } from '../json.js';
-import type { Space } from '../session/space.js';
-import type { BodyOf, Wire } from '../transport/routes.js';
 import { checkKey } from './limit-keys.js';
 
 const TAGS_MAX = 8;
 const TAG_NAME = /^[\w.-]{1,64}$/;
 const TAG_VALUE = /^.{1,128}$/su;
 
-/** Both options need feature level 3. */
 export interface ChildIdentity {
   /** Identifies a child among those of its parent. The key gives the same run, even an ended one, until it is purged. */
   key?: string | undefined;
@@ -44,10 +41,4 @@ export function childFields({ key, tags = {} }: ChildIdentity): ChildFields {
     key: key === undefined ? undefined : checkKey(key),
     tags: Object.keys(tags).length === 0 ? undefined : { ...tags },
   };
-}
-
-/** Creates a run, or returns the child that has the key. */
-export async function createRun(space: Space, body: BodyOf<'POST /scopes'> & object): Promise<Wire<'ScopeView'>> {
-  if (body.key ?? body.tags) await space.requireLevel(3, 'a run with a key or tags');
-  return space.call('POST /scopes', { body });
 }

@@ -15,8 +15,7 @@ function dispatch(this: AbortSignal): void {
 export function onAbort(signal: AbortSignal | undefined, callback: Callback): () => void {
   if (signal?.aborted) callback(signal.reason);
   if (signal === undefined || signal.aborted) return () => {};
-  const known = callbacks.get(signal) ?? new Set();
-  callbacks.set(signal, known.add(callback));
+  const known = callbacks.getOrInsertComputed(signal, () => new Set()).add(callback);
   if (known.size === 1) signal.addEventListener('abort', dispatch, { once: true });
   return () => {
     // Node never collects a signal from `AbortSignal.any` while it has a listener.

@@ -12,6 +12,9 @@ import { SingleFlightCache } from '../runtime/single-flight.js';
 import { OutageClock } from '../transport/outage-clock.js';
 import { Transport } from '../transport/transport.js';
 
+/** The lowest feature level of a cluster to which a client writes. */
+const FEATURE_LEVEL = 9;
+
 /** Everything that depends on the settings. `configure` replaces it. */
 export interface Connection {
   readonly config: Config;
@@ -43,7 +46,7 @@ export class Session {
       if (this.#closed) throw new UnavailableError('failed to send the request: the client is closed; create another');
       const config = resolveConfig(this.#options);
       const warn = (message: string): void => this.warn(message);
-      const transport = new Transport(config.transport, warn, this.outages);
+      const transport = new Transport(config.transport, warn, this.outages, FEATURE_LEVEL);
       this.#current = {
         config,
         transport,

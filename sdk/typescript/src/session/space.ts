@@ -1,7 +1,6 @@
 /** A session bound to one space. Every handle and verb sends its requests through one. */
 
 import { isOutage } from '../codes.js';
-import { ConfigError } from '../errors.js';
 import { graceLeftMs } from '../leases/grace.js';
 import type { Grant, Lease } from '../leases/lease.js';
 import { refuseInCheck } from '../runtime/checking.js';
@@ -21,9 +20,6 @@ import type { ReadOptions, Reply, SendOptions } from '../transport/transport.js'
 import type { Connection, Session } from './session.js';
 
 const PATIENCE_MS_MAX = 720_000; // retries must end while the cluster remembers their idempotency keys
-
-const upgrade = (level: number): string => `Upgrade all nodes, then run \`runstate cluster feature-level ${level}\`.`;
-export const UPGRADE = upgrade(2);
 
 export class Space {
   readonly #session: Session;
@@ -122,7 +118,7 @@ export class Space {
     const keys = transport.keys.finish(key, weight);
     if (keys === undefined) return;
     const request = inSpace(this.id, operation('POST /idempotency/acknowledge', { body: { keys } }));
-    detach(async () => (await transport.featureLevel()) >= 2 && transport.request(request)).catch((error: unknown) => {
+    detach(() => transport.request(request)).catch((error: unknown) => {
       debug('failed to acknowledge responses, so they will expire: %s', error);
     });
   }
@@ -154,24 +150,6 @@ export class Space {
     const time = await this.outlastOutage(() => this.connection.transport.clusterTime(signal), signal);
     return new Date(time + ms).toISOString();
   }
-
-  featureLevel(signal?: AbortSignal): Promise<number> {
-    return this.outlastOutage(() => this.connection.transport.featureLevel({ signal }), signal);
-  }
-
-  /** Throws `ConfigError` if the cluster is below this feature level. `action` is the subject of the message. */
-  async requireLevel(level: number, action: string, signal?: AbortSignal): Promise<void> {
-    if ((await this.featureLevel(signal)) >= level) return;
-    const refresh = (): Promise<number> => this.connection.transport.featureLevel({ refresh: true, signal });
-    if ((await this.outlastOutage(refresh, signal)) >= level) return;
-    throw levelError(level, action);
-  }
-}
-
-export function levelError(level: number, action: string): ConfigError {
-  return new ConfigError(
-    `${action} needs feature level ${level}, which this cluster has not enabled. ${upgrade(level)}`,
-  );
 }
 
 /** IDs repeat across clusters, so the clients must also share an API key or a node. */

@@ -81,8 +81,7 @@ export class Coalescer {
     const space = SPACE_PATH.exec(attempt.path)?.[0];
     if (space !== undefined && mayBeRewritten(attempt.path.slice(space.length))) {
       const batch = await this.#post(space, [attempt], attempt.signal);
-      if (batch.status === 200) return responsesOf(batch, 1)[0]!;
-      if (batch.status !== 404 && batch.status !== 405) return batch; // else the server has no batch endpoint
+      return batch.status === 200 ? responsesOf(batch, 1)[0]! : batch;
     }
     return this.#http.send(attempt);
   }

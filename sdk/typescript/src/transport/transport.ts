@@ -12,13 +12,12 @@
 
 import { hasCode, isOutage } from '../codes.js';
 import type { TransportConfig } from '../config.js';
-import { RunstateError, UnavailableError, UnsupportedError, ValidationError } from '../errors.js';
+import { ConfigError, RunstateError, UnavailableError, UnsupportedError, ValidationError } from '../errors.js';
 import { isPlainObject, NotJson, stringify } from '../json.js';
 import { chooseProxies } from '../proxy.js';
-import { clamp, type Instant, instant, now, sleep, startIoTimer } from '../runtime/clock.js';
+import { clamp, type Instant, instant, now, sleep, startIoTimer, waitAtMost } from '../runtime/clock.js';
 import { debug } from '../runtime/log.js';
-import { withController } from '../runtime/signals.js';
-import { SingleFlightCache } from '../runtime/single-flight.js';
+import { abortable, withController } from '../runtime/signals.js';
 import { timings } from '../runtime/timings.js';
 import { VERSION } from '../version.js';
 import { ClusterClock } from './cluster-clock.js';
@@ -124,14 +123,19 @@ export class Transport {
   readonly #coalescer: Coalescer;
   readonly #outages: OutageClock;
   readonly #writes = new WriteLimit();
-  readonly #firstContact = new SingleFlightCache();
   readonly #closing = new AbortController();
   readonly #warn: ((message: string) => void) | undefined;
   readonly #clusterClock = new ClusterClock();
-  #featureLevel: number | undefined;
+  readonly #neededLevel: number;
+  /** The highest feature level that a response has reported. */
+  #featureLevel = 1;
+  /** The read of the level that a write has in flight. */
+  #levelRead: Promise<unknown> | undefined;
   #shedAt = -Infinity;
 
-  constructor(config: TransportConfig, warn?: (message: string) => void, outages = new OutageClock()) {
+  /** @param neededLevel The feature level below which `request` sends no write. */
+  constructor(config: TransportConfig, warn?: (message: string) => void, outages = new OutageClock(), neededLevel = 1) {
+    this.#neededLevel = neededLevel;
     this.#warn = warn;
     this.#outages = outages;
     this.#config = config;
@@ -151,7 +155,8 @@ export class Transport {
   }
 
   /**
-   * Sends a request. Rejects with `UnavailableError`, the error of the response, or the signal's reason.
+   * Sends a request. Rejects with `UnavailableError`, the error of the response, or the signal's reason. A write rejects
+   * with `ConfigError` if the cluster's feature level is too low.
    *
    * A write that starts new work first waits for the `WriteLimit`. While the cluster serves earlier writes, that wait
    * counts against neither `withinMs` nor `busyUntil`.
@@ -162,6 +167,7 @@ export class Transport {
     const data = body === undefined ? undefined : encodeBody(body);
     const key = method === 'GET' ? undefined : (options.idempotencyKey ?? this.keys.next());
     const request = { method, path, data, key };
+    if (key !== undefined && this.#featureLevel < this.#neededLevel) options = await this.#checkLevel(options);
     // A key that is in doubt is resent to learn its outcome, usually to release what it acquired.
     const kind = key === undefined || options.holdMs || this.keys.attempt(key) > 1 ? undefined : newWorkKind(path);
     return kind === undefined ? this.#send(request, options) : this.#sendLimited(kind, request, options);
@@ -237,6 +243,30 @@ export class Transport {
     signal?.throwIfAborted();
     if (this.#http.closed)
       throw new UnavailableError('failed to send the request: the client is closed; create another');
+  }
+
+  /**
+   * Reads the cluster's feature level before a write, and returns the write's options with the time that is left.
+   *
+   * Concurrent writes wait for one read. If that does not confirm the level, each reads it, and so gets its own error.
+   */
+  async #checkLevel(options: SendOptions): Promise<SendOptions> {
+    const { signal, withinMs = this.#config.timeoutMs, attemptMs, busyUntil, isAbandoned } = options;
+    const deadline = now() + withinMs;
+    if (this.#levelRead !== undefined) await waitAtMost(abortable(this.#levelRead, signal), withinMs);
+    signal?.throwIfAborted();
+    if (this.#featureLevel < this.#neededLevel) {
+      this.#levelRead = this.request(WHOAMI, { signal, withinMs: deadline - now(), attemptMs, busyUntil, isAbandoned });
+      await this.#levelRead.finally(() => (this.#levelRead = undefined));
+    }
+    if (this.#featureLevel < this.#neededLevel) {
+      throw new ConfigError(
+        `this SDK needs feature level ${this.#neededLevel}, but the cluster is at level ${this.#featureLevel} ` +
+          '(nothing was changed). Upgrade every node and remove the node option `max_feature_level`. ' +
+          'The cluster then raises its level by itself.',
+      );
+    }
+    return { ...options, withinMs: deadline - now() };
   }
 
   async #sendLimited(kind: string, request: Encoded, options: SendOptions): Promise<Reply> {
@@ -417,13 +447,6 @@ export class Transport {
     return this.#clusterClock.read()!;
   }
 
-  /** Returns the cluster's feature level. Every response reports it, so this rarely costs a request. */
-  async featureLevel({ refresh = false, signal }: { refresh?: boolean; signal?: AbortSignal } = {}): Promise<number> {
-    if (refresh) await this.request(WHOAMI, { signal });
-    else if (this.#featureLevel === undefined) await this.#firstContact.get([], () => this.request(WHOAMI), signal);
-    return this.#featureLevel!;
-  }
-
   /** Shares the cluster's members with the other users of `exchange` from now on. */
   shareMembers(exchange: MemberExchange): void {
     this.#endpoints.share(exchange);
@@ -472,10 +495,8 @@ export class Transport {
     if (isFull(response)) this.#endpoints.recordFailure(endpoint);
     else this.#endpoints.recordSuccess(endpoint, header(response, 'x-raft-leader'));
     if (response.status < 300) {
-      // A proxy replaces `Date` with its own time, but older nodes send nothing else.
-      const date = header(response, 'x-cluster-date') ?? header(response, 'date');
-      this.#clusterClock.record(date, now() - began);
-      this.#featureLevel = Number(header(response, 'x-feature-level') ?? 1);
+      this.#clusterClock.record(header(response, 'x-cluster-date'), now() - began); // a proxy replaces `Date`
+      this.#featureLevel = Math.max(this.#featureLevel, Number(header(response, 'x-feature-level') ?? 1));
     }
     return response;
   }

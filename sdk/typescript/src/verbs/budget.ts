@@ -53,7 +53,6 @@ async function holdMoney(
 ): Promise<Account> {
   const { name, settings } = need;
   const label = `budget '${name}'`;
-  await space.requireLevel(2, `${label} with timeout or onExpiry`, request.signal);
   const found = await declare(space, 'budgets', name, settings, request.signal);
   const hold = await holdDeclared(space, { budgets: [need] }, { ...request, label }).catch((error: unknown) => {
     if (!hasCode(error, 'CAPACITY_UNAVAILABLE')) throw error;

@@ -11,7 +11,7 @@ import { poolSlots } from '../operations/capacity/pools.js';
 import { waitAndTake } from '../operations/capacity/quotas.js';
 import { keepingBusy } from '../operations/durable/state/routines.js';
 import type { Ending } from '../operations/endings.js';
-import { checkKey, type Keyed, keyOption, type LimitKey, requireKeys, withKey } from '../operations/limit-keys.js';
+import { checkKey, type Keyed, keyOption, type LimitKey, withKey } from '../operations/limit-keys.js';
 import type { SettingsOf } from '../operations/lookup.js';
 import { isChecking } from '../runtime/checking.js';
 import type { Space } from '../session/space.js';
@@ -40,7 +40,7 @@ interface CapacityOptions<Units> extends Abortable {
 }
 
 interface WrapperOptions<This, Args extends unknown[]> extends CapacityOptions<PerCall<number, This, Args>> {
-  /** Applies `max` to each key separately, such as a tenant, host or model. Needs feature level 2. */
+  /** Applies `max` to each key separately, such as a tenant, host or model. */
   key?: PerCall<LimitKey, This, Args>;
 }
 
@@ -51,7 +51,7 @@ export interface LimitOptions<This = unknown, Args extends unknown[] = unknown[]
   /**
    * Computes the units that a call used from its result. With `'reported'`, they are those passed to `reportUnits`.
    *
-   * `units` is then an estimate: unused units are refunded, and an excess delays later calls. Needs feature level 2.
+   * `units` is then an estimate: unused units are refunded, and an excess delays later calls.
    */
   cost?: ((result: R) => number | PromiseLike<number>) | 'reported' | undefined;
 }
@@ -100,7 +100,6 @@ async function takeUnits(
 ): Promise<void> {
   const { id: scopeId } = await run.join(request.signal);
   const space = run.space.pin();
-  if (request.key !== undefined) await requireKeys(space, request.signal);
   await withDeclared(space, 'allowances', name, settings, request.signal, ({ id: allowanceId }) =>
     waitAndTake(space, { ...request, label: `limit '${name}'`, allowanceId, scopeId }),
   );
@@ -115,7 +114,6 @@ async function holdUnits(
 ): Promise<{ space: Space; hold: Hold }> {
   const { id: scopeId } = await run.join(signal);
   const space = run.space.pin();
-  await space.requireLevel(2, `limit '${name}' with cost`, signal);
   const request = { label: withKey(`limit '${name}'`, key), scopeId, timeoutMs, signal };
   return { space, hold: await holdDeclared(space, { quotas: [{ name, settings, units, key }] }, request) };
 }
@@ -208,7 +206,6 @@ export function slots(home: Run, name: string, fn: AnyFunction, options: SlotsOp
       return {
         async begin(signal) {
           const { id: scopeId } = await run.join(signal);
-          if (key !== undefined) await requireKeys(run.space, signal);
           const held = await withDeclared(run.space, 'permits', name, settings, signal, ({ id }) =>
             acquire(run.space, slotsOf(id, scopeId), { ...wait, signal }),
           );

@@ -26,7 +26,7 @@ export interface RunContext {
   readonly key: string | undefined;
   /**
    * The ID of the job, in a queue handler and the functions that it calls. `queue.job(id)` gives its handle. A durable
-   * job keeps it when it is retried, from feature level 5.
+   * job keeps it when it is retried.
    */
   readonly jobId: string | undefined;
   /** Throws `LeaseLostError` if the work has lost a lease. Unlike `signal`, this works in code that blocks. */

@@ -133,7 +133,7 @@ export async function declareNow<K extends Kind>(
     return await putByName(space, kind, name, settings);
   } catch (error) {
     if (!isDifference(error)) throw error;
-    const { earlier, differs } = error.details; // `earlier` is set only at feature level 2, which `acceptEarlier` needs
+    const { earlier, differs } = error.details;
     const found = await putByName(space, kind, name, earlier ? { ...settings, acceptEarlier: true } : undefined);
     const difference = await compareSettings(space, kind, found, settings);
     if (difference === undefined) return putByName(space, kind, name, settings); // another process has just set them

@@ -106,7 +106,6 @@ export async function emit(run: Run, type: string, data: object | undefined, opt
   if (fake !== undefined) return fake.emit(type, payload);
   const space = run.space.pin();
   return run.monitor(async () => {
-    await space.requireLevel(3, 'emit', signal);
     const { id: scopeId } = await run.join(signal);
     const send = async (delivery?: object): Promise<string> =>
       (await space.call('POST /events', { body: { scopeId, type, payload, ...delivery }, signal })).eventId;

@@ -38,7 +38,7 @@ export function holdStage(space: Space, request: HoldRequest, use: (hold: Hold) 
   };
 }
 
-/** Needs feature level 2. If a resource was deleted or its limit lowered, this declares it again and retries. */
+/** Acquires a hold. If a resource was deleted or its limit lowered, this declares it again and retries. */
 export async function holdDeclared(
   space: Space,
   { quotas = [], pools = [], budgets = [] }: Needs,

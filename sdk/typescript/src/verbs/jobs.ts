@@ -33,7 +33,7 @@ import { sendAsStep } from './implicit-steps.js';
 import { nextJobPage, positionAfter } from './job-events.js';
 import { failureText, jobStatus, type JobStatus } from './job-status.js';
 import { type JobStep, readSteps } from './job-steps.js';
-import { offerAtOnce } from './offers.js';
+import { offerMessage } from './offers.js';
 import {
   type AnswerOptions,
   listQuestions,
@@ -303,7 +303,7 @@ export class Job<R = unknown> {
       if (this.#within) await this.#mailboxId(signal); // here, a deleted job must not differ from another run's
       await writePrepared(space, packed.sent, signal);
       const queue = 'name' in this.#queue ? this.#queue.name : undefined;
-      return offerAtOnce(space, this.id, { topic, data: packed.sent, key: key ?? defaultKey, queue }, signal);
+      return offerMessage(space, this.id, { topic, data: packed.sent, key: key ?? defaultKey, queue }, signal);
     });
   }
 

@@ -36,8 +36,8 @@ import { checkAttempts, leaseSeconds, ttlMs } from './declarations.js';
 import { type Run, usedRun } from './runs.js';
 import { checkFunction, keyArguments, splitSignal, wrap } from './wrapper.js';
 
-// A cluster at feature level 1 cannot release a key. Both SDKs record a failure instead, and note in the key's last
-// error how many failures do not count.
+// Stored keys from feature level 1 have a failure in place of each release. Their last error says how many failures do not
+// count.
 const UNSTARTED = / \[attempts that never started: (\d{1,7})\]$/;
 const ATTEMPTS_MAX = 1_000_000;
 // The start of a function's source: `x =>`, or a parameter list with one name or one flat pattern.
@@ -59,7 +59,7 @@ export interface OnceOptions<This = unknown, Args extends unknown[] = unknown[]>
    * 30 seconds, or two minutes while the cluster is slow.
    */
   lease?: Duration | undefined;
-  /** How long a result or final failure is reused after it was recorded, up to 365 days. Needs feature level 3. */
+  /** How long a result or final failure is reused after it was recorded, up to 365 days. */
   ttl?: Duration | undefined;
 }
 
@@ -73,7 +73,6 @@ export interface OnceFunction<This = unknown, Args extends unknown[] = unknown[]
    * If such a call is running, this waits for it to end. If `key` uses `this`, write `fn.forget.call(object, ...args)`.
    *
    * @returns Whether there was anything to delete.
-   * @throws ConfigError The cluster is at feature level 1.
    */
   forget(...args: Args): Promise<boolean>;
 }
@@ -132,18 +131,16 @@ export function once(home: Run, fn: AnyFunction, options: OnceOptions<never, nev
       };
       const attempts = ownAttempts ?? (currentJob() ? ATTEMPTS_MAX : 3);
       const shared = usedRun.getStore() !== undefined && !followsUse(home);
-      const callIn = async (scopeId: string, space: Space, signal: AbortSignal | undefined): Promise<OnceCall> => {
-        if (settings.ttlMs !== undefined) await space.requireLevel(3, `once '${name}' with ttl`, signal);
-        return new OnceCall(
+      const callIn = (scopeId: string, space: Space): OnceCall =>
+        new OnceCall(
           space,
           call,
           { scopeId, key: `${name}:${id}` },
           { ...settings, attempts, shared, runSignal: run.signal, checkArguments },
         );
-      };
       return {
-        begin: async (signal) => (await callIn((await run.join(signal)).id, run.space.pin(), signal)).begin(signal),
-        stage: async ({ space, scopeId, signal }) => (await callIn(scopeId, space, signal)).stage(signal),
+        begin: async (signal) => callIn((await run.join(signal)).id, run.space.pin()).begin(signal),
+        stage: ({ space, scopeId, signal }) => callIn(scopeId, space).stage(signal),
       };
     },
   });
@@ -160,7 +157,6 @@ export function once(home: Run, fn: AnyFunction, options: OnceOptions<never, nev
 async function forget(run: Run, key: string, signal: AbortSignal, abortable: boolean): Promise<boolean> {
   const space = run.space.pin();
   const target = { scopeId: (await run.join(signal)).id, key };
-  await space.requireLevel(2, 'forget', signal);
   for (;;) {
     const { state } = await space.call('POST /once/forget', { body: target, signal });
     if (state !== 'HELD') return state === 'FORGOTTEN';
@@ -255,7 +251,7 @@ class OnceCall {
     return {
       request: { once: { key: this.#target.key, leaseSeconds, ttlMs } },
       adopt: async ({ once }, sentAt) => this.#checked(await this.#adopt(once!, sentAt, signal)),
-      undo: ({ once }) => this.#release(once!.token!, undefined),
+      undo: ({ once }) => this.#release(once!.token!),
       resume: (found) => this.begin(signal, found),
     };
   }
@@ -275,7 +271,7 @@ class OnceCall {
     const job = currentJob();
     const key = JSON.stringify(this.#target);
     if (job === undefined || job.reopened.has(key)) return false;
-    const failedBefore = job.retriedAt && (await this.#space.featureLevel(signal)) >= 4 ? job.retriedAt : undefined;
+    const failedBefore = job.retriedAt;
     const { retryOf, attempt } = job.delivery.message;
     // Without the time, only the first attempt knows that the failure is older than the retry.
     if (failedBefore === undefined && (retryOf === undefined || attempt > 1)) return false;
@@ -293,9 +289,7 @@ class OnceCall {
       .request('POST /once/acquire', { ...request, signal })
       .catch((error: unknown) => {
         if (mayHaveApplied(error, signal) && space.isInDoubt(request.idempotencyKey)) {
-          space.session.background.spawn(async () =>
-            this.#abandon(await space.call('POST /once/acquire', request), error),
-          );
+          space.session.background.spawn(async () => this.#abandon(await space.call('POST /once/acquire', request)));
         }
         throw error;
       });
@@ -341,18 +335,16 @@ class OnceCall {
       };
     } catch (error) {
       const expired = error instanceof LeaseLostError && !signal?.aborted;
-      if (!expired) space.session.background.spawn(() => this.#abandon(body, error));
+      if (!expired) space.session.background.spawn(() => this.#abandon(body));
       throw error;
     }
   }
 
-  async #abandon(body: Wire<'OnceAcquired'>, error: unknown): Promise<void> {
-    if (body.state !== 'ACQUIRED') return;
-    await this.#countUnstarted(body);
-    await this.#release(body.token!, error);
+  async #abandon(body: Wire<'OnceAcquired'>): Promise<void> {
+    if (body.state === 'ACQUIRED') await this.#release(body.token!);
   }
 
-  /** Reads the count at any feature level, because the key may date from level 1. */
+  /** See `UNSTARTED`. */
   async #countUnstarted({ attempts }: Wire<'OnceAcquired'>, signal?: AbortSignal): Promise<void> {
     if (attempts === 0) return;
     this.#unstarted = lastError(await this.#space.call('GET /once', { query: this.#target, signal })).unstarted;
@@ -369,13 +361,13 @@ class OnceCall {
             'call runs it again. Let the error pass through the function.',
         );
         lease.end();
-        await this.#release(token, 'a budget refused one of its calls', send);
+        await this.#release(token, send);
         return result;
       }
       if (needsUpload(sent)) {
         await this.#useStore((wait) => upload(this.#space, sent, wait)).catch(async (error: unknown) => {
           lease.end();
-          await this.#release(token, error, send);
+          await this.#release(token, send);
           throw error;
         });
       }
@@ -413,11 +405,11 @@ class OnceCall {
     const verdict = classify(error, { unstarted: !started, unstorable, shared: this.#settings.shared }).once;
     if (cancelled || verdict === 'release' || this.#isPrivate(describeError(error))) {
       lease.end();
-      return this.#release(token, error, send);
+      return this.#release(token, send);
     }
     lease.end();
     const attempts = verdict === 'fail' ? 1 : this.#settings.attempts;
-    const failed = await this.#sendFailure(token, error, attempts, this.#unstarted, send).catch((failure: unknown) => {
+    const failed = await this.#sendFailure(token, error, attempts, send).catch((failure: unknown) => {
       const warning = `failed to record the failure of ${lease.label}, so its lease will expire`;
       this.#space.session.warn(`${warning}: ${describeError(failure)}`);
     });
@@ -427,28 +419,14 @@ class OnceCall {
   }
 
   /** Hands the key to the next caller immediately, without using an attempt. */
-  #release(token: string, error: unknown, send = sendAlone): Promise<void> {
-    const space = this.#space;
-    return sendWithRetries(
-      space,
-      `failed to release once '${this.#target.key}', so its lease will expire`,
-      async () => {
-        const releasing =
-          (await space.featureLevel()) >= 2
-            ? send(space, 'releaseOnce', { body: { ...this.#target, token } })
-            : this.#sendFailure(token, error, ATTEMPTS_MAX, this.#unstarted + 1, send);
-        await ignoreLoss(releasing);
-      },
-    );
+  #release(token: string, send = sendAlone): Promise<void> {
+    const failure = `failed to release once '${this.#target.key}', so its lease will expire`;
+    const body = { ...this.#target, token };
+    return sendWithRetries(this.#space, failure, () => ignoreLoss(send(this.#space, 'releaseOnce', { body })));
   }
 
-  #sendFailure(
-    token: string,
-    error: unknown,
-    attempts: number,
-    unstarted: number,
-    send: SendEnd,
-  ): Promise<Wire<'OnceTried'>> {
+  #sendFailure(token: string, error: unknown, attempts: number, send: SendEnd): Promise<Wire<'OnceTried'>> {
+    const unstarted = this.#unstarted;
     const note = unstarted > 0 ? ` [attempts that never started: ${unstarted}]` : '';
     const maxAttempts = Math.min(attempts + unstarted, ATTEMPTS_MAX);
     return send(this.#space, 'failOnce', {

@@ -166,26 +166,22 @@ class NotedPlacement implements Placement {
 }
 
 function notesOf(store: Store): Notes {
-  let notes = notesByStore.get(store);
-  if (notes === undefined) {
+  return notesByStore.getOrInsertComputed(store, () => {
     const recorded = store.history.recordsWith('sentBy') as Note[];
-    notes = { byCall: new Map(recorded.map((note) => [note.body.sentBy, note])), byRun: new Map() };
-    notesByStore.set(store, notes);
-  }
-  return notes;
+    return { byCall: new Map(recorded.map((note) => [note.body.sentBy, note])), byRun: new Map() };
+  });
 }
 
 /** Counts a call, and returns how often its routine has made it. */
 function count(routine: Routine, identity: string): number {
-  const counts = countsByRoutine.get(routine) ?? new Map<string, number>();
+  const counts = countsByRoutine.getOrInsertComputed(routine, () => new Map());
   const total = (counts.get(identity) ?? 0) + 1;
-  countsByRoutine.set(routine, counts.set(identity, total));
+  counts.set(identity, total);
   return total;
 }
 
 /** Gives a run its marker. If the run can have no child, that must not keep it from taking or returning a job. */
 async function mark(space: Space, parentId: string, key: string, signal: AbortSignal | undefined): Promise<void> {
-  if ((await space.featureLevel(signal)) < 3) return; // the queue can be in another cluster than the job
   try {
     await space.call('POST /scopes', { body: { name: MARKER_NAME, parentId, key }, signal });
   } catch (error) {

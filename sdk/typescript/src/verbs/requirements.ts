@@ -54,7 +54,7 @@ export class Requirements {
     const [pools, quotas, budget] = [this.#pools, this.#quotas, this.budget];
     if (budget === undefined) return (pools ?? quotas) && { pools, quotas };
     const { scale } = await getByName(space, 'budgets', budget.name, signal);
-    const needsExact = budget.reserve % minorUnit(scale) !== 0n && (await space.featureLevel(signal)) >= 2;
+    const needsExact = budget.reserve % minorUnit(scale) !== 0n;
     const reserve = needsExact ? formatAmount(budget.reserve) : undefined;
     return { pools, quotas, budgets: [{ name: budget.name, reserveMinor: budget.reserveMinor(scale), reserve }] };
   }

@@ -4,7 +4,7 @@ import { checkName, checkOptions, show } from '../arguments.js';
 import { type Duration, durationMs } from '../durations.js';
 import { ConfigError, NotFoundError } from '../errors.js';
 import { isPlainObject } from '../json.js';
-import { type ChildIdentity, childFields, type ChildFields, createRun } from '../operations/runs.js';
+import { type ChildIdentity, childFields, type ChildFields } from '../operations/runs.js';
 import { debug } from '../runtime/log.js';
 import type { Space } from '../session/space.js';
 import type { Wire } from '../transport/routes.js';
@@ -60,7 +60,8 @@ export async function openRun(space: Space, origin: Origin, parentId: string | u
   if (origin.kind === 'id') return readRun(space, origin.id);
   const deadline = origin.deadlineMs === undefined ? undefined : await space.timestampAfter(origin.deadlineMs);
   if (origin.kind === 'child') {
-    return createRun(space, { name: origin.name, parentId, deadline, key: origin.key, tags: origin.tags });
+    const body = { name: origin.name, parentId, deadline, key: origin.key, tags: origin.tags };
+    return space.call('POST /scopes', { body });
   }
   const { name = space.connection.config.run } = origin;
   if (RUN_ID.test(name)) await warnIfId(space, name);

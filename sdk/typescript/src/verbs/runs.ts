@@ -212,11 +212,10 @@ export class Run {
   get #joined(): Joined {
     if (this.#owner !== this) return this.#owner.#joined;
     const settings = JSON.stringify([this.space.connection.config.transport.endpoints, this.space.id, this.#rootName]);
-    let joined = this.#bySettings.get(settings);
-    if (joined === undefined) {
-      this.#bySettings.set(settings, (joined = { joining: new SingleFlightCache(), ended: new LinkedController() }));
-    }
-    return joined;
+    return this.#bySettings.getOrInsertComputed(settings, () => ({
+      joining: new SingleFlightCache(),
+      ended: new LinkedController(),
+    }));
   }
 
   /** The configured name, if this is that run or one of its descendants. */

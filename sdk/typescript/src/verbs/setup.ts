@@ -69,7 +69,6 @@ export async function setup(space: Space, options: SetupOptions): Promise<void> 
   // Queues may require those resources.
   await finishAll(
     queues.map(async ([name, { maxAttempts, required, onFailure }]) => {
-      if (onFailure) await space.requireLevel(8, 'onFailure');
       const requirements = required && ((await required.toWire(space, undefined)) ?? {});
       return declare('mailboxes', name, { maxAttempts, requirements, onFailure });
     }),

@@ -2,22 +2,18 @@
  * Reserves money from a budget, then charges or releases it.
  *
  * A reservation that is not settled expires after an hour, or with its job's lease, so that a dead process holds no
- * money. Work that takes longer is still charged. At feature level 1, amounts are rounded up to minor units and charges
- * stop at the limit.
+ * money. Work that takes longer is still charged. A cost that has no reservation left is charged directly.
  *
- * A cost that has no reservation left is charged directly. Below feature level 3 it needs a new reservation, and so
- * waits while the cluster rejects new work.
- *
- * From feature level 3, a settled reservation is deleted after 15 minutes, and an expired one after a day. If a request
+ * A settled reservation is deleted after 15 minutes, and an expired one after a day. If a request
  * may have been applied and its reservation is gone within that day, it was therefore settled, and is not charged again.
  */
 
 import { randomUUID } from 'node:crypto';
-import { ConflictError, NotFoundError, StoppedError } from '../../errors.js';
-import { formatAmount, minorToDecimal, minorUnit } from '../../money.js';
+import { ConflictError, NotFoundError } from '../../errors.js';
+import { formatAmount, minorUnit } from '../../money.js';
 import { elapsedSince, type Instant, instant } from '../../runtime/clock.js';
 import { debug } from '../../runtime/log.js';
-import { type Space, UPGRADE } from '../../session/space.js';
+import type { Space } from '../../session/space.js';
 import type { Wire } from '../../transport/routes.js';
 import { createOrUndo, sendCharge, sendWithRetries } from '../background-retry.js';
 import { sendAlone, type SendEnd } from '../endings.js';
@@ -26,7 +22,7 @@ import { getByName, uncache } from '../lookup.js';
 import type { Account } from './charges.js';
 
 const SETTLE_MS = 3_600_000;
-const KEPT_MS = 86_400_000; // from feature level 3, an expired reservation is kept for this long
+const KEPT_MS = 86_400_000; // an expired reservation is kept for this long
 const MINOR_MAX = 2n ** 63n - 1n;
 
 export type Budget = Wire<'BudgetSettings'>;
@@ -36,41 +32,11 @@ export function isSplit({ perRun, byTag }: Budget): boolean {
   return Boolean(perRun || byTag);
 }
 
-/** A response in which each `xMinor` field has an exact counterpart `x`, in major units. */
-export type Exact<T> = T & {
-  [K in keyof T as K extends `${infer Name}Minor` ? (T[K] extends string ? Name : never) : never]: string;
-};
-
-/** Adds the exact fields that a cluster at feature level 1 does not send. */
-export function withExact<T extends object>(response: T, scale: number): Exact<T> {
-  const exact = Object.entries(response)
-    .filter(([name, value]) => name.endsWith('Minor') && typeof value === 'string')
-    .map(([name, value]) => [name.slice(0, -'Minor'.length), minorToDecimal(value as string, scale)] as const);
-  return { ...Object.fromEntries(exact), ...response } as Exact<T>;
-}
-
-/** Returns the request field for an amount. At feature level 1, this rounds it up and warns once for each budget. */
-export async function amountField(
-  space: Space,
-  budget: Budget,
-  amount: bigint,
-): Promise<{ amount: string } | { amountMinor: string }> {
-  const unit = minorUnit(budget.scale);
-  if (amount % unit === 0n) return { amountMinor: String(amount / unit) };
-  if ((await space.featureLevel()) >= 2) return { amount: formatAmount(amount) };
-  space.session.warnOnce(
-    `budget '${budget.name}': amounts such as ${formatAmount(amount)} are rounded up to multiples of ` +
-      `${formatAmount(unit)} at feature level 1. ${UPGRADE}`,
-    `rounding ${budget.id}`,
-  );
-  return { amountMinor: String(amount / unit + 1n) };
-}
-
 type Expiry = Pick<Wire<'BudgetStep'>, 'settleBy' | 'messageId'>;
 
 /** Returns the request fields that end a call's reservation if this process dies. */
 export async function expiryFields(space: Space, signal: AbortSignal | undefined): Promise<Expiry> {
-  const job = (await space.featureLevel(signal)) >= 4 ? callingJob(space) : undefined;
+  const job = callingJob(space);
   return { settleBy: await space.timestampAfter(SETTLE_MS, signal), messageId: job?.delivery.message.id };
 }
 
@@ -81,7 +47,7 @@ export async function reserve(
   { amount, ...fields }: { scopeId: string; amount: bigint } & Expiry,
   signal?: AbortSignal,
 ): Promise<Wire<'Reserved'>> {
-  const body = { ...fields, holder: space.identity.holder, ...(await amountField(space, budget, amount)) };
+  const body = { ...fields, holder: space.identity.holder, amount: formatAmount(amount) };
   const undo = ({ reservationId }: Wire<'Reserved'>): Promise<void> => release(space, budget, reservationId);
   return createOrUndo(
     space,
@@ -112,8 +78,8 @@ export function release(space: Space, budget: Budget, reservationId: string): Pr
 }
 
 /** Returns the `transient` request field. An older reservation is kept, or a retry could come after `KEPT_MS`. */
-export async function transientField(space: Space, reservedAt: Instant): Promise<true | undefined> {
-  return (elapsedSince(reservedAt) < SETTLE_MS && (await space.featureLevel()) >= 3) || undefined;
+export function transientField(reservedAt: Instant): true | undefined {
+  return elapsedSince(reservedAt) < SETTLE_MS || undefined;
 }
 
 /** Returns whether the budget has the reservation. */
@@ -145,7 +111,7 @@ export function chargeable({ scale }: Budget, amount: bigint): bigint {
 interface Payment {
   readonly amount: bigint;
   /** The reservations to try. */
-  readonly held: string[];
+  readonly held: readonly string[];
   /** Set from the first attempt at a direct charge on. */
   workKey?: string | undefined;
 }
@@ -200,13 +166,13 @@ export class Charge implements Account {
     } catch (error) {
       if (error instanceof ConflictError) return; // it was already settled
       if (!(error instanceof NotFoundError)) throw error;
-      if (!(inDoubt && (await this.#wasSettled(total)))) await this.settle(total - charged);
+      if (!(inDoubt && this.#wasSettled(total))) await this.settle(total - charged);
       else if (await this.#followName()) await this.settleExpired(reservationId, total, charged, inDoubt);
     }
   }
 
   async #release(held: string[], send = sendAlone): Promise<void> {
-    const transient = await transientField(this.space, this.#reservedAt);
+    const transient = transientField(this.#reservedAt);
     const found = await Promise.all(held.map((id) => voidReservation(this.space, this.budget, id, send, transient)));
     if (!found.includes(true) && (await this.#followName())) await this.#release(held);
   }
@@ -220,8 +186,8 @@ export class Charge implements Account {
   }
 
   /** Returns whether an attempt in doubt must have settled a reservation that is gone. Warns if that is unknown. */
-  async #wasSettled(amount: bigint): Promise<boolean> {
-    if (elapsedSince(this.#reservedAt) < KEPT_MS && (await this.space.featureLevel()) >= 3) return true;
+  #wasSettled(amount: bigint): boolean {
+    if (elapsedSince(this.#reservedAt) < KEPT_MS) return true;
     this.space.session.warn(
       `budget '${this.name}': a cost of ${formatAmount(amount)} may be counted twice, because its reservation is gone ` +
         'and an earlier attempt got no response. Compare the spending with your bill.',
@@ -234,7 +200,6 @@ export class Charge implements Account {
     const { space } = this;
     if (payment.workKey === undefined) {
       if (await this.#payHeld(payment, inDoubt, send)) return;
-      if ((await space.featureLevel()) < 3) return this.#payNewReservation(payment);
       payment.workKey = randomUUID();
     }
     const { amount, workKey } = payment;
@@ -250,7 +215,7 @@ export class Charge implements Account {
 
   /** Returns whether one of the reservations has been charged, now or by an attempt whose response was lost. */
   async #payHeld(payment: Payment, inDoubt: boolean, send = sendAlone): Promise<boolean> {
-    const transient = await transientField(this.space, this.#reservedAt);
+    const transient = transientField(this.#reservedAt);
     let ended = false;
     for (const reservationId of payment.held) {
       try {
@@ -263,48 +228,19 @@ export class Charge implements Account {
       }
     }
     const maybeSettled = payment.held.length > 0 && !ended && (inDoubt || this.#retriedInDoubt);
-    if (!(maybeSettled && (await this.#wasSettled(payment.amount)))) return false;
+    if (!(maybeSettled && this.#wasSettled(payment.amount))) return false;
     return !(await this.#followName()) || this.#payHeld(payment, inDoubt);
-  }
-
-  /** Charges an empty reservation. That is added to the payment, so that a retry charges once. */
-  async #payNewReservation(payment: Payment): Promise<void> {
-    const { held, amount } = payment;
-    const { space, budget } = this;
-    const reserveNothing = async (scopeId: string): Promise<void> => {
-      held.push((await reserve(space, budget, { scopeId, amount: 0n })).reservationId);
-    };
-    try {
-      await reserveNothing(this.#scopeId);
-    } catch (error) {
-      if (!(error instanceof StoppedError || error instanceof NotFoundError)) throw error;
-      if (error instanceof NotFoundError && (await this.#followName())) return this.#pay(payment, false);
-      // An ended run accepts no reservation.
-      const body = { name: 'late-charge', deadline: await space.timestampAfter(SETTLE_MS) };
-      const { id: scopeId } = await space.call('POST /scopes', { body });
-      await reserveNothing(scopeId);
-      await space.call('POST /scopes/{scopeId}/complete', { params: { scopeId } });
-    }
-    await this.#charge(held.at(-1)!, amount);
   }
 
   async #charge(reservationId: string, amount: bigint, send = sendAlone, transient?: true): Promise<void> {
     const { space, budget } = this;
-    const final = (await space.featureLevel()) >= 2;
-    const body = {
-      reservationId,
-      workKey: `settle:${reservationId}`,
-      transient,
-      ...(final ? { final } : { allowOverrun: true }),
-      ...(await amountField(space, budget, amount)),
-    };
+    const workKey = `settle:${reservationId}`;
+    const body = { reservationId, workKey, transient, final: true, amount: formatAmount(amount) };
     const onDoubt = (): void => void (this.#retriedInDoubt = true);
     const settled = await send(space, 'settleReservation', { params: { budgetId: budget.id }, body, onDoubt });
-    if (settled.state === 'ACTIVE') await release(space, budget, reservationId);
     if (settled.unchargedMinor !== '0') {
-      const { uncharged } = withExact(settled, budget.scale);
-      const loss = `${uncharged} of a cost of ${formatAmount(amount)} was not charged.`;
-      space.session.warn(`budget '${budget.name}' is exhausted: ${loss}${final ? '' : ` ${UPGRADE}`}`);
+      const loss = `${settled.uncharged} of a cost of ${formatAmount(amount)} was not charged.`;
+      space.session.warn(`budget '${budget.name}' is exhausted: ${loss}`);
     }
   }
 }

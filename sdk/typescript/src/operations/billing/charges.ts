@@ -137,11 +137,6 @@ export async function reportingTo<T>(bills: readonly Bill[], task: () => Promise
   }
 }
 
-/** Returns whether the caller runs under `budget`, or in a job that is charged to a budget. */
-export function isUnderBudget(): boolean {
-  return (reporting.getStore() ?? []).some((bill) => bill.kind === 'budget' && !bill.ended);
-}
-
 /**
  * Reports money that the current call has spent, so that it is charged even if the call then throws.
  *

@@ -45,7 +45,7 @@ export interface HoldRequest {
   chargeOnExpiry?: boolean;
   /** The label under which the spending is recorded. */
   model?: string | undefined;
-  /** The caller asks again if a key refuses, so the cluster does not record that. Needs feature level 4. */
+  /** The caller asks again if a key refuses, so the cluster does not record that. */
   tentative?: true | undefined;
   /** Without it, the request does not wait, and a shortage is a `ConflictError`. */
   timeoutMs: number | undefined;
@@ -115,7 +115,7 @@ export class Hold {
   async #send(action: 'settle' | 'release', used: Settlement, inDoubt: boolean, send: SendEnd): Promise<void> {
     const [space, { holdId, token, reservations }] = [this.#space, this.#granted];
     const { scopeId, requirements, chargeOnExpiry } = this.request;
-    const body = { ...used, token, transient: await transientField(space, this.#acquiredAt) };
+    const body = { ...used, token, transient: transientField(this.#acquiredAt) };
     try {
       await send(space, `${action}Hold`, { params: { holdId }, body, onDoubt: () => (this.#retriedInDoubt = true) });
     } catch (error) {
@@ -141,7 +141,7 @@ function costOf({ name, reserve = '0' }: NonNullable<Requirements['budgets']>[nu
 }
 
 /**
- * Waits until all requirements can be met, acquires them and starts renewing the lease. Needs feature level 2.
+ * Waits until all requirements can be met, acquires them and starts renewing the lease.
  *
  * Throws `TimeoutError` if a resource was short for `timeoutMs`, and `BudgetExceededError` if waiting cannot help.
  */

@@ -16,7 +16,7 @@ export interface BudgetDeclaration {
    * the top-level run, and needs feature level 3. By default, a new budget never resets.
    */
   per?: BudgetPeriod | 'run' | undefined;
-  /** The name of a tag of the runs. Each of its values has a separate total. Needs feature level 3. */
+  /** The name of a tag of the runs. Each of its values has a separate total. */
   by?: string | undefined;
   /** The amount of spending that emits `budget.soft-limit-reached`, at most `limit`. 0 means none. */
   warnAt?: Amount | undefined;

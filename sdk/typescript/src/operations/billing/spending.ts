@@ -1,7 +1,7 @@
 /** Reads all pages of a budget's spending as one report. */
 
 import { checkName, show } from '../../arguments.js';
-import { ConfigError, ConflictError, NotFoundError, UnsupportedError } from '../../errors.js';
+import { ConfigError, ConflictError, NotFoundError } from '../../errors.js';
 import { formatAmount, parseAmount } from '../../money.js';
 import type { Space } from '../../session/space.js';
 import type { Wire } from '../../transport/routes.js';
@@ -18,7 +18,7 @@ const declared = new Map<string, number>();
 export interface SpendingOptions {
   /** What a row is. `'tag:customer'` gives a row for each value of the tag `customer`. Defaults to `'run'`. */
   by?: 'run' | 'model' | `tag:${string}` | undefined;
-  /** Defaults to `'current'`. `'previous'` needs feature level 4. */
+  /** Defaults to `'current'`. */
   period?: 'current' | 'previous' | 'all' | undefined;
   /** Counts only this run and its descendants. It needs a name, a key or tags, and excludes a tag in `by`. */
   runId?: string | undefined;
@@ -52,15 +52,10 @@ export async function readRunTotal(space: Space, name: string, runId: string): P
 /** Returns the budget's period with its rows. Starts again if the pages do not fit together. */
 export async function readReport(space: Space, name: string, options: SpendingOptions): Promise<SpendingReport> {
   const query = parseQuery(options);
-  if (query.period === 'previous') await space.requireLevel(4, "period: 'previous'");
-  else await space.requireLevel(query.tag === undefined ? 2 : 3, `spending by ${query.by}`);
   const { id: budgetId, scale } = await putByName(space, 'budgets', checkName(name, 'budget'), {});
   for (let read = 0; read < READS_MAX; read++) {
     const { rows, periods } = await readPages(space, { ...query, budgetId });
-    const last = periods.at(-1);
-    if (last === undefined) {
-      throw new UnsupportedError('this node does not say which period its spending covers; upgrade the cluster');
-    }
+    const last = periods.at(-1)!;
     const total = rows.reduce((sum, row) => sum + signed(row.amount), 0n);
     if (periods.some(({ start }) => start !== last.start)) continue;
     if (query.period === 'previous' && last.total !== undefined && total !== signed(last.total)) continue;
@@ -90,7 +85,7 @@ async function readPages(space: Space, query: ReturnType<typeof parseQuery> & { 
   for (let cursor: string | undefined; ;) {
     const page = await space.call('GET /spending', { query: { ...query, cursor } });
     rows.push(...page.spending);
-    if ('periods' in page) periods.push(...page.periods); // an earlier build has none
+    periods.push(...page.periods);
     if (page.nextCursor === null) return { rows, periods };
     cursor = page.nextCursor;
   }

@@ -60,7 +60,7 @@ async function waitOnce(
     );
 
   const ttlSeconds = Math.ceil(clamp((until - now()) / 1000 + TTL_MARGIN_SECONDS, TTL_SECONDS.min, TTL_SECONDS.max));
-  const body = { scopeId, holder: space.identity.holder, units, key, ttlSeconds, ...(await waiterFields(space)) };
+  const body = { scopeId, holder: space.identity.holder, units, key, ttlSeconds, ...waiterFields(space) };
   const request = { params: { allowanceId }, body, busyUntil: until };
   const { body: joined } = await createOrUndo(space, 'POST /allowances/{allowanceId}/wait', request, abandon, signal);
   if (!isWaiting(joined)) return joined;

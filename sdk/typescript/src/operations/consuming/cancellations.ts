@@ -2,7 +2,7 @@
  * Detects cancelled deliveries and ended runs sooner than renewals would.
  *
  * One long poll covers a client's work in a space. Periodic reads cover the rest: work that is younger than the poll, and
- * all work if the cluster does not offer the poll or has refused it. If both fail, renewal still finds the loss.
+ * all work if the cluster has refused the poll. If both fail, renewal still finds the loss.
  */
 
 import { LeaseLostError, UnavailableError } from '../../errors.js';
@@ -42,10 +42,8 @@ export function watchCancellation(received: LeasedMessage): () => void {
 
 /** Returns the object that watches the client's deliveries and runs in a space. */
 export function pollerOf(space: Space): CancellationPoller {
-  const bySpace = pollers.get(space.connection) ?? new Map<string, CancellationPoller>();
-  const poller = bySpace.get(space.id) ?? new CancellationPoller(space.pin());
-  pollers.set(space.connection, bySpace.set(space.id, poller));
-  return poller;
+  const bySpace = pollers.getOrInsertComputed(space.connection, () => new Map());
+  return bySpace.getOrInsertComputed(space.id, () => new CancellationPoller(space.pin()));
 }
 
 class CancellationPoller {
@@ -100,10 +98,9 @@ class CancellationPoller {
   async #check(earlier: Set<string>): Promise<void> {
     for (const each of this.#deliveries) if (each.lease.ended || each.lease.signal.aborted) this.discard(each);
     for (const [owner, run] of this.#runs) if (!run.isInUse()) this.#runs.delete(owner);
-    const level = await this.#space.featureLevel();
     if (this.#openPoll === undefined) this.#covered.clear();
-    if (level >= 6) this.#updatePoll(earlier);
-    if (level >= 3) await this.#readUncovered();
+    this.#updatePoll(earlier);
+    await this.#readUncovered();
   }
 
   /** Returns the work that fits into one poll. */

@@ -42,25 +42,23 @@ export async function complete(space: Space, completion: Completion): Promise<Co
 }
 
 function openGroup(space: Space): Member[] {
-  const groups = open.get(space.connection) ?? new Map<string, Member[]>();
+  const groups = open.getOrInsertComputed(space.connection, () => new Map());
   // A request is detached if its first member is, so the others must be too.
   const name = `${space.id} ${isDetached()}`;
-  let members = groups.get(name);
-  if (members === undefined) {
-    const created = (members = []);
-    open.set(space.connection, groups.set(name, created));
+  return groups.getOrInsertComputed(name, () => {
+    const members: Member[] = [];
     void nextTurn().then(() => {
       groups.delete(name);
-      return sendGroup(space, created);
+      return sendGroup(space, members);
     });
-  }
-  return members;
+    return members;
+  });
 }
 
 async function sendGroup(space: Space, members: readonly Member[]): Promise<void> {
   let settled = 0;
   try {
-    if (members.length > 1 && (await space.featureLevel()) >= 2) {
+    if (members.length > 1) {
       const completions = members.map(({ completion }) => completion);
       await sendInBulk(
         completions,

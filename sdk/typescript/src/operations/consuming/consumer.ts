@@ -21,7 +21,6 @@ import { CallTracker } from '../call-tracking.js';
 import { JobContext } from '../job-context.js';
 import { retryTransient } from '../long-poll.js';
 import { watchCancellation } from './cancellations.js';
-import { handlerError } from './delays.js';
 import type { LeasedMessage } from './deliveries.js';
 import { classify, isMisconfiguration } from './verdicts.js';
 
@@ -140,8 +139,7 @@ export class Consumer {
     call.cancellations.push(job.signal);
     try {
       await this.#settings.work(job, call);
-    } catch (thrown) {
-      const error = await handlerError(job.space, thrown);
+    } catch (error) {
       const verdict = classify(error, { unstarted: !call.started });
       if (verdict.job === 'return') return this.#refuse(job, error, verdict.refusal?.details.spaceFull === true);
       if (!lease.isLost && verdict.job !== 'postpone') {

@@ -108,11 +108,10 @@ export class LeasedMessage {
 
   /** Reports a failed attempt, or a permanent failure if `retry` is false. */
   async nack(error: unknown, fields: Nack): Promise<void> {
-    const level = await this.space.featureLevel();
     const body = {
       error: error === undefined ? undefined : describeError(error),
-      traceback: level >= 2 ? stackTrace(error) : undefined,
-      cause: level >= 4 ? classify(error).cause : undefined,
+      traceback: stackTrace(error),
+      cause: classify(error).cause,
       ...fields,
       token: this.#token,
     };
@@ -154,9 +153,8 @@ export class LeasedMessage {
     return send();
   }
 
-  async #postpone(delayMs: number): Promise<void> {
-    const waits = this.awaited && (await this.space.featureLevel()) >= 6 ? this.awaited : undefined;
-    const request = { params: this.#params, body: { token: this.#token, delayMs, waits } };
+  #postpone(delayMs: number): Promise<void> {
+    const request = { params: this.#params, body: { token: this.#token, delayMs, waits: this.awaited } };
     return this.#finish(() => this.space.call('POST /messages/{messageId}/postpone', request));
   }
 

@@ -26,7 +26,7 @@ export interface Receive {
   mailboxId: string;
   /** Receive only a task whose requirements are all available, and acquire them with it. */
   admission: boolean;
-  /** The most deliveries to take. Only admission at feature level 2 takes more than one. */
+  /** The most deliveries to take. Only admission takes more than one. */
   max: number;
   /** Whether to renew the leases from the start. A consumer must, because its first handler may block the event loop. */
   automatic: boolean;
@@ -50,7 +50,6 @@ export async function receive(unpinned: Space, request: Receive): Promise<Leased
   const space = unpinned.pin();
   const { leases } = space.connection;
   await leases.ready(signal);
-  const max = admission && request.max > 1 && (await space.featureLevel(signal)) >= 2 ? request.max : 1;
   // A failover restarts the polls of all consumers at once, and with equal durations they would keep ending together.
   const waitMs = Math.round(Math.min(request.waitMs, HOLD_MS_MAX) * (request.automatic ? uniform(0.8, 1) : 1));
   const idempotencyKey = space.newKey();
@@ -64,7 +63,7 @@ export async function receive(unpinned: Space, request: Receive): Promise<Leased
   try {
     const { offers, sentAt } = await poll(
       space,
-      { ...request, max, waitMs },
+      { ...request, waitMs },
       { idempotencyKey, holdMs: waitMs, busyUntil: waitMs > 0 ? now() + timings.overtimeMs : undefined, signal },
     );
     if (offers.length === 0) {

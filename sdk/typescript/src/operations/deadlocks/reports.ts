@@ -87,7 +87,6 @@ export class Holder {
   /** Sends one report and acts on the response. Never throws. */
   async #report(space: Space, checkpoint: string | undefined): Promise<Wire<'WaitsReported'> | undefined> {
     try {
-      if ((await space.featureLevel()) < 2) return undefined;
       const reported = [...this.#waits];
       const waits = reported
         .map((wait) => ({ id: wait.id, ...wait.target(), suspected: !this.#dependsOn(wait) }))

@@ -28,11 +28,6 @@ function activeHolders(): Holder[] {
   return holders.getStore()?.filter(({ isActive }) => isActive) ?? [];
 }
 
-/** Returns the leases under which the caller runs. */
-export function heldLeases(): Lease[] {
-  return activeHolders().map(({ lease }) => lease);
-}
-
 /** Runs the work that holds a lease. */
 export async function holding<T>(lease: Lease, work: () => T): Promise<Awaited<T>> {
   const job = currentJob();

@@ -49,8 +49,10 @@ export class JobStream {
       if (id.kind === 'text' && routines.has(Number(owner))) {
         this.#namedIn(Number(owner)).set(id.key, part);
       } else if (id.kind !== 'text' && recorded.has(owner)) {
-        const call = this.#calls.get(owner) ?? new CallParts(this.outbox, { key: owner, kind: 'model' });
-        this.#calls.set(owner, call);
+        const call = this.#calls.getOrInsertComputed(
+          owner,
+          (key) => new CallParts(this.outbox, { key, kind: 'model' }),
+        );
         call.restore(part, text);
       } else {
         unowned.push(part);
@@ -62,7 +64,7 @@ export class JobStream {
 
   /** Returns the parts of a live model call. Their key is random, so that no earlier record can name it. */
   newCall(step: string, stepNumber: number): CallParts {
-    const place = step !== '' && this.outbox.hasDetails && { step: shortName(step), stepNumber };
+    const place = step !== '' && { step: shortName(step), stepNumber };
     return new CallParts(this.outbox, { key: randomBytes(6).toString('hex'), kind: 'model', ...place });
   }
 
@@ -100,8 +102,7 @@ export class JobStream {
   namedPart(routine: number, name: string, count: number): Part {
     const key = `${routine}.${count}.${name}`;
     const parts = this.#namedIn(routine);
-    const part = parts.get(key) ?? new Part(this.outbox, { key, kind: 'text', name });
-    parts.set(key, part);
+    const part = parts.getOrInsertComputed(key, () => new Part(this.outbox, { key, kind: 'text', name }));
     part.rewind();
     return part;
   }
@@ -116,9 +117,7 @@ export class JobStream {
   }
 
   #namedIn(routine: number): Map<string, Part> {
-    const parts = this.#named.get(routine) ?? new Map<string, Part>();
-    this.#named.set(routine, parts);
-    return parts;
+    return this.#named.getOrInsertComputed(routine, () => new Map());
   }
 }
 

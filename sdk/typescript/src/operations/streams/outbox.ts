@@ -72,8 +72,6 @@ export class Outbox {
   constructor(
     readonly delivery: LeasedMessage,
     keepMs: number | undefined,
-    /** Whether the cluster takes the kinds and fields of feature level 8. */
-    readonly hasDetails: boolean,
   ) {
     this.#keepMs = keepMs;
   }
@@ -164,10 +162,8 @@ function sizeOf({ key, name = '', step = '', text }: Piece): number {
 const senders = new WeakMap<Connection, Map<string, Sender>>();
 
 function senderOf(space: Space): Sender {
-  const bySpace = senders.get(space.connection) ?? new Map<string, Sender>();
-  const sender = bySpace.get(space.id) ?? new Sender(space.pin());
-  senders.set(space.connection, bySpace.set(space.id, sender));
-  return sender;
+  const bySpace = senders.getOrInsertComputed(space.connection, () => new Map());
+  return bySpace.getOrInsertComputed(space.id, () => new Sender(space.pin()));
 }
 
 /** Sends the batches of one client and space, for as long as there are pieces. */

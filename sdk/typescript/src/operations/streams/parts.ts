@@ -48,7 +48,7 @@ export class Part {
   /** Discards the text that this pass has not repeated, and marks the end. Returns whether any text is left. */
   end(): boolean {
     if (this.#position < this.#text.length) this.#replace(this.#text.slice(0, this.#position));
-    if (this.#position > 0 && this.#outbox.hasDetails && !this.#hasEnded) {
+    if (this.#position > 0 && !this.#hasEnded) {
       this.#hasEnded = true;
       this.#outbox.add(this.id, '', { end: true });
     }

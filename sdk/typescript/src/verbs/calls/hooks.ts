@@ -37,7 +37,7 @@ export interface Plan {
   stage(site: Site): Stage | undefined | Promise<Stage | undefined>;
 }
 
-/** Where a call begins. `space` is pinned, and at feature level 2. */
+/** Where a call begins. `space` is pinned. */
 export interface Site {
   space: Space;
   scopeId: string;

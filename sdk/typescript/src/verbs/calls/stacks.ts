@@ -64,7 +64,6 @@ export class Stack {
     if (begun === undefined) {
       const { id: scopeId } = await this.#run.join(signal);
       const space = this.#run.space.pin();
-      if ((await space.featureLevel(signal)) < 2) return plan.begin(signal);
       const alone = this.#refused || layer.inner === undefined || layer.skipsMerging();
       this.#refused = false;
       if (!alone) begun = await this.#beginTogether(layer, plan, { space, scopeId, signal });

@@ -7,8 +7,8 @@
 
 import { hasCode } from '../../codes.js';
 import { ConfigError, DivergedError, TimeoutError, ValidationError } from '../../errors.js';
-import { parseAmount } from '../../money.js';
-import { type Budget, Charge, isSplit, reserveForCall, withExact } from '../../operations/billing/budgets.js';
+import { minorToDecimal, parseAmount } from '../../money.js';
+import { type Budget, Charge, isSplit, reserveForCall } from '../../operations/billing/budgets.js';
 import { Bill } from '../../operations/billing/charges.js';
 import { type CallTracker, abortsWork } from '../../operations/call-tracking.js';
 import { RetryLater } from '../../operations/consuming/delays.js';
@@ -301,7 +301,7 @@ async function openBills(
       .filter(({ name }) => name !== own?.name)
       .map(async (each) => {
         const budget = await getByName(space, 'budgets', each.name);
-        const reserved = parseAmount(withExact(each, budget.scale).reserve, 'reserve');
+        const reserved = parseAmount(each.reserve ?? minorToDecimal(each.reserveMinor, budget.scale), 'reserve');
         return { charge: new Charge(space, budget, runOf(budget), reservations), reserved };
       }),
   );

@@ -117,9 +117,8 @@ export class Messages {
     const id = this.#callId(part, part.text);
     const called = { name: part.first.name, arguments: (JSON.parse(part.text) as { arguments: string }).arguments };
     const parentId = part.id.slice(0, part.id.lastIndexOf('.'));
-    const parent: Message = this.#own.get(parentId) ?? { id: parentId, role: 'assistant' };
+    const parent = this.#own.getOrInsert(parentId, { id: parentId, role: 'assistant' });
     parent.toolCalls = [...(parent.toolCalls ?? []), { id, type: 'function', function: called }];
-    this.#own.set(parentId, parent);
     yield { type: 'TOOL_CALL_START', toolCallId: id, toolCallName: called.name, parentMessageId: parentId };
     yield { type: 'TOOL_CALL_ARGS', toolCallId: id, delta: called.arguments };
     yield { type: 'TOOL_CALL_END', toolCallId: id };

@@ -21,8 +21,7 @@ interface RunInput {
 
 /** Only one message grows at a time, because assistant-ui garbles the others. Parallel calls wait for their turn. */
 export class AgUiEncoder extends ChatEncoder {
-  override readonly needs = ['ends'] as const;
-  override readonly wants = ['reasoning', 'tools'] as const;
+  override readonly wants = ['reasoning', 'tools', 'ends'] as const;
   readonly #run: { threadId: string; runId: string };
   readonly #state: object;
   readonly #answered: readonly string[];

@@ -97,8 +97,7 @@ export abstract class ChatEncoder extends Encoder {
 
   protected apply(piece: Row, jobId: string, now: number): void {
     const isNative = NATIVE_KINDS.includes(piece.kind) && piece.jobId === jobId;
-    const part = this.parts.get(piece.part) ?? new ChatPart(piece, isNative);
-    this.parts.set(piece.part, part);
+    const part = this.parts.getOrInsertComputed(piece.part, () => new ChatPart(piece, isNative));
     if (piece.reset) {
       part.text = '';
       part.isWithdrawn = part.sent > 0;

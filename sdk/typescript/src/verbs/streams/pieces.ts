@@ -32,7 +32,7 @@ export interface Piece {
   name: string | null;
   /** The decoded text of a question, a tool call, its result or a status. Any other piece has `null`. */
   data: unknown;
-  /** The name of the innermost step around a model call. Needs feature level 8. */
+  /** The name of the innermost step around a model call. */
   step?: string;
   /** Identifies that call of the step. */
   stepId?: string;
@@ -40,7 +40,7 @@ export interface Piece {
   end?: true;
 }
 
-/** What a reader gets only if it asks. Each needs feature level 8. */
+/** What a reader gets only if it asks. */
 export interface ExtraOptions {
   /** Whether to get the reasoning that the queues have chosen to stream. */
   reasoning?: boolean | undefined;

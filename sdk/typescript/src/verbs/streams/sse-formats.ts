@@ -24,9 +24,7 @@ const MESSAGES = {
 
 /** Encodes one response, after its first comment. */
 export abstract class Encoder {
-  /** The extras of a stream without which it cannot work. */
-  readonly needs: readonly Extra[] = [];
-  /** Those that it reads by default, if the cluster has them. */
+  /** The extras of a stream that it reads by default. */
   readonly wants: readonly Extra[] = [];
   hasEnded = false;
   #writtenAt = 0;

@@ -31,7 +31,7 @@ export interface SseOptions extends ExtraOptions, Abortable {
 }
 
 /**
- * Returns the body of a response that sends a job's stream as server-sent events. Needs feature level 7.
+ * Returns the body of a response that sends a job's stream as server-sent events.
  *
  * Send it with `SSE_HEADERS`. If the job's ID comes from a client, get the job with `within`. Cancelling the body or
  * aborting `signal` ends it without a last event, and does not cancel the job.
@@ -41,7 +41,7 @@ export interface SseOptions extends ExtraOptions, Abortable {
  * `message` for the user and a `reason`: `not_found`, `bad_cursor` or `error`. The error itself is logged.
  *
  * The formats `ai-sdk` and `ag-ui` send the library's own events for the text, reasoning and tools that the job's queue
- * streams. The reference has a page on these formats. `ag-ui` needs feature level 8, and ends at the job's next question.
+ * streams. The reference has a page on these formats. `ag-ui` ends at the job's next question.
  *
  * @example
  * const after = request.headers.get('last-event-id');
@@ -66,7 +66,7 @@ export function sse(job: Job, options: SseOptions = {}): ReadableStream<Uint8Arr
   const wanted = encoder.wants.filter((name) => name === 'ends' || options[name] !== false);
   const reading = {
     after: format === 'pieces' ? after : undefined,
-    include: [...extrasOf(options), ...encoder.needs, ...wanted],
+    include: [...extrasOf(options), ...wanted],
   };
   const cancelled = new LinkedController();
   const texts = respond(job, reading, encoder, [signal, cancelled.signal]);

@@ -10,7 +10,7 @@ import { HANDLER } from '../history/rules.js';
 /** Call this before the history's first write, because one without a stream marks the stream as incomplete. */
 export function attachStream({ job, store }: Execution, choice: Choice): void {
   job.streams = true;
-  store.stream = new JobStream(new Outbox(job.delivery, store.keepMs, true), choice);
+  store.stream = new JobStream(new Outbox(job.delivery, store.keepMs), choice);
   job.delivery.beforeOutcome = () => store.sendPieces();
 }
 
